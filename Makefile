@@ -105,7 +105,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "dependencies of the targets for users" scripts/check-builds "$(ENGINE)" "$(REST)"
 	@$(STAGE) "slow variants of the engine's tests" scripts/test --variants $(ENGINE)
 	@$(STAGE) "slow variants of the other tests" scripts/test --variants $(REST)
-	@$(STAGE) "tests, prost codec" scripts/test $(ENGINE_PROST) --lib --test conformance --test engine
+	@$(STAGE) "tests, prost codec" scripts/test $(ENGINE_PROST) --lib --test conformance --test engine --test node
 	@$(STAGE) "benches run once" cargo bench --profile dev --bench '*' $(ENGINE) -- --test
 	@cluster/scripts/test-alerts
 	@$(STAGE) "names in documents" scripts/doc-tests
@@ -114,7 +114,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "package" cargo package --package raft-rocks --package raft-storage-conformance --allow-dirty $(LOCKED)
 
 models: setup ## Runs CLUSTER_SEEDS (2,000) clusters of DurableNode under faults, and checks the store and the group commit against models
-	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) $(ENGINE) --test engine nodes_survive -- --nocapture
+	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) $(ENGINE) --test node nodes_survive -- --nocapture
 	@$(STAGE) "models of store and group commit" env RAFT_ROCKS_SCRIPTS=3000 RAFT_ROCKS_OPTION_ROUNDS=3 RAFT_ROCKS_SHUTTLE_SCHEDULES=10000 \
 		$(CAMPAIGN) $(ENGINE) --test conformance --test group_commit_model
 

@@ -2,7 +2,7 @@
 //! snapshots and compaction. Its state machine is a map of counters in memory.
 //!
 //! `cargo run --example embed_async` starts a group of one twice. The random test in
-//! `tests/engine/plain_cluster.rs` runs the same node in larger groups with faults.
+//! `tests/node/random.rs` runs the same node in larger groups with faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

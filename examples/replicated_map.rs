@@ -3,18 +3,18 @@
 //! The guide explains it in "A durable cluster", and `make demo` runs it under load and kills.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::env;
+use std::io::{self, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
-use std::{env, thread};
 
-use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
-use raft_rocks::raft::eraftpb::Message;
-use raft_rocks::{
-    Context, DurableNode, MachineResult, NodeConfig, Outcome, RaftMachineStorage, RaftMessage,
-    RequestId, StateMachine, StoreOptions,
+use raft_rocks::node::{
+    Context, DurableNode, Envelope, MachineResult, NodeConfig, Outcome, RequestId, StateMachine,
 };
+use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
+use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -34,19 +34,21 @@ impl StateMachine for Map {
         Ok(list.len())
     }
 
-    fn snapshot(&self, _: &Context) -> MachineResult<Vec<u8>> {
-        Ok(serde_json::to_vec(&self.0)?)
+    fn snapshot(&self, out: &mut dyn Write, _: &Context) -> MachineResult<()> {
+        Ok(serde_json::to_writer(out, &self.0)?)
     }
 
-    fn restore(&mut self, snapshot: &[u8], _: &mut Context) -> MachineResult<()> {
-        self.0 = serde_json::from_slice(snapshot)?;
+    fn restore(&mut self, snapshot: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+        // Free the old state first. serde_json reads single bytes, fastest from a `BufReader`.
+        self.0.clear();
+        self.0 = serde_json::from_reader(BufReader::new(snapshot))?;
         Ok(())
     }
 }
 
 fn main() -> Result<()> {
     env_logger::init();
-    let usage = "arguments: bootstrap|join|restart ID";
+    let usage = "arguments: bootstrap|join|restart ID, or recover ID [BACKUP]";
     let start = env::args().nth(1).ok_or(usage)?;
     let id = env::args().nth(2).ok_or(usage)?.parse()?;
     let inputs = listen(id)?;
@@ -54,11 +56,17 @@ fn main() -> Result<()> {
     let dir = format!("data/node-{id}");
     let create = || RaftMachineStorage::create(&dir, StoreOptions::default());
     let open = || RaftMachineStorage::open(&dir, StoreOptions::default());
-    let config = NodeConfig::new("map", id);
+    let config = NodeConfig::new(env::var("CLUSTER").unwrap_or("map".into()), id);
     let node = match start.as_str() {
         "bootstrap" => DurableNode::bootstrap(create()?, config, Map::default(), &[1, 2, 3])?,
         "join" => DurableNode::join(create()?, config, Map::default())?,
         "restart" => DurableNode::restart(open()?, config, Map::default())?,
+        "recover" => {
+            if let Some(backup) = env::args().nth(3) {
+                RaftStore::restore(backup, &dir)?;
+            }
+            DurableNode::recover(open()?, config, Map::default())?
+        }
         _ => return Err(usage.into()),
     };
     run(node, &inputs)
@@ -68,66 +76,141 @@ const TICK: Duration = Duration::from_millis(50);
 const QUEUE_LEN: usize = 1024;
 
 enum Input {
-    Message(Box<Message>),
+    Message(Box<Envelope>),
     Line(String),
 }
 
-fn run(mut node: DurableNode<Map>, inputs: &Receiver<Input>) -> Result<()> {
-    let (mut links, mut waiting) = (HashMap::new(), HashMap::new());
+struct Server {
+    node: DurableNode<Map>,
+    links: HashMap<u64, SyncSender<Envelope>>,
+    waiting: HashMap<RequestId, String>,
+    backups: Vec<JoinHandle<()>>,
+    is_stopping: bool,
+}
+
+fn run(node: DurableNode<Map>, inputs: &Receiver<Input>) -> Result<()> {
+    let mut server = Server {
+        node,
+        links: HashMap::new(),
+        waiting: HashMap::new(),
+        backups: Vec::new(),
+        is_stopping: false,
+    };
+
     let mut next_tick = Instant::now();
-    loop {
+    while !server.is_stopping || !server.waiting.is_empty() {
         let first = inputs.recv_timeout(next_tick.saturating_duration_since(Instant::now()));
-        // All waiting inputs share the next sync.
+        let mut lines = Vec::new();
         for input in first.into_iter().chain(inputs.try_iter().take(QUEUE_LEN)) {
             match input {
-                // After a fatal error, `handle_readies` fails too.
-                Input::Message(message) => node.step(*message).unwrap_or_else(|e| eprintln!("{e}")),
-                Input::Line(line) => match request(&mut node, &line) {
-                    Ok(id) => drop(waiting.insert(id, line)),
-                    Err(error) => println!("{line}: refused {error}"),
-                },
+                Input::Line(line) => lines.push(line),
+                Input::Message(envelope) => {
+                    // After a fatal error, `handle_readies` fails too.
+                    if let Err(error) = server.node.step(*envelope) {
+                        eprintln!("{error}");
+                    }
+                }
             }
         }
         if Instant::now() >= next_tick {
             next_tick = Instant::now() + TICK;
-            node.tick();
+            server.node.tick();
         }
-        let outcomes = node.handle_readies(|message| {
-            let queue = links.entry(message.to).or_insert_with(|| link(message.to));
-            drop(queue.try_send(message));
+        server.handle_readies()?;
+
+        // The new requests share one sync, for which the outcomes above have not waited.
+        for line in lines {
+            if let Err(error) = server.request(&line) {
+                println!("{line}: refused {error}");
+            }
+        }
+        server.handle_readies()?;
+    }
+
+    for backup in server.backups {
+        backup.join().map_err(|_| "a backup has panicked")?;
+    }
+    Ok(())
+}
+
+impl Server {
+    fn handle_readies(&mut self) -> Result<()> {
+        let outcomes = self.node.handle_readies(|envelope| {
+            let queue = self.links.entry(envelope.to()).or_insert_with_key(link);
+            drop(queue.try_send(envelope));
         })?;
+
         for (id, outcome) in outcomes {
-            let line = waiting.remove(&id).unwrap_or_default();
-            println!("{line}: {}", response(&node, &line, outcome));
+            let line = self.waiting.remove(&id).unwrap_or_default();
+            self.respond(&line, outcome);
         }
+        Ok(())
+    }
+
+    fn request(&mut self, line: &str) -> Result<()> {
+        let node = &mut self.node;
+        let id = match line.split_once(' ').unwrap_or((line, "")) {
+            _ if self.is_stopping => return Err("the node is stopping".into()),
+            ("append", command) => node.propose(command)?,
+            ("get" | "backup", _) => node.read(),
+            ("learner", id) => node.change_members(&[(AddLearnerNode, id.parse()?)])?,
+            ("voter", id) => node.change_members(&[(AddNode, id.parse()?)])?,
+            ("remove", id) => node.change_members(&[(RemoveNode, id.parse()?)])?,
+            ("status", _) => {
+                println!("{line}: ok {:?}", node.status());
+                return Ok(());
+            }
+            ("stop", _) => {
+                self.is_stopping = true;
+                // A follower, or a leader without a successor, has nothing to hand over.
+                let Ok(id) = node.hand_over() else {
+                    return Ok(());
+                };
+                id
+            }
+            _ => {
+                return Err("use append, get, learner, voter, remove, backup, status, stop".into());
+            }
+        };
+        self.waiting.insert(id, line.to_owned());
+        Ok(())
+    }
+
+    fn respond(&mut self, line: &str, outcome: Outcome<usize>) {
+        let (verb, argument) = line.split_once(' ').unwrap_or((line, ""));
+        match outcome {
+            Outcome::Applied(len) => println!("{line}: ok {len}"),
+            Outcome::Readable if verb == "backup" => self.back_up(argument.to_owned()),
+            Outcome::Readable => {
+                let list = self.node.machine().0.get(argument);
+                let values = list.map(|list| list.join(" ")).unwrap_or_default();
+                println!("{line}: ok {values}");
+            }
+            Outcome::MembersChanged => {
+                println!("{line}: ok voters {:?}", self.node.members().voters)
+            }
+            Outcome::HandedOver => println!("{line}: ok another node leads"),
+            Outcome::Dropped => println!("{line}: refused without effect; try again"),
+            _ => println!("{line}: unknown outcome"),
+        }
+    }
+
+    /// Copies the store on another thread, so that the node keeps running.
+    fn back_up(&mut self, dir: String) {
+        let store = self.node.storage().store().clone();
+        let backup = thread::spawn(move || match store.backup(&dir) {
+            Ok(()) => println!("backup {dir}: ok complete"),
+            Err(error) => println!("backup {dir}: refused {error}"),
+        });
+        self.backups.push(backup);
     }
 }
 
-fn request(node: &mut DurableNode<Map>, line: &str) -> Result<RequestId> {
-    Ok(match line.split_once(' ') {
-        Some(("append", command)) => node.propose(command)?,
-        Some(("get", _)) => node.read(),
-        Some(("learner", id)) => node.change_members(&[(AddLearnerNode, id.parse()?)])?,
-        Some(("voter", id)) => node.change_members(&[(AddNode, id.parse()?)])?,
-        Some(("remove", id)) => node.change_members(&[(RemoveNode, id.parse()?)])?,
-        _ => return Err("expected append KEY VALUE, get KEY, or learner|voter|remove ID".into()),
-    })
-}
-
-fn response(node: &DurableNode<Map>, line: &str, outcome: Outcome<usize>) -> String {
-    match outcome {
-        Outcome::Applied(len) => format!("ok {len}"),
-        Outcome::MembersChanged => format!("ok voters {:?}", node.members().voters),
-        Outcome::Readable => {
-            let list = line
-                .strip_prefix("get ")
-                .and_then(|key| node.machine().0.get(key));
-            format!("ok {}", list.map_or(String::new(), |list| list.join(" ")))
-        }
-        Outcome::Dropped => "refused without effect; try again".to_owned(),
-        Outcome::Unknown => "unknown outcome".to_owned(),
-    }
-}
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time without progress after which a connection ends.
+const IO_TIMEOUT: Duration = Duration::from_secs(10);
+/// A snapshot is one message, so this also limits the state.
+const MESSAGE_LEN_MAX: u32 = 1 << 30;
 
 /// Returns the variable `NODE_1` for node 1, or else port 7001 on this machine.
 fn address(id: u64) -> String {
@@ -135,49 +218,70 @@ fn address(id: u64) -> String {
 }
 
 /// Starts a thread that sends messages to one peer, and reconnects after errors.
-fn link(id: u64) -> SyncSender<Message> {
-    let (queue, messages) = sync_channel(QUEUE_LEN);
+fn link(&id: &u64) -> SyncSender<Envelope> {
+    let (queue, envelopes) = sync_channel(QUEUE_LEN);
     thread::spawn(move || {
-        let mut stream = None;
-        for message in messages {
-            stream = stream.or_else(|| TcpStream::connect(address(id)).ok());
-            stream = stream.filter(|stream| send(stream, &message).is_ok());
+        while let Ok(first) = envelopes.recv() {
+            if send(id, first, &envelopes).is_err() {
+                // The waiting messages are outdated by now.
+                envelopes.try_iter().for_each(drop);
+            }
         }
     });
     queue
 }
 
-fn send(mut stream: &TcpStream, message: &Message) -> Result<()> {
-    let data = message.to_bytes()?;
-    let len = u32::try_from(data.len())?.to_be_bytes();
+/// Sends messages on a new connection, and closes it before the peer could take it for dead.
+fn send(id: u64, first: Envelope, later: &Receiver<Envelope>) -> Result<()> {
+    let address = address(id).to_socket_addrs()?.next().ok_or("no address")?;
+    let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
     stream.set_nodelay(true)?;
-    Ok(stream.write_all(&[&len[..], &data].concat())?)
+    stream.set_write_timeout(Some(IO_TIMEOUT))?;
+
+    let mut next = Some(first);
+    while let Some(envelope) = next {
+        let data = envelope.to_bytes()?;
+        drop(envelope);
+        stream.write_all(&u32::try_from(data.len())?.to_be_bytes())?;
+        stream.write_all(&data)?;
+        next = later.recv_timeout(IO_TIMEOUT / 2).ok();
+    }
+    Ok(())
 }
 
 fn receive(mut stream: TcpStream, inputs: &SyncSender<Input>) -> Result<()> {
-    loop {
-        let mut len = [0; 4];
-        stream.read_exact(&mut len)?;
-        let mut data = vec![0; u32::from_be_bytes(len) as usize];
-        stream.read_exact(&mut data)?;
-        inputs.send(Input::Message(Box::new(Message::from_bytes(&data)?)))?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    let mut prefix = [0; 4];
+    while stream.read_exact(&mut prefix).is_ok() {
+        let len = u32::from_be_bytes(prefix);
+        if len > MESSAGE_LEN_MAX {
+            return Err(format!("a message of {len} bytes exceeds MESSAGE_LEN_MAX").into());
+        }
+
+        // The buffer grows with the bytes that arrive, whatever the prefix claims.
+        let mut data = Vec::new();
+        (&stream).take(len.into()).read_to_end(&mut data)?;
+        inputs.send(Input::Message(Box::new(Envelope::from_bytes(&data)?)))?;
     }
+    Ok(())
 }
 
 /// Starts the threads that read the terminal and the connections of peers.
 fn listen(id: u64) -> Result<Receiver<Input>> {
     let listener = TcpListener::bind(address(id))?;
     let (sender, inputs) = sync_channel(QUEUE_LEN);
+
     let lines = sender.clone();
     thread::spawn(move || {
         for line in io::stdin().lines().map_while(io::Result::ok) {
             drop(lines.send(Input::Line(line)));
         }
     });
+
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let sender = sender.clone();
-            thread::spawn(move || drop(receive(stream, &sender)));
+            thread::spawn(move || receive(stream, &sender).unwrap_or_else(|e| eprintln!("{e}")));
         }
     });
     Ok(inputs)

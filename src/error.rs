@@ -150,7 +150,9 @@ impl Error {
             Reason::Locked { .. } => ErrorKind::Locked,
             Reason::NotLeader { .. } => ErrorKind::NotLeader,
             Reason::LeaderBusy { .. } => ErrorKind::Busy,
-            Reason::NoSpace { .. } | Reason::NoSpaceForWrite { .. } => ErrorKind::StorageFull,
+            Reason::NoSpace { .. }
+            | Reason::NoSpaceForWrite { .. }
+            | Reason::FollowersFull { .. } => ErrorKind::StorageFull,
             Reason::StoreMissing { .. }
             | Reason::WrongStart { exists: false, .. }
             | Reason::WalDirMissing { .. }
@@ -300,6 +302,11 @@ impl Error {
     pub(crate) fn in_batch(self, group: u64) -> Self {
         let source = Box::new(self);
         Error(Reason::BatchRefused { group, source })
+    }
+
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn busy(cause: &'static str) -> Self {
+        Error(Reason::LeaderBusy { cause })
     }
 
     pub(crate) fn invalid(field: &'static str, reason: impl Into<String>) -> Self {
@@ -526,7 +533,7 @@ pub enum Reason {
     /// The directory holds a backup, which lacks the later votes of its node. No file was created or changed.
     #[error(
         "{} holds a backup, on which its node might vote twice; let a new node join with an empty directory, or \
-         use `raft-rocks-ctl restore` if the whole cluster is lost", path.display()
+         use `raft-rocks-ctl restore` or RaftStore::restore if the whole cluster is lost", path.display()
     )]
     UnrestoredBackup {
         /// The directory.
@@ -887,6 +894,15 @@ pub enum Reason {
     LeaderBusy {
         /// The obstacle.
         cause: &'static str,
+    },
+
+    /// The leader has refused a proposal that no majority could store.
+    #[error(
+        "no majority has disk space: the disks of the nodes {nodes:?} are full; free space there, then try again"
+    )]
+    FollowersFull {
+        /// The followers that have reported a full disk.
+        nodes: Vec<u64>,
     },
 
     /// The state machine of a `DurableNode` has returned an error.

@@ -1,7 +1,7 @@
 //! The formats on disk: keys, records and RocksDB's write batch. Pure: no I/O, no clock.
 
 pub(crate) mod compression;
-mod crc;
+pub(crate) mod crc;
 pub mod keys;
 pub(crate) mod messages;
 pub mod record;

@@ -64,8 +64,9 @@
 //! # Example with a `DurableNode`
 //!
 //! ```
-//! use raft_rocks::{Context, MachineResult, StateMachine};
-//! use raft_rocks::{DurableNode, NodeConfig, Outcome, RaftMachineStorage};
+//! use raft_rocks::RaftMachineStorage;
+//! use raft_rocks::node::{Context, DurableNode, MachineResult, NodeConfig, Outcome, StateMachine};
+//! use std::io::{Read, Write};
 //!
 //! #[derive(Default)]
 //! struct Text(Vec<u8>);
@@ -77,11 +78,12 @@
 //!         self.0.extend(command);
 //!         Ok(self.0.len())
 //!     }
-//!     fn snapshot(&self, _: &Context) -> MachineResult<Vec<u8>> {
-//!         Ok(self.0.clone())
+//!     fn snapshot(&self, out: &mut dyn Write, _: &Context) -> MachineResult<()> {
+//!         Ok(out.write_all(&self.0)?)
 //!     }
-//!     fn restore(&mut self, snapshot: &[u8], _: &mut Context) -> MachineResult<()> {
-//!         self.0 = snapshot.to_vec();
+//!     fn restore(&mut self, snapshot: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+//!         self.0.clear();
+//!         snapshot.read_to_end(&mut self.0)?;
 //!         Ok(())
 //!     }
 //! }
@@ -182,6 +184,8 @@
 //!   forks].
 //! - `tools`: reads and repairs stores that [`RaftStore::open`] refuses, for `raft-rocks-ctl`.
 //!
+//! [`DurableNode`]: node::DurableNode
+//! [`StateMachine`]: node::StateMachine
 //! [book]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/
 //! [Your own RawNode]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/raw_node/
 //! [Coming from MemStorage]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/memstorage/
@@ -211,7 +215,7 @@ pub mod metrics;
 mod metrics;
 // The forks change the API of `RawNode`, and have their own drivers.
 #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
-mod node;
+pub mod node;
 mod rocks;
 mod storage;
 mod thread;
@@ -232,13 +236,6 @@ pub use config::{
 };
 pub use error::{Error, ErrorKind, Result};
 pub use memory::{MemoryBudget, MemoryUsage};
-#[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
-pub use node::{
-    DurableNode,
-    machine::{Context, DataLocation, MachineResult, StateMachine},
-    requests::{Outcome, RequestId},
-    start::NodeConfig,
-};
 pub use raft;
 pub use rocksdb;
 pub use storage::corruption::Health;

@@ -518,7 +518,7 @@ impl RaftMachineStorage {
         self.store_own(snapshot)
     }
 
-    fn store_own(&self, snapshot: IncomingSnapshot) -> Result<()> {
+    pub(crate) fn store_own(&self, snapshot: IncomingSnapshot) -> Result<()> {
         let (log, record) = (&self.group.log, &snapshot.record);
         log.warn_of_unchanged_members(record.index, &record.conf_state);
         log.write_beside(Write::creating(snapshot))

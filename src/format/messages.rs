@@ -37,6 +37,16 @@ pub trait RaftMessage: Default {
     fn from_bytes(bytes: &[u8]) -> io::Result<Self>;
 }
 
+/// Encodes a message at the end of `out`, so that a header needs no copy of a large snapshot.
+#[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+pub(crate) fn append_message(message: &eraftpb::Message, out: &mut Vec<u8>) -> io::Result<()> {
+    #[cfg(feature = "protobuf-codec")]
+    protobuf::Message::write_to_vec(message, out)?;
+    #[cfg(not(feature = "protobuf-codec"))]
+    prost::Message::encode(message, out)?;
+    Ok(())
+}
+
 #[cfg(feature = "protobuf-codec")]
 mod codec {
     pub(super) fn size(message: &impl protobuf::Message) -> u64 {

@@ -6,55 +6,28 @@
 //! 2. A first start refuses a store with an identity, so it cannot become part of each start.
 //! 3. All arguments are checked before the first write.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
-use raft::{Config, RawNode, ReadOnlyOption};
+use raft::RawNode;
+use raft::eraftpb::{ConfState, Entry, HardState};
 
 use super::DurableNode;
+use super::applier::{Applier, is_change};
+use super::changes::Departure;
+use super::flow::Window;
+use super::followers::Followers;
 use super::fuse::Fuse;
 use super::identity::Identity;
 use super::logger::raft_logger;
-use super::machine::{Applier, DataLocation, StateMachine};
+use super::machine::StateMachine;
+use super::options::{APPLY_BYTES_MAX, NodeConfig, invalid_config};
 use super::requests::Requests;
-use crate::config::SnapshotPayload;
-#[cfg(doc)]
-use crate::error::ErrorKind;
+use super::space::Space;
+use super::state::AppliedState;
 use crate::error::{Error, Reason, Result};
+use crate::files::snapshot::reference_of;
 use crate::rocks::format_record::random_id;
-use crate::storage::{RaftMachineStorage, SnapshotRequest};
-
-/// The configuration of a [`DurableNode`].
-#[derive(Clone)]
-#[non_exhaustive]
-pub struct NodeConfig {
-    /// The name of the cluster, which is the same on all members and never changes. The node
-    /// refuses the stores and messages of clusters with other names.
-    pub cluster: String,
-    /// The options of raft-rs. The node sets `applied` itself, and enables `pre_vote` and
-    /// `check_quorum`, so that a removed node cannot disturb the group. It refuses `priority`,
-    /// `batch_append` and lease-based reads.
-    pub raft: Config,
-    /// The number of applied entries that a compaction leaves for slow followers; the default is
-    /// 10,000. The node compacts its log when it has more than twice as many, and keeps fewer
-    /// if disk space is short.
-    pub kept_entries: u64,
-}
-
-impl NodeConfig {
-    /// Returns the defaults for the node `id`, which must not be 0: a heartbeat every 2 ticks, an
-    /// election after 20 to 40, and up to 1 MiB of entries per message.
-    pub fn new(cluster: impl Into<String>, id: u64) -> Self {
-        let (cluster, mut raft) = (cluster.into(), Config::new(id));
-        raft.max_size_per_msg = 1 << 20;
-        NodeConfig {
-            cluster,
-            raft,
-            kept_entries: 10_000,
-        }
-    }
-}
+use crate::storage::RaftMachineStorage;
+#[cfg(doc)]
+use crate::{config::SnapshotPayload, error::ErrorKind};
 
 impl<M: StateMachine> DurableNode<M> {
     /// Starts an initial member of a new group on an empty store. All initial members pass the same
@@ -82,15 +55,17 @@ impl<M: StateMachine> DurableNode<M> {
             let reason = format!("{voters:?} lacks this node; start it with DurableNode::join");
             return Err(Error::invalid("voters", reason));
         }
+
+        let mut members = ConfState::from((voters.to_vec(), []));
+        members.voters.sort_unstable();
         let applier = Applier::new(machine, &storage)?;
-        let (mut voters, state) = (voters.to_vec(), applier.encode(&storage, 1)?);
-        voters.sort_unstable();
+        let snapshot = applier.stage_snapshot(&storage, 1, 1, &members)?;
+
+        let state_crc = reference_of(&snapshot.record).data_crc;
         let add_voter = |crc, id: &u64| crc32c::crc32c_append(crc, &id.to_be_bytes());
-        identity.origin = voters.iter().fold(crc32c::crc32c(&state), add_voter).max(1);
-        identity
-            .batch(&storage)
-            .bootstrap((voters, Vec::new()), &state)
-            .write()?;
+        identity.origin = members.voters.iter().fold(state_crc, add_voter).max(1);
+
+        identity.batch(&storage).bootstrap_from(snapshot).write()?;
         DurableNode::start(storage, config, applier.machine, identity)
     }
 
@@ -106,9 +81,10 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Starts an existing member under its id, on a store that an import or a plain `RawNode` has
-    /// written. The other members may still be plain `RawNode`s.
+    /// written. The other members may still be plain `RawNode`s; convert their messages with
+    /// [`Envelope::from_plain`](super::Envelope::from_plain) and `into_plain`.
     ///
-    /// Unless the machine has [external](DataLocation::External) data that reaches the
+    /// Unless the machine has [external](super::DataLocation::External) data that reaches the
     /// [stored applied index](RaftMachineStorage::applied_index), it is restored from the snapshot
     /// at that index. If there is none, store the state with
     /// [`create_snapshot`](RaftMachineStorage::create_snapshot) first. If the index is 0, the
@@ -118,14 +94,15 @@ impl<M: StateMachine> DurableNode<M> {
     /// As [`restart`](Self::restart). Nothing was written after these errors:
     /// - [`ErrorKind::AlreadyExists`]: the store has a node. [`ErrorKind::NotFound`]: it is empty.
     /// - [`ErrorKind::InvalidInput`]: the snapshot is missing.
-    /// - [`ErrorKind::Failed`]: the machine cannot restore the snapshot.
+    ///
+    /// [`ErrorKind::Failed`] if the machine cannot restore the snapshot; the call can be repeated.
     pub fn adopt(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let identity = check(&storage, &config, Found::Log)?;
         DurableNode::start(storage, config, machine, identity)
     }
 
-    /// Starts a node that has run on this store before, and restores its machine if necessary. The
-    /// only voter of the stored configuration campaigns at once.
+    /// Starts a node that has run on this store before. The call restores the machine if necessary,
+    /// and applies the entries up to the stored commit index. A sole voter then leads at once.
     ///
     /// # Errors
     /// The errors of the store and of the machine. Nothing was written after these errors:
@@ -138,48 +115,162 @@ impl<M: StateMachine> DurableNode<M> {
         DurableNode::start(storage, config, machine, identity)
     }
 
+    /// Forms a new cluster after the loss of a majority, with this node as its only member. The
+    /// store is that of a surviving member, or a [restored](crate::RaftStore::restore) backup.
+    /// `config` needs a new name of the cluster, and may have any id.
+    ///
+    /// The machine gets every command of the log, also the uncommitted ones, whose clients may have
+    /// seen any outcome. **Commands that this store lacks are lost.** External data is not a part
+    /// of a backup, and has to be at an index within the log.
+    ///
+    /// The new cluster refuses the former members and the result of any other recovery. Further
+    /// nodes [`join`](Self::join) it with empty stores.
+    ///
+    /// # Errors
+    /// The errors of the store and of the machine. After these and after a crash, repeat the call.
+    /// Nothing was written after these errors:
+    /// - [`ErrorKind::NotFound`]: the store has no state.
+    /// - [`ErrorKind::InvalidInput`]: the store has this name of the cluster already. Or `config`,
+    ///   the store or the machine's data is invalid, as in [`restart`](Self::restart).
+    pub fn recover(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
+        let mut identity = new_identity(&storage, &config)?;
+        let mut former = check_recoverable(&storage, &config)?;
+        let mut state = resume(&storage, &config, machine, &mut former)?;
+
+        // From this write on, the log contradicts that of the former cluster.
+        former.is_recovering = true;
+        let end = commit_all(&storage, &former)?;
+        log::debug!("node {} recovers the entries before {end}", identity.node);
+
+        state.members = ConfState::from(([identity.node], []));
+        while state.index() + 1 < end {
+            let entries = storage.read_entries(state.index() + 1..end, APPLY_BYTES_MAX)?;
+            for run in entries.split_inclusive(is_change) {
+                state.apply(run, |_, _| {})?;
+            }
+        }
+        state.applier.record_applied(&storage, &state.members)?;
+        log::warn!(
+            "node {} forms the new cluster {:?}",
+            identity.node,
+            identity.cluster
+        );
+
+        // A joining node must get neither the former changes nor a snapshot with former members.
+        identity.origin = crc32c::crc32c(&random_id()?).max(1);
+        identity.has_data = former.has_data;
+        identity.batch(&storage).compact(end).write()?;
+
+        let state = AppliedState::new(&storage, &config, state.applier)?;
+        DurableNode::run(storage, &config, state, identity)
+    }
+
     fn start(
         storage: RaftMachineStorage,
         config: NodeConfig,
         machine: M,
         mut identity: Identity,
     ) -> Result<Self> {
-        let mut applier = Applier::new(machine, &storage)?;
-        let is_in_store = applier.location == DataLocation::Store;
-        applier.restore(&storage, is_in_store && identity.has_data)?;
-        identity.has_data = is_in_store;
+        let state = resume(&storage, &config, machine, &mut identity)?;
         identity.batch(&storage).write()?;
+        DurableNode::run(storage, &config, state, identity)
+    }
 
-        let (kept_entries, mut config) = (config.kept_entries, config.raft);
-        (config.pre_vote, config.check_quorum) = (true, true);
-        config.applied = storage.applied_index();
-        let needs_snapshot = Arc::new(AtomicBool::new(false));
-        let flag = Arc::clone(&needs_snapshot);
-        let producer = move |_: SnapshotRequest| flag.store(true, Ordering::Relaxed);
-        storage.set_snapshot_producer(Some(Arc::new(producer)));
-        storage.trust_conf_states();
-        let (members, logger) = (storage.conf_state(), raft_logger(storage.group_id()));
-        let mut raw = RawNode::new(&config, storage, &logger).map_err(invalid_config)?;
-        if raw.raft.promotable() && raw.raft.prs().is_singleton() {
-            raw.campaign().map_err(invalid_config)?;
-        }
-        Ok(DurableNode {
-            raw,
-            applier,
-            requests: Requests::new(random_id()?, config.election_tick),
-            members,
+    fn run(
+        storage: RaftMachineStorage,
+        config: &NodeConfig,
+        state: AppliedState<M>,
+        identity: Identity,
+    ) -> Result<Self> {
+        let raft_config = config.raft_config(state.index());
+        let logger = raft_logger(storage.group_id());
+        let window = Window {
+            bytes: config.in_flight_bytes,
+            messages: raft_config.max_inflight_msgs,
+        };
+        let mut node = DurableNode {
+            raw: RawNode::new(&raft_config, storage, &logger).map_err(invalid_config)?,
             identity,
-            kept_entries,
-            ticks: 0,
-            heard: BTreeMap::new(),
-            needs_snapshot,
-            next_snapshot_tick: 0,
-            applied_bytes: 0,
-            next_space_check: 0,
+            state,
+            requests: Requests::new(random_id()?, raft_config.election_tick),
+            followers: Followers::new(window),
+            space: Space::default(),
+            departure: Departure::default(),
+            committed: Vec::new(),
+            campaign_order: None,
             refused_ready: None,
             fuse: Fuse::default(),
-        })
+            election_timeouts: raft_config.min_election_tick()..raft_config.max_election_tick(),
+            fixed_election_timeout: None,
+        };
+
+        // A campaign would read all unapplied entries at once. Without inputs there is no message.
+        node.drain_readies(&mut drop)?;
+        if node.raw.raft.promotable() && node.raw.raft.prs().is_singleton() {
+            node.raw.campaign().map_err(invalid_config)?;
+            node.followers.update_role(&mut node.raw.raft);
+        }
+        Ok(node)
     }
+}
+
+/// Brings a machine to the stored applied index, and notes the location of its data.
+fn resume<M: StateMachine>(
+    storage: &RaftMachineStorage,
+    config: &NodeConfig,
+    machine: M,
+    identity: &mut Identity,
+) -> Result<AppliedState<M>> {
+    let mut applier = Applier::new(machine, storage)?;
+    applier.resume(storage, identity.has_data)?;
+
+    identity.has_data = applier.is_in_store();
+    AppliedState::new(storage, config, applier)
+}
+
+/// Commits the log by an empty entry of a new term, atomically with `identity`. Returns the index
+/// after this entry, which is later than any stored snapshot.
+fn commit_all(storage: &RaftMachineStorage, identity: &Identity) -> Result<u64> {
+    let mut entry = Entry::default();
+    entry.index = storage.log_range().end;
+    entry.term = storage
+        .term_at(entry.index - 1)?
+        .max(storage.hard_state().term)
+        + 1;
+
+    let mut hard_state = HardState::default();
+    hard_state.term = entry.term;
+    hard_state.commit = entry.index;
+
+    let entries = [entry];
+    identity
+        .batch(storage)
+        .append(&entries)
+        .set_hard_state(&hard_state)
+        .write()?;
+    Ok(hard_state.commit + 1)
+}
+
+/// Returns the identity from before a recovery. The store of a plain `RawNode` has an empty one.
+fn check_recoverable(storage: &RaftMachineStorage, config: &NodeConfig) -> Result<Identity> {
+    let stored = stored_identity(storage)?;
+    if storage.conf_state().voters.is_empty() {
+        let advice = "has no state to recover; use that of another member, or restore a backup";
+        return Err(Error(Reason::WrongStart {
+            advice,
+            exists: false,
+        }));
+    }
+
+    if stored
+        .as_ref()
+        .is_some_and(|stored| stored.cluster == config.cluster)
+    {
+        let reason = "the store has this name already; choose a new one, or use \
+                      DurableNode::restart if the recovery is complete";
+        return Err(Error::invalid("cluster", reason));
+    }
+    Ok(stored.unwrap_or_default())
 }
 
 /// The contents of a store, which decide how its node starts.
@@ -190,19 +281,33 @@ enum Found {
     Node,
 }
 
-/// Returns the stored identity, or a new one.
-fn check(storage: &RaftMachineStorage, config: &NodeConfig, expected: Found) -> Result<Identity> {
-    check_options(storage, &config.raft)?;
+/// Checks the arguments of any start, and returns the identity that they describe.
+fn new_identity(storage: &RaftMachineStorage, config: &NodeConfig) -> Result<Identity> {
+    config.check(storage.store().options())?;
     storage.wait_until_durable()?;
-    let new = Identity {
+
+    Ok(Identity {
         node: config.raft.id,
         cluster: config.cluster.clone(),
         store_id: storage.store().store_id()?.into(),
         ..Identity::default()
-    };
-    let stored = new.load(storage)?;
+    })
+}
+
+fn stored_identity(storage: &RaftMachineStorage) -> Result<Option<Identity>> {
+    let stored = Identity::load(storage)?;
     if stored.is_none() {
         refuse_other_drivers(storage)?;
+    }
+    Ok(stored)
+}
+
+/// Returns the stored identity, or a new one.
+fn check(storage: &RaftMachineStorage, config: &NodeConfig, expected: Found) -> Result<Identity> {
+    let new = new_identity(storage, config)?;
+    let stored = stored_identity(storage)?;
+    if let Some(stored) = &stored {
+        stored.check(&new)?;
     }
 
     let has_raft_state = storage.hard_state().term > 0
@@ -248,24 +353,4 @@ fn refuse_other_drivers(storage: &RaftMachineStorage) -> Result<()> {
         }
     }
     Ok(())
-}
-
-fn check_options(storage: &RaftMachineStorage, config: &Config) -> Result<()> {
-    config.validate().map_err(invalid_config)?;
-    let (field, fault) = if config.read_only_option != ReadOnlyOption::Safe {
-        ("read_only_option", "a paused leader would serve old data")
-    } else if config.priority != 0 {
-        ("priority", "it can prevent all elections")
-    } else if config.batch_append {
-        ("batch_append", "DurableNode is not tested with it")
-    } else if storage.store().options().snapshot_payload != SnapshotPayload::Inline {
-        ("snapshot_payload", "DurableNode transfers no files")
-    } else {
-        return Ok(());
-    };
-    Err(Error::invalid(field, format!("{fault}; keep the default")))
-}
-
-fn invalid_config(error: raft::Error) -> Error {
-    Error::invalid("config", format!("{error}; correct NodeConfig::raft"))
 }

@@ -89,6 +89,15 @@ impl<'a> Batch<'a> {
         self.initialize_with_conf_state(conf_state)
     }
 
+    /// Creates a group with a first snapshot that is staged already.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn bootstrap_from(mut self, snapshot: IncomingSnapshot) -> Self {
+        let rest = self.write.rest();
+        rest.initialize = Some(Box::new(snapshot.record.conf_state.clone()));
+        rest.install = Some(Box::new(snapshot));
+        self
+    }
+
     /// Gives an empty group its first configuration, as
     /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state) does.
     /// Read the warning there if the group may grow.

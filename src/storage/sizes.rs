@@ -144,3 +144,25 @@ impl RaftStore {
         Ok(sizes)
     }
 }
+
+#[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+impl RaftStore {
+    /// Estimates the size of some entries of a group, as [`GroupSize::sst_bytes`] does.
+    pub(crate) fn entry_bytes(&self, group: u64, indexes: std::ops::Range<u64>) -> Result<u64> {
+        self.inner.db.entry_bytes(group, indexes)
+    }
+
+    /// Runs a write of `bytes` of the application's data, unless the disk lacks the space. Like a
+    /// snapshot, it may use the margin of the entries.
+    pub(crate) fn with_space_for_restore(
+        &self,
+        bytes: u64,
+        write: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let db = &self.inner.db;
+        db.space.admit(&db.wal, BulkWrite::Snapshot, bytes)?;
+        let written = write();
+        db.space.release(bytes);
+        written
+    }
+}

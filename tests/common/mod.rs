@@ -8,6 +8,7 @@
 
 pub mod churn;
 pub mod groups;
+pub mod logging;
 pub mod report;
 pub mod workload;
 
@@ -18,10 +19,17 @@ use std::sync::Arc;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{Config, RawNode};
 use raft_rocks::rocksdb::{self, DB};
-use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks::{ErrorKind, FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 #[allow(unused_imports, reason = "as the other helpers")]
 pub use raft_rocks_testkit::tamper;
 use raft_rocks_testkit::{settle, small_files};
+
+#[track_caller]
+pub fn assert_refused<T>(result: raft_rocks::Result<T>, kind: ErrorKind, advice: &str) {
+    let error = result.map(drop).unwrap_err();
+    assert_eq!(error.kind(), kind, "{error}");
+    assert!(error.to_string().contains(advice), "{error}");
+}
 
 pub fn entry(index: u64, term: u64, data: impl Into<Vec<u8>>) -> Entry {
     let mut entry = Entry::default();

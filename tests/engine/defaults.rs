@@ -11,15 +11,10 @@ use raft_rocks::rocksdb::{DB, Options};
 use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result, SnapshotPayload, StoreOptions};
 use raft_rocks_testkit::{scratch, small_files};
 
-use crate::common::{append_mib, conf_state, copy_live, entries, entry, hard_state, snapshot};
-use crate::logging::warnings;
-
-#[track_caller]
-pub fn assert_refused<T>(result: Result<T>, kind: ErrorKind, advice: &str) {
-    let error = result.map(drop).unwrap_err();
-    assert_eq!(error.kind(), kind, "{error}");
-    assert!(error.to_string().contains(advice), "{error}");
-}
+use crate::common::logging::warnings;
+use crate::common::{
+    append_mib, assert_refused, conf_state, copy_live, entries, entry, hard_state, snapshot,
+};
 
 /// After the loss of its directory, a node started on a new store and had forgotten its vote.
 #[test]

@@ -186,7 +186,7 @@ fn own_database_of_a_store_cannot_be_borrowed() {
     ] {
         let before = db.latest_sequence_number();
         let opened = RaftStore::open_or_create_with_db(Arc::clone(&db), family, unsynced());
-        crate::defaults::assert_refused(
+        crate::common::assert_refused(
             opened,
             raft_rocks::ErrorKind::InvalidInput,
             "RaftStore::open",

@@ -11,6 +11,8 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod disk;
+#[path = "../node/harness/mod.rs"]
+mod harness;
 mod io_shim;
 #[path = "../common/process.rs"]
 mod process;

@@ -7,6 +7,10 @@
 mod guide_driver {}
 
 #[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/node-operation.md")]
+mod guide_node_operation {}
+
+#[cfg(doctest)]
 #[doc = include_str!("../../../docs/guide/openraft.md")]
 mod guide_openraft {}
 

@@ -1,8 +1,9 @@
 //! The check that `DurableNode` leaves the groups of other drivers alone.
 
-use raft_rocks::{
-    Context, DurableNode, ErrorKind, MachineResult, NodeConfig, RaftMachineStorage, StateMachine,
-};
+use std::io::{Read, Write};
+
+use raft_rocks::node::{Context, DurableNode, MachineResult, NodeConfig, StateMachine};
+use raft_rocks::{ErrorKind, RaftMachineStorage};
 
 /// A machine that accepts any bytes, so that only the node can refuse a store.
 struct Indifferent;
@@ -14,11 +15,11 @@ impl StateMachine for Indifferent {
         Ok(())
     }
 
-    fn snapshot(&self, _: &Context) -> MachineResult<Vec<u8>> {
-        Ok(Vec::new())
+    fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
+        Ok(())
     }
 
-    fn restore(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
+    fn restore(&mut self, _: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
         Ok(())
     }
 }
@@ -31,9 +32,10 @@ pub fn assert_durable_node_refuses(storage: &RaftMachineStorage, owner: &str) {
     let sequence = || storage.store().raw_database().latest_sequence_number();
     let before = sequence();
 
-    let starts: [fn(_, _, _) -> _; 4] = [
+    let starts: [fn(_, _, _) -> _; 5] = [
         DurableNode::adopt,
         DurableNode::join,
+        DurableNode::recover,
         DurableNode::restart,
         |storage, config, machine| DurableNode::bootstrap(storage, config, machine, &[1]),
     ];

@@ -1,123 +1,72 @@
 //! `DurableNode`s on small disks.
 
-use raft::eraftpb::Message;
-use raft_rocks::{
-    BulkWrite, Context, DurableNode, MachineResult, NodeConfig, Outcome, RaftMachineStorage,
-    RequestId, StateMachine,
-};
+use raft::eraftpb::ConfChangeType::{AddLearnerNode, RemoveNode};
+use raft_rocks::BulkWrite;
+use raft_rocks::ErrorKind::{Failed, StorageFull};
+use raft_rocks::node::Outcome;
 use raft_rocks_testkit::until_blocking;
 
-use super::{MIB, fits, options};
+use super::{fits, options};
+use crate::common::assert_refused;
 use crate::disk::Disk;
 use crate::disk_full::run_rounds;
+use crate::harness::counters::Place;
+use crate::harness::setup::{KIB, MIB, Setup, is_full_size, scaled};
+use crate::harness::{Cluster, Load, Node, command};
 
-/// A count of commands whose snapshots need a file, and grow with it.
-struct Count(usize);
+/// Runs a check on three nodes with a disk each, of which the first leads.
+fn on_cluster(check: impl Fn(&mut Cluster, [&Disk; 3])) {
+    // The snapshots need a file, and grow.
+    let mut setup = Setup::new(Place::Memory);
+    setup.ballast = |count| MIB + count.min(150) * 60 * KIB;
+    setup.options = if is_full_size() {
+        Default::default()
+    } else {
+        options()
+    };
 
-const SNAPSHOT_LEN: usize = 1 << 20;
-const GROWTH: usize = 60 << 10;
-
-impl StateMachine for Count {
-    type Output = usize;
-
-    fn apply(&mut self, _: &[u8], _: &mut Context<'_>) -> MachineResult<usize> {
-        self.0 += 1;
-        Ok(self.0)
-    }
-
-    fn snapshot(&self, _: &Context<'_>) -> MachineResult<Vec<u8>> {
-        let padding = vec![7; SNAPSHOT_LEN + self.0.min(150) * GROWTH];
-        Ok([&self.0.to_be_bytes()[..], &padding].concat())
-    }
-
-    fn restore(&mut self, snapshot: &[u8], _: &mut Context<'_>) -> MachineResult<()> {
-        self.0 = usize::from_be_bytes(*snapshot.first_chunk().unwrap());
-        Ok(())
-    }
-}
-
-struct Cluster<'a> {
-    nodes: Vec<DurableNode<Count>>,
-    disks: [&'a Disk; 3],
-    outcomes: Vec<(RequestId, Outcome<usize>)>,
-}
-
-/// Runs a check on three nodes, of which the first leads.
-fn on_cluster(check: impl Fn(Cluster<'_>)) {
-    let new_disk = || Disk::tmpfs(56 * MIB);
+    let new_disk = || Disk::tmpfs(if is_full_size() { 256 * MIB } else { 56 * MIB });
     run_rounds("nodes", new_disk, |first, _| {
         let disks = [first, &new_disk().unwrap(), &new_disk().unwrap()];
-        let nodes = (1..).zip(disks).map(|(id, disk)| {
-            let storage = RaftMachineStorage::create(disk.store(), options()).unwrap();
-            DurableNode::bootstrap(storage, NodeConfig::new("test", id), Count(0), &[1, 2, 3])
-                .unwrap()
-        });
-        let (nodes, outcomes) = (nodes.collect(), Vec::new());
-        let mut cluster = Cluster {
-            nodes,
-            disks,
-            outcomes,
-        };
-        cluster.nodes[0].raw_mut().campaign().unwrap();
-        cluster.settle();
-        check(cluster);
+        let mut cluster = Cluster::empty(setup.clone(), None);
+        for (id, disk) in (1..).zip(disks) {
+            cluster.member(id).dir = disk.store();
+        }
+        cluster.bootstrap(3);
+        check(&mut cluster, disks);
     });
 }
 
-impl Cluster<'_> {
-    fn output(&mut self, node: usize) -> Vec<Message> {
-        let mut sent = Vec::new();
-        self.outcomes.extend(
-            self.nodes[node]
-                .handle_readies(|message| sent.push(message))
-                .unwrap(),
-        );
-        sent
-    }
+/// Advances the simulated clock, and gives the threads of the stores real time.
+fn wait_until(cluster: &mut Cluster, condition: &str, holds: impl Fn(&mut Cluster) -> bool) {
+    until_blocking(condition, || {
+        let holds = holds(cluster);
+        (0..5).for_each(|_| cluster.step());
+        holds.then_some(())
+    });
+}
 
-    fn deliver(&mut self, messages: Vec<Message>) {
-        for message in messages {
-            self.nodes[message.to as usize - 1].step(message).unwrap();
-        }
-    }
-
-    fn settle(&mut self) {
-        loop {
-            let sent = Vec::from_iter((0..3).flat_map(|node| self.output(node)));
-            if sent.is_empty() {
-                return;
-            }
-            self.deliver(sent);
-        }
-    }
-
-    fn tick_until(&mut self, condition: &str, holds: impl Fn(&mut Self) -> bool) {
-        until_blocking(condition, || {
-            let holds = holds(self);
-            self.nodes.iter_mut().for_each(DurableNode::tick);
-            self.settle();
-            holds.then_some(())
+fn write(cluster: &mut Cluster, count: usize) {
+    for _ in 0..count {
+        wait_until(cluster, "a proposal", |cluster| {
+            let leader = cluster.leader().unwrap();
+            fits(cluster.node(leader).propose(command(256 * KIB)))
         });
     }
+}
 
-    fn write(&mut self, leader: usize, count: usize) {
-        for _ in 0..count {
-            self.tick_until("a proposal", |it| {
-                fits(it.nodes[leader].propose(vec![7; 256 << 10]))
-            });
-        }
-    }
+fn wait_for_counts(cluster: &mut Cluster, counts: [u64; 3]) {
+    wait_until(cluster, "the counts", |cluster| {
+        [1, 2, 3].map(|id| cluster.count(id)) == counts
+    });
+}
 
-    fn wait_for_counts(&mut self, counts: [usize; 3]) {
-        self.tick_until("the counts", |it| {
-            it.nodes.iter().map(|node| node.machine().0).eq(counts)
-        });
-    }
-
-    /// Leaves space for votes only, and waits until the store has noticed.
-    fn fill(&self, node: usize) {
-        let store = self.nodes[node].storage().store();
-        self.disks[node].make_room(self.disks[node].fill() - 2 * MIB);
+/// Leaves space for votes only, and waits until the stores have noticed.
+fn fill(cluster: &mut Cluster, disks: [&Disk; 3], ids: &[u64]) {
+    for &id in ids {
+        let disk = disks[id as usize - 1];
+        disk.make_room(disk.fill() - 2 * MIB);
+        let store = cluster.node(id).storage().store();
         until_blocking("a refusal", || {
             store.check_space(BulkWrite::Entries, 1).err()
         });
@@ -126,65 +75,164 @@ impl Cluster<'_> {
 
 #[test]
 fn nodes_compact_when_their_kept_entries_do_not_fit() {
-    on_cluster(|mut cluster| {
-        cluster.write(0, 400);
-        cluster.wait_for_counts([400; 3]);
+    on_cluster(|cluster, _| {
+        write(cluster, 400);
+        wait_for_counts(cluster, [400; 3]);
     });
 }
 
 #[test]
-fn full_nodes_refuse_proposals_but_elect_and_read() {
-    on_cluster(|mut cluster| {
-        cluster.write(0, 1);
-        (0..3).for_each(|node| cluster.fill(node));
-        assert!(!fits(cluster.nodes[0].propose("command")));
-        cluster.nodes[0].raw_mut().transfer_leader(2);
-        cluster.settle();
-        let read = cluster.nodes[2].read();
-        cluster.settle();
-        assert!(cluster.outcomes.contains(&(read, Outcome::Readable)));
-        assert!(!fits(cluster.nodes[1].propose("command")));
+fn full_nodes_refuse_proposals_but_elect_read_and_change_members() {
+    on_cluster(|cluster, disks| {
+        write(cluster, 1);
+        fill(cluster, disks, &[1, 2, 3]);
 
-        cluster.disks.iter().for_each(|disk| disk.make_room(0));
-        cluster.write(1, 1);
-        cluster.wait_for_counts([2; 3]);
+        // The lead does not go round in a circle.
+        assert_eq!(cluster.run(5, Load::writes(20, 100)).storage_full, 100);
+        assert_eq!(cluster.node(1).status().term, 2);
+
+        cluster.change(AddLearnerNode, 4);
+        cluster.change(RemoveNode, 4);
+        cluster.node(1).hand_over_to(2).unwrap();
+        cluster.settle();
+        let read = cluster.node(3).read();
+        cluster.settle();
+        assert_eq!(cluster.outcome(read), Some(Outcome::Readable));
+        assert!(!fits(cluster.node(2).propose("x")));
+
+        disks.iter().for_each(|disk| disk.make_room(0));
+        write(cluster, 1);
+        wait_for_counts(cluster, [2; 3]);
+    });
+}
+
+/// The leader kept its role, and refused all writes.
+#[test]
+fn full_leader_hands_over_once() {
+    on_cluster(|cluster, disks| {
+        write(cluster, 1);
+        fill(cluster, disks, &[1]);
+
+        let tally = cluster.run(20, Load::writes(20, 100));
+
+        println!("{tally:?}");
+        assert!(tally.applied >= 360 && tally.unknown == 0);
+        assert_eq!(cluster.node(2).status().term, 3);
+        assert!(cluster.node(1).status().is_disk_full);
     });
 }
 
 #[test]
-fn full_follower_drops_entries_and_snapshots_but_answers_heartbeats() {
-    on_cluster(|mut cluster| {
-        cluster.fill(2);
-        cluster.write(0, 200);
-        cluster.wait_for_counts([200, 200, 0]);
-        cluster.nodes[0].raw_mut().ping();
-        let heartbeats = cluster.output(0);
-        cluster.deliver(heartbeats);
-        assert!(!cluster.output(2).is_empty());
-        cluster.disks[2].make_room(0);
-        cluster.wait_for_counts([200; 3]);
+fn full_leader_does_not_hand_over_to_a_full_voter() {
+    on_cluster(|cluster, disks| {
+        fill(cluster, disks, &[1, 2]);
+
+        let tally = cluster.run(10, Load::writes(20, 100));
+
+        assert_eq!(tally.storage_full, 200, "{tally:?}");
+        assert_eq!(cluster.node(3).status().term, 3);
+        assert_refused(cluster.node(3).propose("x"), StorageFull, "[1, 2]");
+    });
+}
+
+/// Each heartbeat response released another message of entries, which the follower dropped.
+#[test]
+fn full_follower_gets_few_entries_and_snapshots_but_answers_heartbeats() {
+    on_cluster(|cluster, disks| {
+        fill(cluster, disks, &[3]);
+
+        // The second round compacts the leader's log.
+        for commands in [8, 192] {
+            write(cluster, commands);
+            cluster.take_traffic(3);
+            cluster.wait(10);
+
+            let traffic = cluster.take_traffic(3);
+            println!("{traffic:?}");
+            assert!(traffic.with_entries <= 10 && traffic.snapshots <= 1);
+        }
+        let follower = &cluster.node(1).status().followers[1];
+        assert!(follower.is_live && follower.is_disk_full);
+        wait_for_counts(cluster, [200, 200, 0]);
+
+        disks[2].make_room(0);
+        wait_for_counts(cluster, [200; 3]);
     });
 }
 
 #[test]
 fn refused_ready_is_kept_and_not_acknowledged() {
-    on_cluster(|mut cluster| {
-        let request = cluster.nodes[0].propose("command").unwrap();
-        let appends = cluster.output(0);
-        cluster.deliver(appends);
-        cluster.nodes[0].propose("another").unwrap();
-        (0..3).for_each(|node| cluster.fill(node));
+    on_cluster(|cluster, disks| {
+        let request = cluster.node(1).propose("x").unwrap();
+        cluster.exchange();
+        cluster.node(1).propose("x").unwrap();
+        fill(cluster, disks, &[1, 2, 3]);
         cluster.settle();
-        assert!(!fits(cluster.nodes[0].propose("a third")));
-        cluster.nodes[2].raw_mut().campaign().unwrap();
-        for node in (0..3).cycle().take(150) {
-            cluster.nodes[node].tick();
-            assert_eq!(cluster.output(node), []);
-        }
-        assert_eq!(cluster.outcomes, []);
 
-        cluster.disks.iter().for_each(|disk| disk.make_room(0));
-        cluster.wait_for_counts([2; 3]);
-        assert!(cluster.outcomes.contains(&(request, Outcome::Applied(1))));
+        assert!(!fits(cluster.node(1).propose("x")));
+        cluster.node(3).campaign();
+        for id in (1..=3).cycle().take(150) {
+            cluster.node(id).tick();
+            assert_eq!(cluster.output(id), []);
+        }
+        assert!(cluster.shared.outcomes.borrow().is_empty());
+
+        disks.iter().for_each(|disk| disk.make_room(0));
+        wait_for_counts(cluster, [2; 3]);
+        assert_eq!(cluster.outcome(request), Some(Outcome::Applied((3, 1))));
+    });
+}
+
+/// Runs a check in which node 2 joins a large state in the store, on a disk of this size.
+fn on_joining_node(disk_bytes: u64, check: impl Fn(&mut Cluster, &Disk)) {
+    run_rounds(
+        "join",
+        || Disk::tmpfs(scaled(disk_bytes)),
+        |disk, _| {
+            let mut cluster = Cluster::with(1, Setup::scaled(Place::Store, |_| scaled(400 * MIB)));
+            cluster.propose(1);
+            cluster.member(2).dir = disk.store();
+            cluster.start(2, Node::join).unwrap();
+            cluster
+                .node(1)
+                .change_members(&[(AddLearnerNode, 2)])
+                .unwrap();
+            check(&mut cluster, disk);
+        },
+    );
+}
+
+/// The file fitted, but the restore poisoned the store, which then did not open.
+#[test]
+fn snapshot_is_dropped_unless_its_restore_fits() {
+    for (disk_bytes, count) in [(1024 * MIB, 0), (1500 * MIB, 1)] {
+        on_joining_node(disk_bytes, |cluster, _| {
+            cluster.wait(1);
+
+            assert_eq!(cluster.take_traffic(2).snapshots, 1);
+            cluster.start(2, Node::restart).unwrap();
+            assert_eq!(cluster.count(2), count);
+        });
+    }
+}
+
+#[test]
+fn restore_that_loses_its_space_stops_the_node_and_is_repeated() {
+    on_joining_node(2048 * MIB, |cluster, disk| {
+        while cluster.node(2).raw().snap().is_none() {
+            cluster.node(1).tick();
+            cluster.exchange();
+        }
+        disk.make_room(disk.fill() - scaled(780 * MIB));
+
+        assert_refused(cluster.node(2).handle_readies(drop), StorageFull, "disk");
+        assert_refused(cluster.node(2).handle_readies(drop), Failed, "stopped");
+        for _ in 0..3 {
+            assert_refused(cluster.start(2, Node::restart), StorageFull, "disk");
+        }
+
+        disk.make_room(0);
+        cluster.start(2, Node::restart).unwrap();
+        assert_eq!(cluster.count(2), 1);
     });
 }

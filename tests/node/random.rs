@@ -2,91 +2,101 @@
 //! `RawNode` of `examples/embed_async.rs`.
 //!
 //! Nodes join, leave, are cut off, fill their disks, and stop between any two calls. [`History`]
-//! checks each event. After the faults, the group has to commit a command and apply it on all members.
+//! checks each event. Half of the runs have slow links. After the faults, the group has a bounded time
+//! to commit a command and apply it on all members.
 //!
 //! `RAFT_ROCKS_CLUSTER_SEEDS` is the number of runs, and `RAFT_ROCKS_SEED` the seed of the first.
 
-mod history;
-mod member;
-mod probe;
-mod running;
-
-#[path = "../../examples/embed_async.rs"]
-mod embed_async;
-
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::collections::BTreeMap;
 
 use fastrand::Rng;
 use raft::StateRole;
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft::eraftpb::{ConfState, MessageType};
 use raft_rocks::StoreOptions;
+use raft_rocks::node::Envelope;
 use raft_rocks_testkit::environment::var;
-use raft_rocks_testkit::small_files;
 
-use crate::counters::FAMILY;
-use history::{History, is_change};
-use member::{ELECTION_TICKS, Member, Shared};
+use crate::harness::counters::Place;
+use crate::harness::history::{History, is_change};
+use crate::harness::member::Member;
+use crate::harness::network::Links;
+use crate::harness::setup::{KIB, MIB, Setup, with_families};
+use crate::harness::{Cluster, TICK};
 
+const ELECTION_TICKS: usize = 6;
 const FAULT_TICKS: usize = 150;
-const RECOVERY_TICKS: usize = 50 * ELECTION_TICKS;
+/// The longest pause before a repeated snapshot is 16 election timeouts.
+const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
 /// The seeds that find the planted bugs of docs/internals/testing.md, and one with the default sizes.
 const SHORT_ROUND: [u64; 10] = [1, 4, 5, 6, 9, 10, 14, 35, 39, 49];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
+const KINDS_OF_EVENTS: usize = 17;
 
-struct Cluster {
+/// A cluster with its faults. Removed nodes keep running.
+struct Run {
+    cluster: Cluster,
     rng: Rng,
-    shared: Rc<Shared>,
-    /// All nodes that were ever created. Removed ones keep running.
-    members: BTreeMap<u64, Member>,
-    /// The nodes on one side of a partition.
-    cut_off: BTreeSet<u64>,
     has_faults: bool,
-    /// The name of a counter, which in some runs makes snapshots so large that they need a file.
-    long_name: Vec<u8>,
+    /// The length of the longest command. In some runs, its counter makes snapshots need a file.
+    long_len: usize,
 }
 
-impl Cluster {
+fn random_setup(seed: u64, rng: &mut Rng) -> Setup {
+    let mut setup = Setup::new(Place::Memory);
+    // The default sizes make each open several times slower.
+    if seed % 50 == 49 {
+        setup.options = with_families(StoreOptions::default());
+    }
+    if rng.u8(..8) == 0 {
+        setup.ballast = |_| 96 * KIB;
+    }
+
+    let config = &mut setup.config;
+    config.raft.election_tick = ELECTION_TICKS;
+    config.kept_entries = rng.choice([Some(0), Some(2), Some(8), None]).unwrap();
+    config.kept_bytes = rng.choice([0, 0, 200, config.kept_bytes]).unwrap();
+    setup
+}
+
+/// Returns links on which a large message can take most of an election timeout.
+fn slow_links(rng: &mut Rng) -> Links {
+    Links {
+        bytes_per_second: rng.choice([MIB, 4 * MIB]),
+        queue_bytes: rng.choice([64 * KIB, 256 * KIB]),
+        has_snapshot_links: rng.bool(),
+        ..Links::default()
+    }
+}
+
+impl Run {
     fn bootstrap(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
         let initial_members = Vec::from_iter(1..=rng.choice([1, 2, 3, 3, 3]).unwrap());
-        // The default sizes make each open several times slower.
-        let options = match seed % 50 {
-            49 => StoreOptions::default(),
-            _ => small_files(),
-        };
-        let shared = Shared {
-            options: options.with_column_families([FAMILY]),
-            kept_entries: rng.choice([0, 2, 8, 10_000]).unwrap(),
-            history: Rc::new(RefCell::new(History::new(&initial_members))),
-            network: RefCell::default(),
-            events: RefCell::default(),
-        };
-        let mut cluster = Cluster {
-            long_name: vec![b'x'; if rng.u8(..8) == 0 { 70_000 } else { 1 }],
+        let history = History::new(&initial_members);
+        let cluster = Cluster::empty(random_setup(seed, &mut rng), Some(history));
+        if rng.bool() {
+            cluster.network().links = slow_links(&mut rng);
+        }
+
+        let long_len = rng.choice([100, 100, 5_000, 70_000]).unwrap();
+        let mut run = Run {
+            cluster,
             rng,
-            shared: Rc::new(shared),
-            members: BTreeMap::new(),
-            cut_off: BTreeSet::new(),
             has_faults: true,
+            long_len,
         };
         for id in &initial_members {
-            cluster.create(*id, Some(&initial_members));
+            run.create(*id, Some(&initial_members));
         }
-        cluster
+        run
     }
 
     fn create(&mut self, id: u64, initial_members: Option<&[u64]>) {
-        let member = Member::create(
-            id,
-            initial_members,
-            Rc::clone(&self.shared),
-            self.rng.fork(),
-        );
-        self.members.insert(id, member);
+        self.cluster
+            .member(id)
+            .create(initial_members, self.rng.fork());
     }
 
     /// Returns true in one of `odds` calls while there are faults.
@@ -95,11 +105,11 @@ impl Cluster {
     }
 
     fn ids(&self) -> Vec<u64> {
-        self.members.keys().copied().collect()
+        self.cluster.members.keys().copied().collect()
     }
 
     fn any_member(&mut self) -> &mut Member {
-        self.rng.choice(self.members.values_mut()).unwrap()
+        self.rng.choice(self.cluster.members.values_mut()).unwrap()
     }
 
     /// Returns a node that takes itself for the leader.
@@ -110,17 +120,29 @@ impl Cluster {
                 .as_ref()
                 .is_some_and(|node| node.raw().raft.state == StateRole::Leader)
         };
-        self.rng
-            .choice(Vec::from_iter(self.members.values_mut().filter(leads)))
+        self.rng.choice(Vec::from_iter(
+            self.cluster.members.values_mut().filter(leads),
+        ))
     }
 
     fn configuration(&self) -> ConfState {
-        self.shared.history.borrow().members_at(u64::MAX).clone()
+        self.cluster.shared.history().members_at(u64::MAX).clone()
     }
 
     fn propose(&mut self, command: Vec<u8>) {
         if let Some(leader) = self.any_leader() {
             leader.input(|node| node.propose(command));
+        }
+    }
+
+    /// Proposes commands of mixed sizes that share a Ready.
+    fn propose_burst(&mut self) {
+        let lens = [1, self.long_len / 10, 1, 1];
+        if let Some(leader) = self.any_leader() {
+            leader.input(|node| {
+                lens.into_iter()
+                    .for_each(|len| node.propose(vec![b'a'; len]))
+            });
         }
     }
 
@@ -130,13 +152,13 @@ impl Cluster {
         for _ in 0..self.rng.choice([1, 1, 2]).unwrap() {
             let id = self
                 .rng
-                .u64(1..=NODES_MAX.min(self.members.len() as u64 + 1));
+                .u64(1..=NODES_MAX.min(self.cluster.members.len() as u64 + 1));
             let members = self.configuration();
             let is_member = members.voters.contains(&id) || members.learners.contains(&id);
             let add = if is_member { AddNode } else { AddLearnerNode };
             let actions = [add, add, AddNode, AddLearnerNode, RemoveNode];
             changes.push((self.rng.choice(actions).unwrap(), id));
-            if !self.members.contains_key(&id) {
+            if !self.cluster.members.contains_key(&id) {
                 self.create(id, None);
             }
         }
@@ -146,78 +168,85 @@ impl Cluster {
     }
 
     fn disturb(&mut self) {
-        let committed = self.shared.history.borrow().committed();
+        let committed = self.cluster.shared.history().committed();
         self.any_member().input(|node| node.read(committed));
         match self.rng.u32(..200) {
             0..70 => {
                 let name = self.rng.u8(b'a'..b'd');
                 self.propose(vec![name]);
             }
-            70..74 => self.propose(self.long_name.clone()),
+            70..74 => self.propose(vec![b'x'; self.long_len]),
             74..104 => self.change_members(),
             104..124 => self.any_member().stops_after = Some(self.rng.u32(..30)),
             124..128 => {
                 let ids = self.ids().into_iter();
-                self.cut_off = ids.filter(|_| self.rng.u8(..3) == 0).collect();
-                self.shared.count("partitions");
+                self.cluster.network().cut_off = ids.filter(|_| self.rng.u8(..3) == 0).collect();
+                self.cluster.shared.count("partitions");
             }
-            128..144 => self.cut_off.clear(),
+            128..144 => self.cluster.cut_off(&[]),
             144..146 => self.any_member().fill_disk(),
             146 => self.any_member().crash(),
             147..151 => {
                 let to = self.rng.u64(1..=NODES_MAX);
-                self.any_member()
-                    .input(|node| node.raw_mut().transfer_leader(to));
+                self.any_member().input(|node| node.hand_over_to(to));
             }
+            151..153 => {
+                let to = self.rng.u64(1..=NODES_MAX);
+                self.any_member().input(|node| node.report_unreachable(to));
+            }
+            153..159 => self.propose_burst(),
             _ => {}
         }
     }
 
     /// Passes its messages to a node. Faults lose, delay, repeat and reorder them.
     fn deliver(&mut self, id: u64) {
-        let network = self.shared.network.take().into_iter();
-        let (due, mut later): (Vec<_>, Vec<_>) =
-            network.partition(|m| m.to == id && !self.fault(8));
+        let arrived = self.cluster.network().receive(id);
         let mut received = Vec::new();
-        for message in due {
-            if self.fault(30) {
-                later.push(message.clone());
+        for envelope in arrived {
+            let is_delayed = self.fault(8);
+            if is_delayed || self.fault(30) {
+                self.cluster.network().put_back(envelope.clone());
             }
-            if self.cut_off.contains(&id) == self.cut_off.contains(&message.from) && !self.fault(30)
-            {
-                received.push(message);
+            if !is_delayed && !self.fault(30) {
+                received.push(envelope);
             }
         }
-        self.shared.network.replace(later);
-        let has_snapshot = received
-            .iter()
-            .any(|m| m.get_msg_type() == MessageType::MsgSnapshot);
+
+        let has_snapshot = received.iter().any(Envelope::is_snapshot);
         // Most stops would otherwise hit a heartbeat.
         let stops = (has_snapshot && self.fault(5))
             || (received
                 .iter()
-                .any(|m| m.get_msg_type() == MessageType::MsgAppend)
+                .any(|m| m.message().get_msg_type() == MessageType::MsgAppend)
                 && self.fault(30));
         let writes = if self.fault(3) {
             self.rng.usize(..2)
         } else {
             usize::MAX
         };
-        let member = self.members.get_mut(&id).unwrap();
+        let member = self.cluster.members.get_mut(&id).unwrap();
         if has_snapshot {
-            self.shared.count("snapshots");
+            self.cluster.shared.count("snapshots");
         }
         if stops {
             member.stops_after = Some(self.rng.u32(..10));
         }
+        let before = member.configuration();
         if !received.is_empty() {
             member.input(|node| received.into_iter().for_each(|m| node.step(m)));
         }
         member.handle_readies(writes);
+
+        // The next sync would hide an unsynced commit of this change.
+        let has_changed = member.running.is_some() && member.configuration() != before;
+        if has_changed && self.fault(16) {
+            self.cluster.member(id).crash();
+        }
     }
 
     fn tick(&mut self) {
-        for member in self.members.values_mut() {
+        for member in self.cluster.members.values_mut() {
             if self.rng.bool() {
                 member.start();
             }
@@ -225,16 +254,24 @@ impl Cluster {
         }
         let mut turns = self.ids().repeat(2);
         self.rng.shuffle(&mut turns);
-        turns.into_iter().for_each(|id| self.deliver(id));
+        for id in &turns {
+            self.cluster.network().now += TICK / turns.len() as u32;
+            self.deliver(*id);
+        }
     }
 
     /// Ends the faults, and waits until every member has applied a new command and ended its requests.
-    fn recover(&mut self) {
-        (self.has_faults, self.cut_off) = (false, BTreeSet::new());
-        self.members.values_mut().for_each(Member::end_faults);
-        for _ in 0..RECOVERY_TICKS {
+    /// The links stay slow. Returns the number of ticks.
+    fn recover(&mut self) -> usize {
+        self.has_faults = false;
+        self.cluster.cut_off(&[]);
+        self.cluster
+            .members
+            .values_mut()
+            .for_each(Member::end_faults);
+        for ticks in 1..=RECOVERY_TICKS {
             self.tick();
-            let history = self.shared.history.borrow();
+            let history = self.cluster.shared.history();
             let last = history.entries.values().find(|e| e.data == LAST_COMMAND);
             let last = last.map(|entry| entry.index);
             drop(history);
@@ -244,7 +281,7 @@ impl Cluster {
             };
             let members = self.configuration();
             let has_applied = |id| {
-                let node = self.members[id].running.as_ref().unwrap();
+                let node = self.cluster.members[id].running.as_ref().unwrap();
                 node.raw().raft.raft_log.applied >= last && !node.has_requests()
             };
             if members.voters_outgoing.is_empty()
@@ -254,10 +291,15 @@ impl Cluster {
                     .chain(&members.learners)
                     .all(has_applied)
             {
-                return;
+                return ticks;
             }
         }
-        for node in self.members.values().flat_map(|member| &member.running) {
+        for node in self
+            .cluster
+            .members
+            .values()
+            .flat_map(|member| &member.running)
+        {
             let raft = &node.raw().raft;
             let (members, log) = (raft.prs().conf().to_conf_state(), raft.raft_log.to_string());
             eprintln!(
@@ -269,22 +311,24 @@ impl Cluster {
     }
 }
 
-/// Runs one cluster, and returns the numbers of its events.
-fn run(seed: u64) -> BTreeMap<&'static str, u64> {
-    let mut cluster = Cluster::bootstrap(seed);
+/// Runs one cluster, and returns the numbers of its events and the ticks of its recovery.
+fn run(seed: u64) -> (BTreeMap<&'static str, u64>, usize) {
+    let mut run = Run::bootstrap(seed);
     for _ in 0..FAULT_TICKS {
-        cluster.disturb();
-        cluster.tick();
+        run.disturb();
+        run.tick();
     }
-    cluster.recover();
-    for entry in cluster.shared.history.borrow().entries.values() {
-        cluster.shared.count(if is_change(entry) {
+    let ticks = run.recover();
+
+    let shared = &run.cluster.shared;
+    for entry in shared.history().entries.values() {
+        shared.count(if is_change(entry) {
             "configuration changes"
         } else {
             "other entries"
         });
     }
-    cluster.shared.events.take()
+    (shared.events.take(), ticks)
 }
 
 #[test]
@@ -298,23 +342,25 @@ fn nodes_survive_random_faults() {
     };
     let count = seeds.len();
     let (mut totals, mut failed) = (BTreeMap::<_, u64>::new(), Vec::new());
+    let mut longest = 0;
     for seed in seeds {
-        let Ok(events) = std::panic::catch_unwind(|| run(seed)) else {
+        let Ok((events, ticks)) = std::panic::catch_unwind(|| run(seed)) else {
             eprintln!("to repeat: RAFT_ROCKS_SEED={seed} RAFT_ROCKS_CLUSTER_SEEDS=1");
             failed.push(seed);
             continue;
         };
+        longest = longest.max(ticks);
         for (event, number) in events {
             *totals.entry(event).or_default() += number;
         }
     }
     println!(
-        "{count} seeds from {first}, {} violations: {totals:?}",
+        "{count} seeds from {first}, {} violations, recovery within {longest} ticks: {totals:?}",
         failed.len()
     );
     assert!(failed.is_empty(), "seeds {failed:?}");
     assert!(
-        count < 30 || totals.len() == 16,
+        count < 30 || totals.len() == KINDS_OF_EVENTS,
         "a kind of event is missing"
     );
 }

@@ -4,15 +4,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::Receiver;
 
 use raft::RawNode;
-use raft::eraftpb::{ConfChange, ConfChangeType, Message, MessageType};
-use raft_rocks::{DurableNode, ErrorKind, Outcome, RaftMachineStorage, RequestId};
+use raft::eraftpb::{ConfChange, ConfChangeType, MessageType};
+use raft_rocks::node::{DurableNode, Envelope, Outcome, RequestId};
+use raft_rocks::{ErrorKind, RaftMachineStorage};
 
+use super::counters::{Counters, Machine};
 use super::embed_async::{self, Result, Written};
 use super::history::Request;
 use super::probe::Probe;
-use crate::counters::{Counters, Machine};
+use super::setup::CLUSTER;
 
-type Ended = Vec<(Request, Outcome<(u64, u64)>)>;
+type Ended = Vec<(RequestId, Outcome<(u64, u64)>)>;
 
 pub enum Running {
     /// A `DurableNode` with its pending requests.
@@ -31,10 +33,36 @@ impl Running {
         }
     }
 
-    pub fn raw_mut(&mut self) -> &mut RawNode<RaftMachineStorage> {
+    pub fn set_election_timeout(&mut self, ticks: usize) {
         match self {
-            Durable(node, _) => node.raw_mut(),
-            Plain(node, ..) => &mut node.raw,
+            Durable(node, _) => node.set_election_timeout(ticks).unwrap(),
+            Plain(node, ..) => node.raw.raft.set_randomized_election_timeout(ticks),
+        }
+    }
+
+    pub fn hand_over_to(&mut self, id: u64) {
+        match self {
+            Durable(node, requests) => {
+                let term = node.status().term;
+                if let Ok(request) = node.hand_over_to(id).or_else(|_| node.hand_over()) {
+                    requests.insert(request, Request::Handover { term });
+                }
+            }
+            Plain(node, ..) => node.raw.transfer_leader(id),
+        }
+    }
+
+    pub fn report_unreachable(&mut self, id: u64) {
+        match self {
+            Durable(node, _) => node.report_unreachable(id),
+            Plain(node, ..) => node.raw.report_unreachable(id),
+        }
+    }
+
+    pub fn take_request(&mut self, id: RequestId) -> Request {
+        match self {
+            Durable(_, requests) => requests.remove(&id).unwrap(),
+            Plain(..) => unreachable!("a plain node has no outcomes"),
         }
     }
 
@@ -61,15 +89,15 @@ impl Running {
         }
     }
 
-    pub fn step(&mut self, message: Message) {
+    pub fn step(&mut self, envelope: Envelope) {
         match self {
             // The next write fails too, and is checked.
             Durable(node, _) => node
-                .step(message)
+                .step(envelope)
                 .unwrap_or_else(|e| assert_eq!(e.kind(), ErrorKind::Failed, "{e}")),
             // raft-rs alone confirms reads wrongly if the network repeats messages.
-            Plain(..) if message.get_msg_type() == MessageType::MsgReadIndex => {}
-            Plain(node, ..) => drop(node.raw.step(message)),
+            Plain(..) if envelope.message().get_msg_type() == MessageType::MsgReadIndex => {}
+            Plain(node, ..) => drop(node.raw.step(envelope.into_plain())),
         }
     }
 
@@ -112,18 +140,14 @@ impl Running {
         probe: &Probe,
         writes: usize,
         kept_entries: u64,
-        send: impl Fn(Message),
+        send: impl Fn(Envelope),
     ) -> Result<Ended> {
         match self {
-            Durable(node, requests) => {
-                let ended = node.handle_readies(send)?.into_iter();
-                Ok(ended
-                    .map(|(id, outcome)| (requests.remove(&id).unwrap(), outcome))
-                    .collect())
-            }
+            Durable(node, _) => Ok(node.handle_readies(send)?),
             Plain(node, channel, ended) => {
+                let send = |message| send(Envelope::from_plain(CLUSTER, message).unwrap());
                 for written in ended.drain(..writes.min(ended.len())) {
-                    node.on_written(written)?.into_iter().for_each(&send);
+                    node.on_written(written)?.into_iter().for_each(send);
                 }
                 while node.raw.has_ready() {
                     let messages = node.submit_ready();
@@ -131,7 +155,7 @@ impl Running {
                     ended.extend(channel.iter().take(node.pending_writes - ended.len()));
                     let messages = messages?;
                     probe.stop_point(node.raw.raft.raft_log.applied);
-                    messages.into_iter().for_each(&send);
+                    messages.into_iter().for_each(send);
                 }
                 node.snapshot_and_compact(kept_entries)?;
                 Ok(Vec::new())

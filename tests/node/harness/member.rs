@@ -1,37 +1,41 @@
 //! One node with its directory, and the ways in which it stops and starts.
 
-use std::cell::RefCell;
+use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::mpsc::channel;
 
 use fastrand::Rng;
-use raft::Config;
-use raft::eraftpb::Message;
-use raft_rocks::{DurableNode, NodeConfig, RaftMachineStorage, StoreOptions};
-use raft_rocks_testkit::{fail_wal_writes, scratch};
-use tempfile::TempDir;
+use raft_rocks::RaftMachineStorage;
+use raft_rocks::node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId};
+use raft_rocks_testkit::fail_wal_writes;
 
+use super::counters::{Machine, PLACES};
 use super::embed_async::{self, Result};
 use super::history::History;
+use super::network::Network;
 use super::probe::Probe;
 use super::running::Running;
+use super::setup::Setup;
 use crate::common::{copy_live, wal_files};
-use crate::counters::{Machine, PLACES, Place};
-
-pub const ELECTION_TICKS: usize = 6;
 
 /// The parts of a cluster that all members use.
+#[derive(Default)]
 pub struct Shared {
-    pub options: StoreOptions,
-    pub kept_entries: u64,
-    pub history: Rc<RefCell<History>>,
-    pub network: RefCell<Vec<Message>>,
+    pub history: Option<Rc<RefCell<History>>>,
+    pub network: RefCell<Network>,
+    /// The outcomes of a cluster without a history.
+    pub outcomes: RefCell<BTreeMap<RequestId, Outcome<(u64, u64)>>>,
     pub events: RefCell<BTreeMap<&'static str, u64>>,
 }
 
 impl Shared {
+    pub fn history(&self) -> Ref<'_, History> {
+        self.history.as_ref().unwrap().borrow()
+    }
+
     pub fn count(&self, event: &'static str) {
         *self.events.borrow_mut().entry(event).or_default() += 1;
     }
@@ -45,7 +49,7 @@ pub struct Member {
     rng: Rng,
     /// Whether the node runs the asynchronous example. A later start may adopt its store.
     is_plain: bool,
-    place: Place,
+    pub setup: Setup,
     pub running: Option<Running>,
     checked_index: Option<u64>,
     /// The store, which can outlive its node.
@@ -53,42 +57,70 @@ pub struct Member {
     is_disk_full: bool,
     /// The number of stop points after which the node stops.
     pub stops_after: Option<u32>,
-    root: TempDir,
+    pub dir: PathBuf,
+    /// The file of external data.
+    data: PathBuf,
 }
 
 impl Member {
-    pub fn create(
-        id: u64,
-        initial_members: Option<&[u64]>,
-        shared: Rc<Shared>,
-        mut rng: Rng,
-    ) -> Self {
-        let root = scratch().unwrap();
-        let create = || {
-            RaftMachineStorage::create(root.path().join("store"), shared.options.clone()).unwrap()
-        };
-        if rng.u8(..16) == 0 {
-            create();
-            shared.count("repeated creations");
-        }
-        let (storage, is_plain) = (create(), rng.u8(..4) == 0);
-        if let Some(voters) = initial_members.filter(|_| is_plain) {
-            storage.bootstrap((voters.to_vec(), vec![]), b"{}").unwrap();
-        }
+    pub fn new(id: u64, root: &Path, setup: Setup, shared: Rc<Shared>) -> Self {
         Member {
             id,
-            initial_members: initial_members.map(Vec::from),
-            is_plain,
-            place: rng.choice(PLACES).unwrap(),
+            initial_members: None,
+            shared,
+            rng: Rng::with_seed(id),
+            is_plain: false,
+            setup,
             running: None,
             checked_index: None,
-            probe: Some(Probe::new(storage, Rc::clone(&shared.history))),
+            probe: None,
             is_disk_full: false,
             stops_after: None,
-            shared,
-            rng,
-            root,
+            dir: root.join(id.to_string()),
+            data: root.join(format!("data-{id}")),
         }
+    }
+
+    pub fn config(&self) -> NodeConfig {
+        let mut config = self.setup.config.clone();
+        config.raft.id = self.id;
+        config
+    }
+
+    pub fn machine(&self) -> Machine {
+        Machine::open(self.setup.place, self.data.clone(), self.setup.ballast)
+    }
+
+    /// Returns the configuration of a running node.
+    pub fn configuration(&self) -> Option<impl PartialEq + use<>> {
+        Some(self.running.as_ref()?.raw().raft.prs().conf().clone())
+    }
+
+    /// Takes a node that the test has started.
+    pub fn run(&mut self, node: DurableNode<Machine>) {
+        self.probe = Some(Probe::new(node.storage().clone(), None));
+        self.running = Some(Running::Durable(node.into(), BTreeMap::new()));
+    }
+
+    /// Creates the store for a random kind of node, which [`start`](Self::start) runs.
+    pub fn create(&mut self, initial_members: Option<&[u64]>, mut rng: Rng) {
+        let create = || RaftMachineStorage::create(&self.dir, self.setup.options.clone()).unwrap();
+        if rng.u8(..16) == 0 {
+            create();
+            self.shared.count("repeated creations");
+        }
+        let storage = create();
+
+        self.is_plain = rng.u8(..4) == 0;
+        if self.is_plain
+            && let Some(voters) = initial_members
+        {
+            storage.bootstrap((voters.to_vec(), vec![]), b"{}").unwrap();
+        }
+        self.initial_members = initial_members.map(Vec::from);
+        self.setup.place = rng.choice(PLACES).unwrap();
+        self.probe = Some(Probe::new(storage, self.shared.history.clone()));
+        self.rng = rng;
     }
 
     /// Starts a stopped node. It uses the open store if there is one, even after a failed write.
@@ -96,17 +128,16 @@ impl Member {
         if self.running.is_some() {
             return;
         }
-        let (id, dir) = (self.id, self.root.path().join("store"));
+        let id = self.id;
         let probe = Rc::clone(self.probe.get_or_insert_with(|| {
-            let storage = RaftMachineStorage::open(dir, self.shared.options.clone());
-            Probe::new(storage.unwrap(), Rc::clone(&self.shared.history))
+            let storage = RaftMachineStorage::open(&self.dir, self.setup.options.clone());
+            Probe::new(storage.unwrap(), self.shared.history.clone())
         }));
-        let config = Config {
-            election_tick: ELECTION_TICKS,
-            max_size_per_msg: self.rng.choice([0, 1 << 20]).unwrap(),
-            max_committed_size_per_ready: self.rng.choice([1, u64::MAX]).unwrap(),
-            ..Config::new(id)
-        };
+
+        let mut config = self.config();
+        config.raft.max_size_per_msg = self.rng.choice([0, 100_000]).unwrap();
+        config.raft.max_committed_size_per_ready = self.rng.choice([1, u64::MAX]).unwrap();
+        config.in_flight_bytes = self.rng.choice([0, 500, config.in_flight_bytes]).unwrap();
         self.is_plain &= self.rng.u8(..8) != 0;
         let mut points = self.stops_after;
         let started = probe.stoppable(&mut points, || self.start_on(&probe, config));
@@ -114,10 +145,7 @@ impl Member {
         drop(probe);
         match started {
             Some(Ok(running)) => {
-                self.shared
-                    .history
-                    .borrow()
-                    .check_start(id, running.raw().store());
+                self.shared.history().check_start(id, running.raw().store());
                 (self.running, self.checked_index) = (Some(running), None);
             }
             Some(Err(error)) => {
@@ -129,16 +157,14 @@ impl Member {
         }
     }
 
-    fn start_on(&self, probe: &Rc<Probe>, raft: Config) -> Result<Running> {
+    fn start_on(&self, probe: &Rc<Probe>, config: NodeConfig) -> Result<Running> {
         let storage = probe.storage.clone();
         if self.is_plain {
             let (sender, written) = channel();
-            let node = embed_async::Node::start(raft, storage, sender)?;
+            let node = embed_async::Node::start(config.raft, storage, sender)?;
             return Ok(Running::Plain(node.into(), written, [].into()));
         }
-        let mut config = NodeConfig::new("test", self.id);
-        (config.raft, config.kept_entries) = (raft, self.shared.kept_entries);
-        let mut machine = Machine::open(self.place, self.root.path().join("data"));
+        let mut machine = self.machine();
         let probe = Rc::clone(probe);
         machine.on_change = Box::new(move |index| probe.stop_point(index));
         let node = if storage.metadata("durable-node")?.is_some() {
@@ -162,9 +188,10 @@ impl Member {
 
     pub fn tick(&mut self) {
         // raft-rs draws the timeout without a seed.
-        let timeout = self.rng.usize(ELECTION_TICKS..2 * ELECTION_TICKS);
+        let ticks = self.setup.config.raft.election_tick;
+        let timeout = self.rng.usize(ticks..2 * ticks);
         self.input(|node| {
-            node.raw_mut().raft.set_randomized_election_timeout(timeout);
+            node.set_election_timeout(timeout);
             node.tick();
         });
     }
@@ -175,25 +202,32 @@ impl Member {
         else {
             return;
         };
-        let send = |message| {
+        let send = |envelope: Envelope| {
             probe.stop_point(0);
-            shared
-                .history
-                .borrow_mut()
-                .on_sent(self.id, &message, &probe.storage);
-            shared.network.borrow_mut().push(message);
+            if let Some(history) = &shared.history {
+                history
+                    .borrow_mut()
+                    .on_sent(self.id, envelope.message(), &probe.storage);
+            }
+            shared.network.borrow_mut().send(self.id, envelope);
         };
-        let handle = || running.handle_readies(probe, writes, shared.kept_entries, send);
+        let kept_entries = self.setup.config.kept_entries.unwrap_or(10_000);
+        let handle = || running.handle_readies(probe, writes, kept_entries, send);
         match probe.stoppable(&mut self.stops_after, handle) {
             Some(Ok(ended)) => {
+                let Some(history) = &shared.history else {
+                    return shared.outcomes.borrow_mut().extend(ended);
+                };
+
                 let applied = running.raw().raft.raft_log.applied;
                 probe.stop_point(applied);
-                let mut history = shared.history.borrow_mut();
+                let mut history = history.borrow_mut();
                 history.check_role(running.raw());
                 if self.checked_index.replace(applied) != Some(applied) {
                     history.check_state(running.raw(), running.data());
                 }
-                for (request, outcome) in ended {
+                for (id, outcome) in ended {
+                    let request = running.take_request(id);
                     shared.count(history.check_outcome(&request, &outcome, applied));
                 }
             }
@@ -232,7 +266,7 @@ impl Member {
         self.start();
     }
 
-    fn close(&mut self) {
+    pub fn close(&mut self) {
         (self.running, self.probe, self.is_disk_full) = (None, None, false);
     }
 
@@ -251,7 +285,8 @@ impl Member {
         let Some(probe) = self.probe.take() else {
             return;
         };
-        let [dir, image] = ["store", "image"].map(|name| self.root.path().join(name));
+        let dir = self.dir.clone();
+        let image = dir.with_extension("image");
         copy_live(probe.storage.store(), &dir, &image);
         let ((synced_wal, synced), wal) = (probe.synced(), wal_files(&image).pop().unwrap());
         let len = wal.metadata().unwrap().len();

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType};
 use raft::storage::MemStorage;
 use raft::{Config, RawNode, StateRole};
-use raft_rocks::{Outcome, RaftMachineStorage, RaftMessage};
+use raft_rocks::node::Outcome;
+use raft_rocks::{RaftMachineStorage, RaftMessage};
 
-use crate::counters::Counters;
+use super::counters::Counters;
 
 #[derive(Debug)]
 pub enum Request {
@@ -18,6 +19,9 @@ pub enum Request {
     /// `committed` is the last entry that any node knew to be committed at the start of the read.
     Read {
         committed: u64,
+    },
+    Handover {
+        term: u64,
     },
 }
 
@@ -195,7 +199,7 @@ impl History {
         outcome: &Outcome<(u64, u64)>,
         applied: u64,
     ) -> &'static str {
-        use Request::{Proposal, Read};
+        use Request::{Handover, Proposal, Read};
         let (is_true, kind) = match (request, outcome) {
             (Read { committed }, Outcome::Readable) => (applied >= *committed, "reads"),
             (Read { .. }, Outcome::Dropped) => (true, "dropped reads"),
@@ -204,14 +208,24 @@ impl History {
                 let count = self.counters_at(*index)[str::from_utf8(&entry.data).unwrap()];
                 (entry.term == *term && *output == (*index, count), "results")
             }
-            (Proposal { index, term }, Outcome::MembersChanged) => (
-                self.entries[index].term == *term && self.configurations.contains_key(index),
-                "results",
-            ),
-            (Proposal { index, term }, Outcome::Dropped) => {
-                (self.entries[index].term != *term, "dropped proposals")
+            (Proposal { index, term }, Outcome::MembersChanged) => {
+                let mut since = self.configurations.range(*index..=applied);
+                let is_complete = since.any(|(_, members)| members.voters_outgoing.is_empty());
+                let is_applied =
+                    self.entries[index].term == *term && self.configurations.contains_key(index);
+                (is_applied && is_complete, "results")
             }
-            (Proposal { .. }, Outcome::Unknown) => (true, "unknown outcomes"),
+            (Proposal { index, term }, Outcome::Dropped) => {
+                let is_replaced = match self.entries.get(index) {
+                    Some(entry) => entry.term != *term,
+                    None => self.entries[&applied].term > *term,
+                };
+                (is_replaced, "dropped proposals")
+            }
+            (Handover { term }, Outcome::HandedOver) => {
+                (self.entries[&applied].term > *term, "handovers")
+            }
+            (Proposal { .. } | Handover { .. }, Outcome::Unknown) => (true, "unknown outcomes"),
             _ => (false, ""),
         };
         assert!(is_true, "{request:?} ends as {outcome:?} at {applied}");

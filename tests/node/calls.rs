@@ -1,174 +1,46 @@
-//! The starts, refusals and outcomes of `DurableNode`. `plain_cluster` tests it with random faults.
+//! The starts, refusals and outcomes of single calls.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::mpsc::channel;
 
 use raft::ReadOnlyOption;
-use raft::eraftpb::ConfChangeType::{self, AddLearnerNode, AddNode, RemoveNode};
+use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks::ErrorKind::{
     AlreadyExists, Busy, Corruption, Failed, InvalidInput, NotFound, NotLeader,
 };
-use raft_rocks::{
-    DataLocation, DurableNode, NodeConfig, Outcome, RaftMachineStorage, RequestId, SnapshotPayload,
-    StoreOptions,
-};
-use raft_rocks_testkit::{fail_wal_writes, scratch, small_files};
-use tempfile::TempDir;
+use raft_rocks::node::{DataLocation, Envelope, NodeConfig, Outcome};
+use raft_rocks::{RaftMachineStorage, RaftStore, SnapshotPayload};
+use raft_rocks_testkit::{fail_wal_writes, small_files};
 
-use crate::common::{entry, hard_state};
-use crate::counters::{FAMILY, Machine, PLACES, Place};
-use crate::defaults::assert_refused;
-use crate::logging::warnings;
-
-type Node = DurableNode<Machine>;
-
-fn options() -> StoreOptions {
-    small_files().with_column_families([FAMILY])
-}
+use crate::common::logging::warnings;
+use crate::common::{assert_refused, entry, hard_state};
+use crate::harness::counters::{Machine, PLACES, Place};
+use crate::harness::setup::CLUSTER;
+use crate::harness::{Cluster, Node};
 
 fn config(id: u64) -> NodeConfig {
-    NodeConfig::new("test", id)
-}
-
-struct Cluster {
-    nodes: BTreeMap<u64, Node>,
-    outcomes: BTreeMap<RequestId, Outcome<(u64, u64)>>,
-    /// The nodes that neither send nor receive.
-    isolated: Vec<u64>,
-    delivered: Vec<Message>,
-    /// `Some` counts the snapshots in place of delivering them.
-    lost_snapshots: Option<usize>,
-    place: Place,
-    root: TempDir,
+    NodeConfig::new(CLUSTER, id)
 }
 
 impl Cluster {
-    /// Starts the nodes from 1 to `voters`, and makes the first one the leader.
-    fn new(voters: u64, place: Place) -> Self {
-        let (nodes, outcomes, isolated, delivered) = Default::default();
-        let root = scratch().unwrap();
-        let mut cluster = Cluster {
-            nodes,
-            outcomes,
-            isolated,
-            delivered,
-            lost_snapshots: None,
-            place,
-            root,
-        };
-        let voters = Vec::from_iter(1..=voters);
-        for id in &voters {
-            cluster
-                .start(*id, |s, c, m| Node::bootstrap(s, c, m, &voters))
-                .unwrap();
-        }
-        if let Some(first) = cluster.nodes.get_mut(&1) {
-            first.raw_mut().campaign().unwrap();
-        }
-        cluster.settle();
-        cluster
-    }
-
-    fn storage(&self, id: u64) -> RaftMachineStorage {
-        RaftMachineStorage::open_or_create(self.root.path().join(id.to_string()), options())
-            .unwrap()
-    }
-
-    fn start(
-        &mut self,
-        id: u64,
-        start: impl FnOnce(RaftMachineStorage, NodeConfig, Machine) -> raft_rocks::Result<Node>,
-    ) -> raft_rocks::Result<()> {
-        self.nodes.remove(&id);
-        let machine = Machine::open(self.place, self.root.path().join(format!("data-{id}")));
-        let storage = self.storage(id);
-        let sequence = || storage.store().raw_database().latest_sequence_number();
-        let before = sequence();
-        let started = start(storage.clone(), config(id), machine);
-        let node =
-            started.inspect_err(|e| assert_eq!(sequence(), before, "written before: {e}"))?;
-        self.nodes.insert(id, node);
-        Ok(())
-    }
-
     fn keep_entries(&mut self, count: u64) {
-        let mut config = config(1);
-        config.kept_entries = count;
-        self.start(1, |s, _, m| Node::restart(s, config, m))
-            .unwrap();
+        self.setup.config.kept_entries = Some(count);
+        self.start(1, Node::restart).unwrap();
     }
 
     /// Returns a heartbeat of a leader.
-    fn heartbeat(&mut self, from: u64, to: u64) -> Message {
-        let mut sent = Vec::new();
-        self.node(from).raw_mut().ping();
-        self.node(from).handle_readies(|m| sent.push(m)).unwrap();
-        sent.retain(|m| m.to == to && m.get_msg_type() == MessageType::MsgHeartbeat);
+    fn heartbeat(&mut self, from: u64, to: u64) -> Envelope {
+        (0..2).for_each(|_| self.node(from).tick());
+        let mut sent = self.output(from);
+        sent.retain(|m| m.to() == to && m.message().get_msg_type() == MessageType::MsgHeartbeat);
         sent.remove(0)
-    }
-
-    fn lose_store(&mut self, id: u64) {
-        self.nodes.remove(&id);
-        fs::remove_dir_all(self.root.path().join(id.to_string())).unwrap();
-    }
-
-    fn node(&mut self, id: u64) -> &mut Node {
-        self.nodes.get_mut(&id).unwrap()
-    }
-
-    fn count(&self, id: u64) -> u64 {
-        let node = &self.nodes[&id];
-        node.machine()
-            .read(&node.storage().store().database())
-            .values()
-            .sum()
-    }
-
-    fn settle(&mut self) {
-        loop {
-            let mut sent = Vec::new();
-            for node in self.nodes.values_mut() {
-                self.outcomes
-                    .extend(node.handle_readies(|m| sent.push(m)).unwrap());
-            }
-            let is_connected = |id| self.nodes.contains_key(&id) && !self.isolated.contains(&id);
-            sent.retain(|m| is_connected(m.from) && is_connected(m.to));
-            if let Some(lost) = &mut self.lost_snapshots {
-                *lost += sent.extract_if(.., |m| m.has_snapshot()).count();
-            }
-            if sent.is_empty() {
-                return;
-            }
-            self.delivered.extend(sent.clone());
-            sent.into_iter()
-                .for_each(|m| self.node(m.to).step(m).unwrap());
-        }
-    }
-
-    fn tick(&mut self, ids: &[u64], ticks: usize) {
-        for id in ids.repeat(ticks) {
-            self.node(id).tick();
-            self.settle();
-        }
-    }
-
-    fn propose(&mut self, id: u64) -> RequestId {
-        let request = self.node(id).propose("x").unwrap();
-        self.settle();
-        request
-    }
-
-    fn change(&mut self, action: ConfChangeType, id: u64) {
-        let request = self.node(1).change_members(&[(action, id)]).unwrap();
-        self.tick(&[1], 10);
-        assert_eq!(self.outcomes[&request], Outcome::MembersChanged);
     }
 
     /// Lets the other two of three nodes elect a leader while node 1 is paused, and returns it.
     fn replace_leader(&mut self) -> u64 {
-        self.isolated = vec![1];
+        self.cut_off(&[1]);
         self.tick(&[2, 3], 100);
         self.node(2).leader().unwrap()
     }
@@ -205,7 +77,7 @@ fn node_starts_only_on_its_own_store() {
     let of_other = |s, _, m| Node::restart(s, NodeConfig::new("other", 1), m);
     assert_refused(cluster.start(1, of_other), InvalidInput, "cluster \"test\"");
     let root = cluster.root.path();
-    raft_rocks::RaftStore::restore(root.join("1"), root.join("2")).unwrap();
+    RaftStore::restore(root.join("1"), root.join("2")).unwrap();
     let restart = |s, _, m| Node::restart(s, config(1), m);
     let adopt = |s, _, m| Node::adopt(s, config(1), m);
     assert_refused(cluster.start(2, restart), InvalidInput, "restored copy");
@@ -231,7 +103,7 @@ fn start_refuses_invalid_and_unsafe_options() {
             name,
         );
     }
-    let options = options().with_snapshot_payload(SnapshotPayload::Reference);
+    let options = small_files().with_snapshot_payload(SnapshotPayload::Reference);
     let storage = RaftMachineStorage::create(cluster.root.path().join("2"), options).unwrap();
     let started = cluster.start(1, |_, c, m| Node::join(storage, c, m));
     assert_refused(started, InvalidInput, "snapshot_payload");
@@ -250,7 +122,7 @@ fn start_refuses_external_data_that_is_lost_or_belongs_to_another_log() {
         InvalidInput,
         "the log ends at 0",
     );
-    cluster.place = Place::Store;
+    cluster.setup.place = Place::Store;
     assert_refused(cluster.start(1, Node::restart), InvalidInput, "no snapshot");
 }
 
@@ -319,7 +191,7 @@ fn restart_keeps_data_and_promotion_with_and_without_a_compaction() {
         });
         assert_eq!(lines, [""; 0]);
         assert_eq!(cluster.node(1).storage().log_range().is_empty(), kept == 0);
-        cluster.isolated = vec![1];
+        cluster.cut_off(&[1]);
         cluster.start(1, Node::restart).unwrap();
         cluster.tick(&[1], 100);
         assert_refused(cluster.node(1).propose("x"), NotLeader, "election");
@@ -328,8 +200,9 @@ fn restart_keeps_data_and_promotion_with_and_without_a_compaction() {
 }
 
 #[test]
-fn default_node_compacts_its_log() {
+fn limit_of_entries_compacts_a_small_log() {
     let mut cluster = Cluster::new(1, Place::Memory);
+    cluster.keep_entries(10_000);
     for _ in 0..20_000 {
         cluster.node(1).propose("x").unwrap();
     }
@@ -346,7 +219,7 @@ fn invalid_requests_are_refused_before_they_reach_the_log() {
     assert_refused(cluster.node(2).propose("x"), NotLeader, "node 1");
     let leader = cluster.node(1);
     assert_refused(leader.propose(""), InvalidInput, "empty");
-    assert_refused(leader.step(Message::default()), InvalidInput, "addresses");
+    assert_refused(leader.set_election_timeout(40), InvalidInput, "20..40");
     for (changes, kind, advice) in [
         (&[][..], InvalidInput, "empty"),
         (&[(AddLearnerNode, 0)], InvalidInput, "id 0"),
@@ -392,16 +265,34 @@ fn change_that_exceeds_the_uncommitted_size_does_not_block_the_next() {
 fn proposals_of_a_deposed_leader_are_dropped_or_unknown() {
     let mut cluster = Cluster::new(3, Place::Memory);
     let leader = cluster.replace_leader();
-    let requests = [leader, 1, 1, 1].map(|id| cluster.propose(id));
-    cluster.isolated.clear();
-    cluster.tick(&[leader, 1], 80);
-    let expected = [
-        Outcome::Applied((4, 1)),
-        Outcome::Dropped,
-        Outcome::Dropped,
-        Outcome::Unknown,
-    ];
-    assert_eq!(requests.map(|id| cluster.outcomes[&id].clone()), expected);
+    let early = cluster.propose(1);
+    cluster.tick(&[1], 10);
+    let late = [1, 1].map(|id| cluster.propose(id));
+    cluster.tick(&[1], 70);
+    assert_eq!(cluster.outcome(early), Some(Outcome::Unknown));
+
+    cluster.cut_off(&[]);
+    cluster.tick(&[leader], 4);
+    for request in late {
+        assert_eq!(cluster.outcome(request), Some(Outcome::Dropped));
+    }
+}
+
+#[test]
+fn proposal_that_a_snapshot_contains_is_not_dropped() {
+    let mut cluster = Cluster::new(0, Place::Memory);
+    cluster.setup.config.kept_entries = Some(0);
+    cluster.bootstrap(3);
+    let request = cluster.node(1).propose("x").unwrap();
+    cluster.exchange();
+    let leader = cluster.replace_leader();
+
+    cluster.cut_off(&[]);
+    cluster.tick(&[leader], 4);
+    cluster.propose(leader);
+
+    assert_eq!(cluster.count(1), 2);
+    assert_eq!(cluster.outcome(request), Some(Outcome::Unknown));
 }
 
 /// raft-rs takes the responses for a follower's question as those for a later copy of it, and then
@@ -409,33 +300,34 @@ fn proposals_of_a_deposed_leader_are_dropped_or_unknown() {
 #[test]
 fn repeated_messages_confirm_no_later_read() {
     let mut cluster = Cluster::new(3, Place::Memory);
-    cluster.delivered.clear();
+    let (copy, sent) = channel();
+    cluster.lose(move |envelope| copy.send(envelope.clone()).is_err());
     let first = cluster.node(2).read();
     cluster.settle();
-    assert_eq!(cluster.outcomes[&first], Outcome::Readable);
-    let copies = cluster.delivered.clone();
+    assert_eq!(cluster.outcome(first), Some(Outcome::Readable));
+    let copies = Vec::from_iter(sent.try_iter());
     // The answer also reaches a later start of the follower, whose numbers begin again.
-    cluster.isolated = vec![1, 2];
+    cluster.lose(|_| true);
     cluster.start(2, Node::restart).unwrap();
     let reads = [1, 2].map(|id| cluster.node(id).read());
     cluster.settle();
     for copy in copies {
-        cluster.node(copy.to).step(copy).unwrap();
+        cluster.node(copy.to()).step(copy).unwrap();
     }
     cluster.tick(&[1, 2], 80);
     for read in reads {
-        assert_eq!(cluster.outcomes[&read], Outcome::Dropped);
+        assert_eq!(cluster.outcome(read), Some(Outcome::Dropped));
     }
 }
 
 #[test]
 fn empty_store_under_an_old_id_does_not_vote_and_stops_at_a_heartbeat() {
     let mut cluster = Cluster::new(3, Place::Memory);
-    cluster.isolated = vec![3];
+    cluster.cut_off(&[3]);
     cluster.propose(1);
     cluster.lose_store(2);
     cluster.start(2, Node::join).unwrap();
-    cluster.isolated = vec![1];
+    cluster.cut_off(&[1]);
     cluster.tick(&[2, 3], 100);
     assert_eq!(cluster.node(3).leader(), None);
 
@@ -475,7 +367,10 @@ fn sole_voter_does_not_campaign_before_it_has_written_received_entries() {
     message.entries.push(entry(3, 3, "x"));
     for kind in [MessageType::MsgAppend, MessageType::MsgTimeoutNow] {
         message.set_msg_type(kind);
-        cluster.node(1).step(message.clone()).unwrap();
+        cluster
+            .node(1)
+            .step(Envelope::from_plain(CLUSTER, message.clone()).unwrap())
+            .unwrap();
     }
     (0..40).for_each(|_| cluster.node(1).tick());
     cluster.tick(&[1], 41);
@@ -522,7 +417,7 @@ fn messages_of_another_cluster_or_bootstrap_are_refused() {
 #[test]
 fn change_that_would_lose_the_majority_is_refused() {
     let mut cluster = Cluster::new(3, Place::Memory);
-    cluster.isolated = vec![3];
+    cluster.cut_off(&[3]);
     cluster.tick(&[1], 20);
     assert_refused(
         cluster.node(1).change_members(&[(RemoveNode, 2)]),
@@ -530,17 +425,6 @@ fn change_that_would_lose_the_majority_is_refused() {
         "majority",
     );
     cluster.change(RemoveNode, 3);
-}
-
-/// The leader sent it again with each round of heartbeats, and each read begins one.
-#[test]
-fn lost_snapshot_is_repeated_once_per_election_timeout() {
-    let mut cluster = Cluster::new(1, Place::Memory);
-    cluster.start(2, Node::join).unwrap();
-    cluster.lost_snapshots = Some(0);
-    cluster.change(AddLearnerNode, 2);
-    cluster.tick(&[1], 40);
-    assert_eq!(cluster.lost_snapshots, Some(3));
 }
 
 /// The caller went on after the panic, as after one in a tokio task. The follower then skipped the
@@ -630,12 +514,12 @@ fn change_of_the_store_is_refused_unless_the_data_is_located_there() {
 #[test]
 fn repeated_bootstrap_elects_no_lagging_member() {
     let mut cluster = Cluster::new(3, Place::Memory);
-    cluster.isolated = vec![3];
+    cluster.cut_off(&[3]);
     for _ in 0..10 {
         cluster.propose(1);
     }
-    cluster.nodes.remove(&1);
-    cluster.isolated.clear();
+    cluster.stop(1);
+    cluster.cut_off(&[]);
 
     cluster.lose_store(2);
     cluster
@@ -659,7 +543,7 @@ fn change_does_not_count_on_a_voter_without_entries() {
             .start(id, |s, c, m| Node::bootstrap(s, c, m, &[1, 2, 3]))
             .unwrap();
     }
-    cluster.isolated = vec![3];
+    cluster.cut_off(&[3]);
     cluster.tick(&[1], 40);
 
     // Node 3 responds to a heartbeat, but gets no entries.
@@ -675,7 +559,7 @@ fn change_does_not_count_on_a_voter_without_entries() {
     let changed = cluster.node(1).change_members(&[(RemoveNode, 2)]);
     assert_refused(changed, Busy, "acknowledged an entry");
 
-    cluster.isolated.clear();
-    cluster.settle();
+    cluster.cut_off(&[]);
+    cluster.tick(&[1], 4);
     cluster.change(RemoveNode, 2);
 }

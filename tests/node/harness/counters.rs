@@ -1,12 +1,20 @@
 //! A state machine of counters, with its data in any location.
+//!
+//! A snapshot is a line of JSON, and ballast that gives the state its size. In the store, a restore
+//! writes this ballast as rows.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
 
-use raft_rocks::{Context, DataLocation, DatabaseReader, MachineResult, StateMachine};
+use raft_rocks::DatabaseReader;
+use raft_rocks::node::{Context, DataLocation, MachineResult, StateMachine};
 
 pub const FAMILY: &str = "counters";
+pub const BALLAST_FAMILY: &str = "ballast";
+pub const ROW_BYTES: u64 = 16 << 10;
 pub const PLACES: [Place; 4] = [
     Place::Memory,
     Place::Store,
@@ -14,7 +22,7 @@ pub const PLACES: [Place; 4] = [
     Place::UnsyncedFile,
 ];
 
-/// A command is the name of a counter, and adds 1 to it.
+/// A command is the name of a counter, and adds 1 to it. A space and padding may follow.
 pub type Counters = BTreeMap<String, u64>;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -33,6 +41,10 @@ pub struct Machine {
     /// The index of the last command or snapshot.
     pub index: u64,
     counters: Counters,
+    ballast: fn(u64) -> u64,
+    /// The ballast in all snapshots since the start.
+    pub snapshot_bytes: Cell<u64>,
+    pub restores: u32,
     /// Replaces the location that fits the place.
     pub wrong_location: Option<DataLocation>,
     /// Runs before and after each change, with its index.
@@ -40,7 +52,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    pub fn open(place: Place, file: PathBuf) -> Self {
+    pub fn open(place: Place, file: PathBuf, ballast: fn(u64) -> u64) -> Self {
         let saved = fs::read(&file).map(|bytes| serde_json::from_slice(&bytes).unwrap());
         let (index, counters) = saved.unwrap_or_default();
         Machine {
@@ -48,6 +60,9 @@ impl Machine {
             file,
             index,
             counters,
+            ballast,
+            snapshot_bytes: Cell::new(0),
+            restores: 0,
             wrong_location: None,
             on_change: Box::new(drop),
         }
@@ -60,6 +75,30 @@ impl Machine {
         let rows = database.scan(FAMILY, ..).unwrap().map(Result::unwrap);
         rows.map(|(name, count)| (String::from_utf8(name.into()).unwrap(), decode(&count)))
             .collect()
+    }
+
+    /// Writes the counters last, so that an incomplete restore lacks them.
+    fn restore_rows(
+        &mut self,
+        ballast: &mut impl Read,
+        context: &mut Context,
+    ) -> MachineResult<()> {
+        for name in self.read(context.stored()?).into_keys() {
+            context.delete(FAMILY, name);
+        }
+
+        let mut noise = vec![0; ROW_BYTES as usize];
+        fastrand::fill(&mut noise);
+        let mut row = noise.clone();
+        for key in (0_u64..).take_while(|_| ballast.read_exact(&mut row).is_ok()) {
+            context.put(BALLAST_FAMILY, key.to_be_bytes(), noise.clone());
+            (self.on_change)(context.index());
+        }
+
+        for (name, count) in std::mem::take(&mut self.counters) {
+            context.put(FAMILY, name, count.to_be_bytes());
+        }
+        Ok(())
     }
 
     fn changed(&mut self, index: u64, syncs: bool) {
@@ -87,7 +126,7 @@ impl StateMachine for Machine {
     type Output = (u64, u64);
 
     fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<(u64, u64)> {
-        let name = str::from_utf8(command)?;
+        let name = str::from_utf8(command.split(|byte| *byte == b' ').next().unwrap())?;
         let count = if self.place == Place::Store {
             let count = context.get(FAMILY, name)?.as_deref().map_or(0, decode);
             context.put(FAMILY, name, (count + 1).to_be_bytes());
@@ -100,20 +139,31 @@ impl StateMachine for Machine {
         Ok((self.index, count))
     }
 
-    fn snapshot(&self, context: &Context) -> MachineResult<Vec<u8>> {
-        Ok(serde_json::to_vec(&self.read(&context.stored()))?)
+    fn snapshot(&self, out: &mut dyn Write, context: &Context) -> MachineResult<()> {
+        let counters = self.read(context.stored()?);
+        writeln!(out, "{}", serde_json::to_string(&counters)?)?;
+
+        // A plain node takes the ballast for white space.
+        let ballast = (self.ballast)(counters.values().sum());
+        for _ in 0..ballast / ROW_BYTES {
+            out.write_all(&[b' '; ROW_BYTES as usize])?;
+        }
+        self.snapshot_bytes.update(|bytes| bytes + ballast);
+        Ok(())
     }
 
-    fn restore(&mut self, snapshot: &[u8], context: &mut Context) -> MachineResult<()> {
-        self.counters = serde_json::from_slice(snapshot)?;
+    fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context) -> MachineResult<()> {
+        let mut snapshot = BufReader::new(snapshot);
+        let mut line = String::new();
+        snapshot.read_line(&mut line)?;
+        self.counters = serde_json::from_str(&line)?;
+
         if self.place == Place::Store {
-            for name in self.read(&context.stored()).into_keys() {
-                context.delete(FAMILY, name);
-            }
-            for (name, count) in std::mem::take(&mut self.counters) {
-                context.put(FAMILY, name, count.to_be_bytes());
-            }
+            self.restore_rows(&mut snapshot, context)?;
         }
+        std::io::copy(&mut snapshot, &mut std::io::sink())?;
+
+        self.restores += 1;
         self.changed(context.index(), false);
         Ok(())
     }

@@ -8,8 +8,7 @@ use std::rc::Rc;
 use raft_rocks::RaftMachineStorage;
 
 use super::history::History;
-use crate::common::{sync_marker_file, wal_files_in};
-use crate::logging;
+use crate::common::{logging, sync_marker_file, wal_files_in};
 
 /// The content of the sync marker, and the newest WAL with its length after the sync that it records.
 type Synced = (Vec<u8>, PathBuf, u64);
@@ -17,10 +16,10 @@ type Synced = (Vec<u8>, PathBuf, u64);
 struct Stopped;
 
 /// An open store. Its node passes a stop point at each message, at each change of its data, and at
-/// each log line of `DurableNode`, which separate its writes.
+/// each log line of `DurableNode`, which separate its writes. Without a history, it has no such points.
 pub struct Probe {
     pub storage: RaftMachineStorage,
-    history: Rc<RefCell<History>>,
+    history: Option<Rc<RefCell<History>>>,
     /// The last entry that the history has got from this store.
     reported: Cell<u64>,
     synced: Cell<Option<Synced>>,
@@ -29,7 +28,7 @@ pub struct Probe {
 }
 
 impl Probe {
-    pub fn new(storage: RaftMachineStorage, history: Rc<RefCell<History>>) -> Rc<Self> {
+    pub fn new(storage: RaftMachineStorage, history: Option<Rc<RefCell<History>>>) -> Rc<Self> {
         let (reported, synced, points_left) = Default::default();
         Rc::new(Probe {
             storage,
@@ -46,9 +45,13 @@ impl Probe {
         points: &mut Option<u32>,
         calls: impl FnOnce() -> T,
     ) -> Option<T> {
+        if self.history.is_none() {
+            return Some(calls());
+        }
+
         let probe = Rc::downgrade(self);
         logging::listen(move |record| {
-            if ["raft_rocks::node", "raft_rocks::node::compaction"].contains(&record.target()) {
+            if ["raft_rocks::node::ready", "raft_rocks::node::state"].contains(&record.target()) {
                 probe.upgrade().unwrap().stop_point(0);
             }
         });
@@ -63,13 +66,17 @@ impl Probe {
 
     /// Reports the entries up to `committed` or the stored commit index, and may stop the node.
     pub fn stop_point(&self, committed: u64) {
+        let Some(history) = &self.history else {
+            return;
+        };
+
         // The previous call may have synced, and the next one may append to the WAL.
         self.synced();
         let first = self.storage.log_range().start.max(self.reported.get() + 1);
         let last = committed.max(self.storage.hard_state().commit);
         if first <= last {
             for entry in self.storage.read_entries(first..last + 1, None).unwrap() {
-                self.history.borrow_mut().on_committed(&entry);
+                history.borrow_mut().on_committed(&entry);
             }
             self.reported.set(last);
         }

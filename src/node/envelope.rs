@@ -1,0 +1,213 @@
+//! The messages between nodes, and their encoding. Pure.
+//!
+//! ```text
+//! | version: 1 | free space: 1 | cluster: 8 | origin: 4 | Raft message | CRC-32C of the rest: 4 |
+//! ```
+//!
+//! Integers are big-endian. The checksum is necessary because many prefixes of a Raft message are
+//! valid messages too.
+
+use std::fmt;
+
+use raft::INVALID_ID;
+use raft::eraftpb::{Entry, Message, MessageType};
+
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Result};
+use crate::format::crc;
+use crate::format::messages::{RaftMessage, append_message};
+use crate::log::batch::check_members;
+
+const VERSION: u8 = 1;
+const FRAMING_LEN: usize = 18;
+/// The most data in a snapshot. The codec `protobuf` counts a message's bytes in 32 bits.
+const SNAPSHOT_LEN_MAX: usize = u32::MAX as usize - (1 << 20);
+
+/// The writes for which a node has disk space, in ascending order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SpaceFor {
+    Votes = 0,
+    /// The node can follow.
+    Entries = 1,
+    /// The node can also lead.
+    #[default]
+    Proposals = 2,
+}
+
+/// Identifies a group in its messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ClusterId {
+    /// A hash of the name.
+    pub name: u64,
+    /// Distinguishes groups of the same name; 0 if the sender does not know it.
+    pub origin: u32,
+}
+
+impl ClusterId {
+    pub(super) fn new(name: &str, origin: u32) -> Self {
+        let name = xxhash_rust::xxh3::xxh3_64(name.as_bytes());
+        ClusterId { name, origin }
+    }
+}
+
+/// A message from one [`DurableNode`](super::DurableNode) to another: a Raft message, the sender's
+/// cluster, and whether the sender has disk space.
+///
+/// An envelope protects against mistakes and corruption. It does not authenticate its sender.
+#[derive(Clone, PartialEq)]
+pub struct Envelope {
+    pub(super) cluster: ClusterId,
+    pub(super) space: SpaceFor,
+    pub(super) message: Message,
+}
+
+impl Envelope {
+    /// Returns the id of the receiver.
+    pub fn to(&self) -> u64 {
+        self.message.to
+    }
+
+    /// Returns whether the envelope holds a snapshot, and so is as large as the whole state.
+    pub fn is_snapshot(&self) -> bool {
+        self.message.get_msg_type() == MessageType::MsgSnapshot
+    }
+
+    /// Returns the Raft message.
+    pub fn message(&self) -> &Message {
+        &self.message
+    }
+
+    /// Returns the Raft message, for a member that is a plain `RawNode`.
+    pub fn into_plain(self) -> Message {
+        self.message
+    }
+
+    /// Wraps the message of a plain `RawNode`, which the caller knows to be a member of `cluster`.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`]: no `RawNode` sends such a message.
+    pub fn from_plain(cluster: &str, message: Message) -> Result<Self> {
+        check(&message)?;
+        Ok(Envelope {
+            cluster: ClusterId::new(cluster, 0),
+            space: SpaceFor::default(),
+            message,
+        })
+    }
+
+    /// Encodes the envelope. Nodes with either codec of raft-rs can decode it.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`]: it holds a snapshot of about 4 GiB or more.
+    pub fn to_bytes(&self) -> Result<Vec<u8>> {
+        let too_large = || Error::invalid("envelope", "it exceeds 4 GiB; keep the state smaller");
+        if self.is_snapshot() && self.message.get_snapshot().data.len() > SNAPSHOT_LEN_MAX {
+            return Err(too_large());
+        }
+
+        let mut bytes = Vec::with_capacity(FRAMING_LEN + self.message.size() as usize);
+        bytes.extend([VERSION, self.space as u8]);
+        bytes.extend(self.cluster.name.to_be_bytes());
+        bytes.extend(self.cluster.origin.to_be_bytes());
+        append_message(&self.message, &mut bytes).map_err(|_| too_large())?;
+
+        let checksum = crc::append(0, &bytes);
+        bytes.extend(checksum.to_be_bytes());
+        Ok(bytes)
+    }
+
+    /// Decodes the result of [`to_bytes`](Self::to_bytes).
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`]: the bytes are truncated, altered, or of an unknown version.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self> {
+        let too_short = || malformed("it is too short");
+        let (body, checksum) = bytes.split_last_chunk().ok_or_else(too_short)?;
+        if crc::append(0, body) != u32::from_be_bytes(*checksum) {
+            return Err(malformed("its checksum is wrong"));
+        }
+
+        let ([version, space], rest) = body.split_first_chunk().ok_or_else(too_short)?;
+        if *version != VERSION {
+            let reason = format!("it has the version {version}, not {VERSION}; upgrade this node");
+            return Err(Error::invalid("envelope", reason));
+        }
+        let space = match space {
+            0 => SpaceFor::Votes,
+            1 => SpaceFor::Entries,
+            2 => SpaceFor::Proposals,
+            _ => return Err(malformed("its header is invalid")),
+        };
+
+        let (name, rest) = rest.split_first_chunk().ok_or_else(too_short)?;
+        let (origin, rest) = rest.split_first_chunk().ok_or_else(too_short)?;
+        let cluster = ClusterId {
+            name: u64::from_be_bytes(*name),
+            origin: u32::from_be_bytes(*origin),
+        };
+
+        let message = Message::from_bytes(rest).map_err(|e| malformed(&e.to_string()))?;
+        check(&message)?;
+        Ok(Envelope {
+            cluster,
+            space,
+            message,
+        })
+    }
+}
+
+/// Refuses a message that no node sends in any state. raft-rs trusts its peers to send none.
+fn check(message: &Message) -> Result<()> {
+    use MessageType::*;
+
+    let kind = message.get_msg_type();
+    let is_valid = match kind {
+        MsgHup | MsgBeat | MsgUnreachable | MsgSnapStatus | MsgCheckQuorum => false,
+        MsgPropose | MsgReadIndex => message.term == 0 && !message.entries.is_empty(),
+        MsgAppend => message.term > 0 && are_consecutive(message),
+        MsgSnapshot => {
+            let metadata = message.get_snapshot().get_metadata();
+            (1..u64::MAX).contains(&metadata.index)
+                && (1..=message.term).contains(&metadata.term)
+                && check_members(&metadata.get_conf_state().into()).is_ok()
+        }
+        _ => message.term > 0,
+    };
+    if is_valid && message.from != INVALID_ID {
+        return Ok(());
+    }
+    Err(malformed(&format!("no node sends such a {kind:?}")))
+}
+
+/// Returns whether the entries of an append can follow the entry that it names.
+fn are_consecutive(append: &Message) -> bool {
+    let follow = |(index, term): (u64, u64), entry: &Entry| {
+        let follows = index.checked_add(1) == Some(entry.index)
+            && (term.max(1)..=append.term).contains(&entry.term);
+        follows.then_some((entry.index, entry.term))
+    };
+
+    let previous = (append.index, append.log_term);
+    let is_possible = (append.index == 0) == (append.log_term == 0);
+    is_possible && append.entries.iter().try_fold(previous, follow).is_some()
+}
+
+fn malformed(fault: &str) -> Error {
+    let reason = format!("{fault}; check that the transport delivers whole, unchanged envelopes");
+    Error::invalid("envelope", reason)
+}
+
+impl fmt::Debug for Envelope {
+    /// Leaves out the data, which can be large.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Envelope")
+            .field("type", &self.message.get_msg_type())
+            .field("from", &self.message.from)
+            .field("to", &self.message.to)
+            .field("term", &self.message.term)
+            .field("index", &self.message.index)
+            .field("entries", &self.message.entries.len())
+            .finish_non_exhaustive()
+    }
+}

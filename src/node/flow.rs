@@ -1,0 +1,240 @@
+//! The entries and snapshots that a leader sends to one follower.
+//!
+//! raft-rs sends a message for each proposal, counts its window in messages, and releases more
+//! entries at each heartbeat response. The node therefore keeps that window closed, and opens it
+//! for one message at a time before it takes a Ready. All waiting entries then share a message.
+//! On its own, raft-rs sends only the first probe after an election or a rejection.
+//!
+//! A follower that responds to heartbeats but acknowledges nothing gets a probe without entries.
+//! This follows the entries on the link, so its response tells whether they were lost.
+
+use std::collections::VecDeque;
+
+use raft::eraftpb::{Message, MessageType};
+use raft::{Inflights, Progress, ProgressState, Raft, RawNode, SnapshotStatus, Storage};
+
+use super::guards::accepts_empty_probe;
+use crate::log::batch::entries_len;
+
+/// The election timeouts before the first repetition of a snapshot.
+const SNAPSHOT_PAUSE_MIN: usize = 2;
+const SNAPSHOT_PAUSE_MAX: usize = 16;
+
+/// The limits of the unacknowledged entries of one follower.
+#[derive(Clone, Copy)]
+pub(super) struct Window {
+    pub bytes: u64,
+    pub messages: usize,
+}
+
+/// An unacknowledged message with entries.
+struct Append {
+    last_index: u64,
+    bytes: u64,
+}
+
+/// The replication to one follower in one term.
+///
+/// Invariants:
+/// 1. The unacknowledged entries exceed the window by at most one message.
+/// 2. Entries are sent again only after the follower or the transport has reported a loss.
+/// 3. A snapshot is sent again only after a pause, which doubles each time.
+#[derive(Default)]
+pub(super) struct Flow {
+    to: u64,
+    in_flight: VecDeque<Append>,
+    in_flight_bytes: u64,
+    /// The commit index in the last append.
+    sent_commit: u64,
+    /// The ticks since the last new acknowledgement or probe, or since the follower had all entries.
+    stalled_ticks: usize,
+    /// The ticks since the last snapshot was sent.
+    snapshot_ticks: usize,
+    /// The election timeouts of the last pause that ended without an acknowledgement, or 0.
+    snapshot_pause: usize,
+}
+
+impl Flow {
+    pub(super) fn new(to: u64) -> Self {
+        Flow {
+            to,
+            ..Flow::default()
+        }
+    }
+
+    /// Returns whether the follower was sent a snapshot, and has not acknowledged it.
+    pub(super) fn awaits_snapshot(&self, progress: &Progress) -> bool {
+        progress.state == ProgressState::Snapshot || self.snapshot_pause > 0
+    }
+
+    pub(super) fn tick<S: Storage>(&mut self, raw: &mut RawNode<S>, is_full: bool) {
+        let raft = &raw.raft;
+        let Some(progress) = raft.prs().get(self.to) else {
+            return;
+        };
+
+        self.stalled_ticks += 1;
+        if progress.matched >= raft.raft_log.last_index() {
+            self.stalled_ticks = 0;
+        }
+
+        if progress.state != ProgressState::Snapshot {
+            return;
+        }
+        self.snapshot_ticks += 1;
+        let pause = (2 * self.snapshot_pause).clamp(SNAPSHOT_PAUSE_MIN, SNAPSHOT_PAUSE_MAX);
+        if self.snapshot_ticks >= pause * raft.election_timeout() && !is_full {
+            self.snapshot_ticks = 0;
+            self.snapshot_pause = pause;
+            // The next probe then asks for the snapshot's index, and only a rejection repeats it.
+            raw.report_snapshot(self.to, SnapshotStatus::Finish);
+        }
+    }
+
+    /// Passes the response to an append of this term to raft-rs.
+    pub(super) fn step_append_response<S: Storage>(
+        &mut self,
+        raw: &mut RawNode<S>,
+        response: Message,
+    ) {
+        let Some(progress) = raw.raft.mut_prs().get_mut(self.to) else {
+            return;
+        };
+
+        if accepts_empty_probe(progress, &response) {
+            progress.become_replicate();
+        } else if !response.reject && response.index > progress.matched {
+            self.stalled_ticks = 0;
+            self.snapshot_ticks = 0;
+            self.snapshot_pause = 0;
+        }
+        // raft-rs refuses no response of a member.
+        let _ = raw.step(response);
+    }
+
+    /// Passes the response to a heartbeat of this term to raft-rs, and probes a stalled follower.
+    pub(super) fn step_heartbeat_response<S: Storage>(
+        &mut self,
+        raw: &mut RawNode<S>,
+        response: Message,
+        is_full: bool,
+    ) {
+        step_without_sending(raw, response);
+
+        // Each probe of a full follower causes one message of entries, which it probably drops.
+        let raft = &mut raw.raft;
+        let pause = if is_full {
+            2 * raft.election_timeout()
+        } else {
+            raft.heartbeat_timeout()
+        };
+        if self.stalled_ticks >= pause {
+            self.stalled_ticks = 0;
+            probe(raft, self.to);
+        }
+    }
+
+    /// Sends the waiting entries as far as the window allows, or else a new commit index.
+    pub(super) fn send<S: Storage>(&mut self, raft: &mut Raft<S>, window: Window, last_index: u64) {
+        let commit = raft.raft_log.committed;
+        while let Some(progress) = raft.prs().get(self.to) {
+            self.forget_settled(progress);
+
+            let has_news = progress.next_idx <= last_index
+                || (self.sent_commit < commit && raft.should_bcast_commit());
+            if progress.state != ProgressState::Replicate || !has_news || self.fills(window) {
+                return;
+            }
+
+            self.sent_commit = commit;
+            let Some(append) = send_append(raft, self.to) else {
+                return;
+            };
+            self.in_flight_bytes += append.bytes;
+            self.in_flight.push_back(append);
+        }
+    }
+
+    fn fills(&self, window: Window) -> bool {
+        self.in_flight.len() >= window.messages || self.in_flight_bytes >= window.bytes.max(1)
+    }
+
+    /// Forgets the appends that are acknowledged, or that raft-rs has given up for lost.
+    fn forget_settled(&mut self, progress: &Progress) {
+        let unsettled = progress.matched + 1..progress.next_idx;
+        while let Some(oldest) = self.in_flight.front()
+            && !unsettled.contains(&oldest.last_index)
+        {
+            self.in_flight_bytes -= oldest.bytes;
+            self.in_flight.pop_front();
+        }
+    }
+}
+
+/// Sets the number of messages with entries that raft-rs may send to a replicating follower.
+pub(super) fn allow_messages<S: Storage>(raft: &mut Raft<S>, to: u64, count: usize) {
+    if let Some(progress) = raft.mut_prs().get_mut(to) {
+        progress.ins = Inflights::new(count);
+    }
+}
+
+/// Lets raft-rs send one message. Returns `None` unless it has sent entries.
+fn send_append<S: Storage>(raft: &mut Raft<S>, to: u64) -> Option<Append> {
+    let position = raft.msgs.len();
+    allow_messages(raft, to, 1);
+    raft.send_append(to);
+    allow_messages(raft, to, 0);
+
+    let entries = &raft.msgs.get(position)?.entries;
+    Some(Append {
+        last_index: entries.last()?.index,
+        bytes: entries_len(entries) as u64,
+    })
+}
+
+/// Steps a heartbeat response in the only state in which raft-rs reads and sends no entries for it.
+fn step_without_sending<S: Storage>(raw: &mut RawNode<S>, response: Message) {
+    let from = response.from;
+    let Some(progress) = raw.raft.mut_prs().get_mut(from) else {
+        return;
+    };
+    let was_paused = progress.paused;
+    let state = std::mem::replace(&mut progress.state, ProgressState::Snapshot);
+
+    // raft-rs refuses no response of a member.
+    let _ = raw.step(response);
+
+    if let Some(progress) = raw.raft.mut_prs().get_mut(from) {
+        progress.state = state;
+        progress.paused = was_paused;
+    }
+}
+
+/// Asks a follower whether it has all that was sent, or sends a snapshot if it needs one anyway.
+fn probe<S: Storage>(raft: &mut Raft<S>, to: u64) {
+    let first_index = raft.raft_log.first_index();
+    let Some(progress) = raft.mut_prs().get_mut(to) else {
+        return;
+    };
+    if progress.state == ProgressState::Snapshot {
+        return;
+    }
+    if progress.next_idx < first_index {
+        progress.become_probe();
+        raft.send_append(to);
+        return;
+    }
+
+    let index = progress.next_idx - 1;
+    if let Ok(log_term) = raft.raft_log.term(index) {
+        let mut probe = Message::default();
+        probe.set_msg_type(MessageType::MsgAppend);
+        probe.from = raft.id;
+        probe.to = to;
+        probe.term = raft.term;
+        probe.index = index;
+        probe.log_term = log_term;
+        probe.commit = raft.raft_log.committed;
+        raft.msgs.push(probe);
+    }
+}

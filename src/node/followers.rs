@@ -1,0 +1,266 @@
+//! A leader's knowledge of the other members: liveness, lag and disk space.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use raft::eraftpb::{Message, MessageType};
+use raft::{ProgressState, Raft, RawNode, StateRole, Storage};
+
+use super::envelope::SpaceFor;
+use super::flow::{Flow, Window, allow_messages};
+use super::status::FollowerStatus;
+use crate::error::{Error, Reason, Result};
+
+/// The election timeouts for which the log keeps the entries of a silent follower. It may be
+/// creating a snapshot, or restarting.
+const SILENCE_MAX: usize = 16;
+
+struct Follower {
+    flow: Flow,
+    space: SpaceFor,
+    /// The ticks since its last response; the maximum before the first.
+    silent_ticks: usize,
+    lag: Lag,
+}
+
+impl Follower {
+    fn is_full(&self) -> bool {
+        self.space == SpaceFor::Votes
+    }
+}
+
+/// Measures a lag in ticks, by the rounds of the Raft dissertation (4.2.1). A round ends when the
+/// follower has the entries that were committed at its start.
+struct Lag {
+    /// The ticks since the start of the last complete round; the maximum before the first.
+    ticks: usize,
+    round_index: u64,
+    round_ticks: usize,
+}
+
+impl Lag {
+    fn new(commit: u64) -> Self {
+        Lag {
+            ticks: usize::MAX,
+            round_index: commit,
+            round_ticks: 0,
+        }
+    }
+
+    fn tick(&mut self, matched: u64, commit: u64) {
+        self.ticks = self.ticks.saturating_add(1);
+        self.round_ticks += 1;
+        if matched >= self.round_index {
+            *self = Lag {
+                ticks: self.round_ticks,
+                ..Lag::new(commit)
+            };
+        }
+    }
+}
+
+/// The followers of this node.
+///
+/// Invariant: between two inputs, a leader has a record of this term for each other member, and
+/// raft-rs's window for it is closed. Any other node has no records.
+pub(super) struct Followers {
+    by_id: BTreeMap<u64, Follower>,
+    /// The term of the records, if the node leads.
+    term: Option<u64>,
+    window: Window,
+}
+
+impl Followers {
+    pub(super) fn new(window: Window) -> Self {
+        Followers {
+            by_id: BTreeMap::new(),
+            term: None,
+            window,
+        }
+    }
+
+    /// Restores the invariant after a configuration change.
+    pub(super) fn update_members<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        let term = led_term(raft);
+        let is_same_term = std::mem::replace(&mut self.term, term) == term;
+        self.by_id
+            .retain(|id, _| is_same_term && raft.prs().get(*id).is_some());
+        if term.is_none() {
+            return;
+        }
+
+        let mut ids = Vec::from_iter(raft.prs().iter().map(|(id, _)| *id));
+        ids.retain(|id| *id != raft.id);
+        for id in ids {
+            allow_messages(raft, id, 0);
+            self.by_id.entry(id).or_insert(Follower {
+                flow: Flow::new(id),
+                space: SpaceFor::default(),
+                silent_ticks: usize::MAX,
+                lag: Lag::new(raft.raft_log.committed),
+            });
+        }
+    }
+
+    /// Restores the invariant after any other input.
+    pub(super) fn update_role<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        if self.term != led_term(raft) {
+            self.update_members(raft);
+        }
+    }
+
+    pub(super) fn tick<S: Storage>(&mut self, raw: &mut RawNode<S>) {
+        self.update_role(&mut raw.raft);
+        for (id, follower) in &mut self.by_id {
+            follower.silent_ticks = follower.silent_ticks.saturating_add(1);
+            follower
+                .lag
+                .tick(matched(&raw.raft, *id), raw.raft.raft_log.committed);
+            follower.flow.tick(raw, follower.is_full());
+        }
+    }
+
+    /// Passes any message to raft-rs, and records it if it is a follower's response.
+    pub(super) fn step<S: Storage>(
+        &mut self,
+        raw: &mut RawNode<S>,
+        message: Message,
+        space: SpaceFor,
+    ) {
+        use MessageType::{MsgAppendResponse, MsgHeartbeatResponse};
+
+        let kind = message.get_msg_type();
+        if matches!(kind, MsgAppendResponse | MsgHeartbeatResponse)
+            && self.term == Some(message.term)
+            && let Some(follower) = self.by_id.get_mut(&message.from)
+        {
+            follower.silent_ticks = 0;
+            follower.space = space;
+            if kind == MsgAppendResponse {
+                follower.flow.step_append_response(raw, message);
+            } else {
+                follower
+                    .flow
+                    .step_heartbeat_response(raw, message, follower.is_full());
+            }
+        } else {
+            // raft-rs refuses the responses of removed nodes, which are no fault of the caller.
+            let _ = raw.step(message);
+            self.update_role(&mut raw.raft);
+        }
+    }
+
+    /// Adds the appends that are due to raft-rs's messages.
+    pub(super) fn replicate<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        if self.by_id.is_empty() {
+            return;
+        }
+
+        let last_index = raft.raft_log.last_index();
+        for follower in self.by_id.values_mut() {
+            let mut window = self.window;
+            if follower.is_full() {
+                // It still accepts the entries of elections and configuration changes.
+                window.messages = 1;
+            }
+            follower.flow.send(raft, window, last_index);
+        }
+    }
+
+    /// See [`FollowerStatus::is_live`].
+    pub(super) fn is_live<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
+        let follower = self.by_id.get(&id);
+        follower.is_some_and(|follower| follower.silent_ticks < raft.election_timeout())
+    }
+
+    /// See [`FollowerStatus::is_caught_up`].
+    pub(super) fn is_caught_up<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
+        let is_close = |follower: &Follower| follower.lag.ticks <= raft.election_timeout() / 2;
+        let has_commit = matched(raft, id) >= raft.raft_log.committed.max(1);
+        self.is_live(raft, id) && (has_commit || self.by_id.get(&id).is_some_and(is_close))
+    }
+
+    /// Returns the voter that can serve soonest as the next leader, among those with enough space.
+    pub(super) fn successor<S: Storage>(
+        &self,
+        raft: &Raft<S>,
+        voters: &[u64],
+        space: SpaceFor,
+    ) -> Option<u64> {
+        let fit = self.by_id.iter().filter(|(id, follower)| {
+            voters.contains(id) && follower.space >= space && self.is_caught_up(raft, **id)
+        });
+        let best = fit.max_by_key(|(id, follower)| {
+            let recency = Reverse(follower.silent_ticks);
+            (follower.space, matched(raft, **id), recency, Reverse(**id))
+        });
+        best.map(|(id, _)| *id)
+    }
+
+    /// Refuses a proposal that could not be committed, because too many disks are full.
+    pub(super) fn check_space<S: Storage>(&self, raft: &Raft<S>) -> Result<()> {
+        if !self.by_id.values().any(Follower::is_full) {
+            return Ok(());
+        }
+
+        let mut full = Vec::new();
+        let mut able = vec![raft.id];
+        for (id, follower) in &self.by_id {
+            if follower.is_full() {
+                full.push(*id);
+            } else if self.is_live(raft, *id) {
+                able.push(*id);
+            }
+        }
+        if raft.prs().has_quorum(&able.into_iter().collect()) {
+            return Ok(());
+        }
+        Err(Error(Reason::FollowersFull { nodes: full }))
+    }
+
+    /// Returns the first entry of the log without which a follower would need another snapshot.
+    pub(super) fn first_needed<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
+        let needed = self.by_id.iter().filter_map(|(id, follower)| {
+            let progress = raft.prs().get(*id)?;
+            let is_gone = follower.silent_ticks >= SILENCE_MAX * raft.election_timeout();
+            // A snapshot can fill the link for longer than any timeout.
+            if is_gone && !follower.flow.awaits_snapshot(progress) {
+                return None;
+            }
+
+            Some(match progress.state {
+                ProgressState::Probe => progress.next_idx,
+                ProgressState::Replicate => progress.matched + 1,
+                ProgressState::Snapshot => progress.pending_snapshot + 1,
+            })
+        });
+        needed
+            .filter(|index| *index >= raft.raft_log.first_index())
+            .min()
+    }
+
+    pub(super) fn status<S: Storage>(&self, raft: &Raft<S>) -> Vec<FollowerStatus> {
+        let followers = self.by_id.iter().filter_map(|(&id, follower)| {
+            let progress = raft.prs().get(id)?;
+            Some(FollowerStatus {
+                id,
+                matched_index: progress.matched,
+                lag: raft.raft_log.last_index().saturating_sub(progress.matched),
+                is_live: self.is_live(raft, id),
+                is_caught_up: self.is_caught_up(raft, id),
+                awaits_snapshot: follower.flow.awaits_snapshot(progress),
+                is_disk_full: follower.space < SpaceFor::Proposals,
+            })
+        });
+        followers.collect()
+    }
+}
+
+fn led_term<S: Storage>(raft: &Raft<S>) -> Option<u64> {
+    (raft.state == StateRole::Leader).then_some(raft.term)
+}
+
+/// Returns the last index that a member has acknowledged to this leader, or 0.
+pub(super) fn matched<S: Storage>(raft: &Raft<S>, id: u64) -> u64 {
+    raft.prs().get(id).map_or(0, |progress| progress.matched)
+}

@@ -1,0 +1,96 @@
+//! The options of a node.
+
+use raft::{Config, ReadOnlyOption};
+
+use crate::config::{SnapshotPayload, StoreOptions};
+use crate::error::{Error, Result};
+
+/// The most bytes of entries that a node reads at once in order to apply them.
+pub(super) const APPLY_BYTES_MAX: u64 = 4 << 20;
+
+/// The configuration of a [`DurableNode`](super::DurableNode). Begin with [`new`](Self::new), and
+/// then change its fields.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct NodeConfig {
+    /// The name of the cluster, which is the same on all members. The node refuses the stores and
+    /// messages of clusters with other names.
+    pub cluster: String,
+    /// The options of raft-rs.
+    ///
+    /// The node sets `applied`, `pre_vote` and `check_quorum` itself. It limits
+    /// `max_committed_size_per_ready` to 4 MiB, and `max_size_per_msg` to
+    /// [`in_flight_bytes`](Self::in_flight_bytes). It refuses `priority`, `batch_append` and
+    /// lease-based reads.
+    pub raft: Config,
+    /// The bytes of applied entries that a compaction keeps for slow followers; the default is
+    /// 16 MiB, and any value is valid. An entry counts with about 80 bytes in addition to its data.
+    ///
+    /// If each compaction needs a snapshot and the last one is larger, its size replaces this
+    /// value. The node compacts when its log is twice as large. A leader waits for eight times the
+    /// larger of both while a follower catches up. A node keeps less if disk space is short.
+    pub kept_bytes: u64,
+    /// The most applied entries that a compaction keeps; the default is no limit. The node compacts
+    /// when it has twice as many. Set it if commands are so slow that a restart would take too long.
+    pub kept_entries: Option<u64>,
+    /// The bytes of unacknowledged entries at which a leader stops sending to a follower; the
+    /// default is 8 MiB. The last message can exceed it, and 0 allows one message at a time.
+    pub in_flight_bytes: u64,
+}
+
+impl NodeConfig {
+    /// Returns the defaults for the node `id`, which must not be 0: a heartbeat every 2 ticks, an
+    /// election after 20 to 40, messages with up to 256 KiB of entries, and up to 16 MiB of
+    /// uncommitted commands. A larger command is accepted and sent alone.
+    pub fn new(cluster: impl Into<String>, id: u64) -> Self {
+        let raft = Config {
+            // A heartbeat may wait behind a whole message, so a slow link needs small ones.
+            max_size_per_msg: 256 << 10,
+            max_uncommitted_size: 16 << 20,
+            ..Config::new(id)
+        };
+        NodeConfig {
+            cluster: cluster.into(),
+            raft,
+            kept_bytes: 16 << 20,
+            kept_entries: None,
+            in_flight_bytes: 8 << 20,
+        }
+    }
+
+    pub(super) fn check(&self, store: &StoreOptions) -> Result<()> {
+        let raft = self.raft_config(0);
+        raft.validate().map_err(invalid_config)?;
+
+        let (field, fault) = if raft.read_only_option != ReadOnlyOption::Safe {
+            ("read_only_option", "a paused leader would serve old data")
+        } else if raft.priority != 0 {
+            ("priority", "it can prevent all elections")
+        } else if raft.batch_append {
+            ("batch_append", "DurableNode batches the entries itself")
+        } else if store.snapshot_payload != SnapshotPayload::Inline {
+            ("snapshot_payload", "DurableNode transfers no files")
+        } else {
+            return Ok(());
+        };
+        Err(Error::invalid(field, format!("{fault}; keep the default")))
+    }
+
+    /// Returns the options with which raft-rs runs.
+    pub(super) fn raft_config(&self, applied: u64) -> Config {
+        let raft = self.raft.clone();
+        Config {
+            applied,
+            // Without these, a removed node could keep forcing elections.
+            pre_vote: true,
+            check_quorum: true,
+            max_committed_size_per_ready: raft.max_committed_size_per_ready.min(APPLY_BYTES_MAX),
+            max_size_per_msg: raft.max_size_per_msg.min(self.in_flight_bytes),
+            ..raft
+        }
+    }
+}
+
+pub(super) fn invalid_config(error: raft::Error) -> Error {
+    Error::invalid("config", format!("{error}; correct NodeConfig::raft"))
+}

@@ -1,0 +1,66 @@
+//! The status of a node, for operators and for the routing of clients.
+
+/// The state of a node at one moment; see [`DurableNode::status`](super::DurableNode::status).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Status {
+    /// The id of the node.
+    pub id: u64,
+    /// Its role.
+    pub role: Role,
+    /// Its term.
+    pub term: u64,
+    /// The leader, as [`DurableNode::leader`](super::DurableNode::leader) returns it.
+    pub leader: Option<u64>,
+    /// The index of the first entry that is not compacted.
+    pub first_index: u64,
+    /// The index of the last entry.
+    pub last_index: u64,
+    /// The last index that the node knows to be committed.
+    pub commit_index: u64,
+    /// The last index that it has applied.
+    pub applied_index: u64,
+    /// Whether its disk was too full for proposals at the last tick.
+    pub is_disk_full: bool,
+    /// The other members, by ascending id. Only a leader has them.
+    pub followers: Vec<FollowerStatus>,
+}
+
+/// The role of a node in its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Role {
+    /// The node leads, as far as it knows.
+    Leader,
+    /// The node asks for votes or pre-votes.
+    Candidate,
+    /// The node is a voter that follows.
+    Follower,
+    /// The node is a member without a vote.
+    Learner,
+    /// The node waits for its first snapshot, or has applied its own removal.
+    NonMember,
+    /// The node has stopped after a failure or a panic.
+    Stopped,
+}
+
+/// A leader's knowledge of another member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct FollowerStatus {
+    /// The id of the member.
+    pub id: u64,
+    /// The last index that it has acknowledged in this term, or 0.
+    pub matched_index: u64,
+    /// The number of the leader's entries after that index.
+    pub lag: u64,
+    /// Whether it has responded within an election timeout.
+    pub is_live: bool,
+    /// Whether it is live, and has all entries that were committed half an election timeout ago.
+    /// Only such a member can become a voter, or take the lead in a handover.
+    pub is_caught_up: bool,
+    /// Whether it was sent a snapshot, and has not acknowledged it.
+    pub awaits_snapshot: bool,
+    /// Whether its disk is too full for proposals.
+    pub is_disk_full: bool,
+}

@@ -1,0 +1,106 @@
+//! The encoding of messages, and the refusal of malformed ones.
+
+use expect_test::expect;
+use raft::eraftpb::{Message, MessageType};
+use raft_rocks::ErrorKind::InvalidInput;
+use raft_rocks::node::Envelope;
+
+use crate::common::{assert_refused, entry};
+use crate::harness::Cluster;
+use crate::harness::counters::Place;
+use crate::harness::setup::CLUSTER;
+
+fn append() -> Message {
+    let mut message = Message::default();
+    message.set_msg_type(MessageType::MsgAppend);
+    message.from = 2;
+    message.to = 1;
+    message.term = 2;
+    message.index = 2;
+    message.log_term = 2;
+    message.entries.push(entry(3, 2, "x"));
+    message
+}
+
+fn encoded() -> Vec<u8> {
+    Envelope::from_plain(CLUSTER, append())
+        .unwrap()
+        .to_bytes()
+        .unwrap()
+}
+
+#[test]
+fn encoding_is_stable() {
+    let hex = String::from_iter(encoded().iter().map(|byte| format!("{byte:02x}")));
+
+    expect!["01029ec9f7918d7dfc40000000000803100118022002280230023a0710021803220178a0495cec"]
+        .assert_eq(&hex);
+    assert_eq!(
+        Envelope::from_bytes(&encoded()).unwrap().into_plain(),
+        append()
+    );
+}
+
+#[test]
+fn truncated_and_altered_bytes_are_refused() {
+    let bytes = encoded();
+    for len in 0..bytes.len() {
+        assert_refused(
+            Envelope::from_bytes(&bytes[..len]),
+            InvalidInput,
+            "transport",
+        );
+    }
+
+    for bit in 0..8 * bytes.len() {
+        let mut altered = bytes.clone();
+        altered[bit / 8] ^= 1 << (bit % 8);
+        assert_refused(Envelope::from_bytes(&altered), InvalidInput, "transport");
+    }
+}
+
+#[test]
+fn later_version_is_refused() {
+    let mut bytes = encoded();
+    bytes.truncate(bytes.len() - 4);
+    bytes[0] = 2;
+    bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
+
+    assert_refused(Envelope::from_bytes(&bytes), InvalidInput, "upgrade");
+}
+
+#[test]
+fn message_that_no_node_sends_is_refused() {
+    let faults: [fn(&mut Message); 5] = [
+        |message| message.from = 0,
+        |message| message.term = 0,
+        |message| message.entries[0].term = 3,
+        |message| message.set_msg_type(MessageType::MsgHup),
+        |message| message.set_msg_type(MessageType::MsgSnapshot),
+    ];
+    for fault in faults {
+        let mut message = append();
+        fault(&mut message);
+        assert_refused(
+            Envelope::from_plain(CLUSTER, message),
+            InvalidInput,
+            "no node sends",
+        );
+    }
+}
+
+#[test]
+fn misdirected_envelope_changes_nothing() {
+    let mut cluster = Cluster::new(2, Place::Memory);
+    let mut message = append();
+    message.term = 9;
+
+    for (name, id, fault) in [("other", 1, "another name"), (CLUSTER, 2, "another node")] {
+        let node = cluster.node(id);
+        let before = node.status();
+        let envelope = Envelope::from_plain(name, message.clone()).unwrap();
+        assert_refused(node.step(envelope), InvalidInput, fault);
+        assert_eq!(node.status(), before);
+        assert_eq!(cluster.output(id), []);
+    }
+}

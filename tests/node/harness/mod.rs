@@ -1,0 +1,343 @@
+//! A cluster of `DurableNode`s in one thread. Its stores are real, and its clock and links are
+//! simulated. Calls of a node take no time.
+#![allow(dead_code, reason = "two test programs use different parts")]
+
+pub mod counters;
+pub mod history;
+pub mod member;
+pub mod network;
+mod probe;
+mod running;
+pub mod setup;
+
+#[path = "../../../examples/embed_async.rs"]
+mod embed_async;
+
+use std::cell::{RefCell, RefMut};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::time::Duration;
+
+use raft::eraftpb::ConfChangeType;
+use raft_rocks::node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId};
+use raft_rocks::{ErrorKind, RaftMachineStorage, Result};
+use raft_rocks_testkit::scratch;
+use tempfile::TempDir;
+
+use counters::{Machine, Place};
+use history::History;
+use member::{Member, Shared};
+use network::{Network, Traffic};
+use running::Running;
+use setup::Setup;
+
+pub type Node = DurableNode<Machine>;
+
+/// With the default options, an election timeout is a second.
+pub const TICK: Duration = Duration::from_millis(50);
+const STEPS_PER_TICK: u32 = 5;
+const STEPS_PER_SECOND: u64 = 100;
+
+pub struct Cluster {
+    /// All nodes that were ever created, also the stopped ones.
+    pub members: BTreeMap<u64, Member>,
+    pub shared: Rc<Shared>,
+    /// The options of the next starts.
+    pub setup: Setup,
+    steps: u32,
+    pub root: TempDir,
+}
+
+/// The requests that clients send to the leader.
+#[derive(Clone, Copy, Default)]
+pub struct Load {
+    pub writes_per_second: u64,
+    pub command_bytes: u64,
+    pub reads_per_second: u64,
+}
+
+impl Load {
+    pub fn writes(writes_per_second: u64, command_bytes: u64) -> Self {
+        Load {
+            writes_per_second,
+            command_bytes,
+            reads_per_second: 0,
+        }
+    }
+}
+
+/// The numbers of writes that were refused or have ended during a load.
+#[derive(Debug, Default)]
+pub struct Tally {
+    pub applied: u64,
+    pub busy: u64,
+    pub storage_full: u64,
+    pub no_leader: u64,
+    /// Includes reads.
+    pub dropped: u64,
+    pub unknown: u64,
+}
+
+/// Returns a command of this size, which adds 1 to the counter `x` and does not compress.
+pub fn command(bytes: u64) -> Vec<u8> {
+    let mut command = vec![0; bytes as usize];
+    fastrand::fill(&mut command);
+    command[..2].copy_from_slice(b"x ");
+    command
+}
+
+impl Cluster {
+    /// Returns a cluster without nodes. With a history, each event is checked.
+    pub fn empty(setup: Setup, history: Option<History>) -> Self {
+        let shared = Shared {
+            history: history.map(|history| Rc::new(RefCell::new(history))),
+            ..Shared::default()
+        };
+        Cluster {
+            members: BTreeMap::new(),
+            shared: Rc::new(shared),
+            setup,
+            steps: 0,
+            root: scratch().unwrap(),
+        }
+    }
+
+    pub fn new(voters: u64, place: Place) -> Self {
+        Cluster::with(voters, Setup::new(place))
+    }
+
+    pub fn with(voters: u64, setup: Setup) -> Self {
+        let mut cluster = Cluster::empty(setup, None);
+        cluster.bootstrap(voters);
+        cluster
+    }
+
+    /// Starts the nodes from 1 to `voters`, and makes the first one the leader.
+    pub fn bootstrap(&mut self, voters: u64) {
+        let voters = Vec::from_iter(1..=voters);
+        for id in &voters {
+            self.start(*id, |s, c, m| Node::bootstrap(s, c, m, &voters))
+                .unwrap();
+        }
+
+        if !voters.is_empty() {
+            self.node(1).campaign();
+        }
+        self.settle();
+    }
+
+    /// Returns a member, and creates a stopped one if the id is new.
+    pub fn member(&mut self, id: u64) -> &mut Member {
+        let create = || {
+            Member::new(
+                id,
+                self.root.path(),
+                self.setup.clone(),
+                Rc::clone(&self.shared),
+            )
+        };
+        self.members.entry(id).or_insert_with(create)
+    }
+
+    pub fn dir(&mut self, id: u64) -> PathBuf {
+        self.member(id).dir.clone()
+    }
+
+    /// Opens or creates the store of a stopped node.
+    pub fn storage(&mut self, id: u64) -> RaftMachineStorage {
+        RaftMachineStorage::open_or_create(self.dir(id), self.setup.options.clone()).unwrap()
+    }
+
+    /// Stops a node if it runs, and starts it by this call. A refused start must write nothing.
+    pub fn start(
+        &mut self,
+        id: u64,
+        start: impl FnOnce(RaftMachineStorage, NodeConfig, Machine) -> Result<Node>,
+    ) -> Result<()> {
+        self.stop(id);
+        self.member(id).setup = self.setup.clone();
+        let storage = self.storage(id);
+        let sequence = || storage.store().raw_database().latest_sequence_number();
+        let before = sequence();
+
+        let member = self.member(id);
+        let started = start(storage.clone(), member.config(), member.machine());
+        if let Err(error) = &started {
+            assert!(
+                sequence() == before || error.is_storage_full(),
+                "written before: {error}"
+            );
+        }
+
+        // Distinct timeouts make the elections repeatable.
+        let mut node = started?;
+        node.set_election_timeout(20 + 2 * id as usize).unwrap();
+        member.run(node);
+        Ok(())
+    }
+
+    pub fn stop(&mut self, id: u64) {
+        self.member(id).close();
+    }
+
+    pub fn lose_store(&mut self, id: u64) {
+        self.stop(id);
+        std::fs::remove_dir_all(self.dir(id)).unwrap();
+    }
+
+    pub fn node(&mut self, id: u64) -> &mut Node {
+        match &mut self.member(id).running {
+            Some(Running::Durable(node, _)) => node,
+            _ => panic!("node {id} is not running"),
+        }
+    }
+
+    /// Returns the running node that leads in the highest term.
+    pub fn leader(&self) -> Option<u64> {
+        let nodes = self.members.values().flat_map(|member| &member.running);
+        let leaders = nodes
+            .map(|node| &node.raw().raft)
+            .filter(|raft| raft.leader_id == raft.id);
+        leaders.max_by_key(|raft| raft.term).map(|raft| raft.id)
+    }
+
+    /// Returns the number of commands in the data of a node.
+    pub fn count(&self, id: u64) -> u64 {
+        let (_, counters) = self.members[&id].running.as_ref().unwrap().data();
+        counters.values().sum()
+    }
+
+    pub fn outcome(&self, request: RequestId) -> Option<Outcome<(u64, u64)>> {
+        self.shared.outcomes.borrow().get(&request).cloned()
+    }
+
+    pub fn network(&self) -> RefMut<'_, Network> {
+        self.shared.network.borrow_mut()
+    }
+
+    /// Separates these nodes from the others, and ends an earlier partition.
+    pub fn cut_off(&self, ids: &[u64]) {
+        self.network().cut_off = ids.iter().copied().collect();
+    }
+
+    pub fn lose(&self, filter: impl FnMut(&Envelope) -> bool + 'static) {
+        self.network().loses = Some(Box::new(filter));
+    }
+
+    /// Returns the traffic to a node since the last call.
+    pub fn take_traffic(&self, to: u64) -> Traffic {
+        self.network().traffic.remove(&to).unwrap_or_default()
+    }
+
+    /// Lets a node handle its Readies, and returns its messages instead of sending them.
+    pub fn output(&mut self, id: u64) -> Vec<Envelope> {
+        let mut sent = Vec::new();
+        let outcomes = self.node(id).handle_readies(|envelope| sent.push(envelope));
+        self.shared.outcomes.borrow_mut().extend(outcomes.unwrap());
+        sent
+    }
+
+    /// Lets each node handle its Readies, and then take its messages. Returns whether any arrived.
+    pub fn exchange(&mut self) -> bool {
+        for member in self.members.values_mut() {
+            member.handle_readies(usize::MAX);
+        }
+
+        let mut has_arrived = false;
+        for (id, member) in &mut self.members {
+            let arrived = self.shared.network.borrow_mut().receive(*id);
+            if let Some(node) = &mut member.running {
+                has_arrived |= !arrived.is_empty();
+                arrived.into_iter().for_each(|envelope| node.step(envelope));
+            }
+        }
+        has_arrived
+    }
+
+    /// Exchanges messages until none arrives without a passing of time.
+    pub fn settle(&mut self) {
+        while self.exchange() {}
+    }
+
+    /// Advances the clocks of some nodes, while the others are paused.
+    pub fn tick(&mut self, ids: &[u64], ticks: usize) {
+        for id in ids.repeat(ticks) {
+            self.node(id).tick();
+            self.settle();
+        }
+    }
+
+    /// Advances the time of all nodes and links by a fraction of a tick.
+    pub fn step(&mut self) {
+        self.steps += 1;
+        self.network().now += TICK / STEPS_PER_TICK;
+        if self.steps.is_multiple_of(STEPS_PER_TICK) {
+            let nodes = self
+                .members
+                .values_mut()
+                .flat_map(|member| &mut member.running);
+            nodes.for_each(Running::tick);
+        }
+        self.settle();
+    }
+
+    pub fn wait(&mut self, seconds: u64) {
+        (0..seconds * STEPS_PER_SECOND).for_each(|_| self.step());
+    }
+
+    /// Offers a load. The result also takes all outcomes from before the call.
+    pub fn run(&mut self, seconds: u64, load: Load) -> Tally {
+        let mut tally = Tally::default();
+        for step in 0..seconds * STEPS_PER_SECOND {
+            let due = |rate| rate * step / STEPS_PER_SECOND..rate * (step + 1) / STEPS_PER_SECOND;
+            for _ in due(load.writes_per_second) {
+                self.offer(command(load.command_bytes), &mut tally);
+            }
+            for _ in due(load.reads_per_second) {
+                if let Some(leader) = self.leader() {
+                    self.node(leader).read();
+                    self.settle();
+                }
+            }
+            self.step();
+
+            for outcome in self.shared.outcomes.take().into_values() {
+                match outcome {
+                    Outcome::Applied(_) => tally.applied += 1,
+                    Outcome::Dropped => tally.dropped += 1,
+                    Outcome::Unknown => tally.unknown += 1,
+                    _ => {}
+                }
+            }
+        }
+        tally
+    }
+
+    fn offer(&mut self, command: Vec<u8>, tally: &mut Tally) {
+        let Some(leader) = self.leader() else {
+            tally.no_leader += 1;
+            return;
+        };
+        if let Err(error) = self.node(leader).propose(command) {
+            match error.kind() {
+                ErrorKind::Busy => tally.busy += 1,
+                ErrorKind::StorageFull => tally.storage_full += 1,
+                _ => panic!("{error}"),
+            }
+        }
+    }
+
+    pub fn propose(&mut self, id: u64) -> RequestId {
+        let request = self.node(id).propose("x").unwrap();
+        self.settle();
+        request
+    }
+
+    /// Lets node 1 complete a configuration change.
+    pub fn change(&mut self, action: ConfChangeType, id: u64) {
+        let request = self.node(1).change_members(&[(action, id)]).unwrap();
+        self.tick(&[1], 10);
+        assert_eq!(self.outcome(request), Some(Outcome::MembersChanged));
+    }
+}

@@ -1,0 +1,79 @@
+//! The options and sizes of a cluster.
+//!
+//! Tests of loads divide their sizes and the node's limits by the same factor. With
+//! `RAFT_ROCKS_FULL_SIZE=true`, they have their full sizes and the default options.
+
+use raft_rocks::StoreOptions;
+use raft_rocks::node::NodeConfig;
+use raft_rocks_testkit::environment::var;
+use raft_rocks_testkit::small_files;
+
+use super::counters::{BALLAST_FAMILY, FAMILY, Place};
+
+pub const CLUSTER: &str = "test";
+pub const KIB: u64 = 1 << 10;
+pub const MIB: u64 = 1 << 20;
+
+pub fn is_full_size() -> bool {
+    var("RAFT_ROCKS_FULL_SIZE").unwrap_or(false)
+}
+
+pub fn scaled(full_size: u64) -> u64 {
+    if is_full_size() {
+        full_size
+    } else {
+        full_size / 16
+    }
+}
+
+#[derive(Clone)]
+pub struct Setup {
+    pub place: Place,
+    pub options: StoreOptions,
+    /// Each node replaces the id.
+    pub config: NodeConfig,
+    /// Returns the bytes of the state in addition to its counters, after a number of commands.
+    pub ballast: fn(u64) -> u64,
+}
+
+impl Setup {
+    pub fn new(place: Place) -> Self {
+        Setup {
+            place,
+            options: with_families(small_files()),
+            config: NodeConfig::new(CLUSTER, 1),
+            ballast: |_| 0,
+        }
+    }
+
+    pub fn scaled(place: Place, ballast: fn(u64) -> u64) -> Self {
+        let mut options = if is_full_size() {
+            StoreOptions::default()
+        } else {
+            small_files()
+        };
+        if place == Place::Store {
+            options = with_families(options);
+        }
+
+        let mut config = NodeConfig::new(CLUSTER, 1);
+        for limit in [
+            &mut config.kept_bytes,
+            &mut config.in_flight_bytes,
+            &mut config.raft.max_size_per_msg,
+            &mut config.raft.max_uncommitted_size,
+        ] {
+            *limit = scaled(*limit);
+        }
+        Setup {
+            place,
+            options,
+            config,
+            ballast,
+        }
+    }
+}
+
+pub fn with_families(options: StoreOptions) -> StoreOptions {
+    options.with_column_families([FAMILY, BALLAST_FAMILY])
+}

@@ -1,0 +1,39 @@
+//! Measures the heap that one thread allocates. RocksDB's own memory is not included.
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::Cell;
+
+thread_local! {
+    static LIVE: Cell<isize> = const { Cell::new(0) };
+    static PEAK: Cell<isize> = const { Cell::new(0) };
+}
+
+struct Counting;
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+#[expect(
+    unsafe_code,
+    reason = "each call goes to the system's allocator unchanged"
+)]
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        LIVE.set(LIVE.get() + layout.size() as isize);
+        PEAK.set(PEAK.get().max(LIVE.get()));
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        LIVE.set(LIVE.get() - layout.size() as isize);
+        unsafe { System.dealloc(block, layout) }
+    }
+}
+
+/// Returns the most bytes by which the heap has grown during `calls`.
+pub fn peak_bytes(calls: impl FnOnce()) -> u64 {
+    LIVE.set(0);
+    PEAK.set(0);
+    calls();
+    PEAK.get() as u64
+}

@@ -1,0 +1,341 @@
+//! Large states, slow links and overload. Each test prints its figures.
+
+use std::time::Duration;
+
+use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode};
+use raft_rocks::ErrorKind::Busy;
+use raft_rocks::node::Envelope;
+
+use crate::common::assert_refused;
+use crate::harness::counters::{PLACES, Place};
+use crate::harness::network::Links;
+use crate::harness::setup::{KIB, MIB, Setup, scaled};
+use crate::harness::{Cluster, Load, Node, command};
+use crate::heap::peak_bytes;
+
+const MBIT: u64 = 125_000;
+
+fn small_cluster(voters: u64) -> Cluster {
+    Cluster::with(voters, Setup::scaled(Place::Memory, |_| 0))
+}
+
+/// Proposes node 4 as a learner. Its snapshot takes eight seconds.
+fn add_learner_on_slow_link(place: Place, has_snapshot_links: bool) -> Cluster {
+    let mut cluster = Cluster::with(3, Setup::scaled(place, |_| scaled(32 * MIB)));
+    cluster.network().links = Links {
+        has_snapshot_links,
+        ..Links::of(scaled(4 * MIB))
+    };
+    cluster.start(4, Node::join).unwrap();
+    cluster
+        .node(1)
+        .change_members(&[(AddLearnerNode, 4)])
+        .unwrap();
+    cluster
+}
+
+/// The log was compacted during each transfer, so the learner got one snapshot after another. It
+/// could be promoted all the same.
+#[test]
+fn learner_catches_up_under_load_with_one_snapshot() {
+    for (place, command_bytes) in [(Place::Memory, 100), (Place::Store, 900)] {
+        let mut cluster = add_learner_on_slow_link(place, false);
+        let load = Load::writes(scaled(3000), command_bytes);
+
+        // The snapshot has just arrived, but the entries since then have not.
+        cluster.run(8, load);
+        while cluster.node(1).status().followers[2].matched_index == 0 {
+            cluster.step();
+        }
+        assert_refused(
+            cluster.node(1).change_members(&[(AddNode, 4)]),
+            Busy,
+            "recent entries",
+        );
+
+        let tally = cluster.run(52, load);
+
+        let learner = cluster.node(1).status().followers[2].clone();
+        let snapshots = cluster.take_traffic(4).snapshots;
+        println!(
+            "{place:?}: {snapshots} snapshots, a lag of {}, {tally:?}",
+            learner.lag
+        );
+        assert_eq!((snapshots, tally.busy, tally.unknown), (1, 0, 0));
+        cluster.node(1).change_members(&[(AddNode, 4)]).unwrap();
+    }
+}
+
+/// The transfer takes longer than the leader waits for a silent follower, and several compactions
+/// would be due meanwhile.
+#[test]
+fn log_is_kept_during_a_long_transfer() {
+    let mut cluster = Cluster::with(1, Setup::scaled(Place::Store, |_| scaled(100 * MIB)));
+    cluster.network().links = Links::of(scaled(4 * MIB));
+    cluster.start(2, Node::join).unwrap();
+    cluster.change(AddLearnerNode, 2);
+
+    cluster.run(60, Load::writes(32, scaled(64 * KIB)));
+
+    let status = cluster.node(1).status();
+    assert_eq!(cluster.take_traffic(2).snapshots, 1);
+    assert!(status.followers[0].is_caught_up, "{status:?}");
+    assert!(status.last_index - status.first_index <= 512, "{status:?}");
+}
+
+#[test]
+fn snapshot_that_heartbeats_overtake_has_at_most_three_copies() {
+    let mut cluster = add_learner_on_slow_link(Place::Memory, true);
+
+    cluster.run(30, Load::writes(20, 100));
+
+    let snapshots = cluster.take_traffic(4).snapshots;
+    println!("{snapshots} snapshots");
+    assert!(snapshots <= 3);
+    assert!(cluster.node(1).status().followers[2].is_caught_up);
+}
+
+/// The leader sent it again with each round of heartbeats, and each read begins one.
+#[test]
+fn lost_snapshot_is_repeated_after_growing_pauses() {
+    let mut cluster = Cluster::new(1, Place::Memory);
+    cluster.start(2, Node::join).unwrap();
+    cluster.lose(Envelope::is_snapshot);
+    cluster
+        .node(1)
+        .change_members(&[(AddLearnerNode, 2)])
+        .unwrap();
+
+    let seconds = (0..50).filter(|_| {
+        cluster.wait(1);
+        cluster.take_traffic(2).snapshots > 0
+    });
+    assert_eq!(Vec::from_iter(seconds), [0, 2, 6, 14, 30, 46]);
+
+    cluster.lose(|_| false);
+    cluster.wait(16);
+    assert_eq!(cluster.node(2).members().learners, [2]);
+}
+
+/// The limit counted entries, so 1,000 MiB of commands stayed in the log of a tiny state.
+#[test]
+fn log_is_bounded_in_bytes_across_restarts() {
+    for place in PLACES {
+        let mut cluster = Cluster::with(1, Setup::scaled(place, |_| 0));
+        let mut longest = 0;
+        for second in 0..scaled(320) {
+            cluster.run(1, Load::writes(50, scaled(64 * KIB)));
+            longest = longest.max(cluster.node(1).storage().log_range().count());
+            if second % 3 == 0 {
+                cluster.start(1, Node::restart).unwrap();
+            }
+        }
+
+        // Twice `kept_bytes` are 512 commands, and each start adds an empty entry.
+        println!("{place:?}: at most {longest} entries");
+        assert!((450..520).contains(&longest));
+        assert_eq!(cluster.count(1), scaled(320) * 50);
+    }
+}
+
+/// A start read all unapplied entries at once, for its campaign and again for its first Ready.
+#[test]
+fn restart_on_a_long_log_needs_little_memory() {
+    let mut setup = Setup::scaled(Place::Memory, |_| 0);
+    setup.config.kept_bytes = u64::MAX;
+    let mut cluster = Cluster::with(1, setup);
+    cluster.run(10, Load::writes(scaled(1600), 64 * KIB));
+
+    // A sole voter does not store its commit index, so the first start has to commit again.
+    for _ in 0..2 {
+        cluster.stop(1);
+        let peak = peak_bytes(|| {
+            cluster.start(1, Node::restart).unwrap();
+            cluster.settle();
+        });
+
+        println!("{} MiB of heap", peak / MIB);
+        assert!(peak < 24 * MIB);
+        assert_eq!(cluster.count(1), scaled(16_000));
+        let node = cluster.node(1);
+        node.storage()
+            .set_commit(node.status().commit_index)
+            .unwrap();
+    }
+}
+
+/// A snapshot followed each 10,000 commands, whatever its size.
+#[test]
+fn snapshots_add_a_bounded_number_of_bytes_to_each_command() {
+    let sizes: [fn(u64) -> u64; 3] = [
+        |_| scaled(10 * MIB),
+        |_| scaled(100 * MIB),
+        |count| 100 * count,
+    ];
+    for ballast in sizes {
+        let mut cluster = Cluster::with(1, Setup::scaled(Place::Memory, ballast));
+        cluster.node(1).machine().snapshot_bytes.set(0);
+
+        let commands = cluster.run(4, Load::writes(scaled(640_000), 100)).applied;
+
+        let node = cluster.node(1);
+        let snapshots = node.machine().snapshot_bytes.get() / commands;
+        let wal = node.storage().store().stats().wal_bytes / commands;
+        println!(
+            "a state of {} KiB: {snapshots} + {wal} bytes per command",
+            ballast(commands) / KIB
+        );
+        // The entries of the WAL may be written again, to an SST file.
+        assert!(snapshots > 0 && snapshots + 2 * wal <= 600);
+    }
+}
+
+#[test]
+fn snapshot_and_restart_hold_no_copy_of_the_state() {
+    let mut setup = Setup::scaled(Place::Memory, |_| scaled(256 * MIB));
+    setup.config.kept_entries = Some(0);
+
+    let peak = peak_bytes(|| {
+        let mut cluster = Cluster::with(1, setup);
+        cluster.propose(1);
+        cluster.start(1, Node::restart).unwrap();
+        assert_eq!(
+            cluster.node(1).storage().snapshot_metadata().unwrap().index,
+            3
+        );
+    });
+
+    println!("{} MiB of heap", peak / MIB);
+    assert!(peak < 8 * MIB);
+}
+
+/// Each read begins a round of heartbeats, and each response released another message of entries.
+#[test]
+fn reads_do_not_multiply_the_entries_for_a_lagging_follower() {
+    let [without, with] = [0, 1000].map(|reads_per_second| {
+        let mut cluster = Cluster::new(3, Place::Memory);
+        cluster.cut_off(&[3]);
+        cluster.run(1, Load::writes(500, 10_000));
+        cluster.cut_off(&[]);
+        cluster.network().links = Links::of(100 * MBIT);
+        cluster.take_traffic(3);
+
+        cluster.run(
+            2,
+            Load {
+                reads_per_second,
+                ..Load::default()
+            },
+        );
+
+        assert_eq!(cluster.count(3), 500);
+        cluster.take_traffic(3).bytes
+    });
+
+    println!("{without} bytes without reads, {with} with them");
+    assert!(without.max(with) < 5_500_000);
+}
+
+/// The leader accepted all commands, until each waited for longer than its timeout.
+#[test]
+fn overload_is_refused_and_the_rest_is_applied() {
+    for (mbit, percent) in [(100, 160), (10, 160), (10, 2000)] {
+        let mut cluster = small_cluster(3);
+        cluster.network().links = Links::of(scaled(mbit * MBIT));
+        let capacity = mbit * MBIT / (64 * KIB);
+
+        let tally = cluster.run(30, Load::writes(capacity * percent / 100, scaled(64 * KIB)));
+
+        println!("{percent} % of {mbit} Mbit/s: {tally:?}");
+        assert_eq!((tally.unknown, tally.dropped, tally.no_leader), (0, 0, 0));
+        assert!(tally.busy > 0 && tally.applied > 30 * capacity * 8 / 10);
+
+        // A moderate overload leaves only a short backlog.
+        cluster.wait(if percent < 200 { 2 } else { 20 });
+        let status = cluster.node(1).status();
+        assert_eq!(status.commit_index, status.last_index);
+    }
+}
+
+#[test]
+fn bytes_in_flight_are_bounded_for_commands_of_any_size() {
+    for command_bytes in [64 * KIB, 5 * MIB] {
+        let mut cluster = Cluster::with(3, Setup::scaled(Place::Memory, |_| scaled(200 * MIB)));
+        cluster.cut_off(&[3]);
+        cluster.run(
+            10,
+            Load::writes(30 * MIB / command_bytes, scaled(command_bytes)),
+        );
+        cluster.cut_off(&[]);
+        cluster.network().links = Links::of(scaled(100 * MBIT));
+        cluster.take_traffic(3);
+
+        cluster.wait(30);
+
+        let traffic = cluster.take_traffic(3);
+        println!("{traffic:?}");
+        assert_eq!((cluster.count(3), traffic.snapshots), (cluster.count(1), 0));
+        assert!(traffic.peak_queue_bytes < scaled(9 * MIB + command_bytes));
+    }
+}
+
+#[test]
+fn follower_catches_up_through_a_queue_that_is_smaller_than_the_window() {
+    let mut cluster = small_cluster(3);
+    cluster.cut_off(&[3]);
+    cluster.run(4, Load::writes(100, scaled(64 * KIB)));
+    cluster.cut_off(&[]);
+    cluster.network().links = Links {
+        queue_bytes: Some(scaled(MIB)),
+        ..Links::of(scaled(100 * MBIT))
+    };
+
+    cluster.wait(8);
+
+    assert_eq!(cluster.count(3), 400);
+}
+
+#[test]
+fn burst_shares_its_messages_and_writes() {
+    let mut cluster = Cluster::new(3, Place::Store);
+    cluster.network().traffic.clear();
+    let before = cluster.node(1).storage().store().stats().batches;
+
+    for _ in 0..64 {
+        cluster.node(1).propose(command(100)).unwrap();
+    }
+    cluster.settle();
+
+    let writes = cluster.node(1).storage().store().stats().batches - before;
+    assert_eq!([1, 2, 3].map(|id| cluster.count(id)), [64; 3]);
+    assert_eq!(
+        [1, 2, 3].map(|id| cluster.take_traffic(id).messages),
+        [4, 2, 2]
+    );
+    assert_eq!(writes, 3);
+}
+
+/// Only the leader's sync takes time, and a command arrives in the middle of each. The guide's loop
+/// calls `handle_readies` between the messages and the proposals.
+#[test]
+fn outcomes_need_not_wait_for_the_sync_of_later_proposals() {
+    const SYNC: Duration = Duration::from_millis(10);
+    let latencies = [false, true].map(|handles_messages_first| {
+        let mut cluster = Cluster::new(3, Place::Memory);
+        let store = cluster.node(1).storage().store().clone();
+        let before = store.stats().syncs;
+
+        let first = cluster.node(1).propose("x").unwrap();
+        cluster.exchange();
+        cluster.exchange();
+        if !handles_messages_first {
+            cluster.node(1).propose("x").unwrap();
+        }
+        cluster.output(1);
+
+        assert!(cluster.outcome(first).is_some());
+        SYNC / 2 + SYNC * (store.stats().syncs - before) as u32
+    });
+
+    assert_eq!(latencies, [25, 15].map(Duration::from_millis));
+}

@@ -1,0 +1,224 @@
+//! The batches, restores and unit tests of state machines.
+
+use std::cell::Cell;
+use std::io::{Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use raft::eraftpb::ConfChangeType::AddLearnerNode;
+use raft_rocks::ErrorKind::{Corruption, Failed, InvalidInput};
+use raft_rocks::RaftStore;
+use raft_rocks::node::{
+    Context, DataLocation, DurableNode, MachineResult, MachineTester, Outcome, StateMachine,
+};
+
+use crate::common::{assert_refused, snapshot_files};
+use crate::harness::counters::{BALLAST_FAMILY, FAMILY, Place, ROW_BYTES};
+use crate::harness::setup::{MIB, Setup, scaled};
+use crate::harness::{Cluster, Node};
+use crate::heap::peak_bytes;
+
+/// Each command adds a row. Each byte of a snapshot is the key of a row with a MiB.
+struct Rows;
+
+impl StateMachine for Rows {
+    /// The number of rows in a scan, if the command is `scan`.
+    type Output = usize;
+
+    fn location(&self) -> DataLocation {
+        DataLocation::Store
+    }
+
+    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<usize> {
+        let value = if command == b"large" {
+            vec![7; MIB as usize]
+        } else {
+            Vec::new()
+        };
+        context.put(FAMILY, context.index().to_be_bytes(), value);
+        match command {
+            b"scan" => Ok(context.stored()?.scan(FAMILY, ..)?.count()),
+            b"fail" => Err(format!("{:?}", context.stored()?).into()),
+            _ => Ok(0),
+        }
+    }
+
+    fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
+        Ok(())
+    }
+
+    /// Also checks that scans do not see the written parts, and that single reads do.
+    fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context) -> MachineResult<()> {
+        let before = context.stored()?.scan(FAMILY, ..)?.count();
+        for key in std::io::read_to_string(snapshot)
+            .unwrap_or_default()
+            .bytes()
+        {
+            context.put(FAMILY, [key], vec![7; MIB as usize]);
+            assert!(context.get(FAMILY, [key])?.is_some());
+            assert_eq!(context.stored()?.scan(FAMILY, ..)?.count(), before);
+        }
+        Ok(())
+    }
+}
+
+fn node_of_rows(cluster: &mut Cluster, commands: &[&str]) -> DurableNode<Rows> {
+    let config = cluster.member(1).config();
+    let mut node = DurableNode::bootstrap(cluster.storage(1), config, Rows, &[1]).unwrap();
+    node.handle_readies(drop).unwrap();
+    for command in commands {
+        node.propose(*command).unwrap();
+    }
+    node
+}
+
+#[test]
+fn scan_sees_the_earlier_commands_of_its_batch_but_not_its_own() {
+    let mut cluster = Cluster::new(0, Place::Store);
+    let mut node = node_of_rows(&mut cluster, &["put", "put", "scan", "scan"]);
+
+    let outcomes = node.handle_readies(drop).unwrap();
+
+    let outcomes = Vec::from_iter(outcomes.into_iter().map(|(_, outcome)| outcome));
+    assert_eq!(outcomes, [0, 0, 2, 3].map(Outcome::Applied));
+}
+
+#[test]
+fn failed_command_leaves_the_data_at_the_applied_index() {
+    let mut cluster = Cluster::new(0, Place::Store);
+    let mut node = node_of_rows(&mut cluster, &["put", "put", "fail", "put"]);
+
+    assert_refused(node.handle_readies(drop), Failed, "at index 5");
+
+    let database = node.storage().store().database();
+    assert_eq!(database.scan(FAMILY, ..).unwrap().count(), 2);
+    assert_eq!(node.storage().applied_index(), 4);
+}
+
+#[test]
+fn small_commands_with_large_changes_are_written_in_parts() {
+    let mut cluster = Cluster::new(0, Place::Store);
+    let mut node = node_of_rows(&mut cluster, &["large"; 40]);
+
+    let peak = peak_bytes(|| assert_eq!(node.handle_readies(drop).unwrap().len(), 40));
+
+    assert!(peak < 24 * MIB, "{peak}");
+}
+
+#[test]
+fn restore_scans_the_data_from_before_its_parts() {
+    let mut cluster = Cluster::new(0, Place::Store);
+    let mut tester = MachineTester::with_storage(Rows, cluster.storage(1));
+
+    tester.restore(b"0123456789").unwrap();
+
+    assert_eq!(tester.apply("scan").unwrap(), 10);
+}
+
+#[test]
+fn tester_names_a_missing_store_and_a_wrong_location() {
+    assert_refused(
+        MachineTester::new(Rows).apply("put"),
+        InvalidInput,
+        "with_storage",
+    );
+
+    let mut cluster = Cluster::new(0, Place::Store);
+    let mut machine = cluster.member(1).machine();
+    machine.wrong_location = Some(DataLocation::Memory);
+    let mut tester = MachineTester::with_storage(machine, cluster.storage(1));
+    assert_refused(tester.apply("x"), Failed, "DataLocation::Store");
+}
+
+#[test]
+fn corrupt_snapshot_fails_a_start_although_the_machine_ignores_the_error() {
+    let mut cluster = Cluster::new(0, Place::Store);
+    let storage = cluster.storage(1);
+    storage.bootstrap(([1], []), &[7; 100_000]).unwrap();
+    let dir = cluster.dir(1);
+    let file = dir.join("snapshots").join(&snapshot_files(&dir)[0]);
+    std::fs::write(&file, &std::fs::read(&file).unwrap()[..50_000]).unwrap();
+
+    let adopted = DurableNode::adopt(storage, cluster.member(1).config(), Rows);
+
+    assert_refused(adopted, Corruption, ".snap");
+}
+
+fn state_bytes(_: u64) -> u64 {
+    scaled(400 * MIB)
+}
+
+/// Returns a cluster in which node 2 has stepped a large snapshot. With `stops`, its machine panics
+/// after three quarters of it.
+fn receive_large_snapshot(stops: bool) -> Cluster {
+    let mut cluster = Cluster::with(1, Setup::scaled(Place::Store, state_bytes));
+    cluster.propose(1);
+    let rows_left = Cell::new(state_bytes(0) / ROW_BYTES * 3 / 4);
+    let joined = cluster.start(2, |storage, config, mut machine| {
+        if stops {
+            machine.on_change = Box::new(move |_| {
+                rows_left.set(rows_left.get().checked_sub(1).expect("a planned panic"))
+            });
+        }
+        Node::join(storage, config, machine)
+    });
+    joined.unwrap();
+
+    cluster
+        .node(1)
+        .change_members(&[(AddLearnerNode, 2)])
+        .unwrap();
+    while cluster.node(2).raw().snap().is_none() {
+        cluster.node(1).tick();
+        cluster.exchange();
+    }
+    cluster
+}
+
+fn stored_bytes(node: &Node) -> u64 {
+    let database = node.storage().store().database();
+    database.scan(BALLAST_FAMILY, ..).unwrap().count() as u64 * ROW_BYTES
+}
+
+/// The restore was one write, and each start of an idle node repeated it.
+#[test]
+fn snapshot_is_restored_to_the_store_in_parts_and_once() {
+    let mut cluster = receive_large_snapshot(false);
+    let store = cluster.node(2).storage().store().clone();
+    let before = store.stats().batches;
+
+    let peak = peak_bytes(|| cluster.settle());
+
+    let writes = store.stats().batches - before;
+    println!(
+        "{writes} writes, and {} MiB of heap in addition to the message",
+        peak / MIB
+    );
+    assert!(writes >= state_bytes(0) / (4 * MIB));
+    drop(store);
+
+    // The sender has its own snapshot at the applied index.
+    for id in [1, 2] {
+        cluster.start(id, Node::restart).unwrap();
+        assert_eq!(cluster.node(id).machine().restores, 0);
+        assert_eq!(stored_bytes(cluster.node(id)), state_bytes(0));
+    }
+}
+
+#[test]
+fn interrupted_restore_is_repeated_by_each_start_also_from_a_backup() {
+    let mut cluster = receive_large_snapshot(true);
+    catch_unwind(AssertUnwindSafe(|| cluster.settle())).unwrap_err();
+    assert!((1..state_bytes(0)).contains(&stored_bytes(cluster.node(2))));
+    let backup = cluster.root.path().join("backup");
+    cluster.node(2).storage().store().backup(&backup).unwrap();
+
+    cluster.start(2, Node::restart).unwrap();
+    RaftStore::restore(&backup, cluster.dir(3)).unwrap();
+    cluster.setup.config.cluster = "new".to_owned();
+    cluster.start(3, Node::recover).unwrap();
+
+    for id in [2, 3] {
+        assert_eq!(cluster.count(id), 1);
+        assert_eq!(stored_bytes(cluster.node(id)), state_bytes(0));
+    }
+}

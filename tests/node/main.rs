@@ -1,0 +1,21 @@
+//! `DurableNode` on real stores, with a simulated clock and network. The tests on full disks are in
+//! `tests/faults/disk_space/nodes.rs`, and use the same harness.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    reason = "a test may stop"
+)]
+
+#[path = "../common/mod.rs"]
+mod common;
+mod harness;
+mod heap;
+
+mod calls;
+mod envelopes;
+mod handovers;
+mod loads;
+mod machines;
+mod random;
+mod recovery;
