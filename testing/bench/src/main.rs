@@ -7,6 +7,7 @@
 mod args;
 mod child;
 mod clients;
+mod commands;
 mod compression;
 mod contenders;
 mod entries;
@@ -55,6 +56,8 @@ enum Command {
         #[arg(default_value = "target/bench/compare.json")]
         results: PathBuf,
     },
+    /// Measures the CPU time, messages and writes of a command on three DurableNodes
+    Commands(commands::CommandsArgs),
     /// Measures appends with and without compressed entries
     Compression(TurnArgs),
     /// Measures appends on a busy disk, with the WALs there and on a second disk
@@ -82,6 +85,7 @@ fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Compare(args) => scenarios::compare(&args),
         Command::Publish { results } => summary::publish(&results),
+        Command::Commands(args) => commands::run(&args),
         Command::Compression(args) => compression::run(&args),
         Command::WalDir { turns, second_disk } => wal_dir::run(&turns, &second_disk),
         Command::Groups(args) => groups::run(&args),

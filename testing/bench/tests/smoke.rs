@@ -224,6 +224,18 @@ fn compare_refuses_invalid_selection() {
 }
 
 #[test]
+fn commands_of_a_burst_share_their_messages_and_writes() {
+    let dir = new_dir();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"));
+    command.args(["commands", "--bursts=3", "--rounds=1", "--dir"]);
+
+    let output = command.arg(dir.path()).output().unwrap();
+
+    let table = String::from_utf8_lossy(&output.stdout);
+    assert!(table.ends_with("| 0.12 | 0.05 |\n"), "{output:?}");
+}
+
+#[test]
 fn soak_and_groups_run_on_a_minimal_load() {
     let dir = new_dir();
     for args in [
