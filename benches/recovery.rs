@@ -22,8 +22,11 @@ use tempfile::TempDir;
 const LENGTHS: [u64; 2] = [10_000, 100_000];
 const ENTRY_BYTES: usize = 256;
 const TERM_LENGTH: u64 = 1_000;
-const DEPTHS: [(&str, VerifyOnOpen); 2] =
-    [("full", VerifyOnOpen::Full), ("quick", VerifyOnOpen::Quick)];
+const DEPTHS: [(&str, VerifyOnOpen); 3] = [
+    ("full", VerifyOnOpen::Full),
+    ("checksums", VerifyOnOpen::Checksums),
+    ("quick", VerifyOnOpen::Quick),
+];
 
 /// Two directories with the same log.
 struct Logs {

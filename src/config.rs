@@ -62,10 +62,18 @@ pub enum SyncMarkerPolicy {
 #[non_exhaustive]
 pub enum VerifyOnOpen {
     /// [`Quick`](Self::Quick) under [`CorruptionPolicy::Continue`], otherwise
-    /// [`Full`](Self::Full).
+    /// [`Checksums`](Self::Checksums).
     #[default]
     Auto,
-    /// Reads the whole log and the snapshot file.
+    /// Compares each SST file of the entries with its checksum, at the open of the store. A group
+    /// then reads its snapshot file, and the records of a [`Quick`](Self::Quick) open.
+    ///
+    /// This finds the same altered, missing and swapped files as [`Full`](Self::Full), to which it
+    /// falls back if a checksum is wrong or missing. Files of `rocksdb` 0.23 and 0.24 and those of
+    /// a caller's database have none. It can miss an applied entry that a program has changed or
+    /// deleted *through RocksDB*; the read of that entry then fails.
+    Checksums,
+    /// Decodes the whole log, and reads the snapshot file.
     Full,
     /// Reads only the data that a node needs to start: the states, the metadata and the unapplied
     /// entries. It also reads the snapshot file, unless later entries are applied.
@@ -81,8 +89,8 @@ pub enum VerifyOnOpen {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CorruptionPolicy {
-    /// The open of a group verifies its whole log, and refuses a corrupt one. If raft-rs later
-    /// reads a corrupt entry, it gets an error, at which it panics.
+    /// An open [verifies](VerifyOnOpen::Checksums) the whole log, and refuses a corrupt one. If
+    /// raft-rs later reads a corrupt entry, it gets an error, at which it panics.
     #[default]
     Stop,
     /// Groups [open quickly](VerifyOnOpen::Quick), and a thread
@@ -520,11 +528,12 @@ impl StoreOptions {
         }
     }
 
-    pub(crate) fn opens_quickly(&self) -> bool {
+    /// Returns [`verify`](Self::verify), with `Auto` resolved.
+    pub(crate) fn verification(&self) -> VerifyOnOpen {
         match self.verify {
-            VerifyOnOpen::Auto => self.continues_after_corruption(),
-            VerifyOnOpen::Full => false,
-            VerifyOnOpen::Quick => true,
+            VerifyOnOpen::Auto if self.continues_after_corruption() => VerifyOnOpen::Quick,
+            VerifyOnOpen::Auto => VerifyOnOpen::Checksums,
+            chosen => chosen,
         }
     }
 

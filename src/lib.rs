@@ -162,8 +162,9 @@
 //!
 //! # Long logs
 //!
-//! By default an open reads and verifies all entries. With [`CorruptionPolicy::Continue`] it
-//! verifies only those that are not applied, and a thread reads the others in the background.
+//! By default an open verifies all entries, by the [checksums](VerifyOnOpen::Checksums) of their
+//! files. With [`CorruptionPolicy::Continue`] it verifies only those that are not applied, and a
+//! thread reads the others in the background.
 //! [`RaftStore::health`] and [`StoreOptions::on_corruption`] report the corruption that it finds.
 //!
 //! # Guarantees

@@ -28,7 +28,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use raft::eraftpb::{self, SnapshotMetadata};
 
-use crate::config::StoreOptions;
+use crate::config::{StoreOptions, VerifyOnOpen};
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::reader::{SnapshotReader, read_all};
 use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
@@ -249,10 +249,15 @@ impl RaftLog {
         options: &StoreOptions,
     ) -> Result<Self> {
         let was_corrupt = snapshots.is_marked_corrupt(group);
-        let is_quick = options.opens_quickly() && !was_corrupt && !db.health.are_logs_suspended();
-        let depth = if is_quick { Depth::Quick } else { Depth::Full };
+        let depth = match options.verification() {
+            _ if was_corrupt || db.health.are_logs_suspended() => Depth::Full,
+            VerifyOnOpen::Quick => Depth::Quick,
+            VerifyOnOpen::Checksums if db.has_verified_files => Depth::AfterChecksums,
+            _ => Depth::Full,
+        };
         let state = recovery::load(&db, &snapshots, group, depth);
         let state = state.map_err(|e| e.located(group, None))?;
+
         // After a failed write, RocksDB may show a state that is not on the disk, such as that of a
         // destroyed group.
         if db.wal.check_poison().is_ok() {

@@ -6,6 +6,7 @@
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
+use std::time::Instant;
 
 use raft::eraftpb::EntryType;
 
@@ -22,10 +23,16 @@ use crate::log::metadata;
 use crate::log::term_index::TermIndex;
 use crate::rocks::db::Db;
 
+/// The fewest decoded entries for which a load is logged as information. A store can have thousands
+/// of short logs.
+const LONG_SCAN_ENTRIES: u64 = 10_000;
+
 /// How much of a group is verified; see [`VerifyOnOpen`](crate::VerifyOnOpen).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Depth {
     Full,
+    /// The SST files of the entries have matched their checksums.
+    AfterChecksums,
     Quick,
 }
 
@@ -41,23 +48,43 @@ struct Scanned {
 /// # Errors
 /// [`Reason::Corruption`] for the first violation. Nothing was written.
 pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Result<GroupState> {
+    let start = Instant::now();
+    let mut decoded = 0;
     let state = load_with(db, group, |before, last, applied| {
-        let known = match depth {
-            Depth::Full => {
-                // Unlike the scan, this caches the first block, which short logs of many groups
-                // share.
-                read_entry(db, group, before.last() + 1)?;
-                before
-            }
-            Depth::Quick => bisect_terms(db, group, before, applied.min(last.last_index))?,
+        let applied = applied.min(last.last_index);
+        let skips_applied = match depth {
+            Depth::Full => false,
+            Depth::AfterChecksums => db.has_extents(group, before.last() + 1..applied + 1),
+            Depth::Quick => true,
         };
+
+        let known = if skips_applied {
+            bisect_terms(db, group, before, applied)?
+        } else {
+            // Unlike the scan, this caches the first block, which short logs of many groups share.
+            read_entry(db, group, before.last() + 1)?;
+            before
+        };
+        decoded = last.last_index - known.last();
         scan_log(db, group, known, last, |_, found| found.map(Some))
     })?;
+
     if let Some(record) = &state.snapshot {
         // A state machine that has applied no later entry is restored from the snapshot.
         let is_needed = record.index == state.applied;
-        reader::verify(dir, group, record, depth == Depth::Full || is_needed)?;
+        reader::verify(dir, group, record, depth != Depth::Quick || is_needed)?;
     }
+
+    let level = if decoded < LONG_SCAN_ENTRIES {
+        log::Level::Debug
+    } else {
+        log::Level::Info
+    };
+    log::log!(
+        level,
+        "group {group} verified its states, its snapshot and {decoded} entries in {:.1?}",
+        start.elapsed()
+    );
     Ok(state)
 }
 

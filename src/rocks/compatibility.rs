@@ -43,9 +43,14 @@ mod calls {
     /// faster. With the strict option, each part of an SST file waits until the disk has the
     /// previous one (`PosixWritableFile::RangeSync`). An error of that wait fails the flush or
     /// compaction, as one of its final sync does.
+    ///
+    /// With the factory, RocksDB records a CRC-32C of each new SST file in the MANIFEST. It does not
+    /// verify that checksum at an open, and its import and repair drop it.
     pub(in crate::rocks) fn writable_defaults(_store: &Path) -> Result<Options> {
-        let changed = Options::default()
-            .get_options_from_string("allow_fallocate=false;strict_bytes_per_sync=true");
+        let changed = Options::default().get_options_from_string(
+            "allow_fallocate=false;strict_bytes_per_sync=true;\
+             file_checksum_gen_factory=FileChecksumGenCrc32cFactory",
+        );
         changed.map_err(Error::rocks(RocksOp::Open))
     }
 

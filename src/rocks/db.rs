@@ -4,6 +4,7 @@ pub(crate) mod assemble;
 mod backup;
 mod claim;
 mod close;
+mod coverage;
 pub(crate) mod families;
 pub(crate) mod health;
 mod lost_tables;
@@ -54,6 +55,8 @@ pub(crate) struct Db {
     /// The WALs that the open has deleted. Their space returns in the background, so that the open
     /// does not wait for it.
     pub old_logs: Mutex<Vec<Deletion>>,
+    /// Whether the open found all entries in SST files that match their checksums, or in the WAL.
+    pub has_verified_files: bool,
     stale_logs: StaleLogs,
     replaced_states: ReplacedTables,
     _locks: Locks,
@@ -76,6 +79,7 @@ impl Db {
             wal,
             tables,
             old_logs: Mutex::default(),
+            has_verified_files: false,
             stale_logs: StaleLogs::default(),
             replaced_states: ReplacedTables::default(),
             _locks: locks,

@@ -34,10 +34,15 @@ pub fn listen(listener: impl Fn(&Record<'_>) + 'static) {
 
 /// Returns the warnings and errors that `calls` log on this thread.
 pub fn warnings(calls: impl FnOnce()) -> Vec<String> {
+    lines(Level::Warn, calls)
+}
+
+/// Returns the lines of at least this level that `calls` log on this thread.
+pub fn lines(level: Level, calls: impl FnOnce()) -> Vec<String> {
     let lines = Rc::new(RefCell::new(Vec::new()));
     let shared = Rc::clone(&lines);
     listen(move |record| {
-        if record.level() <= Level::Warn {
+        if record.level() <= level {
             shared.borrow_mut().push(record.args().to_string());
         }
     });

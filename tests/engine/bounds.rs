@@ -390,7 +390,10 @@ fn open_after_a_crash_reads_the_log_twice() {
 
 #[cfg(target_os = "linux")]
 fn crash_and_count_reads(dir: &std::path::Path) {
-    let options = unsynced().with_memtable_bytes(64 << 20);
+    // The default open of the store would also read the SST file of the previous round.
+    let options = unsynced()
+        .with_memtable_bytes(64 << 20)
+        .with_verify(raft_rocks::VerifyOnOpen::Full);
     let storage = RaftMachineStorage::open_or_create(dir, options.clone()).unwrap();
     append_mib(&storage, 8);
     let log = storage.log_range();

@@ -15,6 +15,7 @@ mod async_fetch;
 mod backpressure;
 mod backup;
 mod bounds;
+mod checksums;
 mod compression;
 mod contract;
 mod defaults;

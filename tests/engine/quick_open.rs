@@ -90,7 +90,8 @@ fn quick_open_verifies_only_unapplied_entries() {
         create(dir.path(), 0..1);
         lose_entry(dir.path(), 0, lost);
         assert_eq!(refusal(dir.path(), 0, watched(unsynced()).0), quick);
-        assert_eq!(refusal(dir.path(), 0, unsynced()), refused, "the default");
+        let full = unsynced().with_verify(raft_rocks::VerifyOnOpen::Full);
+        assert_eq!(refusal(dir.path(), 0, full), refused);
     }
 }
 
@@ -427,7 +428,16 @@ fn leader_with_a_corrupt_entry_survives_a_lagging_follower_and_hands_over() {
 fn corruption_callback_does_not_weaken_the_open() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 1..2);
-    lose_entry(dir.path(), 1, 7);
+    let files = common::database_dir(dir.path())
+        .read_dir()
+        .unwrap()
+        .flatten();
+    let largest = files
+        .max_by_key(|file| file.metadata().unwrap().len())
+        .unwrap();
+    // The search for the terms does not read this block.
+    flip_bit(&largest.path(), |len| len / 20);
+
     let store = RaftStore::open_or_create(&dir, StoreOptions::default().with_on_corruption(|_| {}))
         .unwrap();
     assert!(!store.request_scrub());

@@ -44,7 +44,12 @@ enum End {
 fn open(dir: &Path, base: &Base) -> (End, String) {
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let store = base.open(dir)?;
-        let state = read(&store)?;
+        for group in store.groups()? {
+            store.group(group)?;
+        }
+
+        // The default open has to refuse all that a read of each entry would find.
+        let state = read(&store).expect("the open has missed the corruption");
         store.close()?;
         Ok(state)
     }));

@@ -2,13 +2,15 @@
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use rocksdb::DB;
 
+use super::checksums::{self, Doubt};
 use super::contents::{self, IfMissing};
 use super::plan::Plan;
 use super::read_only::{self, compare, explain, plan_of};
-use crate::config::{COLUMN_FAMILIES, StoreOptions, SyncMarkerPolicy};
+use crate::config::{COLUMN_FAMILIES, StoreOptions, SyncMarkerPolicy, VerifyOnOpen};
 use crate::error::Result;
 use crate::files::fs::{
     CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, files_len, make_dir, remove_file,
@@ -82,8 +84,57 @@ impl Planned {
         {
             self.move_logs(options, &to)?;
         }
+
+        // Before RocksDB opens, no compaction can replace the files.
+        let are_files_intact = purpose == Purpose::Store
+            && options.verification() == VerifyOnOpen::Checksums
+            && self.verify_checksums();
+
+        let start = Instant::now();
         let locks = std::mem::take(&mut self.locks);
-        self.open_with_reserves(options, purpose, locks)
+        let mut db = self.open_with_reserves(options, purpose, locks)?;
+        log::info!(
+            "the open of {} replayed {} bytes of the WAL and started RocksDB in {:.1?}",
+            self.dir.display(),
+            self.plan.replayed_bytes,
+            start.elapsed()
+        );
+
+        db.has_verified_files = are_files_intact && db.do_files_cover_entries()?;
+        if are_files_intact && !db.has_verified_files {
+            self.report(&Doubt::Uncovered);
+        }
+        Ok(db)
+    }
+
+    /// Returns whether all SST files of the entries match their checksums.
+    fn verify_checksums(&self) -> bool {
+        let start = Instant::now();
+        let files = &self.plan.entry_files;
+        let verified = checksums::verify(files);
+
+        match &verified {
+            Ok(bytes) => log::info!(
+                "the open of {} verified {} SST files with {bytes} bytes in {:.1?}",
+                self.dir.display(),
+                files.len(),
+                start.elapsed()
+            ),
+            Err(doubt) => self.report(doubt),
+        }
+        verified.is_ok()
+    }
+
+    fn report(&self, doubt: &Doubt) {
+        let level = match doubt {
+            Doubt::NoChecksum(_) => log::Level::Info,
+            _ => log::Level::Warn,
+        };
+        log::log!(
+            level,
+            "the open of {} will read all entries: {doubt}",
+            self.dir.display()
+        );
     }
 
     /// Moves the WALs to another directory once they are empty. A creation writes to them, so a new

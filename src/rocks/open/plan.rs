@@ -5,10 +5,11 @@
 
 use std::path::{Path, PathBuf};
 
+use super::checksums::EntryFile;
 use super::inspect::{DatabaseFiles, Found, Inspection};
 use super::version_edit::ManifestState;
 use super::wals::{self, Log, Recoverable};
-use crate::config::COLUMN_FAMILIES;
+use crate::config::{COLUMN_FAMILIES, has_segments};
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::DATABASE_DIR;
 use crate::files::sync_marker;
@@ -33,6 +34,9 @@ pub(crate) struct Plan {
     pub sequence: u64,
     /// Whether the WALs have writes, which the recovery converts to SST files.
     pub replays: bool,
+    /// The size of these writes.
+    pub replayed_bytes: u64,
+    pub entry_files: Vec<EntryFile>,
 }
 
 /// The end of a file that is cut off.
@@ -125,7 +129,31 @@ fn plan_recovery(found: &Inspection, files: &DatabaseFiles, path: &Path) -> Resu
         orphans: files.orphans.clone(),
         sequence,
         replays,
+        replayed_bytes: needed(files, state)
+            .map(|wal| wal.prefix().end as u64)
+            .sum(),
+        entry_files: entry_files(state, path),
     })
+}
+
+/// Returns the SST files of the entries. An open reads all other records of its groups anyway.
+fn entry_files(state: &ManifestState, path: &Path) -> Vec<EntryFile> {
+    let has_entries = |family| {
+        state
+            .families
+            .get(&family)
+            .is_some_and(|name| has_segments(name))
+    };
+    let tables = state
+        .live_tables
+        .iter()
+        .filter(|(_, table)| has_entries(table.family));
+    let files = tables.map(|(number, table)| EntryFile {
+        path: path.join(format!("{number:06}.sst")),
+        len: table.len,
+        checksum: table.checksum,
+    });
+    files.collect()
 }
 
 /// Returns the state and the end of the edits that count. Failed edits are undone only if the WALs

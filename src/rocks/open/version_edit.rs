@@ -24,10 +24,12 @@ use super::wal_scan::Payload;
 /// An SST file of the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LiveTable {
-    family: u64,
+    pub family: u64,
     pub len: u64,
     /// The first half of its unique id, which names the open of the database that wrote it.
     pub session: Option<u64>,
+    /// The CRC-32C of the whole file, if its writer has recorded one.
+    pub checksum: Option<u32>,
 }
 
 /// The state that the edits of a MANIFEST add up to.
@@ -240,6 +242,8 @@ impl<'a> Input<'a> {
     /// Reads level, number and length; the smallest and largest key; their sequence numbers; then
     /// fields of a tag and bytes each, up to the tag 1. Returns the number and the SST file.
     fn new_file(&mut self) -> Option<(u64, LiveTable)> {
+        const CHECKSUM: u64 = 7;
+        const CHECKSUM_FUNCTION: u64 = 8;
         const UNIQUE_ID: u64 = 12;
         const END: u64 = 1;
         let (_level, number, len) = (self.number()?, self.number()?, self.number()?);
@@ -250,16 +254,26 @@ impl<'a> Input<'a> {
             family: 0,
             len,
             session: None,
+            checksum: None,
         };
+
+        let mut is_crc32c = false;
         loop {
             match self.number()? {
-                END => return Some((number, table)),
+                END => break,
+                CHECKSUM => table.checksum = self.bytes()?.try_into().ok().map(u32::from_be_bytes),
+                CHECKSUM_FUNCTION => is_crc32c = self.bytes()? == b"FileChecksumCrc32c",
                 UNIQUE_ID => {
                     table.session = Some(u64::from_le_bytes(*self.bytes()?.first_chunk()?))
                 }
                 _ => self.bytes().map(drop)?,
             }
         }
+
+        if !is_crc32c {
+            table.checksum = None;
+        }
+        Some((number, table))
     }
 }
 

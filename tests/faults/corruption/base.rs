@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use raft::eraftpb::ConfState;
-use raft_rocks::{FsyncPolicy, RaftStore, Result, StoreOptions, VerifyOnOpen, tools};
+use raft_rocks::{FsyncPolicy, RaftStore, Result, StoreOptions, tools};
 
 use crate::common::workload::{Expected, Workload};
 use crate::common::{copy_store, mount_logs, snapshot_files, wal_files_in};
@@ -32,7 +32,6 @@ impl Options {
         options.recycle_wal = self.recycle_wal;
         options.wal_dir = self.wal_dir.then(|| root.join("logs"));
         options.fsync = self.fsync;
-        options.verify = VerifyOnOpen::Full;
         // `disk_full` tests the reserve.
         options.reserve_bytes = Some(0);
         RaftStore::open_or_create(root.join("store"), options)

@@ -1,0 +1,180 @@
+//! The default open, which verifies SST files by their checksums and falls back to a scan.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use log::Level;
+use raft_rocks::rocksdb::LiveFile;
+use raft_rocks::{COLUMN_FAMILIES, RaftStore, Result, VerifyOnOpen, keys};
+use raft_rocks_testkit::{scratch, settle, small_files};
+
+use crate::common::{conf_state, copy_store, entry, logging, snapshot_files};
+
+const ENTRIES_PER_FILE: u64 = 100;
+
+/// Creates an applied log in three SST files, and returns these from the oldest.
+fn create(dir: &Path, group: u64, entry_len: usize) -> (RaftStore, Vec<LiveFile>) {
+    let store = RaftStore::create(dir, small_files().with_memtable_bytes(32 << 20)).unwrap();
+    let log = store.group(group).unwrap();
+    for file in 0..3 {
+        let indexes = file * ENTRIES_PER_FILE + 1..=(file + 1) * ENTRIES_PER_FILE;
+        log.append(&Vec::from_iter(
+            indexes.map(|index| entry(index, 1, vec![7; entry_len])),
+        ))
+        .unwrap();
+        store.seal_segment().unwrap();
+    }
+    log.create_snapshot(200, &conf_state(&[1]), &[7; 100_000])
+        .unwrap();
+    log.set_applied(300).unwrap();
+    settle(&store);
+
+    let mut files = store.raw_database().live_files().unwrap();
+    files.retain(|file| COLUMN_FAMILIES[2..].contains(&&*file.column_family_name));
+    files.sort_by_key(|file| file.start_key.clone());
+    assert_eq!(files.len(), 3);
+    (store, files)
+}
+
+fn path_of(dir: &Path, file: &LiveFile) -> PathBuf {
+    dir.join(format!("db{}", file.name))
+}
+
+/// Flips a bit in the middle of a file. A second call repairs it.
+fn flip(path: &Path) {
+    let mut bytes = fs::read(path).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+/// Opens a copy, because a store remembers the corruption that it has found. Returns the log lines.
+fn open_copy(dir: &Path, group: u64, verify: VerifyOnOpen) -> Result<String> {
+    let copy = scratch().unwrap();
+    copy_store(dir, copy.path());
+
+    let mut opened = Ok(());
+    let lines = logging::lines(Level::Debug, || {
+        let store = RaftStore::open(&copy, small_files().with_verify(verify));
+        opened = store.and_then(|store| store.group(group).map(drop));
+    });
+    opened.map(|()| lines.join("\n"))
+}
+
+#[track_caller]
+fn assert_refused_like_full(dir: &Path, group: u64) {
+    let [default, full] = [VerifyOnOpen::default(), VerifyOnOpen::Full]
+        .map(|verify| open_copy(dir, group, verify).unwrap_err());
+
+    assert!(
+        default.is_corruption() && default.index().is_some(),
+        "{default}"
+    );
+    assert_eq!(
+        (default.group(), default.index()),
+        (Some(group), full.index())
+    );
+}
+
+#[test]
+fn intact_log_opens_without_a_scan_if_its_files_have_checksums() {
+    for group in [0, 1] {
+        let dir = scratch().unwrap();
+        drop(create(dir.path(), group, 1000));
+
+        let lines = open_copy(dir.path(), group, VerifyOnOpen::default()).unwrap();
+
+        let expected = if cfg!(rocksdb_10) {
+            ["has no checksum", "replayed", "and 300 entries"]
+        } else {
+            ["verified 3 SST files", "replayed", "and 0 entries"]
+        };
+        assert!(expected.iter().all(|part| lines.contains(part)), "{lines}");
+    }
+}
+
+/// The larger files are verified by several threads.
+#[test]
+fn each_altered_file_is_refused_with_the_location_of_a_full_scan() {
+    for (group, entry_len) in [(0, 1000), (1, 1000), (1, 120_000)] {
+        let dir = scratch().unwrap();
+        let (store, files) = create(dir.path(), group, entry_len);
+        store.close().unwrap();
+        let snapshot = dir
+            .path()
+            .join("snapshots")
+            .join(&snapshot_files(dir.path())[0]);
+
+        for path in files
+            .iter()
+            .map(|file| path_of(dir.path(), file))
+            .chain([snapshot])
+        {
+            flip(&path);
+            assert_refused_like_full(dir.path(), group);
+            flip(&path);
+        }
+    }
+}
+
+#[test]
+fn corruption_of_compacted_entries_is_harmless() {
+    let dir = scratch().unwrap();
+    let (store, files) = create(dir.path(), 1, 1000);
+    store.group(1).unwrap().compact(90).unwrap();
+    store.close().unwrap();
+    flip(&path_of(dir.path(), &files[0]));
+
+    let lines = open_copy(dir.path(), 1, VerifyOnOpen::default()).unwrap();
+
+    assert!(lines.contains("and 211 entries"), "{lines}");
+}
+
+#[test]
+fn file_or_extent_that_was_deleted_through_rocksdb_is_missed_by_no_open() {
+    for (group, drops_file) in [(0, true), (1, true), (1, false)] {
+        let dir = scratch().unwrap();
+        let (store, files) = create(dir.path(), group, 1000);
+        let paused = store.pause_reclaiming();
+        let rocks = store.raw_database();
+        if drops_file {
+            let file = files[1].clone();
+            let family = rocks.cf_handle(&file.column_family_name).unwrap();
+            rocks
+                .delete_file_in_range_cf(&family, file.start_key.unwrap(), file.end_key.unwrap())
+                .unwrap();
+        } else {
+            let states = rocks.cf_handle(COLUMN_FAMILIES[1]).unwrap();
+            rocks
+                .delete_cf(&states, keys::extent(group, ENTRIES_PER_FILE + 1))
+                .unwrap();
+        }
+        drop(paused);
+        store.close().unwrap();
+
+        assert_refused_like_full(dir.path(), group);
+    }
+}
+
+/// This is the price of the checksums: RocksDB's files are valid after such a change.
+#[test]
+fn applied_entry_that_was_changed_through_rocksdb_is_found_by_a_read_or_a_full_open() {
+    let dir = scratch().unwrap();
+    let (store, files) = create(dir.path(), 0, 1000);
+    let rocks = store.raw_database();
+    rocks
+        .put_cf(
+            &rocks.cf_handle(&files[0].column_family_name).unwrap(),
+            keys::entry(0, 150),
+            b"other",
+        )
+        .unwrap();
+    store.close().unwrap();
+
+    let full = open_copy(dir.path(), 0, VerifyOnOpen::Full);
+    let log = RaftStore::open(&dir, small_files()).unwrap().group(0);
+    let read = log.and_then(|log| log.read_entries(1..301, None));
+
+    assert_eq!(full.unwrap_err().index(), Some(150));
+    assert_eq!(read.unwrap_err().index(), Some(150));
+}
