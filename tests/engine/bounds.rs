@@ -219,14 +219,9 @@ fn deleted_snapshots_are_freed_in_parts() {
 /// One SST file of the log left level 0 for each compaction of the application's family.
 #[test]
 fn compactions_of_the_application_do_not_delay_drops() {
-    // On a busy machine the drops can lag for a part of a run. The bug delayed them in every run.
-    let stays_small = (0..3).any(|_| {
-        let mut sizes = log_mib_next_to_application_writes();
-        sizes.sort_unstable();
-        eprintln!("{sizes:?} MiB");
-        sizes[100] <= 2 * 4 + 8 * 2
-    });
-    assert!(stays_small);
+    let mut sizes = log_mib_next_to_application_writes();
+    sizes.sort_unstable();
+    assert!(sizes[100] <= 2 * 4 + 8 * 2, "{sizes:?} MiB");
 }
 
 /// Returns the size of a sliding log after each of 120 rounds.
