@@ -7,7 +7,8 @@
 //! 1. An option passes only if [`table`] allows its value, or if the caller has accepted it by
 //!    name.
 //! 2. The caller cannot accept a value of the class [`Class::Unsafe`], the breach of a
-//!    requirement that RocksDB documents, or a combination that is known to hide writes.
+//!    requirement that RocksDB documents, or a combination that is known to hide writes or to
+//!    prevent an open.
 //! 3. An option with restricted values does not pass by being absent: RocksDB omits a filter
 //!    without a name, and the file may be truncated.
 
@@ -64,6 +65,7 @@ pub(super) fn check(path: &Path, family: &str, accepted: &[String]) -> Result<()
         doubts.check_values(field, &header, &section, rows)?;
         check_requirement(field, &header, &section)?;
         check_memtable(field, &header, &section)?;
+        check_recovery(field, &header, &section)?;
         let known: BTreeMap<_, _> = classes(rows).collect();
         for (name, value) in section {
             if !known.contains_key(name) {
@@ -117,6 +119,23 @@ fn check_memtable(field: &'static str, header: &str, section: &Section<'_>) -> R
         }
         _ => Ok(()),
     }
+}
+
+/// Refuses recycled WALs together with the shorter recovery. RocksDB 11.8.1 can then report an
+/// intact database as corrupt after a clean close.
+fn check_recovery(field: &'static str, header: &str, section: &Section<'_>) -> Result<()> {
+    let option = "optimize_manifest_for_recovery";
+    let recycles = section
+        .get("recycle_log_file_num")
+        .is_some_and(|count| *count != "0");
+    if recycles && section.get(option) == Some(&"true") {
+        let reason = format!(
+            "[{header}] has {option}=true and recycle_log_file_num above 0: RocksDB may then refuse \
+             its next open; open the database with {option}=false"
+        );
+        return Err(Error::invalid(field, reason));
+    }
+    Ok(())
 }
 
 /// The options that the caller has to accept, with their risks.

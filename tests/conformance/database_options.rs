@@ -464,3 +464,17 @@ fn memory_checks_are_refused_without_a_skip_list() {
         open(&db.unwrap(), &[]).unwrap();
     }
 }
+
+#[test]
+fn optimized_recovery_is_refused_with_recycled_wals() {
+    for option in ["optimize_manifest_for_recovery"].iter().filter(exists) {
+        let dir = scratch().unwrap();
+        let open_with = |recycled: u32| {
+            let options = format!("{option}=true;recycle_log_file_num={recycled}");
+            open_database(&dir.path().join("db"), &options).unwrap()
+        };
+
+        refusal(&open_with(2), option, &[option, "recycle_log_file_num"]);
+        open(&open_with(0), &[option]).unwrap();
+    }
+}

@@ -190,3 +190,18 @@ fn unreadable_file_is_no_corruption() {
         assert!(!error.is_corruption());
     }
 }
+
+/// The store recycles its WALs, which RocksDB 11.8.1 mishandles together with this option. Its header
+/// plans to enable the option for good, and this test fails with such a version.
+#[test]
+#[cfg(not(rocksdb_10))]
+fn optimized_recovery_is_still_an_option_and_off() {
+    let dir = raft_rocks_testkit::scratch().unwrap();
+    let store = raft_rocks::RaftStore::create(&dir, raft_rocks_testkit::small_files()).unwrap();
+
+    let files = store.database().path().read_dir().unwrap().flatten();
+    let mut files = files.filter(|file| file.file_name().to_string_lossy().starts_with("OPTIONS-"));
+    let options = std::fs::read_to_string(files.next().unwrap().path()).unwrap();
+
+    assert!(options.contains("optimize_manifest_for_recovery=false"));
+}
