@@ -226,8 +226,8 @@ impl Error {
     }
 
     /// Returns whether a full disk or quota is the cause. This is always true for the kind
-    /// `StorageFull`. It is true for `Failed` if the store found its disk full after the failed
-    /// write.
+    /// `StorageFull`. It is true for `Failed` if a flush has run out of space, or if the store
+    /// found its disk or quota full after the failed write.
     pub fn is_storage_full(&self) -> bool {
         self.kind() == ErrorKind::StorageFull || matches!(self.0, Reason::DiskFilled { .. })
     }
@@ -275,6 +275,15 @@ impl Error {
             Reason::Rocks { source, .. } => source.kind() == rocksdb::ErrorKind::IOError,
             _ => false,
         }
+    }
+
+    /// Returns whether RocksDB has failed with its subcode `kNoSpace`.
+    ///
+    /// The C interface encodes code and subcode as a fixed prefix of the text (`Status::ToString`).
+    /// The crate `rocksdb` decodes only the code.
+    pub(crate) fn has_no_space_code(&self) -> bool {
+        const NO_SPACE: &str = "IO error: No space left on device";
+        matches!(&self.0, Reason::Rocks { source, .. } if source.as_ref().starts_with(NO_SPACE))
     }
 
     /// Adds the location to an error of corruption that lacks it.
@@ -686,8 +695,8 @@ pub enum Reason {
         evidence: &'static str,
     },
 
-    /// A `Ready` gives a node without a configuration the log from index 1. That log lacks the initial members, so the
-    /// node could take itself for the only voter.
+    /// A node without a configuration gets the log from index 1 in a `Ready`, or applies a change of
+    /// that log. The log lacks the initial members, so the node could take itself for the only voter.
     #[error(
         "group {group} has no configuration, and the leader's log from index 1 does not contain the first one; \
          create a snapshot and compact entry 1 on every member, then start this node again"

@@ -25,7 +25,7 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 
-use self::families::Families;
+use self::families::{Families, scan_options};
 use self::health::Health;
 use self::space::Space;
 use self::space::deleter::Deletion;
@@ -91,17 +91,32 @@ impl Db {
     /// # Errors
     /// As [`Writer::write`](wal::Writer::write).
     pub(crate) fn write(&self, batches: &[impl Borrow<EncodedBatch>]) -> Result<()> {
-        self.tables.write(&mut self.wal.lock(), batches)
+        let switches = self.wal.switches();
+        self.tables.write(&mut self.wal.lock(), batches)?;
+
+        // The reclaimer could be too late for the compaction that follows this flush.
+        if self.wal.switches() != switches {
+            self.plan_application_compactions();
+        }
+        Ok(())
     }
 
     /// Reads the raft records outside the segments in `[low, high)`, and returns an upper bound of
     /// their size in SST files.
     pub(crate) fn scan_live_bytes(&self, low: &[u8], high: Option<&[u8]>) -> Result<u64> {
+        if high.is_some_and(|high| high <= low) {
+            return Ok(0);
+        }
+        self.scan_live_bytes_in(self.families.raft_family(), low, high)
+    }
+
+    /// Does the same for the records of any family.
+    fn scan_live_bytes_in(&self, family: &str, low: &[u8], high: Option<&[u8]>) -> Result<u64> {
         // A sequence number and three lengths.
         const RECORD_OVERHEAD_BYTES: usize = 12;
         let mut bytes = 0;
         self.tables
-            .scan_records(low, high, u64::MAX, |key, value| {
+            .scan_in(family, scan_options(u64::MAX), low, high, |key, value| {
                 bytes += (key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64;
                 if self.space.compactions.is_cancelled.load(Ordering::Relaxed) {
                     bytes = u64::MAX;

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use super::RaftStore;
 use crate::error::Result;
 use crate::files::fs::files_len;
+use crate::log::batch::Sync;
 use crate::log::recovery;
 use crate::rocks::db::space::rule::BulkWrite;
 
@@ -86,6 +87,27 @@ impl RaftStore {
     pub fn wait_for_space(&self, write: BulkWrite, bytes: u64) -> Result<()> {
         self.inner.db.wal.check_poison()?;
         self.inner.db.space.check(write, bytes, true)
+    }
+
+    /// Returns the disk space of the deleted and replaced values in one of the application's
+    /// [column families](crate::StoreOptions::column_families).
+    ///
+    /// RocksDB does this by itself only after further writes, so call it after deleting much data.
+    /// The call reads the whole family, copies its live values, and returns after that. Other
+    /// threads can write meanwhile. A [pinned](crate::DatabaseReader::pinned) reader and a backup
+    /// on the same disk keep the space.
+    ///
+    /// # Errors
+    /// No value is changed after any of these:
+    /// - [`ErrorKind::StorageFull`](crate::ErrorKind::StorageFull): the copy does not fit, so
+    ///   delete more.
+    /// - [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput): the application has no such
+    ///   family, or [owns the database](Self::open_with_db).
+    /// - [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): an SST file is corrupt.
+    /// - [`ErrorKind::Failed`](crate::ErrorKind::Failed): a read, write or sync has failed.
+    pub fn compact_family(&self, family: &str) -> Result<()> {
+        self.inner.commits.barrier(Sync::Force)?;
+        self.inner.db.compact_application(family)
     }
 
     /// Returns whether a log should be compacted now, because a snapshot might not fit later.

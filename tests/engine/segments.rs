@@ -498,3 +498,23 @@ fn installations_between_compactions_leave_few_tombstones() {
     let tombstones: u64 = of_log.map(|table| table.num_deletions).sum();
     assert!((100..=200).contains(&tombstones), "{tombstones}");
 }
+
+/// These segments counted as small, so their merge wrote each entry a third time.
+#[test]
+fn full_segments_of_a_small_budget_are_not_merged() {
+    let dir = scratch().unwrap();
+    let options = StoreOptions::default().with_memory(MemoryBudget::new(2 << 20, 1 << 20));
+    let store = RaftStore::create(&dir, options.clone()).unwrap();
+    let log = store.group(1).unwrap();
+    for index in 1..=1024 {
+        log.append(&[entry(index, 1, vec![7; 32 << 10])]).unwrap();
+    }
+
+    // A close waits for the merges that are due.
+    drop(log);
+    store.close().unwrap();
+
+    let store = RaftStore::open(&dir, options).unwrap();
+    let files = store.raw_database().live_files().unwrap();
+    assert!(files.iter().all(|file| file.size < 2 << 20), "{files:?}");
+}

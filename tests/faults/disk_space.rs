@@ -2,6 +2,7 @@
 //!
 //! Needs root, loop devices and ext4.
 
+mod application;
 mod nodes;
 mod random;
 
@@ -13,6 +14,7 @@ use raft_rocks_testkit::until_blocking;
 use crate::common::{append_mib, compact_keeping, conf_state, entry, hard_state, snapshot_files};
 use crate::disk::{Disk, FileSystem};
 use crate::disk_full::{reserved, run_rounds};
+use crate::harness::setup::is_full_size;
 
 const MIB: u64 = 1 << 20;
 
@@ -167,6 +169,7 @@ fn many_groups_replace_their_inline_snapshots_on_a_full_disk() {
 fn small_writes_of_elections_are_exempt() {
     on_disks(64, |disk| {
         let log = RaftMachineStorage::create(disk.store(), options()).unwrap();
+        log.initialize_with_conf_state(([1], [])).unwrap();
         disk.make_room(disk.fill() - 2 * MIB);
         assert!(!append_kib(&log, 1));
         let mut change = entry(2, 1, "change");
@@ -316,6 +319,46 @@ fn concurrent_opens_leave_each_other_space() {
                     std::thread::yield_now();
                 }
                 threads.map(|thread| thread.join().unwrap())
+            });
+        },
+    );
+}
+
+/// The store measured the space only at the next write, and so reported a broken disk.
+#[test]
+fn flush_that_failed_on_a_full_disk_is_reported_as_such_after_space_has_returned() {
+    on_disks(64, |disk| {
+        let log = RaftMachineStorage::create(disk.store(), options()).unwrap();
+        let _paused = log.store().pause_reclaiming();
+        assert!(append_kib(&log, 2048));
+
+        disk.make_room(disk.fill() - MIB);
+        let sealed = log.store().seal_segment();
+        disk.make_room(0);
+
+        let error = sealed
+            .and_then(|()| log.append(&[entry(2, 1, "x")]))
+            .unwrap_err();
+        assert!(error.is_fatal() && error.is_storage_full(), "{error}");
+    });
+}
+
+/// Each start adds an SST file, and a store with little space merged none.
+#[test]
+fn restarts_on_a_small_volume_leave_few_files() {
+    run_rounds(
+        "restarts",
+        || Disk::tmpfs(64 * MIB),
+        |disk, _| {
+            for _ in 0..if is_full_size() { 200 } else { 60 } {
+                let log = RaftMachineStorage::open_or_create(disk.store(), StoreOptions::default())
+                    .unwrap();
+                assert!(append_kib(&log, 1));
+            }
+
+            let store = RaftStore::open(disk.store(), StoreOptions::default()).unwrap();
+            until_blocking("a merge", || {
+                (store.raw_database().live_files().unwrap().len() < 30).then_some(())
             });
         },
     );

@@ -82,6 +82,13 @@ impl Families {
         }
     }
 
+    /// Returns the column families of the application; none in a caller's database.
+    pub(super) fn of_application(&self) -> impl Iterator<Item = &String> {
+        self.names()
+            .iter()
+            .filter(|family| !self.has_records(family))
+    }
+
     /// Returns whether a family is reserved for raft records.
     pub(super) fn has_records(&self, family: &str) -> bool {
         family == self.log || (COLUMN_FAMILIES.contains(&family) && !self.is_borrowed())

@@ -33,6 +33,8 @@ pub(crate) struct Health {
     suspensions: Option<Suspensions>,
     /// Whether RocksDB's own compactions are off since an open with scarce disk space.
     is_deferred: AtomicBool,
+    /// Whether those of the application's families are off, because their output may not fit.
+    is_application_paused: AtomicBool,
     on_corruption: Option<CorruptionCallback>,
     /// The number of reads that have failed for corruption.
     findings: AtomicU64,
@@ -50,6 +52,7 @@ impl Health {
             families: Arc::clone(families),
             suspensions,
             is_deferred: AtomicBool::new(is_deferred),
+            is_application_paused: AtomicBool::new(false),
             on_corruption,
             findings: AtomicU64::new(0),
             states_scrubbed_at: Mutex::default(),
@@ -214,11 +217,28 @@ impl Health {
     /// Starts the deferred compactions of the families without known corruption.
     pub(super) fn enable_unsuspended(&self) {
         self.is_deferred.store(false, Ordering::SeqCst);
+        self.update_compactions(self.families.names().iter());
+    }
+
+    /// Pauses or continues the compactions of the application's families. Running ones go on.
+    pub(super) fn pause_application(&self, is_paused: bool) {
+        if self.is_application_paused.swap(is_paused, Ordering::SeqCst) != is_paused {
+            let change = if is_paused {
+                "wait for disk space"
+            } else {
+                "continue"
+            };
+            log::info!("the compactions of the application's column families {change}");
+            self.update_compactions(self.families.of_application());
+        }
+    }
+
+    fn update_compactions<'a>(&self, families: impl Iterator<Item = &'a String>) {
         let Some(suspensions) = &self.suspensions else {
             return;
         };
         let suspended = suspensions.families.upgradable_read();
-        for family in self.families.names() {
+        for family in families {
             self.set_compactions(family, !suspended.contains_key(family));
         }
     }
@@ -231,7 +251,8 @@ impl Health {
         // A later SST file of group 0 can overlap a corrupt one.
         let only_moves = (family == SEGMENT_COLUMN_FAMILY || (is_enabled && has_segments(family)))
             && !self.families.do_tables_overlap(family);
-        let is_disabled = (!only_moves && (!is_enabled || self.defers_compactions())).to_string();
+        let is_disabled =
+            (!only_moves && (!is_enabled || self.defers_compactions_of(family))).to_string();
         let option = [("disable_auto_compactions", is_disabled.as_str())];
         // The option takes effect even if RocksDB cannot write its OPTIONS file.
         if let Err(e) = self.families.rocks.set_options_cf(&handle, &option) {
@@ -254,5 +275,11 @@ impl Health {
     /// of entries before the application can delete them.
     pub(crate) fn defers_compactions(&self) -> bool {
         self.is_deferred.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether RocksDB's compactions of a family wait for disk space, for any reason.
+    pub(super) fn defers_compactions_of(&self, family: &str) -> bool {
+        let is_paused = self.is_application_paused.load(Ordering::SeqCst);
+        self.defers_compactions() || (is_paused && !self.families.has_records(family))
     }
 }

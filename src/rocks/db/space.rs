@@ -3,7 +3,9 @@
 //! [`rule`] decides on each bulk write, with the promises of [`disk`] and the sizes of [`budget`].
 //! [`plan`] chooses the next SST files to reclaim, and the thread of [`reclaimer`] carries that out
 //! with [`steps`] and [`rewrite`]. The [`reserve`] guards only against other programs.
+//! [`application`] keeps the compactions of the application's families within the free space.
 
+mod application;
 mod budget;
 pub(crate) mod compactions;
 pub(crate) mod deleter;
@@ -61,6 +63,8 @@ pub(crate) struct Space {
     /// The bytes that writes may take without a measurement.
     credit: AtomicU64,
     standing: Mutex<Standing>,
+    /// The space for RocksDB's compactions of the application's families.
+    for_application: Mutex<Promise>,
 }
 
 /// The results of the last measurement.
@@ -107,6 +111,7 @@ impl Space {
         Space {
             families: Arc::clone(families),
             compactions: Arc::clone(&wal.compactions),
+            for_application: budget.sst_disk.empty_promise().into(),
             budget: Arc::new(budget),
             reserves,
             queued: AtomicU64::new(0),

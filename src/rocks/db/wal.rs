@@ -293,6 +293,14 @@ impl Wal {
         })
     }
 
+    /// Returns the size at which a segment is sealed, which a memory budget can lower.
+    pub(super) fn segment_bytes_max(&self) -> u64 {
+        match &self.own {
+            Some(own) => own.switch.limit(),
+            None => self.families.memtable_bytes_max(),
+        }
+    }
+
     pub(crate) fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Relaxed)
     }
@@ -363,15 +371,23 @@ impl Wal {
         self.wait_while(|| self.families.table_stats().is_flushing && self.switches() == switches);
     }
 
+    /// Waits until no family has so many new SST files that its flush would wait.
+    pub(super) fn wait_until_flushable(&self) {
+        self.wait_while(|| self.would_any_flush_wait());
+    }
+
+    fn has_background_errors(&self) -> bool {
+        self.families
+            .property(&self.families.log, properties::BACKGROUND_ERRORS)
+            != Some(0)
+    }
+
     /// Waits for background work, unless some has failed: on a full disk it would never end.
     fn wait_while(&self, is_working: impl Fn() -> bool) {
         while is_working()
             && self.check_poison().is_ok()
             && !self.compactions.is_closed()
-            && self
-                .families
-                .property(&self.families.log, properties::BACKGROUND_ERRORS)
-                == Some(0)
+            && !self.has_background_errors()
         {
             self.families.hurry_flush();
             self.compactions.pause();
@@ -457,7 +473,7 @@ impl Wal {
             } else {
                 NEW_TABLES_MAX
             }
-            && !self.health.defers_compactions()
+            && !self.health.defers_compactions_of(family)
             && !self.health.is_compaction_suspended(family)
     }
 
@@ -535,7 +551,10 @@ impl Wal {
             self.health.check_at_next_open();
         }
         log::error!("the store refuses all further writes: {error}");
-        // RocksDB reports ENOSPC only as text, and has deleted the output of a failed flush.
+
+        // A write also reports the failure of an earlier flush, after which space may have returned.
+        let was_full = || self.has_background_errors() && error.has_no_space_code();
+        // RocksDB has no code for a full quota, and has deleted the output of a failed flush.
         let lacks_space = || {
             probe(
                 self.families.path(),
@@ -549,7 +568,7 @@ impl Wal {
         let is_disk_full = self
             .poison
             .is_disk_full
-            .get_or_init(|| error.may_be_full_disk() && lacks_space());
+            .get_or_init(|| was_full() || (error.may_be_full_disk() && lacks_space()));
         if *is_disk_full {
             self.poisoned()
         } else {

@@ -1,4 +1,5 @@
-//! Random work on disks that hold only the fixed part and two snapshots per group.
+//! Random work on disks that hold only the fixed part and two snapshots per group. With odd
+//! seeds, the groups also copy entries to a column family, which can outgrow the disk.
 //!
 //! `RAFT_ROCKS_SPACE_SEEDS` sets the number of seeds (4), and `RAFT_ROCKS_SEED` the first one.
 
@@ -12,8 +13,12 @@ use raft_rocks_testkit::environment::{seed, skip, var};
 use raft_rocks_testkit::until_blocking;
 
 use super::{MIB, fits};
-use crate::common::{conf_state, entry, hard_state, snapshot};
+use crate::common::{conf_state, database_dir, entry, hard_state, snapshot};
 use crate::disk::{Disk, FileSystem};
+
+const FAMILY: &str = "rows";
+/// RocksDB has about ten files besides its WALs and SST files.
+const FILES_MAX: usize = 80;
 
 /// The expected contents of a group.
 struct Group {
@@ -23,6 +28,8 @@ struct Group {
     /// The term and the length of each entry.
     log: BTreeMap<u64, (u64, usize)>,
     snapshot_len: usize,
+    /// The keys in the application's family, if the store has one.
+    rows: Option<Vec<[u8; 8]>>,
     random: Rng,
     /// The refusals of entries and of snapshots.
     refusals: [u64; 2],
@@ -48,9 +55,30 @@ impl Group {
         if is_written {
             self.log.split_off(&first);
             self.log.extend(new);
+            self.put_row(log, len);
         }
         self.refusals[0] += u64::from(!is_written);
         is_written
+    }
+
+    /// The store refuses no data of the application, so a row is no larger than an accepted entry.
+    fn put_row(&mut self, log: &RaftMachineStorage, len: usize) {
+        if let Some(rows) = &mut self.rows {
+            let key = self.random.u64(..).to_be_bytes();
+            log.batch()
+                .put(FAMILY, key, vec![7; len.min(256 << 10)])
+                .write()
+                .unwrap();
+            rows.push(key);
+        }
+    }
+
+    fn delete_rows(&mut self, store: &RaftStore) {
+        let log = store.group(self.id).unwrap();
+        for key in self.rows.iter_mut().flat_map(|rows| rows.drain(..)) {
+            assert!(store.database().get(FAMILY, key).unwrap().is_some());
+            log.batch().delete(FAMILY, key).write().unwrap();
+        }
     }
 
     fn compact(&mut self, log: &RaftMachineStorage, to: u64) -> bool {
@@ -103,11 +131,17 @@ impl Group {
     }
 }
 
-/// Deletes all backups, compacts all logs, and checks that each group accepts entries again.
+/// Deletes all backups and rows, compacts all logs, and checks that each group accepts entries.
 fn recover(store: &RaftStore, groups: &mut [Group], backups: &mut Vec<PathBuf>) {
     backups
         .drain(..)
         .for_each(|backup| std::fs::remove_dir_all(backup).unwrap());
+    if groups[0].rows.is_some() {
+        groups.iter_mut().for_each(|group| group.delete_rows(store));
+        until_blocking("a compaction of the rows", || {
+            fits(store.compact_family(FAMILY)).then_some(())
+        });
+    }
     for group in &mut *groups {
         group.check(store);
         let log = store.group(group.id).unwrap();
@@ -129,12 +163,14 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
     let mut random = Rng::with_seed(seed);
     let segment = [2 << 20, 4 << 20][random.usize(..2)];
     let (first, count) = (random.u64(..2), random.u64(1..6));
+    let has_family = seed % 2 == 1;
     let mut groups = Vec::from_iter((first..first + count).map(|id| Group {
         id,
         is_idle: id > first && random.u8(..3) == 0,
         term: 1,
         log: BTreeMap::new(),
         snapshot_len: random.usize(..2 * segment) >> (3 * random.u32(..4)),
+        rows: has_family.then(Vec::new),
         random: random.fork(),
         refusals: [0; 2],
     }));
@@ -148,7 +184,9 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
         disk.make_room(disk.fill() - bytes);
         disk
     };
-    let options = StoreOptions::default().with_memtable_bytes(segment);
+    let options = StoreOptions::default()
+        .with_memtable_bytes(segment)
+        .with_column_families(has_family.then_some(FAMILY));
     let (mut store, mut backups) = (
         RaftStore::create(disk.store(), options.clone()).unwrap(),
         Vec::new(),
@@ -182,6 +220,8 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
             }
         });
         store.sync().unwrap();
+        let files = database_dir(&disk.store()).read_dir().unwrap().count();
+        assert!(files <= FILES_MAX, "{files} files");
         if backups.len() > random.usize(..8) {
             std::fs::remove_dir_all(backups.remove(0)).unwrap();
         }

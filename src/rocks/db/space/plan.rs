@@ -44,6 +44,8 @@ pub(crate) enum Method {
     RewriteGroupZero,
     /// Copies the snapshot and metadata records, and in a caller's database also the entries.
     RewriteRecords,
+    /// Copies a family of the application, whose compactions by RocksDB wait for space.
+    RewriteApplication,
 }
 
 /// SST files whose space returns together.
@@ -75,7 +77,7 @@ pub(crate) fn next_step(candidates: &[Candidate], load: Load, segment_bytes: u64
             (Method::RewriteGroupZero, _) => (1, least),
             // Replaced snapshot records take the space that the next ones need.
             (Method::RewriteRecords, Load::Refused) => (1024, least / 4),
-            (Method::RewriteRecords, Load::Quiet) => (4, least),
+            (Method::RewriteRecords, Load::Quiet) | (Method::RewriteApplication, _) => (4, least),
             (Method::RewriteRecords, _) => (2, least),
         };
         usage.dead >= dead_min && usage.live <= copied_per_freed_max * usage.dead

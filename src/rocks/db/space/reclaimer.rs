@@ -10,6 +10,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rocksdb::WaitForCompactOptions;
+use rocksdb::properties::LIVE_SST_FILES_SIZE;
 
 use super::COMPACTION_BYTES_MAX;
 use super::plan::{self, Candidate, Load, Method, Usage};
@@ -68,6 +69,8 @@ impl Reclaimer {
             pause: Duration::ZERO,
             stuck: HashMap::new(),
             records: None,
+            application: HashMap::new(),
+            sealed_at_bytes: None,
             next_measurement: Instant::now(),
             merges: Backoff::default(),
             seals: Backoff::default(),
@@ -145,22 +148,33 @@ impl Backoff {
 struct Target {
     candidate: Candidate,
     table: Option<EntryTable>,
+    /// The name of the family, if it is one of the application.
+    family: Option<String>,
 }
 
-/// Identifies a target by its method, its SST file and the magnitude of its live bytes. A target
-/// that has shrunk counts as new, because the entries that made an attempt fail may be deleted now.
+/// Identifies a target by its method, its SST file or family, and the magnitude of its live bytes.
+/// A target that has shrunk counts as new, because the entries that made an attempt fail may be
+/// deleted now.
 type TargetKey = (Method, Option<String>, u32);
 
 impl Target {
     fn new(method: Method, usage: Usage, table: Option<EntryTable>) -> Self {
         let candidate = Candidate { usage, method };
-        Target { candidate, table }
+        Target {
+            candidate,
+            table,
+            family: None,
+        }
     }
 
     fn key(&self) -> TargetKey {
         let Candidate { usage, method } = self.candidate;
         let name = self.table.as_ref().map(|table| table.file.name.clone());
-        (method, name, usage.live.leading_zeros())
+        (
+            method,
+            name.or_else(|| self.family.clone()),
+            usage.live.leading_zeros(),
+        )
     }
 }
 
@@ -177,6 +191,10 @@ struct Worker {
     /// The records outside the segments, unless a deletion has followed their measurement.
     records: Option<Usage>,
     next_measurement: Instant,
+    /// The last measurement of each family of the application.
+    application: HashMap<String, Usage>,
+    /// The written bytes after the last seals that have left the WALs long.
+    sealed_at_bytes: Option<u64>,
     merges: Backoff,
     seals: Backoff,
     /// Paces the attempts that stop the writers to probe a quota.
@@ -206,6 +224,7 @@ impl Worker {
                 return self.finish(events.flushed);
             }
             let load = self.load(events.lacks_space);
+            db.plan_application_compactions();
             if events.lacks_space {
                 let tables = self.stuck.iter_mut().filter(|(key, _)| key.1.is_some());
                 tables.for_each(|(_, backoff)| backoff.shorten());
@@ -284,9 +303,11 @@ impl Worker {
             .load(Ordering::Relaxed)
             .min(db.families.memtable_bytes_max())
             / 8;
+        let may_retry =
+            self.seals.is_over() && self.sealed_at_bytes != Some(db.wal.written_bytes());
         for _ in 0..WALS_MAX {
             let is_due = db.wal.unsealed_bytes() >= short
-                || (self.seals.is_over() && files_len(dir, "log")? >= 8 * short);
+                || (may_retry && files_len(dir, "log")? >= 8 * short);
             // Another program may have taken the promised space.
             if !is_due
                 || free_bytes(dir) < METADATA_BYTES / 4
@@ -299,6 +320,7 @@ impl Worker {
         self.seals
             .record(files_len(dir, "log").map(|len| len < 8 * short));
         self.seals.shorten();
+        self.sealed_at_bytes = Some(db.wal.written_bytes());
         Ok(())
     }
 
@@ -310,6 +332,7 @@ impl Worker {
         // New SST files have to leave level 0 first. RocksDB deletes files after it has reported
         // the end of their compaction. Those of the application may outlast the timeout.
         let _ = self.db.families.rocks.wait_for_compact(&wait);
+        self.db.plan_application_compactions();
         if self.reclaim(load) {
             let _ = self.db.families.rocks.wait_for_compact(&wait);
         }
@@ -332,6 +355,7 @@ impl Worker {
         let (db, start) = (Arc::clone(&self.db), Instant::now());
         let mut targets = self.entry_targets()?;
         self.pause = (start.elapsed() * PAUSE_PER_MEASUREMENT).clamp(PAUSE, TICK);
+        targets.extend(self.application_targets());
         self.stuck
             .retain(|key, _| key.1.is_none() || targets.iter().any(|target| target.key() == *key));
         targets.extend(self.record_target(load));
@@ -357,7 +381,12 @@ impl Worker {
             if matches!(result, Ok(true)) {
                 (has_effect, self.has_dropped) = (true, true);
                 self.stuck.remove(&target.key());
-                targets.retain(|target| target.candidate.method == Method::RewriteRecords);
+                targets.retain(|target| {
+                    matches!(
+                        target.candidate.method,
+                        Method::RewriteRecords | Method::RewriteApplication
+                    )
+                });
                 targets.extend(self.entry_targets()?);
                 self.wait_for_deleter(load);
             } else {
@@ -403,8 +432,12 @@ impl Worker {
                 Ok(after.is_some_and(|zero| zero.candidate.usage.dead < usage.dead / 2))
             }
             (_, None) => {
-                rewrite(db.families.raft_family())?;
-                Ok(db.families.table_stats().bytes < usage.live + usage.dead / 2)
+                let family = target
+                    .family
+                    .as_deref()
+                    .unwrap_or(db.families.raft_family());
+                rewrite(family)?;
+                Ok(self.sst_bytes(family) < usage.live + usage.dead / 2)
             }
         }
     }
@@ -474,6 +507,56 @@ impl Worker {
         usage.map(target)
     }
 
+    /// Returns the families of the application that RocksDB does not compact now. Their measurement
+    /// reads all live data, so it is repeated only after a flush.
+    fn application_targets(&mut self) -> Vec<Target> {
+        let db = Arc::clone(&self.db);
+        let mut targets = Vec::new();
+        for family in db.families.of_application() {
+            // A measurement would keep the files that a caller's rewrite replaces.
+            let Some(_no_rewrite) = db.space.compactions.checkpoint.try_lock() else {
+                break;
+            };
+            if !db.health.defers_compactions_of(family) || db.health.is_compaction_suspended(family)
+            {
+                continue;
+            }
+
+            let bytes = self.sst_bytes(family);
+            let known = self.application.get(family).copied();
+            let usage = match known {
+                Some(usage) if usage.live + usage.dead == bytes => usage,
+                _ => self.measure(family, bytes),
+            };
+            self.application.insert(family.clone(), usage);
+            targets.push(Target {
+                family: Some(family.clone()),
+                ..Target::new(Method::RewriteApplication, usage, None)
+            });
+        }
+        targets
+    }
+
+    /// Reads a family whose SST files have this size. After a failure, all of it counts as live.
+    fn measure(&self, family: &str, sst_bytes: u64) -> Usage {
+        let mut live = sst_bytes;
+        let measured = self.cancellable(|| {
+            live = live.min(self.db.scan_live_bytes_in(family, b"", None)?);
+            Ok(())
+        });
+        if let Err(e) = measured {
+            log::warn!("cannot measure the deleted data of {family:?}: {e}");
+        }
+        Usage::of(sst_bytes, live)
+    }
+
+    fn sst_bytes(&self, family: &str) -> u64 {
+        self.db
+            .families
+            .property(family, LIVE_SST_FILES_SIZE)
+            .unwrap_or(0)
+    }
+
     /// Runs work that a close may cancel.
     fn cancellable(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
         // Set the flag before checking for a close, so that at least one of the two threads notices
@@ -492,7 +575,6 @@ impl Worker {
             Ok(runs.is_empty() || db.small_table_runs()?.len() < runs.len())
         };
         if self.merges.is_over()
-            && !db.space.is_scarce()
             && let Some(_no_checkpoint) = db.space.compactions.checkpoint.try_lock()
         {
             self.merges.record(merge());

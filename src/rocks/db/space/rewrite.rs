@@ -98,7 +98,7 @@ impl Db {
         }
         tables.sort_by(|a, b| (level(a), &a.start_key).cmp(&(level(b), &b.start_key)));
         // Full segments stay apart, so that each can be dropped alone.
-        let small_segment = (self.families.memtable_bytes_max() / 4).max(SMALL_SEGMENT_BYTES_MIN);
+        let small_segment = (self.wal.segment_bytes_max() / 4).max(SMALL_SEGMENT_BYTES_MIN);
         let is_small = |table: &LiveFile| {
             table.size < SMALL_TABLE_BYTES
                 && (!has_segments(&table.column_family_name) || (table.size as u64) < small_segment)
@@ -191,8 +191,8 @@ impl Db {
         if family == GROUP_ZERO_COLUMN_FAMILY && rewrite.keys.is_none() {
             self.delete_dead_of_group_zero()?;
         }
-        let is_sealed = has_segments(family) && rewrite.keys.is_some();
-        if self.families.has_records(family) && !is_sealed {
+        let has_small_records = self.families.has_records(family) && !has_segments(family);
+        if rewrite.keys.is_none() || has_small_records {
             // RocksDB flushes at most the rewritten family. Flush the others too: they would keep
             // the old WALs, and a repair needs all families flushed up to the same write.
             self.wal.seal()?;

@@ -58,7 +58,7 @@ impl Tables {
         self.scan_in(family, options, &keys.start, Some(&keys.end), visit)
     }
 
-    pub(super) fn scan_in(
+    pub(in crate::rocks::db) fn scan_in(
         &self,
         family: &str,
         mut options: ReadOptions,

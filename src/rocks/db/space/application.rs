@@ -1,0 +1,77 @@
+//! The disk space for compactions of the application's column families.
+//!
+//! A compaction must not run out of space. It could make a write of the WAL fail, and RocksDB 11.8
+//! afterwards refuses each compaction without space for twice its inputs, even one that would only
+//! delete (`SstFileManagerImpl::EnoughRoomForCompaction`). The family then gathers SST files until
+//! it cannot be flushed, and keeps all WALs.
+//!
+//! RocksDB therefore compacts these families only while a copy of them fits. Otherwise they are
+//! candidates of the [plan](super::plan), whose rewrite needs space only for the live data.
+
+use rocksdb::properties::{
+    COMPACTION_PENDING, CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE, NUM_IMMUTABLE_MEM_TABLE,
+    NUM_RUNNING_COMPACTIONS,
+};
+
+use super::COMPACTION_BYTES_MAX;
+use super::rewrite::Rewrite;
+use super::rule::{BulkWrite, Purpose};
+use crate::error::{Error, Result};
+use crate::rocks::db::Db;
+
+impl Db {
+    /// Pauses the compactions of the application's families unless their output fits, and promises
+    /// its space while one runs or may begin. Each flush needs a call, and so does their end.
+    pub(in crate::rocks::db) fn plan_application_compactions(&self) {
+        let families = &self.families;
+        let sizes = families.of_application().flat_map(|family| {
+            [CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE]
+                .map(|size| families.property(family, size))
+        });
+        let Some(bytes) = sizes.flatten().reduce(u64::saturating_add) else {
+            return;
+        };
+        let bytes = bytes.min(COMPACTION_BYTES_MAX);
+
+        // The margin of a segment covers a flush before the next call.
+        let mut promise = self.space.for_application.lock();
+        let budget = &self.space.budget;
+        let purpose = Purpose::Write(BulkWrite::Snapshot);
+        let lacking = bytes.saturating_sub(promise.bytes());
+        let fits = budget
+            .promise(&budget.sst_disk, purpose, lacking, 0)
+            .is_ok();
+        self.health.pause_application(!fits);
+
+        // In the order of these stages, none is missed.
+        let any = |count| {
+            families
+                .of_application()
+                .any(|family| families.property(family, count) > Some(0))
+        };
+        let may_begin = fits
+            && !self.health.defers_compactions()
+            && (any(NUM_IMMUTABLE_MEM_TABLE) || any(COMPACTION_PENDING));
+        if !may_begin && !any(NUM_RUNNING_COMPACTIONS) {
+            promise.resize(0);
+        } else if fits {
+            promise.resize(bytes);
+        }
+    }
+
+    /// Rewrites a family of the application.
+    pub(crate) fn compact_application(&self, family: &str) -> Result<()> {
+        if !self.families.of_application().any(|name| name == family) {
+            let reason = format!(
+                "{family:?} is no column family of the application in a store that owns its \
+                 database; pass a name from StoreOptions::column_families"
+            );
+            return Err(Error::invalid("family", reason));
+        }
+
+        let live_bytes = self.scan_live_bytes_in(family, b"", None)?;
+        self.wal.wait_until_flushable();
+        let _no_checkpoint = self.space.compactions.checkpoint.lock();
+        self.rewrite(&Rewrite::of_family(family, live_bytes))
+    }
+}

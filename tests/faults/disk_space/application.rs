@@ -1,0 +1,163 @@
+//! Disks that a column family of the application fills.
+
+use raft_rocks::{BulkWrite, RaftMachineStorage, StoreOptions};
+use raft_rocks_testkit::until_blocking;
+
+use super::{MIB, fits, on_disks, options};
+use crate::common::{compact_keeping, database_dir, entry, wal_files};
+use crate::disk::Disk;
+use crate::harness::setup::{is_full_size, scaled};
+
+const FAMILY: &str = "rows";
+
+fn options_with_family() -> StoreOptions {
+    let options = if is_full_size() {
+        StoreOptions::default()
+    } else {
+        options().with_memtable_bytes(1 << 20)
+    };
+    options.with_column_families([FAMILY])
+}
+
+fn create(disk: &Disk) -> RaftMachineStorage {
+    RaftMachineStorage::create(disk.store(), options_with_family()).unwrap()
+}
+
+/// The keys are scattered, so that RocksDB has to merge its SST files.
+fn key(index: u64) -> [u8; 8] {
+    index.reverse_bits().to_be_bytes()
+}
+
+/// Appends and applies distinct values until a compaction of the log makes no more space.
+fn outgrow_disk(log: &RaftMachineStorage) {
+    let value = vec![7; scaled(256 << 10) as usize];
+    let mut refusals = 0;
+    while refusals < 3 {
+        let index = log.log_range().end;
+        if fits(log.append(&[entry(index, 1, value.clone())])) {
+            log.batch()
+                .put(FAMILY, key(index), value.clone())
+                .write()
+                .unwrap();
+            refusals = 0;
+        } else {
+            refusals += 1;
+        }
+
+        if refusals > 0 || index.is_multiple_of(64) {
+            compact_keeping(log, 0);
+        }
+    }
+}
+
+/// A family whose compactions lacked space was left out of each flush, and kept all WALs. The store
+/// then began further WALs without end, in order to get rid of these. Such a compaction
+/// could also take the space of the WAL.
+#[test]
+fn full_store_without_writes_creates_no_files() {
+    for mib in [760, 1024] {
+        on_disks(scaled(mib), |disk| {
+            let log = create(disk);
+            outgrow_disk(&log);
+            let store = log.store();
+
+            // Each call waits for two rounds of the reclaimer.
+            let seals_after_wait = || {
+                assert!(!fits(
+                    store.wait_for_space(BulkWrite::Proposal, mib * MIB / 2)
+                ));
+                store.stats().segments_sealed
+            };
+            let seals = [(); 3].map(|()| seals_after_wait());
+
+            let wals = wal_files(&disk.store()).len();
+            let files = database_dir(&disk.store()).read_dir().unwrap().count();
+            println!(
+                "{mib}: seals {seals:?}, {wals} WALs, {files} files, {:?}",
+                store.disk_usage()
+            );
+            assert!(seals == [seals[0]; 3] && wals <= 4);
+            let failures = store
+                .raw_database()
+                .property_int_value("rocksdb.background-errors");
+            assert_eq!(failures, Ok(Some(0)), "a compaction has run out of space");
+        });
+    }
+}
+
+#[test]
+fn compaction_of_a_family_returns_the_space_of_its_deleted_keys() {
+    for kept_of_500 in [0, 1] {
+        on_disks(scaled(1024), |disk| {
+            let log = create(disk);
+            outgrow_disk(&log);
+            let store = log.store();
+            let before = store.disk_usage().unwrap().application_bytes;
+            let (kept, deleted): (Vec<_>, Vec<_>) =
+                (1..log.log_range().end).partition(|index| index % 500 < kept_of_500);
+            for index in deleted {
+                log.batch().delete(FAMILY, key(index)).write().unwrap();
+            }
+
+            store.compact_family(FAMILY).unwrap();
+
+            let after = store.disk_usage().unwrap().application_bytes;
+            println!("{} MiB before, {} after", before / MIB, after / MIB);
+            assert!(after < before / 20);
+            assert_eq!(
+                store.database().scan(FAMILY, ..).unwrap().count(),
+                kept.len()
+            );
+            until_blocking("space", || {
+                store.check_space(BulkWrite::Proposal, before / 8).ok()
+            });
+        });
+    }
+}
+
+/// RocksDB's own compaction would need space for a copy of the deleted values.
+#[test]
+fn full_store_reclaims_flushed_deletions_by_itself() {
+    on_disks(scaled(1024), |disk| {
+        let log = create(disk);
+        outgrow_disk(&log);
+        let before = log.store().disk_usage().unwrap().application_bytes;
+        for index in 1..log.log_range().end {
+            log.batch().delete(FAMILY, key(index)).write().unwrap();
+        }
+
+        // The open flushes the deletions.
+        drop(log);
+        let log = RaftMachineStorage::open(disk.store(), options_with_family()).unwrap();
+
+        until_blocking("the rewrite", || {
+            let after = log.store().disk_usage().unwrap().application_bytes;
+            (after < before / 20).then_some(())
+        });
+    });
+}
+
+/// The state takes a quarter of the disk, and more than half with its replaced values.
+#[test]
+fn replaced_values_do_not_fill_a_tight_disk() {
+    on_disks(scaled(1024), |disk| {
+        let log = create(disk);
+        let value = vec![7; scaled(256 << 10) as usize];
+
+        // The default reserve and memtables take more of the disk.
+        let keys = if is_full_size() { 512 } else { 1024 };
+
+        for index in 1..8000 {
+            until_blocking("an append", || {
+                fits(log.append(&[entry(index, 1, value.clone())])).then_some(())
+            });
+            log.batch()
+                .put(FAMILY, key(index % keys), value.clone())
+                .write()
+                .unwrap();
+            if index.is_multiple_of(64) {
+                compact_keeping(&log, 0);
+            }
+        }
+    });
+}
