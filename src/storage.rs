@@ -473,8 +473,9 @@ impl RaftMachineStorage {
     /// in the log. A new node that gets the log from index 1 therefore knows only the later
     /// changes, can take itself for the only voter, and commits other entries than the group.
     /// [`write_ready`](Self::write_ready) refuses that log on a node without a configuration
-    /// ([`ErrorKind::InvalidInput`]), but [`append`](Self::append) cannot. If a group began this
-    /// way, create a snapshot and [`compact`](Self::compact) at least entry 1 on every member
+    /// ([`ErrorKind::InvalidInput`]), and after [`append`](Self::append) the store refuses to record
+    /// the result of its first change. If a group began this way,
+    /// create a snapshot and [`compact`](Self::compact) at least entry 1 on every member
     /// before you add a node.
     ///
     /// # Errors

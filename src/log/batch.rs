@@ -777,9 +777,22 @@ impl Draft<'_> {
     /// Sets the applied index together with the result of the configuration changes up to it (rule
     /// 14).
     fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Result<()> {
+        let passes_change = self
+            .next
+            .unapplied_changes
+            .first()
+            .is_some_and(|index| *index <= applied);
         self.next.unapplied_changes.retain(|index| *index > applied);
+
         if *self.next.conf_state != *conf_state {
             check_members(conf_state)?;
+            // The members would follow from the changes alone, and lack the initial ones.
+            if passes_change
+                && self.next.conf_state.voters.is_empty()
+                && self.next.first_index() == 1
+            {
+                return Err(Error(Reason::ConfStateMissing { group: self.group }));
+            }
             self.next.conf_state = Arc::new(conf_state.clone());
         }
         self.set_applied(applied)

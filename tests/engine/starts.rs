@@ -3,10 +3,10 @@
 use raft::eraftpb::{Message, MessageType};
 use raft::{RawNode, Storage, StorageError};
 use raft_rocks::internal::Reason;
-use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks::{Error, ErrorKind, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::{fail_wal_writes, scratch, until_blocking};
 
-use crate::common::{entries, entry, start_node, unsynced};
+use crate::common::{assert_refused, entries, entry, start_node, unsynced};
 use crate::group_commit::{hold_up, report};
 
 /// Returns the error with which `RawNode::new` refuses the storage.
@@ -147,4 +147,30 @@ fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
         (members, 2)
     );
     assert_eq!(store.groups().unwrap(), [1]);
+}
+
+/// A port from `MemStorage` kept `append`. Its joining node applied its own addition, and led alone.
+#[test]
+fn first_configuration_cannot_follow_from_a_log_without_the_initial_members() {
+    let dir = scratch().unwrap();
+    let storage = RaftMachineStorage::create(&dir, unsynced()).unwrap();
+    let mut addition = entry(2, 1, "");
+    addition.set_entry_type(raft::eraftpb::EntryType::EntryConfChange);
+    storage.append(&[entry(1, 1, ""), addition]).unwrap();
+
+    let alone = ([4], []).into();
+    let applied = storage.set_applied_and_conf_state(2, &alone);
+    assert_refused(applied, ErrorKind::InvalidInput, "compact entry 1");
+    assert_refused(
+        storage.create_snapshot(2, &alone, b""),
+        ErrorKind::InvalidInput,
+        "compact entry 1",
+    );
+
+    storage
+        .set_applied_and_conf_state(1, &([1, 2, 3], []).into())
+        .unwrap();
+    storage
+        .set_applied_and_conf_state(2, &([1, 2, 3, 4], []).into())
+        .unwrap();
 }

@@ -20,6 +20,7 @@ pub(super) enum Refusal {
     AlreadyVoted,
     AppliedOutOfDate,
     ConfChangeSkipped,
+    ConfStateMissing,
     Inconsistent,
     InvalidSnapshot,
     SnapshotPayloadMismatch,
@@ -43,6 +44,7 @@ impl Refusal {
             Error(Reason::HardStateOutOfDate { .. }) => Some(Refusal::HardStateOutOfDate),
             Error(Reason::AlreadyVoted { .. }) => Some(Refusal::AlreadyVoted),
             Error(Reason::AppliedOutOfDate { .. }) => Some(Refusal::AppliedOutOfDate),
+            Error(Reason::ConfStateMissing { .. }) => Some(Refusal::ConfStateMissing),
             Error(Reason::ConfChangeSkipped { .. }) => Some(Refusal::ConfChangeSkipped),
             Error(Reason::Inconsistent { .. }) => Some(Refusal::Inconsistent),
             Error(Reason::InvalidSnapshot { .. }) => Some(Refusal::InvalidSnapshot),
@@ -246,6 +248,14 @@ impl Group {
 
     pub(super) fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Outcome {
         self.check_members(conf_state)?;
+        let is_first = self.conf_state.voters.is_empty() && *conf_state != self.conf_state;
+        let passed = self.entries(self.applied + 1, applied.saturating_add(1));
+        let passes_change = passed
+            .iter()
+            .any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
+        if is_first && passes_change && self.first_index() == 1 {
+            return Err(Refusal::ConfStateMissing);
+        }
         if applied < self.applied {
             return Err(Refusal::AppliedOutOfDate);
         }
