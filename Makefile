@@ -26,7 +26,7 @@ ENGINE_PROST := --package raft-rocks --package raft-storage-conformance --packag
 ALL_PROST := $(ENGINE_PROST) --package raft-rocks-driver --package raft-rocks-grpc --package raft-rocks-sim
 
 FUZZ_SECONDS ?= 60
-FUZZ_TARGETS ?= entry_codec keys storage_ops
+FUZZ_TARGETS ?= entry_codec keys storage_ops wal manifest sst_end envelope
 CRASH_ROUNDS ?= 160
 POWER_CUTS ?= 1000
 FILE_SYSTEMS ?= ext4 xfs btrfs
@@ -84,7 +84,7 @@ bench: setup ## Compares the store with raft-engine, RocksDB and bare files; COM
 microbench: setup ## Runs the criterion benches; BENCH names one of them (append, write_ready, read, recovery)
 	@$(STAGE) "benches" cargo bench --bench '$(or $(BENCH),*)' $(LOCKED)
 
-fuzz: setup ## Runs each of FUZZ_TARGETS (entry_codec keys storage_ops) for FUZZ_SECONDS (60); stops at the first finding
+fuzz: setup ## Runs each of FUZZ_TARGETS (entry_codec keys storage_ops wal manifest sst_end envelope) for FUZZ_SECONDS (60); stops at the first finding
 	@scripts/setup fuzz
 	@scripts/fuzz $(FUZZ_SECONDS) $(FUZZ_TARGETS)
 

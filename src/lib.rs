@@ -260,6 +260,8 @@ pub mod internal {
         logger::raft_logger,
     };
     pub use crate::rocks::db::health::scrub::ScrubPosition;
+    #[cfg(feature = "tools")]
+    pub use crate::rocks::open::fuzzing::{fuzz_manifest, fuzz_sst_end, fuzz_wal};
     pub use crate::storage::supply::{EntryId, EntrySupplier, SuppliedEntries, WeakStore};
 }
 

@@ -12,6 +12,8 @@
 pub(crate) mod apply;
 mod checksums;
 pub(crate) mod contents;
+#[cfg(feature = "tools")]
+pub(crate) mod fuzzing;
 pub(super) mod inspect;
 pub(super) mod manifest;
 pub(super) mod plan;

@@ -41,8 +41,14 @@ impl Manifest {
     /// some. [`Reason::Io`].
     pub(crate) fn read(path: PathBuf) -> Result<Manifest> {
         let bytes = read(&path)?;
-        let ((edits, invalid), len) = (wal_scan::payloads(&bytes), bytes.len());
-        if let Some(offset) = invalid.filter(|_| invalid != wal_scan::torn_tail(&bytes)) {
+        Manifest::parse(path, &bytes)
+    }
+
+    /// Does the work of [`read`](Self::read) on the bytes of the file.
+    pub(super) fn parse(path: PathBuf, bytes: &[u8]) -> Result<Manifest> {
+        let (edits, invalid) = wal_scan::payloads(bytes);
+        let len = bytes.len();
+        if let Some(offset) = invalid.filter(|_| invalid != wal_scan::torn_tail(bytes)) {
             return Err(corrupt(&path, offset, "a valid record", "another one"));
         }
         let (mut state, mut end) = (ManifestState::default(), 0);

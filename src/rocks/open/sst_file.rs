@@ -20,7 +20,7 @@ use byteorder::{ByteOrder, LittleEndian};
 use super::version_edit::{Input, LiveTable};
 use crate::error::{Error, Result};
 
-const FOOTER_LEN: usize = 53;
+pub(super) const FOOTER_LEN: usize = 53;
 const TRAILER_LEN: u64 = 5;
 const MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
 const EXTENDED_MAGIC: [u8; 4] = [0x3e, 0, 0x7a, 0];
@@ -86,7 +86,7 @@ pub(super) fn read(path: &Path) -> Result<SstFile> {
 }
 
 /// `read` takes an offset and a length. It is not called again after it has returned `None`.
-fn verify(
+pub(super) fn verify(
     len: u64,
     mut read: impl FnMut(u64, u64) -> Option<Vec<u8>>,
 ) -> std::result::Result<Option<Origin>, Fault> {
@@ -132,7 +132,7 @@ fn verify(
 }
 
 /// Returns RocksDB's default checksum (`ComputeBuiltinChecksum`, `ChecksumModifierForContext`).
-fn checksum(bytes: &[u8], salt: u32, offset: u64) -> Option<u32> {
+pub(super) fn checksum(bytes: &[u8], salt: u32, offset: u64) -> Option<u32> {
     let (last, others) = bytes.split_last()?;
     let hash = xxhash_rust::xxh3::xxh3_64(others) as u32;
     let position = (offset as u32).wrapping_add((offset >> 32) as u32);

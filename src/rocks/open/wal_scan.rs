@@ -524,7 +524,7 @@ fn flip(bytes: &mut [u8], bit: usize) {
 }
 
 /// Returns the checksum that a record stores.
-fn checksum(kind: u8, body: &[u8]) -> u32 {
+pub(super) fn checksum(kind: u8, body: &[u8]) -> u32 {
     #[cfg(test)]
     tests::CHECKSUMS.set(tests::CHECKSUMS.get() + 1);
     masked(crc32c::crc32c_append(crc32c::crc32c(&[kind]), body))
