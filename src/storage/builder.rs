@@ -71,16 +71,24 @@ impl<'a> Batch<'a> {
     /// `Ready` also has a snapshot, a new term or a vote.
     #[inline]
     pub fn ready(mut self, ready: &'a Ready) -> Self {
-        self.write.is_ready = true;
         self.ready = Some(ready);
         if !ready.snapshot().is_empty() {
             self.snapshot = Some(ready.snapshot());
         }
-        if let Some(hard_state) = ready.hs() {
+        self.write.must_sync |= ready.must_sync();
+        self.ready_parts(ready.entries(), ready.hs())
+    }
+
+    /// Adds these parts of a `Ready`. The benchmark calls this, because only a `RawNode` can make a
+    /// `Ready`, and its time would count against the store.
+    #[doc(hidden)]
+    #[inline]
+    pub fn ready_parts(mut self, entries: &'a [Entry], hard_state: Option<&HardState>) -> Self {
+        self.write.is_ready = true;
+        if let Some(hard_state) = hard_state {
             self = self.set_hard_state(hard_state);
         }
-        self.write.must_sync |= ready.must_sync();
-        self.append(ready.entries())
+        self.append(entries)
     }
 
     /// Creates a group, as [`bootstrap`](crate::RaftMachineStorage::bootstrap) does.

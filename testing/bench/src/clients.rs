@@ -34,12 +34,15 @@ impl Model {
     pub fn of(system: System, groups: usize) -> Option<Model> {
         match (system, groups) {
             (System::RaftRocksThreads | System::RaftEngineWriterThreads, 1) => None,
-            (System::RaftRocksBatch | System::RaftEngineBatch, 1) | (System::RaftRocksQuick, _) => {
-                None
-            }
-            (System::RaftRocksBatch | System::RaftEngineBatch | System::RocksdbTuned, 2..) => {
-                Some(Model::Rounds)
-            }
+            (System::RaftRocksBatch | System::RaftEngineBatch | System::RocksdbUntunedBatch, 1)
+            | (System::RaftRocksQuick, _) => None,
+            (
+                System::RaftRocksBatch
+                | System::RaftEngineBatch
+                | System::RocksdbUntunedBatch
+                | System::RocksdbTuned,
+                2..,
+            ) => Some(Model::Rounds),
             (System::RawAppend | System::RawOverwrite, 2..) => None,
             (System::MemStorage | System::RaftRocksBudget, _) => None,
             (System::RaftRocks | System::RaftRocksPlain | System::RaftEngineWriter, 2..) => {
@@ -74,11 +77,11 @@ impl Shape {
         }
     }
 
-    /// Single entries with hard states.
-    pub const fn ready(groups: usize) -> Self {
+    /// Appends with a new commit index, as in the Readies of a follower.
+    pub const fn ready(batch: usize, bytes: usize, groups: usize) -> Self {
         Shape {
             hard_state: true,
-            ..Shape::new(1, 256, groups)
+            ..Shape::new(batch, bytes, groups)
         }
     }
 }

@@ -51,6 +51,8 @@ pub enum System {
     RocksdbTuned,
     /// One synced WriteBatch per append with RocksDB's defaults and a thread per group.
     RocksdbUntuned,
+    /// RocksDB's defaults, and one writer with one batch for all groups in each round.
+    RocksdbUntunedBatch,
     /// Three synced puts per append: entry, last index and hard state.
     RocksdbNaive,
     /// The same bytes and fdatasync on a growing file.
@@ -107,6 +109,7 @@ impl System {
             System::RaftEngineBatch => "raft-engine-batch",
             System::RocksdbTuned => "rocksdb-tuned",
             System::RocksdbUntuned => "rocksdb-untuned",
+            System::RocksdbUntunedBatch => "rocksdb-untuned-batch",
             System::RocksdbNaive => "rocksdb-naive",
             System::RawAppend => "raw-append",
             System::RawOverwrite => "raw-overwrite",
@@ -128,7 +131,7 @@ impl System {
                 Some(Store::RaftEngineWriter)
             }
             System::RocksdbTuned => Some(Store::RocksdbTuned),
-            System::RocksdbUntuned => Some(Store::RocksdbUntuned),
+            System::RocksdbUntuned | System::RocksdbUntunedBatch => Some(Store::RocksdbUntuned),
             System::RocksdbNaive => Some(Store::RocksdbNaive),
             System::RawAppend => Some(Store::RawAppend),
             System::RawOverwrite => Some(Store::RawOverwrite),

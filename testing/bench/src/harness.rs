@@ -9,6 +9,8 @@ use anyhow::Result;
 #[derive(Debug, Default)]
 pub struct Samples {
     nanos: Vec<f64>,
+    /// The median of each turn.
+    medians: Vec<f64>,
     rates: Vec<f64>,
     rounds: u32,
 }
@@ -18,6 +20,8 @@ pub struct Samples {
 pub struct Summary {
     /// Median latency in microseconds.
     pub p50_us: f64,
+    /// The lowest and the highest median of a turn.
+    pub p50_range_us: [f64; 2],
     /// 99th percentile of the latency in microseconds.
     pub p99_us: f64,
     /// Entries per second, the median of the turns; `None` without appends.
@@ -31,7 +35,9 @@ pub struct Summary {
 impl Samples {
     /// Adds a turn with its latencies and its rate in entries per second.
     pub fn add(&mut self, nanos: impl IntoIterator<Item = f64>, per_s: Option<f64>) {
-        self.nanos.extend(nanos);
+        let nanos = Vec::from_iter(nanos);
+        self.nanos.extend(&nanos);
+        self.medians.push(median(nanos));
         self.rates.extend(per_s);
         self.rounds += 1;
     }
@@ -43,6 +49,7 @@ impl Samples {
         let micros = |percent: usize| percentile(&self.nanos, percent) / 1e3;
         Summary {
             p50_us: micros(50),
+            p50_range_us: range(self.medians).map(|nanos| nanos / 1e3),
             p99_us: micros(99),
             per_s: (!self.rates.is_empty()).then(|| percentile(&self.rates, 50)),
             rounds: self.rounds,
@@ -61,6 +68,12 @@ pub fn percentile(ordered: &[f64], percent: usize) -> f64 {
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_unstable_by(f64::total_cmp);
     percentile(&values, 50)
+}
+
+/// Returns the lowest and the highest value.
+pub fn range(mut values: Vec<f64>) -> [f64; 2] {
+    values.sort_unstable_by(f64::total_cmp);
+    [0, 100].map(|percent| percentile(&values, percent))
 }
 
 /// Waits without load on the disk. The sync budget of a shared disk recovers with time alone.
@@ -113,11 +126,11 @@ mod tests {
     fn summary_has_rate_of_median_turn() {
         let mut samples = Samples::default();
         for rate in [30.0, 10.0, 20.0] {
-            samples.add([1000.0], Some(rate));
+            samples.add([0.0, 50.0 * rate, 9000.0], Some(rate));
         }
         let summary = samples.summary();
         assert_eq!((summary.per_s, summary.rounds), (Some(20.0), 3));
-        assert_eq!(summary.p50_us, 1.0);
+        assert_eq!((summary.p50_us, summary.p50_range_us), (1.0, [0.5, 1.5]));
     }
 
     #[test]

@@ -25,6 +25,8 @@ pub struct Outcome {
     pub unit: Option<&'static str>,
     /// Number of turns.
     pub rounds: u32,
+    /// The lowest and the highest result of a turn, by the name of the figure.
+    pub ranges: BTreeMap<String, [f64; 2]>,
     /// Further figures by name.
     #[serde(flatten)]
     pub details: BTreeMap<String, f64>,
@@ -45,6 +47,7 @@ impl Outcome {
             value: None,
             unit: None,
             rounds: summary.rounds,
+            ranges: [("p50_us".to_owned(), summary.p50_range_us)].into(),
             details: BTreeMap::new(),
             percentiles: summary.percentiles,
         }
@@ -67,6 +70,7 @@ impl Outcome {
             value: Some(value),
             unit: Some(unit),
             rounds,
+            ranges: BTreeMap::new(),
             details: BTreeMap::new(),
             percentiles: Vec::new(),
         }

@@ -146,15 +146,37 @@ pub enum Bars {
     /// The title of the following lines.
     Heading(&'static str),
     /// A measure, with the cost of raft-rocks divided by that of each peer that takes part.
-    Ratios(&'static str, [Option<f64>; 2]),
+    Ratios(&'static str, [Option<Spread>; 3]),
+}
+
+/// A median with the range of its rounds.
+#[derive(Clone, Copy)]
+pub struct Spread {
+    /// The median.
+    pub median: f64,
+    /// The lowest and the highest value.
+    pub range: [f64; 2],
+}
+
+impl Spread {
+    /// Returns the ratio of the medians, within the ratios of any two rounds.
+    pub fn ratio_to(self, other: Spread) -> Spread {
+        Spread {
+            median: self.median / other.median,
+            range: [
+                self.range[0] / other.range[1],
+                self.range[1] / other.range[0],
+            ],
+        }
+    }
 }
 
 /// Returns an SVG with a bar for each ratio: to the left for a win, to the right for a loss.
-pub fn draw_ratios(peers: [&str; 2], rows: &[Bars]) -> Result<String> {
+pub fn draw_ratios(peers: [&str; 3], rows: &[Bars]) -> Result<String> {
     const LABELS: i32 = 350;
-    const PANEL: i32 = 300;
+    const PANEL: i32 = 260;
     const ROW: i32 = 22;
-    const DOUBLING: f64 = 22.0;
+    const DOUBLING: f64 = 18.0;
     const TICKS: [(f64, &str); 5] = [
         (0.0625, "1/16"),
         (0.25, "1/4"),
@@ -164,7 +186,7 @@ pub fn draw_ratios(peers: [&str; 2], rows: &[Bars]) -> Result<String> {
     ];
     let offset = |ratio: f64| (ratio.log2().clamp(-5.0, 5.0) * DOUBLING).round() as i32;
     let (mut svg, bottom) = (String::new(), ROW * (rows.len() as i32 + 3));
-    let size = ((LABELS + 2 * PANEL) as u32, (bottom + 2 * ROW) as u32);
+    let size = ((LABELS + 3 * PANEL) as u32, (bottom + 2 * ROW) as u32);
     let root = SVGBackend::with_string(&mut svg, size).into_drawing_area();
     root.fill(&WHITE)?;
     let styled = |text: &str, weight: FontStyle, align, at| {
@@ -172,7 +194,7 @@ pub fn draw_ratios(peers: [&str; 2], rows: &[Bars]) -> Result<String> {
         root.draw_text(text, &style.pos(Pos::new(align, VPos::Center)), at)
     };
     let text = |text: &str, align, at| styled(text, FontStyle::Normal, align, at);
-    let middles = [LABELS + PANEL / 2, LABELS + PANEL * 3 / 2];
+    let middles = [1, 3, 5].map(|halves| LABELS + PANEL * halves / 2);
     for (peer, middle) in peers.iter().zip(middles) {
         styled(
             &format!("against {peer}"),
@@ -194,24 +216,36 @@ pub fn draw_ratios(peers: [&str; 2], rows: &[Bars]) -> Result<String> {
             text(name, HPos::Center, (x, bottom))?;
         }
     }
-    let axis = "cost of raft-rocks divided by that of the peer (logarithmic; no bar: not measured)";
-    text(axis, HPos::Center, (LABELS + PANEL, bottom + ROW))?;
+    let axis = "cost of raft-rocks divided by that of the peer (logarithmic; line: range of the rounds; \
+                no bar: not measured)";
+    text(axis, HPos::Center, (middles[1] - PANEL / 2, bottom + ROW))?;
     for (row, y) in rows.iter().zip((3..).map(|line| line * ROW)) {
         let (label, weight, indent, ratios) = match *row {
-            Bars::Heading(label) => (label, FontStyle::Bold, 10, [None; 2]),
+            Bars::Heading(label) => (label, FontStyle::Bold, 10, [None; 3]),
             Bars::Ratios(label, ratios) => (label, FontStyle::Normal, 24, ratios),
         };
         styled(label, weight, HPos::Left, (indent, y))?;
         for (ratio, x) in ratios.into_iter().zip(middles) {
-            let Some(ratio) = ratio else { continue };
+            let Some(Spread {
+                median: ratio,
+                range,
+            }) = ratio
+            else {
+                continue;
+            };
+            let [low, high] = range.map(|ratio| x + offset(ratio));
             let end = x + offset(ratio);
-            let (colour, align, gap) = if ratio <= 1.0 {
-                (RGBColor(31, 119, 180), HPos::Right, -5)
+            let (colour, align, label_x) = if ratio <= 1.0 {
+                (RGBColor(31, 119, 180), HPos::Right, low - 5)
             } else {
-                (RGBColor(255, 127, 14), HPos::Left, 5)
+                (RGBColor(255, 127, 14), HPos::Left, high + 5)
             };
             root.draw(&Rectangle::new([(x, y - 7), (end, y + 7)], colour.filled()))?;
-            text(&format!("{ratio:.2}"), align, (end + gap, y))?;
+            root.draw(&PathElement::new(
+                [(low, y), (high, y)],
+                BLACK.stroke_width(2),
+            ))?;
+            text(&format!("{ratio:.2}"), align, (label_x, y))?;
         }
     }
     root.present()?;
@@ -239,6 +273,7 @@ fn colour(system: &str) -> RGBColor {
         "raft-engine-writer-threads" => RGBColor(140, 170, 220),
         "raft-engine-batch" => RGBColor(23, 190, 207),
         "rocksdb-untuned" => RGBColor(255, 187, 120),
+        "rocksdb-untuned-batch" => RGBColor(196, 156, 148),
         "rocksdb-tuned" => RGBColor(255, 127, 14),
         "rocksdb-naive" => RGBColor(188, 189, 34),
         "raw-append" => RGBColor(127, 127, 127),

@@ -88,9 +88,7 @@ fn run_all(run: &mut Run, scenarios: &[Scenario]) -> Result<()> {
             Kind::Budget => bytes::budget(run, scenario),
             Kind::Written(keep) => bytes::written(run, scenario, keep),
             Kind::Stall => stall::stall(run, scenario),
-            Kind::Steady(load, _) | Kind::LongSteady(load, _) => {
-                steady::steady(run, scenario, load)
-            }
+            Kind::Steady(load, _) => steady::steady(run, scenario, load),
         };
         result.with_context(|| format!("scenario {}", scenario.name))?;
     }

@@ -122,13 +122,18 @@ impl Entrant {
                 .stderr(Stdio::inherit());
             command
         };
+        let mut figures = Figures::default();
         if let Load::Killed(_) = load {
-            starts::kill_when_prepared(command().arg("--prepare"))?;
+            let seconds = starts::kill_when_prepared(command().arg("--prepare"))?;
+            figures.add("CPU time of the writes, s", seconds);
         }
         idle(Duration::from_millis(args.pause_ms));
         let output = command().output()?;
         ensure!(output.status.success(), "{}", output.status);
-        Ok(serde_json::from_slice(&output.stdout)?)
+        figures
+            .0
+            .extend(serde_json::from_slice::<Figures>(&output.stdout)?.0);
+        Ok(figures)
     }
 }
 
@@ -138,13 +143,14 @@ pub fn compare(args: &SteadyArgs) -> Result<()> {
     Ok(())
 }
 
-/// Returns the medians of each system's figures. `load` has the arguments of `steady`.
-pub fn medians(
+/// Returns the lowest, the median and the highest figures of each system.
+/// `load` has the arguments of `steady`.
+pub fn spreads(
     settings: &Settings,
     systems: &[System],
     load: &str,
     runs: u32,
-) -> Result<Vec<Figures>> {
+) -> Result<Vec<[Figures; 3]>> {
     if systems.is_empty() {
         return Ok(Vec::new());
     }
@@ -169,10 +175,12 @@ pub fn medians(
         runs,
         pause_ms: (settings.settle / 2).as_millis().try_into()?,
     })?;
-    let median = |values: &[f64]| percentile(values, 50);
     Ok(columns
         .iter()
-        .map(|(_, runs)| Figures::combined(runs, median))
+        .map(|(_, runs)| {
+            [0, 50, 100]
+                .map(|percent| Figures::combined(runs, |values| percentile(values, percent)))
+        })
         .collect())
 }
 

@@ -4,15 +4,15 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use raft_rocks_bench::machine::Machine;
-use raft_rocks_bench::plot::{Bars, draw_ratios};
+use raft_rocks_bench::plot::{Bars, Spread, draw_ratios};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::contenders::System::{
     self, RaftEngine, RaftEngineBatch, RaftEngineWriter, RaftRocks, RaftRocksBatch, RaftRocksPlain,
-    RaftRocksQuick, RocksdbTuned, RocksdbUntuned,
+    RaftRocksQuick, RocksdbTuned, RocksdbUntuned, RocksdbUntunedBatch,
 };
 
 const RESULTS: &str = "docs/reference/benchmark.json";
@@ -26,6 +26,9 @@ const END: &str = "<!-- end -->";
 /// The scenario with the rates of the fsync policies.
 const POLICIES: &str = "steady_policies";
 
+/// The fewest rounds of a plotted row in the documents.
+const ROUNDS_MIN: u64 = 3;
+
 const OURS: &[System] = &[RaftRocks];
 
 /// The ways to use each peer. The best one counts.
@@ -35,7 +38,7 @@ const PEERS: [(&str, &[System]); 3] = [
         &[RaftEngine, RaftEngineWriter, RaftEngineBatch],
     ),
     ("tuned RocksDB", &[RocksdbTuned]),
-    ("untuned RocksDB", &[RocksdbUntuned]),
+    ("default RocksDB", &[RocksdbUntuned, RocksdbUntunedBatch]),
 ];
 
 /// A cost, so less is better.
@@ -80,9 +83,10 @@ const fn listed(
 /// because the stores do that work later.
 #[rustfmt::skip]
 const TABLES: [(&str, &str, &[Row]); 6] = [
-    ("appends", "Synced appends of 256 B, median latency", &[
+    ("appends", "Readies with entries of 256 B, median latency", &[
         plotted("1 group, 1 entry", "us", "append_sync_1x256_g1", "p50_us"),
         Row { ours: &[RaftRocksPlain], ..listed("the same if raft-rocks recycles no WALs", "us", "append_sync_1x256_g1", "p50_us") },
+        listed("the same without a commit index", "us", "entries_sync_1x256_g1", "p50_us"),
         listed("the same in a new store", "ms", "steady_first_writes", "p50, ms"),
         listed("the same while a follower catches up", "us", "catch_up", "p50_us"),
         listed("the same on a RAM disk", "us", "append_cpu_1x256", "p50_us"),
@@ -90,12 +94,11 @@ const TABLES: [(&str, &str, &[Row]); 6] = [
         listed("the same on a RAM disk", "us", "append_cpu_64x256", "p50_us"),
         Row { ours: &[RaftRocksBatch], ..listed("8 groups, 1 entry each", "us", "append_sync_1x256_g8", "p50_us") },
         Row { ours: &[RaftRocksBatch], ..plotted("32 groups, 1 entry each", "us", "append_sync_1x256_g32", "p50_us") },
-        Row { ours: &[RaftRocksBatch], ..listed("the same with a new commit index", "us", "ready_sync_1x256_g32", "p50_us") },
         Row { ours: &[RaftRocksBatch], ..plotted("128 groups, 1 entry each", "us", "append_sync_1x256_g128", "p50_us") },
-        listed("the same if raft-rocks gets a `submit` per group", "us", "append_sync_1x256_g128", "p50_us"),
+        Row { ours: &[RaftRocksBatch], ..listed("the same without a commit index", "us", "entries_sync_1x256_g128", "p50_us") },
         Row { ours: &[RaftRocksBatch], ..listed("128 entries for 1,024 groups with skewed load", "us", "append_skewed_g1024", "p50_us") },
     ]),
-    ("paced", "Synced appends of 128 KiB at 25 MiB/s", &[
+    ("paced", "Readies of 128 KiB at 25 MiB/s", &[
         listed("median latency, 1 group", "ms", "steady_paced_g1", "p50, ms"),
         plotted("p99 latency, 1 group", "ms", "steady_paced_g1", "p99, ms"),
         listed("p99.9 latency, 1 group", "ms", "steady_paced_g1", "p99.9, ms"),
@@ -124,9 +127,9 @@ const TABLES: [(&str, &str, &[Row]); 6] = [
         listed("bytes read per byte, 1 entry per message", "", "steady_long_killed", "read per byte of single entries"),
     ]),
     ("million", "One log of a million entries of 256 B", &[
-        plotted("open after a close", "ms", "open_1m_256", "value"),
+        plotted("restart after a close", "ms", "open_1m_256", "value"),
         Row { ours: &[RaftRocksQuick], ..listed("the same if raft-rocks verifies the entries later", "ms", "open_1m_256", "value") },
-        listed("open after a kill", "ms", "open_killed_1m_256", "value"),
+        listed("restart after a kill", "ms", "open_killed_1m_256", "value"),
         plotted("read of 1,000 entries from the page cache", "us", "read_cold_1000x256", "p50_us"),
     ]),
 ];
@@ -167,35 +170,77 @@ impl Results {
     }
 
     /// Returns the lowest figure of these systems.
-    fn best(&self, scenario: &str, figure: &str, systems: &[System]) -> Option<f64> {
+    fn best(&self, scenario: &str, figure: &str, systems: &[System]) -> Option<Spread> {
         let figures = self.results.iter().filter_map(|result| {
             let has = |field, name: &str| result.get(field).is_some_and(|found| found == name);
-            let is_wanted =
-                has("scenario", scenario) && systems.iter().any(|of| has("system", of.name()));
-            result.get(figure).filter(|_| is_wanted)?.as_f64()
+            if !has("scenario", scenario)
+                || !systems.iter().any(|system| has("system", system.name()))
+            {
+                return None;
+            }
+
+            let median = result.get(figure)?.as_f64()?;
+            let range = result.get("ranges").and_then(|ranges| ranges.get(figure));
+            let range = range.and_then(|range| Deserialize::deserialize(range).ok());
+            Some(Spread {
+                median,
+                range: range.unwrap_or([median; 2]),
+            })
         });
-        figures.reduce(f64::min)
+        figures.min_by(|a, b| a.median.total_cmp(&b.median))
     }
 
-    /// Formats a figure of raft-rocks, without which the documents would be incomplete.
-    fn required(&self, scenario: &str, figure: &str, ours: &[System]) -> Result<String> {
-        let found = self.best(scenario, figure, ours).map(rounded);
+    /// Returns a figure of raft-rocks, without which the documents would be incomplete.
+    fn required(&self, scenario: &str, figure: &str, ours: &[System]) -> Result<Spread> {
+        let found = self.best(scenario, figure, ours);
         found
             .with_context(|| format!("{scenario} has no {figure:?}; run all scenarios and systems"))
     }
 
     /// Returns the plot as SVG.
     pub fn plot(&self) -> Result<String> {
-        let ([engine, rocksdb, _], mut bars) = (PEERS, Vec::new());
+        let mut bars = Vec::new();
         for (_, workload, rows) in TABLES {
             bars.push(Bars::Heading(workload));
             for row in rows.iter().filter(|row| row.is_plotted) {
                 let cost = |systems| self.best(row.scenario, row.figure, systems);
-                let ratios = [engine.1, rocksdb.1].map(|peer| Some(cost(row.ours)? / cost(peer)?));
+                let ratios = PEERS.map(|(_, peer)| Some(cost(row.ours)?.ratio_to(cost(peer)?)));
                 bars.push(Bars::Ratios(row.label, ratios));
             }
         }
-        draw_ratios([engine.0, rocksdb.0], &bars)
+        draw_ratios(PEERS.map(|(name, _)| name), &bars)
+    }
+
+    /// Compares the two ways to write the Readies of many groups.
+    fn groups(&self) -> Result<String> {
+        let mut text = "| raft-rocks with 128 entries in flight | one `StoreBatch` | a `submit` per group |\n|---|---:|---:|\n".to_owned();
+        for (label, scenario, figure) in [
+            (
+                "128 groups, median latency in us",
+                "append_sync_1x256_g128",
+                "p50_us",
+            ),
+            (
+                "128 groups, entries per second",
+                "append_sync_1x256_g128",
+                "per_s",
+            ),
+            (
+                "skewed load that waits for all groups, us per round",
+                "append_skewed_g1024",
+                "p50_us",
+            ),
+            (
+                "the same, CPU time in us per Ready",
+                "append_skewed_g1024",
+                "cpu_us_per_append",
+            ),
+        ] {
+            let batch = rounded(self.required(scenario, figure, &[RaftRocksBatch])?.median);
+            let submit = rounded(self.required(scenario, figure, OURS)?.median);
+            writeln!(text, "| {label} | {batch} | {submit} |")?;
+        }
+        Ok(text)
     }
 
     fn table(&self, workload: &str, rows: &[Row]) -> Result<String> {
@@ -208,10 +253,16 @@ impl Results {
             "---:|".repeat(peers.len())
         );
         for row in rows {
-            let ours = self.required(row.scenario, row.figure, row.ours)?;
+            let cell = |Spread { median, range }| match range.map(rounded) {
+                [low, high] if row.is_plotted && low != high => {
+                    format!("{} ({low} to {high})", rounded(median))
+                }
+                _ => rounded(median),
+            };
+            let ours = cell(self.required(row.scenario, row.figure, row.ours)?);
             let theirs = peers
                 .iter()
-                .map(|(_, peer)| cost(row, *peer).map(rounded).unwrap_or_default());
+                .map(|(_, peer)| cost(row, *peer).map(cell).unwrap_or_default());
             let theirs = Vec::from_iter(theirs).join(" | ");
             writeln!(text, "| {} | {} | {ours} | {theirs} |", row.label, row.unit)?;
         }
@@ -224,7 +275,11 @@ impl Results {
             write!(text, "| {label} of 256 B |")?;
             for policy in ["Always", "Interval", "Never"] {
                 let figure = format!("{policy}, {batch} x 256 B, appends per second");
-                write!(text, " {} |", self.required(POLICIES, &figure, OURS)?)?;
+                write!(
+                    text,
+                    " {} |",
+                    rounded(self.required(POLICIES, &figure, OURS)?.median)
+                )?;
             }
             text.push('\n');
         }
@@ -241,6 +296,7 @@ impl Results {
                 ends.with_context(|| format!("a generated part lacks {END}"))?;
             let generated = match (name, TABLES.iter().find(|table| table.0 == name)) {
                 (_, Some((_, workload, rows))) => self.table(workload, rows)?,
+                ("groups", _) => self.groups()?,
                 ("policies", _) => self.policies()?,
                 ("machine", _) => format!(
                     "Scale: {}. Machine: {}.\n",
@@ -256,6 +312,15 @@ impl Results {
 
     /// Returns the files of a repository that follow from the results, with their contents.
     fn files(&self, root: &Path) -> Result<Vec<(PathBuf, String)>> {
+        let mut rounds = self
+            .results
+            .iter()
+            .map(|result| result.get("rounds")?.as_u64());
+        ensure!(
+            rounds.all(|rounds| rounds >= Some(ROUNDS_MIN)),
+            "a result has fewer than {ROUNDS_MIN} rounds; run without --smoke and --rounds"
+        );
+
         let mut files = vec![(root.join(PLOT), self.plot()?)];
         for path in DOCUMENTS.map(|name| root.join(name)) {
             let filled = self.fill(&read(&path)?)?;

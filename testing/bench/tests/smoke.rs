@@ -23,7 +23,8 @@ const APPENDERS: [&str; 8] = [
     "raw-append",
     "raw-overwrite",
 ];
-const MANY_GROUPS: [&str; 10] = [
+const MANY_GROUPS: [&str; 11] = [
+    "rocksdb-untuned-batch",
     "raft-rocks",
     "raft-rocks-batch",
     "raft-rocks-threads",
@@ -49,8 +50,8 @@ const SCENARIOS: [(&str, &[&str], bool); 32] = [
     ("append_sync_1x256_g8", &MANY_GROUPS, false),
     ("append_sync_1x256_g32", &MANY_GROUPS, false),
     ("append_sync_1x256_g128", &MANY_GROUPS, false),
-    ("ready_sync_1x256_g1", &APPENDERS, false),
-    ("ready_sync_1x256_g32", &MANY_GROUPS, false),
+    ("entries_sync_1x256_g1", &APPENDERS, false),
+    ("entries_sync_1x256_g128", &MANY_GROUPS, false),
     ("append_cpu_1x256", &APPENDERS, false),
     ("append_cpu_64x256", &APPENDERS, false),
     ("append_cpu_64x4096", &APPENDERS, false),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use raft_rocks::raft::eraftpb::{Entry, HardState};
-use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks::{Batch, FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 
 use super::contender::{Append, Contender, Done, Setup};
 
@@ -35,6 +35,23 @@ impl RaftRocks {
         Ok(RaftRocks { groups })
     }
 
+    /// Returns the batch that `write_ready` makes of a Ready with these parts. A log's first entry
+    /// is appended plainly, because these groups have no members.
+    #[inline]
+    fn batch<'a>(
+        &'a self,
+        group: u64,
+        entries: &'a [Entry],
+        hard_state: Option<&HardState>,
+    ) -> Result<Batch<'a>> {
+        let batch = self.group(group)?.batch();
+        Ok(match hard_state {
+            Some(state) if state.commit > 0 => batch.must_sync().ready_parts(entries, hard_state),
+            Some(state) => batch.append(entries).set_hard_state(state),
+            None => batch.append(entries),
+        })
+    }
+
     /// Returns an open group.
     pub fn group(&self, id: u64) -> Result<&RaftMachineStorage> {
         self.groups.get(id as usize).context("unknown group")
@@ -48,15 +65,7 @@ impl Contender for RaftRocks {
         entries: &mut Vec<Entry>,
         hard_state: Option<&HardState>,
     ) -> Result<()> {
-        let group = self.group(group)?;
-        match hard_state {
-            None => group.append(entries)?,
-            Some(hard_state) => {
-                let batch = group.batch().append(entries).set_hard_state(hard_state);
-                batch.write()?;
-            }
-        }
-        Ok(())
+        Ok(self.batch(group, entries, hard_state)?.write()?)
     }
 
     fn submit(
@@ -66,21 +75,14 @@ impl Contender for RaftRocks {
         hard_state: Option<HardState>,
         done: Done,
     ) -> Result<()> {
-        let mut batch = self.group(group)?.batch().append(&entries);
-        if let Some(hard_state) = &hard_state {
-            batch = batch.set_hard_state(hard_state);
-        }
+        let batch = self.batch(group, &entries, hard_state.as_ref())?;
         Ok(batch.submit(move |result| done(result.map_err(Into::into)))?)
     }
 
     fn append_all(&self, appends: &[Append]) -> Result<()> {
         let mut all = self.group(0)?.store().batch();
         for (group, entries, hard_state) in appends {
-            let mut batch = self.group(*group)?.batch().append(entries);
-            if let Some(hard_state) = hard_state {
-                batch = batch.set_hard_state(hard_state);
-            }
-            all = all.push(batch);
+            all = all.push(self.batch(*group, entries, hard_state.as_ref())?);
         }
         Ok(all.write()?)
     }

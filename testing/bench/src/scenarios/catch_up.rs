@@ -16,7 +16,7 @@ use crate::logs::End;
 use crate::outcome::Outcome;
 use crate::settings::Settings;
 
-const SHAPE: Shape = Shape::new(1, 256, 1);
+const SHAPE: Shape = Shape::ready(1, 256, 1);
 /// Entries per read, which the leader sends in one message.
 const PIECE: u64 = 1_000;
 

@@ -3,22 +3,34 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use raft_rocks_bench::harness::{median, take_turns, timed};
+use raft_rocks_bench::harness::{median, range, take_turns, timed};
 
 use super::run::{Run, Scenario};
+use crate::child::BYTES;
 use crate::contenders::System;
+use crate::entries::Source;
 use crate::logs::{End, Logs};
 use crate::outcome::Outcome;
 
 /// Entries that remain after the compaction.
 const KEPT: u64 = 1_000;
 
-/// Measures the open of an applied log. Only [`System::RaftRocks`] reads and verifies every record.
+/// Measures the time from the open of an applied log to its first durable append. Only
+/// [`System::RaftRocks`] verifies all its entries.
 pub fn open(run: &mut Run, scenario: &Scenario, divisor: u64, end: End) -> Result<()> {
     let length = run.settings.log_entries / divisor;
+    let mut next = Vec::new();
+    Source::new(run.noise.clone(), 0)
+        .after(length)
+        .fill(&mut next, 1, BYTES);
+
     in_turns(run, scenario, |logs, system| {
         let dir = logs.copy(system, length, end)?;
-        let (_open, duration) = timed(|| logs.open(system, dir.path()))?;
+        let (_open, duration) = timed(|| {
+            let contender = logs.open(system, dir.path())?;
+            contender.append(0, &mut next.clone(), None)?;
+            Ok(contender)
+        })?;
         Ok(duration.as_secs_f64() * 1e3)
     })
 }
@@ -53,14 +65,11 @@ fn in_turns(
         Ok(())
     })?;
     for (system, times) in times {
-        let value = median(times);
-        run.add(Outcome::value(
-            scenario.name,
-            system.name(),
-            value,
-            "ms",
-            rounds,
-        ));
+        let value = median(times.clone());
+        run.add(Outcome {
+            ranges: [("value".to_owned(), range(times))].into(),
+            ..Outcome::value(scenario.name, system.name(), value, "ms", rounds)
+        });
     }
     Ok(())
 }

@@ -49,11 +49,10 @@ pub enum Kind {
     Stall,
     /// A load of `steady` with its arguments, and the systems that take part.
     Steady(&'static str, &'static [System]),
-    /// The same for a load that takes so long that `--quick` runs it only once.
-    LongSteady(&'static str, &'static [System]),
 }
 
 const ENGINES: &[System] = &[System::RaftRocks, System::RaftEngine];
+const DATABASES: &[System] = &[System::RocksdbTuned, System::RocksdbUntuned];
 const OPENERS: &[System] = &[
     System::RaftRocks,
     System::RaftRocksQuick,
@@ -66,35 +65,47 @@ const fn scenario(name: &'static str, kind: Kind) -> Scenario {
 
 /// All scenarios in the order of a run.
 pub const SCENARIOS: [Scenario; 40] = [
-    scenario("append_sync_1x256_g1", Kind::Append(Shape::new(1, 256, 1))),
+    scenario(
+        "append_sync_1x256_g1",
+        Kind::Append(Shape::ready(1, 256, 1)),
+    ),
     scenario(
         "append_sync_64x256_g1",
-        Kind::Append(Shape::new(64, 256, 1)),
+        Kind::Append(Shape::ready(64, 256, 1)),
     ),
     scenario(
         "append_sync_1x4096_g1",
-        Kind::Append(Shape::new(1, 4096, 1)),
+        Kind::Append(Shape::ready(1, 4096, 1)),
     ),
-    scenario("append_sync_1x256_g8", Kind::Append(Shape::new(1, 256, 8))),
+    scenario(
+        "append_sync_1x256_g8",
+        Kind::Append(Shape::ready(1, 256, 8)),
+    ),
     scenario(
         "append_sync_1x256_g32",
-        Kind::Append(Shape::new(1, 256, 32)),
+        Kind::Append(Shape::ready(1, 256, 32)),
     ),
     scenario(
         "append_sync_1x256_g128",
+        Kind::Append(Shape::ready(1, 256, 128)),
+    ),
+    scenario("entries_sync_1x256_g1", Kind::Append(Shape::new(1, 256, 1))),
+    scenario(
+        "entries_sync_1x256_g128",
         Kind::Append(Shape::new(1, 256, 128)),
     ),
-    scenario("ready_sync_1x256_g1", Kind::Append(Shape::ready(1))),
-    scenario("ready_sync_1x256_g32", Kind::Append(Shape::ready(32))),
-    scenario("append_cpu_1x256", Kind::AppendCpu(Shape::new(1, 256, 1))),
+    scenario("append_cpu_1x256", Kind::AppendCpu(Shape::ready(1, 256, 1))),
     scenario(
         "append_cpu_1x256_g128",
-        Kind::AppendCpu(Shape::new(1, 256, 128)),
+        Kind::AppendCpu(Shape::ready(1, 256, 128)),
     ),
-    scenario("append_cpu_64x256", Kind::AppendCpu(Shape::new(64, 256, 1))),
+    scenario(
+        "append_cpu_64x256",
+        Kind::AppendCpu(Shape::ready(64, 256, 1)),
+    ),
     scenario(
         "append_cpu_64x4096",
-        Kind::AppendCpu(Shape::new(64, 4096, 1)),
+        Kind::AppendCpu(Shape::ready(64, 4096, 1)),
     ),
     scenario("append_skewed_g1024", Kind::Skewed),
     scenario("read_hot_64x256", Kind::ReadHot),
@@ -128,17 +139,17 @@ pub const SCENARIOS: [Scenario; 40] = [
     ),
     scenario(
         "steady_short_log",
-        Kind::LongSteady(
+        Kind::Steady(
             "sliding --groups=1 --live-mib=4 --written-mib=300 --mib-per-second=50 \
              --entry-bytes=256 --append-bytes=4096",
             ENGINES,
         ),
     ),
-    scenario("steady_long_log", Kind::LongSteady("sliding", ENGINES)),
-    scenario("steady_short_killed", Kind::LongSteady("killed", ENGINES)),
+    scenario("steady_long_log", Kind::Steady("sliding", ENGINES)),
+    scenario("steady_short_killed", Kind::Steady("killed", ENGINES)),
     scenario(
         "steady_long_killed",
-        Kind::LongSteady(
+        Kind::Steady(
             "killed --groups=64 --entries=1 --live-mib=1024 --written-mib=1024 --levels=1",
             OPENERS,
         ),
@@ -159,17 +170,19 @@ impl Scenario {
                     | System::RaftEngineWriter
                     | System::RaftEngineBatch
                     | System::RocksdbTuned
+                    | System::RocksdbUntunedBatch
             ),
             Kind::ReadHot | Kind::TermHot => {
                 matches!(system, System::RaftRocks | System::MemStorage)
             }
             Kind::ReadCrowded => *system == System::RaftRocks,
-            Kind::Open(..) => OPENERS.contains(system),
+            Kind::Open(..) => OPENERS.contains(system) || DATABASES.contains(system),
+            Kind::ReadCold => ENGINES.contains(system) || DATABASES.contains(system),
             Kind::Kept(..) => matches!(system, System::RaftRocksQuick | System::RaftEngine),
             Kind::Resident | Kind::CatchUp => ENGINES.contains(system),
-            Kind::Steady(_, systems) | Kind::LongSteady(_, systems) => systems.contains(system),
+            Kind::Steady(_, systems) => systems.contains(system),
             Kind::Budget => matches!(system, System::RaftRocks | System::RaftRocksBudget),
-            Kind::ReadCold | Kind::Compact | Kind::Written(_) | Kind::Stall => matches!(
+            Kind::Compact | Kind::Written(_) | Kind::Stall => matches!(
                 system,
                 System::RaftRocks | System::RaftEngine | System::RocksdbTuned
             ),
@@ -184,8 +197,7 @@ impl Scenario {
             Kind::ReadHot | Kind::ReadCrowded | Kind::TermHot | Kind::ReadCold => settings.rounds,
             Kind::Open(..) | Kind::Compact => settings.long_rounds,
             Kind::Resident | Kind::Budget | Kind::Written(_) | Kind::Kept(..) | Kind::Stall => 1,
-            Kind::LongSteady(..) if settings.scale == "quick" => 1,
-            Kind::Steady(..) | Kind::LongSteady(..) => settings.steady_rounds,
+            Kind::Steady(..) => settings.steady_rounds,
         }
     }
 }

@@ -85,7 +85,7 @@ impl Participant {
             let mut appends = Vec::with_capacity(counts.len());
             for (&group, &count) in &counts {
                 let client = clients.get_mut(group).context("unknown client")?;
-                appends.push(client.next(Shape::new(count, BYTES, 1)));
+                appends.push(client.next(Shape::ready(count, BYTES, 1)));
             }
             let ((), latency) = timed(|| submit_round(contender, self.system, appends))?;
             nanos.extend(repeat_n(latency.as_nanos() as f64, counts.len()));

@@ -5,20 +5,24 @@ use anyhow::Result;
 use super::run::{Run, Scenario};
 use crate::outcome::Outcome;
 
-/// Runs a load, and reports the median of each figure.
+/// Runs a load, and reports the median and the range of each figure.
 pub fn steady(run: &mut Run, scenario: &Scenario, load: &str) -> Result<()> {
     run.start(scenario);
     let (systems, rounds) = (
         scenario.participants(&run.systems),
         scenario.rounds(&run.settings),
     );
-    let medians = crate::steady::medians(&run.settings, &systems, load, rounds)?;
-    for (system, figures) in systems.iter().zip(medians) {
+    let spreads = crate::steady::spreads(&run.settings, &systems, load, rounds)?;
+    for (system, [lowest, figures, highest]) in systems.iter().zip(spreads) {
+        let ends = lowest.0.into_iter().zip(highest.0);
         run.add(Outcome {
             scenario: scenario.name,
             system: system.name(),
             rounds,
             details: figures.0.into_iter().collect(),
+            ranges: ends
+                .map(|((name, low), (_, high))| (name, [low, high]))
+                .collect(),
             ..Outcome::default()
         });
         run.progress.inc(rounds.into());

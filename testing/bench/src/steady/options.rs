@@ -42,7 +42,7 @@ impl Policies {
                 let (mut client, mut appends, start) =
                     (Client::new(0, &noise), 0.0, Instant::now());
                 while start.elapsed() < Duration::from_millis(self.burst_ms) {
-                    client.append(&store, Shape::new(batch, BYTES, 1))?;
+                    client.append(&store, Shape::ready(batch, BYTES, 1))?;
                     client.compact(&store)?;
                     appends += 1.0;
                 }

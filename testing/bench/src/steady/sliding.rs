@@ -249,11 +249,12 @@ impl Sliding {
             let log = logs
                 .get_mut(group as usize)
                 .ok_or_else(|| anyhow!("unknown group"))?;
+            let hard_state = log.source.hard_state();
             log.source
                 .fill(&mut entries, count as usize, self.entry_bytes as usize);
             let planned = start + self.time_of(number);
             idle(planned.saturating_duration_since(Instant::now()));
-            contender.append(group, &mut entries, None)?;
+            contender.append(group, &mut entries, Some(&hard_state))?;
             times.push(planned..Instant::now());
             live += count;
             live_max = live_max.max(live);

@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use clap::{Args, value_parser};
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike as _;
 use raft_rocks_bench::disk;
 use raft_rocks_bench::harness::{idle, timed};
 use serde::{Deserialize, Serialize};
@@ -41,8 +43,9 @@ impl FirstWrites {
         let (mut source, mut entries, mut latencies) =
             (Source::new(Noise::new(1), 0), Vec::new(), Vec::new());
         for number in 1..=self.appends {
+            let hard_state = source.hard_state();
             source.fill(&mut entries, 1, BYTES);
-            latencies.push(timed(|| contender.append(0, &mut entries, None))?.1);
+            latencies.push(timed(|| contender.append(0, &mut entries, Some(&hard_state)))?.1);
             if number.is_multiple_of(BURST.0) {
                 idle(BURST.1);
             }
@@ -74,6 +77,18 @@ pub struct Killed {
     #[arg(long)]
     #[serde(default)]
     synced: bool,
+    /// Close the store before the kill
+    #[arg(long)]
+    #[serde(default)]
+    closed: bool,
+    /// Apply only the entries that are compacted
+    #[arg(long)]
+    #[serde(default)]
+    unapplied: bool,
+    /// Drop the store's files from the page cache before the open
+    #[arg(long)]
+    #[serde(default)]
+    uncached: bool,
 }
 
 impl Killed {
@@ -122,13 +137,18 @@ impl Killed {
             }
             if round == rounds || round.is_multiple_of(self.rounds(self.live_mib).div_ceil(4)) {
                 let kept = self.kept_after(round);
+                let first_unapplied = if self.unapplied { kept.start } else { kept.end };
                 for group in 0..self.groups {
-                    contender.set_applied(group, kept.end - 1)?;
+                    contender.set_applied(group, first_unapplied - 1)?;
                     contender.compact(group, kept.start)?;
                 }
                 contender.purge()?;
             }
         }
+        if self.closed {
+            contender.close()?;
+        }
+
         // The open must not pay for the syncs that the appends have left out.
         disk::sync_all(dir)?;
         println!();
@@ -141,6 +161,10 @@ impl Killed {
         Source::new(Noise::new(1), 0)
             .after(kept.end - 1)
             .fill(&mut entries, 1, BYTES);
+        if self.uncached {
+            disk::evict_all(dir)?;
+        }
+
         let (read, start) = (disk::bytes_read()?, Instant::now());
         let contender = self.open(store, dir, true)?;
         contender.append(0, &mut entries, None)?;
@@ -169,7 +193,9 @@ impl Killed {
 }
 
 /// Runs a process that calls [`Killed::prepare`], and kills it once it has written its log.
-pub fn kill_when_prepared(command: &mut Command) -> Result<()> {
+/// Returns its CPU time in seconds.
+pub fn kill_when_prepared(command: &mut Command) -> Result<f64> {
+    let before = cpu_seconds_of_children()?;
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -181,5 +207,11 @@ pub fn kill_when_prepared(command: &mut Command) -> Result<()> {
         .read_exact(&mut [0]);
     child.kill()?;
     child.wait()?;
-    prepared.context("writing the log before the kill")
+    prepared.context("writing the log before the kill")?;
+    Ok(cpu_seconds_of_children()? - before)
+}
+
+fn cpu_seconds_of_children() -> Result<f64> {
+    let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
+    Ok((usage.user_time() + usage.system_time()).num_microseconds() as f64 / 1e6)
 }
