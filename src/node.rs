@@ -32,7 +32,7 @@ mod votes;
 use std::fmt;
 
 use raft::eraftpb::{ConfChangeType, ConfState, Entry, Message, MessageType};
-use raft::{INVALID_ID, RawNode, Ready, StateRole};
+use raft::{INVALID_ID, RawNode, StateRole};
 
 use self::changes::Departure;
 use self::envelope::SpaceFor;
@@ -70,7 +70,8 @@ pub use self::tester::MachineTester;
 ///
 /// The node compacts early enough to leave disk space for a copy of its state. If the disk fills
 /// all the same, it refuses proposals and drops entries and snapshots, but still votes, and
-/// continues when space returns. A leader hands over to a voter that has space.
+/// continues when space returns. A leader hands over to a voter that has space. If another program
+/// takes the last byte, the next write fails and stops the node.
 ///
 /// Invariants:
 /// 1. A term, a vote or an acknowledgement leaves the node only when it is durable.
@@ -93,9 +94,6 @@ pub struct DurableNode<M: StateMachine> {
     committed: Vec<Entry>,
     /// The message that starts a campaign, once the node has written and applied its log.
     campaign_order: Option<Message>,
-    /// A Ready that the store has refused for lack of space. raft-rs takes no input until its
-    /// write.
-    refused_ready: Option<Ready>,
     /// Keeps invariant 3.
     fuse: Fuse,
     election_timeouts: std::ops::Range<usize>,
@@ -120,7 +118,7 @@ impl<M: StateMachine> DurableNode<M> {
     fn tick_raft(&mut self) {
         let raft = &mut self.raw.raft;
         let may_tick = raft.state == StateRole::Leader || guards::may_campaign(raft);
-        if !may_tick || self.refused_ready.is_some() {
+        if !may_tick {
             return;
         }
 
@@ -156,9 +154,7 @@ impl<M: StateMachine> DurableNode<M> {
                 commit: message.commit,
             }));
         }
-        if self.refused_ready.is_some()
-            || !self.space.admit_message(raft, &mut self.state, &message)?
-        {
+        if !self.space.admit_message(raft, &mut self.state, &message)? {
             return Ok(());
         }
 
@@ -272,7 +268,7 @@ impl<M: StateMachine> DurableNode<M> {
 
     fn begin_handover(&mut self, mut candidates: Vec<u64>) -> Result<RequestId> {
         self.check_leads()?;
-        self.check_unblocked()?;
+        self.check_stays()?;
 
         let raft = &self.raw.raft;
         candidates.retain(|id| *id != raft.id && self.members().voters.contains(id));
@@ -325,14 +321,12 @@ impl<M: StateMachine> DurableNode<M> {
     /// ended. The inputs since the last call share one sync, and the proposals also share their
     /// messages. `send` should queue or drop each message without blocking.
     ///
-    /// If the disk has no space for these results, the node keeps them and retries in a later call.
-    /// Until then it sends no messages, and [`Health`](crate::Health) reports the lack of space.
-    ///
     /// # Errors
-    /// The errors of the store; [`ErrorKind::StorageFull`] if the disk has filled during a restore;
-    /// and [`ErrorKind::Failed`] if the machine has failed or an earlier call has panicked. After
-    /// any of them the node has stopped, and the outcomes of its requests are unknown. Drop the node
-    /// and all handles of its store, remove the cause, and [`restart`](Self::restart) it.
+    /// The errors of the store; [`ErrorKind::StorageFull`] if a received snapshot or the machine's
+    /// changes do not fit after all; and [`ErrorKind::Failed`] if the machine has failed or an
+    /// earlier call has panicked. After any of them the node has stopped, and the outcomes of its
+    /// requests are unknown. Drop the node and all handles of its store, remove the cause, and
+    /// [`restart`](Self::restart) it.
     pub fn handle_readies(
         &mut self,
         mut send: impl FnMut(Envelope),
@@ -350,9 +344,9 @@ impl<M: StateMachine> DurableNode<M> {
         &self.state.applier.machine
     }
 
-    /// Returns the id of the leader, if this node knows one and still takes messages.
+    /// Returns the id of the leader, if this node knows one and has not stopped.
     pub fn leader(&self) -> Option<u64> {
-        if self.fuse.has_stopped() || self.refused_ready.is_some() {
+        if self.fuse.has_stopped() {
             return None;
         }
         self.known_leader()
@@ -448,10 +442,7 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
-    fn check_unblocked(&self) -> Result<()> {
-        if self.refused_ready.is_some() {
-            return Err(Error::busy("its last write has waited for disk space"));
-        }
+    fn check_stays(&self) -> Result<()> {
         if self.departure.has_begun() {
             return Err(Error::busy("it is handing over before it loses its vote"));
         }
@@ -462,7 +453,7 @@ impl<M: StateMachine> DurableNode<M> {
         &mut self,
         propose: impl FnOnce(&mut RawNode<RaftMachineStorage>) -> raft::Result<()>,
     ) -> Result<RequestId> {
-        self.check_unblocked()?;
+        self.check_stays()?;
         if propose(&mut self.raw).is_err() {
             return Err(Error::busy(
                 "it is handing over, or has too many uncommitted entries",

@@ -342,8 +342,8 @@ impl RaftLog {
     /// # Errors
     /// A refused write changes nothing. For [`Reason::Rocks`] and [`Reason::Poisoned`], see
     /// [`Reserved::commit`].
-    pub(crate) fn write(&self, write: Write<'_>) -> Result<()> {
-        let (reserved, _writer, staged) = self.begin(write, Submission::Bounded)?;
+    pub(crate) fn write(&self, write: Write<'_>, submission: Submission) -> Result<()> {
+        let (reserved, _writer, staged) = self.begin(write, submission)?;
         // An empty write repeats the current state, which may be submitted but not durable yet.
         let committed = reserved.commit(staged.to_commit(), staged.sync)?;
         if !staged.is_empty {

@@ -10,7 +10,6 @@ use super::envelope::{Envelope, SpaceFor};
 use super::guards;
 use super::machine::StateMachine;
 use super::requests::Outcome;
-use super::space::{self, fits};
 use crate::error::Result;
 use crate::storage::RaftMachineStorage;
 
@@ -36,17 +35,10 @@ impl<M: StateMachine> DurableNode<M> {
             .maintain(|| self.followers.first_needed(&self.raw.raft))
     }
 
-    /// Handles Readies until there is none, or the disk has no space for one.
+    /// Handles Readies until there is none.
     pub(super) fn drain_readies(&mut self, send: &mut impl FnMut(Message)) -> Result<()> {
-        if self.refused_ready.is_some()
-            && space::admit_ready(&self.raw.raft, &mut self.state)?
-            && let Some(ready) = self.refused_ready.take()
-        {
-            self.handle_ready(ready, send)?;
-        }
-
         // A departure can end without a Ready, at an acknowledgement or a tick.
-        while self.refused_ready.is_none() && (self.prepare_ready() || self.apply_committed()?) {
+        while self.prepare_ready() || self.apply_committed()? {
             let ready = self.raw.ready();
             self.handle_ready(ready, send)?;
         }
@@ -95,10 +87,7 @@ impl<M: StateMachine> DurableNode<M> {
         }
 
         // 2. One atomic write makes snapshot, entries and vote durable.
-        if !fits(write(raft, &ready))? {
-            self.refused_ready = Some(ready);
-            return Ok(());
-        }
+        write(raft, &ready)?;
         log::trace!("node {} wrote Ready {}", raft.id, ready.number());
 
         // 3. raft-rs learns of the write, which may commit more entries.
@@ -235,10 +224,9 @@ fn write(raft: &Raft<RaftMachineStorage>, ready: &Ready) -> Result<()> {
                 .any(|index| new.contains(index))
         });
 
-    let batch = storage.batch().ready(ready);
+    let mut batch = storage.batch().ready(ready);
     if commits_change {
-        batch.must_sync().write()
-    } else {
-        batch.write()
+        batch = batch.must_sync();
     }
+    batch.write_checked()
 }

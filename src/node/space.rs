@@ -1,7 +1,8 @@
 //! The conduct of a node whose disk is full.
 //!
-//! A refused Ready blocks the node, so it asks for disk space before entries or a snapshot reach
-//! raft-rs. It also measures its space at each tick, and reports the result in its messages.
+//! raft-rs cannot continue without the write of a Ready, so the node asks for disk space before
+//! entries or a snapshot reach it. The node also measures its space at each tick, and reports the
+//! result in its messages.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, StateRole};
@@ -154,20 +155,8 @@ impl Space {
     }
 }
 
-/// Returns whether the store has space for the Ready that it has refused.
-pub(super) fn admit_ready(
-    raft: &Raft<RaftMachineStorage>,
-    state: &mut AppliedState<impl StateMachine>,
-) -> Result<bool> {
-    let write = match raft.snap() {
-        Some(_) => BulkWrite::Snapshot,
-        None => BulkWrite::Entries,
-    };
-    fits(state.make_space(write, unwritten_bytes(raft)))
-}
-
 /// Returns false after a refusal for lack of space, which has changed nothing.
-pub(super) fn fits(result: Result<()>) -> Result<bool> {
+fn fits(result: Result<()>) -> Result<bool> {
     if is_full(&result) {
         return Ok(false);
     }

@@ -198,7 +198,6 @@ impl<M: StateMachine> DurableNode<M> {
             departure: Departure::default(),
             committed: Vec::new(),
             campaign_order: None,
-            refused_ready: None,
             fuse: Fuse::default(),
             election_timeouts: raft_config.min_election_tick()..raft_config.max_election_tick(),
             fixed_election_timeout: None,

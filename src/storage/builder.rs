@@ -261,7 +261,15 @@ impl<'a> Batch<'a> {
         {
             return self.log.write_beside(self.write);
         }
-        self.log.write(self.write)
+        self.log.write(self.write, Submission::Bounded)
+    }
+
+    /// Writes as [`write`](Self::write) does, but refuses only a snapshot file for lack of space.
+    /// The caller has just asked [`check_space`](crate::RaftStore::check_space) for the contents.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn write_checked(mut self) -> Result<()> {
+        self.prepare()?;
+        self.log.write(self.write, Submission::Checked)
     }
 
     /// Writes all parts, or none, without waiting for a sync.
