@@ -21,6 +21,7 @@ mod options;
 mod ready;
 mod requests;
 mod retention;
+mod shortage;
 mod space;
 mod start;
 mod state;
@@ -108,7 +109,7 @@ impl<M: StateMachine> DurableNode<M> {
         let _ = self.guarded(|node| {
             node.requests.tick();
             node.state.tick();
-            node.space.tick();
+            node.space.tick(&node.raw.raft);
             node.departure.tick();
             node.tick_raft();
             Ok(())

@@ -26,6 +26,8 @@ pub(super) struct Applier<M> {
     /// The last entry that the data contains. After a start, external data can be ahead of raft-rs.
     pub index: u64,
     pub size: StateSize,
+    /// The bytes of the last attempt to encode the state, up to its end or its failure.
+    pub encoded_bytes: u64,
 }
 
 impl<M: StateMachine> Applier<M> {
@@ -55,6 +57,7 @@ impl<M: StateMachine> Applier<M> {
             location,
             index,
             size,
+            encoded_bytes: 0,
         })
     }
 
@@ -156,7 +159,7 @@ impl<M: StateMachine> Applier<M> {
 
     /// Encodes the state as a snapshot that is not stored yet.
     pub(super) fn stage_snapshot(
-        &self,
+        &mut self,
         storage: &RaftMachineStorage,
         index: u64,
         term: u64,
@@ -169,7 +172,8 @@ impl<M: StateMachine> Applier<M> {
 
         let reader = storage.store().database();
         let context = Context::new(storage, &reader, Writes::Refused, index);
-        write_snapshot(storage, &metadata, |out| {
+        self.encoded_bytes = 0;
+        write_snapshot(storage, &metadata, &mut self.encoded_bytes, |out| {
             machine::snapshot(&self.machine, out, &context)
         })
     }

@@ -9,6 +9,7 @@ use raft::{Raft, StateRole};
 
 use super::envelope::SpaceFor;
 use super::machine::StateMachine;
+use super::shortage::Shortage;
 use super::state::{AppliedState, is_full};
 use crate::error::Result;
 use crate::log::batch::{are_bulk, entries_len};
@@ -38,6 +39,8 @@ pub(super) struct Space {
     pub of_leader: SpaceFor,
     refused_proposal_bytes: u64,
     refused_entry_bytes: u64,
+    /// The space that the last received snapshot has lacked.
+    shortage: Shortage,
     is_measured: bool,
     /// The ticks in a row without space for proposals.
     short_ticks: usize,
@@ -53,7 +56,9 @@ impl Space {
         self.short_ticks >= raft.election_timeout()
     }
 
-    pub(super) fn tick(&mut self) {
+    pub(super) fn tick(&mut self, raft: &Raft<RaftMachineStorage>) {
+        self.shortage
+            .tick(raft.store().store(), raft.election_timeout());
         self.is_measured = false;
         if self.free < SpaceFor::Proposals {
             self.short_ticks += 1;
@@ -80,7 +85,11 @@ impl Space {
             raft.store().store().check_space(BulkWrite::Proposal, bytes)
         };
 
-        if fits(to_lead)? {
+        // A leader also has to create the snapshots for its followers.
+        let can_lead = fits(to_lead)? && !state.shortage.exists();
+        if self.shortage.is_paused() {
+            self.free = SpaceFor::Votes;
+        } else if can_lead {
             self.free = SpaceFor::Proposals;
             self.refused_proposal_bytes = 0;
             self.refused_entry_bytes = 0;
@@ -113,8 +122,10 @@ impl Space {
                     self.refused_entry_bytes = self.refused_entry_bytes.max(bytes);
                     self.free = SpaceFor::Votes;
                 }
-                // The leader pauses before it sends the next one, which may be smaller.
-                BulkWrite::Snapshot => log::warn!("node {} drops a snapshot: {error}", raft.id),
+                BulkWrite::Snapshot => {
+                    log::warn!("node {} drops a snapshot: {error}", raft.id);
+                    self.shortage.record(bytes);
+                }
             }
         }
         made

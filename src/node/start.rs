@@ -58,7 +58,7 @@ impl<M: StateMachine> DurableNode<M> {
 
         let mut members = ConfState::from((voters.to_vec(), []));
         members.voters.sort_unstable();
-        let applier = Applier::new(machine, &storage)?;
+        let mut applier = Applier::new(machine, &storage)?;
         let snapshot = applier.stage_snapshot(&storage, 1, 1, &members)?;
 
         let state_crc = reference_of(&snapshot.record).data_crc;

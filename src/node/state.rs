@@ -10,6 +10,7 @@ use super::applier::Applier;
 use super::machine::StateMachine;
 use super::options::NodeConfig;
 use super::retention::{RUNS_PER_FLOOR, Retention};
+use super::shortage::Shortage;
 use crate::error::{ErrorKind, Result};
 use crate::log::batch::entries_len;
 use crate::rocks::db::space::rule::BulkWrite;
@@ -32,8 +33,8 @@ pub(super) struct AppliedState<M> {
     /// Set by the store when a follower needs a newer snapshot, as each new node does.
     needs_snapshot: Arc<AtomicBool>,
     election_ticks: usize,
-    /// The ticks until the next attempt, after a snapshot did not fit on the disk.
-    pause_ticks: usize,
+    /// The space that the last snapshot of this node has lacked.
+    pub shortage: Shortage,
     /// The bytes of the entries that were applied since the last compaction.
     new_bytes: u64,
     /// The value of `new_bytes` at the last look at the free disk space.
@@ -61,7 +62,7 @@ impl<M: StateMachine> AppliedState<M> {
             retention: measure_log(storage, config)?,
             needs_snapshot,
             election_ticks: config.raft.election_tick,
-            pause_ticks: 0,
+            shortage: Shortage::default(),
             new_bytes: 0,
             checked_bytes: 0,
         })
@@ -72,7 +73,8 @@ impl<M: StateMachine> AppliedState<M> {
     }
 
     pub(super) fn tick(&mut self) {
-        self.pause_ticks = self.pause_ticks.saturating_sub(1);
+        self.shortage
+            .tick(self.storage.store(), self.election_ticks);
     }
 
     /// Applies the next entries. Only the last may be a change, which `members` already includes.
@@ -104,20 +106,19 @@ impl<M: StateMachine> AppliedState<M> {
 
     /// Creates a snapshot and compacts the log, as far as these are due. `needed` returns the first
     /// entry that a follower needs.
-    pub(super) fn maintain(&mut self, needed: impl FnOnce() -> Option<u64>) -> Result<()> {
-        if !self.may_snapshot() {
-            return Ok(());
-        }
-
-        if self.needs_snapshot.swap(false, Ordering::Relaxed) {
+    pub(super) fn maintain(&mut self, needed: impl Fn() -> Option<u64>) -> Result<()> {
+        // raft-rs asks again as long as a follower needs one.
+        if self.needs_snapshot.swap(false, Ordering::Relaxed) && self.may_snapshot() {
             let created = self.applier.create_snapshot(&self.storage, &self.members);
             self.pause_if_full(created)?;
         }
 
-        if let Some(first) = self.retention.due(self.applier.size, needed) {
+        if let Some(first) = self.retention.due(self.applier.size, &needed) {
             self.compact(first)?;
         } else if self.may_outgrow_disk() {
-            self.compact(self.retention.first_within(self.retention.bytes() / 2))?;
+            // A follower that lost its entries would need the snapshot that hardly fits.
+            let half = self.retention.first_within(self.retention.bytes() / 2);
+            self.compact(half.min(needed().unwrap_or(half)))?;
         } else if self.storage.log_range().start == 1 {
             // An imported log can begin at index 1. A joining node would then get entries in place
             // of the snapshot that names the members.
@@ -157,11 +158,10 @@ impl<M: StateMachine> AppliedState<M> {
     /// Returns whether the node can create a snapshot now. It cannot while the machine's data is
     /// ahead of the applied entries, because the configuration at that index is unknown.
     fn may_snapshot(&self) -> bool {
-        self.index > 0 && self.applier.index <= self.index && self.pause_ticks == 0
+        self.index > 0 && self.applier.index <= self.index && !self.shortage.is_paused()
     }
 
-    /// Postpones snapshots by an election timeout if the disk was full, because each attempt can
-    /// encode most of the state.
+    /// Records the result of an attempt to store the state.
     fn pause_if_full(&mut self, result: Result<()>) -> Result<()> {
         match result {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
@@ -169,19 +169,24 @@ impl<M: StateMachine> AppliedState<M> {
                     "the state at index {} cannot be stored: {error}",
                     self.index
                 );
-                self.pause_ticks = self.election_ticks;
+                // The rest of the state has an unknown size.
+                self.shortage.record(self.applier.encoded_bytes / 8 * 9);
                 Ok(())
             }
-            result => result,
+            Err(error) => Err(error),
+            Ok(()) => {
+                self.shortage = Shortage::default();
+                Ok(())
+            }
         }
     }
 
     /// Deletes the entries before `first`, or those that the last snapshot covers if no new one
     /// fits. Returns whether the log is shorter.
     fn compact(&mut self, first: u64) -> Result<bool> {
-        if self.may_snapshot() {
-            self.new_bytes = 0;
-            self.checked_bytes = 0;
+        self.new_bytes = 0;
+        self.checked_bytes = 0;
+        if self.may_snapshot() && self.storage.applied_index() < self.index {
             let recorded = self.applier.record_applied(&self.storage, &self.members);
             self.pause_if_full(recorded)?;
         }
@@ -191,6 +196,13 @@ impl<M: StateMachine> AppliedState<M> {
         if is_shorter {
             log::debug!("the log is compacted to index {first}");
             self.storage.compact(first)?;
+
+            // Durable data needs no snapshot, and no follower can continue from one before the log.
+            if let Some(stored) = self.storage.snapshot_metadata()
+                && stored.index + 1 < first
+            {
+                self.storage.discard_snapshot(stored.index)?;
+            }
         }
         self.retention.compacted(self.storage.log_range().start);
         Ok(is_shorter)

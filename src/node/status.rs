@@ -20,7 +20,7 @@ pub struct Status {
     pub commit_index: u64,
     /// The last index that it has applied.
     pub applied_index: u64,
-    /// Whether its disk was too full for proposals at the last tick.
+    /// Whether its disk was too full for proposals or for a snapshot at the last tick.
     pub is_disk_full: bool,
     /// The other members, by ascending id. Only a leader has them.
     pub followers: Vec<FollowerStatus>,
@@ -61,6 +61,6 @@ pub struct FollowerStatus {
     pub is_caught_up: bool,
     /// Whether it was sent a snapshot, and has not acknowledged it.
     pub awaits_snapshot: bool,
-    /// Whether its disk is too full for proposals.
+    /// Whether its disk is too full for proposals or for a snapshot.
     pub is_disk_full: bool,
 }

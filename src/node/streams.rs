@@ -15,14 +15,17 @@ use crate::log::batch::IncomingSnapshot;
 use crate::storage::RaftMachineStorage;
 
 /// Stages the data of `encode`: small data for the snapshot's record, and other data in a file.
+/// `written` counts the bytes, also after a failure.
 pub(super) fn write_snapshot(
     storage: &RaftMachineStorage,
     metadata: &SnapshotMetadata,
+    written: &mut u64,
     encode: impl FnOnce(&mut dyn Write) -> Result<()>,
 ) -> Result<IncomingSnapshot> {
     let sink = Sink {
         storage,
         metadata,
+        written,
         inline: Vec::new(),
         file: None,
     };
@@ -56,6 +59,7 @@ pub(super) fn read_snapshot(
 struct Sink<'a> {
     storage: &'a RaftMachineStorage,
     metadata: &'a SnapshotMetadata,
+    written: &'a mut u64,
     /// The data, until it needs a file.
     inline: Vec<u8>,
     file: Option<SnapshotWriter>,
@@ -63,6 +67,7 @@ struct Sink<'a> {
 
 impl Sink<'_> {
     fn add(&mut self, data: &[u8]) -> Result<()> {
+        *self.written += data.len() as u64;
         if let Some(file) = &mut self.file {
             return file.add(data);
         }

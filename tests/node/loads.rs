@@ -81,6 +81,12 @@ fn log_is_kept_during_a_long_transfer() {
     assert_eq!(cluster.take_traffic(2).snapshots, 1);
     assert!(status.followers[0].is_caught_up, "{status:?}");
     assert!(status.last_index - status.first_index <= 512, "{status:?}");
+
+    // The snapshot is of no use any more, and would keep twice its size of the disk.
+    for id in [1, 2] {
+        assert_eq!(cluster.node(id).storage().snapshot_metadata(), None);
+        cluster.start(id, Node::restart).unwrap();
+    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ use raft_rocks_testkit::until_blocking;
 
 use super::{fits, options};
 use crate::common::assert_refused;
+use crate::common::logging::warnings;
 use crate::disk::Disk;
 use crate::disk_full::run_rounds;
 use crate::harness::counters::Place;
@@ -230,4 +231,56 @@ fn restore_that_loses_its_space_stops_the_node_and_is_repeated() {
         cluster.start(2, Node::restart).unwrap();
         assert_eq!(cluster.count(2), 1);
     });
+}
+
+/// The follower reported free space, so it got the snapshot again and again.
+#[test]
+fn follower_that_drops_a_snapshot_is_full_until_that_fits() {
+    on_joining_node(2048 * MIB, |cluster, disk| {
+        disk.make_room(disk.fill() - scaled(800 * MIB));
+
+        cluster.wait(40);
+
+        assert_eq!(cluster.take_traffic(2).snapshots, 3);
+        assert!(cluster.node(1).status().followers[0].is_disk_full);
+        disk.make_room(0);
+        cluster.wait(2);
+        assert_eq!(cluster.count(2), 1);
+    });
+}
+
+/// The leader tried again each second, and the attempts blocked it.
+#[test]
+fn leader_without_space_for_a_snapshot_pauses_or_hands_over() {
+    for voters in [1, 2] {
+        run_rounds(
+            "leader",
+            || Disk::tmpfs(48 * MIB),
+            |disk, _| {
+                let mut setup = Setup::new(Place::Memory);
+                setup.ballast = |count| count * 48 * MIB;
+                let mut cluster = Cluster::empty(setup, None);
+                cluster.member(1).dir = disk.store();
+                cluster.bootstrap(voters);
+                cluster.propose(1);
+                cluster.start(3, Node::join).unwrap();
+                cluster
+                    .node(1)
+                    .change_members(&[(AddLearnerNode, 3)])
+                    .unwrap();
+
+                let lines = warnings(|| cluster.wait(30));
+
+                let attempts = lines
+                    .iter()
+                    .filter(|line| line.contains("cannot be stored"));
+                assert_eq!(attempts.count(), if voters == 1 { 3 } else { 1 });
+                assert!(cluster.node(1).status().is_disk_full);
+                assert_eq!(
+                    (cluster.leader(), cluster.count(3)),
+                    (Some(voters), voters - 1)
+                );
+            },
+        );
+    }
 }
