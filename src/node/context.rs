@@ -52,7 +52,7 @@ impl Changes {
     }
 
     /// Writes the changes without a sync: a node that loses them repeats the calls of the machine.
-    fn write(self, mut batch: Batch<'_>) -> Result<()> {
+    fn write(self, storage: &RaftMachineStorage, mut batch: Batch<'_>) -> Result<()> {
         for (family, changes) in self.families {
             for (key, value) in changes {
                 batch = match value {
@@ -61,7 +61,9 @@ impl Changes {
                 };
             }
         }
-        batch.write_unsynced()
+        storage
+            .store()
+            .with_space(self.bytes as u64, || batch.write_unsynced())
     }
 }
 
@@ -72,7 +74,7 @@ pub(super) enum Writes {
     Refused,
     /// Whole commands are written together with the applied index.
     ByCommand,
-    /// A restore is written in parts, each of which needs disk space.
+    /// A restore is written in parts.
     InParts,
 }
 
@@ -128,7 +130,7 @@ impl<'a> Context<'a> {
 
         let earlier = self.earlier.take();
         if earlier.bytes > 0 {
-            let written = earlier.write(storage.batch().set_applied(self.index - 1));
+            let written = earlier.write(storage, storage.batch().set_applied(self.index - 1));
             self.failure.set(written.err());
         }
         self.store().map(|(_, reader)| reader)
@@ -188,15 +190,17 @@ impl<'a> Context<'a> {
 
     /// Writes the remaining changes atomically with `batch`.
     pub(super) fn finish(mut self, batch: Batch<'_>) -> Result<()> {
-        match self.writes {
-            Writes::Refused => Ok(()),
-            Writes::InParts => self.write_part(batch),
-            Writes::ByCommand if self.earlier.get_mut().bytes == 0 => self.current.write(batch),
-            Writes::ByCommand => {
-                self.current.move_to(self.earlier.get_mut());
-                self.earlier.take().write(batch)
-            }
+        if self.writes == Writes::Refused {
+            return Ok(());
         }
+
+        let (storage, _) = self.store()?;
+        let mut earlier = self.earlier.take();
+        if earlier.bytes == 0 {
+            return self.current.write(storage, batch);
+        }
+        self.current.move_to(&mut earlier);
+        earlier.write(storage, batch)
     }
 
     fn store(&self) -> Result<(&'a RaftMachineStorage, &'a DatabaseReader<'a>)> {
@@ -229,17 +233,9 @@ impl<'a> Context<'a> {
 
         self.current.insert(family, key, value);
         if self.writes == Writes::InParts && self.current.bytes >= WRITE_BYTES {
-            self.write_part(storage.batch())?;
+            std::mem::take(&mut self.current).write(storage, storage.batch())?;
         }
         Ok(())
-    }
-
-    fn write_part(&mut self, batch: Batch<'_>) -> Result<()> {
-        let (storage, _) = self.store()?;
-        let part = std::mem::take(&mut self.current);
-        storage
-            .store()
-            .with_space_for_restore(part.bytes as u64, || part.write(batch))
     }
 }
 

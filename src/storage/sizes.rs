@@ -174,17 +174,15 @@ impl RaftStore {
         self.inner.db.entry_bytes(group, indexes)
     }
 
-    /// Runs a write of `bytes` of the application's data, unless the disk lacks the space. Like a
-    /// snapshot, it may use the margin of the entries.
-    pub(crate) fn with_space_for_restore(
-        &self,
-        bytes: u64,
-        write: impl FnOnce() -> Result<()>,
-    ) -> Result<()> {
-        let db = &self.inner.db;
-        db.space.admit(&db.wal, BulkWrite::Snapshot, bytes)?;
+    /// Runs a write of `bytes` of the application's data, which counts against the free space.
+    ///
+    /// # Errors
+    /// A large write is refused if the store might not open after it. Otherwise as `write`.
+    pub(crate) fn with_space(&self, bytes: u64, write: impl FnOnce() -> Result<()>) -> Result<()> {
+        let space = &self.inner.db.space;
+        space.admit_applied(bytes)?;
         let written = write();
-        db.space.release(bytes);
+        space.release(bytes);
         written
     }
 }

@@ -162,6 +162,25 @@ impl Space {
         }
     }
 
+    /// Accepts the changes of a state machine, which may use all margins: their entries or snapshot
+    /// are stored already. Like the writes on credit, small ones are never refused.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn admit_applied(&self, bytes: u64) -> Result<()> {
+        self.admit_checked(BulkWrite::Snapshot, bytes);
+        if bytes < CREDIT_BYTES || self.families.is_borrowed() {
+            return Ok(());
+        }
+
+        let budget = &self.budget;
+        let fits = budget.retry(Purpose::Reclaim, || {
+            drop(self.measure());
+            [&budget.wal_disk, &budget.sst_disk]
+                .into_iter()
+                .try_for_each(|disk| budget.promise(disk, Purpose::Reclaim, 0, 0).map(drop))
+        });
+        fits.inspect_err(|_| self.release(bytes))
+    }
+
     #[inline]
     fn take_credit(&self, bytes: u64) -> bool {
         let take = |credit: u64| credit.checked_sub(bytes);

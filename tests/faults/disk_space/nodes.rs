@@ -284,3 +284,30 @@ fn leader_without_space_for_a_snapshot_pauses_or_hands_over() {
         );
     }
 }
+
+/// Only the bytes of the commands were checked, so their changes took the space for the next open.
+#[test]
+fn changes_that_outgrow_the_disk_leave_a_store_that_opens() {
+    run_rounds(
+        "changes",
+        || Disk::tmpfs(160 * MIB),
+        |disk, _| {
+            let mut cluster = Cluster::empty(Setup::new(Place::Store), None);
+            cluster.member(1).dir = disk.store();
+            cluster.bootstrap(1);
+            disk.make_room(disk.fill() - 40 * MIB);
+            for _ in 0..60 {
+                cluster.node(1).propose("large").unwrap();
+            }
+
+            assert_refused(cluster.node(1).handle_readies(drop), StorageFull, "disk");
+            cluster.stop(1);
+            cluster.storage(1).close().unwrap();
+
+            disk.make_room(0);
+            cluster.start(1, Node::restart).unwrap();
+            cluster.settle();
+            assert_eq!(cluster.count(1), 60);
+        },
+    );
+}

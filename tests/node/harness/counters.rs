@@ -22,7 +22,8 @@ pub const PLACES: [Place; 4] = [
     Place::UnsyncedFile,
 ];
 
-/// A command is the name of a counter, and adds 1 to it. A space and padding may follow.
+/// A command is the name of a counter, and adds 1 to it. A space and padding may follow. In the
+/// store, the command `large` also adds a row of a MiB.
 pub type Counters = BTreeMap<String, u64>;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -130,6 +131,9 @@ impl StateMachine for Machine {
         let count = if self.place == Place::Store {
             let count = context.get(FAMILY, name)?.as_deref().map_or(0, decode);
             context.put(FAMILY, name, (count + 1).to_be_bytes());
+            if name == "large" {
+                context.put(BALLAST_FAMILY, count.to_be_bytes(), vec![7; 1 << 20]);
+            }
             decode(&context.get(FAMILY, name)?.unwrap())
         } else {
             *self.counters.entry(name.into()).or_default() += 1;
