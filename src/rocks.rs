@@ -4,7 +4,6 @@ pub(crate) mod build_warnings;
 mod compatibility;
 pub(crate) mod db;
 mod fifo;
-mod flush_pace;
 mod foreign;
 pub(crate) mod format_record;
 mod group_map;

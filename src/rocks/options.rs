@@ -7,8 +7,8 @@ use rocksdb::{
 };
 
 use crate::config::{
-    GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY,
-    StoreOptions, has_segments,
+    FsyncPolicy, GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY,
+    STATE_COLUMN_FAMILY, StoreOptions, has_segments,
 };
 use crate::error::{CorruptionKind, Error, Reason, Result, RocksOp};
 use crate::format::keys;
@@ -33,6 +33,10 @@ const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 /// SST files reach the disk in parts of this size. Otherwise a sync of the WAL waits behind that of
 /// a whole SST file.
 const TABLE_PART_LEN: u64 = 128 << 10;
+
+/// The same if appends wait for their syncs. Still smaller parts would shorten these further, but
+/// each part waits for the previous one, so they would limit the rate of a flush.
+const SMALL_TABLE_PART_LEN: u64 = 32 << 10;
 
 /// The WAL in use, and one for a memtable that waits for its flush.
 const RECYCLED_LOGS_MAX: usize = 2;
@@ -121,13 +125,14 @@ fn table_options(family: &str, cache: &BlockCache) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache.rocks());
     match family {
-        // The filters of the segments stay empty, and exist only for their `FlushPace`.
-        RAFT_COLUMN_FAMILY | GROUP_ZERO_COLUMN_FAMILY | SEGMENT_COLUMN_FAMILY => {
+        RAFT_COLUMN_FAMILY => {
             table.set_block_size(BLOCK_LEN);
             table.set_bloom_filter(FILTER_BITS, false);
             table.set_whole_key_filtering(false);
         }
-        STATE_COLUMN_FAMILY => table.set_block_size(BLOCK_LEN),
+        STATE_COLUMN_FAMILY | GROUP_ZERO_COLUMN_FAMILY | SEGMENT_COLUMN_FAMILY => {
+            table.set_block_size(BLOCK_LEN)
+        }
         // Blocks of the default size: a lookup of the application reads a whole one.
         _ => table.set_bloom_filter(FILTER_BITS, false),
     }
@@ -198,18 +203,17 @@ pub(super) fn open<'a>(
     compactions: AutoCompactions,
 ) -> Result<(DB, Resources)> {
     let mut rocks_options = rocks_options.clone();
-    rocks_options.set_writable_file_max_buffer_size(TABLE_PART_LEN);
+    let part_len = match options.fsync {
+        FsyncPolicy::Always => SMALL_TABLE_PART_LEN,
+        _ => TABLE_PART_LEN,
+    };
+    rocks_options.set_writable_file_max_buffer_size(part_len);
     // RocksDB writes its buffer shortly before that is full. With the whole size as the threshold,
     // only every second write would start the transfer to the disk.
-    rocks_options.set_bytes_per_sync(TABLE_PART_LEN / 2);
+    rocks_options.set_bytes_per_sync(part_len / 2);
     let resources = Resources::claim(options, &mut rocks_options);
     let mut families = family_options(options, &resources.block_cache, families);
-    for (name, family) in &mut families {
-        if let Some(pace) = &resources.flush_pace
-            && has_segments(name)
-        {
-            family.set_prefix_extractor(pace.extractor());
-        }
+    for (_, family) in &mut families {
         family.set_disable_auto_compactions(compactions == AutoCompactions::Off);
     }
     let rocks = DB::open_cf_with_opts(&rocks_options, path, families);

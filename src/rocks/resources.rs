@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rocksdb::{DB, Env, Options};
 
-use crate::config::{FsyncPolicy, OPEN_FILES_MIN, StoreOptions};
+use crate::config::{OPEN_FILES_MIN, StoreOptions};
 use crate::error::open_files_limit;
 use crate::memory::BlockCache;
-use crate::rocks::flush_pace::FlushPace;
 
 /// The most open files by default. Each open SST file also keeps its index and filter in memory.
 const OPEN_FILES_MAX: usize = 512;
@@ -32,8 +31,6 @@ static POOLED: [AtomicUsize; 2] = [const { AtomicUsize::new(0) }; 2];
 ///    store on a hanging disk therefore delays no other.
 pub(crate) struct Resources {
     pub block_cache: Arc<BlockCache>,
-    /// Only under [`FsyncPolicy::Always`], because no write waits for the syncs of the others.
-    pub flush_pace: Option<FlushPace>,
     compactions: usize,
 }
 
@@ -53,9 +50,6 @@ impl Resources {
         rocks.set_max_open_files(open_files(options, stores));
         Resources {
             block_cache: options.block_cache(),
-            flush_pace: (options.fsync == FsyncPolicy::Always)
-                .then(FlushPace::claim)
-                .flatten(),
             compactions,
         }
     }

@@ -12,7 +12,6 @@ use super::claim::FamilyClaim;
 use crate::config::{COLUMN_FAMILIES, ROCKSDB_MEMTABLE_BYTES, has_segments};
 use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::fs::forget_file;
-use crate::rocks::flush_pace::FlushPace;
 use crate::rocks::options::database_error;
 use crate::rocks::resources::Resources;
 
@@ -100,26 +99,6 @@ impl Families {
             Ownership::Owned { memtable_bytes, .. } => memtable_bytes,
             Ownership::Borrowed { .. } | Ownership::ReadOnly => ROCKSDB_MEMTABLE_BYTES as u64,
         }
-    }
-
-    pub(in crate::rocks) fn flush_pace(&self) -> Option<&FlushPace> {
-        match &self.ownership {
-            Ownership::Owned { resources, .. } => resources.flush_pace.as_ref(),
-            Ownership::Borrowed { .. } | Ownership::ReadOnly => None,
-        }
-    }
-
-    /// Ends the pauses of a running flush, because the store needs its end.
-    pub(super) fn hurry_flush(&self) {
-        self.flush_pace().into_iter().for_each(FlushPace::hurry);
-    }
-
-    /// Returns the number of keys in the newest segment.
-    pub(super) fn unsealed_keys(&self) -> u64 {
-        let families = self.names().iter().filter(|family| has_segments(family));
-        families
-            .filter_map(|family| self.property(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE))
-            .sum()
     }
 
     /// Returns the RocksDB database.

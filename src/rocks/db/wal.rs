@@ -4,7 +4,6 @@ use std::borrow::Borrow;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::properties::{self, PropName};
@@ -24,7 +23,6 @@ use crate::files::presence::Presence;
 use crate::files::sync_marker::{SyncMarker, slot};
 use crate::format::write_batch::{EncodedBatch, HEADER_LEN, Joined};
 use crate::metrics;
-use crate::rocks::flush_pace::Schedule;
 use crate::rocks::live_logs;
 use crate::rocks::live_logs::min_log_number;
 use crate::rocks::options::{NEW_RAFT_TABLES_MAX, NEW_TABLES_MAX};
@@ -143,9 +141,6 @@ impl Writer<'_> {
                 .sum();
             if own.switch.is_due(bytes) {
                 wal.switch_wal(own, false)?;
-            }
-            if own.switch.is_near(bytes) {
-                wal.families.hurry_flush();
             }
         }
         if wal.compactions.is_running() {
@@ -389,7 +384,6 @@ impl Wal {
             && !self.compactions.is_closed()
             && !self.has_background_errors()
         {
-            self.families.hurry_flush();
             self.compactions.pause();
         }
     }
@@ -402,7 +396,6 @@ impl Wal {
     /// memory budget, the write waits instead.
     fn switch_wal(&self, own: &OwnWal, is_forced: bool) -> Result<()> {
         let switch = &own.switch;
-        self.families.hurry_flush();
         self.sync()?;
         self.wait_while(|| switch.has_budget() && self.would_any_flush_wait());
         let (bytes, is_partial) = (
@@ -414,8 +407,6 @@ impl Wal {
             return Ok(());
         }
         switch.count.fetch_add(1, Ordering::Relaxed);
-        let fill_time = std::mem::replace(&mut *switch.last_at.lock(), Instant::now()).elapsed();
-        let schedule = Schedule::new(self.families.unsealed_keys(), unflushed, fill_time);
         let mut is_complete = true;
         for family in self.families.names() {
             // Only the first flush starts a WAL, as the new one is empty.
@@ -423,10 +414,6 @@ impl Wal {
                 && self
                     .compactions
                     .with_other_flush(|| self.start_flush(family))?;
-        }
-        // The calls above may wait for the previous flush, which this schedule must not slow down.
-        if let Some(pace) = self.families.flush_pace() {
-            pace.start(schedule);
         }
         self.families.last_write_bytes.store(0, Ordering::Release);
         let left = if is_complete { 0 } else { bytes };
@@ -438,7 +425,7 @@ impl Wal {
     }
 
     /// Returns false if RocksDB cannot begin the flush now.
-    pub(in crate::rocks) fn start_flush(&self, family: &str) -> Result<bool> {
+    fn start_flush(&self, family: &str) -> Result<bool> {
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return Ok(true);
         };

@@ -1,9 +1,7 @@
 //! The count of written bytes that decides on a new WAL.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
-use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 
 use crate::config::StoreOptions;
@@ -18,8 +16,6 @@ pub(super) struct WalSwitch {
     pub(super) bytes_at_partial_flush: AtomicU64,
     /// The number of segments that were sealed since the open.
     pub(super) count: AtomicU64,
-    /// The time of the last switch, or of the open. Only the writer locks it.
-    pub(super) last_at: Mutex<Instant>,
     memory: Option<MemoryShare>,
 }
 
@@ -39,7 +35,6 @@ impl WalSwitch {
             bytes: AtomicU64::new(0),
             bytes_at_partial_flush: AtomicU64::new(0),
             count: AtomicU64::new(0),
-            last_at: Instant::now().into(),
         }
     }
 
@@ -52,12 +47,6 @@ impl WalSwitch {
 
     pub(super) fn has_budget(&self) -> bool {
         self.memory.is_some()
-    }
-
-    /// Returns whether the last flush has to end soon after a write of `next_bytes`. Under a
-    /// constant load, its schedule has ended at half of the limit.
-    pub(super) fn is_near(&self, next_bytes: u64) -> bool {
-        self.bytes.load(Ordering::Relaxed) + next_bytes >= self.limit() / 8 * 5
     }
 
     /// Returns whether a write of `next_bytes` belongs into a new WAL. The reserve covers two WALs,

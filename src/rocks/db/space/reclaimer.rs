@@ -92,7 +92,6 @@ impl Reclaimer {
             .space
             .compactions
             .update_events(|events| events.closed = true);
-        self.db.families.hurry_flush();
         if have_writes_ended && !must_finish(&self.db) && self.is_rewriting.load(Ordering::SeqCst) {
             self.db.cancel_rewrite();
         }
@@ -326,7 +325,6 @@ impl Worker {
 
     /// Carries out the plan, and waits until the file system shows the result.
     fn reclaim_all(&mut self, load: Load) {
-        self.db.families.hurry_flush();
         let mut wait = WaitForCompactOptions::default();
         wait.set_timeout(TICK.as_micros() as u64);
         // New SST files have to leave level 0 first. RocksDB deletes files after it has reported
