@@ -258,6 +258,7 @@ pub mod internal {
             tag_read_request, untag_read_response,
         },
         logger::raft_logger,
+        machine::call_without_store,
     };
     pub use crate::rocks::db::health::scrub::ScrubPosition;
     #[cfg(feature = "tools")]

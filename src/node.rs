@@ -16,7 +16,7 @@ mod fuse;
 pub(crate) mod guards;
 mod identity;
 pub(crate) mod logger;
-mod machine;
+pub(crate) mod machine;
 mod options;
 mod ready;
 mod requests;

@@ -7,7 +7,7 @@
 use std::ops::ControlFlow;
 
 use libfuzzer_sys::fuzz_target;
-use raft_rocks_driver::{Command, StateMachine, Writes};
+use raft_rocks_driver::{BatchMachine, Command, Writes};
 use raft_rocks_server::kv::{Entry, Machine, MemoryRows, OperationResult, decode_results};
 
 /// The version of commands with branches.
@@ -41,7 +41,7 @@ fuzz_target!(|bytes: &[u8]| {
 
 fn snapshot(machine: &Machine) -> Vec<u8> {
     let mut data = Vec::new();
-    machine.snapshot_source().unwrap()(&mut data).unwrap();
+    machine.snapshot_source(1).unwrap()(&mut data).unwrap();
     data
 }
 

@@ -124,7 +124,8 @@ impl<'a> Context<'a> {
     ///
     /// # Errors
     /// - [`ErrorKind::Failed`]: a write has failed or was refused, and the node stops.
-    /// - [`ErrorKind::InvalidInput`]: the call is that of a test without a store.
+    /// - [`ErrorKind::InvalidInput`]: the caller is a test without a store, or the multi-group
+    ///   driver.
     pub fn stored(&self) -> Result<&'a DatabaseReader<'a>> {
         let (storage, _) = self.store()?;
 
@@ -210,7 +211,8 @@ impl<'a> Context<'a> {
             return Err(Error(Reason::NodeStopped { cause }));
         }
 
-        let reason = "it has no store; use MachineTester::with_storage";
+        let reason = "it has no store; use MachineTester::with_storage in a test, or implement \
+                      BatchMachine for the multi-group driver";
         self.store.ok_or_else(|| Error::invalid("context", reason))
     }
 

@@ -64,6 +64,20 @@ pub enum DataLocation {
     },
 }
 
+/// Calls a machine in memory for another driver.
+///
+/// # Errors
+/// The call has failed, or has tried to change the store.
+pub fn call_without_store<T>(
+    index: u64,
+    call: impl FnOnce(&mut Context<'_>) -> MachineResult<T>,
+) -> MachineResult<T> {
+    let mut context = Context::without_store(index);
+    let result = call(&mut context);
+    context.check()?;
+    result
+}
+
 pub(super) fn apply<M: StateMachine>(
     machine: &mut M,
     command: &[u8],

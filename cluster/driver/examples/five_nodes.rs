@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use raft_rocks_driver::{
-    Builder, Command, Consistency, Durability, HostOptions, MemberList, Node, NodeOptions, Origin,
-    RequestError, SnapshotSource, StateMachine, Writes, store_options,
+    BatchMachine, Builder, Command, Consistency, DataLocation, HostOptions, MemberList, Node,
+    NodeOptions, Origin, RequestError, SnapshotSource, Writes, store_options,
 };
 
 use network::LocalNetwork;
@@ -24,7 +24,7 @@ const IDS: [u64; 5] = [1, 2, 3, 4, 5];
 const FAMILY: &str = "application";
 const KEY: &str = "sum";
 
-/// The sum of the commands' bytes. With [`Durability::Shared`], the driver writes it in one batch with
+/// The sum of the commands' bytes. With [`DataLocation::Store`], the driver writes it in one batch with
 /// the applied index, so a restart applies no entry twice.
 struct Sum {
     value: u64,
@@ -37,7 +37,7 @@ fn decode(bytes: &[u8]) -> io::Result<u64> {
     ))
 }
 
-impl StateMachine for Sum {
+impl BatchMachine for Sum {
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
@@ -49,12 +49,12 @@ impl StateMachine for Sum {
         Ok(vec![Vec::new(); commands.len()])
     }
 
-    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+    fn snapshot_source(&self, _index: u64) -> io::Result<SnapshotSource> {
         let value = self.value.to_be_bytes();
         Ok(Box::new(move |out| out.write_all(&value)))
     }
 
-    fn restore_from(&mut self, source: &mut dyn io::Read) -> io::Result<()> {
+    fn restore_from(&mut self, _index: u64, source: &mut dyn io::Read) -> io::Result<()> {
         let mut snapshot = [0; 8];
         source.read_exact(&mut snapshot)?;
         self.value = u64::from_be_bytes(snapshot);
@@ -62,8 +62,8 @@ impl StateMachine for Sum {
         batch.write().map_err(io::Error::other)
     }
 
-    fn durability(&self) -> Durability {
-        Durability::Shared
+    fn location(&self) -> DataLocation {
+        DataLocation::Store
     }
 }
 

@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
+use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use raft_rocks_driver::{
-    Builder, Consistency, HostOptions, JoinOptions, MemoryMachine, Node, NodeId, NodeOptions,
-    Origin, store_options,
+    Builder, Consistency, HostOptions, JoinOptions, Node, NodeId, NodeOptions, Origin,
+    store_options,
 };
 
 use network::LocalNetwork;
@@ -24,25 +25,30 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Map(BTreeMap<String, String>);
 
-impl MemoryMachine for Map {
-    fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+impl StateMachine for Map {
+    type Output = String;
+
+    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<String> {
         let command = String::from_utf8_lossy(command);
         let Some((key, value)) = command.split_once('=') else {
-            return b"a command is key=value".to_vec();
+            return Ok("a command is key=value".to_owned());
         };
         let before = self.0.insert(key.to_owned(), value.to_owned());
-        before.unwrap_or_default().into_bytes()
+        Ok(before.unwrap_or_default())
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        let lines = self.0.iter().map(|(key, value)| format!("{key}={value}\n"));
-        lines.collect::<String>().into_bytes()
+    fn snapshot(&self, out: &mut dyn io::Write, _: &Context) -> MachineResult<()> {
+        for (key, value) in &self.0 {
+            writeln!(out, "{key}={value}")?;
+        }
+        Ok(())
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
+    fn restore(&mut self, snapshot: &mut dyn io::Read, _: &mut Context) -> MachineResult<()> {
         self.0.clear();
-        for line in String::from_utf8_lossy(snapshot).lines() {
-            self.apply(0, line.as_bytes());
+        for line in io::read_to_string(snapshot)?.lines() {
+            let (key, value) = line.split_once('=').ok_or("a line is not key=value")?;
+            self.0.insert(key.to_owned(), value.to_owned());
         }
         Ok(())
     }

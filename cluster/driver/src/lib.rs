@@ -1,7 +1,8 @@
-//! Replicates a [`StateMachine`] with raft-rs and a `raft-rocks` store. The driver runs the
+//! Replicates a state machine with raft-rs and a `raft-rocks` store. The driver runs the
 //! `RawNode`, and manages membership, reads, snapshots and restarts.
 //!
-//! 1. Implement [`MemoryMachine`], or [`StateMachine`] if the state is on disk.
+//! 1. Implement the engine's [`StateMachine`](raft_rocks::node::StateMachine), or [`BatchMachine`]
+//!    if the state is on disk.
 //! 2. Open a store with [`store_options`], and create one [`Host`] for it. `raft_rocks_grpc::listen`
 //!    returns a host that uses gRPC; [`Host::new`] takes your own [`Transport`].
 //! 3. Start a [`Node`] for each group with [`Builder::start`]. With [`Origin::Members`], the driver
@@ -18,29 +19,34 @@
 //! This cluster of one node replicates a text, and still has it after a restart.
 //!
 //! ```
-//! use std::{io, sync::Arc};
+//! use std::io::{Read, Write};
+//! use std::sync::Arc;
 //!
+//! use raft_rocks::node::{Context, MachineResult, StateMachine};
 //! use raft_rocks::{RaftStore, StoreOptions};
 //! use raft_rocks_driver::{
-//!     Consistency, Host, HostOptions, MemoryMachine, NodeNumber, NodeOptions, Origin, Packet,
+//!     Consistency, Host, HostOptions, NodeNumber, NodeOptions, Origin, Packet,
 //!     SendError, Transport, store_options,
 //! };
 //!
 //! #[derive(Default)]
 //! struct Text(Vec<u8>);
 //!
-//! impl MemoryMachine for Text {
-//!     fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+//! impl StateMachine for Text {
+//!     type Output = Vec<u8>;
+//!
+//!     fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<Vec<u8>> {
 //!         self.0.extend(command);
-//!         Vec::new()
+//!         Ok(Vec::new())
 //!     }
 //!
-//!     fn snapshot(&self) -> Vec<u8> {
-//!         self.0.clone()
+//!     fn snapshot(&self, out: &mut dyn Write, _: &Context) -> MachineResult<()> {
+//!         Ok(out.write_all(&self.0)?)
 //!     }
 //!
-//!     fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
-//!         self.0 = snapshot.to_vec();
+//!     fn restore(&mut self, snapshot: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+//!         self.0.clear();
+//!         snapshot.read_to_end(&mut self.0)?;
 //!         Ok(())
 //!     }
 //! }
@@ -119,9 +125,7 @@ pub use model::log_store::Writes;
 pub use model::membership::{MemberChange, Membership, MembershipError, NodeInfo};
 pub use model::request::{Applied, RequestError, Session};
 pub use model::retention::LogLimits;
-pub use model::state_machine::{
-    Command, Durability, MemoryMachine, Preprocessor, SnapshotSource, StateMachine,
-};
+pub use model::state_machine::{BatchMachine, Command, Preprocessor, SnapshotSource};
 pub use node::Node;
 pub use node::lifecycle::{Builder, StartError};
 pub use node::member_list::MemberList;
@@ -129,6 +133,7 @@ pub use node::origin::{JoinOptions, Origin};
 pub use options::{HostOptions, JoinFilter, NodeOptions, store_options};
 pub use protocol::transport::{Lane, Packet, ReceiveError, SendError, Transport};
 pub use protocol::wire::PacketError;
+pub use raft_rocks::node::DataLocation;
 pub use replica::{Leadership, NodeStatus};
 
 /// The driver without threads, clock and sockets, for simulators.

@@ -15,6 +15,8 @@ pub(crate) mod sessions;
 pub(crate) mod snapshot_data;
 pub(crate) mod state_machine;
 
+pub(crate) use raft_rocks::node::DataLocation;
+
 pub(crate) use self::budget::{Budget, Reservation, Share, SharedReservation};
 pub(crate) use self::destruction::has_machine_data;
 pub(crate) use self::error::{Error, Result, call_machine, decode};
@@ -34,6 +36,4 @@ pub(crate) use self::retention::{
 };
 pub(crate) use self::sessions::{CommandContext, CommandResult, SessionRecord, Sessions};
 pub(crate) use self::snapshot_data::SnapshotHeader;
-pub(crate) use self::state_machine::{
-    Command, Durability, Preprocessor, SnapshotSource, StateMachine,
-};
+pub(crate) use self::state_machine::{BatchMachine, Command, Preprocessor, SnapshotSource};

@@ -16,8 +16,8 @@ use tokio::sync::{oneshot, watch};
 use crate::consensus::peer::Consistency;
 use crate::host::{Event, Host, IS_HOST_THREAD, Mailbox, Permit, Queries, Responder};
 use crate::model::{
-    Applied, Error, GroupId, Membership, NodeId, Proposal, Request, RequestError, Response,
-    Session, StateMachine,
+    Applied, BatchMachine, Error, GroupId, Membership, NodeId, Proposal, Request, RequestError,
+    Response, Session,
 };
 use crate::replica::{Input, Leadership, NodeStatus};
 
@@ -65,9 +65,9 @@ impl<M> Drop for Running<M> {
 /// The future of each method can be dropped. A request or a stop that it has begun may still take effect.
 ///
 /// Stop every node before the process exits: RocksDB crashes if `exit` runs while it closes.
-pub struct Node<M: StateMachine>(Arc<Running<M>>);
+pub struct Node<M: BatchMachine>(Arc<Running<M>>);
 
-impl<M: StateMachine> fmt::Debug for Node<M> {
+impl<M: BatchMachine> fmt::Debug for Node<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Node")
             .field("group", &self.0.group)
@@ -76,13 +76,13 @@ impl<M: StateMachine> fmt::Debug for Node<M> {
     }
 }
 
-impl<M: StateMachine> Clone for Node<M> {
+impl<M: BatchMachine> Clone for Node<M> {
     fn clone(&self) -> Self {
         Node(Arc::clone(&self.0))
     }
 }
 
-impl<M: StateMachine> Node<M> {
+impl<M: BatchMachine> Node<M> {
     /// Returns the node's id.
     pub fn id(&self) -> NodeId {
         self.0.id

@@ -42,7 +42,7 @@ use self::requests::{Requests, Wait};
 use crate::apply::{Applier, Comparison, Progress};
 use crate::consensus::peer::{self, OnDurable, Peer};
 use crate::model::{
-    Error, GroupLoad, Load, LogStore, NodeId, Preprocessor, RaftId, Result, StateMachine, contains,
+    BatchMachine, Error, GroupLoad, Load, LogStore, NodeId, Preprocessor, RaftId, Result, contains,
     has_machine_data,
 };
 use crate::options::NodeOptions;
@@ -78,7 +78,7 @@ pub struct Replica<S: LogStore, R> {
 
 impl<S: LogStore, R> Replica<S, R> {
     /// Starts the replica of an applier whose machine has the state in the store.
-    pub fn new(config: ReplicaConfig, applier: &mut Applier<S, impl StateMachine>) -> Result<Self> {
+    pub fn new(config: ReplicaConfig, applier: &mut Applier<S, impl BatchMachine>) -> Result<Self> {
         let (options, identity, memory) = (config.options, config.identity, config.memory);
         let (checkpoint, store) = (applier.configure(&options), applier.store().clone());
         let has_leftover_data = applier.applied() == 0 && has_machine_data(&store)?;

@@ -2,10 +2,10 @@
 
 use std::io;
 
+use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use tempfile::TempDir;
 
-use crate::model::state_machine::MemoryMachine;
 use crate::options::store_options;
 
 /// A column family for state machines.
@@ -30,17 +30,19 @@ impl Scratch {
 /// Counts the applied commands.
 pub struct Count(pub u64);
 
-impl MemoryMachine for Count {
-    fn apply(&mut self, _index: u64, _command: &[u8]) -> Vec<u8> {
+impl StateMachine for Count {
+    type Output = Vec<u8>;
+
+    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<Vec<u8>> {
         self.0 += 1;
-        self.0.to_be_bytes().to_vec()
+        Ok(self.0.to_be_bytes().to_vec())
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        self.0.to_be_bytes().to_vec()
+    fn snapshot(&self, out: &mut dyn io::Write, _: &Context) -> MachineResult<()> {
+        Ok(write!(out, "{}", self.0)?)
     }
 
-    fn restore(&mut self, _snapshot: &[u8]) -> io::Result<()> {
+    fn restore(&mut self, _: &mut dyn io::Read, _: &mut Context) -> MachineResult<()> {
         Ok(())
     }
 }

@@ -25,10 +25,11 @@ use std::sync::{Arc, Weak};
 use clap::Parser;
 use parking_lot::Mutex;
 use raft_rocks::StoreOptions;
+use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks_driver::recovery::{RecoveryOptions, Store, supervise_until};
 use raft_rocks_driver::{
-    Consistency, ErrorKind, GroupId, HostOptions, JoinOptions, MemoryMachine, Node, NodeId,
-    NodeOptions, Origin, RequestError,
+    Consistency, ErrorKind, GroupId, HostOptions, JoinOptions, Node, NodeId, NodeOptions, Origin,
+    RequestError,
 };
 use raft_rocks_grpc::{Party, Tls};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -61,18 +62,21 @@ pub struct Flags {
 #[derive(Default)]
 struct Counter(u64);
 
-impl MemoryMachine for Counter {
-    fn apply(&mut self, _index: u64, amount: &[u8]) -> Vec<u8> {
-        self.0 = self.0.wrapping_add(decode(amount).unwrap_or(0));
-        self.snapshot()
+impl StateMachine for Counter {
+    type Output = [u8; 8];
+
+    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<[u8; 8]> {
+        self.0 = self.0.wrapping_add(decode(command).unwrap_or(0));
+        Ok(self.0.to_be_bytes())
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        self.0.to_be_bytes().to_vec()
+    fn snapshot(&self, out: &mut dyn io::Write, _: &Context) -> MachineResult<()> {
+        Ok(write!(out, "{}", self.0)?)
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
-        decode(snapshot).map(|value| self.0 = value)
+    fn restore(&mut self, snapshot: &mut dyn io::Read, _: &mut Context) -> MachineResult<()> {
+        self.0 = io::read_to_string(snapshot)?.parse()?;
+        Ok(())
     }
 }
 

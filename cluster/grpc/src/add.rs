@@ -4,7 +4,7 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use raft_rocks_driver::{
-    ErrorKind, Node, NodeId, NodeInfo, RaftStatus, RequestError, StateMachine,
+    BatchMachine, ErrorKind, Node, NodeId, NodeInfo, RaftStatus, RequestError,
 };
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 use tonic::{Code, Status};
@@ -157,7 +157,7 @@ impl AddError {
 ///
 /// # Errors
 /// The node may still become a member if the [outcome is unknown](AddError::is_outcome_unknown).
-pub async fn add_member<M: StateMachine>(
+pub async fn add_member<M: BatchMachine>(
     node: &Node<M>,
     tls: Option<&Tls>,
     newcomer: Newcomer,
@@ -258,7 +258,7 @@ async fn invite(
     Ok(NodeId(joined.into_inner().id))
 }
 
-async fn wait_for_member<M: StateMachine>(
+async fn wait_for_member<M: BatchMachine>(
     node: &Node<M>,
     id: NodeId,
     newcomer: &Newcomer,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::internal::EntrySupplier;
-use raft_rocks_driver::{Node, NodeId, RequestError, Session, StateMachine};
+use raft_rocks_driver::{BatchMachine, Node, NodeId, RequestError, Session};
 use tonic::{Request, Response, Status};
 
 use crate::add::{AddError, Newcomer, add_member};
@@ -33,7 +33,7 @@ pub(crate) type StartScrub = Arc<dyn Fn() + Send + Sync>;
 /// Returns whether the node knows of corruption in its store.
 pub(crate) type IsCorrupt = Arc<dyn Fn() -> bool + Send + Sync>;
 
-pub(crate) struct ClusterService<M: StateMachine> {
+pub(crate) struct ClusterService<M: BatchMachine> {
     pub node: Current<Node<M>>,
     pub guard: Guard,
     pub invitations: Option<Invitations>,
@@ -42,7 +42,7 @@ pub(crate) struct ClusterService<M: StateMachine> {
     pub is_corrupt: IsCorrupt,
 }
 
-impl<M: StateMachine> ClusterService<M> {
+impl<M: BatchMachine> ClusterService<M> {
     /// Returns the node if the caller may use it.
     fn node_for<T>(&self, request: &Request<T>) -> Result<Node<M>, Status> {
         let party = self.guard.check(request)?;
@@ -68,7 +68,7 @@ impl<M: StateMachine> ClusterService<M> {
 }
 
 #[tonic::async_trait]
-impl<M: StateMachine> Cluster for ClusterService<M> {
+impl<M: BatchMachine> Cluster for ClusterService<M> {
     async fn status(&self, request: Request<Empty>) -> Result<Response<StatusResponse>, Status> {
         let node = self.node_for(&request)?;
         let status = node.status().await.map_err(to_status)?;

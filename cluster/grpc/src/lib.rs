@@ -18,9 +18,9 @@
 //! `proto/raft_rocks.proto` describes the services.
 //!
 //! ```no_run
-//! # use raft_rocks_driver::{HostOptions, NodeNumber, NodeOptions, Origin, StateMachine, store_options};
+//! # use raft_rocks_driver::{HostOptions, NodeNumber, NodeOptions, Origin, BatchMachine, store_options};
 //! # use raft_rocks::{RaftStore, StoreOptions};
-//! # async fn start(machine: impl StateMachine) -> Result<(), Box<dyn std::error::Error>> {
+//! # async fn start(machine: impl BatchMachine) -> Result<(), Box<dyn std::error::Error>> {
 //! let (host, _port) = raft_rocks_grpc::listen(HostOptions::new("10.0.0.1:7482"), None).await?;
 //! let store = RaftStore::open_or_create("data", store_options(StoreOptions::default()))?;
 //! let builder = host.builder(store.group(1)?, machine, NodeOptions::default())?;

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raft_rocks::internal::EntrySupplier;
-use raft_rocks_driver::{Node, StateMachine, TransportHandle};
+use raft_rocks_driver::{BatchMachine, Node, TransportHandle};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -130,7 +130,7 @@ impl Server {
     ///
     /// The server can start earlier, because a joining node must receive packets before it exists as a [`Node`].
     #[must_use]
-    pub fn with_cluster<M: StateMachine>(self, node: Arc<OnceLock<Node<M>>>) -> Self {
+    pub fn with_cluster<M: BatchMachine>(self, node: Arc<OnceLock<Node<M>>>) -> Self {
         self.with_current_node(move || node.get().cloned())
     }
 
@@ -138,7 +138,7 @@ impl Server {
     ///
     /// Use it instead of [`with_cluster`](Server::with_cluster) if the node can restart while the server runs.
     #[must_use]
-    pub fn with_current_node<M: StateMachine>(
+    pub fn with_current_node<M: BatchMachine>(
         self,
         node: impl Fn() -> Option<Node<M>> + Send + Sync + 'static,
     ) -> Self {
@@ -148,7 +148,7 @@ impl Server {
         }
     }
 
-    fn add_cluster<M: StateMachine>(self, node: Current<Node<M>>) -> Self {
+    fn add_cluster<M: BatchMachine>(self, node: Current<Node<M>>) -> Self {
         let cluster = ClusterService {
             node,
             guard: self.guard.clone(),

@@ -53,9 +53,9 @@ fn error_types() {
 }
 
 fn restore_error() -> io::Error {
-    use raft_rocks_driver::StateMachine as _;
+    use raft_rocks_driver::BatchMachine as _;
     let mut machine = Machine::open(MemoryRows::default()).unwrap();
-    machine.restore_from(&mut &b"nonsense"[..]).unwrap_err()
+    machine.restore_from(1, &mut &b"nonsense"[..]).unwrap_err()
 }
 
 /// The texts of Redis itself are in the unit tests of `resp/table.rs`.

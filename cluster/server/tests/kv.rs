@@ -14,7 +14,7 @@ use bytes::Bytes;
 use fastrand::Rng;
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, StoreOptions};
 use raft_rocks_driver::core::LogStore;
-use raft_rocks_driver::{Command, StateMachine, Writes, store_options};
+use raft_rocks_driver::{BatchMachine, Command, Writes, store_options};
 use raft_rocks_server::kv::{
     Condition, Entry, ExpireIf, Expiry, FAMILY, Machine, MemoryRows, OnlyIf, Operation,
     OperationResult, RocksRows, VALUE_BYTES_MAX, Version, View, decode_results, encode,
@@ -502,7 +502,7 @@ impl Bench {
 
     fn snapshot(&mut self) -> Vec<u8> {
         let mut data = Vec::new();
-        let source = self.machine().snapshot_source().unwrap();
+        let source = self.machine().snapshot_source(1).unwrap();
         source(&mut data).unwrap();
         data
     }
@@ -597,7 +597,7 @@ fn machine_matches_model() {
             let cut = rng.usize(..snapshot.len());
             taker
                 .machine()
-                .restore_from(&mut &snapshot[..cut])
+                .restore_from(1, &mut &snapshot[..cut])
                 .unwrap_err();
             if let Bench::Rocks(..) = taker {
                 *taker = {
@@ -607,7 +607,7 @@ fn machine_matches_model() {
                 };
             }
             taker.check(&models[1 - giver]);
-            taker.machine().restore_from(&mut &snapshot[..]).unwrap();
+            taker.machine().restore_from(1, &mut &snapshot[..]).unwrap();
             model = models[giver].clone();
             for bench in &mut benches {
                 bench.check(&model);
@@ -628,12 +628,12 @@ fn snapshot_excludes_later_changes() {
             encode(&[Operation::SetMany(pairs.collect())])
         };
         bench.apply(&[put(1)]);
-        let source = bench.machine().snapshot_source().unwrap();
+        let source = bench.machine().snapshot_source(1).unwrap();
         bench.apply(&[put(2), encode(&[Operation::Clear])]);
         bench.apply(&[put(3)]);
         let mut data = Vec::new();
         source(&mut data).unwrap();
-        bench.machine().restore_from(&mut &data[..]).unwrap();
+        bench.machine().restore_from(1, &mut &data[..]).unwrap();
         assert_eq!(bench.machine().len(), 2_000);
         let found = bench.machine().get(&7_u32.to_be_bytes()).unwrap();
         assert_eq!(found.unwrap().data, b"1");
@@ -757,11 +757,11 @@ fn restore_refuses_malformed_snapshot() {
     ] {
         bench
             .machine()
-            .restore_from(&mut &data[..])
+            .restore_from(1, &mut &data[..])
             .expect_err(what);
         assert_eq!(bench.machine().len(), 2, "{what}");
     }
-    bench.machine().restore_from(&mut &whole[..]).unwrap();
+    bench.machine().restore_from(1, &mut &whole[..]).unwrap();
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_rocks_driver::{Durability, NodeOptions};
+use raft_rocks_driver::{DataLocation, NodeOptions};
 use raft_storage_conformance::linearizability::Operation;
 
 use super::checks::Checks;
@@ -21,7 +21,7 @@ pub(crate) struct Group<S: SimStore> {
     pub checks: Checks,
     pub clients: Vec<Client>,
     pub history: Vec<Operation>,
-    pub durability: Durability,
+    pub location: DataLocation,
     pub node_options: NodeOptions,
     pub reads_only_until: Time,
     /// The highest term with a leader.
@@ -30,7 +30,11 @@ pub(crate) struct Group<S: SimStore> {
 
 impl<S: SimStore> Group<S> {
     pub(crate) fn new(id: u64, rng: &mut fastrand::Rng) -> Self {
-        let durabilities = [Durability::Memory, Durability::Own, Durability::Shared];
+        let locations = [
+            DataLocation::Memory,
+            DataLocation::External { applied_index: 0 },
+            DataLocation::Store,
+        ];
         Group {
             id,
             nodes: BTreeMap::new(),
@@ -38,7 +42,7 @@ impl<S: SimStore> Group<S> {
             checks: Checks::default(),
             clients: (0..4).map(|at| Client::new(at % 2 == 0)).collect(),
             history: Vec::new(),
-            durability: rng.choice(durabilities).unwrap_or(Durability::Memory),
+            location: rng.choice(locations).unwrap_or(DataLocation::Memory),
             node_options: swarm::draw(rng),
             reads_only_until: 0,
             led_term: 0,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use raft_rocks_driver::{Command, Durability, SnapshotSource, StateMachine, Writes};
+use raft_rocks_driver::{BatchMachine, Command, DataLocation, SnapshotSource, Writes};
 
 /// The column family of a machine in the shared store.
 pub(crate) const MACHINE_FAMILY: &str = "sim-machine";
@@ -29,7 +29,7 @@ pub(crate) type WriteShared = Box<dyn Fn(&Writes) -> raft_rocks::Result<()> + Se
 
 pub(crate) struct Registers {
     image: Image,
-    durability: Durability,
+    location: DataLocation,
     disk: OwnDisk,
     write_shared: WriteShared,
     /// The history after each command, since the last call of `take_trail`.
@@ -50,21 +50,21 @@ pub(crate) fn answered(bytes: &[u8]) -> Option<u64> {
 impl Registers {
     /// Returns a machine with the state that survived.
     pub(crate) fn open(
-        durability: Durability,
+        location: DataLocation,
         disk: &OwnDisk,
         shared: Option<Vec<u8>>,
         write_shared: WriteShared,
     ) -> Self {
-        let image = match durability {
-            Durability::Memory => Image::default(),
-            Durability::Own => disk.lock().clone(),
-            Durability::Shared => shared
+        let image = match location {
+            DataLocation::External { .. } => disk.lock().clone(),
+            DataLocation::Store => shared
                 .and_then(|bytes| Image::decode(&bytes).ok())
                 .unwrap_or_default(),
+            _ => Image::default(),
         };
         Registers {
             image,
-            durability,
+            location,
             disk: Arc::clone(disk),
             write_shared,
             trail: Vec::new(),
@@ -152,7 +152,7 @@ impl Registers {
     }
 }
 
-impl StateMachine for Registers {
+impl BatchMachine for Registers {
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
@@ -160,29 +160,29 @@ impl StateMachine for Registers {
     ) -> io::Result<Vec<Vec<u8>>> {
         let apply = |command: &Command<'_>| self.apply(command.index, command.data);
         let answers = commands.iter().map(apply).collect();
-        if self.durability == Durability::Shared {
+        if self.location == DataLocation::Store {
             writes.put(MACHINE_FAMILY, IMAGE_KEY, self.image.encode());
         }
         Ok(answers)
     }
 
-    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+    fn snapshot_source(&self, _index: u64) -> io::Result<SnapshotSource> {
         let data = self.image.encode();
         Ok(Box::new(move |out| out.write_all(&data)))
     }
 
-    fn restore_from(&mut self, source: &mut dyn Read) -> io::Result<()> {
+    fn restore_from(&mut self, _index: u64, source: &mut dyn Read) -> io::Result<()> {
         let mut data = Vec::new();
         source.read_to_end(&mut data)?;
         self.image = Image::decode(&data)?;
-        match self.durability {
-            Durability::Memory => {}
-            Durability::Own => self.persist(),
-            Durability::Shared => {
+        match self.location {
+            DataLocation::External { .. } => self.persist(),
+            DataLocation::Store => {
                 let mut writes = Writes::default();
                 writes.put(MACHINE_FAMILY, IMAGE_KEY, self.image.encode());
                 (self.write_shared)(&writes).map_err(io::Error::other)?;
             }
+            _ => {}
         }
         Ok(())
     }
@@ -191,11 +191,12 @@ impl StateMachine for Registers {
         (std::mem::take(&mut self.reads) >> 32) as u32
     }
 
-    fn applied_index(&self) -> Option<u64> {
-        (self.durability == Durability::Own).then_some(self.image.applied)
-    }
-
-    fn durability(&self) -> Durability {
-        self.durability
+    fn location(&self) -> DataLocation {
+        match self.location {
+            DataLocation::External { .. } => DataLocation::External {
+                applied_index: self.image.applied,
+            },
+            other => other,
+        }
     }
 }

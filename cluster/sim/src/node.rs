@@ -13,7 +13,7 @@ use raft_rocks_driver::core::{
     Applier, Committed, Envelope, Input, MemoryLimits, Replica, ReplicaConfig, SnapshotJob,
     load_identity,
 };
-use raft_rocks_driver::{Durability, Error, GroupId, NodeOptions, Writes};
+use raft_rocks_driver::{DataLocation, Error, GroupId, NodeOptions, Writes};
 
 /// The application's level in its latest version.
 pub(crate) const LEVEL: u32 = 1;
@@ -192,26 +192,21 @@ impl<S: SimStore> Node<S> {
         }
     }
 
-    pub(crate) fn machine(&self, durability: Durability, store: &S) -> Result<Registers, Error> {
+    pub(crate) fn machine(&self, location: DataLocation, store: &S) -> Result<Registers, Error> {
         let (family, key) = Registers::place();
-        let shared = match durability {
-            Durability::Shared => store.get(family, key)?,
+        let shared = match location {
+            DataLocation::Store => store.get(family, key)?,
             _ => None,
         };
         let store = store.clone();
         let write_shared = Box::new(move |writes: &Writes| store.write(writes));
-        Ok(Registers::open(
-            durability,
-            &self.disk,
-            shared,
-            write_shared,
-        ))
+        Ok(Registers::open(location, &self.disk, shared, write_shared))
     }
 
     /// Starts the node from its store.
     pub(crate) fn start(
         &mut self,
-        durability: Durability,
+        location: DataLocation,
         (group, incarnation): (u64, u64),
         options: NodeOptions,
         memory: MemoryLimits,
@@ -222,7 +217,7 @@ impl<S: SimStore> Node<S> {
         };
         self.start += 1;
         self.seeds.clone_from(&options.seeds);
-        let machine = self.machine(durability, &store)?;
+        let machine = self.machine(location, &store)?;
         let mut applier = Applier::open(store.clone(), machine)?;
         let persisted = Persisted::default();
         let reports = Arc::clone(&persisted);

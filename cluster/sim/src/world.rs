@@ -230,8 +230,8 @@ impl<S: SimStore> World<S> {
         }
         let mut membership = Membership::new(CLUSTER_ID, members);
         membership.level = if self.is_mixed() { 0 } else { LEVEL };
-        let durability = self.group.durability;
-        self.note(|| format!("{count} voters, learner: {learner:?}, machine: {durability:?}"));
+        let location = self.group.location;
+        self.note(|| format!("{count} voters, learner: {learner:?}, machine: {location:?}"));
         let options = (self.host_options.clone(), self.group.node_options.clone());
         self.note(|| format!("{options:?}"));
         self.group.checks.changes(0, 1, &conf_state)?;
@@ -243,7 +243,7 @@ impl<S: SimStore> World<S> {
             {
                 node.level = level;
                 let machine = node
-                    .machine(self.group.durability, store)
+                    .machine(self.group.location, store)
                     .map_err(unexplained(id))?;
                 let mut applier = Applier::open(store.clone(), machine).map_err(unexplained(id))?;
                 applier
@@ -319,7 +319,7 @@ impl<S: SimStore> World<S> {
         }
         let start = (group, self.rng.u64(..));
         let failed_store = node.store.clone().filter(|_| node.disk_failed);
-        let started = node.start(self.group.durability, start, options, memory, self.now);
+        let started = node.start(self.group.location, start, options, memory, self.now);
         if let Some(store) = failed_store {
             if started.is_ok() {
                 return Err(("no node starts on a failed store", format!("{id} does")));

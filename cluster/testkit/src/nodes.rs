@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::path::PathBuf;
 
-use raft_rocks_driver::{Consistency, Node, StateMachine};
+use raft_rocks_driver::{BatchMachine, Consistency, Node};
 use raft_rocks_testkit::{scratch, until};
 use tempfile::TempDir;
 
 /// A running node: that of the driver, or an application around it.
 pub trait Member {
     /// The state machine of the node.
-    type Machine: StateMachine;
+    type Machine: BatchMachine;
 
     /// Returns the driver's node.
     fn node(&self) -> &Node<Self::Machine>;
 }
 
-impl<M: StateMachine> Member for Node<M> {
+impl<M: BatchMachine> Member for Node<M> {
     type Machine = M;
 
     fn node(&self) -> &Node<M> {

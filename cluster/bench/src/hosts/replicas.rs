@@ -4,10 +4,10 @@ use std::io;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks::{RaftStore, StoreOptions};
 use raft_rocks_driver::{
-    Host, HostOptions, MemberList, MemoryMachine, Node, NodeOptions, Origin, StartError,
-    store_options,
+    Host, HostOptions, MemberList, Node, NodeOptions, Origin, StartError, store_options,
 };
 use raft_rocks_grpc::Listening;
 
@@ -31,18 +31,20 @@ pub struct HostArgs {
 #[derive(Default)]
 pub struct Sum(u64);
 
-impl MemoryMachine for Sum {
-    fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+impl StateMachine for Sum {
+    type Output = Vec<u8>;
+
+    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<Vec<u8>> {
         self.0 += command.len() as u64;
-        Vec::new()
+        Ok(Vec::new())
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        self.0.to_be_bytes().to_vec()
+    fn snapshot(&self, out: &mut dyn io::Write, _: &Context) -> MachineResult<()> {
+        Ok(write!(out, "{}", self.0)?)
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
-        self.0 = u64::from_be_bytes(snapshot.try_into().map_err(io::Error::other)?);
+    fn restore(&mut self, snapshot: &mut dyn io::Read, _: &mut Context) -> MachineResult<()> {
+        self.0 = io::read_to_string(snapshot)?.parse()?;
         Ok(())
     }
 }

@@ -4,7 +4,7 @@
 //! Invariants:
 //! 1. Every committed entry reaches the machine once and in order, also over restarts and
 //!    snapshots: entries that its durable state already contains are skipped.
-//! 2. The data of a [`Durability::Shared`] machine, the applied index, the configuration, the
+//! 2. The data of a [`DataLocation::Store`] machine, the applied index, the configuration, the
 //!    membership and the sessions change in one write.
 //! 3. A snapshot has the index at which the machine was frozen, with the configuration, the
 //!    membership and the sessions of that index.
@@ -24,9 +24,9 @@ use raft::eraftpb::{ConfState, Entry, EntryType};
 use crate::apply::digest::{Digest, Digester};
 use crate::consensus::peer::Committed;
 use crate::model::{
-    Checkpoint, Command, CommandContext, CommandResult, Durability, Error, LogLimits, LogStore,
-    LogUsage, METADATA, Membership, RequestKey, Result, SessionRecord, Sessions, StateMachine,
-    Writes, call_machine, decode,
+    BatchMachine, Checkpoint, Command, CommandContext, CommandResult, DataLocation, Error,
+    LogLimits, LogStore, LogUsage, METADATA, Membership, RequestKey, Result, SessionRecord,
+    Sessions, Writes, call_machine, decode,
 };
 use crate::options::NodeOptions;
 
@@ -67,6 +67,7 @@ pub struct Progress {
 pub struct Applier<S, M> {
     store: S,
     machine: M,
+    location: DataLocation,
     applied: u64,
     /// The index up to which the machine's own durable state contains all entries.
     skip_to: u64,
@@ -82,11 +83,12 @@ pub struct Applier<S, M> {
     digester: Digester,
 }
 
-impl<S: LogStore, M: StateMachine> Applier<S, M> {
+impl<S: LogStore, M: BatchMachine> Applier<S, M> {
     /// Brings the machine to the durable state in the store, from the stored snapshot if necessary.
     pub fn open(store: S, machine: M) -> Result<Self> {
         store.wait_until_durable()?;
         let mut applier = Applier {
+            location: machine.location(),
             machine,
             applied: 0,
             skip_to: 0,
@@ -100,14 +102,13 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             digester: Digester::default(),
             store,
         };
-        match applier.machine.durability() {
-            Durability::Memory => {}
-            Durability::Own => applier.skip_to = applier.machine.applied_index().unwrap_or(0),
-            Durability::Shared => {
-                applier.store.compact_without_snapshots();
-                applier.load_shared()?;
-            }
+        if let DataLocation::External { applied_index } = applier.location {
+            applier.skip_to = applied_index;
+        } else if applier.is_in_store() {
+            applier.store.compact_without_snapshots();
+            applier.load_records()?;
         }
+
         // A machine behind the snapshot was interrupted before its restore; one ahead of it only
         // needs the driver's part.
         applier.load_snapshot()?;
@@ -118,7 +119,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         Ok(applier)
     }
 
-    fn load_shared(&mut self) -> Result<()> {
+    fn load_records(&mut self) -> Result<()> {
         let Some(record) = self.store.get(METADATA, MACHINE_KEY)? else {
             return Ok(());
         };
@@ -205,7 +206,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
     }
 
     fn checkpoint(&self) -> Checkpoint {
-        self.usage.checkpoint(self.limits, !self.is_shared())
+        self.usage.checkpoint(self.limits, !self.is_in_store())
     }
 
     /// Returns whether another batch is due to reach the end of these entries.
@@ -239,7 +240,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         }
         self.run_commands(&mut batch)?;
         let last = self.applied + batch.results.len() as u64;
-        if last > self.applied && self.is_shared() {
+        if last > self.applied && self.is_in_store() {
             self.overtaken = !self.write_applied(last, batch.changed, batch.writes)?;
         }
         if last == self.applied || self.overtaken {
@@ -295,7 +296,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
                         output: None,
                     });
                     let forgotten = record.and_then(|record| self.sessions.record(record));
-                    if let Some(client) = forgotten.filter(|_| self.is_shared()) {
+                    if let Some(client) = forgotten.filter(|_| self.is_in_store()) {
                         batch.writes.delete(METADATA, session_key(client));
                     }
                     if index > self.skip_to {
@@ -324,10 +325,10 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         let (Some(first), Some(last)) = (batch.commands.first(), batch.commands.last()) else {
             return Ok(());
         };
-        let (group, count, is_shared) = (
+        let (group, count, is_in_store) = (
             self.store.group_id(),
             batch.commands.len(),
-            self.is_shared(),
+            self.is_in_store(),
         );
         let operation = || {
             format!(
@@ -349,7 +350,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         for (Command { index, .. }, output) in batch.commands.iter().zip(outputs) {
             self.digester.add_output(&output);
             let record = self.sessions.complete(*index, &output);
-            if let Some(record) = record.filter(|_| is_shared) {
+            if let Some(record) = record.filter(|_| is_in_store) {
                 put_session(record, &mut batch.writes);
             }
             if let Some(entry) = results.find(|entry| entry.index == *index) {
@@ -359,11 +360,11 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         Ok(())
     }
 
-    fn is_shared(&self) -> bool {
-        self.machine.durability() == Durability::Shared
+    fn is_in_store(&self) -> bool {
+        self.location == DataLocation::Store
     }
 
-    /// Adds the records of a shared machine at `applied`, and the membership if it has changed.
+    /// Adds the records of a machine in the store at `applied`, and the membership if it has changed.
     fn put_records(&self, applied: u64, membership: Option<&Membership>, writes: &mut Writes) {
         let record = [&applied.to_be_bytes()[..], &self.usage.encode_to_vec()].concat();
         writes.put(METADATA, MACHINE_KEY, record);
@@ -372,7 +373,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         }
     }
 
-    /// Writes the records of a shared machine at `applied`. Returns `false`, with nothing written,
+    /// Writes the records of a machine in the store at `applied`. Returns `false`, with nothing written,
     /// if a newer snapshot was stored meanwhile; the machine is about to be restored from it.
     fn write_applied(
         &self,
@@ -439,7 +440,7 @@ mod tests {
     }
 
     /// Applies the next entries, in as many batches as they need.
-    fn apply_all<M: StateMachine>(
+    fn apply_all<M: BatchMachine>(
         applier: &mut Applier<RaftMachineStorage, M>,
         mut entries: &[Entry],
     ) -> Vec<Progress> {
@@ -462,7 +463,7 @@ mod tests {
         }
     }
 
-    impl StateMachine for SharedCount {
+    impl BatchMachine for SharedCount {
         fn apply_batch(
             &mut self,
             commands: &[Command<'_>],
@@ -476,16 +477,16 @@ mod tests {
                 .collect())
         }
 
-        fn snapshot_source(&self) -> io::Result<crate::SnapshotSource> {
+        fn snapshot_source(&self, _index: u64) -> io::Result<crate::SnapshotSource> {
             Ok(Box::new(|_| Ok(())))
         }
 
-        fn restore_from(&mut self, _source: &mut dyn io::Read) -> io::Result<()> {
+        fn restore_from(&mut self, _index: u64, _source: &mut dyn io::Read) -> io::Result<()> {
             Ok(())
         }
 
-        fn durability(&self) -> Durability {
-            Durability::Shared
+        fn location(&self) -> DataLocation {
+            DataLocation::Store
         }
     }
 

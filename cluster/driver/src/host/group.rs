@@ -22,7 +22,7 @@ use super::state::Registration;
 use super::worker::{Threads, catch};
 use crate::apply::{Applier, Progress};
 use crate::consensus::peer::{Committed, SnapshotOutcome};
-use crate::model::{Error, LogStore, NodeId, RaftId, Result, StateMachine, identity};
+use crate::model::{BatchMachine, Error, LogStore, NodeId, RaftId, Result, identity};
 use crate::protocol::{Incoming, SnapshotFrame};
 use crate::replica::{Action, Input, Refusal, Replica};
 
@@ -51,7 +51,7 @@ type Call<G> = Box<dyn FnOnce(&Arc<G>) -> Result<()> + Send>;
 /// The jobs of a queue; `None` unless a thread has been asked to run them.
 pub(super) type Jobs<G> = Mutex<Option<VecDeque<Job<G>>>>;
 
-pub(super) struct Group<S: LogStore, M: StateMachine> {
+pub(super) struct Group<S: LogStore, M: BatchMachine> {
     pub replica: Mutex<Replica<S, Responder>>,
     pub applier: Mutex<Applier<S, M>>,
     pub incoming: Mutex<Incoming<S>>,
@@ -66,7 +66,7 @@ pub(super) struct Group<S: LogStore, M: StateMachine> {
     pub place: Registration,
 }
 
-impl<S: LogStore, M: StateMachine> Group<S, M> {
+impl<S: LogStore, M: BatchMachine> Group<S, M> {
     pub(super) fn carry_out(self: &Arc<Self>, actions: Vec<Action<Responder>>) {
         let (host, mailbox) = (&self.place.host, &self.place.mailbox);
         // Receivers with a full queue. They would reject the appends after the refused one.
@@ -269,7 +269,7 @@ impl<S: LogStore, M: StateMachine> Group<S, M> {
     }
 }
 
-impl<S: LogStore, M: StateMachine> Drop for Group<S, M> {
+impl<S: LogStore, M: BatchMachine> Drop for Group<S, M> {
     fn drop(&mut self) {
         let cause = self.place.mailbox.stopped.borrow().clone();
         if matches!(cause.as_deref(), Some(Error::ShutDown))

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::group::{Group, Queue};
 use super::mailbox::Event;
-use crate::model::{Error, LogStore, StateMachine};
+use crate::model::{BatchMachine, Error, LogStore};
 use crate::protocol::{Body, Envelope, Outgoing, SendError, SnapshotFrame};
 use crate::replica::Input;
 
@@ -24,7 +24,7 @@ const FULL_PAUSE: Duration = Duration::from_millis(10);
 /// Frames that wait for one side of a stream. It misses further ones, and the protocol repeats them.
 const FRAMES_MAX: usize = 32;
 
-impl<S: LogStore, M: StateMachine> Group<S, M> {
+impl<S: LogStore, M: BatchMachine> Group<S, M> {
     /// Passes a frame to its side of a stream.
     pub(super) fn on_frame(self: &Arc<Self>, stream: u64, frame: SnapshotFrame, reply: Envelope) {
         let (from, jobs) = (reply.packet.to.0, self.queue(Queue::Frames).0);

@@ -16,7 +16,7 @@ use super::mailbox::{Event, Mail, Responder};
 use super::state::{Registration, clock};
 use super::worker::catch;
 use crate::apply::Applier;
-use crate::model::{Error, Identity, LogStore, Result, StateMachine};
+use crate::model::{BatchMachine, Error, Identity, LogStore, Result};
 use crate::protocol::{Envelope, Incoming};
 use crate::replica::{Input, NodeStatus, Replica, ReplicaConfig};
 
@@ -27,7 +27,7 @@ type Query<M> = Box<dyn FnOnce(&M) + Send>;
 pub(crate) type Queries<M> = Box<dyn Fn(Query<M>) + Send + Sync>;
 
 /// Starts the task of a node whose machine has the state in the store.
-pub(crate) fn start<S: LogStore, M: StateMachine>(
+pub(crate) fn start<S: LogStore, M: BatchMachine>(
     mut applier: Applier<S, M>,
     identity: Identity,
     place: Registration,
@@ -90,9 +90,9 @@ pub(crate) fn start<S: LogStore, M: StateMachine>(
 }
 
 /// Stops its group when it is dropped, which also happens if the runtime ends first.
-struct Task<S: LogStore, M: StateMachine>(Option<Arc<Group<S, M>>>);
+struct Task<S: LogStore, M: BatchMachine>(Option<Arc<Group<S, M>>>);
 
-impl<S: LogStore, M: StateMachine> Task<S, M> {
+impl<S: LogStore, M: BatchMachine> Task<S, M> {
     async fn run(self) {
         let Some(group) = &self.0 else { return };
         let (host, mailbox) = (&group.place.host, &group.place.mailbox);
@@ -133,7 +133,7 @@ impl<S: LogStore, M: StateMachine> Task<S, M> {
     }
 }
 
-impl<S: LogStore, M: StateMachine> Drop for Task<S, M> {
+impl<S: LogStore, M: BatchMachine> Drop for Task<S, M> {
     fn drop(&mut self) {
         let Some(group) = self.0.take() else { return };
         let (mailbox, id) = (&group.place.mailbox, group.place.group);
@@ -167,7 +167,7 @@ async fn yield_once() {
     .await;
 }
 
-impl<S: LogStore, M: StateMachine> Group<S, M> {
+impl<S: LogStore, M: BatchMachine> Group<S, M> {
     /// Handles the inputs of one turn. Returns the longest pause after it, and whether room in the host's limit
     /// ends that; or `None` if the node stops.
     fn turn(self: &Arc<Self>, mail: Mail, ticks: bool) -> Option<(Duration, bool)> {

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! 1. Identity, membership and sessions are metadata of the group, so they end with its log and vote.
-//! 2. The data of a [`Durability::Shared`](crate::Durability::Shared) machine is outside of the
+//! 2. The data of a [`DataLocation::Store`](crate::DataLocation::Store) machine is outside of the
 //!    group. A marker, also outside, is written before this data and deleted after it. A marker
 //!    next to an empty log therefore reveals the data of an earlier replica.
 

@@ -21,7 +21,7 @@ pub(crate) fn bytes_of_entries(entries: &[Entry]) -> usize {
 #[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub struct LogLimits {
     /// The number of applied entries after which the node makes a snapshot. With
-    /// [`Durability::Shared`](crate::Durability::Shared) it only compacts the log. Default: 10,000.
+    /// [`DataLocation::Store`](crate::DataLocation::Store) it only compacts the log. Default: 10,000.
     pub snapshot_entries: u64,
     /// The size of applied entries that has the same effect as `snapshot_entries`. The limit that
     /// is reached first applies. Default: 256 MiB.

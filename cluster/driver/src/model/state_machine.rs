@@ -3,25 +3,11 @@
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
+use raft_rocks::internal::call_without_store;
+use raft_rocks::node::{Context, DataLocation, MachineResult, StateMachine};
+
 use crate::model::log_store::Writes;
 use crate::model::request::RequestError;
-
-/// Where the state of a machine survives a restart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-// A simulator must handle every variant.
-#[cfg_attr(not(feature = "core"), non_exhaustive)]
-pub enum Durability {
-    /// The state survives only in snapshots. After a restart the driver restores the stored
-    /// snapshot, and applies the later entries again.
-    Memory,
-    /// The machine stores its state itself, and reports [`StateMachine::applied_index`].
-    Own,
-    /// In column families of the store that holds the log. Commands write through the [`Writes`]
-    /// of [`StateMachine::apply_batch`], in one batch with the applied index. A restore writes
-    /// through the machine's own handle, by [`write_unsynced`](raft_rocks::Batch::write_unsynced), which blocks no
-    /// task. Snapshots are made only for followers whose next entries are no longer in the log.
-    Shared,
-}
 
 /// A command to be applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,11 +35,15 @@ pub type SnapshotSource = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Sen
 /// It runs in a task and must not block.
 pub type Preprocessor = Arc<dyn Fn(Vec<u8>) -> Result<Vec<u8>, RequestError> + Send + Sync>;
 
-/// A deterministic state machine: its state depends only on the commands and their order. Its methods
-/// run one at a time, on any thread of the host's pool. [`MemoryMachine`] is a simpler form.
-pub trait StateMachine: Send + 'static {
+/// A deterministic state machine that applies commands in batches, and writes its snapshots on
+/// another thread. Its methods run one at a time, on any thread of the host's pool.
+///
+/// Implement this trait if the data is durable, or does not fit into memory twice. Otherwise
+/// implement the engine's [`StateMachine`] with an output such as `Vec<u8>` or `String`: each such
+/// machine is a `BatchMachine`, and also runs on a `DurableNode`.
+pub trait BatchMachine: Send + 'static {
     /// Applies several commands and returns one output each, in order. A machine of
-    /// [`Durability::Shared`] adds its changes to `writes`.
+    /// [`DataLocation::Store`] adds its changes to `writes`.
     ///
     /// # Errors
     /// The machine's storage failed; the node stops without responding.
@@ -63,32 +53,37 @@ pub trait StateMachine: Send + 'static {
         writes: &mut Writes,
     ) -> io::Result<Vec<Vec<u8>>>;
 
-    /// Freezes the state and returns a function that writes it on another thread.
+    /// Freezes the state, which is that of `index`, and returns a function that writes it on another thread.
     ///
     /// # Errors
     /// A snapshot is impossible now; the driver tries again later. If the error of this call or of the function
     /// wraps a [`raft_rocks::Error`] about corruption, the store is scrubbed at once.
-    fn snapshot_source(&self) -> io::Result<SnapshotSource>;
+    fn snapshot_source(&self, index: u64) -> io::Result<SnapshotSource>;
 
-    /// Replaces the whole state by the data of a reader. An interrupted restore of a durable
+    /// Replaces the whole state by the snapshot at `index`. An interrupted restore of a durable
     /// machine is repeated after the restart, so it must leave a state that allows that.
     ///
     /// # Errors
     /// The snapshot is invalid, or the machine's storage failed; the node stops.
-    fn restore_from(&mut self, source: &mut dyn Read) -> io::Result<()>;
+    fn restore_from(&mut self, index: u64, source: &mut dyn Read) -> io::Result<()>;
 
-    /// Returns the applied index of a machine with its own durable storage; entries up to this
-    /// index are not applied again.
-    fn applied_index(&self) -> Option<u64> {
-        None
+    /// Returns the location of the data. The node asks only at its start.
+    ///
+    /// - `Memory`: each start restores the stored snapshot, and applies the later entries again.
+    /// - `Store`: commands change the data through their [`Writes`], which are stored atomically
+    ///   with the applied index. A restore writes through the machine's own handle, by
+    ///   [`write_unsynced`](raft_rocks::Batch::write_unsynced). Snapshots are made only for
+    ///   followers whose next entries are no longer in the log.
+    /// - `External`: the machine stores the index of each command or snapshot atomically with its
+    ///   data. The node skips the commands up to that index.
+    fn location(&self) -> DataLocation {
+        DataLocation::Memory
     }
 
-    /// Returns where the state survives a restart.
-    fn durability(&self) -> Durability {
-        match self.applied_index() {
-            Some(_) => Durability::Own,
-            None => Durability::Memory,
-        }
+    /// Returns whether the methods meet the duties of the location.
+    #[doc(hidden)]
+    fn supports_location(&self) -> bool {
+        true
     }
 
     /// Returns a checksum of the values that commands have read since the last call, and resets it.
@@ -107,60 +102,47 @@ pub trait StateMachine: Send + 'static {
     }
 }
 
-/// A [`StateMachine`] whose whole state is in memory, and fits there a second time as a snapshot.
+/// Runs a machine whose data is in memory. Its [`Context`] has the index, but no store.
 ///
-/// ```
-/// use raft_rocks_driver::MemoryMachine;
-///
-/// #[derive(Default)]
-/// struct Sum(u64);
-///
-/// impl MemoryMachine for Sum {
-///     fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
-///         self.0 += command.len() as u64;
-///         self.0.to_be_bytes().to_vec()
-///     }
-///
-///     fn snapshot(&self) -> Vec<u8> {
-///         self.0.to_be_bytes().to_vec()
-///     }
-///
-///     fn restore(&mut self, snapshot: &[u8]) -> std::io::Result<()> {
-///         let bytes = snapshot.try_into().map_err(std::io::Error::other)?;
-///         self.0 = u64::from_be_bytes(bytes);
-///         Ok(())
-///     }
-/// }
-/// ```
-pub trait MemoryMachine: Send + 'static {
-    /// Applies one command and returns its output for the proposer. It cannot fail: an invalid
-    /// command gives the same output on every node.
-    fn apply(&mut self, index: u64, command: &[u8]) -> Vec<u8>;
-
-    /// Returns the whole state.
-    fn snapshot(&self) -> Vec<u8>;
-
-    /// Replaces the whole state.
-    ///
-    /// # Errors
-    /// The snapshot is invalid; the node stops.
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()>;
-}
-
-impl<M: MemoryMachine> StateMachine for M {
+/// The machine writes each snapshot into a buffer, and applies no commands meanwhile.
+impl<M> BatchMachine for M
+where
+    M: StateMachine<Output: Into<Vec<u8>>> + Send + 'static,
+{
     fn apply_batch(&mut self, batch: &[Command<'_>], _: &mut Writes) -> io::Result<Vec<Vec<u8>>> {
-        let apply = |command: &Command<'_>| self.apply(command.index, command.data);
-        Ok(batch.iter().map(apply).collect())
+        let mut outputs = Vec::with_capacity(batch.len());
+        for command in batch {
+            let output = call_at(command.index, |context| self.apply(command.data, context))?;
+            outputs.push(output.into());
+        }
+        Ok(outputs)
     }
 
-    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
-        let data = self.snapshot();
+    fn snapshot_source(&self, index: u64) -> io::Result<SnapshotSource> {
+        let mut data = Vec::new();
+        call_at(index, |context| self.snapshot(&mut data, context))?;
         Ok(Box::new(move |out| out.write_all(&data)))
     }
 
-    fn restore_from(&mut self, source: &mut dyn Read) -> io::Result<()> {
+    fn restore_from(&mut self, index: u64, source: &mut dyn Read) -> io::Result<()> {
+        // The source reports corruption at its end. The machine might fail earlier, or wrap that
+        // error, and no recovery would follow.
         let mut data = Vec::new();
         source.read_to_end(&mut data)?;
-        self.restore(&data)
+        call_at(index, |context| self.restore(&mut &data[..], context))
     }
+
+    fn supports_location(&self) -> bool {
+        StateMachine::location(self) == DataLocation::Memory
+    }
+}
+
+fn call_at<T>(
+    index: u64,
+    call: impl FnOnce(&mut Context<'_>) -> MachineResult<T>,
+) -> io::Result<T> {
+    call_without_store(index, call).map_err(|error| match error.downcast() {
+        Ok(error) => *error,
+        Err(other) => io::Error::other(other),
+    })
 }

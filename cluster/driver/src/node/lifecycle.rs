@@ -24,8 +24,8 @@ use crate::host::{Host, Registration, task};
 use crate::model::error::ErrorKind;
 use crate::model::error::MAJORITY_LOST;
 use crate::model::{
-    Durability, Error, GroupId, Identity, LogStore, MemberChange, Membership, MembershipError,
-    NodeId, NodeInfo, RequestError, StateMachine, destruction, encode_changes, identity,
+    BatchMachine, DataLocation, Error, GroupId, Identity, LogStore, MemberChange, Membership,
+    MembershipError, NodeId, NodeInfo, RequestError, destruction, encode_changes, identity,
 };
 use crate::options::{HostOptions, NodeOptions};
 use crate::protocol::Transport;
@@ -235,12 +235,13 @@ impl Host {
     /// `store` is a [`RaftMachineStorage`](raft_rocks::RaftMachineStorage); its trait is sealed.
     ///
     /// # Errors
-    /// - [`InvalidInput`](crate::ErrorKind::InvalidInput): an option is invalid, or the store was opened without
-    ///   [`store_options`](crate::store_options).
+    /// - [`InvalidInput`](crate::ErrorKind::InvalidInput): an option is invalid, the store was
+    ///   opened without [`store_options`](crate::store_options), or the machine is a
+    ///   [`StateMachine`](raft_rocks::node::StateMachine) whose data is not in memory.
     /// - [`Refused`](crate::ErrorKind::Refused): this host already has a node or a builder of the
     ///   group.
     /// - Other kinds: the store or the system's random generator failed.
-    pub fn builder<S: LogStore, M: StateMachine>(
+    pub fn builder<S: LogStore, M: BatchMachine>(
         &self,
         store: S,
         machine: M,
@@ -249,6 +250,10 @@ impl Host {
         options
             .check(self.options().tick)
             .map_err(|(name, rule)| invalid(name, rule))?;
+        if !machine.supports_location() {
+            let rule = "a StateMachine must have DataLocation::Memory; implement BatchMachine for durable data";
+            return Err(invalid("machine", rule));
+        }
         if self.options().unpersisted_bytes_max > store.write_queue_bytes() / 2 {
             let rule = "must be at most half of the store's write_queue_bytes";
             return Err(invalid("unpersisted_bytes_max", rule));
@@ -273,14 +278,14 @@ impl Host {
 ///
 /// After a failed write or sync, every start fails with [`Failed`](raft_rocks::ErrorKind::Failed). Stop the nodes
 /// of all groups of the store, drop all its handles, and open it again.
-pub struct Builder<S: LogStore, M: StateMachine> {
+pub struct Builder<S: LogStore, M: BatchMachine> {
     store: S,
     machine: M,
     place: Registration,
     expected_id: Option<NodeId>,
 }
 
-impl<S: LogStore, M: StateMachine> fmt::Debug for Builder<S, M> {
+impl<S: LogStore, M: BatchMachine> fmt::Debug for Builder<S, M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Builder")
             .field("group", &self.place.group)
@@ -288,7 +293,7 @@ impl<S: LogStore, M: StateMachine> fmt::Debug for Builder<S, M> {
     }
 }
 
-fn launch<M: StateMachine>(
+fn launch<M: BatchMachine>(
     applier: Applier<impl LogStore, M>,
     identity: Identity,
     place: Registration,
@@ -303,7 +308,7 @@ fn launch<M: StateMachine>(
     })))
 }
 
-impl<S: LogStore, M: StateMachine> Builder<S, M> {
+impl<S: LogStore, M: BatchMachine> Builder<S, M> {
     /// Returns the host.
     pub fn host(&self) -> &Host {
         &self.place.host
@@ -445,8 +450,8 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
     /// Checks the store of an initial member, whose machine's state becomes the first snapshot.
     fn check_may_bootstrap(&self) -> Result<(), StartError> {
         self.check_empty()?;
-        let is_shared = self.machine.durability() == Durability::Shared;
-        if is_shared && destruction::has_machine_data(&self.store)? {
+        let is_in_store = self.machine.location() == DataLocation::Store;
+        if is_in_store && destruction::has_machine_data(&self.store)? {
             return Err(StartError::LeftoverData);
         }
         Ok(())
@@ -454,8 +459,10 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
 
     fn check_empty(&self) -> Result<(), StartError> {
         // Such a machine would skip the entries up to its applied index.
-        let has_applied = self.machine.durability() == Durability::Own
-            && self.machine.applied_index().is_some_and(|index| index > 0);
+        let has_applied = matches!(
+            self.machine.location(),
+            DataLocation::External { applied_index: 1.. }
+        );
         match self.identity()? {
             Some(identity) => Err(StartError::HasIdentity(identity.node_id)),
             None if !self.is_empty()? => Err(StartError::NotEmpty),
@@ -471,7 +478,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
 }
 
 /// Brings the machine to the state in the store.
-fn load<S: LogStore, M: StateMachine>(
+fn load<S: LogStore, M: BatchMachine>(
     store: S,
     machine: M,
     identity: &Identity,

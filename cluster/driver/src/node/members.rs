@@ -7,12 +7,12 @@ use raft::eraftpb::ConfState;
 use super::Node;
 use crate::consensus::peer::Consistency;
 use crate::model::{
-    CHANGES_MAX, MemberChange, MembershipError, NodeId, NodeInfo, Request, RequestError, Roles,
-    StateMachine, roles,
+    BatchMachine, CHANGES_MAX, MemberChange, MembershipError, NodeId, NodeInfo, Request,
+    RequestError, Roles, roles,
 };
 use crate::replica::Input;
 
-impl<M: StateMachine> Node<M> {
+impl<M: BatchMachine> Node<M> {
     /// Adds a node without a vote, by [`change_membership`](Node::change_membership).
     pub async fn add_learner(&self, node: NodeInfo) -> Result<(), RequestError> {
         self.change_membership(vec![MemberChange::Learner(node)])

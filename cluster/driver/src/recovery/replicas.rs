@@ -11,7 +11,7 @@ use crate::consensus::peer::Consistency;
 use crate::model::error::Error;
 use crate::model::ids::GroupId;
 use crate::model::membership::Membership;
-use crate::model::state_machine::StateMachine;
+use crate::model::state_machine::BatchMachine;
 use crate::node::Node;
 use crate::replica::NodeStatus;
 
@@ -29,7 +29,7 @@ pub(super) trait AnyNode: Send + Sync {
     fn shutdown(&self) -> Boxed<'_, ()>;
 }
 
-impl<M: StateMachine> AnyNode for Node<M> {
+impl<M: BatchMachine> AnyNode for Node<M> {
     fn status(&self) -> Boxed<'_, Option<NodeStatus>> {
         Box::pin(async { Node::status(self).await.ok() })
     }

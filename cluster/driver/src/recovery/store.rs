@@ -28,7 +28,7 @@ use crate::model::identity::{self, Identity};
 use crate::model::ids::{GroupId, NodeId};
 use crate::model::log_store::{LogStore, METADATA};
 use crate::model::membership::{Membership, MembershipError, NodeInfo};
-use crate::model::state_machine::StateMachine;
+use crate::model::state_machine::BatchMachine;
 use crate::node::Node;
 use crate::node::lifecycle::decision::Recorded;
 use crate::node::lifecycle::{Builder, StartError};
@@ -177,7 +177,7 @@ impl Store {
     ///   only replica.
     /// - [`Removed`](crate::ErrorKind::Removed): the group has removed this host's replica.
     /// - [`Corruption`](crate::ErrorKind::Corruption): the store is an older copy that has been replaced.
-    pub async fn start<M: StateMachine>(
+    pub async fn start<M: BatchMachine>(
         &self,
         group: impl Into<GroupId>,
         machine: M,
@@ -422,7 +422,7 @@ impl Store {
         blocking(move || Ok(store.group(group.0)?)).await
     }
 
-    async fn launch<M: StateMachine, F: Future<Output = Result<Node<M>>> + Send + 'static>(
+    async fn launch<M: BatchMachine, F: Future<Output = Result<Node<M>>> + Send + 'static>(
         &self,
         group: GroupId,
         machine: M,

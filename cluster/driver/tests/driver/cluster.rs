@@ -12,8 +12,8 @@ use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_cluster_testkit::{Faults, LocalNetwork, Nodes};
 use raft_rocks_driver::core::LogStore;
 use raft_rocks_driver::{
-    Builder, Host, HostOptions, JoinOptions, MembershipError, Node, NodeId, NodeInfo, NodeOptions,
-    NodeStatus, Origin, RequestError, StartError, StateMachine, Transport, store_options,
+    BatchMachine, Builder, Host, HostOptions, JoinOptions, MembershipError, Node, NodeId, NodeInfo,
+    NodeOptions, NodeStatus, Origin, RequestError, StartError, Transport, store_options,
 };
 pub use raft_rocks_testkit::environment::seed;
 pub use raft_rocks_testkit::{DEADLINE, until};
@@ -71,7 +71,7 @@ pub fn node_options(id: u64) -> Options {
 }
 
 /// Prepares a node on a host of its own.
-pub fn prepare<S: LogStore, M: StateMachine>(
+pub fn prepare<S: LogStore, M: BatchMachine>(
     store: S,
     machine: M,
     transport: Arc<dyn Transport>,
@@ -256,7 +256,7 @@ pub async fn commands(node: &TestNode) -> Vec<Vec<u8>> {
         .unwrap()
 }
 
-pub async fn status_when<M: StateMachine>(
+pub async fn status_when<M: BatchMachine>(
     node: &Node<M>,
     what: &str,
     is_so: impl Fn(&NodeStatus) -> bool,

@@ -5,7 +5,7 @@ use std::io;
 use raft::eraftpb::Entry;
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::{RaftMachineStorage, RaftStore, keys};
-use raft_rocks_driver::{Command, NodeId, Origin, SnapshotSource, StateMachine, Writes};
+use raft_rocks_driver::{BatchMachine, Command, NodeId, Origin, SnapshotSource, Writes};
 
 use crate::cluster::{Cluster, address, node_options, prepare, retried, status_when, until};
 use crate::machines::FAMILY;
@@ -147,7 +147,7 @@ type ReadValue = fn(&RaftStore) -> raft_rocks::Result<Option<Vec<u8>>>;
 /// A machine whose snapshot is a value in the store.
 struct StoredValue(RaftStore, ReadValue);
 
-impl StateMachine for StoredValue {
+impl BatchMachine for StoredValue {
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
@@ -156,14 +156,14 @@ impl StateMachine for StoredValue {
         Ok(vec![Vec::new(); commands.len()])
     }
 
-    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+    fn snapshot_source(&self, _index: u64) -> io::Result<SnapshotSource> {
         let (store, read) = (self.0.clone(), self.1);
         Ok(Box::new(move |out| {
             out.write_all(&read(&store).map_err(io::Error::other)?.unwrap_or_default())
         }))
     }
 
-    fn restore_from(&mut self, _: &mut dyn io::Read) -> io::Result<()> {
+    fn restore_from(&mut self, _index: u64, _: &mut dyn io::Read) -> io::Result<()> {
         Ok(())
     }
 }

@@ -15,9 +15,9 @@ use raft::eraftpb::MessageType;
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_cluster_testkit::LocalNetwork;
 use raft_rocks_driver::{
-    Builder, Command, Consistency, Error, GroupId, Host, HostOptions, JoinOptions, Lane, Node,
-    NodeId, NodeOptions, Origin, Packet, RequestError, SendError, SnapshotSource, StartError,
-    StateMachine, Transport, Writes, destroy_replica,
+    BatchMachine, Builder, Command, Consistency, Error, GroupId, Host, HostOptions, JoinOptions,
+    Lane, Node, NodeId, NodeOptions, Origin, Packet, RequestError, SendError, SnapshotSource,
+    StartError, Transport, Writes, destroy_replica,
 };
 use raft_rocks_testkit::{scratch, until_blocking};
 use tempfile::TempDir;
@@ -84,7 +84,7 @@ struct Gated {
     batches: Arc<Mutex<Vec<usize>>>,
 }
 
-impl StateMachine for Gated {
+impl BatchMachine for Gated {
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
@@ -98,14 +98,14 @@ impl StateMachine for Gated {
         self.journal.apply_batch(commands, writes)
     }
 
-    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+    fn snapshot_source(&self, index: u64) -> io::Result<SnapshotSource> {
         let is_large = self
             .journal
             .commands
             .iter()
             .any(|command| command == b"large");
         let (source, gate) = (
-            self.journal.snapshot_source()?,
+            self.journal.snapshot_source(index)?,
             is_large.then(|| self.gate.clone()),
         );
         Ok(Box::new(move |out| {
@@ -114,8 +114,8 @@ impl StateMachine for Gated {
         }))
     }
 
-    fn restore_from(&mut self, source: &mut dyn io::Read) -> io::Result<()> {
-        self.journal.restore_from(source)?;
+    fn restore_from(&mut self, index: u64, source: &mut dyn io::Read) -> io::Result<()> {
+        self.journal.restore_from(index, source)?;
         if self
             .journal
             .commands

@@ -3,10 +3,11 @@
 use std::io::{self, Read, Write};
 
 use raft_rocks::RaftMachineStorage;
+use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks_cluster_testkit::LocalNetwork;
 use raft_rocks_driver::{
-    Command, Consistency, JoinOptions, MemoryMachine, NodeId, Origin, SnapshotSource, StateMachine,
-    Writes, store_options,
+    BatchMachine, Command, Consistency, JoinOptions, NodeId, Origin, SnapshotSource, Writes,
+    store_options,
 };
 
 use crate::cluster::{Options, prepare, retried, status_when, unsynced, until};
@@ -31,7 +32,7 @@ fn block(seed: u64, at: u64, out: &mut [u8]) {
     }
 }
 
-impl StateMachine for Generated {
+impl BatchMachine for Generated {
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
@@ -43,7 +44,7 @@ impl StateMachine for Generated {
         Ok(vec![Vec::new(); commands.len()])
     }
 
-    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+    fn snapshot_source(&self, _index: u64) -> io::Result<SnapshotSource> {
         let seed = self.seed;
         Ok(Box::new(move |out: &mut dyn Write| {
             out.write_all(&seed.to_be_bytes())?;
@@ -61,7 +62,7 @@ impl StateMachine for Generated {
         }))
     }
 
-    fn restore_from(&mut self, source: &mut dyn Read) -> io::Result<()> {
+    fn restore_from(&mut self, _index: u64, source: &mut dyn Read) -> io::Result<()> {
         let mut seed = [0; 8];
         source.read_exact(&mut seed)?;
         self.seed = u64::from_be_bytes(seed);
@@ -146,17 +147,19 @@ async fn a_state_of_1_gib_is_streamed_with_less_than_64_mib_of_memory() {
 #[derive(Default)]
 struct Count(u64);
 
-impl MemoryMachine for Count {
-    fn apply(&mut self, _index: u64, _command: &[u8]) -> Vec<u8> {
+impl StateMachine for Count {
+    type Output = Vec<u8>;
+
+    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<Vec<u8>> {
         self.0 += 1;
-        Vec::new()
+        Ok(Vec::new())
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        Vec::new()
+    fn snapshot(&self, _: &mut dyn io::Write, _: &Context) -> MachineResult<()> {
+        Ok(())
     }
 
-    fn restore(&mut self, _snapshot: &[u8]) -> io::Result<()> {
+    fn restore(&mut self, _: &mut dyn io::Read, _: &mut Context) -> MachineResult<()> {
         Ok(())
     }
 }

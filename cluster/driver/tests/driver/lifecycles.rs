@@ -4,10 +4,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft_rocks::RaftMachineStorage;
+use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks_cluster_testkit::Faults;
 use raft_rocks_driver::{
-    Consistency, Error, JoinOptions, MemoryMachine, NodeId, NodeInfo, NodeStatus, Origin,
-    StartError,
+    Consistency, Error, JoinOptions, NodeId, NodeInfo, NodeStatus, Origin, StartError,
 };
 use raft_rocks_testkit::until;
 
@@ -340,18 +340,22 @@ async fn removed_node_restarts_alone_if_allowed() {
 /// Counts commands like [`Durable`], but in memory.
 struct InMemory(u64);
 
-impl MemoryMachine for InMemory {
-    fn apply(&mut self, _index: u64, _command: &[u8]) -> Vec<u8> {
+impl StateMachine for InMemory {
+    type Output = Vec<u8>;
+
+    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<Vec<u8>> {
         self.0 += 1;
-        Vec::new()
+        Ok(Vec::new())
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        self.0.to_be_bytes().to_vec()
+    fn snapshot(&self, out: &mut dyn std::io::Write, _: &Context) -> MachineResult<()> {
+        Ok(out.write_all(&self.0.to_be_bytes())?)
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> std::io::Result<()> {
-        self.0 = u64::from_be_bytes(snapshot.try_into().unwrap());
+    fn restore(&mut self, snapshot: &mut dyn std::io::Read, _: &mut Context) -> MachineResult<()> {
+        let mut bytes = [0; 8];
+        snapshot.read_exact(&mut bytes)?;
+        self.0 = u64::from_be_bytes(bytes);
         Ok(())
     }
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_rocks_driver::{
-    Builder, Command, Durability, Node, NodeId, Origin, RequestError, Session, SnapshotSource,
-    StartError, StateMachine, Writes,
+    BatchMachine, Builder, Command, DataLocation, Node, NodeId, Origin, RequestError, Session,
+    SnapshotSource, StartError, Writes,
 };
 use tokio::task::JoinSet;
 
@@ -16,14 +16,14 @@ use crate::cluster::{
 use crate::machines::Journal;
 use crate::replicas::durable;
 
-async fn write<M: StateMachine>(node: &Node<M>, commands: usize, bytes: usize) {
+async fn write<M: BatchMachine>(node: &Node<M>, commands: usize, bytes: usize) {
     node.campaign();
     for _ in 0..commands {
         retried("a proposal", || node.propose(vec![0; bytes])).await;
     }
 }
 
-async fn log_shrinks_to<M: StateMachine>(node: &Node<M>, entries: u64) {
+async fn log_shrinks_to<M: BatchMachine>(node: &Node<M>, entries: u64) {
     status_when(node, "a short log", |status| {
         status.raft.last_index < status.raft.first_index + entries
     })
@@ -31,7 +31,7 @@ async fn log_shrinks_to<M: StateMachine>(node: &Node<M>, entries: u64) {
 }
 
 /// Runs a node eight times with 90 commands of 1,000 bytes each.
-async fn restart_often<M: StateMachine>(
+async fn restart_often<M: BatchMachine>(
     builder: impl Fn() -> Builder<raft_rocks::RaftMachineStorage, M>,
     entries_max: u64,
 ) {
@@ -131,7 +131,7 @@ struct Large {
     free: Arc<AtomicU64>,
 }
 
-impl StateMachine for Large {
+impl BatchMachine for Large {
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
@@ -140,19 +140,19 @@ impl StateMachine for Large {
         Ok(vec![Vec::new(); commands.len()])
     }
 
-    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+    fn snapshot_source(&self, _index: u64) -> io::Result<SnapshotSource> {
         if self.free.load(Ordering::SeqCst) > 0 {
             return Ok(Box::new(|_| Ok(())));
         }
         Ok(Box::new(|_| Err(io::ErrorKind::StorageFull.into())))
     }
 
-    fn restore_from(&mut self, _source: &mut dyn io::Read) -> io::Result<()> {
+    fn restore_from(&mut self, _index: u64, _source: &mut dyn io::Read) -> io::Result<()> {
         Ok(())
     }
 
-    fn durability(&self) -> Durability {
-        Durability::Shared
+    fn location(&self) -> DataLocation {
+        DataLocation::Store
     }
 }
 

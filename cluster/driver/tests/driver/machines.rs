@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raft_rocks::RaftMachineStorage;
 use raft_rocks_driver::{
-    Command, Durability, Preprocessor, RequestError, SnapshotSource, StateMachine, Writes,
+    BatchMachine, Command, DataLocation, Preprocessor, RequestError, SnapshotSource, Writes,
 };
 use raft_rocks_testkit::until_blocking;
 
@@ -54,7 +54,7 @@ impl Journal {
     }
 }
 
-impl StateMachine for Journal {
+impl BatchMachine for Journal {
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
@@ -66,7 +66,7 @@ impl StateMachine for Journal {
             .collect())
     }
 
-    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+    fn snapshot_source(&self, _index: u64) -> io::Result<SnapshotSource> {
         if self.jammed.load(Ordering::SeqCst) {
             return Err(io::Error::other("jammed"));
         }
@@ -74,7 +74,7 @@ impl StateMachine for Journal {
         Ok(Box::new(move |out| out.write_all(&data)))
     }
 
-    fn restore_from(&mut self, source: &mut dyn io::Read) -> io::Result<()> {
+    fn restore_from(&mut self, _index: u64, source: &mut dyn io::Read) -> io::Result<()> {
         self.commands.clear();
         let mut snapshot = Vec::new();
         source.read_to_end(&mut snapshot)?;
@@ -87,8 +87,11 @@ impl StateMachine for Journal {
         Ok(())
     }
 
-    fn applied_index(&self) -> Option<u64> {
-        self.stored
+    fn location(&self) -> DataLocation {
+        match self.stored {
+            Some(applied_index) => DataLocation::External { applied_index },
+            None => DataLocation::Memory,
+        }
     }
 
     fn preprocessor(&self) -> Option<Preprocessor> {
@@ -124,7 +127,7 @@ impl Durable {
     }
 }
 
-impl StateMachine for Durable {
+impl BatchMachine for Durable {
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
@@ -135,19 +138,19 @@ impl StateMachine for Durable {
         Ok(vec![Vec::new(); commands.len()])
     }
 
-    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+    fn snapshot_source(&self, _index: u64) -> io::Result<SnapshotSource> {
         let count = self.count.to_be_bytes();
         Ok(Box::new(move |out| out.write_all(&count)))
     }
 
-    fn restore_from(&mut self, source: &mut dyn io::Read) -> io::Result<()> {
+    fn restore_from(&mut self, _index: u64, source: &mut dyn io::Read) -> io::Result<()> {
         let mut count = [0; 8];
         source.read_exact(&mut count)?;
         self.count = u64::from_be_bytes(count);
         Ok(())
     }
 
-    fn durability(&self) -> Durability {
-        Durability::Shared
+    fn location(&self) -> DataLocation {
+        DataLocation::Store
     }
 }

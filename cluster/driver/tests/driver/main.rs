@@ -9,6 +9,7 @@
     reason = "a test may stop"
 )]
 
+mod both_drivers;
 mod cluster;
 mod corruption;
 mod divergence;

@@ -6,32 +6,33 @@ use std::sync::{Arc, mpsc};
 
 use raft::Storage;
 use raft::eraftpb::{ConfState, Message};
+use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks_cluster_testkit::MemoryLog;
 use raft_rocks_driver::core::{
     Action, Applier, Envelope, LogStore, MemoryLimits, Replica, ReplicaConfig, load_identity,
 };
-use raft_rocks_driver::{
-    Error, GroupId, Leadership, Membership, MemoryMachine, NodeOptions, Packet,
-};
+use raft_rocks_driver::{Error, GroupId, Leadership, Membership, NodeOptions, Packet};
 
 /// The applied commands, without their padding.
 #[derive(Default)]
 pub struct Commands(pub Vec<String>);
 
-impl MemoryMachine for Commands {
-    fn apply(&mut self, _: u64, command: &[u8]) -> Vec<u8> {
+impl StateMachine for Commands {
+    type Output = String;
+
+    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<String> {
         let command = String::from_utf8_lossy(command).trim_end().to_owned();
-        let output = command.to_uppercase().into_bytes();
+        let output = command.to_uppercase();
         self.0.push(command);
-        output
+        Ok(output)
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        self.0.join(" ").into_bytes()
+    fn snapshot(&self, out: &mut dyn io::Write, _: &Context) -> MachineResult<()> {
+        Ok(write!(out, "{}", self.0.join(" "))?)
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
-        let text = String::from_utf8_lossy(snapshot);
+    fn restore(&mut self, snapshot: &mut dyn io::Read, _: &mut Context) -> MachineResult<()> {
+        let text = io::read_to_string(snapshot)?;
         self.0 = text.split_whitespace().map(str::to_owned).collect();
         Ok(())
     }

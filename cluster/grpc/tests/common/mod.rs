@@ -11,11 +11,12 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks::{FsyncPolicy, RaftMachineStorage};
 use raft_rocks_cluster_testkit::Nodes;
 use raft_rocks_driver::{
-    Builder, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeId, NodeNumber, NodeOptions,
-    Origin, store_options,
+    Builder, Host, HostOptions, JoinOptions, Node, NodeId, NodeNumber, NodeOptions, Origin,
+    store_options,
 };
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{GrpcTransport, Invitations, Party, Server, Tls, TransportOptions};
@@ -36,18 +37,21 @@ pub fn free_address() -> String {
 #[derive(Default)]
 pub struct Journal(Vec<u8>);
 
-impl MemoryMachine for Journal {
-    fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+impl StateMachine for Journal {
+    type Output = String;
+
+    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<String> {
         self.0.extend(command.first());
-        self.0.len().to_string().into_bytes()
+        Ok(self.0.len().to_string())
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        self.0.clone()
+    fn snapshot(&self, out: &mut dyn std::io::Write, _: &Context) -> MachineResult<()> {
+        Ok(out.write_all(&self.0)?)
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> std::io::Result<()> {
-        self.0 = snapshot.to_vec();
+    fn restore(&mut self, snapshot: &mut dyn std::io::Read, _: &mut Context) -> MachineResult<()> {
+        self.0.clear();
+        snapshot.read_to_end(&mut self.0)?;
         Ok(())
     }
 }

@@ -2,24 +2,26 @@
 
 use std::{error::Error, io, time::Duration};
 
+use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks_driver::recovery::{RecoveryOptions, supervise};
-use raft_rocks_driver::{HostOptions, JoinOptions, MemoryMachine, NodeId, NodeOptions, Origin};
+use raft_rocks_driver::{HostOptions, JoinOptions, NodeId, NodeOptions, Origin};
 
 struct Counter(u64);
 
-impl MemoryMachine for Counter {
-    fn apply(&mut self, _index: u64, _command: &[u8]) -> Vec<u8> {
+impl StateMachine for Counter {
+    type Output = String;
+
+    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<String> {
         self.0 += 1;
-        self.snapshot()
+        Ok(self.0.to_string())
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        self.0.to_string().into_bytes()
+    fn snapshot(&self, out: &mut dyn io::Write, _: &Context) -> MachineResult<()> {
+        Ok(write!(out, "{}", self.0)?)
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
-        let text = String::from_utf8_lossy(snapshot);
-        self.0 = text.parse().map_err(io::Error::other)?;
+    fn restore(&mut self, snapshot: &mut dyn io::Read, _: &mut Context) -> MachineResult<()> {
+        self.0 = io::read_to_string(snapshot)?.parse()?;
         Ok(())
     }
 }

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{FsyncPolicy, keys};
 use raft_rocks_cluster_testkit::free_address;
 use raft_rocks_driver::recovery::{RecoveryError, RecoveryOptions, Store, supervise};
 use raft_rocks_driver::{
-    Consistency, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeId, NodeOptions, Origin,
+    Consistency, Host, HostOptions, JoinOptions, Node, NodeId, NodeOptions, Origin,
 };
 use raft_rocks_testkit::{DEADLINE, until};
 use tempfile::TempDir;
@@ -30,21 +31,24 @@ pub static LOGGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
 /// Remembers all commands.
 pub struct Journal(pub Vec<u8>);
 
-impl MemoryMachine for Journal {
-    fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+impl StateMachine for Journal {
+    type Output = Vec<u8>;
+
+    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<Vec<u8>> {
         // A retry may repeat a command.
         if !self.0.ends_with(command) {
             self.0.extend(command);
         }
-        Vec::new()
+        Ok(Vec::new())
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        self.0.clone()
+    fn snapshot(&self, out: &mut dyn io::Write, _: &Context) -> MachineResult<()> {
+        Ok(out.write_all(&self.0)?)
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
-        self.0 = snapshot.to_vec();
+    fn restore(&mut self, snapshot: &mut dyn io::Read, _: &mut Context) -> MachineResult<()> {
+        self.0.clear();
+        snapshot.read_to_end(&mut self.0)?;
         Ok(())
     }
 }

@@ -4,8 +4,8 @@ use std::io::{self, Read};
 
 use raft_rocks_driver::recovery::{RecoveryError, Store, supervise};
 use raft_rocks_driver::{
-    Command, Consistency, NodeId, NodeOptions, Origin, SnapshotSource, StartError, StateMachine,
-    Writes,
+    BatchMachine, Command, Consistency, DataLocation, NodeId, NodeOptions, Origin, SnapshotSource,
+    StartError, Writes,
 };
 use raft_rocks_testkit::until;
 
@@ -14,7 +14,7 @@ use crate::hosts::{COMMANDS, Journal, corrupt_database, start_hosts};
 /// A journal, and the applied index in its storage at the start.
 struct Stored(Journal, u64);
 
-impl StateMachine for Stored {
+impl BatchMachine for Stored {
     fn apply_batch(
         &mut self,
         batch: &[Command<'_>],
@@ -23,16 +23,18 @@ impl StateMachine for Stored {
         self.0.apply_batch(batch, writes)
     }
 
-    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
-        self.0.snapshot_source()
+    fn snapshot_source(&self, index: u64) -> io::Result<SnapshotSource> {
+        self.0.snapshot_source(index)
     }
 
-    fn restore_from(&mut self, source: &mut dyn Read) -> io::Result<()> {
-        self.0.restore_from(source)
+    fn restore_from(&mut self, index: u64, source: &mut dyn Read) -> io::Result<()> {
+        self.0.restore_from(index, source)
     }
 
-    fn applied_index(&self) -> Option<u64> {
-        Some(self.1)
+    fn location(&self) -> DataLocation {
+        DataLocation::External {
+            applied_index: self.1,
+        }
     }
 }
 

@@ -12,13 +12,14 @@ use std::time::Duration;
 
 use raft_rocks::RaftStore;
 use raft_rocks::internal::Reason;
+use raft_rocks::node::{self, MachineResult, StateMachine};
 use raft_rocks_cluster_testkit::LocalNetwork;
 use raft_rocks_driver::recovery::{
     RecoveryError, RecoveryOptions, Store, supervise, supervise_until,
 };
 use raft_rocks_driver::{
-    Consistency, Error, Host, HostOptions, JoinOptions, MemoryMachine, Node, NodeId, NodeOptions,
-    Origin, StartError, store_options,
+    Consistency, Error, Host, HostOptions, JoinOptions, Node, NodeId, NodeOptions, Origin,
+    StartError, store_options,
 };
 use raft_rocks_testkit::{DEADLINE, fail_wal_writes, scratch, small_files, until};
 use tokio::sync::{Notify, oneshot};
@@ -134,20 +135,22 @@ async fn dropped_start_ends_its_join() {
 /// Reports its first snapshot, which is part of a bootstrap, and blocks there until it is resumed.
 struct SlowInitialMember(Cell<Option<(oneshot::Sender<()>, mpsc::Receiver<()>)>>);
 
-impl MemoryMachine for SlowInitialMember {
-    fn apply(&mut self, _: u64, _: &[u8]) -> Vec<u8> {
-        Vec::new()
+impl StateMachine for SlowInitialMember {
+    type Output = Vec<u8>;
+
+    fn apply(&mut self, _: &[u8], _: &mut node::Context) -> MachineResult<Vec<u8>> {
+        Ok(Vec::new())
     }
 
-    fn snapshot(&self) -> Vec<u8> {
+    fn snapshot(&self, _: &mut dyn std::io::Write, _: &node::Context) -> MachineResult<()> {
         if let Some((begun, resumed)) = self.0.take() {
             begun.send(()).unwrap();
             let _ = resumed.recv();
         }
-        Vec::new()
+        Ok(())
     }
 
-    fn restore(&mut self, _: &[u8]) -> std::io::Result<()> {
+    fn restore(&mut self, _: &mut dyn std::io::Read, _: &mut node::Context) -> MachineResult<()> {
         Ok(())
     }
 }

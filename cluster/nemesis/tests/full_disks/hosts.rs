@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use raft_rocks::StoreOptions;
+use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks_cluster_testkit::LocalNetwork;
 use raft_rocks_driver::recovery::{RecoveryError, RecoveryOptions, Store, supervise};
 use raft_rocks_driver::{
-    Consistency, Host, HostOptions, MemoryMachine, Node, NodeOptions, Origin, RequestError, Session,
+    Consistency, Host, HostOptions, Node, NodeOptions, Origin, RequestError, Session,
 };
 use raft_rocks_testkit::until;
 use tokio::task::{JoinSet, LocalSet};
@@ -28,22 +29,29 @@ struct Counter {
     bytes_max: u64,
 }
 
-impl MemoryMachine for Counter {
-    fn apply(&mut self, _index: u64, command: &[u8]) -> Vec<u8> {
+impl StateMachine for Counter {
+    type Output = Vec<u8>;
+
+    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<Vec<u8>> {
         self.count += 1;
         if (self.kept.len() as u64) < self.bytes_max {
             self.kept.extend(command);
         }
-        Vec::new()
+        Ok(Vec::new())
     }
 
-    fn snapshot(&self) -> Vec<u8> {
-        [&self.count.to_be_bytes()[..], &self.kept].concat()
+    fn snapshot(&self, out: &mut dyn io::Write, _: &Context) -> MachineResult<()> {
+        out.write_all(&self.count.to_be_bytes())?;
+        Ok(out.write_all(&self.kept)?)
     }
 
-    fn restore(&mut self, snapshot: &[u8]) -> io::Result<()> {
-        let (count, kept) = snapshot.split_first_chunk().unwrap();
-        (self.count, self.kept) = (u64::from_be_bytes(*count), kept.to_vec());
+    fn restore(&mut self, snapshot: &mut dyn io::Read, _: &mut Context) -> MachineResult<()> {
+        let mut count = [0; 8];
+        snapshot.read_exact(&mut count)?;
+        self.count = u64::from_be_bytes(count);
+
+        self.kept.clear();
+        snapshot.read_to_end(&mut self.kept)?;
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_rocks_driver::{
-    Command, Durability, Preprocessor, RequestError, SnapshotSource, StateMachine, Writes,
+    BatchMachine, Command, DataLocation, Preprocessor, RequestError, SnapshotSource, Writes,
 };
 use tokio::sync::watch;
 
@@ -331,7 +331,7 @@ fn after(mut row: Vec<u8>) -> Vec<u8> {
     row
 }
 
-impl StateMachine for Machine {
+impl BatchMachine for Machine {
     fn apply_batch(
         &mut self,
         commands: &[Command<'_>],
@@ -340,14 +340,14 @@ impl StateMachine for Machine {
         self.apply_all(commands, writes)
     }
 
-    fn snapshot_source(&self) -> io::Result<SnapshotSource> {
+    fn snapshot_source(&self, _index: u64) -> io::Result<SnapshotSource> {
         let (meta, rows) = (self.meta, self.rows.view());
         Ok(Box::new(move |out| snapshot::write(meta, &*rows, out)))
     }
 
     /// Replaces the state with its last write: an interruption leaves the old state, and rows that
     /// the next call or open removes.
-    fn restore_from(&mut self, source: &mut dyn Read) -> io::Result<()> {
+    fn restore_from(&mut self, _index: u64, source: &mut dyn Read) -> io::Result<()> {
         self.watches.report_all();
         self.load()?;
         let generation = self.meta.generation + 1;
@@ -361,8 +361,8 @@ impl StateMachine for Machine {
         Ok(())
     }
 
-    fn durability(&self) -> Durability {
-        self.rows.durability()
+    fn location(&self) -> DataLocation {
+        self.rows.location()
     }
 
     fn take_read_checksum(&mut self) -> u32 {

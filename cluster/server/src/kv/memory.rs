@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_rocks_driver::{Durability, Writes};
+use raft_rocks_driver::{DataLocation, Writes};
 
 use super::rows::{RowChanges, Rows, RowsView, Visit};
 
@@ -65,7 +65,7 @@ impl Rows for MemoryRows {
         Ok(())
     }
 
-    fn durability(&self) -> Durability {
-        Durability::Memory
+    fn location(&self) -> DataLocation {
+        DataLocation::Memory
     }
 }

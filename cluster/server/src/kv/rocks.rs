@@ -3,7 +3,7 @@
 use std::io;
 
 use raft_rocks::{DatabaseReader, RaftMachineStorage};
-use raft_rocks_driver::{Durability, Writes};
+use raft_rocks_driver::{DataLocation, Writes};
 use self_cell::self_cell;
 
 use super::rows::{FAMILY, RowChanges, Rows, RowsView, Visit};
@@ -71,8 +71,8 @@ impl Rows for RocksRows {
         batch.write().map_err(io::Error::other)
     }
 
-    fn durability(&self) -> Durability {
-        Durability::Shared
+    fn location(&self) -> DataLocation {
+        DataLocation::Store
     }
 }
 

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::ControlFlow;
 
-use raft_rocks_driver::{Durability, Writes};
+use raft_rocks_driver::{DataLocation, Writes};
 
 /// Name of the column family.
 pub const FAMILY: &str = "kv";
@@ -58,7 +58,7 @@ pub trait Rows: RowsView + 'static {
     fn write(&mut self, changes: RowChanges) -> io::Result<()>;
 
     /// Returns where the rows are durable.
-    fn durability(&self) -> Durability;
+    fn location(&self) -> DataLocation;
 }
 
 /// Metadata of the state.

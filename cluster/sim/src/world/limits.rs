@@ -141,7 +141,7 @@ impl<S: SimStore> World<S> {
         else {
             return Ok(());
         };
-        let needs_snapshots = self.group.durability != raft_rocks_driver::Durability::Shared;
+        let needs_snapshots = self.group.location != raft_rocks_driver::DataLocation::Store;
         if running.is_making_snapshot || (needs_snapshots && running.snapshot_retry_at.is_some()) {
             return Ok(());
         }

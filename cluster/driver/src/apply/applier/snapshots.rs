@@ -9,7 +9,7 @@ use raft_rocks::internal::Reason;
 
 use super::{Applier, Progress, put_session, session_key};
 use crate::model::{
-    Error, LogStore, METADATA, Membership, Result, SnapshotHeader, SnapshotSource, StateMachine,
+    BatchMachine, Error, LogStore, METADATA, Membership, Result, SnapshotHeader, SnapshotSource,
     Writes, call_machine, destruction, snapshot_data,
 };
 
@@ -48,7 +48,7 @@ impl SnapshotJob {
     }
 }
 
-impl<S: LogStore, M: StateMachine> Applier<S, M> {
+impl<S: LogStore, M: BatchMachine> Applier<S, M> {
     /// Restores the machine from the stored snapshot if that is newer than the machine.
     pub fn restore(&mut self) -> Result<Progress> {
         self.load_snapshot()?;
@@ -70,13 +70,13 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             return Err(Error::format("snapshot header", found));
         }
         let sessions = snapshot_data::read_sessions(&mut reader)?;
-        if self.applied == 0 && self.is_shared() {
+        if self.applied == 0 && self.is_in_store() {
             destruction::mark_machine_data(&self.store)?;
         }
         if index > self.skip_to {
             let group = self.store.group_id();
             let operation = || format!("restore the snapshot at {index} of group {group}");
-            call_machine(operation, || self.machine.restore_from(&mut reader))?;
+            call_machine(operation, || self.machine.restore_from(index, &mut reader))?;
             // The reader verifies the checksum at the end of the data.
             io::copy(&mut reader, &mut io::sink()).map_err(Error::machine("read a snapshot"))?;
         }
@@ -91,7 +91,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         for record in sessions {
             self.sessions.record(record);
         }
-        if self.is_shared() {
+        if self.is_in_store() {
             let mut writes = Writes::default();
             for record in old.records() {
                 writes.delete(METADATA, session_key(record.client));
@@ -131,7 +131,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
             membership: self.membership.clone(),
             usage: self.usage.clone(),
         };
-        let source = self.machine.snapshot_source();
+        let source = self.machine.snapshot_source(index);
         Ok(SnapshotJob {
             index,
             term,
@@ -164,7 +164,7 @@ impl<S: LogStore, M: StateMachine> Applier<S, M> {
         };
         job.run(&self.store)?;
         let mut writes = Writes::default();
-        if self.is_shared() {
+        if self.is_in_store() {
             self.put_records(self.applied, Some(&self.membership), &mut writes);
         }
         self.store

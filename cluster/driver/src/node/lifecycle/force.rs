@@ -6,11 +6,11 @@ use super::{Builder, StartError, check_id, launch, load, random};
 use crate::apply::Applier;
 use crate::consensus::peer::Committed;
 use crate::model::{
-    Error, Identity, LogStore, Membership, NodeId, NodeInfo, StateMachine, decode_change, identity,
+    BatchMachine, Error, Identity, LogStore, Membership, NodeId, NodeInfo, decode_change, identity,
 };
 use crate::node::Node;
 
-impl<S: LogStore, M: StateMachine> Builder<S, M> {
+impl<S: LogStore, M: BatchMachine> Builder<S, M> {
     /// Starts a new cluster of this node alone, with all entries in its log, committed or not.
     pub(super) fn force_new_cluster(self) -> Result<Node<M>, StartError> {
         let mut old = self.required_identity()?;
@@ -48,7 +48,7 @@ impl<S: LogStore, M: StateMachine> Builder<S, M> {
 
 /// Applies all entries in the log. Returns the ids of the nodes that they add.
 fn apply_all(
-    applier: &mut Applier<impl LogStore, impl StateMachine>,
+    applier: &mut Applier<impl LogStore, impl BatchMachine>,
 ) -> Result<Vec<NodeId>, Error> {
     let (mut all, mut added) = (Committed::default(), Vec::new());
     all.indexes.end = applier.store().last_index()? + 1;

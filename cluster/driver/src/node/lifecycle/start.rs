@@ -6,7 +6,7 @@ use super::decision::{Facts, Recorded, Step, asks_again, decide};
 use super::{Builder, StartError, check_number, random};
 use crate::host::Registration;
 use crate::model::error::ErrorKind;
-use crate::model::{Error, LogStore, NodeId, NodeInfo, StateMachine};
+use crate::model::{BatchMachine, Error, LogStore, NodeId, NodeInfo};
 use crate::node::Node;
 use crate::node::origin::Origin;
 use crate::protocol::{Body, Inquiry};
@@ -16,7 +16,7 @@ const QUESTION_TICKS: u32 = 3;
 /// Ticks before the first warning of a waiting host, and between later ones.
 const WARNING_TICKS: (u32, u32) = (20, 300);
 
-impl<S: LogStore, M: StateMachine> Builder<S, M> {
+impl<S: LogStore, M: BatchMachine> Builder<S, M> {
     /// Starts the node. The [`Origin`] says whether it restarts, creates a cluster or joins one.
     ///
     /// The disk is read and the state machine is restored on the host's
