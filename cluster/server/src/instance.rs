@@ -286,9 +286,9 @@ fn node_options(settings: &Settings, addresses: &Addresses) -> anyhow::Result<No
         .request_ticks
         .max(timeout_ms.div_ceil(config.tick_ms));
     options.log.snapshot_entries = config.snapshot_entries;
-    options.log.keep_entries = config.keep_entries;
-    options.log.keep_bytes_max = config.keep_mib << 20;
-    options.log.keep_entries_max = options.log.keep_entries_max.max(config.keep_entries);
+    options.log.kept_entries = config.keep_entries;
+    options.log.kept_bytes = config.keep_mib << 20;
+    options.log.kept_entries_max = options.log.kept_entries_max.max(config.keep_entries);
     options.digest_entries = config.digest_entries;
     options.application_version = env!("STATE_VERSION").to_owned();
     options.alone_when_removed = config.alone_when_removed;

@@ -62,13 +62,13 @@ pub(crate) fn draw(rng: &mut Rng) -> NodeOptions {
 
 fn draw_log(rng: &mut Rng) -> LogLimits {
     let default = LogLimits::default();
-    let keep_entries = one_of(rng, &[0, 0, 3, 20, default.keep_entries]);
+    let kept_entries = one_of(rng, &[0, 0, 3, 20, default.kept_entries]);
     LogLimits {
         snapshot_entries: one_of(rng, &[1, 10, 40, 40, default.snapshot_entries]),
         snapshot_bytes: one_of(rng, &[500, default.snapshot_bytes]),
-        keep_entries,
-        keep_entries_max: keep_entries + one_of(rng, &[0, 60, default.keep_entries_max]),
-        keep_bytes_max: one_of(rng, &[0, 2000, default.keep_bytes_max]),
+        kept_entries,
+        kept_entries_max: kept_entries + one_of(rng, &[0, 60, default.kept_entries_max]),
+        kept_bytes: one_of(rng, &[0, 2000, default.kept_bytes]),
     }
 }
 

@@ -199,7 +199,7 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
         self.usage.advance(self.applied, first);
         let mut checkpoint = self.checkpoint();
         if is_tight {
-            let kept = &mut checkpoint.limits.keep_entries;
+            let kept = &mut checkpoint.limits.kept_entries;
             *kept = (*kept).min(self.applied.saturating_sub(first) / 2);
         }
         Ok(Some(checkpoint))

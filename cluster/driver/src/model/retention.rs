@@ -3,7 +3,7 @@
 use prost::Message;
 use raft::eraftpb::Entry;
 
-/// The parts into which [`LogLimits::keep_bytes_max`] is divided; the log can exceed it by one.
+/// The parts into which [`LogLimits::kept_bytes`] is divided; the log can exceed it by one.
 const SPANS: u64 = 16;
 /// The approximate size of an entry without data and context.
 pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 64;
@@ -27,15 +27,15 @@ pub struct LogLimits {
     /// is reached first applies. Default: 256 MiB.
     pub snapshot_bytes: u64,
     /// Entries that remain in the log for slow followers. Default: 10,000.
-    pub keep_entries: u64,
+    pub kept_entries: u64,
     /// Maximum number of entries kept for live followers. Default: 1,000,000.
-    pub keep_entries_max: u64,
+    pub kept_entries_max: u64,
     /// The maximum size of the applied entries that the log keeps for followers. Default: 1 GiB.
     ///
     /// A follower that needs older entries gets a snapshot, and then as many entries as it needs to
     /// catch up. The log can exceed the limit by a sixteenth plus
     /// [`snapshot_bytes`](Self::snapshot_bytes).
-    pub keep_bytes_max: u64,
+    pub kept_bytes: u64,
 }
 
 impl Default for LogLimits {
@@ -43,9 +43,9 @@ impl Default for LogLimits {
         LogLimits {
             snapshot_entries: 10_000,
             snapshot_bytes: 256 << 20,
-            keep_entries: 10_000,
-            keep_entries_max: 1_000_000,
-            keep_bytes_max: 1 << 30,
+            kept_entries: 10_000,
+            kept_entries_max: 1_000_000,
+            kept_bytes: 1 << 30,
         }
     }
 }
@@ -56,7 +56,7 @@ pub struct Checkpoint {
     pub(crate) index: u64,
     /// Whether the machine's state at this index is durable only in a snapshot.
     pub(crate) needs_snapshot: bool,
-    /// At least [`LogLimits::keep_bytes_max`] bytes follow the entries before this index.
+    /// At least [`LogLimits::kept_bytes`] bytes follow the entries before this index.
     pub(crate) first_kept: u64,
     pub(crate) limits: LogLimits,
 }
@@ -66,7 +66,7 @@ pub struct Checkpoint {
 /// Invariants:
 /// 1. It is stored with the machine's state: next to the applied index, and in snapshots. The limits
 ///    therefore hold over restarts, and a start need not read the log.
-/// 2. Less than [`LogLimits::keep_bytes_max`] bytes follow the second span, so there are few spans.
+/// 2. Less than [`LogLimits::kept_bytes`] bytes follow the second span, so there are few spans.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct LogUsage {
     /// The index of the last checkpoint.
@@ -94,7 +94,7 @@ impl LogUsage {
         self.bytes = self.bytes.saturating_add(bytes);
         let bytes = bytes + ENTRY_OVERHEAD_BYTES;
         match self.spans.last_mut() {
-            Some(span) if span.bytes < limits.keep_bytes_max / SPANS => {
+            Some(span) if span.bytes < limits.kept_bytes / SPANS => {
                 (span.last, span.bytes) = (index, span.bytes + bytes);
             }
             _ => {
@@ -108,7 +108,7 @@ impl LogUsage {
     fn last_excess(&self, limits: &LogLimits) -> Option<usize> {
         let mut later: u64 = 0;
         self.spans.iter().rposition(|span| {
-            let is_excess = later >= limits.keep_bytes_max;
+            let is_excess = later >= limits.kept_bytes;
             later = later.saturating_add(span.bytes);
             is_excess
         })
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn entries_are_kept_until_enough_bytes_follow() {
         let limits = LogLimits {
-            keep_bytes_max: 16_000,
+            kept_bytes: 16_000,
             ..LogLimits::default()
         };
         let mut usage = LogUsage::default();

@@ -13,11 +13,11 @@ use crate::machines::FAMILY;
 const COMMANDS: usize = 20;
 
 /// Returns a cluster in which only nodes 1 and 2 run and have the commands.
-async fn with_lagging_node(keep_entries: u64) -> Cluster {
+async fn with_lagging_node(kept_entries: u64) -> Cluster {
     let mut cluster = Cluster::empty();
     // Only the reads of raft find the corruption.
     cluster.store_options.scrub_bytes_per_second = Some(0);
-    cluster.adapt = Box::new(move |options| options.log.keep_entries = keep_entries);
+    cluster.adapt = Box::new(move |options| options.log.kept_entries = kept_entries);
     let mut cluster = cluster.start(&[1, 2, 3]).await;
     cluster.halt(3).await;
     for n in 0..COMMANDS {

@@ -21,7 +21,7 @@ async fn commands_are_applied_once_under_faults_and_crashes() {
         options.host.unpersisted_bytes_max = rng.choice([0, 100, 16 << 20]).unwrap();
         options.host.runtime = rng.bool().then(tokio::runtime::Handle::current);
         options.log.snapshot_entries = 40;
-        options.log.keep_entries = 10;
+        options.log.kept_entries = 10;
         options.snapshot_timeout = Duration::from_secs(2);
         options.peer.request_ticks = 25;
     });

@@ -34,7 +34,7 @@ fn on_memory(log: MemoryLog) -> Builder<MemoryLog, Journal> {
     let network = LocalNetwork::new(0);
     let mut options = node_options(1);
     options.log.snapshot_entries = 20;
-    options.log.keep_entries = 5;
+    options.log.kept_entries = 5;
     prepare(
         log,
         Journal::default(),
@@ -141,7 +141,7 @@ fn compacting() -> Cluster {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| {
         options.log.snapshot_entries = 20;
-        options.log.keep_entries = 5;
+        options.log.kept_entries = 5;
     });
     cluster
 }

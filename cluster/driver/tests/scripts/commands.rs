@@ -135,7 +135,7 @@ impl Cluster {
         match name {
             "command_bytes_max" => options.command_bytes_max = value.parse()?,
             "forward_requests" => options.forward_requests = value.parse()?,
-            "keep_entries" => options.log.keep_entries = value.parse()?,
+            "kept_entries" => options.log.kept_entries = value.parse()?,
             "lease_ms" => options.peer.lease = Some(Duration::from_millis(value.parse()?)),
             "level" => options.level = value.parse()?,
             "received_bytes_max" => host.received_bytes_max = value.parse()?,

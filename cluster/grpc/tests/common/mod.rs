@@ -122,8 +122,8 @@ impl Cluster {
         let (mut host, mut options) = (HostOptions::new(self.address(id)), NodeOptions::default());
         host.tick = TICK;
         options.log.snapshot_entries = 20;
-        options.log.keep_entries = 10;
-        options.log.keep_entries_max = 20;
+        options.log.kept_entries = 10;
+        options.log.kept_entries_max = 20;
         if self.redirect {
             options.forward_requests = false;
         }

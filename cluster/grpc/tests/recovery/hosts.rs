@@ -116,7 +116,7 @@ impl TestHost {
         );
         *run.lock() = Run::default();
         let mut node = NodeOptions::default();
-        (node.log.keep_entries, node.log.keep_entries_max) = (1, 1);
+        (node.log.kept_entries, node.log.kept_entries_max) = (1, 1);
         node.peer.commit_zones = self.commit_zones.clone();
         node.seeds = self.seeds.clone();
         let application = move |store| {

@@ -148,10 +148,10 @@ impl<S: SimStore> World<S> {
         let options = &self.group.node_options.log;
         // Only leaders keep entries for others.
         let kept_max = if running.led_term == 0 && !running.replica.peer().core.is_leader() {
-            let by_bytes = options.keep_bytes_max * 17 / 16 / ENTRY_BYTES_MIN + 2;
-            options.keep_entries.min(by_bytes)
+            let by_bytes = options.kept_bytes * 17 / 16 / ENTRY_BYTES_MIN + 2;
+            options.kept_entries.min(by_bytes)
         } else {
-            options.keep_entries_max
+            options.kept_entries_max
         };
         let first = running
             .replica

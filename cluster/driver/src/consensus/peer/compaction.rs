@@ -115,7 +115,7 @@ impl Compaction {
     pub(super) fn make_space(&mut self, core: &Core<impl LogStore>, spares_followers: bool) {
         let checkpoint = &mut self.checkpoint;
         checkpoint.index = checkpoint.index.max(core.applied.min(self.last_data));
-        (checkpoint.needs_snapshot, checkpoint.limits.keep_entries) = (self.needs_snapshots, 0);
+        (checkpoint.needs_snapshot, checkpoint.limits.kept_entries) = (self.needs_snapshots, 0);
         if !spares_followers {
             checkpoint.first_kept = checkpoint.index + 1;
         }
@@ -294,7 +294,7 @@ impl Compaction {
         let (mut first_kept, limits) = (checkpoint.first_kept, checkpoint.limits);
         let log = &core.raw.raft.raft_log;
         let (first, last) = (log.first_index(), log.last_index());
-        let mut to = (stored + 1).saturating_sub(limits.keep_entries);
+        let mut to = (stored + 1).saturating_sub(limits.kept_entries);
         let sent = std::mem::take(&mut self.sent);
         for (&id, follower) in core.raw.raft.prs().iter() {
             // A stream has its own timeout, and its receiver is silent while it stores the snapshot.
@@ -314,7 +314,7 @@ impl Compaction {
             }
             let needed = follower.matched.max(snapshot.unwrap_or(0)) + 1;
             to = to.min(needed);
-            let lags = follower.matched.saturating_add(limits.keep_entries) < last;
+            let lags = follower.matched.saturating_add(limits.kept_entries) < last;
             if let Some(index) = snapshot.filter(|_| lags || follower.matched + 1 < first) {
                 // A full follower may never catch up.
                 if !followers.is_disk_full(id) {
@@ -324,7 +324,7 @@ impl Compaction {
             }
         }
         to.max(first_kept)
-            .max((last + 1).saturating_sub(limits.keep_entries_max))
+            .max((last + 1).saturating_sub(limits.kept_entries_max))
             .min(stored + 1)
     }
 

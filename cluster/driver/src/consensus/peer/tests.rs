@@ -298,7 +298,7 @@ fn pauses_between_failed_streams_grow() {
     assert_eq!(ticks, [0, 1, 2, 22, 62, 142]);
 }
 
-/// A stream that took longer than `keep_entries_max` writes was repeated forever, without an alarm.
+/// A stream that took longer than `kept_entries_max` writes was repeated forever, without an alarm.
 #[test]
 fn pauses_grow_between_streams_that_do_not_help() {
     let ticks = stream_ticks(raft::SnapshotStatus::Finish);
