@@ -29,6 +29,7 @@ use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::SnapshotReader;
+use crate::files::snapshot::reference_of;
 use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
 use crate::log::async_fetch::{Fetcher, Fetches};
 use crate::log::batch::{self, IncomingSnapshot, Write};
@@ -621,6 +622,12 @@ impl RaftMachineStorage {
     pub fn snapshot_metadata(&self) -> Option<SnapshotMetadata> {
         let record = self.group.log.snapshot_record()?;
         Some(metadata_of(&record))
+    }
+
+    /// Returns the size of the stored snapshot's data, or 0 without a snapshot. Reads no file.
+    pub fn snapshot_bytes(&self) -> u64 {
+        let record = self.group.log.snapshot_record();
+        record.map_or(0, |record| reference_of(&record).data_bytes)
     }
 
     /// Registers the producer of snapshots for followers that need a newer one than is stored;

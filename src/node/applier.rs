@@ -7,7 +7,6 @@ use super::machine::{self, DataLocation, StateMachine};
 use super::retention::StateSize;
 use super::streams::{read_snapshot, write_snapshot};
 use crate::error::{Error, Result};
-use crate::files::snapshot::reference_of;
 use crate::log::batch::IncomingSnapshot;
 use crate::storage::{Batch, RaftMachineStorage};
 
@@ -49,7 +48,7 @@ impl<M: StateMachine> Applier<M> {
         }
 
         let size = StateSize {
-            bytes: snapshot_bytes(storage),
+            bytes: storage.snapshot_bytes(),
             is_rewritten: location == DataLocation::Memory,
         };
         Ok(Applier {
@@ -85,7 +84,7 @@ impl<M: StateMachine> Applier<M> {
 
     /// Restores the stored snapshot, unless the data reaches the stored applied index.
     pub(super) fn restore(&mut self, storage: &RaftMachineStorage) -> Result<()> {
-        self.size.bytes = snapshot_bytes(storage);
+        self.size.bytes = storage.snapshot_bytes();
         let applied = storage.applied_index();
         if self.index >= applied {
             return Ok(());
@@ -190,7 +189,7 @@ impl<M: StateMachine> Applier<M> {
             mark_restored(storage, self.index).write_unsynced()?;
         }
         storage.store_own(snapshot)?;
-        self.size.bytes = snapshot_bytes(storage);
+        self.size.bytes = storage.snapshot_bytes();
         Ok(())
     }
 
@@ -230,9 +229,4 @@ fn has_snapshot_at(storage: &RaftMachineStorage, index: u64) -> bool {
     storage
         .snapshot_metadata()
         .is_some_and(|stored| stored.index == index)
-}
-
-fn snapshot_bytes(storage: &RaftMachineStorage) -> u64 {
-    let record = storage.log().snapshot_record();
-    record.map_or(0, |record| reference_of(&record).data_bytes)
 }

@@ -126,7 +126,7 @@ pub fn serve(flags: Flags) -> Result<()> {
     die_with_parent()?;
     let mut options = NodeOptions::default();
     // A replica that returns after a fault then often needs a snapshot.
-    (options.log.snapshot_entries, options.log.kept_entries) = (10, 3);
+    (options.log.snapshot_entries, options.log.kept_entries) = (Some(10), 3);
     let mut store = small_files();
     store.scrub_bytes_per_second = Some(SCRUB_BYTES_PER_SECOND);
     let served = counter::run(flags, store, options);

@@ -567,7 +567,7 @@ async fn lagging_node_receives_snapshot() {
         let mut cluster = Cluster::default();
         cluster.configure = Box::new(move |settings| {
             settings.config.backend = backend;
-            settings.config.snapshot_entries = 20;
+            settings.config.snapshot_entries = Some(20);
             settings.config.keep_entries = 5;
         });
         cluster.start(1).await;

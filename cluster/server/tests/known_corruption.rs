@@ -97,7 +97,7 @@ async fn start_keeping(entries: u64) -> (Cluster, Program) {
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
         settings.store.memtable_bytes = Some(MEMTABLE_BYTES);
-        settings.config.snapshot_entries = 100;
+        settings.config.snapshot_entries = Some(100);
         settings.config.keep_entries = entries;
         settings.config.scrub_kib = 0;
         settings.config.tick_ms = 60;

@@ -311,6 +311,10 @@ impl LogStore for DurableLog {
         self.storage.snapshot_metadata()
     }
 
+    fn snapshot_bytes(&self) -> u64 {
+        self.storage.snapshot_bytes()
+    }
+
     fn store_id(&self) -> Result<[u8; 16]> {
         LogStore::store_id(&self.storage)
     }

@@ -64,8 +64,17 @@ fn draw_log(rng: &mut Rng) -> LogLimits {
     let default = LogLimits::default();
     let kept_entries = one_of(rng, &[0, 0, 3, 20, default.kept_entries]);
     LogLimits {
-        snapshot_entries: one_of(rng, &[1, 10, 40, 40, default.snapshot_entries]),
-        snapshot_bytes: one_of(rng, &[500, default.snapshot_bytes]),
+        snapshot_entries: one_of(
+            rng,
+            &[
+                Some(1),
+                Some(10),
+                Some(40),
+                Some(40),
+                default.snapshot_entries,
+            ],
+        ),
+        snapshot_bytes: one_of(rng, &[Some(500), default.snapshot_bytes]),
         kept_entries,
         kept_entries_max: kept_entries + one_of(rng, &[0, 60, default.kept_entries_max]),
         kept_bytes: one_of(rng, &[0, 2000, default.kept_bytes]),

@@ -556,6 +556,12 @@ impl LogStore for MemoryLog {
         stored.map(|stored| stored.metadata.clone())
     }
 
+    fn snapshot_bytes(&self) -> u64 {
+        let inner = self.inner.lock();
+        let stored = inner.image.snapshot.as_ref();
+        stored.map_or(0, |stored| stored.data.len() as u64)
+    }
+
     fn store_id(&self) -> Result<[u8; 16]> {
         Ok(self.inner.lock().store_id)
     }

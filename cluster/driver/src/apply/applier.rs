@@ -170,7 +170,7 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
     /// compaction a crash may have prevented.
     pub(crate) fn configure(&mut self, options: &NodeOptions) -> Checkpoint {
         (self.digester.len, self.limits) = (options.digest_entries, options.log);
-        if self.usage.is_due(self.applied, &self.limits) {
+        if self.is_checkpoint_due() {
             self.usage.advance(self.applied, 0);
         }
         self.checkpoint()
@@ -192,7 +192,7 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
         let bytes = self.usage.new_bytes();
         let checks = std::mem::replace(&mut self.space_checks, bytes / SPACE_CHECK_BYTES);
         let is_tight = self.space_checks > checks && self.store.may_outgrow_disk(bytes);
-        if self.overtaken || !(is_tight || self.usage.is_due(self.applied, &self.limits)) {
+        if self.overtaken || !(is_tight || self.is_checkpoint_due()) {
             return Ok(None);
         }
         let first = self.store.first_index()?;
@@ -203,6 +203,18 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
             *kept = (*kept).min(self.applied.saturating_sub(first) / 2);
         }
         Ok(Some(checkpoint))
+    }
+
+    fn is_checkpoint_due(&self) -> bool {
+        let snapshot_bytes = || {
+            if self.is_in_store() {
+                0
+            } else {
+                self.store.snapshot_bytes()
+            }
+        };
+        self.usage
+            .is_due(self.applied, &self.limits, snapshot_bytes)
     }
 
     fn checkpoint(&self) -> Checkpoint {

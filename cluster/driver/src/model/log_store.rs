@@ -114,6 +114,9 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Returns the metadata of the stored snapshot.
     fn snapshot_metadata(&self) -> Option<SnapshotMetadata>;
 
+    /// Returns the size of its data, or 0 without a snapshot.
+    fn snapshot_bytes(&self) -> u64;
+
     /// Returns the id of the replica's storage: random bytes that change when the log is destroyed
     /// or restored from a backup, and never otherwise. The first call may write them.
     fn store_id(&self) -> Result<[u8; 16]>;
@@ -261,6 +264,10 @@ impl LogStore for RaftMachineStorage {
 
     fn snapshot_metadata(&self) -> Option<SnapshotMetadata> {
         RaftMachineStorage::snapshot_metadata(self)
+    }
+
+    fn snapshot_bytes(&self) -> u64 {
+        RaftMachineStorage::snapshot_bytes(self)
     }
 
     fn store_id(&self) -> Result<[u8; 16]> {

@@ -3,6 +3,9 @@
 use prost::Message;
 use raft::eraftpb::Entry;
 
+const DEFAULT_SNAPSHOT_ENTRIES: u64 = 10_000;
+const DEFAULT_SNAPSHOT_BYTES: u64 = 256 << 20;
+
 /// The parts into which [`LogLimits::kept_bytes`] is divided; the log can exceed it by one.
 const SPANS: u64 = 16;
 /// The approximate size of an entry without data and context.
@@ -21,11 +24,15 @@ pub(crate) fn bytes_of_entries(entries: &[Entry]) -> usize {
 #[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub struct LogLimits {
     /// The number of applied entries after which the node makes a snapshot. With
-    /// [`DataLocation::Store`](crate::DataLocation::Store) it only compacts the log. Default: 10,000.
-    pub snapshot_entries: u64,
+    /// [`DataLocation::Store`](crate::DataLocation::Store) it only compacts the log.
+    ///
+    /// The default is `None`: 10,000 entries, but no snapshot before the log has grown by the size
+    /// of the last one. Snapshots then write about as much as the log does, for any size of the
+    /// state. Set a number if commands are so slow that a restart would take too long.
+    pub snapshot_entries: Option<u64>,
     /// The size of applied entries that has the same effect as `snapshot_entries`. The limit that
-    /// is reached first applies. Default: 256 MiB.
-    pub snapshot_bytes: u64,
+    /// is reached first applies. The default is `None`: 256 MiB, with the same condition.
+    pub snapshot_bytes: Option<u64>,
     /// Entries that remain in the log for slow followers. Default: 10,000.
     pub kept_entries: u64,
     /// Maximum number of entries kept for live followers. Default: 1,000,000.
@@ -41,8 +48,8 @@ pub struct LogLimits {
 impl Default for LogLimits {
     fn default() -> Self {
         LogLimits {
-            snapshot_entries: 10_000,
-            snapshot_bytes: 256 << 20,
+            snapshot_entries: None,
+            snapshot_bytes: None,
             kept_entries: 10_000,
             kept_entries_max: 1_000_000,
             kept_bytes: 1 << 30,
@@ -115,9 +122,25 @@ impl LogUsage {
     }
 
     /// Returns whether `applied` is far enough from the last checkpoint to be the next one.
-    pub(crate) fn is_due(&self, applied: u64, limits: &LogLimits) -> bool {
+    /// `snapshot_bytes` returns the size of the snapshot that this would replace.
+    pub(crate) fn is_due(
+        &self,
+        applied: u64,
+        limits: &LogLimits,
+        snapshot_bytes: impl Fn() -> u64,
+    ) -> bool {
         let entries = applied.saturating_sub(self.checkpoint);
-        entries > 0 && (entries >= limits.snapshot_entries || self.bytes >= limits.snapshot_bytes)
+        let growth = entries
+            .saturating_mul(ENTRY_OVERHEAD_BYTES)
+            .saturating_add(self.bytes);
+        let reaches = |amount: u64, limit: Option<u64>, default: u64| match limit {
+            Some(limit) => amount >= limit,
+            None => amount >= default && growth >= snapshot_bytes(),
+        };
+
+        entries > 0
+            && (reaches(entries, limits.snapshot_entries, DEFAULT_SNAPSHOT_ENTRIES)
+                || reaches(self.bytes, limits.snapshot_bytes, DEFAULT_SNAPSHOT_BYTES))
     }
 
     /// Returns the bytes of data and context since the last checkpoint.

@@ -98,7 +98,7 @@ fn builder(
     machine: Text,
 ) -> Result<Builder<RaftMachineStorage, Text>, StartError> {
     let mut options = node_options(id);
-    options.log.snapshot_entries = 4;
+    options.log.snapshot_entries = Some(4);
     options.log.kept_entries = 2;
     let host = cluster.network.host(options.host)?;
     host.builder(cluster.store(id), machine, options.node)

@@ -20,7 +20,7 @@ async fn commands_are_applied_once_under_faults_and_crashes() {
         options.requests_max = 1 << rng.u32(0..=12);
         options.host.unpersisted_bytes_max = rng.choice([0, 100, 16 << 20]).unwrap();
         options.host.runtime = rng.bool().then(tokio::runtime::Handle::current);
-        options.log.snapshot_entries = 40;
+        options.log.snapshot_entries = Some(40);
         options.log.kept_entries = 10;
         options.snapshot_timeout = Duration::from_secs(2);
         options.peer.request_ticks = 25;

@@ -171,7 +171,7 @@ async fn restart_with_250_mib_of_unapplied_entries_needs_little_memory() {
     const COMMANDS: u64 = 1000;
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let mut options = Options::new("a");
-    options.log.snapshot_bytes = u64::MAX;
+    options.log.snapshot_bytes = Some(u64::MAX);
     let builder = || {
         let store = RaftMachineStorage::open_or_create(&dir, store_options(unsynced())).unwrap();
         let transport = LocalNetwork::new(0).endpoint("a");

@@ -369,7 +369,7 @@ async fn machine_in_log_store_makes_snapshots_only_for_followers() {
         let store = cluster.store(id);
         let (machine, transport) = (Durable::load(&store), cluster.network.endpoint(address(id)));
         let mut options = node_options(id);
-        (options.log.snapshot_entries, options.log.kept_entries) = (20, 5);
+        (options.log.snapshot_entries, options.log.kept_entries) = (Some(20), 5);
         let builder = prepare(store, machine, transport, options).unwrap();
         let handle = builder.host().transport_handle();
         cluster.network.listen(address(id), handle);

@@ -53,8 +53,9 @@ async fn restart_often<M: BatchMachine>(
 #[tokio::test]
 async fn log_is_limited_in_entries_over_restarts() {
     let mut cluster = Cluster::empty();
-    cluster.adapt =
-        Box::new(|options| (options.log.snapshot_entries, options.log.kept_entries) = (100, 100));
+    cluster.adapt = Box::new(|options| {
+        (options.log.snapshot_entries, options.log.kept_entries) = (Some(100), 100)
+    });
     restart_often(|| durable(&cluster, 1), 200).await;
 }
 
@@ -62,7 +63,7 @@ async fn log_is_limited_in_entries_over_restarts() {
 async fn log_is_limited_in_bytes_over_restarts() {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| {
-        (options.log.snapshot_bytes, options.log.kept_bytes) = (100_000, 200_000);
+        (options.log.snapshot_bytes, options.log.kept_bytes) = (Some(100_000), 200_000);
     });
     restart_often(|| cluster.builder(1), 330).await;
     restart_often(|| durable(&cluster, 2), 330).await;
@@ -165,7 +166,7 @@ async fn failed_snapshots_are_reported_and_do_not_delay_compactions() {
         free: Arc::clone(&free),
     };
     let (mut options, transport) = (node_options(1), cluster.network.endpoint(address(1)));
-    (options.log.snapshot_entries, options.log.kept_entries) = (10, 10);
+    (options.log.snapshot_entries, options.log.kept_entries) = (Some(10), 10);
     let builder = prepare(cluster.store(1), machine, transport, options).unwrap();
     let handle = builder.host().transport_handle();
     cluster.network.listen(address(1), handle);

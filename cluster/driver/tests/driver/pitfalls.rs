@@ -33,7 +33,7 @@ fn keep_syncing(log: &MemoryLog) -> (Arc<AtomicBool>, std::thread::JoinHandle<()
 fn on_memory(log: MemoryLog) -> Builder<MemoryLog, Journal> {
     let network = LocalNetwork::new(0);
     let mut options = node_options(1);
-    options.log.snapshot_entries = 20;
+    options.log.snapshot_entries = Some(20);
     options.log.kept_entries = 5;
     prepare(
         log,
@@ -140,7 +140,7 @@ async fn compacted(node: &TestNode) {
 fn compacting() -> Cluster {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| {
-        options.log.snapshot_entries = 20;
+        options.log.snapshot_entries = Some(20);
         options.log.kept_entries = 5;
     });
     cluster

@@ -138,6 +138,10 @@ impl LogStore for SlowStore {
         LogStore::snapshot_metadata(&self.inner)
     }
 
+    fn snapshot_bytes(&self) -> u64 {
+        self.inner.snapshot_bytes()
+    }
+
     fn store_id(&self) -> Result<[u8; 16]> {
         LogStore::store_id(&self.inner)
     }

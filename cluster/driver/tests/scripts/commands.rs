@@ -143,7 +143,7 @@ impl Cluster {
             "request_ticks" => options.peer.request_ticks = value.parse()?,
             "requests_max" => options.requests_max = value.parse()?,
             "seed" => options.seeds = vec![value.to_owned()],
-            "snapshot_entries" => options.log.snapshot_entries = value.parse()?,
+            "snapshot_entries" => options.log.snapshot_entries = Some(value.parse()?),
             "stall_ticks" => options.peer.stall_ticks = value.parse()?,
             "unpersisted_bytes_max" => host.unpersisted_bytes_max = value.parse()?,
             // One digit for each node, from node 1 on.

@@ -121,7 +121,7 @@ impl Cluster {
         let transport = Arc::new(transport);
         let (mut host, mut options) = (HostOptions::new(self.address(id)), NodeOptions::default());
         host.tick = TICK;
-        options.log.snapshot_entries = 20;
+        options.log.snapshot_entries = Some(20);
         options.log.kept_entries = 10;
         options.log.kept_entries_max = 20;
         if self.redirect {

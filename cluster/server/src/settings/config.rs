@@ -216,10 +216,9 @@ pub struct Config {
     /// Length of a log entry in bytes from which it is compressed; 0: never
     #[arg(long, value_name = "BYTES", default_value_t = 0)]
     pub compress_bytes_min: usize,
-    /// Log entries between two compactions of the log
-    #[arg(long, value_name = "N", default_value_t = 10_000,
-        value_parser = clap::value_parser!(u64).range(1..))]
-    pub snapshot_entries: u64,
+    /// Log entries between two compactions of the log [default: 10000, or more for a large state in memory]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub snapshot_entries: Option<u64>,
     /// Log entries kept for followers that lag
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     pub keep_entries: u64,

@@ -161,7 +161,8 @@ impl<S: SimStore> World<S> {
             .first_index()
             .unwrap_or(0);
         let applied = running.applier.applied();
-        if applied < first + kept_max + options.snapshot_entries {
+        // The snapshots of the simulation are too small to delay the next one.
+        if applied < first + kept_max + options.snapshot_entries.unwrap_or(10_000) {
             return Ok(());
         }
         let found = format!("{id} has applied {applied} and keeps {first}");
