@@ -135,7 +135,7 @@ pub enum Error {
         /// The node of the later store.
         by: NodeId,
     },
-    /// A majority of the hosts in the node's origin share another cluster. The store is intact.
+    /// Hosts in the node's origin have another cluster. The store is intact.
     #[doc(hidden)]
     #[error(
         "the store belongs to another cluster than the listed members at {}; correct the \

@@ -19,7 +19,8 @@ use crate::model::{NodeId, NodeInfo, NodeNumber};
 /// A restart with `Members` or `Join` waits for no other host, and uses their addresses as
 /// [seeds](crate::NodeOptions::seeds). The node [stops](crate::Node::stopped) if a majority of
 /// these hosts have one other cluster, or have removed it. A single host with another cluster stops
-/// no node that has peers. A node that knows of its removal does not start.
+/// only a node without peers, unless that host is a former member. A node that knows of its removal
+/// does not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Origin {

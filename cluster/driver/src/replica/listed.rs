@@ -2,7 +2,9 @@
 //!
 //! Invariants:
 //! 1. The node runs while it asks, so a restart never depends on a listed host.
-//! 2. Only a majority of the listed hosts stops it. Its store stays usable.
+//! 2. Only a majority of the listed hosts stops a node that has peers. Its store stays usable.
+//! 3. A single host stops the only member of a cluster. Each host of the list may be such a member,
+//!    and then no two of them agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +75,7 @@ impl ListedHosts {
             .map(|(.., membership)| membership)
             .filter(|membership| membership.cluster_id == identity.cluster_id)
             .partition(|membership| membership.is_retired(id));
-        if let Some(addresses) = self.foreign_majority(peer, outbox) {
+        if let Some(addresses) = self.contradicting_hosts(peer, outbox) {
             lifecycle.begin_shutdown(peer, Error::OtherCluster { addresses });
         } else if removing.len() * 2 > others {
             let successor = removing.iter().find_map(|known| known.successor(id));
@@ -84,27 +86,38 @@ impl ListedHosts {
         }
     }
 
-    /// Returns the listed hosts that share another cluster, if they are a majority.
-    fn foreign_majority<R>(
+    /// Returns the listed hosts with another cluster, if they suffice to stop this node.
+    fn contradicting_hosts<R>(
         &self,
         peer: &Peer<impl LogStore>,
         outbox: &Outbox<R>,
     ) -> Option<Vec<String>> {
         let mut clusters: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+        let mut strangers = Vec::new();
+        let own = peer.members.membership();
         for (address, from, membership) in self.inquiry.nodes() {
-            if membership.cluster_id != outbox.book.identity.cluster_id {
-                let nodes = clusters.entry(&membership.cluster_id).or_default();
-                nodes.insert(from, address.clone());
+            if membership.cluster_id == outbox.book.identity.cluster_id {
+                continue;
+            }
+            let nodes = clusters.entry(&membership.cluster_id).or_default();
+            nodes.insert(from, address.clone());
+
+            // A former member can have another cluster on purpose, after its removal.
+            if !own.has_left(from) {
+                strangers.push(address.clone());
             }
         }
+
+        // A node that replays its log may not have reached the other members yet.
+        let is_alone = own.nodes.len() == 1 && !peer.has_more();
+        if is_alone && !strangers.is_empty() {
+            return Some(strangers);
+        }
+
+        // One host with a wrong store must not stop all members that have joined through it.
         let largest = clusters.into_values().max_by_key(BTreeMap::len)?;
-        // One host with a wrong store must not stop all members that have joined through it. A
-        // former member can also have another cluster on purpose, after its removal.
-        let is_alone = outbox.book.others().next().is_none();
-        let is_stranger = |id: &NodeId| !peer.members.membership().has_left(*id);
-        let is_credible = largest.len() > 1 || (is_alone && largest.keys().all(is_stranger));
-        let is_majority = largest.len() * 2 > self.inquiry.addresses.len();
-        (is_credible && is_majority).then(|| largest.into_values().collect())
+        let is_majority = largest.len() > 1 && largest.len() * 2 > self.inquiry.addresses.len();
+        is_majority.then(|| largest.into_values().collect())
     }
 }
 

@@ -12,6 +12,14 @@ use tokio::task::JoinHandle;
 use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, retried, status_when, until};
 
 const HOSTS: [u64; 3] = [1, 2, 3];
+const ORDERS: [[u64; 3]; 6] = [
+    [1, 2, 3],
+    [1, 3, 2],
+    [2, 1, 3],
+    [2, 3, 1],
+    [3, 1, 2],
+    [3, 2, 1],
+];
 
 /// Returns the origin of node `number`, if the nodes from 1 have the addresses of these hosts.
 fn listed(number: u64, hosts: &[u64]) -> Origin {
@@ -274,4 +282,42 @@ async fn node_on_the_store_of_a_shrunk_cluster_stops() {
     let foreign = cluster.run(id, listed(id, &HOSTS)).await;
     let cause = until("its stop", async || foreign.stop_cause()).await;
     assert!(matches!(*cause, Error::OtherCluster { .. }), "{cause}");
+}
+
+/// Each host is tried alone, and then gets the common list. All three clusters kept serving.
+#[tokio::test]
+async fn at_most_one_of_three_clusters_of_one_keeps_serving() {
+    let mut cluster = Cluster::empty();
+    for host in HOSTS {
+        let node = cluster.run(host, Origin::Bootstrap(NodeId(host))).await;
+        retried("a proposal", || node.propose(host.to_string())).await;
+    }
+
+    for order in ORDERS {
+        cluster.shutdown().await;
+        for host in order {
+            cluster.run(host, listed(host, &HOSTS)).await;
+            until("at most one running node", async || {
+                let running = cluster
+                    .nodes
+                    .values()
+                    .filter(|node| node.stop_cause().is_none());
+                (running.count() <= 1).then_some(())
+            })
+            .await;
+        }
+        for cause in cluster.nodes.values().filter_map(TestNode::stop_cause) {
+            assert!(matches!(*cause, Error::OtherCluster { .. }), "{cause}");
+        }
+    }
+
+    // The remedy keeps one of the stores.
+    cluster.halt(2).await;
+    cluster.lose_volume(1).await;
+    cluster.lose_volume(3).await;
+    for (host, start) in HOSTS.map(|host| (host, cluster.begin(host, listed(host, &HOSTS)))) {
+        cluster.finish(host, start).await;
+    }
+    is_one_of_voters(&cluster.node(1), 3).await;
+    assert_eq!(cluster.agreed(1).await.concat(), b"2");
 }
