@@ -114,6 +114,12 @@ impl<S: LogStore, R> Replica<S, R> {
 
     /// Begins to compare its cluster with that of the hosts at these addresses, which may include this one.
     pub(crate) fn compare_with(&mut self, addresses: BTreeSet<String>) {
+        let mut listed = addresses.clone();
+        if !listed.is_empty() {
+            listed.extend(self.options.seeds.iter().cloned());
+        }
+        self.outbox.book.set_listed(listed);
+
         self.listed = ListedHosts::new(self.peer.core.incarnation(), addresses);
     }
 

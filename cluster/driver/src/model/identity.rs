@@ -40,6 +40,9 @@ pub struct Identity {
     pub removed_as_learner: bool,
     /// The [level](crate::NodeOptions::level) with which the log of an initial member begins.
     pub level: u32,
+    /// The ids and former addresses of members, to which this node sends nothing: its store may be a
+    /// copy, and the originals may still run there.
+    pub abandoned: Vec<NodeInfo>,
 }
 
 impl Identity {
@@ -63,7 +66,8 @@ message!(Identity {
     diverged: 9,
     successor: 10,
     removed_as_learner: 11,
-    level: 12
+    level: 12,
+    abandoned: 13
 });
 
 pub(crate) fn parse(record: Option<Vec<u8>>) -> Result<Option<Identity>> {

@@ -112,6 +112,9 @@ pub enum Response {
     Joined {
         id: NodeId,
         membership: Membership,
+        /// The leader's [abandoned addresses](crate::Identity::abandoned).
+        #[serde(deserialize_with = "super::membership::bounded")]
+        abandoned: Vec<NodeInfo>,
     },
 }
 

@@ -21,6 +21,10 @@ use crate::model::{NodeId, NodeInfo, NodeNumber};
 /// these hosts have one other cluster, or have removed it. A single host with another cluster stops
 /// only a node without peers, unless that host is a former member. A node that knows of its removal
 /// does not start.
+///
+/// A node with a new address whose list has none of the stored addresses may be a copy. It sends
+/// nothing to these addresses, so copies of all stores form a cluster of their own. Without a list,
+/// or with a stored address in it, the start is a move, and the node takes its original's place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Origin {

@@ -1,8 +1,9 @@
 //! The members of a group as one node knows them: where its packets go, and whose packets it accepts.
 
+mod copies;
 mod moving;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use raft::eraftpb::Message;
 
@@ -35,6 +36,8 @@ pub(crate) struct AddressBook {
     pub level: u32,
     /// This node; only the store's id before it has joined.
     pub identity: Identity,
+    /// Whether the book has changed the identity since it was last saved.
+    pub is_identity_unsaved: bool,
     /// Whether the last membership with this node, since its start, had its address.
     pub is_published: bool,
     /// The committed membership.
@@ -44,6 +47,8 @@ pub(crate) struct AddressBook {
     learned: HashMap<NodeId, NodeInfo>,
     /// Those of them that have not been reported again since the last [`age`](Self::age).
     unconfirmed: HashSet<NodeId>,
+    /// The listed addresses, and the stored ones that they have led to; empty without a list.
+    trusted: BTreeSet<String>,
     /// The levels that other members have reported.
     levels: HashMap<NodeId, u32>,
 }
@@ -66,31 +71,39 @@ impl AddressBook {
         self.membership.node(id).or_else(initial)
     }
 
-    /// Returns the node with this id and its latest known address.
+    /// Returns the node with this id and its latest known address, unless that is abandoned.
     pub(crate) fn node(&self, id: impl Into<NodeId>) -> Option<&NodeInfo> {
         let id = id.into();
-        match (self.membership.node(id), self.learned.get(&id)) {
+        let node = match (self.membership.node(id), self.learned.get(&id)) {
             (Some(known), Some(learned)) if learned.store_id != known.store_id => Some(known),
             (_, learned) => learned.or_else(|| self.member(id)),
-        }
+        };
+        node.filter(|node| !self.is_abandoned(id, &node.address))
     }
 
-    /// Returns the other members, with their latest known addresses.
-    pub(crate) fn others(&self) -> impl Iterator<Item = &NodeInfo> {
-        let mut members = &self.membership.nodes;
-        if members.is_empty() {
-            members = &self.identity.members;
+    /// Returns the stored descriptions of the members.
+    fn members(&self) -> &[NodeInfo] {
+        if self.membership.nodes.is_empty() {
+            return &self.identity.members;
         }
-        let others = members
+        &self.membership.nodes
+    }
+
+    fn other_members(&self) -> impl Iterator<Item = &NodeInfo> {
+        self.members()
             .iter()
-            .filter(|node| node.id != self.identity.node_id);
-        others.filter_map(|node| self.node(node.id))
+            .filter(|node| node.id != self.identity.node_id)
+    }
+
+    /// Returns the other members that have an address in use, with the latest known one.
+    pub(crate) fn others(&self) -> impl Iterator<Item = &NodeInfo> {
+        self.other_members().filter_map(|node| self.node(node.id))
     }
 
     /// Returns the highest level that all members support.
     pub(crate) fn common_level(&self) -> u32 {
         let level = |node: &NodeInfo| self.levels.get(&node.id).copied().unwrap_or(0);
-        self.others().map(level).fold(self.level, u32::min)
+        self.other_members().map(level).fold(self.level, u32::min)
     }
 
     pub(crate) fn membership(&self) -> &Membership {
@@ -101,10 +114,13 @@ impl AddressBook {
         self.follow_log(&membership);
         self.levels.retain(|id, _| membership.node(*id).is_some());
         self.membership = membership;
+        self.abandon_stored_addresses();
     }
 
     /// Remembers the level of a sender, and its address if the membership has another one, or none.
     pub(crate) fn learn(&mut self, packet: &Packet) {
+        self.trust(packet.from, &packet.from_address);
+
         let (id, known) = (packet.from, self.membership.node(packet.from));
         if self.membership.level < self.level && known.is_some() {
             self.levels.insert(id, packet.level);

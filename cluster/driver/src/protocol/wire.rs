@@ -7,7 +7,7 @@ use crate::model::{GroupId, NodeId};
 use crate::protocol::transport::Packet;
 
 /// The version of the protocol.
-const PROTOCOL: u8 = 33;
+const PROTOCOL: u8 = 34;
 /// The number of the variant with raft's messages in a body.
 const RAFT: u32 = 0;
 
@@ -167,6 +167,7 @@ mod tests {
             Response::Joined {
                 id: NodeId(id),
                 membership,
+                abandoned: vec![node.clone()],
             },
         ];
         let (leader, cause) = (Some(Box::new(node.clone())), "8".into());
@@ -331,6 +332,7 @@ mod tests {
                     Ok(Response::Joined {
                         id: NodeId(1),
                         membership,
+                        abandoned: Vec::new(),
                     }),
                 ),
             ] {

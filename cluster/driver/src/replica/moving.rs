@@ -75,8 +75,8 @@ fn publish_address<R>(
         log::info!("node {id} tells group {group} its new description, with the address {address}");
     } else if ticks == ELECTIONS_LOGGED * peer.core.election_ticks() {
         log::warn!(
-            "the new address of node {id} in group {group} is not stored yet; if the other members have moved \
-                 too, start the node with one of their new addresses as a seed (NodeOptions::seeds)"
+            "the new address of node {id} in group {group} is not stored yet; list the current \
+             addresses of the members, or pass one of them in NodeOptions::seeds"
         );
     }
     let mut own = node_at(NodeId(id), address.clone());

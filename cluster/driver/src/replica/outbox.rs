@@ -71,6 +71,9 @@ impl<R> Outbox<R> {
     }
 
     pub(super) fn take(&mut self) -> Vec<Action<R>> {
+        if std::mem::take(&mut self.book.is_identity_unsaved) {
+            self.save_identity();
+        }
         self.actions.append(&mut self.responses);
         std::mem::take(&mut self.actions)
     }

@@ -76,7 +76,12 @@ impl<R> Waiting<R> {
     pub(super) fn finish(self, outbox: &mut Outbox<R>, mut result: RequestResult) {
         if let (Some(id), Ok(response)) = (self.joined, &mut result) {
             let membership = outbox.book.membership().clone();
-            *response = Response::Joined { id, membership };
+            let abandoned = outbox.book.identity.abandoned.clone();
+            *response = Response::Joined {
+                id,
+                membership,
+                abandoned,
+            };
         }
         outbox.respond(self.caller, result);
     }

@@ -1,5 +1,6 @@
 //! Hosts that get the same configuration at every start.
 
+mod copies;
 mod random;
 
 use std::fs;

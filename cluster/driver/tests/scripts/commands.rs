@@ -215,7 +215,7 @@ impl Cluster {
         let address = self.node(via).address.clone();
         self.send(n, Envelope { address, packet });
         self.settle();
-        if let Some(Ok(Response::Joined { id, membership })) = self.join_results.pop() {
+        if let Some(Ok(Response::Joined { id, membership, .. })) = self.join_results.pop() {
             let mut identity = Identity::default();
             identity.node_id = id;
             identity.cluster_id = membership.cluster_id;

@@ -151,7 +151,7 @@ impl<S: SimStore> World<S> {
     /// Starts the replacement of a node under the id that the leader has assigned.
     pub(super) fn finish_replacement(&mut self, lost: u64, result: RequestResult) -> Step {
         match result {
-            Ok(Response::Joined { id, membership }) => {
+            Ok(Response::Joined { id, membership, .. }) => {
                 let Some(store) = self.group.joining.remove(&lost) else {
                     return Ok(());
                 };

@@ -174,7 +174,13 @@ pub(super) fn decide(facts: &Facts, inquiry: &Inquiry) -> Result<Step, StartErro
             _,
         ) => {
             check_id(*id, requested)?;
-            let more = facts.seeds.iter().cloned().chain(facts.listed());
+
+            // The record of a copied volume has the addresses of the originals.
+            let listed = facts.listed();
+            let lists_all_hosts = listed.len() > 1 && listed.contains(&facts.address);
+            let peers = if lists_all_hosts { &[] } else { &peers[..] };
+
+            let more = facts.seeds.iter().cloned().chain(listed);
             let more = more.filter(|seed| *seed != facts.address && !peers.contains(seed));
             Ok(Step::Join {
                 cluster_id: cluster_id.clone(),

@@ -58,11 +58,16 @@ impl Registration {
         for seed in seeds.iter().cycle().take_while(has_time) {
             let address = leader.take().unwrap_or_else(|| seed.clone());
             match self.ask(cluster_id, address, &node).await? {
-                Ok(Response::Joined { id, membership }) => {
+                Ok(Response::Joined {
+                    id,
+                    membership,
+                    abandoned,
+                }) => {
                     return Ok(Identity {
                         node_id: id,
                         cluster_id: membership.cluster_id,
                         members: membership.nodes,
+                        abandoned,
                         ..Identity::default()
                     });
                 }

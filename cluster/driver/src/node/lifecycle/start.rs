@@ -68,6 +68,10 @@ impl<S: LogStore, M: BatchMachine> Builder<S, M> {
                 Ok(Step::Force) => return this.blocking(Self::force_new_cluster).await,
                 Ok(Step::Restart { even_if_removed }) => {
                     this.place.listed = facts.listed();
+                    if matches!(facts.origin, Origin::Members(..)) {
+                        // A list of one also tells a copy from its original.
+                        this.place.listed.insert(facts.address);
+                    }
                     return this.blocking(move |this| this.open(even_if_removed)).await;
                 }
                 Ok(Step::Describe(id)) => {

@@ -24,6 +24,8 @@ impl AddressBook {
     /// Remembers a member's address that another one has reported, unless the member itself has. The member may
     /// have joined while this node was down, and may be the leader.
     pub(crate) fn learn_indirectly(&mut self, node: NodeInfo) {
+        self.trust(node.id, &node.address);
+
         let known = self.member(node.id).map(|known| &known.address);
         if known != Some(&node.address) && self.learned.len() < LEARNED_MAX {
             self.learned.entry(node.id).or_insert(node);
