@@ -181,6 +181,7 @@ impl<S: LogStore, R> Replica<S, R> {
                     .end_tracing(&mut self.requests, &mut self.outbox);
             }
         }
+        self.finish_changes();
         self.requests.pass(&mut self.outbox, progress.applied);
         self.requests.serve_reads(&self.peer.core, &mut self.outbox);
         self.peer
@@ -214,6 +215,7 @@ impl<S: LogStore, R> Replica<S, R> {
         // The application learns of a new leader before other nodes can report it.
         self.follow_leader();
         self.carry_out(output, now)?;
+        self.finish_changes();
         self.delays.watch_commit(&self.peer, now);
         // The last responses and messages leave first; the next drain returns the cause.
         self.is_due = self.lifecycle.try_end(&self.peer, self.requests.len());
@@ -319,6 +321,7 @@ impl<S: LogStore, R> Replica<S, R> {
         self.listed.ask(peer, outbox);
         moving::follow_addresses(peer, outbox, &mut self.forwarder, &self.options);
         self.lifecycle.stop_removed_learner(peer, outbox);
+        self.ask_for_notices();
         self.requests
             .expire(&mut self.outbox, self.peer.core.ticks());
         if self.options.level > self.peer.members.membership().level {

@@ -32,10 +32,12 @@ impl<M: BatchMachine> Node<M> {
             .await
     }
 
-    /// Changes the membership and returns once the change is applied.
+    /// Changes the membership and returns once the change is complete. The removed nodes can then
+    /// be stopped. After [`OutcomeUnknown`](RequestError::OutcomeUnknown), keep them running until a
+    /// remaining voter leads without them.
     ///
     /// Several changes form one joint change. Until it is complete, decisions need a majority of
-    /// both the old and the new voters. The cluster leaves the joint configuration by itself.
+    /// both the old and the new voters.
     ///
     /// A new voter counts for the quorum at once, although its log is empty. Prefer to add a
     /// learner, and promote it when it has caught up.

@@ -1,5 +1,7 @@
 //! The end of a replica: its removal from the group, and its shutdown.
 
+use std::collections::BTreeSet;
+
 use raft::eraftpb::ConfState;
 
 use super::outbox::Outbox;
@@ -11,6 +13,8 @@ use crate::model::{Error, Identity, LogStore, NodeInfo, RaftId, contains};
 pub(super) struct Lifecycle {
     /// Set on a removed node while it neither campaigns nor leads.
     pub is_quiet: bool,
+    /// The members that have told this node of its removal.
+    pub notified_by: BTreeSet<RaftId>,
     /// Whether the node had no vote in its last configuration as a member, or has had none yet.
     is_learner: bool,
     /// The cause of a shutdown, and the tick at which it ends even with requests in progress.
@@ -23,6 +27,7 @@ impl Lifecycle {
     pub(super) fn new(identity: &Identity, conf_state: &ConfState) -> Self {
         let mut lifecycle = Lifecycle {
             is_quiet: identity.removed,
+            notified_by: BTreeSet::new(),
             is_learner: identity.removed_as_learner || conf_state.get_voters().is_empty(),
             stopping: None,
             has_ended: false,

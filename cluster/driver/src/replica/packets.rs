@@ -95,7 +95,9 @@ impl<S: LogStore, R> Replica<S, R> {
                 self.lifecycle
                     .mark_removed(&mut self.peer, &mut self.outbox, successor);
                 self.lifecycle.is_quiet = true;
-                self.requests.expire(&mut self.outbox, u64::MAX);
+                self.lifecycle.notified_by.insert(from.0);
+                self.requests
+                    .expire_at_removal(&self.peer.core, &mut self.outbox);
             }
             // A repetition, or a packet that is handled earlier.
             Body::Shed(_) | Body::Recovery(_) | Body::Question(_) | Body::Answer(..) => {}

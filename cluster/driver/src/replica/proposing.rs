@@ -3,6 +3,9 @@
 //! A change of the voters is proposed only once a majority of the future voters has responded *after*
 //! its arrival. Earlier responses prove nothing about a node that has just stopped, and a new leader
 //! has none.
+//!
+//! A change succeeds when the remaining voters no longer need the others: one of them leads outside
+//! a joint configuration, or a majority of them has told the former leader of its removal.
 
 use std::time::Duration;
 
@@ -16,7 +19,7 @@ use crate::model::{
     CommandContext, ENTRY_OVERHEAD_BYTES, LogStore, MemberChange, MembershipError, NodeId,
     NodeInfo, Proposal, RaftId, Request, RequestError,
 };
-use crate::protocol::encoded_len;
+use crate::protocol::{Body, encoded_len};
 
 /// The limit for the output of a preprocessor, which must fit a packet.
 const PROCESSED_BYTES_MAX: usize = 5 << 20;
@@ -113,6 +116,33 @@ impl<S: LogStore, R> Replica<S, R> {
                 }
                 proposed => self.await_entry(proposed.map(Some), waiting),
             }
+        }
+    }
+
+    /// Responds to the applied changes if the removed nodes can be stopped.
+    pub(super) fn finish_changes(&mut self) {
+        if !self.requests.has(Wait::CHANGES) {
+            return;
+        }
+
+        let voters = self.peer.members.conf_state().get_voters();
+        let notices = voters
+            .iter()
+            .filter(|id| self.lifecycle.notified_by.contains(id));
+        if notices.count() >= raft::majority(voters.len())
+            || self.peer.members.is_settled(&self.peer.core)
+        {
+            while let Some((Wait::Change(index), waiting)) = self.requests.pop(Wait::CHANGES) {
+                waiting.finish_at(&mut self.outbox, index);
+            }
+        }
+    }
+
+    /// Asks for the notices that a removed leader waits for. A member that knows of the removal
+    /// responds to any packet with one.
+    pub(super) fn ask_for_notices(&mut self) {
+        if self.outbox.book.identity.removed && self.requests.has(Wait::CHANGES) {
+            self.outbox.send_to_members(&Body::Moved);
         }
     }
 

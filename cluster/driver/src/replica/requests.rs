@@ -6,7 +6,8 @@
 //! 2. It is dropped only if another entry is applied at its index, or one of a later term before it: terms
 //!    never decrease along the log. Its absence from this node's log proves nothing: a later leader may still
 //!    have it. Every other end has an unknown outcome.
-//! 3. A linearizable read is served once the machine has applied the index of its round.
+//! 3. A change of the members whose first entry is applied succeeds, or has an unknown outcome.
+//! 4. A linearizable read is served once the machine has applied the index of its round.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -36,6 +37,8 @@ pub(super) enum Wait {
     Leader(RaftId),
     /// The answers of the future voters to the roll call with this number, until this tick.
     Voters(u64, u64),
+    /// The completion of the change of the members that began with the entry at this index.
+    Change(u64),
 }
 
 pub(super) type Waits = RangeInclusive<Wait>;
@@ -44,6 +47,7 @@ impl Wait {
     pub(super) const DISK: Waits = Wait::Disk..=Wait::Disk;
     pub(super) const ENTRIES: Waits = Wait::Entry(0, 0)..=Wait::Entry(u64::MAX, u64::MAX);
     pub(super) const VOTERS: Waits = Wait::Voters(0, 0)..=Wait::Voters(u64::MAX, u64::MAX);
+    pub(super) const CHANGES: Waits = Wait::Change(0)..=Wait::Change(u64::MAX);
     pub(super) const MACHINE: Waits = Wait::Machine(0)..=Wait::Machine(u64::MAX);
     pub(super) const RESPONSES: Waits = Wait::Response(0)..=Wait::Response(u64::MAX);
 }
@@ -71,6 +75,10 @@ impl<R> Waiting<R> {
             forwarding: Forwarding::default(),
             _memory: None,
         }
+    }
+
+    fn is_change(&self) -> bool {
+        matches!(self.request.as_deref(), Some(Request::ChangeMembership(..)))
     }
 
     pub(super) fn finish(self, outbox: &mut Outbox<R>, mut result: RequestResult) {
@@ -233,8 +241,12 @@ impl<R> Requests<R> {
             None => Wait::Entry(index, term),
         };
         if let Some((_, waiting)) = self.pop(own..=own) {
-            let applied = |output| Response::Applied(Applied { index, output });
-            waiting.finish(outbox, entry.result.map(applied));
+            if waiting.is_change() && entry.result.is_ok() {
+                self.insert(Wait::Change(index), waiting);
+            } else {
+                let applied = |output| Response::Applied(Applied { index, output });
+                waiting.finish(outbox, entry.result.map(applied));
+            }
         }
         while let Some((_, other)) = self.pop(Wait::Entry(index, 0)..=Wait::Entry(index, u64::MAX))
         {
@@ -257,7 +269,9 @@ impl<R> Requests<R> {
     pub(super) fn expire(&mut self, outbox: &mut Outbox<R>, tick: u64) {
         for (wait, waiting) in self.extract(|_, waiting| waiting.until <= tick) {
             let error = match wait {
-                Wait::Entry(..) | Wait::Response(_) => RequestError::OutcomeUnknown,
+                Wait::Entry(..) | Wait::Response(_) | Wait::Change(_) => {
+                    RequestError::OutcomeUnknown
+                }
                 Wait::Leader(_) if tick == u64::MAX => RequestError::OutcomeUnknown,
                 Wait::Disk
                 | Wait::Round(_)
@@ -266,6 +280,21 @@ impl<R> Requests<R> {
                 | Wait::Voters(..) => RequestError::Dropped,
             };
             waiting.finish(outbox, Err(error));
+        }
+    }
+
+    /// Ends the requests of a removed node, except the changes: the removal may complete them.
+    pub(super) fn expire_at_removal(&mut self, core: &Core<impl LogStore>, outbox: &mut Outbox<R>) {
+        let changes = self.extract(|wait, waiting| match wait {
+            Wait::Change(_) => true,
+            // The notice can overtake the state machine.
+            Wait::Entry(index, _) => waiting.is_change() && index <= core.commit(),
+            _ => false,
+        });
+        self.expire(outbox, u64::MAX);
+
+        for (wait, waiting) in changes {
+            self.insert(wait, waiting);
         }
     }
 

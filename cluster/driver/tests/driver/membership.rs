@@ -415,3 +415,34 @@ async fn follower_refuses_change_with_too_many_parts() {
     let refused = cluster.follower().await.change_membership(changes).await;
     assert_eq!(refused, Err(MembershipError::TooLarge.into()));
 }
+
+/// The call returned within the joint configuration, which the last voter could not leave alone.
+#[tokio::test]
+async fn two_of_three_voters_can_stop_when_their_removal_has_succeeded() {
+    for keeps_leader in [true, false] {
+        let mut cluster = Cluster::of(&[1, 2, 3]).await;
+        cluster.propose("A").await;
+        // The end of the joint configuration takes longer than the stops.
+        cluster
+            .network
+            .set_faults(raft_rocks_cluster_testkit::Faults {
+                delay: crate::cluster::TICK,
+                ..Default::default()
+            });
+        let leader = cluster.leader().await;
+        let last = if keeps_leader {
+            leader.clone()
+        } else {
+            cluster.follower().await
+        };
+        let removed = [1, 2].map(|offset| (last.id().0 + offset - 1) % 3 + 1);
+
+        let changes = removed.map(|id| MemberChange::Remove(NodeId(id)));
+        retried("the removal", || leader.change_membership(changes.to_vec())).await;
+        for id in removed {
+            cluster.halt(id).await;
+        }
+
+        retried("a proposal", || last.propose("B")).await;
+    }
+}

@@ -74,6 +74,7 @@ scripts! {
         waiting_proposal_is_released_when_the_leadership_ends
     }
     membership {
+        change_that_removes_its_leader_waits_for_the_remaining_voters
         change_waits_for_a_late_voter
         change_without_a_live_majority_is_refused
         change_without_a_second_live_zone_is_refused

@@ -45,6 +45,15 @@ impl Members {
         &self.conf_state
     }
 
+    /// Returns whether the configuration is not joint, and one of its voters leads with the commit
+    /// of all earlier changes.
+    pub(crate) fn is_settled(&self, core: &Core<impl LogStore>) -> bool {
+        let voters = self.conf_state.get_voters();
+        self.conf_state.get_voters_outgoing().is_empty()
+            && core.leader().is_some_and(|leader| voters.contains(&leader))
+            && core.raw.raft.commit_to_current_term()
+    }
+
     /// Returns whether a node commits alone, also in a joint configuration.
     pub(super) fn is_sole_voter(&self, id: RaftId) -> bool {
         let outgoing = self.conf_state.get_voters_outgoing();
