@@ -375,7 +375,7 @@ pub(crate) const OPEN_FILES_MIN: usize = 20;
 pub(crate) const ROCKSDB_MEMTABLE_BYTES: usize = 64 << 20;
 
 /// The default for a store that has only logs, whose SST files RocksDB never merges.
-const LOG_MEMTABLE_BYTES: usize = 16 << 20;
+pub const LOG_MEMTABLE_BYTES: usize = 16 << 20;
 
 const SCRUB_BYTES_PER_SECOND: u64 = 1 << 20;
 const WRITE_QUEUE_BYTES_MIN: usize = 64 << 10;

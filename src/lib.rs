@@ -249,7 +249,7 @@ pub use storage::{Batch, RaftMachineStorage, RaftStore, SnapshotProducer, Snapsh
 /// can change in any release, and so can the hidden methods.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::config::{STATE_COLUMN_FAMILY, has_segments};
+    pub use crate::config::{LOG_MEMTABLE_BYTES, STATE_COLUMN_FAMILY, has_segments};
     pub use crate::error::{CorruptionKind, ForeignKind, Reason, RocksOp};
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub use crate::node::{

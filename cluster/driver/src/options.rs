@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_rocks::internal::LOG_MEMTABLE_BYTES;
 use raft_rocks::{CorruptionPolicy, SnapshotPayload, StoreOptions};
 use tokio::runtime::Handle;
 
@@ -217,8 +218,16 @@ impl NodeOptions {
 ///
 /// The store then [opens quickly](raft_rocks::VerifyOnOpen::Quick) and is scrubbed in the background. A node that knows
 /// of corruption keeps running, but hands over its leadership; set [`StoreOptions::on_corruption`] to learn of it.
+///
+/// List the column families of the application before this call, because the default size of the
+/// memtables depends on them.
 #[must_use]
 pub fn store_options(mut options: StoreOptions) -> StoreOptions {
+    // The driver's own family has a few keys, and is no reason for the larger default.
+    if options.column_families.is_empty() {
+        options.memtable_bytes.get_or_insert(LOG_MEMTABLE_BYTES);
+    }
+
     let family = DRIVER_FAMILY.to_owned();
     if !options.column_families.contains(&family) {
         options.column_families.push(family);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use parking_lot::Mutex;
+use raft_rocks::internal::LOG_MEMTABLE_BYTES;
 use raft_rocks_driver::Host;
 use raft_rocks_driver::recovery::{RecoveryError, RecoveryOptions, Store, supervise_until};
 
@@ -115,6 +116,11 @@ fn recovery_options(settings: &Settings) -> RecoveryOptions {
     store.compress_bytes_min = Some(config.compress_bytes_min).filter(|min| *min > 0);
     store.scrub_bytes_per_second = Some(config.scrub_kib.saturating_mul(1 << 10));
     store.column_families = vec![FAMILY.to_owned()];
+    if config.backend != Backend::Rocksdb {
+        // The family stays empty.
+        store.memtable_bytes.get_or_insert(LOG_MEMTABLE_BYTES);
+    }
+
     let mut options = RecoveryOptions::default();
     options.store = store;
     options.is_enabled = config.on_corruption == OnCorruption::Heal;

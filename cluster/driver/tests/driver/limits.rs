@@ -188,3 +188,16 @@ async fn failed_snapshots_are_reported_and_do_not_delay_compactions() {
     })
     .await;
 }
+
+/// The driver's own column family selected the large memtables.
+#[test]
+fn only_families_of_the_application_enlarge_the_reserve() {
+    for (families, mib) in [(vec![], 34), (vec!["rows"], 136)] {
+        let dir = tempfile::tempdir().unwrap();
+        let options = raft_rocks::StoreOptions::default().with_column_families(families);
+        let store =
+            raft_rocks::RaftStore::create(dir.path(), raft_rocks_driver::store_options(options))
+                .unwrap();
+        assert_eq!(store.disk_usage().unwrap().reserve_bytes, mib << 20);
+    }
+}
