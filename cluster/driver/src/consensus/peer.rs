@@ -124,6 +124,13 @@ impl<S: LogStore> Peer<S> {
         }
     }
 
+    /// Records whether this node's disk is full. Runs before each tick.
+    pub(crate) fn record_space(&mut self, is_full: bool) {
+        let lacks_snapshot_space = self.compaction.lacks_space(&self.core);
+        let lacks_majority = self.followers.lack_space(&self.core, lacks_snapshot_space);
+        self.space.tick(&self.core, is_full, lacks_majority);
+    }
+
     /// Hands over to a better leader, or works around corruption. Runs once in an election timeout.
     fn end_round(&mut self, is_corrupt: bool) {
         let (core, followers) = (&mut self.core, &self.followers);

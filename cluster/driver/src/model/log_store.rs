@@ -77,6 +77,11 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Returns whether the disk has space for entries of this size, without waiting.
     fn has_space(&self, write: BulkWrite, bytes: u64) -> bool;
 
+    /// Returns whether the disk has space for a snapshot of a machine whose data is in this store.
+    fn has_space_for_snapshot(&self) -> bool {
+        self.has_space(BulkWrite::Snapshot, 0)
+    }
+
     /// Returns whether the log should be compacted now, because a snapshot might not fit later.
     /// `new_bytes` is the size of the entries since the last checkpoint. By default never.
     fn may_outgrow_disk(&self, _new_bytes: u64) -> bool {
@@ -207,6 +212,12 @@ impl LogStore for RaftMachineStorage {
         // A failed store stops the node at the write.
         let checked = self.store().check_space(write, bytes);
         !checked.is_err_and(|e| e.kind() == ErrorKind::StorageFull)
+    }
+
+    fn has_space_for_snapshot(&self) -> bool {
+        // The store does not know the share of each group, so this errs towards keeping entries.
+        let usage = self.store().disk_usage();
+        usage.is_ok_and(|usage| self.has_space(BulkWrite::Snapshot, usage.application_bytes))
     }
 
     fn may_outgrow_disk(&self, new_bytes: u64) -> bool {

@@ -69,7 +69,7 @@ impl Admission {
             .max(options.command_bytes_max as u64);
         let has_space = |bytes| peer.core.store().has_space(BulkWrite::Proposal, bytes);
         let is_full = self.memory.disk.is_full(now, bytes, has_space);
-        peer.space.tick(&peer.core, &peer.followers, is_full);
+        peer.record_space(is_full);
         self.lacks_space = peer.space.blocks_proposals();
     }
 

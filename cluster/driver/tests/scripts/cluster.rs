@@ -17,7 +17,7 @@ use raft_rocks_driver::core::{
     Action, Body, Envelope, Input, LogStore, MemoryLimits, Refusal, RequestResult, Response,
     SnapshotOutcome, save_identity,
 };
-use raft_rocks_driver::{Error, HostOptions, NodeOptions, Packet, RequestError};
+use raft_rocks_driver::{DataLocation, Error, HostOptions, NodeOptions, Packet, RequestError};
 
 use crate::describe;
 use crate::node::{Mail, Node, Process};
@@ -55,6 +55,7 @@ pub struct Cluster {
     /// The options of the nodes that start next.
     pub host: HostOptions,
     pub options: NodeOptions,
+    pub location: DataLocation,
     pub now: Duration,
     pub stalled: BTreeSet<(u64, Part)>,
     /// The nodes that reach only each other.
@@ -87,6 +88,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             host,
             options: NodeOptions::default(),
+            location: DataLocation::Memory,
             now: Duration::ZERO,
             stalled: BTreeSet::new(),
             minority: BTreeSet::new(),
@@ -132,7 +134,7 @@ impl Cluster {
         let node = self.nodes.get_mut(&n).expect("a known node");
         let shared = self.shared_hosts.get(&n).cloned();
         let memory = shared.unwrap_or_else(|| MemoryLimits::new(&self.host));
-        match node.start(self.starts, (memory, &self.options)) {
+        match node.start(self.starts, memory, &self.options, self.location) {
             Ok(()) => self.turn(n, []),
             Err(error) => self.print(n, format!("does not start: {error:?}")),
         }
@@ -194,7 +196,14 @@ impl Cluster {
                     self.node(n).store.compact(to).unwrap();
                     self.print(n, format!("compacts its log to {to}"));
                 }
-                Action::DiscardSnapshot(_) => panic!("a machine in memory needs its snapshot"),
+                Action::DiscardSnapshot(index) => {
+                    assert_eq!(
+                        self.location,
+                        DataLocation::Store,
+                        "the machine needs its snapshot"
+                    );
+                    self.node(n).store.discard_snapshot(index).unwrap();
+                }
                 Action::SaveIdentity(identity) => {
                     save_identity(&self.node(n).store, &identity).unwrap();
                     let (removed, lost) = (identity.removed, identity.lost.unwrap_or(0));

@@ -9,7 +9,7 @@ use raft_rocks_driver::core::{
     Body, Envelope, Input, Proposal, Request, RequestKey, Response, load_identity, save_identity,
 };
 use raft_rocks_driver::{
-    Consistency, Identity, MemberChange, NodeId, NodeInfo, Packet, RequestError,
+    Consistency, DataLocation, Identity, MemberChange, NodeId, NodeInfo, Packet, RequestError,
 };
 
 use crate::cluster::{Cluster, Part};
@@ -138,6 +138,7 @@ impl Cluster {
             "kept_entries" => options.log.kept_entries = value.parse()?,
             "lease_ms" => options.peer.lease = Some(Duration::from_millis(value.parse()?)),
             "level" => options.level = value.parse()?,
+            "location" if value == "store" => self.location = DataLocation::Store,
             "received_bytes_max" => host.received_bytes_max = value.parse()?,
             "request_bytes_max" => host.request_bytes_max = value.parse()?,
             "request_ticks" => options.peer.request_ticks = value.parse()?,

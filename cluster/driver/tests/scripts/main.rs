@@ -146,8 +146,10 @@ scripts! {
         snapshot_that_was_not_synced_is_sent_again
     }
     space {
+        follower_that_waits_for_a_snapshot_does_not_replace_a_full_one
         full_disks_refuse_commands_but_elect_and_read
         full_leader_keeps_entries_for_a_follower_for_one_timeout
+        full_leader_keeps_entries_unless_a_snapshot_fits
         leader_refuses_commands_unless_a_majority_has_space
         leader_with_a_full_disk_hands_over
         proposal_waits_for_the_compaction_of_a_full_disk

@@ -6,35 +6,44 @@ use std::sync::{Arc, mpsc};
 
 use raft::Storage;
 use raft::eraftpb::{ConfState, Message};
-use raft_rocks::node::{Context, MachineResult, StateMachine};
 use raft_rocks_cluster_testkit::MemoryLog;
 use raft_rocks_driver::core::{
     Action, Applier, Envelope, LogStore, MemoryLimits, Replica, ReplicaConfig, load_identity,
 };
-use raft_rocks_driver::{Error, GroupId, Leadership, Membership, NodeOptions, Packet};
+use raft_rocks_driver::{
+    BatchMachine, Command, DataLocation, Error, GroupId, Leadership, Membership, NodeOptions,
+    Packet, SnapshotSource, Writes,
+};
 
 /// The applied commands, without their padding.
-#[derive(Default)]
-pub struct Commands(pub Vec<String>);
+///
+/// The machine only claims its location, so one in the store survives no restart.
+pub struct Commands(pub Vec<String>, DataLocation);
 
-impl StateMachine for Commands {
-    type Output = String;
-
-    fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<String> {
-        let command = String::from_utf8_lossy(command).trim_end().to_owned();
-        let output = command.to_uppercase();
-        self.0.push(command);
-        Ok(output)
+impl BatchMachine for Commands {
+    fn apply_batch(&mut self, batch: &[Command<'_>], _: &mut Writes) -> io::Result<Vec<Vec<u8>>> {
+        let mut outputs = Vec::new();
+        for command in batch {
+            let command = String::from_utf8_lossy(command.data).trim_end().to_owned();
+            outputs.push(command.to_uppercase().into_bytes());
+            self.0.push(command);
+        }
+        Ok(outputs)
     }
 
-    fn snapshot(&self, out: &mut dyn io::Write, _: &Context) -> MachineResult<()> {
-        Ok(write!(out, "{}", self.0.join(" "))?)
+    fn snapshot_source(&self, _index: u64) -> io::Result<SnapshotSource> {
+        let text = self.0.join(" ");
+        Ok(Box::new(move |out| write!(out, "{text}")))
     }
 
-    fn restore(&mut self, snapshot: &mut dyn io::Read, _: &mut Context) -> MachineResult<()> {
-        let text = io::read_to_string(snapshot)?;
+    fn restore_from(&mut self, _index: u64, source: &mut dyn io::Read) -> io::Result<()> {
+        let text = io::read_to_string(source)?;
         self.0 = text.split_whitespace().map(str::to_owned).collect();
         Ok(())
+    }
+
+    fn location(&self) -> DataLocation {
+        self.1
     }
 }
 
@@ -82,10 +91,12 @@ impl Node {
     pub fn start(
         &mut self,
         incarnation: u64,
-        (memory, options): (MemoryLimits, &NodeOptions),
+        memory: MemoryLimits,
+        options: &NodeOptions,
+        location: DataLocation,
     ) -> Result<(), Error> {
         let identity = load_identity(&self.store)?.expect("an identity");
-        let mut applier = Applier::open(self.store.clone(), Commands::default())?;
+        let mut applier = Applier::open(self.store.clone(), Commands(Vec::new(), location))?;
         if identity.is_initial_member && self.store.last_index()? == 0 {
             let voters: Vec<u64> = identity.members.iter().map(|node| node.id.0).collect();
             let mut membership =

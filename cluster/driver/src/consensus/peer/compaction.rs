@@ -113,13 +113,22 @@ impl Compaction {
     /// The empty entries of later elections stay. They take no space, and a member that has missed
     /// one would otherwise need a snapshot, which may not fit.
     pub(super) fn make_space(&mut self, core: &Core<impl LogStore>, spares_followers: bool) {
+        let keeps_entries = core.is_leader() && core.first_index() <= self.last_data;
+        let drops_them = keeps_entries && !spares_followers && self.can_provide_snapshot(core);
+
         let checkpoint = &mut self.checkpoint;
         checkpoint.index = checkpoint.index.max(core.applied.min(self.last_data));
         (checkpoint.needs_snapshot, checkpoint.limits.kept_entries) = (self.needs_snapshots, 0);
-        if !spares_followers {
+        if drops_them {
             checkpoint.first_kept = checkpoint.index + 1;
         }
         self.is_due = true;
+    }
+
+    /// Returns whether a follower can get a snapshot in place of deleted entries. Only a machine in
+    /// the store lets the log be compacted without one.
+    fn can_provide_snapshot(&self, core: &Core<impl LogStore>) -> bool {
+        self.needs_snapshots || core.store().has_space_for_snapshot()
     }
 
     /// Deletes the snapshot of a machine that has its state in the store, unless a follower needs it.
@@ -180,6 +189,11 @@ impl Compaction {
             self.sent.remove(&id);
         }
         core.raw.report_snapshot(id, status);
+    }
+
+    /// Returns whether the last snapshot has failed, and the next one would not fit.
+    pub(super) fn lacks_space(&self, core: &Core<impl LogStore>) -> bool {
+        self.making.failures > 0 && !self.can_provide_snapshot(core)
     }
 
     /// Returns the most failures in a row to make a snapshot, or to send one to a live member.

@@ -174,17 +174,27 @@ impl Followers {
     }
 
     /// Returns whether full disks leave this leader without a majority that can store new entries.
-    pub(super) fn lack_space(&self, core: &Core<impl LogStore>) -> bool {
+    /// A follower that waits for a snapshot cannot store any, whatever its own disk.
+    pub(super) fn lack_space(
+        &self,
+        core: &Core<impl LogStore>,
+        lacks_snapshot_space: bool,
+    ) -> bool {
         let progress = core.raw.raft.prs();
         let live = || {
             progress
                 .iter()
-                .map(|(id, _)| *id)
-                .filter(|id| self.is_recent_active(core, *id))
+                .filter(|(id, _)| self.is_recent_active(core, **id))
         };
-        core.is_leader()
-            && live().any(|id| self.is_disk_full(id))
-            && !progress.has_quorum(&live().filter(|id| !self.is_disk_full(*id)).collect())
+        let has_full_disk = || lacks_snapshot_space || live().any(|(id, _)| self.is_disk_full(*id));
+        if !core.is_leader() || !has_full_disk() {
+            return false;
+        }
+
+        let storing = live().filter(|(id, follower)| {
+            !self.is_disk_full(**id) && follower.next_idx >= core.first_index()
+        });
+        !progress.has_quorum(&storing.map(|(id, _)| *id).collect())
     }
 
     /// Returns whether a follower's machine has a state, and lacks at most so many entries.

@@ -6,14 +6,13 @@
 //! | election timeouts | step |
 //! |---|---|
 //! | 0 | Proposals wait. The node deletes the applied entries and the spare snapshot that no live follower needs. |
-//! | 1 | It also deletes the entries of slow followers, which get a snapshot later. |
+//! | 1 | It also deletes the entries of slow followers, if a snapshot for them fits. |
 //! | 2 | Proposals fail, the status shows the full disk, and a leader hands over if it can. |
 //!
 //! Votes, heartbeats, reads and changes of the members continue throughout. Only the first step is
 //! usual, so a small disk delays commands now and then, but refuses none.
 
 use super::core::Core;
-use super::followers::Followers;
 use crate::model::LogStore;
 
 /// Election timeouts for which proposals wait for space.
@@ -30,14 +29,9 @@ pub(crate) struct Space {
 
 impl Space {
     /// Records the measurement of one tick.
-    pub(crate) fn tick(
-        &mut self,
-        core: &Core<impl LogStore>,
-        followers: &Followers,
-        is_full: bool,
-    ) {
+    pub(super) fn tick(&mut self, core: &Core<impl LogStore>, is_full: bool, lacks_majority: bool) {
         let was_reported = self.stays_full(core);
-        let is_blocked = is_full || followers.lack_space(core);
+        let is_blocked = is_full || lacks_majority;
         self.full_ticks = if is_full { self.full_ticks + 1 } else { 0 };
         self.blocked_ticks = if is_blocked {
             self.blocked_ticks + 1
