@@ -115,6 +115,9 @@ fn recovery_options(settings: &Settings) -> RecoveryOptions {
     store.wal_dir.clone_from(&config.wal_dir);
     store.compress_bytes_min = Some(config.compress_bytes_min).filter(|min| *min > 0);
     store.scrub_bytes_per_second = Some(config.scrub_kib.saturating_mul(1 << 10));
+    if let Some(mib) = config.reserve_mib {
+        store.reserve_bytes = Some(mib << 20);
+    }
     store.column_families = vec![FAMILY.to_owned()];
     if config.backend != Backend::Rocksdb {
         // The family stays empty.

@@ -14,7 +14,7 @@ use raft_storage_conformance::linearizability;
 use redis::AsyncCommands;
 use tokio::task::{JoinSet, LocalSet};
 
-use crate::disk::Disk;
+use crate::disk::{Disk, FileSystem};
 use crate::{MIB, VALUE_BYTES, leave_free, noise, three_disks};
 
 /// The fixed part of `docs/guide/sizing.md`, and 256 MiB.
@@ -206,4 +206,101 @@ fn server_deletes_its_spare_snapshot_and_restarts_without_it() {
     let server = Server::start_at(&mut again, &server.dir, &server.clients, &server.peers);
     server.until_reply("GET first", "$1\r\n1\r\n");
     assert!(!server.log().contains("corrupt"));
+}
+
+fn restart_all(servers: &mut [Server], flags: &[&str]) {
+    for server in servers {
+        server.kill();
+        let mut again = command(env!("CARGO_BIN_EXE_raft-rocks-nemesis"), None);
+        again.args(["server", "--"]).args(flags);
+        *server = Server::start_at(&mut again, &server.dir, &server.clients, &server.peers);
+        until_blocking("its start", || server.ask("PING"));
+    }
+}
+
+fn set_large_value(server: &Server, key: u64) -> String {
+    let mut rng = fastrand::Rng::with_seed(key);
+    let value: String = (0..4 * VALUE_BYTES).map(|_| rng.alphanumeric()).collect();
+    server.ask(&format!("SET {key} {value}")).unwrap()
+}
+
+/// Sets distinct keys until no node has space for a deletion. Returns their number.
+fn fill_with_keys(servers: &[Server]) -> u64 {
+    let is_full = |server: &Server| {
+        let log = server.log();
+        log.rfind("the disk is too full") > log.rfind("the disk has space")
+    };
+    let refusal = format!("-ERR {}\r\n", RequestError::StorageFull);
+    let mut keys = 0;
+    while until_blocking("a write, or full disks", || {
+        let reply = set_large_value(&servers[0], keys);
+        if reply == "+OK\r\n" {
+            return Some(true);
+        }
+        (reply == refusal && servers.iter().filter(|server| is_full(server)).count() >= 2)
+            .then_some(false)
+    }) {
+        keys += 1;
+    }
+    keys
+}
+
+/// Follows the steps of "Full disks" in docs/reference/operations.md on ext4.
+fn check_way_out(delete: impl Fn(&Server, u64)) {
+    let mib = var("RAFT_ROCKS_DISK_MIB").unwrap_or(448);
+    let disks: Result<Vec<_>, _> = (0..3)
+        .map(|_| Disk::new(FileSystem::Ext4, mib * MIB))
+        .collect();
+    let disks = match disks {
+        Ok(disks) => disks,
+        Err(error) => {
+            return raft_rocks_testkit::environment::skip("a small disk needs root", error);
+        }
+    };
+    let mut servers: Vec<_> = start(&disks)
+        .into_iter()
+        .map(|(server, _)| server)
+        .collect();
+    let keys = fill_with_keys(&servers);
+    eprintln!(
+        "{} MiB of values fill {mib} MiB",
+        keys * 4 * VALUE_BYTES / MIB
+    );
+    let has_reserve = |disk: &Disk| disk.store().join("store/reserve").exists();
+
+    restart_all(&mut servers, &["--reserve-mib", "0"]);
+    assert!(!disks.iter().any(has_reserve));
+    delete(&servers[0], keys);
+    // Each write also removes some rows of a flushed database.
+    for (round, server) in servers.iter().cycle().take(30).enumerate() {
+        server.until_reply(&format!("SET round {round}"), "+OK\r\n");
+        server.until_reply("EXISTS round", ":1\r\n");
+    }
+    restart_all(&mut servers, &[]);
+
+    until_blocking("the reserves", || {
+        disks.iter().all(has_reserve).then_some(())
+    });
+    for key in keys..keys + keys / 4 {
+        until_blocking("a write", || {
+            (set_large_value(&servers[0], key) == "+OK\r\n").then_some(())
+        });
+    }
+    for server in &servers {
+        server.until_reply(&format!("EXISTS {} {keys}", keys - 1), ":1\r\n");
+    }
+}
+
+#[test]
+fn deletion_of_most_keys_frees_full_disks() {
+    check_way_out(|server, keys| {
+        for key in keys / 10..keys {
+            server.until_reply(&format!("DEL {key}"), ":0\r\n");
+        }
+    });
+}
+
+#[test]
+fn deletion_of_all_keys_frees_full_disks() {
+    check_way_out(|server, _| server.until_reply("FLUSHALL", "+OK\r\n"));
 }

@@ -216,6 +216,9 @@ pub struct Config {
     /// Length of a log entry in bytes from which it is compressed; 0: never
     #[arg(long, value_name = "BYTES", default_value_t = 0)]
     pub compress_bytes_min: usize,
+    /// Mebibytes of disk space set aside for a start on a full disk; 0 frees them, so that keys can be deleted [default: 136, or 34 for data in memory]
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(..=1 << 20))]
+    pub reserve_mib: Option<u64>,
     /// Log entries between two compactions of the log [default: 10000, or more for a large state in memory]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub snapshot_entries: Option<u64>,
