@@ -9,6 +9,7 @@ pub(crate) mod load;
 pub(crate) mod log_store;
 pub(crate) mod membership;
 mod protobuf;
+mod report;
 pub(crate) mod request;
 pub(crate) mod retention;
 pub(crate) mod sessions;
@@ -28,6 +29,7 @@ pub(crate) use self::membership::{
     ADDRESS_BYTES_MAX, CHANGES_MAX, CONTEXT_BYTES_MAX, ChangeContext, MemberChange, Membership,
     MembershipError, NodeInfo, Roles, bounded, contains, decode_change, encode_changes, roles,
 };
+pub(crate) use self::report::NodeReport;
 pub(crate) use self::request::{
     Applied, Proposal, Request, RequestError, RequestKey, RequestResult, Response, Session,
 };

@@ -223,6 +223,7 @@ impl<S: LogStore, R> Replica<S, R> {
     }
 
     fn drain_peer(&mut self) -> Result<peer::Output> {
+        self.outbox.book.report = self.peer.report();
         let acknowledge = |number, messages| -> OnDurable {
             let envelopes = self.outbox.book.envelopes(messages).collect();
             let on_persisted = Arc::clone(&self.on_persisted);

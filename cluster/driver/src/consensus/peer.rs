@@ -40,7 +40,7 @@ use self::reads::Reads;
 use self::replication::Replication;
 use self::space::Space;
 use self::stall::Stall;
-use crate::model::{Error, LogStore, Membership, RaftId, Result};
+use crate::model::{Error, LogStore, Membership, NodeReport, RaftId, Result};
 
 /// One node of one group. An error of its output stops the node.
 ///
@@ -151,6 +151,18 @@ impl<S: LogStore> Peer<S> {
             None => self
                 .compaction
                 .lead_despite_corruption(core, followers, is_corrupt),
+        }
+    }
+
+    /// Returns the state that this node reports to its leader.
+    pub(crate) fn report(&self) -> NodeReport {
+        let core = &self.core;
+        let is_restoring = core.applied + 1 < core.first_index();
+        NodeReport {
+            applied: if is_restoring { 0 } else { core.applied },
+            host_leaders: core.host.leaders,
+            is_disk_full: self.space.is_full(),
+            is_disk_stalled: self.persistence.is_host_stalled(core),
         }
     }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use raft::eraftpb::Message;
 
 use super::transport::{Body, Envelope, Packet, bytes_of};
-use crate::model::{GroupId, Identity, Membership, NodeId, NodeInfo, Request};
+use crate::model::{GroupId, Identity, Membership, NodeId, NodeInfo, NodeReport, Request};
 
 /// Messages in one packet.
 const PACKET_MESSAGES: usize = 1024;
@@ -34,6 +34,8 @@ pub(crate) struct AddressBook {
     pub address: String,
     /// The level that this node supports.
     pub level: u32,
+    /// The state of this node at the start of its turn.
+    pub report: NodeReport,
     /// This node; only the store's id before it has joined.
     pub identity: Identity,
     /// Whether the book has changed the identity since it was last saved.
@@ -150,6 +152,7 @@ impl AddressBook {
             level: self.level,
             to: to.id,
             to_store: to.store_id.clone(),
+            report: self.report,
             body,
         };
         let address = to.address.clone();

@@ -13,7 +13,7 @@ use serde_bytes::{ByteBuf, Bytes};
 use super::inquiry::{Answer, Question};
 use crate::apply::DigestReport;
 use crate::model::{
-    GroupId, NodeId, NodeInfo, NodeNumber, Request, RequestKey, RequestResult, bounded,
+    GroupId, NodeId, NodeInfo, NodeNumber, NodeReport, Request, RequestKey, RequestResult, bounded,
     bytes_of_entries,
 };
 
@@ -39,6 +39,7 @@ pub struct Packet {
     pub to: NodeId,
     /// The id of the receiver's store, empty if the sender does not know it.
     pub(crate) to_store: Vec<u8>,
+    pub(crate) report: NodeReport,
     pub(crate) body: Body,
 }
 
@@ -140,6 +141,7 @@ impl Packet {
             level,
             to: NodeId(0),
             to_store: Vec::new(),
+            report: NodeReport::default(),
             body: Body::Request(RequestKey::default(), Request::Join(node)),
         }
     }

@@ -3,11 +3,11 @@
 //!
 //! [postcard]: https://postcard.jamesmunns.com/wire-format
 
-use crate::model::{GroupId, NodeId};
+use crate::model::{GroupId, NodeId, NodeReport};
 use crate::protocol::transport::Packet;
 
 /// The version of the protocol.
-const PROTOCOL: u8 = 34;
+const PROTOCOL: u8 = 35;
 /// The number of the variant with raft's messages in a body.
 const RAFT: u32 = 0;
 
@@ -21,6 +21,7 @@ type Header<'a> = (
     u32,
     NodeId,
     &'a [u8],
+    NodeReport,
 );
 
 /// The reason why a packet cannot be encoded or decoded.
@@ -113,6 +114,12 @@ mod tests {
             level: 1,
             to: NodeId(2),
             to_store: vec![2; 16],
+            report: NodeReport {
+                applied: 9,
+                host_leaders: 8,
+                is_disk_full: true,
+                is_disk_stalled: false,
+            },
             body,
         }
     }

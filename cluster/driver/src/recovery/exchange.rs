@@ -138,6 +138,7 @@ impl Exchange {
             level: 0,
             to: NodeId(0),
             to_store: Vec::new(),
+            report: Default::default(),
             body,
         };
         let address = address.into();

@@ -56,6 +56,9 @@ impl<S: LogStore, R> Replica<S, R> {
                     // The candidate still counts this removed node, and cannot win if its log is shorter.
                     self.lifecycle.is_quiet &=
                         message.get_msg_type() != MessageType::MsgRequestPreVote;
+                    self.peer
+                        .followers
+                        .record_report(&self.peer.core, &message, packet.report);
                     self.admission.step(&mut self.peer, message);
                 }
             }

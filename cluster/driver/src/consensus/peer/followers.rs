@@ -1,8 +1,6 @@
 //! A leader's knowledge of its followers beyond their logs, and the choice of its successor.
 //!
-//! Followers report their state in fields that raft-rs ignores in these responses. `reject_hint` has
-//! the applied index plus one, or [`STALLED`]. `log_term` has the number of leaders on the follower's
-//! host, and `commit_term` is 1 if its disk is full.
+//! Each packet has a [`NodeReport`] with the state of its sender.
 //!
 //! Invariants:
 //! 1. A report has no effect on a vote or a commit.
@@ -15,10 +13,8 @@ use std::collections::HashMap;
 use raft::eraftpb::{Message, MessageType};
 
 use super::core::Core;
-use crate::model::{LogStore, RaftId};
+use crate::model::{LogStore, NodeReport, RaftId};
 
-/// The report of a node whose host has a hanging disk.
-const STALLED: u64 = u64::MAX;
 /// Election timeouts without a message after which a node counts as lost, if another one claims to
 /// replace it.
 const SILENT_ELECTIONS: u64 = 2;
@@ -28,24 +24,6 @@ fn is_response(message: &Message) -> bool {
         message.get_msg_type(),
         MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse
     )
-}
-
-/// Adds the state of this node to its responses.
-pub(super) fn add_reports(
-    core: &Core<impl LogStore>,
-    is_stalled: bool,
-    is_full: bool,
-    messages: &mut [Message],
-) {
-    for message in messages {
-        if is_response(message) && !message.reject {
-            let is_restoring = core.applied + 1 < core.first_index();
-            let applied = if is_restoring { 0 } else { core.applied };
-            message.reject_hint = if is_stalled { STALLED } else { applied + 1 };
-            message.log_term = core.host.leaders;
-            message.commit_term = is_full.into();
-        }
-    }
 }
 
 /// The last response of a follower.
@@ -128,23 +106,29 @@ impl Followers {
     /// Records a message for this leader.
     pub(super) fn record(&mut self, core: &Core<impl LogStore>, message: &Message) {
         self.heard.insert(message.from, core.ticks());
-        if !is_response(message) {
+        if is_response(message) {
+            self.followers.entry(message.from).or_default().responded_at = core.ticks();
+        }
+    }
+
+    /// Records the report in the packet of a message, before raft handles that message.
+    pub(crate) fn record_report(
+        &mut self,
+        core: &Core<impl LogStore>,
+        message: &Message,
+        report: NodeReport,
+    ) {
+        if !core.is_leader() || !is_response(message) || message.reject {
             return;
         }
+
         let follower = self.followers.entry(message.from).or_default();
-        follower.responded_at = core.ticks();
-        if message.reject {
-            return;
-        }
         let [expected, _] = self.applied_at_heartbeats;
-        follower.host_leaders = message.log_term;
-        follower.is_disk_full = message.commit_term != 0;
-        follower.lag = match message.reject_hint {
-            _ if follower.is_disk_full => None,
-            0 | 1 | STALLED => None,
-            next => Some(expected.saturating_sub(next - 1)),
-        };
-        if message.reject_hint != STALLED {
+        follower.host_leaders = report.host_leaders;
+        follower.is_disk_full = report.is_disk_full;
+        let can_serve = report.applied > 0 && !report.is_disk_full && !report.is_disk_stalled;
+        follower.lag = can_serve.then(|| expected.saturating_sub(report.applied));
+        if !report.is_disk_stalled {
             follower.roll_call = self.roll_call;
         }
     }

@@ -30,7 +30,6 @@ use raft::Ready;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType, SnapshotMetadata};
 
 use super::Peer;
-use super::followers::add_reports;
 use super::members::Members;
 use super::output::{Acknowledge, Committed, Output};
 use crate::model::{Error, LogStore, Result, bytes_of_entries, decode_change, snapshot_data};
@@ -91,8 +90,6 @@ impl<S: LogStore> Peer<S> {
         let mut ready = self.core.raw.ready();
         let mut messages = ready.take_messages();
         let mut held = ready.take_persisted_messages();
-        let is_stalled = self.persistence.is_host_stalled(&self.core);
-        add_reports(&self.core, is_stalled, self.space.is_full(), &mut held);
         if self.core.raw.raft.term > self.persistence.durable_term() {
             held.append(&mut messages);
         }
