@@ -229,7 +229,9 @@ impl<S: LogStore> Peer<S> {
             if message.get_msg_type() == MessageType::MsgHeartbeatResponse
                 && self.followers.is_disk_full(message.from)
             {
-                return replication::step_without_resending(&mut self.core, message);
+                return self
+                    .replication
+                    .step_without_resending(&mut self.core, message);
             }
             // raft refuses stale messages and those of strangers.
             let _ = self.core.raw.step(message);

@@ -20,6 +20,9 @@ impl<M: BatchMachine> Node<M> {
     }
 
     /// Makes a learner a voter, by [`change_membership`](Node::change_membership).
+    ///
+    /// The call fails with [`RequestError::Busy`] unless the learner
+    /// [catches up](crate::PeerOptions::promote_lag_max) within two election timeouts.
     pub async fn promote(&self, id: impl Into<NodeId>) -> Result<(), RequestError> {
         self.change_membership(vec![MemberChange::Promote(id.into())])
             .await

@@ -109,11 +109,10 @@ impl<S: LogStore, R> Replica<S, R> {
                 _ => (Err(RequestError::Dropped), 0),
             };
             match proposed {
-                Err(RequestError::InvalidChange(MembershipError::NoLiveMajority { .. }))
-                    if self.peer.core.ticks() < until =>
-                {
-                    self.requests.insert(wait, waiting)
-                }
+                Err(
+                    RequestError::InvalidChange(MembershipError::NoLiveMajority { .. })
+                    | RequestError::Busy,
+                ) if self.peer.core.ticks() < until => self.requests.insert(wait, waiting),
                 proposed => self.await_entry(proposed.map(Some), waiting),
             }
         }

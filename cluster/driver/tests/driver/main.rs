@@ -20,6 +20,7 @@ mod hosts;
 mod large_snapshot;
 mod lifecycles;
 mod limits;
+mod loads;
 mod machines;
 mod membership;
 #[cfg(feature = "metrics")]

@@ -181,6 +181,15 @@ impl Followers {
         !progress.has_quorum(&storing.map(|(id, _)| *id).collect())
     }
 
+    /// Returns whether a follower needs no snapshot, and its log is close enough for a promotion.
+    pub(super) fn has_recent_entries(&self, core: &Core<impl LogStore>, id: RaftId) -> bool {
+        let [expected, _] = self.applied_at_heartbeats;
+        core.raw.raft.prs().get(id).is_some_and(|progress| {
+            progress.matched + 1 >= core.first_index()
+                && expected.saturating_sub(progress.matched) <= core.options.promote_lag_max
+        })
+    }
+
     /// Returns whether a follower's machine has a state, and lacks at most so many entries.
     pub(super) fn has_applied(&self, id: RaftId, lag_max: u64) -> bool {
         let lag = self.followers.get(&id).and_then(|follower| follower.lag);

@@ -96,6 +96,7 @@ impl Members {
         }
         self.membership.check_addresses(&change, &nodes)?;
         self.check_live_majority(core, followers, &change, roll_call)?;
+        self.check_promoted_learners(core, followers, &change)?;
         let merged = |node| self.merged(&change, node, may_move);
         let nodes = nodes.into_iter().map(merged).collect();
         let context = ChangeContext { nodes, level: 0 }.encode_to_vec();
@@ -136,6 +137,22 @@ impl Members {
         }
         let silent = silent.into_iter().map(NodeId).collect();
         Err(MembershipError::NoLiveMajority { silent })
+    }
+
+    /// Refuses the promotion of a learner whose log lags, because commits might have to wait for it.
+    fn check_promoted_learners(
+        &self,
+        core: &Core<impl LogStore>,
+        followers: &Followers,
+        change: &ConfChangeV2,
+    ) -> Result<(), RequestError> {
+        for &id in self.conf_state.get_learners() {
+            let is_promoted = membership::changes(change, NodeId(id), ConfChangeType::AddNode);
+            if is_promoted && !followers.has_recent_entries(core, id) {
+                return Err(RequestError::Busy);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the description to store for a node. The caller's one of a member may be outdated,

@@ -188,6 +188,10 @@ impl<S: LogStore> Peer<S> {
                 .send(&mut message, self.core.options.priority);
             if message.get_msg_type() == MessageType::MsgAppend {
                 self.replication.send(&self.core, &mut message);
+                let is_disk_full = self.followers.is_disk_full(message.to);
+                if !self.replication.admits(&self.core, &message, is_disk_full) {
+                    continue;
+                }
             }
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 self.compaction.send_snapshot(&mut self.core, message);

@@ -28,6 +28,12 @@ struct Flow {
     probe: Option<(u64, u64)>,
     /// The limit of unacknowledged messages, once a full queue has lowered it.
     window: Option<usize>,
+    /// The number of the last election timeout in which the heartbeat of a full follower caused an append.
+    resent_in: Option<u64>,
+    /// The term and the index of the last entry that was sent for the first time.
+    sent_through: (u64, u64),
+    /// The election timeout of the last repeated entries, and the index acknowledged until then.
+    repetition: Option<(u64, u64)>,
 }
 
 /// The appends that a leader has sent, as far as raft-rs does not track them.
@@ -57,6 +63,30 @@ impl Replication {
                 append.mut_entries().clear();
             }
         }
+    }
+
+    /// Returns whether an append may leave. A full follower probably drops entries, so it gets them
+    /// again only after an acknowledgement, or once per election timeout.
+    pub(super) fn admits(
+        &mut self,
+        core: &Core<impl LogStore>,
+        append: &Message,
+        is_disk_full: bool,
+    ) -> bool {
+        let Some(last) = append.get_entries().last() else {
+            return true;
+        };
+        let flow = self.flows.entry(append.to).or_default();
+        let is_repeated = (append.term, append.index) < flow.sent_through;
+        flow.sent_through = flow.sent_through.max((append.term, last.index));
+        if !is_repeated || !is_disk_full {
+            return true;
+        }
+
+        let progress = core.raw.raft.prs().get(append.to);
+        let repetition =
+            progress.map(|progress| (core.ticks() / core.election_ticks(), progress.matched));
+        std::mem::replace(&mut flow.repetition, repetition) != repetition
     }
 
     /// Continues the replication if a message for this leader is an acknowledgement. Runs before raft handles it.
@@ -93,6 +123,29 @@ impl Replication {
             discard_appends(core, from);
             core.raw.raft.send_append(from);
         }
+    }
+
+    /// Handles the heartbeat response of a follower whose disk is full. raft-rs would answer each one with
+    /// a whole message of entries, which the follower drops. It gets one entry per election timeout instead.
+    pub(super) fn step_without_resending(
+        &mut self,
+        core: &mut Core<impl LogStore>,
+        response: Message,
+    ) {
+        let round = Some(core.ticks() / core.election_ticks());
+        let flow = self.flows.entry(response.from).or_default();
+        let is_due = std::mem::replace(&mut flow.resent_in, round) != round;
+
+        let (to, earlier) = (response.from, core.raw.raft.msgs.len());
+        core.raw.raft.max_msg_size = 0;
+        // raft refuses stale messages and those of strangers.
+        let _ = core.raw.step(response);
+        let raft = &mut core.raw.raft;
+        raft.max_msg_size = core.options.message_bytes_max;
+        let is_skipped = |message: &mut Message| {
+            !is_due && message.to == to && message.get_msg_type() == MessageType::MsgAppend
+        };
+        raft.msgs.extract_if(earlier.., is_skipped).for_each(drop);
     }
 
     /// Reports that a full queue has refused the entries after `index`, which this node sent in `term`.
@@ -151,20 +204,4 @@ impl Replication {
 fn discard_appends(core: &mut Core<impl LogStore>, to: RaftId) {
     let messages = &mut core.raw.raft.msgs;
     messages.retain(|message| message.to != to || message.get_msg_type() != MessageType::MsgAppend);
-}
-
-/// Handles the heartbeat response of a follower whose disk is full. raft-rs would answer each one with
-/// a whole message of entries, which the follower drops. It gets one entry per election timeout instead.
-pub(super) fn step_without_resending(core: &mut Core<impl LogStore>, response: Message) {
-    let is_due = core.ticks() % core.election_ticks() < core.options.heartbeat_ticks as u64;
-    let (to, earlier) = (response.from, core.raw.raft.msgs.len());
-    core.raw.raft.max_msg_size = 0;
-    // raft refuses stale messages and those of strangers.
-    let _ = core.raw.step(response);
-    let raft = &mut core.raw.raft;
-    raft.max_msg_size = core.options.message_bytes_max;
-    let is_skipped = |message: &mut Message| {
-        !is_due && message.to == to && message.get_msg_type() == MessageType::MsgAppend
-    };
-    raft.msgs.extract_if(earlier.., is_skipped).for_each(drop);
 }
