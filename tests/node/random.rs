@@ -29,7 +29,7 @@ const FAULT_TICKS: usize = 150;
 /// The longest pause before a repeated snapshot is 16 election timeouts.
 const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
 /// The seeds that find the planted bugs of docs/internals/testing.md, and one with the default sizes.
-const SHORT_ROUND: [u64; 10] = [1, 4, 5, 6, 9, 10, 14, 35, 39, 49];
+const SHORT_ROUND: [u64; 10] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
 const KINDS_OF_EVENTS: usize = 17;
