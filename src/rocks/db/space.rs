@@ -97,6 +97,7 @@ impl Space {
             snapshots: Default::default(),
             segment_bytes: least.into(),
             segment_bytes_min: least,
+            application_copy: AtomicU64::new(0),
             compactions: Arc::clone(&wal.compactions),
             deleter: Default::default(),
         };
@@ -215,8 +216,8 @@ impl Space {
     }
 
     /// Returns whether a copy of the state would hardly fit if it has grown by `new_bytes`. The rule
-    /// leaves space only for a snapshot of the largest one's size, and for no compaction of the
-    /// application's families.
+    /// leaves space only for the present size of the largest snapshot or of the application's
+    /// families.
     pub(crate) fn may_outgrow(&self, new_bytes: u64) -> bool {
         let snapshot = self
             .budget
@@ -305,6 +306,7 @@ impl Space {
             .sum();
         standing.stored_bytes = unflushed + merged.min(COMPACTION_BYTES_MAX);
         standing.cover(queued);
+        self.measure_application_copy(&self.for_application.lock());
         standing.unflushed = unflushed + queued;
         standing.largest_sst_file = self.segment_with(&standing, 0);
         self.budget

@@ -85,16 +85,41 @@ fn full_store_without_writes_creates_no_files() {
     }
 }
 
+/// The store refuses no write of the application, so these can take the space of their copy.
+#[test]
+fn compactions_of_a_family_wait_while_its_copy_does_not_fit() {
+    on_disks(scaled(1024), |disk| {
+        let log = create(disk);
+        let store = log.store();
+        let value = vec![7; scaled(256 << 10) as usize];
+
+        for index in 0..2800 {
+            log.batch()
+                .put(FAMILY, key(index), value.clone())
+                .write()
+                .unwrap();
+            if index.is_multiple_of(64) {
+                raft_rocks_testkit::settle(store);
+            }
+        }
+
+        let failures = store
+            .raw_database()
+            .property_int_value("rocksdb.background-errors");
+        assert_eq!(failures, Ok(Some(0)), "a compaction has run out of space");
+    });
+}
+
 #[test]
 fn compaction_of_a_family_returns_the_space_of_its_deleted_keys() {
-    for kept_of_500 in [0, 1] {
+    for kept_percent in [0, 50] {
         on_disks(scaled(1024), |disk| {
             let log = create(disk);
             outgrow_disk(&log);
             let store = log.store();
             let before = store.disk_usage().unwrap().application_bytes;
             let (kept, deleted): (Vec<_>, Vec<_>) =
-                (1..log.log_range().end).partition(|index| index % 500 < kept_of_500);
+                (1..log.log_range().end).partition(|index| index % 100 < kept_percent);
             for index in deleted {
                 log.batch().delete(FAMILY, key(index)).write().unwrap();
             }
@@ -103,7 +128,7 @@ fn compaction_of_a_family_returns_the_space_of_its_deleted_keys() {
 
             let after = store.disk_usage().unwrap().application_bytes;
             println!("{} MiB before, {} after", before / MIB, after / MIB);
-            assert!(after < before / 20);
+            assert!(after < before * (kept_percent + 5) / 100);
             assert_eq!(
                 store.database().scan(FAMILY, ..).unwrap().count(),
                 kept.len()
@@ -115,7 +140,7 @@ fn compaction_of_a_family_returns_the_space_of_its_deleted_keys() {
     }
 }
 
-/// RocksDB's own compaction would need space for a copy of the deleted values.
+/// RocksDB's own compaction would need further flushes.
 #[test]
 fn full_store_reclaims_flushed_deletions_by_itself() {
     on_disks(scaled(1024), |disk| {
@@ -137,7 +162,8 @@ fn full_store_reclaims_flushed_deletions_by_itself() {
     });
 }
 
-/// The state takes a quarter of the disk, and more than half with its replaced values.
+/// The state takes up to a third of the disk. Its replaced values took the space for their own
+/// compaction, and the disk stayed full.
 #[test]
 fn replaced_values_do_not_fill_a_tight_disk() {
     on_disks(scaled(1024), |disk| {
@@ -145,7 +171,7 @@ fn replaced_values_do_not_fill_a_tight_disk() {
         let value = vec![7; scaled(256 << 10) as usize];
 
         // The default reserve and memtables take more of the disk.
-        let keys = if is_full_size() { 512 } else { 1024 };
+        let keys = if is_full_size() { 1024 } else { 1400 };
 
         for index in 1..8000 {
             until_blocking("an append", || {

@@ -5,19 +5,48 @@
 //! delete (`SstFileManagerImpl::EnoughRoomForCompaction`). The family then gathers SST files until
 //! it cannot be flushed, and keeps all WALs.
 //!
-//! RocksDB therefore compacts these families only while a copy of them fits. Otherwise they are
-//! candidates of the [plan](super::plan), whose rewrite needs space only for the live data.
+//! The [rule](super::rule) therefore refuses entries unless a copy of these families fits, which
+//! stops the growth of a replicated state. On a disk that is almost full, they are also candidates
+//! of the [plan](super::plan), whose rewrite needs space only for the live data. If other writes
+//! take the space of the copy all the same, RocksDB's compactions are paused.
 
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use rocksdb::WaitForCompactOptions;
 use rocksdb::properties::{
     COMPACTION_PENDING, CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE, NUM_IMMUTABLE_MEM_TABLE,
     NUM_RUNNING_COMPACTIONS,
 };
 
-use super::COMPACTION_BYTES_MAX;
+use super::disk::Promise;
 use super::rewrite::Rewrite;
 use super::rule::{BulkWrite, Purpose};
-use crate::error::{Error, Result};
+use super::{COMPACTION_BYTES_MAX, Space};
+use crate::error::{Error, ErrorKind, Result};
 use crate::rocks::db::Db;
+
+/// The longest wait of a rewrite for the compactions that hold its space.
+const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(60);
+
+impl Space {
+    /// Updates the margin for a compaction, of which `promise` may cover a part.
+    pub(super) fn measure_application_copy(&self, promise: &Promise) {
+        let families = &self.families;
+        let sizes = families
+            .of_application()
+            .filter_map(|family| families.property(family, LIVE_SST_FILES_SIZE));
+        let copy = sizes.sum::<u64>().min(COMPACTION_BYTES_MAX);
+        self.budget
+            .application_copy
+            .store(copy.saturating_sub(promise.bytes()), Ordering::Relaxed);
+    }
+
+    /// Returns whether RocksDB compacts a family of the application, or is about to.
+    pub(super) fn is_compacting_application(&self) -> bool {
+        self.for_application.lock().bytes() > 0
+    }
+}
 
 impl Db {
     /// Pauses the compactions of the application's families unless their output fits, and promises
@@ -57,6 +86,7 @@ impl Db {
         } else if fits {
             promise.resize(bytes);
         }
+        self.space.measure_application_copy(&promise);
     }
 
     /// Rewrites a family of the application.
@@ -72,6 +102,17 @@ impl Db {
         let live_bytes = self.scan_live_bytes_in(family, b"", None)?;
         self.wal.wait_until_flushable();
         let _no_checkpoint = self.space.compactions.checkpoint.lock();
-        self.rewrite(&Rewrite::of_family(family, live_bytes))
+        let rewrite = Rewrite::of_family(family, live_bytes);
+        match self.rewrite(&rewrite) {
+            Err(error) if error.kind() == ErrorKind::StorageFull => {}
+            result => return result,
+        }
+
+        // A compaction of RocksDB may hold the space. After a timeout, the refusal is repeated.
+        let mut wait = WaitForCompactOptions::default();
+        wait.set_timeout(COMPACTION_WAIT_MAX.as_micros() as u64);
+        let _ = self.families.rocks.wait_for_compact(&wait);
+        self.plan_application_compactions();
+        self.rewrite(&rewrite)
     }
 }

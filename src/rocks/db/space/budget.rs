@@ -26,6 +26,8 @@ pub(crate) struct Budget {
     pub(super) segment_bytes: AtomicU64,
     /// Its result for an empty store, which applies to a disk that has only the WAL.
     pub(super) segment_bytes_min: u64,
+    /// The latest value of [`Sizes::application_copy`].
+    pub(super) application_copy: AtomicU64,
     pub(super) compactions: Arc<Compactions>,
     pub(super) deleter: Deleter,
 }
@@ -48,6 +50,7 @@ impl Budget {
         let mut sizes = Sizes::default();
         if disk.is_same(&self.sst_disk) {
             sizes.segment = segment;
+            sizes.application_copy = self.application_copy.load(Ordering::Relaxed);
         } else if disk.is_same(&self.wal_disk) {
             sizes.segment = self.segment_bytes_min;
         }

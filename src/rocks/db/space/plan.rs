@@ -44,7 +44,7 @@ pub(crate) enum Method {
     RewriteGroupZero,
     /// Copies the snapshot and metadata records, and in a caller's database also the entries.
     RewriteRecords,
-    /// Copies a family of the application, whose compactions by RocksDB wait for space.
+    /// Copies a family of the application on a disk that is almost full.
     RewriteApplication,
 }
 
@@ -77,6 +77,8 @@ pub(crate) fn next_step(candidates: &[Candidate], load: Load, segment_bytes: u64
             (Method::RewriteGroupZero, _) => (1, least),
             // Replaced snapshot records take the space that the next ones need.
             (Method::RewriteRecords, Load::Refused) => (1024, least / 4),
+            // No other step frees the space that the application has taken.
+            (Method::RewriteApplication, Load::Refused | Load::Quiet) => (16, least),
             (Method::RewriteRecords, Load::Quiet) | (Method::RewriteApplication, _) => (4, least),
             (Method::RewriteRecords, _) => (2, least),
         };

@@ -505,8 +505,8 @@ impl Worker {
         usage.map(target)
     }
 
-    /// Returns the families of the application that RocksDB does not compact now. Their measurement
-    /// reads all live data, so it is repeated only after a flush.
+    /// Returns the families of the application if their space is needed, and RocksDB does not
+    /// compact them now. Their measurement reads all live data, so it is repeated only after a flush.
     fn application_targets(&mut self) -> Vec<Target> {
         let db = Arc::clone(&self.db);
         let mut targets = Vec::new();
@@ -515,8 +515,9 @@ impl Worker {
             let Some(_no_rewrite) = db.space.compactions.checkpoint.try_lock() else {
                 break;
             };
-            if !db.health.defers_compactions_of(family) || db.health.is_compaction_suspended(family)
-            {
+            let is_due = db.health.defers_compactions_of(family)
+                || (db.space.is_scarce() && !db.space.is_compacting_application());
+            if !is_due || db.health.is_compaction_suspended(family) {
                 continue;
             }
 

@@ -3,6 +3,7 @@
 //! A bulk write is accepted only if the free space covers everything that is promised, the write
 //! itself, and a margin. The margin is the space for the way out of a full disk: a snapshot, which
 //! a compaction of the log may need first, and the move of the entries that remain in an SST file.
+//! The application's data shrinks only by a copy, which shares its space with that snapshot.
 
 /// The space for the MANIFEST, RocksDB's text log, and the other small files of an open.
 pub(super) const METADATA_BYTES: u64 = 1 << 20;
@@ -41,6 +42,8 @@ pub(super) struct Sizes {
     pub largest_snapshot: u64,
     /// The snapshot files that are being written or wait for their installation.
     pub new_snapshots: u64,
+    /// The output of a compaction of the application's families, unless it is promised already.
+    pub application_copy: u64,
 }
 
 /// Returns the size of the largest segment that the store has or can flush now. An almost empty
@@ -57,8 +60,9 @@ pub(super) fn segment_bytes(memtable_bytes: u64, unflushed: u64, largest_sst_fil
 pub(super) fn needed_bytes(purpose: Purpose, bytes: u64, promised: u64, sizes: Sizes) -> u64 {
     let segment = sizes.segment;
     // A snapshot that outgrows its space thus fails a quarter of a segment before the entries do.
-    let for_snapshot = (sizes.largest_snapshot + segment).saturating_sub(sizes.new_snapshots);
-    let of_entries = segment / 4 * 3 + for_snapshot;
+    let copy = sizes.largest_snapshot.max(sizes.application_copy);
+    let for_copy = (copy + segment).saturating_sub(sizes.new_snapshots);
+    let of_entries = segment / 4 * 3 + for_copy;
     let margin = match purpose {
         Purpose::Reclaim => 0,
         Purpose::Write(BulkWrite::Snapshot) => segment,
@@ -102,6 +106,7 @@ mod tests {
                 segment: segment_bytes(size(), size(), size()),
                 largest_snapshot: size(),
                 new_snapshots: 0,
+                application_copy: size(),
             };
             let (free, promised) = (8 * size(), 0);
             let mut disk = Model {
@@ -148,16 +153,28 @@ mod tests {
     }
 
     #[test]
+    fn entries_leave_space_for_a_compaction_of_the_application() {
+        fill(&[Optional, Write(Entries)], |disk, _| {
+            assert!(
+                disk.accept(Write(Snapshot), disk.sizes.application_copy)
+                    .is_some(),
+                "{disk:?}"
+            );
+        });
+    }
+
+    #[test]
     fn proposals_and_snapshots_are_refused_before_entries() {
         fill(&[Write(Proposal), Write(Snapshot)], |disk, purpose| {
             let Sizes {
                 segment,
                 largest_snapshot,
                 new_snapshots,
+                application_copy,
             } = disk.sizes;
             if purpose == Write(Proposal) {
                 assert!(disk.accept(Write(Entries), segment).is_some(), "{disk:?}");
-            } else if new_snapshots >= largest_snapshot + segment {
+            } else if new_snapshots >= largest_snapshot.max(application_copy) + segment {
                 assert!(
                     disk.accept(Write(Entries), segment / 4).is_some(),
                     "{disk:?}"
