@@ -28,8 +28,9 @@ const ELECTION_TICKS: usize = 6;
 const FAULT_TICKS: usize = 150;
 /// The longest pause before a repeated snapshot is 16 election timeouts.
 const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
-/// The seeds that find the planted bugs of docs/internals/testing.md, and one with the default sizes.
-const SHORT_ROUND: [u64; 10] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49];
+/// The seeds that find the planted bugs of docs/internals/testing.md, one with the default sizes,
+/// and one that proposes on a poisoned store.
+const SHORT_ROUND: [u64; 11] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
 const KINDS_OF_EVENTS: usize = 17;

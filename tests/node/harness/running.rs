@@ -184,8 +184,11 @@ fn proposal(
 ) -> Option<(RequestId, Request)> {
     let raft = &node.raw().raft;
     let (index, term) = (raft.raft_log.last_index(), raft.term);
+    let is_poisoned = || node.storage().store().health().failure.is_some();
     match result {
         Err(e) if matches!(e.kind(), ErrorKind::Busy | ErrorKind::InvalidInput) => None,
+        // An injected fault has poisoned the store. The next Ready fails too, and is checked.
+        Err(e) if e.kind() == ErrorKind::Failed && is_poisoned() => None,
         result => Some((result.unwrap(), Request::Proposal { index, term })),
     }
 }
