@@ -2,7 +2,7 @@
 //! names the corruption. A torn write that was never synced is no corruption, and must not prevent the
 //! open.
 //!
-//! `RAFT_ROCKS_CORRUPTION_CASES` sets the number of cases (200, and a tenth as many torn writes),
+//! `RAFT_ROCKS_CORRUPTION_CASES` sets the number of cases (300, and a tenth as many torn writes),
 //! `RAFT_ROCKS_SEED` repeats a run, and `RAFT_ROCKS_CORRUPTION_CASE` a single case of it.
 
 mod base;
@@ -109,7 +109,11 @@ fn difference(found: &State, allowed: &[State]) -> String {
 }
 
 /// Returns a random file, with all kinds of files equally likely.
-fn victim(dir: &Path, random: &mut fastrand::Rng) -> (String, PathBuf, Vec<PathBuf>) {
+fn victim(
+    dir: &Path,
+    only_kind: Option<&str>,
+    random: &mut fastrand::Rng,
+) -> (String, PathBuf, Vec<PathBuf>) {
     let mut kinds: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
     let mut pending = vec![dir.to_owned()];
     while let Some(dir) = pending.pop() {
@@ -122,6 +126,7 @@ fn victim(dir: &Path, random: &mut fastrand::Rng) -> (String, PathBuf, Vec<PathB
             }
         }
     }
+    kinds.retain(|kind, _| only_kind.is_none_or(|only| only == kind));
     let kind = random.choice(kinds.keys()).unwrap().clone();
     let mut files = kinds.remove(&kind).unwrap();
     files.sort();
@@ -189,7 +194,7 @@ impl Seen {
 fn corruption_case(base: &Base, number: u64, seen: &Mutex<Seen>) {
     let mut random = fastrand::Rng::with_seed(number);
     let dir = base.copy();
-    let (file_kind, file, others) = victim(dir.path(), &mut random);
+    let (file_kind, file, others) = victim(dir.path(), base.only_kind, &mut random);
     let corruption = *random.choice(&Corruption::ALL).unwrap();
     let name = file.strip_prefix(dir.path()).unwrap().display().to_string();
     let struck = corruption.strike(&file, &others, &mut random).unwrap();
@@ -307,11 +312,12 @@ fn run(
 #[test]
 fn corruption_is_refused_or_harmless() {
     let seed = seed();
-    let cases = var("RAFT_ROCKS_CORRUPTION_CASES").unwrap_or(200);
+    let cases = var("RAFT_ROCKS_CORRUPTION_CASES").unwrap_or(300);
     let only = var::<u64>("RAFT_ROCKS_CORRUPTION_CASE");
     let wanted = |number: u64| only.is_none_or(|only| only == number);
     let any = |number: u64| match number {
         1 => Base::with_snapshot_file(seed),
+        _ if number % 5 == 2 => Base::with_long_logs(seed.wrapping_add(number)),
         _ => Base::new(seed.wrapping_add(number), number.is_multiple_of(2)),
     };
     let corrupt = run(seed, (cases, CASES_PER_BASE), any, |base, number, seen| {

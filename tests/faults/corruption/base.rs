@@ -7,7 +7,7 @@ use raft::eraftpb::ConfState;
 use raft_rocks::{FsyncPolicy, RaftStore, Result, StoreOptions, tools};
 
 use crate::common::workload::{Expected, Workload};
-use crate::common::{copy_store, mount_logs, snapshot_files, wal_files_in};
+use crate::common::{copy_store, entry, mount_logs, snapshot_files, wal_files_in};
 
 /// The data of every group, by id.
 pub type State = BTreeMap<u64, (Expected, ConfState)>;
@@ -48,6 +48,8 @@ pub struct Base {
     /// The unsynced part of a crashed store.
     pub unsynced: Option<Unsynced>,
     pub story: String,
+    /// The only kind of file to corrupt, if not all.
+    pub only_kind: Option<&'static str>,
 }
 
 /// The newest log, as last synced.
@@ -99,6 +101,44 @@ impl Base {
             states,
             unsynced,
             story,
+            only_kind: None,
+        }
+    }
+
+    /// Returns a closed store whose applied entries fill several SST files. The other stores have
+    /// such short logs that the open reads each of their blocks, even without its checksums.
+    pub fn with_long_logs(seed: u64) -> Base {
+        let mut random = fastrand::Rng::with_seed(seed);
+        let options = Options {
+            memtable_bytes: 1 << 20,
+            recycle_wal: true,
+            wal_dir: false,
+            fsync: FsyncPolicy::Never,
+        };
+        let dir = scratch();
+        let store = options.open(dir.path()).unwrap();
+
+        for id in 0..random.u64(1..=2) {
+            let log = store.group(id).unwrap();
+            for index in 1..=1500 {
+                let entries = [entry(index, 1, vec![random.u8(..); random.usize(..2000)])];
+                log.batch()
+                    .append(&entries)
+                    .set_applied(index)
+                    .write()
+                    .unwrap();
+            }
+        }
+
+        let states = vec![read(&store).unwrap()];
+        store.close().unwrap();
+        Base {
+            dir,
+            options,
+            states,
+            unsynced: None,
+            story: format!("base {seed}, long logs"),
+            only_kind: Some("sst"),
         }
     }
 
