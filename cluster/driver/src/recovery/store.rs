@@ -162,7 +162,8 @@ impl Store {
     /// Starts the node of a group, which runs until it is shut down or the store closes.
     ///
     /// A node in the store is restarted. A node that only the record knows has lost its replica,
-    /// and joins again as a replacement; it also tries the addresses in `origin`. Only a
+    /// and joins again as a replacement. It asks the hosts in `origin`, and the recorded ones only
+    /// without such a list, because its directory may be a copy. Only a
     /// group that is unknown to both is created or joined as `origin` says. Unlike with
     /// [`Builder::start`], the application can therefore pass [`Origin::Bootstrap`] again after a
     /// repair. [`Origin::ForceNewCluster`] works as usual. Use [`Origin::Members`] in a fixed

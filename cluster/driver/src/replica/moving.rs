@@ -10,6 +10,7 @@
 //!    the commit of the removal need its vote, and one that has sent a notice can still lose that commit.
 //! 4. A learner without a leader announces its address too. It never campaigns, so no other packet of it would
 //!    get the notice of its removal.
+//! 5. A node that replays its log neither calls nor reports the addresses of former memberships.
 
 use std::collections::BTreeSet;
 
@@ -40,6 +41,10 @@ pub(super) fn follow_addresses<R>(
     forwarder: &mut Forwarder,
     options: &NodeOptions,
 ) {
+    if peer.has_more() {
+        return;
+    }
+
     if !peer.members.membership().is_retired(peer.core.id()) {
         publish_address(peer, outbox, forwarder, options);
     } else if !outbox.book.is_published {
@@ -125,7 +130,7 @@ pub(super) fn send_members<R>(peer: &Peer<impl LogStore>, outbox: &mut Outbox<R>
     if let Some(to) = outbox
         .book
         .node(to)
-        .filter(|_| to != peer.core.id())
+        .filter(|_| to != peer.core.id() && !peer.has_more())
         .cloned()
     {
         let others = outbox.book.others().filter(|node| node.id != to.id);

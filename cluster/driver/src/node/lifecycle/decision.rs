@@ -177,8 +177,7 @@ pub(super) fn decide(facts: &Facts, inquiry: &Inquiry) -> Result<Step, StartErro
 
             // The record of a copied volume has the addresses of the originals.
             let listed = facts.listed();
-            let lists_all_hosts = listed.len() > 1 && listed.contains(&facts.address);
-            let peers = if lists_all_hosts { &[] } else { &peers[..] };
+            let peers = if listed.is_empty() { &peers[..] } else { &[] };
 
             let more = facts.seeds.iter().cloned().chain(listed);
             let more = more.filter(|seed| *seed != facts.address && !peers.contains(seed));

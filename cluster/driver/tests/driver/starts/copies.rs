@@ -146,3 +146,35 @@ async fn hosts_can_move_back_without_a_list() {
     }
     cluster.propose("B").await;
 }
+
+/// The originals have moved away from the addresses that a copy now lists. During its replay, the
+/// copy therefore passes memberships that have listed addresses next to those of the originals.
+#[tokio::test]
+async fn copy_at_a_former_address_calls_no_original_during_its_replay() {
+    let mut cluster = Cluster::listed().await;
+    for host in HOSTS {
+        cluster.halt(host).await;
+        fs::rename(cluster.dir(host), cluster.dir(host + 10)).unwrap();
+        let moved = cluster.run(host + 10, Origin::Existing).await;
+        until_address_is_stored(&moved, host + 10).await;
+        for _ in 0..300 {
+            cluster.propose("B").await;
+        }
+    }
+    cluster.agreed(901).await;
+    cluster.shutdown().await;
+
+    fs::rename(cluster.dir(11), cluster.dir(1)).unwrap();
+    for original in [12, 13] {
+        cluster.network.cut(&address(1), &address(original));
+    }
+    cluster.adapt = Box::new(|options| {
+        options.host.tick = std::time::Duration::from_millis(1);
+        options.peer.election_ticks = 3;
+        options.peer.committed_bytes_max = 1;
+    });
+    let copy = cluster.run(1, listed(1, &HOSTS)).await;
+
+    status_when(&copy, "its replay", |status| status.raft.applied > 800).await;
+    assert_eq!(cluster.network.traffic().cut, 0);
+}
