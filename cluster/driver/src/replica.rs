@@ -313,7 +313,11 @@ impl<S: LogStore, R> Replica<S, R> {
             leaders: u64::from(self.peer.core.is_leader()),
         });
         self.admission.tick(&mut self.peer, &self.options, now);
-        if self.lifecycle.is_quiet {
+        if self.lifecycle.is_quiet
+            || self
+                .listed
+                .is_contradicted(&self.peer, &self.outbox.book.identity)
+        {
             self.peer.tick_quietly(now);
         } else {
             self.peer.tick(now);

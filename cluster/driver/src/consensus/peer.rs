@@ -193,8 +193,8 @@ impl<S: LogStore> Peer<S> {
         installs || !self.core.store().is_cached_from(first)
     }
 
-    /// Advances the time of a removed node, which neither campaigns nor leads. It still votes: the
-    /// other one of two nodes may need its vote.
+    /// Advances the time of a node that neither campaigns nor leads. It still votes: after its
+    /// removal, the other one of two nodes may need its vote.
     pub(crate) fn tick_quietly(&mut self, now: Duration) {
         self.core.step_down();
         self.count_tick(now);

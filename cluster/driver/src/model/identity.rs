@@ -43,6 +43,8 @@ pub struct Identity {
     /// The ids and former addresses of members, to which this node sends nothing: its store may be a
     /// copy, and the originals may still run there.
     pub abandoned: Vec<NodeInfo>,
+    /// The addresses of the listed hosts whose other cluster has stopped this node as a sole member.
+    pub contradicted_by: Vec<String>,
 }
 
 impl Identity {
@@ -67,7 +69,8 @@ message!(Identity {
     successor: 10,
     removed_as_learner: 11,
     level: 12,
-    abandoned: 13
+    abandoned: 13,
+    contradicted_by: 14
 });
 
 pub(crate) fn parse(record: Option<Vec<u8>>) -> Result<Option<Identity>> {

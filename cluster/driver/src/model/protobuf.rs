@@ -53,6 +53,7 @@ field!(u64, uint64);
 field!(NodeId, uint64, 0);
 field!(String, string);
 field!(Vec<u8>, bytes);
+field!([] Vec<String>, string::{encode_repeated, merge_repeated, encoded_len_repeated});
 field!([T: Nested] T, message::{encode, merge, encoded_len});
 field!([T: Nested] Vec<T>, message::{encode_repeated, merge_repeated, encoded_len_repeated});
 

@@ -1,18 +1,20 @@
 //! Compares the cluster of a restarted node with that of the hosts in its configuration.
 //!
 //! Invariants:
-//! 1. The node runs while it asks, so a restart never depends on a listed host.
+//! 1. The node runs while it asks, so a restart depends on no listed host, except as in 4.
 //! 2. Only a majority of the listed hosts stops a node that has peers. Its store stays usable.
 //! 3. A single host stops the only member of a cluster. Each host of the list may be such a member,
 //!    and then no two of them agree.
+//! 4. After such a stop, the node does not lead until those hosts have given up their cluster or
+//!    left its list. Hosts that are restarted automatically would otherwise serve in turns.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::lifecycle::Lifecycle;
 use super::outbox::Outbox;
 use crate::consensus::peer::Peer;
-use crate::model::{Error, LogStore, Membership, NodeId};
-use crate::protocol::{Answer, Body, Inquiry, Packet, Question, node_at};
+use crate::model::{Error, Identity, LogStore, Membership, NodeId};
+use crate::protocol::{AddressBook, Answer, Body, Inquiry, Packet, Question, node_at};
 
 /// The questions to the listed hosts, until most of them have confirmed this node.
 #[derive(Default)]
@@ -26,10 +28,44 @@ impl ListedHosts {
         ListedHosts { inquiry }
     }
 
+    /// Returns whether a listed host has stopped this node before, and may still disagree.
+    pub(super) fn is_contradicted(&self, peer: &Peer<impl LogStore>, identity: &Identity) -> bool {
+        let mut hosts = identity.contradicted_by.iter();
+        is_alone(peer) && hosts.any(|address| self.inquiry.addresses.contains(address))
+    }
+
+    /// Forgets the contradiction of the hosts that are now empty or in this node's cluster.
+    fn forget_contradictions(&self, book: &mut AddressBook) {
+        let Identity {
+            cluster_id,
+            contradicted_by,
+            ..
+        } = &mut book.identity;
+        let before = contradicted_by.len();
+        contradicted_by.retain(|address| match self.inquiry.answers.get(address) {
+            Some((_, Answer::Node { membership, .. })) => membership.cluster_id != *cluster_id,
+            Some((_, Answer::Empty { .. })) => false,
+            None => true,
+        });
+        book.is_identity_unsaved |= contradicted_by.len() < before;
+    }
+
     /// Repeats the questions. A working cluster asks ever more rarely, because a listed host may
     /// be gone for good.
     pub(super) fn ask<R>(&mut self, peer: &Peer<impl LogStore>, outbox: &mut Outbox<R>) {
         let ticks = peer.core.ticks();
+        if ticks.is_power_of_two()
+            && ticks > peer.core.election_ticks()
+            && self.is_contradicted(peer, &outbox.book.identity)
+        {
+            log::warn!(
+                "node {} does not lead, because the hosts at {} had another cluster; start them with \
+                 empty directories, or correct the list",
+                outbox.book.identity.node_id,
+                outbox.book.identity.contradicted_by.join(", ")
+            );
+        }
+
         let is_working = peer.core.leader().is_some() && peer.members.membership().nodes.len() > 1;
         if ticks.is_power_of_two()
             || (!is_working && ticks.is_multiple_of(peer.core.election_ticks()))
@@ -68,6 +104,8 @@ impl ListedHosts {
             );
         }
         self.inquiry.receive(from, question, answer);
+        self.forget_contradictions(&mut outbox.book);
+
         let (identity, listed) = (&outbox.book.identity, &self.inquiry.addresses);
         let id = identity.node_id;
         let others = listed.len() - usize::from(listed.contains(&outbox.book.address));
@@ -76,6 +114,10 @@ impl ListedHosts {
             .filter(|membership| membership.cluster_id == identity.cluster_id)
             .partition(|membership| membership.is_retired(id));
         if let Some(addresses) = self.contradicting_hosts(peer, outbox) {
+            if is_alone(peer) {
+                outbox.book.identity.contradicted_by.clone_from(&addresses);
+                outbox.save_identity();
+            }
             lifecycle.begin_shutdown(peer, Error::OtherCluster { addresses });
         } else if removing.len() * 2 > others {
             let successor = removing.iter().find_map(|known| known.successor(id));
@@ -108,9 +150,7 @@ impl ListedHosts {
             }
         }
 
-        // A node that replays its log may not have reached the other members yet.
-        let is_alone = own.nodes.len() == 1 && !peer.has_more();
-        if is_alone && !strangers.is_empty() {
+        if is_alone(peer) && !strangers.is_empty() {
             return Some(strangers);
         }
 
@@ -119,6 +159,11 @@ impl ListedHosts {
         let is_majority = largest.len() > 1 && largest.len() * 2 > self.inquiry.addresses.len();
         is_majority.then(|| largest.into_values().collect())
     }
+}
+
+/// Returns whether a node is the only member. During a replay it may not have reached the others.
+fn is_alone(peer: &Peer<impl LogStore>) -> bool {
+    peer.members.membership().nodes.len() == 1 && !peer.has_more()
 }
 
 /// Answers a host of any cluster, or of none.

@@ -17,6 +17,13 @@ impl<S: LogStore, R> Replica<S, R> {
     pub(super) fn receive(&mut self, packet: Packet, now: Duration) {
         let checked = match &packet.body {
             Body::Question(question) => {
+                // An empty host would begin to join this cluster, which has no leader, and would
+                // no longer report that it is empty.
+                let identity = &self.outbox.book.identity;
+                if packet.cluster_id.is_empty() && self.listed.is_contradicted(&self.peer, identity)
+                {
+                    return;
+                }
                 return listed::answer(&self.peer, &mut self.outbox, &packet, question.clone());
             }
             Body::Answer(question, answer) => {

@@ -6,7 +6,8 @@ mod random;
 use std::fs;
 
 use raft_rocks_driver::{
-    Error, ErrorKind, JoinOptions, MemberList, NodeId, NodeInfo, NodeNumber, Origin, StartError,
+    Consistency, Error, ErrorKind, JoinOptions, MemberList, NodeId, NodeInfo, NodeNumber, Origin,
+    StartError,
 };
 use tokio::task::JoinHandle;
 
@@ -312,13 +313,24 @@ async fn at_most_one_of_three_clusters_of_one_keeps_serving() {
         }
     }
 
+    // A stopped node that is restarted serves nothing, even if no other host answers.
+    let has_stopped = |host: &u64| cluster.node(*host).stop_cause().is_some();
+    let stopped = HOSTS.into_iter().find(has_stopped).unwrap();
+    cluster.shutdown().await;
+    let node = cluster.run(stopped, listed(stopped, &HOSTS)).await;
+    node.read(Consistency::Linearizable).await.unwrap_err();
+
     // The remedy keeps one of the stores.
-    cluster.halt(2).await;
-    cluster.lose_volume(1).await;
-    cluster.lose_volume(3).await;
+    cluster.shutdown().await;
+    for host in HOSTS.into_iter().filter(|host| *host != stopped) {
+        fs::remove_dir_all(cluster.dir(host)).unwrap();
+    }
     for (host, start) in HOSTS.map(|host| (host, cluster.begin(host, listed(host, &HOSTS)))) {
         cluster.finish(host, start).await;
     }
     is_one_of_voters(&cluster.node(1), 3).await;
-    assert_eq!(cluster.agreed(1).await.concat(), b"2");
+    assert_eq!(
+        cluster.agreed(1).await.concat(),
+        stopped.to_string().as_bytes()
+    );
 }
