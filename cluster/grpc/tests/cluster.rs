@@ -51,8 +51,12 @@ fn versioned<T>(message: T) -> Request<T> {
 
 /// Returns a packet as it is on the wire, for group 0. `body` has the number of its variant first.
 fn wire_packet(cluster_id: &[u8], from: u64, body: Vec<u8>) -> Vec<u8> {
-    let (version, from_store) = (33_u8, vec![9_u8; 16]);
-    let header = (version, 0, cluster_id, from, from_store, "", 0, 0, "");
+    let version = 36_u8;
+    let from_store = vec![9_u8; 16];
+    let report = (0, 0, 0, false, false);
+    let header = (
+        version, 0, cluster_id, from, from_store, "", 0, 0, "", report,
+    );
     [postcard::to_allocvec(&header).unwrap(), body].concat()
 }
 

@@ -372,7 +372,7 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
         Ok(())
     }
 
-    fn is_in_store(&self) -> bool {
+    pub(crate) fn is_in_store(&self) -> bool {
         self.location == DataLocation::Store
     }
 

@@ -160,6 +160,7 @@ impl<S: LogStore> Peer<S> {
         let is_restoring = core.applied + 1 < core.first_index();
         NodeReport {
             applied: if is_restoring { 0 } else { core.applied },
+            replicated: self.followers.replicated(core),
             host_leaders: core.host.leaders,
             is_disk_full: self.space.is_full(),
             is_disk_stalled: self.persistence.is_host_stalled(core),

@@ -66,10 +66,13 @@ pub(crate) fn start<S: LogStore, M: BatchMachine>(
     };
     let mut replica = Replica::new(config, &mut applier)?;
     replica.compare_with(place.listed.clone());
+
+    let mut incoming = Incoming::new(store.clone());
+    incoming.restores_to_store = applier.is_in_store();
     let group = Arc::new(Group {
         replica: Mutex::new(replica),
         applier: Mutex::new(applier),
-        incoming: Mutex::new(Incoming::new(store.clone())),
+        incoming: Mutex::new(incoming),
         queues: Default::default(),
         outgoing: Mutex::default(),
         #[cfg(feature = "metrics")]

@@ -50,6 +50,12 @@ impl Writes {
     }
 }
 
+/// Returns the disk space for a received snapshot with data in the store: its file, the restored
+/// data next to the old data, and up to two WALs of the default size.
+pub(crate) fn restore_bytes(snapshot_bytes: u64) -> u64 {
+    2 * snapshot_bytes + snapshot_bytes.min(128 << 20)
+}
+
 /// Gets the context of a read of raft-rs whose entries can be read now.
 pub type OnFetched = Arc<dyn Fn(GetEntriesContext) + Send + Sync>;
 
@@ -77,7 +83,8 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Returns whether the disk has space for entries of this size, without waiting.
     fn has_space(&self, write: BulkWrite, bytes: u64) -> bool;
 
-    /// Returns whether the disk has space for a snapshot of a machine whose data is in this store.
+    /// Returns whether the disk has space to receive and restore a snapshot of a machine whose data
+    /// is in this store. The answer also stands for the other members, whose disks are unknown.
     fn has_space_for_snapshot(&self) -> bool {
         self.has_space(BulkWrite::Snapshot, 0)
     }
@@ -217,7 +224,9 @@ impl LogStore for RaftMachineStorage {
     fn has_space_for_snapshot(&self) -> bool {
         // The store does not know the share of each group, so this errs towards keeping entries.
         let usage = self.store().disk_usage();
-        usage.is_ok_and(|usage| self.has_space(BulkWrite::Snapshot, usage.application_bytes))
+        usage.is_ok_and(|usage| {
+            self.has_space(BulkWrite::Snapshot, restore_bytes(usage.application_bytes))
+        })
     }
 
     fn may_outgrow_disk(&self, new_bytes: u64) -> bool {

@@ -19,8 +19,9 @@ use std::io::{self, Read, Write};
 use std::ops::Range;
 
 use raft::eraftpb::{Message, MessageType};
-use raft_rocks::{RaftMessage, SnapshotReference};
+use raft_rocks::{BulkWrite, RaftMessage, SnapshotReference};
 
+use crate::model::log_store::restore_bytes;
 use crate::model::{LogStore, RaftId};
 use crate::protocol::transport::{Chunk, SnapshotFrame};
 
@@ -110,6 +111,8 @@ impl<S: LogStore> Outgoing<S> {
 /// The receiver's side: one snapshot at a time.
 pub(crate) struct Incoming<S: LogStore> {
     store: S,
+    /// Whether a restore writes the data to the disk of the store.
+    pub restores_to_store: bool,
     partial: Option<Partial<S::Writer>>,
     /// The result of the last stream, for a sender that missed it.
     last: Option<(u64, bool)>,
@@ -131,6 +134,7 @@ impl<S: LogStore> Incoming<S> {
     pub(crate) fn new(store: S) -> Self {
         Incoming {
             store,
+            restores_to_store: false,
             partial: None,
             last: None,
             finished: None,
@@ -195,6 +199,16 @@ impl<S: LogStore> Incoming<S> {
         }
         // Frees its disk space before the next one takes any.
         self.partial = None;
+
+        // A restore that runs out of space would be repeated by each start.
+        let needed = restore_bytes(reference.data_bytes);
+        if self.restores_to_store && !self.store.has_space(BulkWrite::Snapshot, needed) {
+            return Err(format!(
+                "disk full: its restore needs {needed} free bytes; enlarge the disk"
+            )
+            .into());
+        }
+
         let conf_state = metadata.get_conf_state();
         self.partial = Some(Partial {
             writer: self.store.stage_snapshot(index, term, conf_state)?,

@@ -7,7 +7,7 @@ use crate::model::{GroupId, NodeId, NodeReport};
 use crate::protocol::transport::Packet;
 
 /// The version of the protocol.
-const PROTOCOL: u8 = 35;
+const PROTOCOL: u8 = 36;
 /// The number of the variant with raft's messages in a body.
 const RAFT: u32 = 0;
 
@@ -117,6 +117,7 @@ mod tests {
             report: NodeReport {
                 applied: 9,
                 host_leaders: 8,
+                replicated: 7,
                 is_disk_full: true,
                 is_disk_stalled: false,
             },

@@ -69,6 +69,10 @@ impl MemoryLimits {
 
 /// An input of a replica. Those of the applier and received snapshots have separate methods.
 #[derive(Debug)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "most inputs are packets, and a box would add an allocation to each"
+)]
 pub enum Input<R> {
     /// One tick has passed. Missed ticks must not be repeated: a burst of them would let the leases and
     /// elections of a paused node run ahead of its clock.

@@ -201,3 +201,31 @@ fn only_families_of_the_application_enlarge_the_reserve() {
         assert_eq!(store.disk_usage().unwrap().reserve_bytes, mib << 20);
     }
 }
+
+/// The restore filled the disk, and each start repeated it.
+#[tokio::test]
+async fn snapshot_is_refused_until_its_restore_to_the_store_fits() {
+    let cluster = Cluster::of(&[1]).await;
+    let log = raft_rocks_cluster_testkit::MemoryLog::new([2; 16]);
+    log.set_capacity(Some(0));
+    let machine = Large {
+        free: Arc::default(),
+    };
+    let options = node_options(2);
+    let host = cluster.network.host(options.host).unwrap();
+    let builder = host.builder(log.clone(), machine, options.node).unwrap();
+
+    let node = builder
+        .start(Origin::Join(vec![address(1)], Default::default()))
+        .await
+        .unwrap();
+
+    status_when(&cluster.node(1), "refusals", |status| {
+        status.raft.snapshot_failures > 0
+    })
+    .await;
+    assert_eq!(node.status().await.unwrap().raft.last_index, 0);
+
+    log.set_capacity(None);
+    status_when(&node, "the restore", |status| status.raft.applied > 0).await;
+}

@@ -215,8 +215,9 @@ async fn stranger_neither_gets_entries_nor_adds_itself() {
             .index as u8;
         // `body` is as on the wire, with the number of its variant first.
         let ask = async |from: u64, body: Vec<u8>| {
+            let report = (0, 0, 0, false, false);
             let header = (
-                33_u8,
+                36_u8,
                 1_u64,
                 node.cluster_id(),
                 from,
@@ -225,6 +226,7 @@ async fn stranger_neither_gets_entries_nor_adds_itself() {
                 0,
                 1_u64,
                 "",
+                report,
             );
             let bytes = [postcard::to_allocvec(&header).unwrap(), body].concat();
             host.transport_handle()

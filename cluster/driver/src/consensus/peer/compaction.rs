@@ -309,6 +309,13 @@ impl Compaction {
         let log = &core.raw.raft.raft_log;
         let (first, last) = (log.first_index(), log.last_index());
         let mut to = (stored + 1).saturating_sub(limits.kept_entries);
+
+        // A follower may lead next, and then has to serve the slowest member.
+        let needed = followers.replicated(core).saturating_add(1);
+        if !core.is_leader() && needed.max(first) < to && !self.can_provide_snapshot(core) {
+            to = needed;
+        }
+
         let sent = std::mem::take(&mut self.sent);
         for (&id, follower) in core.raw.raft.prs().iter() {
             // A stream has its own timeout, and its receiver is silent while it stores the snapshot.

@@ -53,6 +53,8 @@ pub(crate) struct Followers {
     applied_at_heartbeats: [u64; 2],
     /// The last tick at which this node was not the leader.
     followed_at: u64,
+    /// The last [`NodeReport::replicated`] of a leader.
+    reported_replicated: u64,
 }
 
 impl Followers {
@@ -63,6 +65,7 @@ impl Followers {
             roll_call: 0,
             applied_at_heartbeats: [applied; 2],
             followed_at: 0,
+            reported_replicated: 0,
         }
     }
 
@@ -118,6 +121,9 @@ impl Followers {
         message: &Message,
         report: NodeReport,
     ) {
+        if core.leader() == Some(message.from) {
+            self.reported_replicated = report.replicated;
+        }
         if !core.is_leader() || !is_response(message) || message.reject {
             return;
         }
@@ -131,6 +137,22 @@ impl Followers {
         if !report.is_disk_stalled {
             follower.roll_call = self.roll_call;
         }
+    }
+
+    /// Returns [`NodeReport::replicated`], which a follower knows from its leader.
+    pub(super) fn replicated(&self, core: &Core<impl LogStore>) -> u64 {
+        if !core.is_leader() {
+            return self.reported_replicated;
+        }
+
+        let first = core.first_index();
+        let progress = core.raw.raft.prs().iter();
+        let live = progress.filter(|(id, follower)| {
+            follower.next_idx >= first && self.is_recent_active(core, **id)
+        });
+        live.map(|(_, follower)| follower.matched)
+            .min()
+            .unwrap_or(0)
     }
 
     /// Sends heartbeats for a roll call, and returns its number. Every later response answers it.
