@@ -26,6 +26,14 @@ impl AddressBook {
         let has_moved_back = self.is_abandoned(self.identity.node_id, &self.address);
         self.resume(|node| has_moved_back || listed.contains(&node.address));
 
+        // A member that has joined through a host still lists that host after both have moved.
+        // The list names an original, so this start is a move.
+        let mut first_members = self.identity.members.iter();
+        let names_first_member = first_members.any(|node| listed.contains(&node.address));
+        if names_first_member && !listed.contains(&self.address) {
+            return;
+        }
+
         self.trusted = listed;
         self.abandon_stored_addresses();
     }
