@@ -230,7 +230,7 @@ pub use crate::format::messages::RaftMessage;
 #[cfg(feature = "tools")]
 pub use crate::format::{keys, record};
 pub use crate::rocks::db::reader::{DatabaseReader, Row};
-pub use crate::rocks::db::space::rule::BulkWrite;
+pub use crate::rocks::space::rule::BulkWrite;
 pub use config::{
     COLUMN_FAMILIES, CorruptionCallback, CorruptionPolicy, CorruptionReport, FsyncPolicy,
     SnapshotPayload, StoreOptions, SyncMarkerPolicy, VerifyOnOpen,
@@ -260,7 +260,7 @@ pub mod internal {
         logger::raft_logger,
         machine::call_without_store,
     };
-    pub use crate::rocks::db::health::scrub::ScrubPosition;
+    pub use crate::rocks::health::scrub::ScrubPosition;
     #[cfg(feature = "tools")]
     pub use crate::rocks::open::fuzzing::{fuzz_manifest, fuzz_sst_end, fuzz_wal};
     pub use crate::storage::supply::{EntryId, EntrySupplier, SuppliedEntries, WeakStore};

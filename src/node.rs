@@ -44,7 +44,7 @@ use self::requests::Requests;
 use self::space::Space;
 use self::state::AppliedState;
 use crate::error::{Error, ErrorKind, Reason, Result};
-use crate::rocks::db::space::rule::BulkWrite;
+use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftMachineStorage;
 
 pub use self::context::Context;

@@ -42,7 +42,7 @@ use crate::log::watchdog::Watchdog;
 use crate::rocks::build_warnings;
 use crate::rocks::db::Db;
 use crate::rocks::db::reader::DatabaseReader;
-use crate::rocks::db::space::reclaimer::Reclaimer;
+use crate::rocks::space::reclaimer::Reclaimer;
 
 pub use self::builder::Batch;
 

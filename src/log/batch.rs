@@ -33,11 +33,11 @@ use crate::log::entry_cache::Places;
 use crate::log::group_state::GroupState;
 use crate::log::metadata;
 use crate::rocks::db::Db;
-use crate::rocks::db::segments::POINT_DELETES_MAX;
-use crate::rocks::db::space::rule::BulkWrite;
-use crate::rocks::db::tables::application::ApplicationPut;
-use crate::rocks::db::tables::check_len;
 use crate::rocks::format_record::random_id;
+use crate::rocks::records::application::ApplicationPut;
+use crate::rocks::records::check_len;
+use crate::rocks::segments::POINT_DELETES_MAX;
+use crate::rocks::space::rule::BulkWrite;
 
 /// The longest tail, in entries, that is deleted entry by entry: a range tombstone slows down every
 /// later read across it.

@@ -22,7 +22,7 @@ use crate::format::write_batch::EncodedBatch;
 use crate::log::batch::Sync;
 use crate::metrics;
 use crate::rocks::db::Db;
-use crate::rocks::db::space::rule::BulkWrite;
+use crate::rocks::space::rule::BulkWrite;
 use crate::thread::{join, spawn};
 use queue::{Backlog, CommitStats, Journal, Limits, OnDone, Queue, Request};
 use waiters::Size;

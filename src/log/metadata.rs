@@ -9,7 +9,7 @@ use crate::format::keys;
 use crate::format::record;
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::db::Db;
-use crate::rocks::db::tables::check_len;
+use crate::rocks::records::check_len;
 
 /// Adds the change of a record to `changes`; `None` deletes it.
 pub(crate) fn stage(

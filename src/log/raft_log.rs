@@ -44,7 +44,7 @@ use crate::log::group_state::GroupState;
 use crate::log::recovery::{self, Depth};
 use crate::metrics;
 use crate::rocks::db::Db;
-use crate::rocks::db::space::rule::BulkWrite;
+use crate::rocks::space::rule::BulkWrite;
 
 /// The log and the states of one group.
 pub(crate) struct RaftLog {

@@ -31,7 +31,7 @@ use crate::log::raft_log::RaftLog;
 use crate::log::raft_log::corruption::LogCheck;
 use crate::log::recovery;
 use crate::rocks::db::Db;
-use crate::rocks::db::health::scrub::ScrubPosition;
+use crate::rocks::health::scrub::ScrubPosition;
 use crate::thread::{join, spawn};
 
 /// The file with the position, next to the snapshot files.

@@ -1,6 +1,6 @@
 //! The wait after a snapshot that did not fit on the disk.
 
-use crate::rocks::db::space::rule::BulkWrite;
+use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftStore;
 
 /// The most election timeouts between two attempts.

@@ -13,7 +13,7 @@ use super::shortage::Shortage;
 use super::state::{AppliedState, is_full};
 use crate::error::Result;
 use crate::log::batch::{are_bulk, entries_len};
-use crate::rocks::db::space::rule::BulkWrite;
+use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftMachineStorage;
 
 /// The most that an entry takes in a write besides its data.

@@ -13,7 +13,7 @@ use super::retention::{RUNS_PER_FLOOR, Retention};
 use super::shortage::Shortage;
 use crate::error::{ErrorKind, Result};
 use crate::log::batch::entries_len;
-use crate::rocks::db::space::rule::BulkWrite;
+use crate::rocks::space::rule::BulkWrite;
 use crate::storage::{RaftMachineStorage, SnapshotRequest};
 
 /// The bytes of applied entries between two looks at the free disk space.

@@ -2,21 +2,10 @@
 
 pub(crate) mod assemble;
 mod backup;
-mod claim;
 mod close;
 mod coverage;
-pub(crate) mod families;
-pub(crate) mod health;
-mod lost_tables;
+mod lost_ssts;
 pub(crate) mod reader;
-pub(crate) mod segments;
-pub(crate) mod space;
-mod state_family;
-mod suspensions;
-pub(crate) mod tables;
-pub(crate) mod wal;
-mod wal_length;
-mod wal_switch;
 
 use std::borrow::Borrow;
 use std::ops::{ControlFlow, Range};
@@ -25,19 +14,19 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 
-use self::families::{Families, scan_options};
-use self::health::Health;
-use self::space::Space;
-use self::space::deleter::Deletion;
-use self::space::reserve::Reserve;
-use self::tables::Tables;
-use self::wal::Wal;
 use crate::error::Result;
 use crate::files::fs::Lock;
 use crate::format::keys;
 use crate::format::write_batch::EncodedBatch;
+use crate::rocks::families::{Families, scan_options};
 use crate::rocks::fifo::ReplacedTables;
-use crate::rocks::live_logs::StaleLogs;
+use crate::rocks::health::Health;
+use crate::rocks::records::Tables;
+use crate::rocks::space::Space;
+use crate::rocks::space::deleter::Deletion;
+use crate::rocks::space::reserve::Reserve;
+use crate::rocks::wal::Wal;
+use crate::rocks::wal::files::StaleLogs;
 
 /// The database type of [`RaftStore::open_with_db`](crate::RaftStore::open_with_db).
 pub type Database = rocksdb::DB;
@@ -111,7 +100,12 @@ impl Db {
     }
 
     /// Does the same for the records of any family.
-    fn scan_live_bytes_in(&self, family: &str, low: &[u8], high: Option<&[u8]>) -> Result<u64> {
+    pub(super) fn scan_live_bytes_in(
+        &self,
+        family: &str,
+        low: &[u8],
+        high: Option<&[u8]>,
+    ) -> Result<u64> {
         // A sequence number and three lengths.
         const RECORD_OVERHEAD_BYTES: usize = 12;
         let mut bytes = 0;

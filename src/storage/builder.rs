@@ -16,7 +16,7 @@ use crate::files::snapshot::writer::StagedSnapshot;
 use crate::log::batch::{Compact, IncomingSnapshot, Rest, Write, check_members};
 use crate::log::group_commit::Submission;
 use crate::log::raft_log::RaftLog;
-use crate::rocks::db::tables::application::ApplicationPut;
+use crate::rocks::records::application::ApplicationPut;
 
 /// One atomic write of several parts. Nothing is checked or written before [`write`](Batch::write).
 /// The parts take effect in this order, independent of the order of the calls: initial

@@ -6,7 +6,7 @@ use super::{RaftMachineStorage, RaftStore};
 use crate::config::CorruptionReport;
 use crate::error::{Error, Result};
 use crate::log::scrub::Scrubber;
-use crate::rocks::db::health::scrub::ScrubPosition;
+use crate::rocks::health::scrub::ScrubPosition;
 
 /// The failures and the corruption that an open store knows of; see [`RaftStore::health`].
 #[derive(Debug)]

@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::files::fs::files_len;
 use crate::log::batch::Sync;
 use crate::log::recovery;
-use crate::rocks::db::space::rule::BulkWrite;
+use crate::rocks::space::rule::BulkWrite;
 
 /// The lengths of a store's files in bytes; see [`RaftStore::disk_usage`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -51,9 +51,9 @@ const RESERVED: [(&str, &[&str], &str); 2] = [
 
 /// Codecs and indexes, without I/O and clock.
 const PURE: [&str; 14] = [
-    "rocks/db/segments/map.rs",
-    "rocks/db/space/plan.rs",
-    "rocks/db/space/rule.rs",
+    "rocks/segments/map.rs",
+    "rocks/space/plan.rs",
+    "rocks/space/rule.rs",
     "format/write_batch.rs",
     "format/keys.rs",
     "format/record.rs",
@@ -66,7 +66,19 @@ const PURE: [&str; 14] = [
     "rocks/open/wal_scan.rs",
     "rocks/open/plan.rs",
 ];
-const IMPURE: [&str; 4] = ["std::fs", "std::io", "std::time", "crate::rocks::db"];
+const IMPURE: [&str; 11] = [
+    "std::fs",
+    "std::io",
+    "std::time",
+    "crate::rocks::db",
+    "crate::rocks::families",
+    "crate::rocks::health",
+    "crate::rocks::records",
+    "crate::rocks::segments",
+    "crate::rocks::space",
+    "crate::rocks::states",
+    "crate::rocks::wal",
+];
 
 /// (package, forbidden dependencies, reason)
 const FORBIDDEN: [(&str, &[&str], &str); 2] = [

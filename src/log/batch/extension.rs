@@ -18,7 +18,7 @@ use crate::format::write_batch::{BatchEncoder, EntryOp, HEADER_LEN, Joined, PutK
 use crate::log::entry_cache::Places;
 use crate::log::group_state::GroupState;
 use crate::rocks::db::Db;
-use crate::rocks::db::tables::check_len;
+use crate::rocks::records::check_len;
 
 /// The keys of a group's extensions.
 pub(crate) struct Keys {

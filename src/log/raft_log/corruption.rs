@@ -7,7 +7,7 @@ use crate::error::{Error, Reason, Result};
 use crate::files::fs::forget_file;
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::format::record::{self, SnapshotRecord};
-use crate::rocks::db::tables::entries::Caching;
+use crate::rocks::records::entries::Caching;
 
 /// The entries of a group that are checked at once, so that tiny ones need no large allocation.
 const ENTRIES_MAX: u64 = 4096;

@@ -10,7 +10,7 @@ use crate::format::messages::RaftMessage;
 use crate::format::{keys, record};
 use crate::log::entry_cache::EntryCache;
 use crate::metrics;
-use crate::rocks::db::tables::entries::Caching;
+use crate::rocks::records::entries::Caching;
 
 /// The most entries for which a read allocates memory in advance.
 const FETCH_CAPACITY_MAX: u64 = 1024;

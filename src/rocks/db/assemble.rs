@@ -3,14 +3,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::claim::FamilyClaim;
-use super::families::{Families, Ownership};
-use super::health::Health;
-use super::suspensions::Suspensions;
-use super::tables::Tables;
-use super::wal::{OwnWal, Wal};
-use super::wal_length::WalLength;
-use super::wal_switch::WalSwitch;
 use super::{Database, Db, Locks};
 use crate::config::{
     GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, StoreOptions,
@@ -21,9 +13,17 @@ use crate::files::presence::Presence;
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::format::keys;
 use crate::format::write_batch::BatchEncoder;
+use crate::rocks::families::claim::FamilyClaim;
+use crate::rocks::families::{Families, Ownership};
+use crate::rocks::health::Health;
+use crate::rocks::health::suspensions::Suspensions;
 use crate::rocks::open::contents::IfMissing;
 use crate::rocks::options::AutoCompactions;
+use crate::rocks::records::Tables;
 use crate::rocks::resources::Resources;
+use crate::rocks::wal::length::WalLength;
+use crate::rocks::wal::switch::WalSwitch;
+use crate::rocks::wal::{OwnWal, Wal};
 use crate::rocks::{compatibility, foreign, format_record};
 
 /// The file that RocksDB keeps open and locked while it can write.

@@ -4,13 +4,14 @@ use std::fs;
 use std::path::Path;
 
 use super::Db;
-use super::suspensions::Suspensions;
 use crate::error::{Error, Result};
 use crate::files::fs::{DATABASE_DIR, make_dir, sync_dir};
 use crate::files::incremental::{self, copy_into, link_into};
 use crate::files::sync_marker::{self, slot};
+use crate::rocks::health::suspensions::Suspensions;
 use crate::rocks::open::manifest::Manifest;
-use crate::rocks::{compatibility, foreign, live_logs};
+use crate::rocks::wal::files as wal_files;
+use crate::rocks::{compatibility, foreign};
 
 impl Db {
     /// Copies the database to the existing directory `dir`, with a sync marker for `synced`. The
@@ -48,7 +49,7 @@ impl Db {
         let state = Manifest::current(to)?.state;
         // Between two writes, all WALs but the newest are complete.
         let writer = self.wal.lock();
-        let logs = live_logs::list(self.wal.logs_dir().unwrap_or(from))?;
+        let logs = wal_files::list(self.wal.logs_dir().unwrap_or(from))?;
         drop(writer);
         if let Some(options) = foreign::newest_options(from)? {
             copy_into(&options, to)?;
@@ -81,7 +82,7 @@ impl Db {
 /// Replaces hard links to the store's WALs with copies: an open cuts off torn writes, and RocksDB
 /// overwrites recycled WALs.
 fn unlink_logs(path: &Path) -> Result<()> {
-    for (_, log) in live_logs::list(path)? {
+    for (_, log) in wal_files::list(path)? {
         let copy = log.with_extension("copy");
         let copied = incremental::copy(&log, &copy).and_then(|()| fs::rename(&copy, &log));
         copied.map_err(|e| Error::io("copy", &log, e))?;

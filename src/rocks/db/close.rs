@@ -7,8 +7,9 @@ use rocksdb::properties;
 use super::Db;
 use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::{Result, RocksOp};
-use crate::rocks::live_logs::min_log_number;
-use crate::rocks::{fifo, live_logs};
+use crate::rocks::fifo;
+use crate::rocks::wal::files as wal_files;
+use crate::rocks::wal::files::min_log_number;
 
 impl Db {
     /// Writes all states again from memory if an SST file of them is corrupt, once. The store then
@@ -70,7 +71,7 @@ impl Db {
             (records, memtables) == (Some(0), Some(0))
         };
         let first = min_log_number(&self.families.rocks)?;
-        let newest = live_logs::list(dir)?.pop().map(|(number, _)| number);
+        let newest = wal_files::list(dir)?.pop().map(|(number, _)| number);
         if self.families.names().iter().all(is_flushed) && newest == Some(first) {
             self.stale_logs.arm(dir, first);
             self.replaced_states.arm(self.families.path(), dir);

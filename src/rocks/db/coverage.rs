@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::Db;
-use super::segments::family_of;
 use crate::error::Result;
 use crate::format::keys;
+use crate::rocks::segments::family_of;
 
 impl Db {
     /// Returns whether both ends of each extent lie within an SST file. Only valid before the first

@@ -5,19 +5,19 @@ use std::time::Duration;
 use rocksdb::{DB, WriteBatch};
 
 use super::Db;
-use super::space::rewrite::{Rewrite, rewrite_of_run, size_of_tables};
-use super::space::rule::Purpose;
-use super::tables::{check_len, learn_put_tag};
-use super::wal::OwnWal;
-use super::wal_switch::WalSwitch;
 use crate::config::{COLUMN_FAMILIES, RAFT_COLUMN_FAMILY, StoreOptions, SyncMarkerPolicy};
 use crate::error::{Error, Reason, RocksOp};
 use crate::files::fs::DATABASE_DIR;
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::format::keys;
 use crate::format::write_batch::BatchEncoder;
-use crate::rocks::db::segments::map::Span;
 use crate::rocks::options::NEW_TABLES_MAX;
+use crate::rocks::records::{check_len, learn_put_tag};
+use crate::rocks::segments::map::Span;
+use crate::rocks::space::rewrite::{Rewrite, rewrite_of_run, size_of_tables};
+use crate::rocks::space::rule::Purpose;
+use crate::rocks::wal::OwnWal;
+use crate::rocks::wal::switch::WalSwitch;
 
 #[test]
 fn check_len_refuses_lengths_that_rocksdb_drops() {
@@ -79,7 +79,7 @@ fn states_keep_no_old_logs_while_compactions_lag() {
         .rocks
         .wait_for_compact(&Default::default())
         .unwrap();
-    let logs = crate::rocks::live_logs::list(db.families.path()).unwrap();
+    let logs = crate::rocks::wal::files::list(db.families.path()).unwrap();
     assert!(logs.len() <= 8, "{logs:?}");
 }
 

@@ -20,12 +20,13 @@ use crate::files::sync_marker::slot::{Record, Slot};
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::files::wal_dir;
 use crate::rocks::db::assemble::{Purpose, Recovered, Start};
-use crate::rocks::db::space::COMPACTION_BYTES_MAX;
-use crate::rocks::db::space::deleter::Deletion;
-use crate::rocks::db::space::reserve::{Reserve, open_with_room};
 use crate::rocks::db::{Db, Locks};
+use crate::rocks::format_record;
 use crate::rocks::options::{open, recover, writable_options};
-use crate::rocks::{format_record, live_logs};
+use crate::rocks::space::COMPACTION_BYTES_MAX;
+use crate::rocks::space::deleter::Deletion;
+use crate::rocks::space::reserve::{Reserve, open_with_room};
+use crate::rocks::wal::files as wal_files;
 
 /// A locked store that its plan accepts. Its files are still unchanged.
 pub(crate) struct Planned {
@@ -189,7 +190,7 @@ impl Planned {
         let mut old_logs = Vec::new();
         if purpose == Purpose::Store && !is_scarce && !is_wal_scarce {
             old_logs.extend(
-                live_logs::list(logs)?
+                wal_files::list(logs)?
                     .iter()
                     .filter_map(|(_, log)| Deletion::prepare(log)),
             );
@@ -274,7 +275,7 @@ fn change_files(dir: &Path, plan: &Plan) -> Result<()> {
         log::info!("the open of {} will {step}", dir.display());
     }
     for cut in plan.manifest_cut.iter().chain(&plan.wal_cuts) {
-        live_logs::set_lens(&cut.path, &[cut.kept])?;
+        wal_files::set_lens(&cut.path, &[cut.kept])?;
     }
     // RocksDB deletes them only at the end of a successful open, which may need their space.
     if !plan.orphans.is_empty() {

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::files::fs::{DATABASE_DIR, LOST_AND_FOUND, list_if_present, list_numbered, was_opened};
 use crate::files::sync_marker;
 use crate::files::sync_marker::slot::{DatabaseId, Record, Slot};
-use crate::rocks::live_logs;
+use crate::rocks::wal::files as wal_files;
 
 /// Everything that the plan depends on.
 pub(super) struct Inspection {
@@ -79,7 +79,7 @@ fn read_database(path: &Path, wal_dir: &Path, manifest: Manifest) -> Result<Foun
             orphans.push(file);
         }
     }
-    let logs = BTreeSet::from_iter(live_logs::list(wal_dir)?.iter().map(|(number, _)| *number));
+    let logs = BTreeSet::from_iter(wal_files::list(wal_dir)?.iter().map(|(number, _)| *number));
     let abandoned = AbandonedTail::of(&manifest.edits, &tables.keys().copied().collect(), &logs);
     let oldest = abandoned.as_ref().map_or(&manifest.state, |of| &of.before);
     Ok(Found::Database(Box::new(DatabaseFiles {

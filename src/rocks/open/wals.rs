@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::wal_scan::{self, Corruption, ValidPrefix};
 use crate::error::{CorruptionKind, Error, Result};
-use crate::rocks::live_logs::list;
+use crate::rocks::wal::files::list;
 
 /// A WAL and the result of its scan.
 pub(crate) struct Log {

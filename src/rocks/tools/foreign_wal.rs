@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use rocksdb::DB;
 
 use crate::error::Result;
-use crate::rocks::live_logs::min_log_number;
 use crate::rocks::open::manifest::{self, Manifest};
 use crate::rocks::open::wals::{self, Log, Recoverable};
+use crate::rocks::wal::files::min_log_number;
 
 /// The WAL files of another program's closed RocksDB database.
 ///

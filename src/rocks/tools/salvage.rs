@@ -6,8 +6,8 @@ use super::view::{View, same_name};
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs::DATABASE_DIR;
 use crate::files::wal_dir;
-use crate::rocks::live_logs;
 use crate::rocks::offline::renew_identity;
+use crate::rocks::wal::files as wal_files;
 
 /// Checks that a store can be made of the data that `view` reads.
 ///
@@ -33,7 +33,7 @@ pub(crate) fn check_acceptable(dir: &Path, view: &View) -> Result<()> {
 pub(crate) fn accept_loss(dir: &Path, view: &View) -> Result<()> {
     let logs = wal_dir::find(dir)?;
     for cut in &view.cuts {
-        live_logs::set_lens(&same_name(&cut.path, &logs), &[cut.kept])?;
+        wal_files::set_lens(&same_name(&cut.path, &logs), &[cut.kept])?;
     }
     renew_identity(dir)
 }

@@ -17,11 +17,11 @@ use crate::error::{Error, ErrorKind, Reason, Result};
 use crate::files::fs::{DATABASE_DIR, list, list_numbered, remove_file, write_whole};
 use crate::files::wal_dir;
 use crate::rocks::db::Db;
-use crate::rocks::live_logs::{self, set_lens};
 use crate::rocks::open::manifest::{self, Manifest};
 use crate::rocks::open::plan::{Cut, Plan};
 use crate::rocks::open::read_only::{self, compare, plan_of};
 use crate::rocks::open::rocksdb_version;
+use crate::rocks::wal::files::{self as wal_files, set_lens};
 use crate::rocks::{format_record, options};
 
 /// The state of the file `CURRENT`, which names the database's MANIFEST.
@@ -71,7 +71,7 @@ impl View {
         let (source, replica) = (dir.join(DATABASE_DIR), scratch.join(DATABASE_DIR));
         replicate(&source, &replica)?;
         let logs = wal_dir::find(dir)?;
-        for (_, log) in live_logs::list(&logs)? {
+        for (_, log) in wal_files::list(&logs)? {
             fs::copy(&log, same_name(&log, &replica)).map_err(|e| Error::io("copy", &log, e))?;
         }
         let mut view = View {

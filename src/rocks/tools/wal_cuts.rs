@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use crate::error::{Error, Result};
-use crate::rocks::live_logs::list;
 use crate::rocks::open::plan::Cut;
 use crate::rocks::open::wal_scan;
+use crate::rocks::wal::files::list;
 
 /// Finds the longest prefix of the WALs from number `min_log` on that is valid, contiguous, and
 /// continues the `flushed` sequence numbers; it is empty without `flushed`. Returns the cuts that

@@ -15,9 +15,9 @@ use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::Result;
 use crate::format::keys::{self, Meta};
 use crate::format::write_batch::{BatchEncoder, PutKey, StateChange};
-use crate::rocks::db::families::scan_options;
-use crate::rocks::db::segments::{Segments, put_extent};
-use crate::rocks::db::state_family::{Records, States};
+use crate::rocks::families::scan_options;
+use crate::rocks::segments::{Segments, put_extent};
+use crate::rocks::states::{Records, States};
 
 impl Tables {
     /// Returns the states if records of this kind are among them.
@@ -29,7 +29,7 @@ impl Tables {
 
     /// Returns a batch that replaces the whole family of the states by its records, so that no read
     /// needs an older SST file. The caller holds the lock of the writer.
-    pub(in crate::rocks::db) fn copy_states(&self, segments: &Segments) -> Result<BatchEncoder> {
+    pub(in crate::rocks) fn copy_states(&self, segments: &Segments) -> Result<BatchEncoder> {
         let (mut batch, family) = (
             WriteBatch::default(),
             self.families.handle(STATE_COLUMN_FAMILY)?,

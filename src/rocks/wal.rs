@@ -1,5 +1,9 @@
 //! Writes, syncs and switches of RocksDB's write-ahead log (WAL).
 
+pub(super) mod files;
+pub(super) mod length;
+pub(super) mod switch;
+
 use std::borrow::Borrow;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,23 +13,23 @@ use parking_lot::{Mutex, MutexGuard};
 use rocksdb::properties::{self, PropName};
 use rocksdb::{FlushOptions, WriteBatch, WriteOptions};
 
-use super::claim;
-use super::families::Families;
-use super::health::Health;
-use super::segments::Segments;
-use super::space::compactions::Compactions;
-use super::space::disk::probe;
-use super::wal_length::WalLength;
-use super::wal_switch::WalSwitch;
 use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::incremental::LOG_ACTIVITY;
 use crate::files::presence::Presence;
 use crate::files::sync_marker::{SyncMarker, slot};
 use crate::format::write_batch::{EncodedBatch, HEADER_LEN, Joined};
 use crate::metrics;
-use crate::rocks::live_logs;
-use crate::rocks::live_logs::min_log_number;
+use crate::rocks::families::Families;
+use crate::rocks::families::claim;
+use crate::rocks::health::Health;
 use crate::rocks::options::{NEW_RAFT_TABLES_MAX, NEW_TABLES_MAX};
+use crate::rocks::segments::Segments;
+use crate::rocks::space::compactions::Compactions;
+use crate::rocks::space::disk::probe;
+use crate::rocks::wal::files as wal_files;
+use crate::rocks::wal::files::min_log_number;
+use crate::rocks::wal::length::WalLength;
+use crate::rocks::wal::switch::WalSwitch;
 
 /// The most memory that is kept for joining batches: twice what the group commit merges.
 const JOIN_CAPACITY_MAX: usize = 2 << 20;
@@ -601,7 +605,7 @@ impl Wal {
     fn lost_logs(&self) -> Option<String> {
         let dir = self.logs_dir()?;
         let first = min_log_number(&self.families.rocks).ok()?;
-        let newest = live_logs::list(dir).ok()?.pop();
+        let newest = wal_files::list(dir).ok()?.pop();
         if let Some((_, wal)) = newest
             .as_ref()
             .filter(|(_, wal)| self.presence.is_replaced(wal))

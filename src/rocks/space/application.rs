@@ -51,7 +51,7 @@ impl Space {
 impl Db {
     /// Pauses the compactions of the application's families unless their output fits, and promises
     /// its space while one runs or may begin. Each flush needs a call, and so does their end.
-    pub(in crate::rocks::db) fn plan_application_compactions(&self) {
+    pub(in crate::rocks) fn plan_application_compactions(&self) {
         let families = &self.families;
         let sizes = families.of_application().flat_map(|family| {
             [CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE]

@@ -21,7 +21,7 @@ use crate::config::GROUP_ZERO_COLUMN_FAMILY;
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::{files_len, free_bytes, sync_dir};
 use crate::rocks::db::Db;
-use crate::rocks::db::segments::map::Span;
+use crate::rocks::segments::map::Span;
 use crate::thread::{join, spawn};
 
 /// The interval in which the load is measured.

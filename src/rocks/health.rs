@@ -2,6 +2,7 @@
 //! block, so the store does not compact a column family in which a read has found one.
 
 pub(crate) mod scrub;
+pub(super) mod suspensions;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,13 +10,13 @@ use std::time::Instant;
 
 use parking_lot::{Mutex, RwLockWriteGuard};
 
-use super::families::Families;
-use super::suspensions::{Suspension, Suspensions};
 use crate::config::{
     CorruptionCallback, CorruptionReport, GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY,
     has_segments,
 };
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
+use crate::rocks::families::Families;
+use crate::rocks::health::suspensions::{Suspension, Suspensions};
 
 /// A column family with a corrupt SST file.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::Db;
-use super::segments::span_of;
 use crate::error::Result;
+use crate::rocks::segments::span_of;
 
 /// The most groups that are named for one SST file.
 const GROUPS_MAX: usize = 8;

@@ -20,9 +20,9 @@ use crate::error::{Result, RocksOp};
 use crate::format::keys;
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::db::Db;
-use crate::rocks::db::segments::map::{EXTENT_BYTES_MAX, Extent, Span};
-use crate::rocks::db::segments::span_of;
-use crate::rocks::db::tables::entries::read_extent;
+use crate::rocks::records::entries::read_extent;
+use crate::rocks::segments::map::{EXTENT_BYTES_MAX, Extent, Span};
+use crate::rocks::segments::span_of;
 
 /// Moved entries get their own segment if they fill this fraction of one. Mixed with new entries,
 /// they would have to move again once those are compacted.

@@ -16,13 +16,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{LiveFile, WriteBatch};
 
-use super::families::Families;
-use super::state_family::States;
 use crate::config::{GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY};
 use crate::error::Result;
 use crate::format::write_batch::{EncodedBatch, EntryChange, EntryOp, Joined, PutKey, PutTag};
 use crate::format::{keys, record};
-use crate::rocks::db::segments::map::{ENTRY_OVERHEAD_BYTES, Edit, Extent, SegmentMap, Span};
+use crate::rocks::families::Families;
+use crate::rocks::segments::map::{ENTRY_OVERHEAD_BYTES, Edit, Extent, SegmentMap, Span};
+use crate::rocks::states::States;
 
 /// The most entries that are deleted one by one. RocksDB's readers sort all range tombstones of a
 /// memtable again after each new one.
@@ -34,7 +34,7 @@ pub(crate) const POINT_DELETES_MAX: u64 = 8;
 /// in a copy, so the number changes exactly with the memtable, whatever waits in the queue.
 ///
 /// Invariants:
-/// 1. Only the holder of the [`Writer`](super::wal::Writer) changes the map, just before it writes
+/// 1. Only the holder of the [`Writer`](crate::rocks::wal::Writer) changes the map, just before it writes
 ///    the same changes atomically with their entries. No reader needs those entries meanwhile,
 ///    except those of a move.
 /// 2. A move holds `moving` during its write, and a reader from its lookup until it has an

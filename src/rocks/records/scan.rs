@@ -14,7 +14,7 @@ use rocksdb::ReadOptions;
 use super::Tables;
 use crate::error::Result;
 use crate::format::keys;
-use crate::rocks::db::families::scan_options;
+use crate::rocks::families::scan_options;
 
 impl Tables {
     /// Returns the value of a key in the log's family.
@@ -58,7 +58,7 @@ impl Tables {
         self.scan_in(family, options, &keys.start, Some(&keys.end), visit)
     }
 
-    pub(in crate::rocks::db) fn scan_in(
+    pub(in crate::rocks) fn scan_in(
         &self,
         family: &str,
         mut options: ReadOptions,

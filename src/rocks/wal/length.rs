@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::config::StoreOptions;
 use crate::files::fs::free_bytes;
-use crate::rocks::live_logs;
+use crate::rocks::wal::files as wal_files;
 
 /// The header of a record in a WAL, and the size of the blocks that each need another one.
 const HEADER_LEN: u64 = 11;
@@ -20,7 +20,7 @@ const BLOCK_LEN: u64 = 32 << 10;
 /// 2. Only WALs that may be recycled are lengthened. Their readers expect other bytes after the
 ///    last record.
 #[derive(Default)]
-pub(super) struct WalLength {
+pub(in crate::rocks) struct WalLength {
     /// 0 if WALs are not lengthened.
     step_max: u64,
     /// The number of switches before the WAL that the other fields describe.
@@ -30,7 +30,7 @@ pub(super) struct WalLength {
 }
 
 impl WalLength {
-    pub(super) fn new(options: &StoreOptions, dir: &Path) -> Self {
+    pub(in crate::rocks) fn new(options: &StoreOptions, dir: &Path) -> Self {
         let is_useful = options.recycle_wal && system::is_on_disk(dir);
         let step_max = if is_useful {
             (options.memtable_capacity() as u64 / 16).min(4 << 20)
@@ -45,7 +45,7 @@ impl WalLength {
 
     /// Counts a record of `len` bytes that was written to the newest WAL in `dir`.
     #[inline]
-    pub(super) fn add(&mut self, dir: &Path, switches: u64, len: u64) {
+    pub(in crate::rocks) fn add(&mut self, dir: &Path, switches: u64, len: u64) {
         if switches != self.switches {
             (self.switches, self.written, self.allocated) = (switches, 0, 0);
         }
@@ -60,7 +60,7 @@ impl WalLength {
 
     #[cold]
     fn lengthen(&mut self, dir: &Path) -> Option<()> {
-        let (_, newest) = live_logs::list(dir).ok()?.pop()?;
+        let (_, newest) = wal_files::list(dir).ok()?.pop()?;
         let len = newest.metadata().ok()?.len();
         self.allocated = self.allocated.max(len);
         if len < self.allocated && free_bytes(dir) >= 64 * self.step_max {
@@ -81,23 +81,23 @@ mod system {
     use nix::fcntl::{FallocateFlags, fallocate};
     use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
-    pub(super) fn is_on_disk(dir: &Path) -> bool {
+    pub(in crate::rocks) fn is_on_disk(dir: &Path) -> bool {
         statfs(dir).is_ok_and(|system| system.filesystem_type() != TMPFS_MAGIC)
     }
 
     /// Unlike `posix_fallocate`, this never falls back to writes of zeros.
-    pub(super) fn allocate(file: &File, len: u64) -> Option<()> {
+    pub(in crate::rocks) fn allocate(file: &File, len: u64) -> Option<()> {
         fallocate(file, FallocateFlags::empty(), 0, len.try_into().ok()?).ok()
     }
 }
 
 #[cfg(not(target_os = "linux"))]
 mod system {
-    pub(super) fn is_on_disk(_: &std::path::Path) -> bool {
+    pub(in crate::rocks) fn is_on_disk(_: &std::path::Path) -> bool {
         false
     }
 
-    pub(super) fn allocate(_: &std::fs::File, _len: u64) -> Option<()> {
+    pub(in crate::rocks) fn allocate(_: &std::fs::File, _len: u64) -> Option<()> {
         None
     }
 }

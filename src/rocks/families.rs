@@ -1,5 +1,7 @@
 //! The open database, and measurements of its column families.
 
+pub(super) mod claim;
+
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,10 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use rocksdb::properties::{self, PropName};
 use rocksdb::{AsColumnFamilyRef, DB, LiveFile, ReadOptions, ReadTier};
 
-use super::claim::FamilyClaim;
 use crate::config::{COLUMN_FAMILIES, ROCKSDB_MEMTABLE_BYTES, has_segments};
 use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::fs::forget_file;
+use crate::rocks::families::claim::FamilyClaim;
 use crate::rocks::options::database_error;
 use crate::rocks::resources::Resources;
 
@@ -318,8 +320,8 @@ pub(super) fn scan_options(count: u64) -> ReadOptions {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Db;
     use crate::config::{SEGMENT_COLUMN_FAMILY, StoreOptions};
+    use crate::rocks::db::Db;
 
     #[test]
     fn flush_is_measured_without_deleted_entries_unless_a_reader_keeps_them() {

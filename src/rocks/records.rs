@@ -17,13 +17,13 @@ use std::sync::Arc;
 use raft::eraftpb::Entry;
 use rocksdb::{AsColumnFamilyRef, DB, WriteBatch};
 
-use super::families::Families;
-use super::health::Health;
-use super::segments::Segments;
 use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::{BatchEncoder, EntryOp, PutKey, PutTag};
 use crate::format::{compression, keys};
+use crate::rocks::families::Families;
 use crate::rocks::format_record;
+use crate::rocks::health::Health;
+use crate::rocks::segments::Segments;
 
 /// The records of a database. Each record is routed to its column family, and each failed read to
 /// the [`Health`].

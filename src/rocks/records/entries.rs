@@ -13,12 +13,12 @@ use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::keys::{self, Meta};
 use crate::format::record::{self, LastIndex};
 use crate::format::write_batch::EncodedBatch;
-use crate::rocks::db::families::scan_options;
-use crate::rocks::db::segments::map::{Extent, SegmentMap, Span};
-use crate::rocks::db::segments::{Segments, family_of, span_of};
-use crate::rocks::db::state_family::{Records, States};
-use crate::rocks::db::wal::Writer;
+use crate::rocks::families::scan_options;
 use crate::rocks::options::BLOCK_LEN;
+use crate::rocks::segments::map::{Extent, SegmentMap, Span};
+use crate::rocks::segments::{Segments, family_of, span_of};
+use crate::rocks::states::{Records, States};
+use crate::rocks::wal::Writer;
 
 /// The size from which a read bypasses the block cache. The reads before and after it then fetch
 /// its first and its last block again, which adds at most a quarter.
@@ -75,7 +75,7 @@ impl Tables {
     }
 
     /// Writes all `batches` as [`Writer::write`] does.
-    pub(in crate::rocks::db) fn write(
+    pub(in crate::rocks) fn write(
         &self,
         writer: &mut Writer<'_>,
         batches: &[impl Borrow<EncodedBatch>],
@@ -315,7 +315,7 @@ impl<'a> Rows<'a> {
 ///
 /// # Errors
 /// [`Reason::Corruption`], [`Reason::Rocks`]: one is missing or unreadable.
-pub(in crate::rocks::db) fn read_extent(
+pub(in crate::rocks) fn read_extent(
     tables: &Tables,
     group: u64,
     extent: &Extent,

@@ -15,12 +15,12 @@ static CLAIMED: Mutex<BTreeSet<(usize, String)>> = Mutex::new(BTreeSet::new());
 static BARRED: Mutex<Vec<(Weak<DB>, Arc<str>)>> = Mutex::new(Vec::new());
 
 /// Exclusive use of a column family in a caller's database: two stores on it could vote twice.
-pub(super) struct FamilyClaim {
+pub(in crate::rocks) struct FamilyClaim {
     family: (usize, String),
 }
 
 impl FamilyClaim {
-    pub(super) fn new(rocks: &Arc<DB>, family: &str) -> Result<Self> {
+    pub(in crate::rocks) fn new(rocks: &Arc<DB>, family: &str) -> Result<Self> {
         let is_same = |(other, _): &&(Weak<DB>, _)| other.as_ptr() == Arc::as_ptr(rocks);
         if let Some((_, cause)) = BARRED.lock().iter().find(is_same) {
             let reason = format!(
@@ -49,7 +49,7 @@ impl Drop for FamilyClaim {
 }
 
 /// Refuses later claims in a database until it is closed.
-pub(super) fn bar(rocks: &Arc<DB>, cause: Arc<str>) {
+pub(in crate::rocks) fn bar(rocks: &Arc<DB>, cause: Arc<str>) {
     let mut barred = BARRED.lock();
     barred.retain(|(other, _)| other.strong_count() > 0);
     barred.push((Arc::downgrade(rocks), cause));

@@ -29,13 +29,13 @@ use self::compactions::Compactions;
 use self::disk::{Disk, Promise};
 use self::reserve::Reserve;
 use self::rule::{BulkWrite, Purpose};
-use super::families::Families;
-use super::wal::Wal;
 use crate::config::{
     GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, has_segments,
 };
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
+use crate::rocks::families::Families;
+use crate::rocks::wal::Wal;
 
 /// The bytes of writes that are accepted between two measurements of a disk with enough space.
 const CREDIT_BYTES: u64 = 1 << 20;

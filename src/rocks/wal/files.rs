@@ -13,14 +13,14 @@ pub(crate) fn list(dir: &Path) -> Result<Vec<(u64, PathBuf)>> {
 }
 
 /// Returns the number of the first WAL that recovery reads.
-pub(super) fn min_log_number(rocks: &rocksdb::DB) -> Result<u64> {
+pub(in crate::rocks) fn min_log_number(rocks: &rocksdb::DB) -> Result<u64> {
     let property = rocksdb::properties::MIN_LOG_NUMBER_TO_KEEP;
     let number = rocks.property_int_value(property);
     Ok(number.map_err(Error::rocks(RocksOp::Read))?.unwrap_or(0))
 }
 
 /// Gives a file these lengths one after the other, and syncs it.
-pub(super) fn set_lens(path: &Path, lens: &[u64]) -> Result<()> {
+pub(in crate::rocks) fn set_lens(path: &Path, lens: &[u64]) -> Result<()> {
     let cut = || {
         let file = File::options().write(true).open(path)?;
         lens.iter().try_for_each(|len| file.set_len(*len))?;
@@ -42,7 +42,7 @@ pub(crate) struct StaleLogs {
 }
 
 impl StaleLogs {
-    pub(super) fn arm(&self, dir: &Path, newest: u64) {
+    pub(in crate::rocks) fn arm(&self, dir: &Path, newest: u64) {
         self.newest.get_or_init(|| (dir.to_owned(), newest));
     }
 

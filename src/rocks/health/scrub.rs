@@ -8,7 +8,7 @@ use rocksdb::{DBRawIterator, LiveFile, properties};
 use super::Health;
 use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::Result;
-use crate::rocks::db::families::scan_options;
+use crate::rocks::families::scan_options;
 
 /// A scrub of fewer bytes is a short scan. It has no upper bound, so it would read ahead in every
 /// SST file of level 0.
@@ -136,7 +136,7 @@ impl Health {
 
     /// Returns an iterator for about `count` records, unless the family was dropped. It also reads
     /// the records in deleted ranges: a compaction reads them, and fails if they are corrupt.
-    pub(in crate::rocks::db) fn scrub_rows(
+    pub(in crate::rocks) fn scrub_rows(
         &self,
         family: &str,
         count: u64,
