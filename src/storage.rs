@@ -84,7 +84,7 @@ struct Group {
 impl RaftStore {
     fn start(mut db: Db, mut snapshots: SnapshotDir, options: StoreOptions) -> Result<Self> {
         build_warnings::log_once(db.families.path());
-        let known = db.tables.groups()?;
+        let known = db.records.groups()?;
         let is_absent = |group| recovery::check_absent(&db, group).is_ok();
         snapshots.load(|group, _| known.binary_search(&group).is_err() && is_absent(group))?;
         db.wal.presence.watch(snapshots.path().to_owned());
@@ -150,7 +150,7 @@ impl RaftStore {
     /// # Errors
     /// [`ErrorKind::Failed`]: reading failed.
     pub fn groups(&self) -> Result<Vec<u64>> {
-        self.inner.db.tables.groups()
+        self.inner.db.records.groups()
     }
 
     /// Makes all earlier writes durable, under every fsync policy.

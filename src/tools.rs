@@ -180,7 +180,7 @@ impl View {
         // The states can be readable although other SST files are not. Report that here, because
         // repairing a group would not help.
         self.get(crate::format::keys::FORMAT)?;
-        self.db()?.tables.groups_with_any_record()
+        self.db()?.records.groups_with_any_record()
     }
 
     /// Returns the bytes of a record.
@@ -188,7 +188,7 @@ impl View {
     /// # Errors
     /// As [`View::groups`].
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.db()?.tables.get(key)
+        self.db()?.records.get(key)
     }
 
     /// Visits the records in `[low, high)` in order until `visit` breaks.
@@ -201,7 +201,7 @@ impl View {
         high: &[u8],
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        self.db()?.tables.scan(low, high, visit)
+        self.db()?.records.scan(low, high, visit)
     }
 
     /// Checks a group and its snapshot file.
@@ -416,7 +416,7 @@ impl Editor {
     /// # Errors
     /// As [`View::groups`].
     pub fn groups(&self) -> Result<Vec<u64>> {
-        self.db.tables.groups_with_any_record()
+        self.db.records.groups_with_any_record()
     }
 
     /// Returns whether a group has ever had an entry or a snapshot.
@@ -495,10 +495,10 @@ impl Editor {
         let mut staged = BatchEncoder::default();
         for change in changes {
             match change {
-                Change::Put(key, value) => self.db.tables.put(&mut staged, key, value)?,
-                Change::Delete(key) => self.db.tables.delete(&mut staged, key)?,
+                Change::Put(key, value) => self.db.records.put(&mut staged, key, value)?,
+                Change::Delete(key) => self.db.records.delete(&mut staged, key)?,
                 Change::DeleteRange(low, high) => {
-                    self.db.tables.delete_range(&mut staged, low, high)?
+                    self.db.records.delete_range(&mut staged, low, high)?
                 }
             }
         }

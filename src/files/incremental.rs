@@ -16,7 +16,7 @@ const PART_LEN: usize = 4 << 20;
 const IDLE_TIME: Duration = Duration::from_millis(1);
 
 /// The stores of a process share this, because they usually share a disk.
-pub(crate) static LOG_ACTIVITY: LogActivity = LogActivity::new();
+pub(crate) static WAL_ACTIVITY: WalActivity = WalActivity::new();
 
 /// The syncs of WALs, to which large files give way.
 ///
@@ -24,7 +24,7 @@ pub(crate) static LOG_ACTIVITY: LogActivity = LogActivity::new();
 /// followed at once, a slow disk would serve one append per part, and the backlog would grow until
 /// the end of the file.
 #[derive(Debug)]
-pub(crate) struct LogActivity {
+pub(crate) struct WalActivity {
     syncs: Mutex<Syncs>,
     ended: Condvar,
 }
@@ -36,9 +36,9 @@ struct Syncs {
 }
 
 /// Counts as a running sync until it is dropped.
-pub(crate) struct LogSync<'a>(&'a LogActivity);
+pub(crate) struct WalSync<'a>(&'a WalActivity);
 
-impl Drop for LogSync<'_> {
+impl Drop for WalSync<'_> {
     fn drop(&mut self) {
         let mut syncs = self.0.syncs.lock();
         syncs.running -= 1;
@@ -47,9 +47,9 @@ impl Drop for LogSync<'_> {
     }
 }
 
-impl LogActivity {
+impl WalActivity {
     const fn new() -> Self {
-        LogActivity {
+        WalActivity {
             syncs: Mutex::new(Syncs {
                 running: 0,
                 last_end: None,
@@ -58,9 +58,9 @@ impl LogActivity {
         }
     }
 
-    pub(crate) fn begin_sync(&self) -> LogSync<'_> {
+    pub(crate) fn begin_sync(&self) -> WalSync<'_> {
         self.syncs.lock().running += 1;
-        LogSync(self)
+        WalSync(self)
     }
 
     pub(crate) fn wait_until_idle(&self, deadline: Instant) {
@@ -113,7 +113,7 @@ impl IncrementalFile {
     }
 
     fn sync_part(&mut self) -> io::Result<()> {
-        LOG_ACTIVITY.wait_until_idle(self.deadline);
+        WAL_ACTIVITY.wait_until_idle(self.deadline);
         let start = Instant::now();
         self.file.sync_data()?;
         self.deadline = Instant::now() + start.elapsed();
@@ -185,7 +185,7 @@ mod tests {
 
     #[test]
     fn parts_wait_for_busy_logs_until_their_deadline() {
-        let (logs, start) = (LogActivity::new(), Instant::now());
+        let (logs, start) = (WalActivity::new(), Instant::now());
         let far = start + Duration::from_secs(3600);
         assert_eq!(logs.pause(start, far), None);
         let [first, second] = [logs.begin_sync(), logs.begin_sync()];

@@ -141,7 +141,7 @@ pub(crate) fn change(dir: &Path, to: &Path) -> Result<()> {
     let (old, database) = (outside(dir)?, dir.join(DATABASE_DIR));
     if is_database(dir, to)? {
         // An interrupted move may have left WALs here.
-        remove_logs(&database)?;
+        remove_wals(&database)?;
         remove_file(&dir.join(FILE))?;
         sync_dir(dir)?;
     } else {
@@ -165,7 +165,7 @@ pub(crate) fn change(dir: &Path, to: &Path) -> Result<()> {
     }
     match old {
         Some(old) => remove_dir(&old),
-        None => remove_logs(&database),
+        None => remove_wals(&database),
     }
 }
 
@@ -303,7 +303,7 @@ fn read_checked(file: &Path, expected: &str) -> Result<Option<Vec<u8>>> {
     Ok(Some(text.to_vec()))
 }
 
-fn remove_logs(path: &Path) -> Result<()> {
+fn remove_wals(path: &Path) -> Result<()> {
     for file in list_if_present(path)? {
         if file.extension().is_some_and(|end| end == "log") {
             remove_file(&file)?;

@@ -576,7 +576,7 @@ impl Draft<'_> {
             metadata::stage(self.db, &mut self.changes, self.group, name, value)?;
         }
         self.db
-            .tables
+            .records
             .put_application(&mut self.changes, &rest.application)
     }
 
@@ -663,7 +663,7 @@ impl Draft<'_> {
         self.keep_up_to(first.index - 1);
 
         let (mut key, start) = (
-            self.db.tables.entry_key(self.group),
+            self.db.records.entry_key(self.group),
             self.changes.position(),
         );
         let mut places = Places::with_capacity(entries.len());
@@ -686,7 +686,7 @@ impl Draft<'_> {
                 self.next.unapplied_changes.push(entry.index);
             }
             key.set_index(entry.index);
-            let compressed = self.db.tables.compress(entry);
+            let compressed = self.db.records.compress(entry);
             self.has_compressed |= compressed.is_some();
             let compressed = compressed.as_deref();
             let encode =
@@ -878,7 +878,7 @@ impl Draft<'_> {
 
     fn delete_entries(&mut self, indexes: Range<u64>, one_by_one_max: u64) -> Result<()> {
         self.db
-            .tables
+            .records
             .delete_entries(&mut self.changes, self.group, indexes, one_by_one_max)
     }
 
@@ -944,7 +944,7 @@ impl Draft<'_> {
             same if *same == old.snapshot => Ok(()),
             Some(snapshot) => metas.put(snapshot.as_ref()),
             None => db
-                .tables
+                .records
                 .delete_record(changes, &keys::meta(*group, SnapshotRecord::META)),
         }
     }
@@ -965,7 +965,7 @@ impl MetaWriter<'_> {
         };
         let len = record::meta_len(record);
         self.db
-            .tables
+            .records
             .put_meta(self.changes, self.group, R::META, len, encode)
     }
 }
@@ -973,6 +973,6 @@ impl MetaWriter<'_> {
 /// Returns the changes that delete all records of a group.
 pub(crate) fn stage_destroy(db: &Db, group: u64) -> Result<Arc<EncodedBatch>> {
     let mut changes = BatchEncoder::default();
-    db.tables.delete_group(&mut changes, group)?;
+    db.records.delete_group(&mut changes, group)?;
     Ok(Arc::new(changes.finish()))
 }

@@ -23,16 +23,16 @@ pub(crate) fn stage(
     check_len("name", key.len())?;
     match value {
         Some(value) => {
-            db.tables
+            db.records
                 .put_record(changes, &key, &record::encode_metadata(group, name, value))
         }
-        None => db.tables.delete_record(changes, &key),
+        None => db.records.delete_record(changes, &key),
     }
 }
 
 /// Returns the verified value of a record.
 pub(crate) fn get(db: &Db, group: u64, name: &[u8]) -> Result<Option<Vec<u8>>> {
-    let bytes = db.tables.record(&keys::metadata(group, name))?;
+    let bytes = db.records.record(&keys::metadata(group, name))?;
     let value = bytes.map(|bytes| decode(group, name, &bytes).map(<[u8]>::to_vec));
     value.transpose()
 }
@@ -46,7 +46,7 @@ pub(crate) fn scan(
 ) -> Result<()> {
     let range = keys::metadata_range(group, prefix);
     let name_start = range.start.len() - prefix.len();
-    db.tables.scan_metadata(&range, |key, bytes| {
+    db.records.scan_metadata(&range, |key, bytes| {
         let name = key.get(name_start..).unwrap_or_default();
         visit(name, decode(group, name, bytes)?);
         Ok(ControlFlow::Continue(()))

@@ -188,7 +188,7 @@ fn corrupt(group: u64, meta: Meta, expected: impl Into<String>, found: impl Into
 }
 
 fn read<R: MetaRecord>(db: &Db, group: u64) -> Result<Option<R>> {
-    let Some(bytes) = db.tables.meta(group, R::META)? else {
+    let Some(bytes) = db.records.meta(group, R::META)? else {
         return Ok(None);
     };
     let decoded = record::decode_meta(group, &bytes);
@@ -234,13 +234,13 @@ pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
         corrupt(group, Meta::FirstIndex, "a record", found)
     };
     for meta in Meta::STATES {
-        if db.tables.meta(group, meta)?.is_some() {
+        if db.records.meta(group, meta)?.is_some() {
             return Err(missing(&keys::meta(group, meta)));
         }
     }
-    let (all, tables) = (keys::group_range(group), &db.tables);
-    tables.scan_records(&all.start, Some(&all.end), 0, |key, _| Err(missing(key)))?;
-    tables.scan_stored_entries(group, 0..u64::MAX, |index, _| {
+    let (all, records) = (keys::group_range(group), &db.records);
+    records.scan_records(&all.start, Some(&all.end), 0, |key, _| Err(missing(key)))?;
+    records.scan_stored_entries(group, 0..u64::MAX, |index, _| {
         Err(missing(&keys::entry(group, index)))
     })
 }
@@ -297,7 +297,7 @@ fn scan_log(
     loop {
         let rest = log.terms.last() + 1..u64::MAX;
         match db
-            .tables
+            .records
             .scan_stored_entries(group, rest, |index, value| log.visit(index, value))
         {
             Err(e) if is_unreadable(&e) && log.terms.last() < last.last_index => {
@@ -368,7 +368,7 @@ fn is_unreadable(error: &Error) -> bool {
 }
 
 fn read_entry(db: &Db, group: u64, index: u64) -> Result<Option<Vec<u8>>> {
-    let read = db.tables.entry(group, index);
+    let read = db.records.entry(group, index);
     read.map_err(|e| e.located(group, index))
 }
 

@@ -136,7 +136,7 @@ struct Position {
 }
 
 impl Position {
-    fn in_tables(tables: Option<ScrubPosition>) -> Position {
+    fn in_ssts(tables: Option<ScrubPosition>) -> Position {
         let Some(ScrubPosition { family, key }) = tables else {
             return Position::at_group(0);
         };
@@ -353,7 +353,7 @@ impl Worker {
         self.awaits_group_until = None;
         // A pass without pauses overtakes the writes, and clears corruption only if it leaves out
         // nothing.
-        self.position = Position::in_tables(match next {
+        self.position = Position::in_ssts(match next {
             Some(next) if !self.is_urgent => Some(self.skip_new_keys(next)),
             next => next,
         });
@@ -378,7 +378,7 @@ impl Worker {
             Horizon {
                 family: next.family.clone(),
                 group,
-                last_key: group.map_or_else(|| self.db.families.last_table_key(&next.family), end),
+                last_key: group.map_or_else(|| self.db.families.last_sst_key(&next.family), end),
             }
         });
         if horizon
@@ -411,7 +411,7 @@ impl Worker {
             .into_iter()
             .map(|corruption| corruption.family);
         let family = corrupt.filter(|of| *of >= self.position.family).min();
-        self.position = Position::in_tables(family.map(after_family));
+        self.position = Position::in_ssts(family.map(after_family));
         true
     }
 
@@ -458,7 +458,7 @@ mod tests {
         for table in 0..40 {
             let (mut changes, record) = (BatchEncoder::default(), vec![7; 1 << (10 + table % 11)]);
             for group in 0..2 {
-                db.tables
+                db.records
                     .put_entries(&mut changes, group, table + 1, std::iter::once(&*record))
                     .unwrap();
             }

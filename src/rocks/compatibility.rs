@@ -18,7 +18,7 @@ pub(super) const CHECKPOINT_FLUSHES: bool = cfg!(rocksdb_10);
 /// The option that keeps RocksDB from rewriting the SST files of the last level only to clear their
 /// sequence numbers. By default, the release of any snapshot causes that
 /// (`ComputeBottommostFilesMarkedForCompaction`).
-const KEEP_TABLES: (&str, &str) = ("bottommost_file_compaction_delay", "4294967295");
+const KEEP_SSTS: (&str, &str) = ("bottommost_file_compaction_delay", "4294967295");
 
 /// Ends a block before an entry that does not fit, unless 99 % of it is empty
 /// (`FlushBlockBySizePolicy`; 100 would disable the rule). Otherwise each read of a small entry can
@@ -27,7 +27,7 @@ const SEPARATE_LARGE_ENTRIES: (&str, &str) =
     ("block_based_table_factory", "{block_size_deviation=99}");
 
 /// The options of segments that have no setter.
-const SEGMENT_OPTIONS: [(&str, &str); 2] = [KEEP_TABLES, SEPARATE_LARGE_ENTRIES];
+const SEGMENT_OPTIONS: [(&str, &str); 2] = [KEEP_SSTS, SEPARATE_LARGE_ENTRIES];
 
 #[cfg(not(rocksdb_10))]
 mod calls {

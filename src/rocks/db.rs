@@ -19,14 +19,14 @@ use crate::files::fs::Lock;
 use crate::format::keys;
 use crate::format::write_batch::EncodedBatch;
 use crate::rocks::families::{Families, scan_options};
-use crate::rocks::fifo::ReplacedTables;
-use crate::rocks::health::Health;
-use crate::rocks::records::Tables;
+use crate::rocks::fifo::ReplacedSsts;
+use crate::rocks::health::SstHealth;
+use crate::rocks::records::Records;
 use crate::rocks::space::Space;
 use crate::rocks::space::deleter::Deletion;
 use crate::rocks::space::reserve::Reserve;
 use crate::rocks::wal::Wal;
-use crate::rocks::wal::files::StaleLogs;
+use crate::rocks::wal::files::StaleWals;
 
 /// The database type of [`RaftStore::open_with_db`](crate::RaftStore::open_with_db).
 pub type Database = rocksdb::DB;
@@ -37,17 +37,17 @@ pub type Database = rocksdb::DB;
 /// fields are dropped.
 pub(crate) struct Db {
     pub families: Arc<Families>,
-    pub health: Arc<Health>,
+    pub health: Arc<SstHealth>,
     pub wal: Wal,
-    pub tables: Tables,
+    pub records: Records,
     pub space: Space,
     /// The WALs that the open has deleted. Their space returns in the background, so that the open
     /// does not wait for it.
-    pub old_logs: Mutex<Vec<Deletion>>,
+    pub old_wals: Mutex<Vec<Deletion>>,
     /// Whether the open found all entries in SST files that match their checksums, or in the WAL.
     pub has_verified_files: bool,
-    stale_logs: StaleLogs,
-    replaced_states: ReplacedTables,
+    stale_wals: StaleWals,
+    replaced_states: ReplacedSsts,
     _locks: Locks,
 }
 
@@ -55,22 +55,22 @@ pub(crate) struct Db {
 #[derive(Default)]
 pub(super) struct Locks {
     /// Protects WALs in another directory from a copy of the store that was not recognised as one.
-    pub _logs: Option<Lock>,
+    pub _wals: Option<Lock>,
     pub _store: Option<Lock>,
 }
 
 impl Db {
-    pub(super) fn new(wal: Wal, tables: Tables, reserves: Vec<Reserve>, locks: Locks) -> Db {
+    pub(super) fn new(wal: Wal, records: Records, reserves: Vec<Reserve>, locks: Locks) -> Db {
         Db {
-            families: Arc::clone(&tables.families),
-            health: Arc::clone(&tables.health),
-            space: Space::new(&tables.families, &wal, reserves),
+            families: Arc::clone(&records.families),
+            health: Arc::clone(&records.health),
+            space: Space::new(&records.families, &wal, reserves),
             wal,
-            tables,
-            old_logs: Mutex::default(),
+            records,
+            old_wals: Mutex::default(),
             has_verified_files: false,
-            stale_logs: StaleLogs::default(),
-            replaced_states: ReplacedTables::default(),
+            stale_wals: StaleWals::default(),
+            replaced_states: ReplacedSsts::default(),
             _locks: locks,
         }
     }
@@ -81,7 +81,7 @@ impl Db {
     /// As [`Writer::write`](wal::Writer::write).
     pub(crate) fn write(&self, batches: &[impl Borrow<EncodedBatch>]) -> Result<()> {
         let switches = self.wal.switches();
-        self.tables.write(&mut self.wal.lock(), batches)?;
+        self.records.write(&mut self.wal.lock(), batches)?;
 
         // The reclaimer could be too late for the compaction that follows this flush.
         if self.wal.switches() != switches {
@@ -109,7 +109,7 @@ impl Db {
         // A sequence number and three lengths.
         const RECORD_OVERHEAD_BYTES: usize = 12;
         let mut bytes = 0;
-        self.tables
+        self.records
             .scan_in(family, scan_options(u64::MAX), low, high, |key, value| {
                 bytes += (key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64;
                 if self.space.compactions.is_cancelled.load(Ordering::Relaxed) {
@@ -124,7 +124,7 @@ impl Db {
     /// Returns the size that these entries have in SST files, or will have. Reads them only without
     /// segments.
     pub(crate) fn entry_bytes(&self, group: u64, indexes: Range<u64>) -> Result<u64> {
-        let Some(segments) = &self.tables.segments else {
+        let Some(segments) = &self.records.segments else {
             let [low, high] = [indexes.start, indexes.end].map(|index| keys::entry(group, index));
             return self.scan_live_bytes(&low, Some(&high));
         };

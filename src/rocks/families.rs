@@ -49,11 +49,11 @@ pub(crate) struct Families {
 
 /// The state of the raft column family at one moment.
 #[derive(Clone, Copy)]
-pub(crate) struct TableStats {
+pub(crate) struct SstStats {
     /// The size of all SST files.
     pub bytes: u64,
     /// The most SST files that no compaction has read yet, in any family.
-    pub new_tables: u64,
+    pub new_ssts: u64,
     /// Changes with each flush and compaction.
     pub version: u64,
     pub is_flushing: bool,
@@ -141,18 +141,12 @@ impl Families {
         self.rocks.property_int_value_cf(&handle, name).ok()?
     }
 
-    pub(crate) fn table_stats(&self) -> TableStats {
+    pub(crate) fn sst_stats(&self) -> SstStats {
         let get = |name: &PropName| self.property(&self.log, name).unwrap_or(0);
-        let new_tables =
-            |family: &String| self.property(family, &properties::num_files_at_level(0));
-        TableStats {
+        let new_ssts = |family: &String| self.property(family, &properties::num_files_at_level(0));
+        SstStats {
             bytes: get(properties::LIVE_SST_FILES_SIZE),
-            new_tables: self
-                .names()
-                .iter()
-                .filter_map(new_tables)
-                .max()
-                .unwrap_or(0),
+            new_ssts: self.names().iter().filter_map(new_ssts).max().unwrap_or(0),
             version: get(properties::CURRENT_SUPER_VERSION_NUMBER),
             is_flushing: self
                 .names()
@@ -240,7 +234,7 @@ impl Families {
 
     /// Returns the size of the SST files that RocksDB merges, which are all but those of the
     /// segments.
-    pub(super) fn merged_table_bytes(&self) -> u64 {
+    pub(super) fn merged_sst_bytes(&self) -> u64 {
         let size = |family: &String| self.property(family, properties::LIVE_SST_FILES_SIZE);
         self.names()
             .iter()
@@ -251,8 +245,8 @@ impl Families {
 
     /// Returns whether RocksDB would have to merge some SST files of a family to move them all to
     /// one level.
-    pub(super) fn do_tables_overlap(&self, family: &str) -> bool {
-        let Ok(mut tables) = self.tables() else {
+    pub(super) fn do_ssts_overlap(&self, family: &str) -> bool {
+        let Ok(mut tables) = self.live_ssts() else {
             return true;
         };
         tables.retain(|table| table.column_family_name == family);
@@ -261,9 +255,9 @@ impl Families {
     }
 
     /// Returns whether an SST file of this family is missing.
-    pub(super) fn lacks_table(&self, family: &str) -> bool {
+    pub(super) fn lacks_sst(&self, family: &str) -> bool {
         let is_missing = |table: &LiveFile| matches!(self.path_of(table).try_exists(), Ok(false));
-        self.tables()
+        self.live_ssts()
             .iter()
             .flatten()
             .any(|table| table.column_family_name == family && is_missing(table))
@@ -271,7 +265,7 @@ impl Families {
 
     /// Makes later reads of these SST files return what the device holds. The block cache comes
     /// last, because a read could fill it from an old page.
-    pub(super) fn forget_tables(&self, tables: &[LiveFile]) {
+    pub(super) fn forget_ssts(&self, tables: &[LiveFile]) {
         tables
             .iter()
             .map(|table| self.path_of(table))
@@ -294,12 +288,12 @@ impl Families {
             .is_ok_and(|file| file.nlink() > 1)
     }
 
-    pub(super) fn tables(&self) -> Result<Vec<LiveFile>> {
+    pub(super) fn live_ssts(&self) -> Result<Vec<LiveFile>> {
         self.rocks.live_files().map_err(self.failed(RocksOp::Read))
     }
 
     /// Returns the highest key in the SST files of a family.
-    pub(crate) fn last_table_key(&self, family: &str) -> Option<Vec<u8>> {
+    pub(crate) fn last_sst_key(&self, family: &str) -> Option<Vec<u8>> {
         let files = self.rocks.live_files().ok()?.into_iter();
         let files = files.filter(|file| file.column_family_name == family);
         files.filter_map(|file| file.end_key).max()

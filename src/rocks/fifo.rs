@@ -19,14 +19,14 @@ use crate::rocks::open::manifest::Manifest;
 use crate::rocks::options::{database_error, database_options, rocks_options};
 
 /// The SST files that a family had before its records were written again.
-pub(crate) struct OldTables {
+pub(crate) struct OldSsts {
     family: &'static str,
     names: BTreeSet<String>,
 }
 
-impl OldTables {
+impl OldSsts {
     pub(super) fn of(rocks: &DB, family: &'static str) -> Result<Self> {
-        let mut old = OldTables {
+        let mut old = OldSsts {
             family,
             names: BTreeSet::new(),
         };
@@ -72,19 +72,19 @@ impl OldTables {
 
 /// Deletes old SST files once their database is closed, if it was armed after the last flush.
 #[derive(Default)]
-pub(super) struct ReplacedTables {
-    pub tables: OnceLock<OldTables>,
+pub(super) struct ReplacedSsts {
+    pub tables: OnceLock<OldSsts>,
     /// The directories of the database and of its WALs.
     dirs: OnceLock<(PathBuf, PathBuf)>,
 }
 
-impl ReplacedTables {
+impl ReplacedSsts {
     pub(super) fn arm(&self, path: &Path, logs: &Path) {
         self.dirs.get_or_init(|| (path.to_owned(), logs.to_owned()));
     }
 }
 
-impl Drop for ReplacedTables {
+impl Drop for ReplacedSsts {
     fn drop(&mut self) {
         if let Some((tables, (path, logs))) = self.tables.get().zip(self.dirs.get())
             && let Err(e) = tables.delete(path, logs)

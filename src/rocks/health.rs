@@ -20,7 +20,7 @@ use crate::rocks::health::suspensions::{Suspension, Suspensions};
 
 /// A column family with a corrupt SST file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TableCorruption {
+pub(crate) struct SstCorruption {
     /// The column family.
     pub family: String,
     /// RocksDB's description of the first corruption that was found in it.
@@ -28,7 +28,7 @@ pub(crate) struct TableCorruption {
 }
 
 /// The known corruption of a database. This type alone switches RocksDB's compactions on and off.
-pub(crate) struct Health {
+pub(crate) struct SstHealth {
     families: Arc<Families>,
     /// `None` if nothing is compacted: the database is read-only, or a tool has opened it.
     suspensions: Option<Suspensions>,
@@ -42,14 +42,14 @@ pub(crate) struct Health {
     states_scrubbed_at: Mutex<Option<Instant>>,
 }
 
-impl Health {
+impl SstHealth {
     pub(super) fn new(
         families: &Arc<Families>,
         suspensions: Option<Suspensions>,
         is_deferred: bool,
         on_corruption: Option<CorruptionCallback>,
     ) -> Arc<Self> {
-        Arc::new(Health {
+        Arc::new(SstHealth {
             families: Arc::clone(families),
             suspensions,
             is_deferred: AtomicBool::new(is_deferred),
@@ -78,12 +78,12 @@ impl Health {
     }
 
     /// Returns the families that are known to be corrupt.
-    pub(crate) fn corruption(&self) -> Vec<TableCorruption> {
+    pub(crate) fn corruption(&self) -> Vec<SstCorruption> {
         let Some(suspensions) = &self.suspensions else {
             return Vec::new();
         };
         let families = suspensions.families.read();
-        let corruption = families.iter().map(|(family, suspension)| TableCorruption {
+        let corruption = families.iter().map(|(family, suspension)| SstCorruption {
             family: family.clone(),
             cause: suspension.cause.clone(),
         });
@@ -95,7 +95,7 @@ impl Health {
         let cause = error.to_string();
         // Only tools open a database that lacks an SST file, and RocksDB then reports an I/O error
         // for its keys.
-        if self.is_for_tools() && self.families.lacks_table(family) {
+        if self.is_for_tools() && self.families.lacks_sst(family) {
             let key = self.families.path().display().to_string();
             return Error::corruption(CorruptionKind::Database, key, "all SST files", cause);
         }
@@ -190,7 +190,7 @@ impl Health {
     /// any more.
     pub(crate) fn recheck_segments(&self) -> bool {
         let mut corrupt = self.corruption();
-        corrupt.retain(|TableCorruption { family, .. }| {
+        corrupt.retain(|SstCorruption { family, .. }| {
             has_segments(family)
                 && self
                     .scrub_family(family)
@@ -251,7 +251,7 @@ impl Health {
         // A move out of level 0 reads and copies nothing, and no SST file can be dropped before it.
         // A later SST file of group 0 can overlap a corrupt one.
         let only_moves = (family == SEGMENT_COLUMN_FAMILY || (is_enabled && has_segments(family)))
-            && !self.families.do_tables_overlap(family);
+            && !self.families.do_ssts_overlap(family);
         let is_disabled =
             (!only_moves && (!is_enabled || self.defers_compactions_of(family))).to_string();
         let option = [("disable_auto_compactions", is_disabled.as_str())];

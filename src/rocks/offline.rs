@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 use crate::files::fs::{DATABASE_DIR, LOCK_FILE, Lock, remove_file};
 use crate::files::{sync_marker, wal_dir};
 use crate::rocks::db::Db;
-use crate::rocks::db::assemble::Purpose;
+use crate::rocks::db::assemble::OpenMode;
 use crate::rocks::format_record;
 use crate::rocks::open::apply::Planned;
 use crate::rocks::open::manifest::Manifest;
@@ -24,7 +24,7 @@ pub(crate) fn lock(dir: &Path) -> Result<Lock> {
 
 /// Opens a store whose lock is held, with all checks.
 pub(crate) fn open(dir: &Path, lock: Lock) -> Result<Db> {
-    Planned::locked(dir, wal_dir::find(dir)?, lock)?.apply(&StoreOptions::default(), Purpose::Tool)
+    Planned::locked(dir, wal_dir::find(dir)?, lock)?.apply(&StoreOptions::default(), OpenMode::Tool)
 }
 
 /// Gives a closed store new ids and a sync marker for the present end of its WAL. After a crash in

@@ -32,21 +32,21 @@ const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 
 /// SST files reach the disk in parts of this size. Otherwise a sync of the WAL waits behind that of
 /// a whole SST file.
-const TABLE_PART_LEN: u64 = 128 << 10;
+const SST_PART_LEN: u64 = 128 << 10;
 
 /// The same if appends wait for their syncs. Still smaller parts would shorten these further, but
 /// each part waits for the previous one, so they would limit the rate of a flush.
-const SMALL_TABLE_PART_LEN: u64 = 32 << 10;
+const SMALL_SST_PART_LEN: u64 = 32 << 10;
 
 /// The WAL in use, and one for a memtable that waits for its flush.
-const RECYCLED_LOGS_MAX: usize = 2;
+const RECYCLED_WALS_MAX: usize = 2;
 
 /// The number of SST files in level 0 at which RocksDB delays writes by default.
-pub(super) const NEW_TABLES_MAX: u64 = 20;
+pub(super) const NEW_SSTS_MAX: u64 = 20;
 
 /// The same for the store's families. Their SST files must not delay writes while RocksDB is busy
 /// with the application's compactions.
-pub(super) const NEW_RAFT_TABLES_MAX: u64 = 1000;
+pub(super) const NEW_RAFT_SSTS_MAX: u64 = 1000;
 
 /// Returns the options of a database whose WALs are in `logs`.
 pub(super) fn database_options(options: &StoreOptions, logs: &Path) -> rocksdb::Options {
@@ -83,7 +83,7 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     rocks.set_max_total_wal_size(u64::MAX);
     // Compactions that lag delay writes, but never stop them: on a full disk that would not end.
     // `would_flush_wait` has to know the limit.
-    rocks.set_level_zero_slowdown_writes_trigger(NEW_TABLES_MAX as i32);
+    rocks.set_level_zero_slowdown_writes_trigger(NEW_SSTS_MAX as i32);
     rocks.set_level_zero_stop_writes_trigger(i32::MAX);
     rocks.set_soft_pending_compaction_bytes_limit(0);
     rocks.set_hard_pending_compaction_bytes_limit(0);
@@ -94,7 +94,7 @@ fn configured(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::O
     // docs/internals/integrity.md compares the recovery modes.
     if options.recycle_wal {
         rocks.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-        rocks.set_recycle_log_file_num(RECYCLED_LOGS_MAX);
+        rocks.set_recycle_log_file_num(RECYCLED_WALS_MAX);
     } else {
         rocks.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
         rocks.set_recycle_log_file_num(0);
@@ -159,7 +159,7 @@ fn application_options(options: &StoreOptions) -> rocksdb::Options {
 fn segment_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     rocks.set_level_zero_file_num_compaction_trigger(1);
-    rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_TABLES_MAX as i32);
+    rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_SSTS_MAX as i32);
     rocks.set_max_bytes_for_level_base(1 << 50);
     // The margin of free disk space follows the largest SST file, so merges must not let one grow.
     rocks.set_target_file_size_base(options.memtable_capacity().max(1 << 20) as u64);
@@ -174,7 +174,7 @@ fn record_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     let prefixes = SliceTransform::create(keys::FILTER_PREFIX_NAME, keys::filter_prefix, None);
     rocks.set_prefix_extractor(prefixes);
-    rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_TABLES_MAX as i32);
+    rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_SSTS_MAX as i32);
     rocks
 }
 
@@ -182,7 +182,7 @@ fn record_options(options: &StoreOptions) -> rocksdb::Options {
 /// not be sorted.
 fn state_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
-    rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_TABLES_MAX as i32);
+    rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_SSTS_MAX as i32);
     rocks.set_memtable_factory(MemtableFactory::Vector);
     rocks
 }
@@ -204,8 +204,8 @@ pub(super) fn open<'a>(
 ) -> Result<(DB, Resources)> {
     let mut rocks_options = rocks_options.clone();
     let part_len = match options.fsync {
-        FsyncPolicy::Always => SMALL_TABLE_PART_LEN,
-        _ => TABLE_PART_LEN,
+        FsyncPolicy::Always => SMALL_SST_PART_LEN,
+        _ => SST_PART_LEN,
     };
     rocks_options.set_writable_file_max_buffer_size(part_len);
     // RocksDB writes its buffer shortly before that is full. With the whole size as the threshold,

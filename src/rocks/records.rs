@@ -22,14 +22,14 @@ use crate::format::write_batch::{BatchEncoder, EntryOp, PutKey, PutTag};
 use crate::format::{compression, keys};
 use crate::rocks::families::Families;
 use crate::rocks::format_record;
-use crate::rocks::health::Health;
+use crate::rocks::health::SstHealth;
 use crate::rocks::segments::Segments;
 
 /// The records of a database. Each record is routed to its column family, and each failed read to
-/// the [`Health`].
-pub(crate) struct Tables {
+/// the [`SstHealth`].
+pub(crate) struct Records {
     pub(super) families: Arc<Families>,
-    pub(super) health: Arc<Health>,
+    pub(super) health: Arc<SstHealth>,
     put_tag: PutTag,
     /// `None` exactly in a borrowed database.
     pub(super) segments: Option<Segments>,
@@ -37,25 +37,25 @@ pub(crate) struct Tables {
     compress_bytes_min: Option<usize>,
 }
 
-impl Tables {
+impl Records {
     pub(super) fn new(
         families: &Arc<Families>,
-        health: &Arc<Health>,
+        health: &Arc<SstHealth>,
         compress_bytes_min: Option<usize>,
     ) -> Result<Self> {
-        let mut tables = Tables {
+        let mut records = Records {
             families: Arc::clone(families),
             // Corruption either fails the load, or is reported by the open of its group.
-            health: Health::new(families, None, false, None),
+            health: SstHealth::new(families, None, false, None),
             put_tag: learn_put_tag(&families.rocks, &families.log)?,
             segments: None,
             compress_bytes_min,
         };
         if !families.is_borrowed() {
-            tables.segments = Some(tables.load_segments()?);
+            records.segments = Some(records.load_segments()?);
         }
-        tables.health = Arc::clone(health);
-        Ok(tables)
+        records.health = Arc::clone(health);
+        Ok(records)
     }
 
     /// Returns the store's id.

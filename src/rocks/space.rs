@@ -93,7 +93,7 @@ impl Space {
         let least = rule::segment_bytes(families.memtable_bytes_max(), 0, 0);
         let budget = Budget {
             sst_disk: Disk::of(families.path()),
-            wal_disk: Disk::of(wal.logs_dir().unwrap_or(families.path())),
+            wal_disk: Disk::of(wal.wals_dir().unwrap_or(families.path())),
             snapshots: Default::default(),
             segment_bytes: least.into(),
             segment_bytes_min: least,
@@ -327,7 +327,7 @@ impl Space {
 
     /// Lists the SST files of the entries, and notes the size of the largest.
     fn sst_files(&self) -> Result<Vec<rocksdb::LiveFile>> {
-        let mut files = self.families.tables()?;
+        let mut files = self.families.live_ssts()?;
         files.retain(|file| has_segments(&file.column_family_name));
         let largest = files.iter().map(|file| file.size as u64).max();
         self.standing.lock().largest_sst_file = largest.unwrap_or(0);

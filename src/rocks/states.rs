@@ -15,19 +15,19 @@ use crate::rocks::group_map::GroupMap;
 ///    has accepted, before that write is acknowledged.
 pub(super) struct States {
     pub(super) put_tag: PutTag,
-    pub(super) loaded: Mutex<Records>,
+    pub(super) loaded: Mutex<StateRecords>,
 }
 
 /// The unverified records of each group that has any, in the order of [`Meta::STATES`].
 #[derive(Default)]
-pub(super) struct Records(GroupMap<GroupRecords>);
+pub(super) struct StateRecords(GroupMap<GroupRecords>);
 
 type GroupRecords = [Option<Vec<u8>>; Meta::STATES.len()];
 
 // A kind is its own index.
 const _: () = assert!(Meta::Snapshot as usize == Meta::STATES.len());
 
-impl Records {
+impl StateRecords {
     /// Returns the groups in ascending order.
     pub(super) fn groups(&self) -> Vec<u64> {
         let mut groups: Vec<u64> = self.0.keys().copied().collect();

@@ -14,20 +14,20 @@ use rocksdb::properties::{self, PropName};
 use rocksdb::{FlushOptions, WriteBatch, WriteOptions};
 
 use crate::error::{Error, Reason, Result, RocksOp};
-use crate::files::incremental::LOG_ACTIVITY;
+use crate::files::incremental::WAL_ACTIVITY;
 use crate::files::presence::Presence;
 use crate::files::sync_marker::{SyncMarker, slot};
 use crate::format::write_batch::{EncodedBatch, HEADER_LEN, Joined};
 use crate::metrics;
 use crate::rocks::families::Families;
 use crate::rocks::families::claim;
-use crate::rocks::health::Health;
-use crate::rocks::options::{NEW_RAFT_TABLES_MAX, NEW_TABLES_MAX};
+use crate::rocks::health::SstHealth;
+use crate::rocks::options::{NEW_RAFT_SSTS_MAX, NEW_SSTS_MAX};
 use crate::rocks::segments::Segments;
 use crate::rocks::space::compactions::Compactions;
 use crate::rocks::space::disk::probe;
 use crate::rocks::wal::files as wal_files;
-use crate::rocks::wal::files::min_log_number;
+use crate::rocks::wal::files::min_wal_number;
 use crate::rocks::wal::length::WalLength;
 use crate::rocks::wal::switch::WalSwitch;
 
@@ -67,7 +67,7 @@ pub(crate) struct Counters {
 ///    Until that flush each write first syncs the earlier ones, which keeps invariant 5.
 pub(crate) struct Wal {
     families: Arc<Families>,
-    health: Arc<Health>,
+    health: Arc<SstHealth>,
     pub(super) compactions: Arc<Compactions>,
     write_options: WriteOptions,
     /// The buffer in which the writer joins batches. Its lock is that of the [`Writer`].
@@ -211,7 +211,7 @@ impl Writer<'_> {
 impl Wal {
     pub(super) fn new(
         families: Arc<Families>,
-        health: Arc<Health>,
+        health: Arc<SstHealth>,
         presence: Presence,
         own: Option<OwnWal>,
     ) -> Self {
@@ -229,12 +229,12 @@ impl Wal {
             own,
         };
         // The first call only notes the file of the WAL.
-        wal.lost_logs();
+        wal.lost_wals();
         wal
     }
 
     /// Returns the directory of the WALs of the store's own database.
-    pub(crate) fn logs_dir(&self) -> Option<&Path> {
+    pub(crate) fn wals_dir(&self) -> Option<&Path> {
         self.own.as_ref().map(|own| &*own.dir)
     }
 
@@ -318,7 +318,7 @@ impl Wal {
     pub(crate) fn sync(&self) -> Result<()> {
         let syncing = self.syncing.lock();
         self.check_poison()?;
-        let _busy = LOG_ACTIVITY.begin_sync();
+        let _busy = WAL_ACTIVITY.begin_sync();
         // Read before the sync, which may miss concurrent writes.
         let covered = self.families.rocks.latest_sequence_number();
         let synced = self
@@ -367,7 +367,7 @@ impl Wal {
     /// Waits for the running flushes, but not for later ones.
     fn wait_for_flush(&self) {
         let switches = self.switches();
-        self.wait_while(|| self.families.table_stats().is_flushing && self.switches() == switches);
+        self.wait_while(|| self.families.sst_stats().is_flushing && self.switches() == switches);
     }
 
     /// Waits until no family has so many new SST files that its flush would wait.
@@ -460,9 +460,9 @@ impl Wal {
         let is_raft = self.own.is_some() && self.families.has_records(family);
         memtables + files + 1
             >= if is_raft {
-                NEW_RAFT_TABLES_MAX
+                NEW_RAFT_SSTS_MAX
             } else {
-                NEW_TABLES_MAX
+                NEW_SSTS_MAX
             }
             && !self.health.defers_compactions_of(family)
             && !self.health.is_compaction_suspended(family)
@@ -553,7 +553,7 @@ impl Wal {
             )
             .is_some()
                 || self
-                    .logs_dir()
+                    .wals_dir()
                     .is_some_and(|dir| probe(dir, 1 << 20).is_some())
         };
         let is_disk_full = self
@@ -587,7 +587,7 @@ impl Wal {
     pub(crate) fn check_presence(&self) -> Result<()> {
         self.check_poison()?;
         let lost = self.presence.lost().map(|path| path.display().to_string());
-        let Some(lost) = lost.or_else(|| self.lost_logs()) else {
+        let Some(lost) = lost.or_else(|| self.lost_wals()) else {
             return Ok(());
         };
         let cause = format!(
@@ -602,9 +602,9 @@ impl Wal {
 
     /// Describes the WAL if all its live files are missing, as after a cleanup of `*.log`, or if a
     /// copy has replaced the newest since the last call.
-    fn lost_logs(&self) -> Option<String> {
-        let dir = self.logs_dir()?;
-        let first = min_log_number(&self.families.rocks).ok()?;
+    fn lost_wals(&self) -> Option<String> {
+        let dir = self.wals_dir()?;
+        let first = min_wal_number(&self.families.rocks).ok()?;
         let newest = wal_files::list(dir).ok()?.pop();
         if let Some((_, wal)) = newest
             .as_ref()
@@ -614,7 +614,7 @@ impl Wal {
         }
         let newest = newest.map(|(number, _)| number);
         // RocksDB deletes or recycles a file only after it has raised this number.
-        let is_lost = newest < Some(first) && min_log_number(&self.families.rocks).ok()? == first;
+        let is_lost = newest < Some(first) && min_wal_number(&self.families.rocks).ok()? == first;
         is_lost.then(|| format!("the WAL in {}", dir.display()))
     }
 }

@@ -30,7 +30,7 @@ impl RaftStore {
     /// [`ErrorKind::Corruption`]: the format record is corrupt. [`ErrorKind::Failed`]: reading
     /// failed.
     pub fn store_id(&self) -> Result<[u8; 16]> {
-        self.inner.db.tables.store_id()
+        self.inner.db.records.store_id()
     }
 
     /// Copies the open store to `dir`, which must be missing or empty: the database with the
@@ -152,7 +152,7 @@ fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
 fn check_copy(dir: &Path) -> Result<()> {
     let db = offline::open(dir, offline::lock(dir)?)?;
     let snapshots = SnapshotDir::unlocked(default_snapshot_dir(dir));
-    for group in db.tables.groups_with_any_record()? {
+    for group in db.records.groups_with_any_record()? {
         recovery::load(&db, &snapshots, group, Depth::Full)?;
     }
     Ok(())
@@ -173,7 +173,7 @@ fn copy_snapshots(from: &Path, to: &Path) -> Result<()> {
 fn keep_named(dir: &Path, snapshots: &Path) -> Result<()> {
     let db = Db::open_checkpoint(dir)?;
     let mut named = BTreeSet::new();
-    for group in db.tables.groups_with_any_record()? {
+    for group in db.records.groups_with_any_record()? {
         let Some(file) = recovery::snapshot_file(&db, group)? else {
             continue;
         };

@@ -15,7 +15,7 @@ use crate::files::fs::{
 };
 use crate::files::snapshot::{SnapshotDir, is_final};
 use crate::log::recovery;
-use crate::rocks::db::assemble::Purpose;
+use crate::rocks::db::assemble::OpenMode;
 use crate::rocks::db::{Database, Db};
 use crate::rocks::open::apply::Planned;
 use crate::rocks::open::contents::{self, IfMissing};
@@ -42,7 +42,7 @@ impl Expected {
 
     fn check(self, db: &Db, path: &Path, call: &'static str) -> Result<()> {
         if self == Expected::New {
-            for group in db.tables.groups()? {
+            for group in db.records.groups()? {
                 if recovery::has_raft_state(db, group)? {
                     let path = path.to_owned();
                     return Err(Error(Reason::StoreExists { path, group, call }));
@@ -181,7 +181,7 @@ impl RaftStore {
         {
             expected.check(&db, dir, "open")?;
         }
-        let db = planned.apply(&options, Purpose::Store)?;
+        let db = planned.apply(&options, OpenMode::Store)?;
         expected.check(&db, dir, "open")?;
         let default = default_snapshot_dir(db.families.path().parent().unwrap_or(dir));
         let snapshots = open_snapshot_dir(&db, &options, default)?;
@@ -279,13 +279,13 @@ fn open_snapshot_dir(db: &Db, options: &StoreOptions, default: PathBuf) -> Resul
     let Some(dir) = &options.snapshot_dir else {
         return SnapshotDir::open(&default);
     };
-    let id = format!("{:032x}\n", u128::from_be_bytes(db.tables.store_id()?));
+    let id = format!("{:032x}\n", u128::from_be_bytes(db.records.store_id()?));
     let owner = dir.join(OWNER_FILE);
     if std::fs::read(&owner).is_ok_and(|found| found == id.as_bytes()) {
         return SnapshotDir::open(dir);
     }
     // A repair or a restore changes the id, so the records decide.
-    let (files, groups) = (snapshot_files(dir)?, db.tables.groups()?);
+    let (files, groups) = (snapshot_files(dir)?, db.records.groups()?);
     let is_named = |group: &u64| match recovery::snapshot_file(db, *group) {
         Ok(file) => file.is_some_and(|file| files.contains(&file.name)),
         // The open of the group reports the corruption.

@@ -130,7 +130,7 @@ impl RaftStore {
             application_bytes,
             wal_bytes: db
                 .wal
-                .logs_dir()
+                .wals_dir()
                 .map_or(Ok(0), |dir| files_len(dir, "log"))?,
             snapshot_bytes: files_len(snapshots, "snap")? + files_len(snapshots, "tmp")?,
             reserve_bytes: db.space.reserve_bytes(),
@@ -150,7 +150,7 @@ impl RaftStore {
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): reading failed.
     pub fn largest_groups(&self, count: usize) -> Result<Vec<GroupSize>> {
         let (db, mut sizes) = (&self.inner.db, Vec::new());
-        for group in db.tables.groups()? {
+        for group in db.records.groups()? {
             let Some(log) = recovery::stored_range(db, group).filter(|log| !log.is_empty()) else {
                 continue;
             };

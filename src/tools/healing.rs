@@ -273,7 +273,7 @@ pub(super) fn supply(
         if !(first.first_index..=last.last_index).contains(&index) {
             return None;
         }
-        let bytes = db.tables.entry(group, index).ok()??;
+        let bytes = db.records.entry(group, index).ok()??;
         Some((term_of(group, index, &bytes).ok()?, bytes))
     };
     let (mut records, mut bytes) = (Vec::new(), 0);
@@ -320,7 +320,7 @@ pub(super) fn heal(
             .accept(entries)?;
         for (index, bytes) in (index..).zip(&entries.records) {
             terms.insert(index, term_of(group, index, bytes)?);
-            db.tables
+            db.records
                 .put(&mut changes, &keys::entry(group, index), bytes)?;
         }
     }
@@ -352,7 +352,7 @@ pub(super) fn discard_unneeded(
     };
     let mut changes = BatchEncoder::default();
     if is_snapshot_corrupt {
-        db.tables
+        db.records
             .delete(&mut changes, &keys::meta(group, Meta::Snapshot))?;
     }
     if let Some(last) = corrupt.last() {
@@ -369,7 +369,7 @@ pub(super) fn discard_unneeded(
             let kind = CorruptionKind::Entry;
             return Err(Error::corruption(kind, key, expected, "corrupt ones"));
         }
-        db.tables
+        db.records
             .delete_entries(&mut changes, group, 0..index + 1, 0)?;
         let first = FirstIndex {
             first_index: index + 1,
@@ -377,7 +377,7 @@ pub(super) fn discard_unneeded(
             truncated_term: term,
         };
         let value = record::encode_meta(group, &first);
-        db.tables
+        db.records
             .put(&mut changes, &keys::meta(group, Meta::FirstIndex), &value)?;
     }
     if is_snapshot_corrupt || !corrupt.is_empty() {
@@ -404,12 +404,12 @@ pub(super) fn replace_corrupt_sst_files(dir: &Path, db: Db) -> Result<bool> {
     db.write_states_again()?;
     let mut copies = Copies::new(&db);
     copies.add(keys::FORMAT)?;
-    for group in db.tables.groups_with_any_record()? {
+    for group in db.records.groups_with_any_record()? {
         for meta in Meta::ALL {
             copies.add(&keys::meta(group, meta))?;
         }
         let metadata = keys::metadata_range(group, b"");
-        db.tables.scan_metadata(&metadata, |key, _| {
+        db.records.scan_metadata(&metadata, |key, _| {
             copies.add(key).map(ControlFlow::Continue)
         })?;
         // Fails unless every entry can be read.
@@ -420,7 +420,7 @@ pub(super) fn replace_corrupt_sst_files(dir: &Path, db: Db) -> Result<bool> {
     }
     copies.write()?;
     db.wal.sync()?;
-    rewrite::delete_tables(dir, db, &old)?;
+    rewrite::delete_ssts(dir, db, &old)?;
     Ok(true)
 }
 
@@ -444,8 +444,8 @@ impl<'a> Copies<'a> {
     }
 
     fn add(&mut self, key: &[u8]) -> Result<()> {
-        if let Some(value) = self.db.tables.get(key)? {
-            self.db.tables.put(&mut self.changes, key, &value)?;
+        if let Some(value) = self.db.records.get(key)? {
+            self.db.records.put(&mut self.changes, key, &value)?;
             self.bytes += value.len();
         }
         if self.bytes >= Self::BYTES {

@@ -33,10 +33,10 @@ impl Keys {
     pub(crate) fn new(db: &Db, group: u64) -> Self {
         Keys {
             group,
-            entry: db.tables.entry_key(group),
-            last_index: db.tables.meta_key(group, Meta::LastIndex),
-            hard_state: db.tables.meta_key(group, Meta::HardState),
-            uncommit_index: db.tables.meta_key(group, Meta::UncommitIndex),
+            entry: db.records.entry_key(group),
+            last_index: db.records.meta_key(group, Meta::LastIndex),
+            hard_state: db.records.meta_key(group, Meta::HardState),
+            uncommit_index: db.records.meta_key(group, Meta::UncommitIndex),
         }
     }
 }
@@ -100,7 +100,7 @@ pub(crate) fn stage(db: &Db, keys: &mut Keys, write: &Write<'_>, end: &End) -> O
         index = index.checked_add(1)?;
         if (entry.index, entry.term) != (index, end.last_term)
             || is_conf_change(entry)
-            || db.tables.compresses(entry)
+            || db.records.compresses(entry)
         {
             return None;
         }
@@ -110,7 +110,7 @@ pub(crate) fn stage(db: &Db, keys: &mut Keys, write: &Write<'_>, end: &End) -> O
     // Without spare capacity, the batch takes the buffer over without another allocation.
     let mut changes = BatchEncoder::with_capacity(bytes);
     let mut places = Places::with_capacity(entries.len());
-    db.tables.update_entry_key(&mut keys.entry, group);
+    db.records.update_entry_key(&mut keys.entry, group);
     for entry in entries {
         keys.entry.set_index(entry.index);
         let encode = |out: &mut Vec<u8>| record::append_entry(group, entry, None, out);
@@ -123,7 +123,7 @@ pub(crate) fn stage(db: &Db, keys: &mut Keys, write: &Write<'_>, end: &End) -> O
     changes.list_entries(group, kept_last + 1..end.last_index + 1, op, HEADER_LEN);
     let mut put = |key, meta, record| {
         let place = changes.put_bytes(key, record);
-        db.tables.list_meta(&mut changes, group, meta, place);
+        db.records.list_meta(&mut changes, group, meta, place);
     };
     put(&keys.last_index, Meta::LastIndex, last_index);
     if let Some((state, uncommit)) = &committed {
@@ -156,7 +156,7 @@ pub(crate) fn equals_general(
     };
     // The keys differ if another writer has begun a segment between the two encodings, so this
     // compares the bytes that the writer would pass to RocksDB.
-    let segment = db.tables.latest_segment();
+    let segment = db.records.latest_segment();
     let summary = |of: &Staged| {
         (
             bytes_in_segment(of, segment),

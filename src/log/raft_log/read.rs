@@ -159,7 +159,7 @@ impl RaftLog {
 
     /// Reads the entries of `range` from RocksDB until the size limit is reached.
     fn read_cold(&self, range: Range<u64>, caching: Caching, fetched: &mut Fetched) -> Result<()> {
-        self.db.tables.scan_entries(
+        self.db.records.scan_entries(
             self.group,
             range,
             fetched.bytes_max,

@@ -15,11 +15,11 @@ use crate::format::keys;
 use crate::format::write_batch::BatchEncoder;
 use crate::rocks::families::claim::FamilyClaim;
 use crate::rocks::families::{Families, Ownership};
-use crate::rocks::health::Health;
+use crate::rocks::health::SstHealth;
 use crate::rocks::health::suspensions::Suspensions;
 use crate::rocks::open::contents::IfMissing;
 use crate::rocks::options::AutoCompactions;
-use crate::rocks::records::Tables;
+use crate::rocks::records::Records;
 use crate::rocks::resources::Resources;
 use crate::rocks::wal::length::WalLength;
 use crate::rocks::wal::switch::WalSwitch;
@@ -31,7 +31,7 @@ const ROCKSDB_LOCK_FILE: &str = "LOCK";
 
 /// The reason for a writable open.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
+pub(crate) enum OpenMode {
     Store,
     /// A repair. It compacts nothing, because a compaction that meets corruption stops all writes.
     Tool,
@@ -40,7 +40,7 @@ pub(crate) enum Purpose {
 /// The circumstances of a writable open.
 #[derive(Clone, Copy)]
 pub(crate) struct Start {
-    pub purpose: Purpose,
+    pub mode: OpenMode,
     /// Whether the store had a corrupt SST file, so that each family is read before its compaction.
     pub was_corrupt: bool,
     pub is_scarce: bool,
@@ -48,8 +48,8 @@ pub(crate) struct Start {
 
 impl Start {
     pub(crate) fn compactions(self) -> AutoCompactions {
-        match self.purpose {
-            Purpose::Store if !self.was_corrupt && !self.is_scarce => AutoCompactions::On,
+        match self.mode {
+            OpenMode::Store if !self.was_corrupt && !self.is_scarce => AutoCompactions::On,
             _ => AutoCompactions::Off,
         }
     }
@@ -71,8 +71,8 @@ impl Recovered {
         logs: &Path,
         options: &StoreOptions,
         start: Start,
-    ) -> Result<(Wal, Tables)> {
-        let (mut names, is_store) = (self.families, start.purpose == Purpose::Store);
+    ) -> Result<(Wal, Records)> {
+        let (mut names, is_store) = (self.families, start.mode == OpenMode::Store);
         // The families are flushed in this order.
         names.sort_by_key(|name| name == RAFT_COLUMN_FAMILY);
         let ownership = Ownership::Owned {
@@ -81,13 +81,13 @@ impl Recovered {
             memtable_bytes: options.memtable_capacity() as u64,
         };
         let families = Families::new(Arc::new(self.rocks), RAFT_COLUMN_FAMILY, ownership);
-        let health = Health::new(
+        let health = SstHealth::new(
             &families,
             is_store.then(|| Suspensions::new(Some(dir))),
             start.is_scarce,
             options.on_corruption.clone(),
         );
-        let tables = Tables::new(&families, &health, options.compress_bytes_min)?;
+        let records = Records::new(&families, &health, options.compress_bytes_min)?;
         for family in [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY] {
             compatibility::complete_segment_options(&families.rocks, family);
             if is_store && start.is_scarce && !start.was_corrupt {
@@ -111,7 +111,7 @@ impl Recovered {
             logs.to_owned(),
         ];
         let wal = Wal::new(families, health, Presence::of(watched), Some(own));
-        Ok((wal, tables))
+        Ok((wal, records))
     }
 }
 
@@ -119,10 +119,10 @@ impl Db {
     /// Wraps a database that is open for reading.
     pub(in crate::rocks) fn read_only(rocks: Database) -> Result<Db> {
         let families = Families::new(Arc::new(rocks), RAFT_COLUMN_FAMILY, Ownership::ReadOnly);
-        let health = Health::new(&families, None, false, None);
-        let tables = Tables::new(&families, &health, None)?;
+        let health = SstHealth::new(&families, None, false, None);
+        let records = Records::new(&families, &health, None)?;
         let wal = Wal::new(families, health, Presence::default(), None);
-        Ok(Db::new(wal, tables, Vec::new(), Locks::default()))
+        Ok(Db::new(wal, records, Vec::new(), Locks::default()))
     }
 
     /// Uses a column family of a database that the caller opened.
@@ -150,24 +150,24 @@ impl Db {
         };
         let path = canonical(rocks.path()).unwrap_or_else(|_| rocks.path().to_owned());
         let families = Families::new(rocks, column_family, ownership);
-        let health = Health::new(
+        let health = SstHealth::new(
             &families,
             Some(Suspensions::new(None)),
             false,
             options.on_corruption.clone(),
         );
-        let tables = Tables::new(&families, &health, options.compress_bytes_min)?;
+        let records = Records::new(&families, &health, options.compress_bytes_min)?;
         let presence = Presence::of([path.join(ROCKSDB_LOCK_FILE)]);
         let wal = Wal::new(families, health, presence, None);
-        let db = Db::new(wal, tables, Vec::new(), Locks::default());
-        let found = db.tables.record(keys::FORMAT)?;
+        let db = Db::new(wal, records, Vec::new(), Locks::default());
+        let found = db.records.record(keys::FORMAT)?;
         match &found {
             // A read-only open needs only one of the families.
             Some(record) if format_record::decode(record)?.owns_database => {
                 return Err(not_borrowable());
             }
             Some(_) => {}
-            None => db.tables.scan_records(b"", None, 0, |key, _| {
+            None => db.records.scan_records(b"", None, 0, |key, _| {
                 let found = format!("none, but a key {}", keys::display(key));
                 Err(format_record::corrupt("a format record", found))
             })?,
@@ -183,7 +183,7 @@ impl Db {
         let is_writable = foreign::check_range_deletion(&db.families.rocks, column_family)?;
         if found.is_none() {
             let (mut changes, record) = (BatchEncoder::default(), format_record::generate(false)?);
-            db.tables.put_record(&mut changes, keys::FORMAT, &record)?;
+            db.records.put_record(&mut changes, keys::FORMAT, &record)?;
             db.write(&[changes.finish()])?;
         }
         if is_writable {

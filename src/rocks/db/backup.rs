@@ -24,7 +24,7 @@ impl Db {
             || compatibility::checkpoint(&self.families.rocks, &path, || self.copy_files(&path));
         if compatibility::CHECKPOINT_FLUSHES {
             self.with_flushes(copy)?;
-            unlink_logs(&path)?;
+            unlink_wals(&path)?;
         } else {
             copy()?;
         }
@@ -49,18 +49,18 @@ impl Db {
         let state = Manifest::current(to)?.state;
         // Between two writes, all WALs but the newest are complete.
         let writer = self.wal.lock();
-        let logs = wal_files::list(self.wal.logs_dir().unwrap_or(from))?;
+        let logs = wal_files::list(self.wal.wals_dir().unwrap_or(from))?;
         drop(writer);
         if let Some(options) = foreign::newest_options(from)? {
             copy_into(&options, to)?;
         }
-        for (_, log) in logs.iter().filter(|(number, _)| *number >= state.min_log) {
+        for (_, log) in logs.iter().filter(|(number, _)| *number >= state.min_wal) {
             let _promise = self
                 .space
                 .promise_backup(to, log.metadata().map_or(0, |log| log.len()))?;
             copy_into(log, to)?;
         }
-        for number in state.live_tables.keys() {
+        for number in state.live_ssts.keys() {
             link_into(&from.join(format!("{number:06}.sst")), to)?;
         }
         sync_dir(to)
@@ -81,7 +81,7 @@ impl Db {
 
 /// Replaces hard links to the store's WALs with copies: an open cuts off torn writes, and RocksDB
 /// overwrites recycled WALs.
-fn unlink_logs(path: &Path) -> Result<()> {
+fn unlink_wals(path: &Path) -> Result<()> {
     for (_, log) in wal_files::list(path)? {
         let copy = log.with_extension("copy");
         let copied = incremental::copy(&log, &copy).and_then(|()| fs::rename(&copy, &log));

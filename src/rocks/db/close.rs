@@ -9,7 +9,7 @@ use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::{Result, RocksOp};
 use crate::rocks::fifo;
 use crate::rocks::wal::files as wal_files;
-use crate::rocks::wal::files::min_log_number;
+use crate::rocks::wal::files::min_wal_number;
 
 impl Db {
     /// Writes all states again from memory if an SST file of them is corrupt, once. The store then
@@ -21,7 +21,7 @@ impl Db {
         let is_corrupt =
             self.wal.own.is_some() && self.health.is_compaction_suspended(STATE_COLUMN_FAMILY);
         if is_corrupt && self.replaced_states.tables.get().is_none() {
-            let old = fifo::OldTables::of(&self.families.rocks, STATE_COLUMN_FAMILY)?;
+            let old = fifo::OldSsts::of(&self.families.rocks, STATE_COLUMN_FAMILY)?;
             self.write_states_again()?;
             self.replaced_states.tables.get_or_init(|| old);
         }
@@ -29,12 +29,12 @@ impl Db {
     }
 
     pub(crate) fn write_states_again(&self) -> Result<()> {
-        let Some(segments) = &self.tables.segments else {
+        let Some(segments) = &self.records.segments else {
             return Ok(());
         };
         let mut writer = self.wal.lock();
-        self.tables
-            .write(&mut writer, &[self.tables.copy_states(segments)?.finish()])?;
+        self.records
+            .write(&mut writer, &[self.records.copy_states(segments)?.finish()])?;
         drop(writer);
         self.wal.sync()
     }
@@ -47,7 +47,7 @@ impl Db {
     /// [`Reason::Rocks`](crate::error::Reason::Rocks), [`Reason::Io`](crate::error::Reason::Io):
     /// the WALs keep their records.
     pub(crate) fn flush_for_close(&self) -> Result<()> {
-        let Some(dir) = self.wal.logs_dir() else {
+        let Some(dir) = self.wal.wals_dir() else {
             return Ok(());
         };
         self.replace_corrupt_states()?;
@@ -70,10 +70,10 @@ impl Db {
                 .property(family, properties::NUM_IMMUTABLE_MEM_TABLE);
             (records, memtables) == (Some(0), Some(0))
         };
-        let first = min_log_number(&self.families.rocks)?;
+        let first = min_wal_number(&self.families.rocks)?;
         let newest = wal_files::list(dir)?.pop().map(|(number, _)| number);
         if self.families.names().iter().all(is_flushed) && newest == Some(first) {
-            self.stale_logs.arm(dir, first);
+            self.stale_wals.arm(dir, first);
             self.replaced_states.arm(self.families.path(), dir);
         }
         Ok(())

@@ -15,11 +15,11 @@ impl Db {
     /// Returns whether both ends of each extent lie within an SST file. Only valid before the first
     /// write, while the memtables are empty.
     pub(in crate::rocks) fn do_files_cover_entries(&self) -> Result<bool> {
-        let Some(segments) = &self.tables.segments else {
+        let Some(segments) = &self.records.segments else {
             return Ok(false);
         };
 
-        let files = self.families.tables()?;
+        let files = self.families.live_ssts()?;
         let ranges = files.iter().filter_map(|file| {
             let family = file.column_family_name.as_str();
             Some((
@@ -43,7 +43,7 @@ impl Db {
 
     /// Returns whether the segment map has all these entries.
     pub(crate) fn has_extents(&self, group: u64, indexes: Range<u64>) -> bool {
-        self.tables.segments.as_ref().is_some_and(|segments| {
+        self.records.segments.as_ref().is_some_and(|segments| {
             let count = indexes.end.saturating_sub(indexes.start);
             let map = segments.map.lock();
             count == 0

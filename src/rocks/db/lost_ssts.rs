@@ -12,11 +12,11 @@ const GROUPS_MAX: usize = 8;
 
 impl Db {
     /// Names the groups and indexes in the SST files that RocksDB cannot read.
-    pub(in crate::rocks) fn describe_lost_tables(&self) -> Result<String> {
+    pub(in crate::rocks) fn describe_lost_ssts(&self) -> Result<String> {
         let mut text = String::new();
-        for table in self.families.tables()? {
+        for table in self.families.live_ssts()? {
             let (Some(segments), Some(span), Some(key)) =
-                (&self.tables.segments, span_of(&table), &table.start_key)
+                (&self.records.segments, span_of(&table), &table.start_key)
             else {
                 continue;
             };

@@ -44,7 +44,7 @@ impl<'a> DatabaseReader<'a> {
     /// family. [`ErrorKind::Failed`](crate::ErrorKind::Failed),
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): the value cannot be read.
     pub fn get(&self, family: &str, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
-        let handle = self.db.tables.application_family(family)?;
+        let handle = self.db.records.application_family(family)?;
         let value = self
             .db
             .families
@@ -68,7 +68,7 @@ impl<'a> DatabaseReader<'a> {
         options.set_iterate_range(range);
         // A pinned reader reads each block once, for a backup or a copy.
         options.fill_cache(self.snapshot.is_none());
-        let handle = self.db.tables.application_family(family)?;
+        let handle = self.db.records.application_family(family)?;
         let mode = IteratorMode::Start;
         let rows = self
             .db

@@ -11,10 +11,10 @@ use crate::files::fs::DATABASE_DIR;
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::format::keys;
 use crate::format::write_batch::BatchEncoder;
-use crate::rocks::options::NEW_TABLES_MAX;
+use crate::rocks::options::NEW_SSTS_MAX;
 use crate::rocks::records::{check_len, learn_put_tag};
 use crate::rocks::segments::map::Span;
-use crate::rocks::space::rewrite::{Rewrite, rewrite_of_run, size_of_tables};
+use crate::rocks::space::rewrite::{Rewrite, rewrite_of_run, size_of_ssts};
 use crate::rocks::space::rule::Purpose;
 use crate::rocks::wal::OwnWal;
 use crate::rocks::wal::switch::WalSwitch;
@@ -45,11 +45,11 @@ fn lagging(dir: &std::path::Path) -> Db {
 }
 
 fn fill_memtables(db: &Db) {
-    for _ in 0..2 * NEW_TABLES_MAX {
+    for _ in 0..2 * NEW_SSTS_MAX {
         let mut row = WriteBatch::default();
         row.put_cf(&db.families.handle("rows").unwrap(), b"key", [7; 64 << 10]);
         let mut changes = BatchEncoder::of(row.data());
-        db.tables
+        db.records
             .put(&mut changes, keys::Meta::LastIndex.key(), b"")
             .unwrap();
         db.write(&[changes.finish()]).unwrap();
@@ -97,7 +97,7 @@ fn log_is_switched_after_many_range_deletions() {
     for count in 0..=WalSwitch::RANGE_DELETIONS_MAX {
         assert!(count > WalSwitch::RANGE_DELETIONS_MAX / 2 || logs() == first);
         let mut changes = BatchEncoder::default();
-        db.tables.delete_range(&mut changes, b"a", b"b").unwrap();
+        db.records.delete_range(&mut changes, b"a", b"b").unwrap();
         db.write(&[changes.finish()]).unwrap();
     }
     assert!(logs() > first);
@@ -223,7 +223,7 @@ fn failed_write_of_sync_marker_poisons() {
 fn write_follows_sync(db: &Db) -> bool {
     let before = db.families.rocks.latest_sequence_number();
     let mut changes = BatchEncoder::default();
-    db.tables.put(&mut changes, b"key", b"value").unwrap();
+    db.records.put(&mut changes, b"key", b"value").unwrap();
     db.write(&[changes.finish()]).unwrap();
     db.wal.synced().unwrap().sequence == before
 }
@@ -290,7 +290,7 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
         db.families.rocks.flush().unwrap();
     }
     let (tables, rewrite) = (
-        db.families.tables().unwrap(),
+        db.families.live_ssts().unwrap(),
         Rewrite::of_family(RAFT_COLUMN_FAMILY, 10),
     );
     for run in tables.chunks(1) {
@@ -299,7 +299,7 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
     }
     assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Reclaim, 10));
     let pinned = db.families.rocks.snapshot();
-    let all = size_of_tables(&tables);
+    let all = size_of_ssts(&tables);
     assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Optional, all));
     drop(pinned);
     for name in tables.iter().map(|table| &table.name[1..]) {
@@ -355,11 +355,11 @@ fn change_entries(db: &Db, group: u64, first: u64, count: u64, record: Option<&[
     let mut changes = BatchEncoder::default();
     match record {
         Some(record) => db
-            .tables
+            .records
             .put_entries(&mut changes, group, first, (0..count).map(|_| record))
             .unwrap(),
         None => db
-            .tables
+            .records
             .delete_entries(&mut changes, group, first..first + count, 0)
             .unwrap(),
     }
@@ -383,11 +383,11 @@ fn table_is_dropped_only_after_its_last_deletion_is_durable() {
     for group in [0, 1] {
         let dir = tempfile::tempdir().unwrap();
         let db = with_sealed_entries(dir.path(), group);
-        let table = db.entry_tables().unwrap().remove(0);
+        let table = db.entry_ssts().unwrap().remove(0);
         change_entries(&db, group, 1, 8, None);
-        assert!(!db.drop_table(&table).unwrap());
+        assert!(!db.drop_sst(&table).unwrap());
         change_entries(&db, group, 9, 1, None);
-        assert!(db.drop_table(&table).unwrap());
+        assert!(db.drop_sst(&table).unwrap());
         assert!(write_follows_sync(&db));
     }
 }
@@ -397,7 +397,7 @@ fn move_leaves_out_entries_that_have_changed_since_their_read() {
     let dir = tempfile::tempdir().unwrap();
     let db = with_sealed_entries(dir.path(), 1);
     let extents = db
-        .tables
+        .records
         .segments
         .as_ref()
         .unwrap()
@@ -409,9 +409,9 @@ fn move_leaves_out_entries_that_have_changed_since_their_read() {
     change_entries(&db, 1, 5, 5, None);
     change_entries(&db, 1, 5, 2, Some(b"new"));
     db.write_moved(&step).unwrap();
-    assert!(db.drop_table(&db.entry_tables().unwrap()[0]).unwrap());
+    assert!(db.drop_sst(&db.entry_ssts().unwrap()[0]).unwrap());
     let records = (1..10).map(|index| {
-        db.tables
+        db.records
             .get(&keys::entry(1, index))
             .unwrap()
             .unwrap_or(b"-".to_vec())

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use rocksdb::{DBRawIterator, LiveFile, properties};
 
-use super::Health;
+use super::SstHealth;
 use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::Result;
 use crate::rocks::families::scan_options;
@@ -30,7 +30,7 @@ pub struct ScrubPosition {
     pub key: Vec<u8>,
 }
 
-impl Health {
+impl SstHealth {
     /// Reads all SST files of one column family.
     pub(crate) fn scrub_family(&self, name: &str) -> Result<()> {
         let Some(mut rows) = self.scrub_rows(name, u64::MAX) else {
@@ -51,7 +51,7 @@ impl Health {
         from: &ScrubPosition,
         bytes_max: u64,
     ) -> Result<Option<ScrubPosition>> {
-        let mut files = self.families.tables()?;
+        let mut files = self.families.live_ssts()?;
         files.sort_by(|a, b| a.start_key.cmp(&b.start_key));
         let families = files.iter().map(|file| file.column_family_name.clone());
         // A corrupt family may have lost all of its SST files since.
@@ -91,7 +91,7 @@ impl Health {
                 (reached, ahead) = ahead.split_at(
                     ahead.partition_point(|file| is_one_part || first_key(file) <= start),
                 );
-                self.families.forget_tables(reached);
+                self.families.forget_ssts(reached);
                 next = ahead.first().map(first_key);
                 let Some(mut rows) = self.scrub_rows_below(family, count, next) else {
                     // Dropped meanwhile.

@@ -19,7 +19,7 @@ use crate::files::fs::{
 use crate::files::sync_marker::slot::{Record, Slot};
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::files::wal_dir;
-use crate::rocks::db::assemble::{Purpose, Recovered, Start};
+use crate::rocks::db::assemble::{OpenMode, Recovered, Start};
 use crate::rocks::db::{Db, Locks};
 use crate::rocks::format_record;
 use crate::rocks::options::{open, recover, writable_options};
@@ -62,7 +62,7 @@ impl Planned {
     pub(in crate::rocks) fn locked(dir: &Path, logs: PathBuf, lock: Lock) -> Result<Self> {
         Ok(Planned {
             locks: Locks {
-                _logs: wal_dir::lock(dir, &logs)?,
+                _wals: wal_dir::lock(dir, &logs)?,
                 _store: Some(lock),
             },
             plan: plan_of(dir, &logs, None)?,
@@ -79,21 +79,21 @@ impl Planned {
     }
 
     /// Opens the store for writing, after it has moved its WALs to [`StoreOptions::wal_dir`].
-    pub(crate) fn apply(mut self, options: &StoreOptions, purpose: Purpose) -> Result<Db> {
+    pub(crate) fn apply(mut self, options: &StoreOptions, mode: OpenMode) -> Result<Db> {
         if let Some(wanted) = &options.wal_dir
             && let Some(to) = wal_dir::destination(&self.dir, &self.logs, wanted)?
         {
-            self.move_logs(options, &to)?;
+            self.move_wals(options, &to)?;
         }
 
         // Before RocksDB opens, no compaction can replace the files.
-        let are_files_intact = purpose == Purpose::Store
+        let are_files_intact = mode == OpenMode::Store
             && options.verification() == VerifyOnOpen::Checksums
             && self.verify_checksums();
 
         let start = Instant::now();
         let locks = std::mem::take(&mut self.locks);
-        let mut db = self.open_with_reserves(options, purpose, locks)?;
+        let mut db = self.open_with_reserves(options, mode, locks)?;
         log::info!(
             "the open of {} replayed {} bytes of the WAL and started RocksDB in {:.1?}",
             self.dir.display(),
@@ -140,12 +140,12 @@ impl Planned {
 
     /// Moves the WALs to another directory once they are empty. A creation writes to them, so a new
     /// store needs two opens.
-    fn move_logs(&mut self, options: &StoreOptions, to: &Path) -> Result<()> {
+    fn move_wals(&mut self, options: &StoreOptions, to: &Path) -> Result<()> {
         // A failed sync in the background would be noticed after the close.
         let mut strict = options.clone();
         strict.sync_marker = SyncMarkerPolicy::Strict;
         loop {
-            drop(self.open_with_reserves(&strict, Purpose::Store, Locks::default())?);
+            drop(self.open_with_reserves(&strict, OpenMode::Store, Locks::default())?);
             self.plan = plan_of(&self.dir, &self.logs, None)?;
             if !self.plan.replays {
                 break;
@@ -155,7 +155,7 @@ impl Planned {
         log::info!("the WALs of {} move to {}", dir.display(), to.display());
         wal_dir::change(dir, to)?;
         self.logs = wal_dir::find(dir)?;
-        self.locks._logs = wal_dir::lock(dir, &self.logs)?;
+        self.locks._wals = wal_dir::lock(dir, &self.logs)?;
         self.plan = plan_of(dir, &self.logs, None)?;
         Ok(())
     }
@@ -164,21 +164,21 @@ impl Planned {
     fn open_with_reserves(
         &self,
         options: &StoreOptions,
-        purpose: Purpose,
+        mode: OpenMode,
         locks: Locks,
     ) -> Result<Db> {
         let (dir, logs, path) = (&self.dir, &self.logs, self.dir.join(DATABASE_DIR));
         // First of all: everything below may need the space.
         let bytes = options.reserve_len();
-        let logs_len = files_len(logs, "log")?;
-        let mut reserves = vec![Reserve::make_room(dir, logs_len, bytes)?];
+        let wals_len = files_len(logs, "log")?;
+        let mut reserves = vec![Reserve::make_room(dir, wals_len, bytes)?];
         if *logs != path {
             reserves.push(Reserve::make_room(logs, 0, bytes)?);
         }
-        let tables_len = files_len(&path, "sst")?.saturating_add(logs_len);
+        let ssts_len = files_len(&path, "sst")?.saturating_add(wals_len);
         let (segment, merged) = (
             options.memtable_capacity() as u64,
-            tables_len.min(COMPACTION_BYTES_MAX),
+            ssts_len.min(COMPACTION_BYTES_MAX),
         );
         let is_scarce = reserves
             .first()
@@ -186,24 +186,24 @@ impl Planned {
         // The last reserve is on the disk of the WALs, where a recycled one would keep its space.
         let is_wal_scarce = reserves
             .last()
-            .is_some_and(|disk| disk.will_be_scarce(segment, 0, logs_len));
-        let mut old_logs = Vec::new();
-        if purpose == Purpose::Store && !is_scarce && !is_wal_scarce {
-            old_logs.extend(
+            .is_some_and(|disk| disk.will_be_scarce(segment, 0, wals_len));
+        let mut old_wals = Vec::new();
+        if mode == OpenMode::Store && !is_scarce && !is_wal_scarce {
+            old_wals.extend(
                 wal_files::list(logs)?
                     .iter()
                     .filter_map(|(_, log)| Deletion::prepare(log)),
             );
         }
-        let (old_logs, is_repeated) = (Cell::new(old_logs), Cell::new(false));
+        let (old_wals, is_repeated) = (Cell::new(old_wals), Cell::new(false));
         let open = || {
             // A failed attempt returns their space at once.
-            let old_logs = old_logs.take();
+            let old_wals = old_wals.take();
             // Only a lack of space causes a second attempt, and a quota shows in no other way.
             let mut options = options.clone();
             options.recycle_wal &= !is_wal_scarce && !is_repeated.get();
             let start = Start {
-                purpose,
+                mode,
                 was_corrupt: dir.join(CORRUPTION_FILE).exists(),
                 is_scarce: is_scarce || is_repeated.get(),
             };
@@ -212,11 +212,11 @@ impl Planned {
             let again = again.transpose()?;
             let recovered = self.recover(again.as_ref().unwrap_or(&self.plan), &options, start);
             let parts = recovered.and_then(|of| of.assemble(dir, logs, &options, start));
-            Ok((parts.map_err(|e| explain(&path, logs, e))?, old_logs))
+            Ok((parts.map_err(|e| explain(&path, logs, e))?, old_wals))
         };
-        let ((wal, tables), old_logs) = open_with_room(&reserves, &open)?;
+        let ((wal, tables), old_wals) = open_with_room(&reserves, &open)?;
         let db = Db::new(wal, tables, reserves, locks);
-        *db.old_logs.lock() = old_logs;
+        *db.old_wals.lock() = old_wals;
         Ok(db)
     }
 
@@ -303,7 +303,7 @@ impl Db {
     /// Opens or creates the database of a store that owns its directory.
     #[cfg(any(test, feature = "tools"))]
     pub(crate) fn open(dir: &Path, options: &StoreOptions) -> Result<Db> {
-        Planned::new(dir, options, IfMissing::Create)?.apply(options, Purpose::Store)
+        Planned::new(dir, options, IfMissing::Create)?.apply(options, OpenMode::Store)
     }
 
     /// Checks a backup as an open would, cuts off its torn writes, and opens it for reading.

@@ -45,8 +45,7 @@ pub fn fuzz_manifest(input: &[u8]) -> bool {
         );
 
         let wals = BTreeSet::from_iter(0..32);
-        if let Some(tail) =
-            AbandonedTail::of(&manifest.edits, &manifest.state.deleted_tables, &wals)
+        if let Some(tail) = AbandonedTail::of(&manifest.edits, &manifest.state.deleted_ssts, &wals)
         {
             assert_eq!(state_after_cut(tail.start), Some(tail.before));
         }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::manifest::{self, AbandonedTail, Manifest};
 use super::sst_file::{self, SstFile};
-use super::wals::{self, Log};
+use super::wals::{self, WalFile};
 use crate::error::{Error, Result};
 use crate::files::fs::{DATABASE_DIR, LOST_AND_FOUND, list_if_present, list_numbered, was_opened};
 use crate::files::sync_marker;
@@ -41,7 +41,7 @@ pub(super) struct DatabaseFiles {
     pub tables: BTreeMap<u64, SstFile>,
     pub orphans: Vec<PathBuf>,
     /// The WALs that a recovery can need, oldest first.
-    pub wals: Vec<Log>,
+    pub wals: Vec<WalFile>,
 }
 
 /// Reads the store in `dir`. `assumed` is the MANIFEST that a tool takes for the current one.
@@ -73,7 +73,7 @@ fn read_database(path: &Path, wal_dir: &Path, manifest: Manifest) -> Result<Foun
     let (mut tables, mut orphans) = (BTreeMap::new(), Vec::new());
     for (number, file) in list_numbered(path, ".sst")? {
         // A power cut can still undo the edit that has deleted an SST file, so that is no orphan.
-        if manifest.state.added_tables.contains(&number) {
+        if manifest.state.added_ssts.contains(&number) {
             tables.insert(number, sst_file::read(&file)?);
         } else {
             orphans.push(file);
@@ -84,7 +84,7 @@ fn read_database(path: &Path, wal_dir: &Path, manifest: Manifest) -> Result<Foun
     let oldest = abandoned.as_ref().map_or(&manifest.state, |of| &of.before);
     Ok(Found::Database(Box::new(DatabaseFiles {
         id: database_id(path, &manifest)?,
-        wals: wals::scan(wal_dir, oldest.min_log)?,
+        wals: wals::scan(wal_dir, oldest.min_wal)?,
         manifest,
         abandoned,
         tables,

@@ -156,30 +156,28 @@ impl AbandonedTail {
         tables: &BTreeSet<u64>,
         logs: &BTreeSet<u64>,
     ) -> Option<Self> {
-        let (mut kept, mut has_input_tables) = (None, false);
+        let (mut kept, mut has_input_ssts) = (None, false);
         for (position, edit) in edits.iter().enumerate().rev() {
             let edit = ManifestState::of(std::slice::from_ref(edit))?;
-            let drops_family = edit.flushed_logs_end().is_none();
+            let drops_family = edit.flushed_wals_end().is_none();
             // A move to another level deletes and adds the same SST file.
-            let created = &edit.added_tables - &edit.deleted_tables;
-            if drops_family
-                || !created.is_disjoint(tables)
-                || !edit.deleted_tables.is_subset(tables)
+            let created = &edit.added_ssts - &edit.deleted_ssts;
+            if drops_family || !created.is_disjoint(tables) || !edit.deleted_ssts.is_subset(tables)
             {
                 break;
             }
             if !created.is_empty() {
                 kept = Some(position);
-                has_input_tables |= !edit.deleted_tables.is_empty();
+                has_input_ssts |= !edit.deleted_ssts.is_empty();
             }
         }
         let (before, tail) = edits.split_at_checked(kept?)?;
         let start = before.last()?.end;
         let (before, tail) = (ManifestState::of(before)?, ManifestState::of(tail)?);
-        let flushed = before.min_log..tail.flushed_logs_end()?;
-        let has_inputs = has_input_tables || logs.iter().any(|log| flushed.contains(log));
-        let has_synced_logs = before.required_logs().all(|(log, _)| logs.contains(log));
-        (before.is_complete && has_inputs && has_synced_logs).then_some(AbandonedTail {
+        let flushed = before.min_wal..tail.flushed_wals_end()?;
+        let has_inputs = has_input_ssts || logs.iter().any(|log| flushed.contains(log));
+        let has_synced_wals = before.required_wals().all(|(log, _)| logs.contains(log));
+        (before.is_complete && has_inputs && has_synced_wals).then_some(AbandonedTail {
             start,
             before,
             last_sequence: tail.last_sequence,
@@ -212,15 +210,15 @@ mod tests {
         assert_eq!(kept(&[&compaction], &[4, 7], &[]), None);
         assert_eq!(kept(&[&compaction], &[], &[5]), None);
 
-        let (flush, min_log) = ([vec![2, 6], add(7)].concat(), vec![10, 6]);
-        assert_eq!(kept(&[&flush, &min_log], &[4], &[5, 6]), Some(2));
-        assert_eq!(kept(&[&flush, &min_log], &[4], &[3, 6]), None);
+        let (flush, min_wal) = ([vec![2, 6], add(7)].concat(), vec![10, 6]);
+        assert_eq!(kept(&[&flush, &min_wal], &[4], &[5, 6]), Some(2));
+        assert_eq!(kept(&[&flush, &min_wal], &[4], &[3, 6]), None);
         let moved = [delete(4), add(4)].concat();
-        assert_eq!(kept(&[&flush, &min_log, &moved], &[4], &[5, 6]), Some(2));
-        assert_eq!(kept(&[&flush, &min_log, &moved], &[4], &[6]), None);
-        let log_synced = vec![0x87, 0x40, 4, 6, 2, 99, 1];
-        assert_eq!(kept(&[&log_synced, &flush], &[4], &[5, 6]), Some(3));
-        assert_eq!(kept(&[&log_synced, &flush], &[4], &[5]), None);
+        assert_eq!(kept(&[&flush, &min_wal, &moved], &[4], &[5, 6]), Some(2));
+        assert_eq!(kept(&[&flush, &min_wal, &moved], &[4], &[6]), None);
+        let wal_synced = vec![0x87, 0x40, 4, 6, 2, 99, 1];
+        assert_eq!(kept(&[&wal_synced, &flush], &[4], &[5, 6]), Some(3));
+        assert_eq!(kept(&[&wal_synced, &flush], &[4], &[5]), None);
         let drop_family = vec![0xc8, 0x01, 1, 0xca, 0x01];
         for later in [delete(7), add(8), drop_family] {
             assert_eq!(kept(&[&flush, &later], &[4, 8], &[5, 6]), None);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::checksums::EntryFile;
 use super::inspect::{DatabaseFiles, Found, Inspection};
 use super::version_edit::ManifestState;
-use super::wals::{self, Log, Recoverable};
+use super::wals::{self, Recoverable, WalFile};
 use crate::config::{COLUMN_FAMILIES, has_segments};
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::DATABASE_DIR;
@@ -103,7 +103,7 @@ fn plan_recovery(found: &Inspection, files: &DatabaseFiles, path: &Path) -> Resu
     let (state, manifest_end) = kept_edits(files);
     let families = state.family_names();
     let marker = found.marker.filter(|(record, _)| !record.is_of_creation());
-    check_tables(files, state, path)?;
+    check_ssts(files, state, path)?;
     let logged = wals::join(needed(files, state), state.settled_sequence)?;
     let (sequence, replays) = (
         logged.last.unwrap_or(state.last_sequence),
@@ -120,7 +120,7 @@ fn plan_recovery(found: &Inspection, files: &DatabaseFiles, path: &Path) -> Resu
     let complete = check_synced(found, sequence)
         .and_then(|()| check_wals(&found.wal_dir, files, state, logged.last));
     complete.map_err(|e| logged.corruption.unwrap_or(e))?;
-    let cut = |wal: &Log| Cut::new(&wal.path, wal.prefix().end, wal.len);
+    let cut = |wal: &WalFile| Cut::new(&wal.path, wal.prefix().end, wal.len);
     Ok(Plan {
         marker,
         families,
@@ -145,7 +145,7 @@ fn entry_files(state: &ManifestState, path: &Path) -> Vec<EntryFile> {
             .is_some_and(|name| has_segments(name))
     };
     let tables = state
-        .live_tables
+        .live_ssts
         .iter()
         .filter(|(_, table)| has_entries(table.family));
     let files = tables.map(|(number, table)| EntryFile {
@@ -171,12 +171,15 @@ fn kept_edits(files: &DatabaseFiles) -> (&ManifestState, usize) {
 
 /// Returns the WALs that the recovery reads. RocksDB unlinks the newest of the others first, so a
 /// power cut can restore an old one without its successor.
-fn needed<'a>(files: &'a DatabaseFiles, state: &ManifestState) -> impl Iterator<Item = &'a Log> {
-    files.wals.iter().filter(|wal| wal.number >= state.min_log)
+fn needed<'a>(
+    files: &'a DatabaseFiles,
+    state: &ManifestState,
+) -> impl Iterator<Item = &'a WalFile> {
+    files.wals.iter().filter(|wal| wal.number >= state.min_wal)
 }
 
-fn check_tables(files: &DatabaseFiles, state: &ManifestState, path: &Path) -> Result<()> {
-    for (number, listed) in &state.live_tables {
+fn check_ssts(files: &DatabaseFiles, state: &ManifestState, path: &Path) -> Result<()> {
+    for (number, listed) in &state.live_ssts {
         let difference = match files.tables.get(number) {
             Some(file) => file.difference(*number, listed),
             None => Some("no file".to_owned()),
@@ -220,7 +223,7 @@ fn check_wals(
     state: &ManifestState,
     last: Option<u64>,
 ) -> Result<()> {
-    for (number, synced) in state.required_logs() {
+    for (number, synced) in state.required_wals() {
         let wal = files.wals.iter().find(|wal| wal.number == *number);
         let valid = wal.map(|wal| wal.prefix().end as u64);
         if valid < Some(*synced) {

@@ -27,7 +27,7 @@ pub(super) fn explain(path: &Path, logs: &Path, error: Error) -> Error {
     let describe = || {
         // Both checks refuse files that would make RocksDB loop forever.
         let (manifest, _) = (Manifest::current(path)?, wals::scan(logs, 0)?);
-        Db::read_only(open(path, logs, &manifest.state.family_names())?)?.describe_lost_tables()
+        Db::read_only(open(path, logs, &manifest.state.family_names())?)?.describe_lost_ssts()
     };
     let mut error = rocksdb_version::explain(path, logs, error);
     if let Reason::Corruption { kind, found, .. } = &mut error.0

@@ -51,7 +51,7 @@ fn newer_version(path: &Path, logs: &Path) -> Result<Option<String>> {
         return Ok(Some(display(version)));
     }
     let has_foreign_files =
-        manifest::is_foreign(path)? || wals::are_foreign(logs)? || has_foreign_table(path)?;
+        manifest::is_foreign(path)? || wals::are_foreign(logs)? || has_foreign_sst(path)?;
     Ok(has_foreign_files.then(|| "unknown".to_owned()))
 }
 
@@ -75,7 +75,7 @@ fn parse(version: &str) -> Option<[u32; 3]> {
     Some([parts.next()??, parts.next()??, parts.next()??])
 }
 
-fn has_foreign_table(path: &Path) -> Result<bool> {
+fn has_foreign_sst(path: &Path) -> Result<bool> {
     for (_, file) in list_numbered(path, ".sst")? {
         if sst_file::read(&file)?.origin == Err(sst_file::Fault::NewerFormat) {
             return Ok(true);

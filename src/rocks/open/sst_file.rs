@@ -17,7 +17,7 @@ use std::path::Path;
 
 use byteorder::{ByteOrder, LittleEndian};
 
-use super::version_edit::{Input, LiveTable};
+use super::version_edit::{Input, LiveSst};
 use crate::error::{Error, Result};
 
 pub(super) const FOOTER_LEN: usize = 53;
@@ -41,7 +41,7 @@ pub(super) struct SstFile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Origin {
     pub number: u64,
-    /// The low 62 bits of [`LiveTable::session`].
+    /// The low 62 bits of [`LiveSst::session`].
     session: u64,
 }
 
@@ -57,7 +57,7 @@ pub(super) enum Fault {
 
 impl SstFile {
     /// Describes how this file differs from the SST file that the MANIFEST lists under `number`.
-    pub(super) fn difference(&self, number: u64, listed: &LiveTable) -> Option<String> {
+    pub(super) fn difference(&self, number: u64, listed: &LiveSst) -> Option<String> {
         let is_listed = |origin: Origin| {
             let is_same = |session| session & (u64::MAX >> 2) == origin.session;
             origin.number == number && listed.session.is_none_or(is_same)

@@ -23,7 +23,7 @@ use super::wal_scan::Payload;
 
 /// An SST file of the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LiveTable {
+pub(crate) struct LiveSst {
     pub family: u64,
     pub len: u64,
     /// The first half of its unique id, which names the open of the database that wrote it.
@@ -43,23 +43,23 @@ pub(crate) struct ManifestState {
     /// Whether the initial state is complete.
     pub is_complete: bool,
     /// The number of the first WAL that recovery reads.
-    pub min_log: u64,
+    pub min_wal: u64,
     /// The numbers of all SST files that an edit has added, even if a later edit has deleted them.
-    pub added_tables: BTreeSet<u64>,
+    pub added_ssts: BTreeSet<u64>,
     /// The numbers of all SST files that an edit has deleted, or moved to another level.
-    pub deleted_tables: BTreeSet<u64>,
+    pub deleted_ssts: BTreeSet<u64>,
     /// The SST files that no edit has deleted, by number.
-    pub live_tables: BTreeMap<u64, LiveTable>,
+    pub live_ssts: BTreeMap<u64, LiveSst>,
     /// The names of the column families but the default one, by id.
     pub families: BTreeMap<u64, String>,
     pub database_id: Option<Vec<u8>>,
     /// The synced length of each WAL for which an edit has recorded one.
-    synced_logs: BTreeMap<u64, u64>,
+    synced_wals: BTreeMap<u64, u64>,
     /// RocksDB no longer tracks the WALs below this number.
-    first_tracked_log: u64,
+    first_tracked_wal: u64,
     /// For the id of each column family, the number of the first WAL whose writes are not in its
     /// SST files. That of a family without later writes may be out of date.
-    unflushed_logs: BTreeMap<u64, u64>,
+    unflushed_wals: BTreeMap<u64, u64>,
 }
 
 impl ManifestState {
@@ -67,7 +67,7 @@ impl ManifestState {
     pub(crate) fn add(&mut self, edit: &[u8]) -> Option<()> {
         let mut input = Input(edit);
         let (mut family, mut log, mut is_dropped) = (0, 0, false);
-        let (was_complete, min_log) = (self.is_complete, self.min_log);
+        let (was_complete, min_wal) = (self.is_complete, self.min_wal);
         // The family of an edit follows its SST files.
         let (mut added, mut name) = (Vec::new(), None);
         while !input.0.is_empty() {
@@ -75,7 +75,7 @@ impl ManifestState {
                 tag::COLUMN_FAMILY => family = input.number()?,
                 tag::COLUMN_FAMILY_DROP => is_dropped = true,
                 tag::LOG_NUMBER => log = input.number()?,
-                tag::MIN_LOG_NUMBER_TO_KEEP => self.min_log = self.min_log.max(input.number()?),
+                tag::MIN_LOG_NUMBER_TO_KEEP => self.min_wal = self.min_wal.max(input.number()?),
                 tag::LAST_SEQUENCE => {
                     self.last_sequence = self.last_sequence.max(input.number()?);
                 }
@@ -86,19 +86,19 @@ impl ManifestState {
                 tag::NEW_FILE_4 => added.push(input.new_file()?),
                 tag::DELETED_FILE => {
                     let (_level, number) = (input.number()?, input.number()?);
-                    self.deleted_tables.insert(number);
-                    self.live_tables.remove(&number);
+                    self.deleted_ssts.insert(number);
+                    self.live_ssts.remove(&number);
                 }
                 tag::WAL_ADDITION => {
                     let mut wal = Input(input.bytes()?);
                     if let (number, tag::WAL_SYNCED_LEN) = (wal.number()?, wal.number()?) {
-                        let len = self.synced_logs.entry(number).or_default();
+                        let len = self.synced_wals.entry(number).or_default();
                         *len = wal.number()?.max(*len);
                     }
                 }
                 tag::WAL_DELETION => {
                     let first = Input(input.bytes()?).number()?;
-                    self.first_tracked_log = self.first_tracked_log.max(first);
+                    self.first_tracked_wal = self.first_tracked_wal.max(first);
                 }
                 tag::COLUMN_FAMILY_ADD => name = Some(String::from_utf8_lossy(input.bytes()?)),
                 tag::DB_ID => self.database_id = Some(input.bytes()?.to_vec()),
@@ -106,19 +106,18 @@ impl ManifestState {
             }
         }
         for (number, table) in added {
-            self.added_tables.insert(number);
-            self.live_tables
-                .insert(number, LiveTable { family, ..table });
+            self.added_ssts.insert(number);
+            self.live_ssts.insert(number, LiveSst { family, ..table });
         }
         self.families.extend(name.map(|name| (family, name.into())));
-        let known = self.unflushed_logs.remove(&family).unwrap_or(0);
+        let known = self.unflushed_wals.remove(&family).unwrap_or(0);
         if is_dropped {
             self.families.remove(&family);
-            self.live_tables.retain(|_, table| table.family != family);
+            self.live_ssts.retain(|_, table| table.family != family);
         } else {
-            self.unflushed_logs.insert(family, log.max(known));
+            self.unflushed_wals.insert(family, log.max(known));
         }
-        if !was_complete || self.min_log > min_log || !self.are_families_flushed_apart() {
+        if !was_complete || self.min_wal > min_wal || !self.are_families_flushed_apart() {
             self.settled_sequence = self.last_sequence;
         }
         Some(())
@@ -138,23 +137,23 @@ impl ManifestState {
     }
 
     /// Returns the number and the least length of each WAL that RocksDB demands.
-    pub(crate) fn required_logs(&self) -> impl Iterator<Item = (&u64, &u64)> {
-        self.synced_logs
-            .range(self.min_log.max(self.first_tracked_log)..)
+    pub(crate) fn required_wals(&self) -> impl Iterator<Item = (&u64, &u64)> {
+        self.synced_wals
+            .range(self.min_wal.max(self.first_tracked_wal)..)
     }
 
     /// Returns the number of the first WAL that no family has flushed; `None` if all families of
     /// the edits are dropped.
-    pub(crate) fn flushed_logs_end(&self) -> Option<u64> {
-        self.unflushed_logs.values().copied().max()
+    pub(crate) fn flushed_wals_end(&self) -> Option<u64> {
+        self.unflushed_wals.values().copied().max()
     }
 
     /// Returns whether the SST files of one family may have later writes than those of another.
     pub(crate) fn are_families_flushed_apart(&self) -> bool {
         let logs = self
-            .unflushed_logs
+            .unflushed_wals
             .values()
-            .map(|log| self.min_log.max(*log));
+            .map(|log| self.min_wal.max(*log));
         logs.clone().min() != logs.max()
     }
 }
@@ -241,7 +240,7 @@ impl<'a> Input<'a> {
 
     /// Reads level, number and length; the smallest and largest key; their sequence numbers; then
     /// fields of a tag and bytes each, up to the tag 1. Returns the number and the SST file.
-    fn new_file(&mut self) -> Option<(u64, LiveTable)> {
+    fn new_file(&mut self) -> Option<(u64, LiveSst)> {
         const CHECKSUM: u64 = 7;
         const CHECKSUM_FUNCTION: u64 = 8;
         const UNIQUE_ID: u64 = 12;
@@ -250,7 +249,7 @@ impl<'a> Input<'a> {
         self.bytes()?;
         self.bytes()?;
         self.numbers(2)?;
-        let mut table = LiveTable {
+        let mut table = LiveSst {
             family: 0,
             len,
             session: None,
@@ -294,8 +293,8 @@ mod tests {
         let edits = wal_scan::payloads(MANIFEST).0;
         let all = ManifestState::of(&edits).unwrap();
         assert_eq!((all.last_sequence, all.is_complete), (35, true));
-        assert_eq!((all.unflushed_logs.len(), all.family_names().len()), (5, 5));
-        assert!(all.live_tables.keys().eq(&[12, 13, 14]));
+        assert_eq!((all.unflushed_wals.len(), all.family_names().len()), (5, 5));
+        assert!(all.live_ssts.keys().eq(&[12, 13, 14]));
         assert_eq!(
             all.database_id.unwrap(),
             include_bytes!("../../../tests/fixtures/format-6/db/IDENTITY")
@@ -345,15 +344,15 @@ mod tests {
                 .are_families_flushed_apart()
         };
         assert!(is_apart(Vec::new()) && is_apart(flush(1, 7)));
-        let (min_log, drop) = (vec![10, 9], vec![0xc8, 0x01, 1, 0xca, 0x01]);
-        assert_eq!([flush(1, 9), min_log, drop].map(is_apart), [false; 3]);
+        let (min_wal, drop) = (vec![10, 9], vec![0xc8, 0x01, 1, 0xca, 0x01]);
+        assert_eq!([flush(1, 9), min_wal, drop].map(is_apart), [false; 3]);
     }
 
     #[test]
     fn added_tables_include_deleted_ones() {
         let added = vec![103, 0, 7, 99, 1, b'a', 1, b'z', 4, 5, 1];
         let state = ManifestState::of(&[added, vec![6, 0, 7]].map(edit)).unwrap();
-        assert_eq!(state.added_tables, BTreeSet::from([7]));
+        assert_eq!(state.added_ssts, BTreeSet::from([7]));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use crate::error::{CorruptionKind, Error, Result};
 use crate::rocks::wal::files::list;
 
 /// A WAL and the result of its scan.
-pub(crate) struct Log {
+pub(crate) struct WalFile {
     pub number: u64,
     pub path: PathBuf,
     pub len: usize,
@@ -21,14 +21,14 @@ pub(crate) struct Log {
 /// Reads the WALs from number `first` on, oldest first, before RocksDB does. Corruption is no error
 /// yet, because recovery may not need the WAL: a power cut can restore deleted WALs, and the first
 /// records of a recycled WAL under its old name.
-pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<Log>> {
+pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<WalFile>> {
     let mut logs = Vec::new();
     for (number, path) in list(dir)?
         .into_iter()
         .filter(|(number, _)| *number >= first)
     {
         let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
-        let log = Log {
+        let log = WalFile {
             number,
             path,
             len: bytes.len(),
@@ -63,7 +63,7 @@ pub(crate) fn are_foreign(dir: &Path) -> Result<bool> {
     Ok(false)
 }
 
-impl Log {
+impl WalFile {
     pub(crate) fn prefix(&self) -> &ValidPrefix {
         match &self.scanned {
             Ok(prefix) => prefix,
@@ -107,9 +107,12 @@ pub(crate) struct Recoverable {
 /// [`Reason::Corruption`]: a gap that no power cut leaves. Each WAL is synced before the next one
 /// gets a record, so only the last one can be torn. A WAL is deleted only after the MANIFEST has
 /// durably recorded the SST files with its writes.
-pub(crate) fn join<'a>(logs: impl Iterator<Item = &'a Log>, flushed: u64) -> Result<Recoverable> {
+pub(crate) fn join<'a>(
+    logs: impl Iterator<Item = &'a WalFile>,
+    flushed: u64,
+) -> Result<Recoverable> {
     let mut sequences: Option<Range<u64>> = None;
-    let mut blank: Option<&Log> = None;
+    let mut blank: Option<&WalFile> = None;
     let mut corruption = None;
     for log in logs {
         // Only the newest WAL may be new, or torn within its first record.

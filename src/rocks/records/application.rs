@@ -2,7 +2,7 @@
 
 use rocksdb::WriteBatch;
 
-use super::{Tables, check_len};
+use super::{Records, check_len};
 use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::{self, BatchEncoder};
 
@@ -21,7 +21,7 @@ impl ApplicationPut {
     }
 }
 
-impl Tables {
+impl Records {
     /// Adds changes of the application's data to `changes`.
     pub(crate) fn put_application(
         &self,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use super::Tables;
+use super::Records;
 use crate::error::Result;
 use crate::format::keys::{self, Key, Meta};
 use crate::format::write_batch::{BatchEncoder, EntryOp};
@@ -14,7 +14,7 @@ enum Part {
     Entries(u64, Range<u64>),
 }
 
-impl Tables {
+impl Records {
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         match keys::parse(key) {
             Some(Key::Entry(group, index)) => self.entry(group, index),

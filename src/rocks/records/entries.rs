@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::DBRawIterator;
 
-use super::{Tables, learn_put_tag};
+use super::{Records, learn_put_tag};
 use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::keys::{self, Meta};
@@ -17,7 +17,7 @@ use crate::rocks::families::scan_options;
 use crate::rocks::options::BLOCK_LEN;
 use crate::rocks::segments::map::{Extent, SegmentMap, Span};
 use crate::rocks::segments::{Segments, family_of, span_of};
-use crate::rocks::states::{Records, States};
+use crate::rocks::states::{StateRecords, States};
 use crate::rocks::wal::Writer;
 
 /// The size from which a read bypasses the block cache. The reads before and after it then fetch
@@ -27,7 +27,7 @@ const LONG_READ_BYTES: u64 = 8 * BLOCK_LEN as u64;
 /// The assumed size of an entry in a caller's database, where no segment map records sizes.
 const GUESSED_ENTRY_BYTES: u64 = 256;
 
-impl Tables {
+impl Records {
     /// Reads the states and the segment map, and chooses the next segment.
     ///
     /// # Errors
@@ -40,7 +40,7 @@ impl Tables {
             .map(|(_, extent)| extent.segment)
             .max()
             .unwrap_or(0);
-        for span in families.tables()?.iter().filter_map(span_of) {
+        for span in families.live_ssts()?.iter().filter_map(span_of) {
             match span {
                 Span::Segments(segments) => newest = newest.max(*segments.end()),
                 Span::GroupZero(indexes) => map.zero_dead_end = map.zero_dead_end.max(indexes.end),
@@ -243,7 +243,7 @@ impl Read {
 
 /// The keys of one group in one segment, live or not.
 struct Rows<'a> {
-    tables: &'a Tables,
+    records: &'a Records,
     iterator: DBRawIterator<'a>,
     group: u64,
     segment: u64,
@@ -252,7 +252,7 @@ struct Rows<'a> {
 
 impl<'a> Rows<'a> {
     fn new(
-        tables: &'a Tables,
+        records: &'a Records,
         group: u64,
         segment: u64,
         indexes: Range<u64>,
@@ -262,12 +262,12 @@ impl<'a> Rows<'a> {
         // the read.
         let mut options = scan_options(0);
         options.fill_cache(read == Read::Cached);
-        let (family, end) = tables.place(segment, group, indexes.end);
+        let (family, end) = records.place(segment, group, indexes.end);
         options.set_iterate_upper_bound(end);
-        let handle = tables.families.handle(family)?;
-        let iterator = tables.families.rocks.raw_iterator_cf_opt(&handle, options);
+        let handle = records.families.handle(family)?;
+        let iterator = records.families.rocks.raw_iterator_cf_opt(&handle, options);
         Ok(Rows {
-            tables,
+            records,
             iterator,
             group,
             segment,
@@ -279,8 +279,8 @@ impl<'a> Rows<'a> {
         mut self,
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<ControlFlow<()>> {
-        let tables = self.tables;
-        let (family, first) = tables.place(self.segment, self.group, self.indexes.start);
+        let records = self.records;
+        let (family, first) = records.place(self.segment, self.group, self.indexes.start);
         self.iterator.seek(&first);
         while let Some((key, value)) = self.iterator.item() {
             let index = key.last_chunk().map(|index| u64::from_be_bytes(*index));
@@ -303,7 +303,7 @@ impl<'a> Rows<'a> {
             }
             self.iterator.next();
         }
-        let failed = |e| tables.health.read_failed(family, e);
+        let failed = |e| records.health.read_failed(family, e);
         let status = self.iterator.status().map_err(failed);
         status
             .map(ControlFlow::Continue)
@@ -316,17 +316,17 @@ impl<'a> Rows<'a> {
 /// # Errors
 /// [`Reason::Corruption`], [`Reason::Rocks`]: one is missing or unreadable.
 pub(in crate::rocks) fn read_extent(
-    tables: &Tables,
+    records: &Records,
     group: u64,
     extent: &Extent,
 ) -> Result<Vec<Vec<u8>>> {
-    let mut records = Vec::new();
+    let mut rows = Vec::new();
     let keep = |_, record: &[u8]| {
-        records.push(record.to_vec());
+        rows.push(record.to_vec());
         Ok(ControlFlow::Continue(()))
     };
     Rows::new(
-        tables,
+        records,
         group,
         extent.segment,
         extent.first..extent.end,
@@ -334,7 +334,7 @@ pub(in crate::rocks) fn read_extent(
     )?
     .visit(keep)
     .map(drop)?;
-    if records.len() as u64 != extent.len() {
+    if rows.len() as u64 != extent.len() {
         let (key, expected) = (
             keys::display(&keys::entry(group, extent.first)),
             format!("{} entries", extent.len()),
@@ -343,10 +343,10 @@ pub(in crate::rocks) fn read_extent(
             CorruptionKind::Entry,
             key,
             expected,
-            records.len().to_string(),
+            rows.len().to_string(),
         ));
     }
-    Ok(records)
+    Ok(rows)
 }
 
 /// Adds the entries that cannot be read to the error of a corrupt SST file.
@@ -364,9 +364,9 @@ fn naming(mut error: Error, group: u64, indexes: Range<u64>) -> Error {
 /// # Errors
 /// [`Reason::Corruption`], [`Reason::Rocks`]: a record of the map is corrupt or unreadable. The map
 /// is never guessed.
-fn load_map(tables: &Tables, states: &Records) -> Result<SegmentMap> {
+fn load_map(records: &Records, states: &StateRecords) -> Result<SegmentMap> {
     let (mut map, all) = (SegmentMap::default(), keys::EXTENTS);
-    tables.scan_in(
+    records.scan_in(
         STATE_COLUMN_FAMILY,
         scan_options(u64::MAX),
         all.start,
@@ -392,7 +392,7 @@ fn load_map(tables: &Tables, states: &Records) -> Result<SegmentMap> {
                     last.as_ref()
                         .map_or(0, |last| last.last_index.saturating_add(1)),
                 );
-                let later = Rows::new(tables, group, extent.segment, end..u64::MAX, Read::Cached)?;
+                let later = Rows::new(records, group, extent.segment, end..u64::MAX, Read::Cached)?;
                 let scanned = later.visit(|index, _| {
                     end = index + 1;
                     Ok(ControlFlow::Continue(()))

@@ -11,12 +11,12 @@ use std::ops::{ControlFlow, Range};
 
 use rocksdb::ReadOptions;
 
-use super::Tables;
+use super::Records;
 use crate::error::Result;
 use crate::format::keys;
 use crate::rocks::families::scan_options;
 
-impl Tables {
+impl Records {
     /// Returns the value of a key in the log's family.
     pub(crate) fn record(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         self.get_in(&self.families.log, key)

@@ -10,16 +10,16 @@ use std::ops::{ControlFlow, Range};
 
 use rocksdb::WriteBatch;
 
-use super::{Tables, check_len};
+use super::{Records, check_len};
 use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::Result;
 use crate::format::keys::{self, Meta};
 use crate::format::write_batch::{BatchEncoder, PutKey, StateChange};
 use crate::rocks::families::scan_options;
 use crate::rocks::segments::{Segments, put_extent};
-use crate::rocks::states::{Records, States};
+use crate::rocks::states::{StateRecords, States};
 
-impl Tables {
+impl Records {
     /// Returns the states if records of this kind are among them.
     #[inline]
     fn states_with(&self, meta: Meta) -> Option<&States> {
@@ -48,8 +48,8 @@ impl Tables {
         Ok(BatchEncoder::of(batch.data()))
     }
 
-    pub(super) fn read_states(&self) -> Result<Records> {
-        let mut records = Records::default();
+    pub(super) fn read_states(&self) -> Result<StateRecords> {
+        let mut records = StateRecords::default();
         let options = scan_options(u64::MAX);
         self.scan_in(
             STATE_COLUMN_FAMILY,
@@ -85,7 +85,7 @@ impl Tables {
         Ok(groups.into_iter().collect())
     }
 
-    /// Returns [`Tables::groups`] and those that have lost all of their states, unless a corrupt
+    /// Returns [`Records::groups`] and those that have lost all of their states, unless a corrupt
     /// SST file hides these.
     pub(crate) fn groups_with_any_record(&self) -> Result<Vec<u64>> {
         let mut groups = self.groups()?.into_iter().collect();
@@ -111,7 +111,7 @@ impl Tables {
         Ok(())
     }
 
-    /// Returns the start of a put of a record. [`Tables::list_meta`] has to follow the put.
+    /// Returns the start of a put of a record. [`Records::list_meta`] has to follow the put.
     pub(crate) fn meta_key(&self, group: u64, meta: Meta) -> PutKey {
         let states = self.states_with(meta);
         let tag = states.map_or(&self.put_tag, |states| &states.put_tag);

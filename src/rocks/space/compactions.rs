@@ -8,7 +8,7 @@ use parking_lot::{Condvar, Mutex};
 /// The events for the reclaimer, and the demands of its rewrites on writes.
 #[derive(Default)]
 pub(crate) struct Compactions {
-    events: Mutex<TableEvents>,
+    events: Mutex<SstEvents>,
     has_events: Condvar,
     /// Whether `awaited_flush` applies. While this is false, writes need not lock that field.
     is_running: AtomicBool,
@@ -28,7 +28,7 @@ pub(crate) struct Compactions {
 
 /// The events that can make a compaction worthwhile, and the end of the store.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct TableEvents {
+pub(crate) struct SstEvents {
     /// Entries in segments were deleted or replaced.
     pub deleted_entries: bool,
     /// Other raft records were deleted.
@@ -51,7 +51,7 @@ impl Drop for Running<'_> {
 
 impl Compactions {
     /// Records an event for [`Compactions::take_events`].
-    pub(crate) fn update_events(&self, update: impl FnOnce(&mut TableEvents)) {
+    pub(crate) fn update_events(&self, update: impl FnOnce(&mut SstEvents)) {
         let mut events = self.events.lock();
         let before = *events;
         update(&mut events);
@@ -62,8 +62,8 @@ impl Compactions {
 
     /// Sleeps for `pause`, and then waits for an event until `timeout` has passed in total. Returns
     /// the events since the last call. Only the close of the store interrupts the pause.
-    pub(crate) fn take_events(&self, pause: Duration, timeout: Duration) -> TableEvents {
-        let (mut events, none) = (self.events.lock(), TableEvents::default());
+    pub(crate) fn take_events(&self, pause: Duration, timeout: Duration) -> SstEvents {
+        let (mut events, none) = (self.events.lock(), SstEvents::default());
         self.has_events
             .wait_while_for(&mut events, |events| !events.closed, pause);
         self.has_events.wait_while_for(
@@ -72,7 +72,7 @@ impl Compactions {
             timeout.saturating_sub(pause),
         );
         let closed = events.closed;
-        std::mem::replace(&mut events, TableEvents { closed, ..none })
+        std::mem::replace(&mut events, SstEvents { closed, ..none })
     }
 
     pub(crate) fn is_closed(&self) -> bool {

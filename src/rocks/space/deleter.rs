@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::files::incremental::LOG_ACTIVITY;
+use crate::files::incremental::WAL_ACTIVITY;
 use crate::thread::spawn;
 
 /// The bytes that are freed at once.
@@ -110,7 +110,7 @@ impl Deleter {
 /// Pauses, and then waits at most as long again for busy WALs.
 fn give_way(pause: Duration) {
     std::thread::park_timeout(pause);
-    LOG_ACTIVITY.wait_until_idle(Instant::now() + pause);
+    WAL_ACTIVITY.wait_until_idle(Instant::now() + pause);
 }
 
 impl Drop for Deleter {

@@ -16,7 +16,7 @@ use super::COMPACTION_BYTES_MAX;
 use super::plan::{self, Candidate, Load, Method, Usage};
 use super::rewrite::Rewrite;
 use super::rule::{METADATA_BYTES, Purpose};
-use super::steps::EntryTable;
+use super::steps::EntrySst;
 use crate::config::GROUP_ZERO_COLUMN_FAMILY;
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::{files_len, free_bytes, sync_dir};
@@ -55,7 +55,7 @@ pub(crate) struct Reclaimer {
 
 impl Reclaimer {
     pub(crate) fn start(db: Arc<Db>) -> Result<Self> {
-        db.space.budget.deleter.add(db.old_logs.lock().drain(..));
+        db.space.budget.deleter.add(db.old_wals.lock().drain(..));
         // An earlier run may have ended before its compactions.
         db.space
             .compactions
@@ -64,7 +64,7 @@ impl Reclaimer {
         let worker = Worker {
             db: Arc::clone(&db),
             is_rewriting: Arc::clone(&is_rewriting),
-            new_tables_min: db.families.table_stats().new_tables,
+            new_ssts_min: db.families.sst_stats().new_ssts,
             last_tick: (Instant::now(), db.wal.written_bytes()),
             pause: Duration::ZERO,
             stuck: HashMap::new(),
@@ -146,7 +146,7 @@ impl Backoff {
 /// A candidate of the plan, with its SST file unless it is a whole family.
 struct Target {
     candidate: Candidate,
-    table: Option<EntryTable>,
+    table: Option<EntrySst>,
     /// The name of the family, if it is one of the application.
     family: Option<String>,
 }
@@ -157,7 +157,7 @@ struct Target {
 type TargetKey = (Method, Option<String>, u32);
 
 impl Target {
-    fn new(method: Method, usage: Usage, table: Option<EntryTable>) -> Self {
+    fn new(method: Method, usage: Usage, table: Option<EntrySst>) -> Self {
         let candidate = Candidate { usage, method };
         Target {
             candidate,
@@ -181,7 +181,7 @@ struct Worker {
     db: Arc<Db>,
     is_rewriting: Arc<AtomicBool>,
     /// The lowest number of SST files in level 0 since the open.
-    new_tables_min: u64,
+    new_ssts_min: u64,
     /// The end of the last tick, and the bytes written until then.
     last_tick: (Instant, u64),
     /// The pause before the next round.
@@ -234,7 +234,7 @@ impl Worker {
                 compactions.shortage_rounds.fetch_add(1, Ordering::SeqCst);
             } else {
                 self.reclaim(load);
-                self.merge_small_tables();
+                self.merge_small_ssts();
             }
             if self.rechecks.is_over() && std::mem::take(&mut self.has_dropped) {
                 self.rechecks.record(Ok(db.health.recheck_segments()));
@@ -248,13 +248,13 @@ impl Worker {
     }
 
     /// Does the work that a close has to wait for.
-    fn finish(mut self, has_new_tables: bool) {
+    fn finish(mut self, has_new_ssts: bool) {
         if must_finish(&self.db) {
             (self.stuck, self.next_measurement) = (HashMap::new(), Instant::now());
             self.reclaim_all(Load::Urgent);
             self.db.space.restore_reserves(&self.db.wal);
-        } else if has_new_tables {
-            self.merge_small_tables();
+        } else if has_new_ssts {
+            self.merge_small_ssts();
         }
     }
 
@@ -290,7 +290,7 @@ impl Worker {
     fn flush(&mut self) -> Result<()> {
         let db = &*self.db;
         let (Some(dir), Some(_no_checkpoint)) = (
-            db.wal.logs_dir(),
+            db.wal.wals_dir(),
             db.space.compactions.checkpoint.try_lock(),
         ) else {
             return Ok(());
@@ -422,7 +422,7 @@ impl Worker {
         let rewrite =
             |family| self.cancellable(|| db.rewrite(&Rewrite::of_family(family, usage.live)));
         match (method, &target.table) {
-            (Method::Drop, Some(table)) => db.drop_table(table),
+            (Method::Drop, Some(table)) => db.drop_sst(table),
             (_, Some(table)) => db.move_entries(table),
             (Method::RewriteGroupZero, None) => {
                 rewrite(GROUP_ZERO_COLUMN_FAMILY)?;
@@ -443,7 +443,7 @@ impl Worker {
     /// Returns the SST files that can be dropped or moved, and last the other ones of group 0.
     fn entry_targets(&self) -> Result<Vec<Target>> {
         let (mut targets, mut zero) = (Vec::new(), Usage::default());
-        for table in self.db.entry_tables()? {
+        for table in self.db.entry_ssts()? {
             // RocksDB drops no SST file from level 0, which it soon leaves unless compactions are
             // deferred.
             let (usage, is_settled) = (table.usage, table.file.level > 0);
@@ -472,7 +472,7 @@ impl Worker {
     /// due.
     fn record_target(&mut self, load: Load) -> Option<Target> {
         let (db, start) = (Arc::clone(&self.db), Instant::now());
-        let before = db.families.table_stats();
+        let before = db.families.sst_stats();
         let target = |usage| Target::new(Method::RewriteRecords, usage, None);
         // A flush may have replaced records.
         self.records
@@ -499,7 +499,7 @@ impl Worker {
         measured
             .inspect_err(|e| log::warn!("cannot measure the deleted records: {e}"))
             .ok()?;
-        let is_current = db.families.table_stats().version == before.version;
+        let is_current = db.families.sst_stats().version == before.version;
         let usage = is_current.then_some(Usage::of(before.bytes, live));
         self.records = usage.filter(|_| !before.is_flushing);
         usage.map(target)
@@ -566,12 +566,12 @@ impl Worker {
         done
     }
 
-    fn merge_small_tables(&mut self) {
+    fn merge_small_ssts(&mut self) {
         let db = &self.db;
         let merge = || {
-            let runs = db.small_table_runs()?;
+            let runs = db.small_sst_runs()?;
             runs.iter().try_for_each(|run| db.rewrite(run))?;
-            Ok(runs.is_empty() || db.small_table_runs()?.len() < runs.len())
+            Ok(runs.is_empty() || db.small_sst_runs()?.len() < runs.len())
         };
         if self.merges.is_over()
             && let Some(_no_checkpoint) = db.space.compactions.checkpoint.try_lock()
@@ -586,10 +586,10 @@ impl Worker {
         if !db.health.defers_compactions() {
             return Ok(());
         }
-        let tables = db.families.table_stats().new_tables;
-        self.new_tables_min = self.new_tables_min.min(tables);
-        if tables < self.new_tables_min + DEFERRED_FLUSHES_MAX {
-            let output = db.families.merged_table_bytes().min(COMPACTION_BYTES_MAX);
+        let tables = db.families.sst_stats().new_ssts;
+        self.new_ssts_min = self.new_ssts_min.min(tables);
+        if tables < self.new_ssts_min + DEFERRED_FLUSHES_MAX {
+            let output = db.families.merged_sst_bytes().min(COMPACTION_BYTES_MAX);
             drop(
                 db.space
                     .promise_copy(&db.wal, Purpose::Reclaim, 2 * output, 0)?,

@@ -19,13 +19,13 @@ use crate::format::write_batch::BatchEncoder;
 use crate::rocks::db::Db;
 
 /// An SST file below this size is small: a sixteenth of RocksDB's target size.
-const SMALL_TABLE_BYTES: usize = 4 << 20;
+const SMALL_SST_BYTES: usize = 4 << 20;
 
 /// A segment below this size is small even if it has filled its memtable.
 const SMALL_SEGMENT_BYTES_MIN: u64 = 256 << 10;
 
 /// The number of adjacent small SST files that are merged.
-const SMALL_TABLES_MIN: usize = 16;
+const SMALL_SSTS_MIN: usize = 16;
 
 /// A range of SST files to rewrite.
 pub(crate) struct Rewrite {
@@ -46,7 +46,7 @@ impl Rewrite {
     }
 }
 
-pub(crate) fn size_of_tables<'a>(tables: impl IntoIterator<Item = &'a LiveFile>) -> u64 {
+pub(crate) fn size_of_ssts<'a>(tables: impl IntoIterator<Item = &'a LiveFile>) -> u64 {
     tables.into_iter().map(|table| table.size as u64).sum()
 }
 
@@ -63,8 +63,8 @@ pub(crate) fn rewrite_of_run(run: &[LiveFile], all: &[LiveFile]) -> Option<Rewri
         });
         let low = inputs.clone().map(|table| &table.start_key).min()?;
         let high = inputs.clone().map(|table| &table.end_key).max()?;
-        let live_bytes = size_of_tables(inputs);
-        if live_bytes > 2 * (run.len() * SMALL_TABLE_BYTES) as u64 {
+        let live_bytes = size_of_ssts(inputs);
+        if live_bytes > 2 * (run.len() * SMALL_SST_BYTES) as u64 {
             return None;
         }
         if keys == (low, high) {
@@ -81,11 +81,11 @@ pub(crate) fn rewrite_of_run(run: &[LiveFile], all: &[LiveFile]) -> Option<Rewri
 impl Db {
     /// Returns the runs of small SST files in the store's own database. RocksDB moves an SST file
     /// that overlaps no other to the last level as it is, and keeps it open forever.
-    pub(crate) fn small_table_runs(&self) -> Result<Vec<Rewrite>> {
+    pub(crate) fn small_sst_runs(&self) -> Result<Vec<Rewrite>> {
         if self.families.is_borrowed() {
             return Ok(Vec::new());
         }
-        let all = self.families.tables()?;
+        let all = self.families.live_ssts()?;
         let mut tables = all.clone();
         tables.retain(|table| {
             table.level > 0
@@ -100,11 +100,11 @@ impl Db {
         // Full segments stay apart, so that each can be dropped alone.
         let small_segment = (self.wal.segment_bytes_max() / 4).max(SMALL_SEGMENT_BYTES_MIN);
         let is_small = |table: &LiveFile| {
-            table.size < SMALL_TABLE_BYTES
+            table.size < SMALL_SST_BYTES
                 && (!has_segments(&table.column_family_name) || (table.size as u64) < small_segment)
         };
         let runs = tables.chunk_by(|a, b| level(a) == level(b) && is_small(a) && is_small(b));
-        let runs = runs.filter(|run| run.len() >= SMALL_TABLES_MIN);
+        let runs = runs.filter(|run| run.len() >= SMALL_SSTS_MIN);
         Ok(runs.filter_map(|run| rewrite_of_run(run, &all)).collect())
     }
 
@@ -113,10 +113,10 @@ impl Db {
         if rewrite.keys.is_some() {
             return Ok((Purpose::Optional, rewrite.live_bytes));
         }
-        let mut tables = self.families.tables()?;
+        let mut tables = self.families.live_ssts()?;
         tables.retain(|table| table.column_family_name == rewrite.family);
-        let all = size_of_tables(&tables);
-        let linked = size_of_tables(tables.iter().filter(|table| self.families.is_linked(table)));
+        let all = size_of_ssts(&tables);
+        let linked = size_of_ssts(tables.iter().filter(|table| self.families.is_linked(table)));
         // RocksDB copies deleted records too if a reader has pinned them.
         Ok(
             if self
@@ -148,7 +148,7 @@ impl Db {
         self.wal.check_poison()?;
         // The owner of a database may have switched compactions off, and then none delays a flush.
         let would_wait = self.wal.would_any_flush_wait()
-            && (!self.families.is_borrowed() || self.families.table_stats().is_compacting);
+            && (!self.families.is_borrowed() || self.families.sst_stats().is_compacting);
         if would_wait || self.health.is_compaction_suspended(&rewrite.family) {
             return Ok(());
         }
@@ -212,7 +212,7 @@ impl Db {
 
     /// Writes tombstones for the dead entries of group 0, which only the segment map knows.
     fn delete_dead_of_group_zero(&self) -> Result<()> {
-        let Some(segments) = &self.tables.segments else {
+        let Some(segments) = &self.records.segments else {
             return Ok(());
         };
         let (mut writer, mut batch) = (self.wal.lock(), WriteBatch::default());
@@ -225,7 +225,7 @@ impl Db {
         drop(map);
         segments.delete(&mut batch, 0, segments.first, 0..log.start)?;
         segments.delete(&mut batch, 0, segments.first, log.end..end)?;
-        self.tables
+        self.records
             .write(&mut writer, &[BatchEncoder::of(batch.data()).finish()])
     }
 

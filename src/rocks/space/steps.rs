@@ -29,7 +29,7 @@ use crate::rocks::segments::span_of;
 const OWN_SEGMENT_DIVISOR: u64 = 16;
 
 /// An SST file of entries.
-pub(crate) struct EntryTable {
+pub(crate) struct EntrySst {
     pub(super) file: LiveFile,
     pub(super) span: Span,
     pub(super) usage: Usage,
@@ -44,14 +44,14 @@ pub(crate) struct Moved {
 
 impl Db {
     /// Returns the SST files of the segments with their live bytes.
-    pub(crate) fn entry_tables(&self) -> Result<Vec<EntryTable>> {
-        let Some(segments) = &self.tables.segments else {
+    pub(crate) fn entry_ssts(&self) -> Result<Vec<EntrySst>> {
+        let Some(segments) = &self.records.segments else {
             return Ok(Vec::new());
         };
         let measure = |file: LiveFile| {
             let span = span_of(&file)?;
             let usage = Usage::of(file.size as u64, segments.map.lock().live_bytes(&span));
-            Some(EntryTable { file, span, usage })
+            Some(EntrySst { file, span, usage })
         };
         Ok(self
             .space
@@ -79,10 +79,10 @@ impl Db {
     /// # Errors
     /// As [`Wal::sync`](super::Wal::sync), also if the MANIFEST cannot be written. The drop may
     /// have happened.
-    pub(crate) fn drop_table(&self, table: &EntryTable) -> Result<bool> {
+    pub(crate) fn drop_sst(&self, table: &EntrySst) -> Result<bool> {
         let file = &table.file;
         let (Some(segments), Some(low), Some(high)) =
-            (&self.tables.segments, &file.start_key, &file.end_key)
+            (&self.records.segments, &file.start_key, &file.end_key)
         else {
             return Ok(false);
         };
@@ -107,7 +107,7 @@ impl Db {
         drop(writer);
         let is_gone = self
             .families
-            .tables()?
+            .live_ssts()?
             .iter()
             .all(|other| other.name != file.name);
         self.space
@@ -124,8 +124,8 @@ impl Db {
     /// # Errors
     /// The disk lacks the space, or a live entry cannot be read; the SST file stays. Otherwise as
     /// [`Db::write`].
-    pub(super) fn move_entries(&self, table: &EntryTable) -> Result<bool> {
-        let (Some(segments), Span::Segments(span)) = (&self.tables.segments, &table.span) else {
+    pub(super) fn move_entries(&self, table: &EntrySst) -> Result<bool> {
+        let (Some(segments), Span::Segments(span)) = (&self.records.segments, &table.span) else {
             return Ok(false);
         };
         // A move frees nothing while a backup links the SST file. It is still needed, or each later
@@ -180,7 +180,7 @@ impl Db {
         while bytes < EXTENT_BYTES_MAX / 2
             && let Some((group, extent)) = extents.next()
         {
-            let records = read_extent(&self.tables, group, &extent)?;
+            let records = read_extent(&self.records, group, &extent)?;
             bytes += records.iter().map(Vec::len).sum::<usize>() as u64;
             step.push(Moved {
                 group,
@@ -193,7 +193,7 @@ impl Db {
 
     /// Writes the entries of a step that no write has replaced or deleted since their read.
     pub(crate) fn write_moved(&self, step: &[Moved]) -> Result<()> {
-        let Some(segments) = &self.tables.segments else {
+        let Some(segments) = &self.records.segments else {
             return Ok(());
         };
         let _moving = segments.moving.write();
@@ -213,10 +213,10 @@ impl Db {
             for part in unchanged {
                 let records = records.iter().skip((part.first - extent.first) as usize);
                 let records = records.take(part.len() as usize).map(Vec::as_slice);
-                self.tables
+                self.records
                     .put_entries(&mut changes, *group, part.first, records)?;
             }
         }
-        self.tables.write(&mut writer, &[changes.finish()])
+        self.records.write(&mut writer, &[changes.finish()])
     }
 }

@@ -6,8 +6,8 @@ use rocksdb::DB;
 
 use crate::error::Result;
 use crate::rocks::open::manifest::{self, Manifest};
-use crate::rocks::open::wals::{self, Log, Recoverable};
-use crate::rocks::wal::files::min_log_number;
+use crate::rocks::open::wals::{self, Recoverable, WalFile};
+use crate::rocks::wal::files::min_wal_number;
 
 /// The WAL files of another program's closed RocksDB database.
 ///
@@ -17,7 +17,7 @@ use crate::rocks::wal::files::min_log_number;
 /// whole cannot be detected.
 pub struct ForeignWal {
     dir: PathBuf,
-    logs: Vec<Log>,
+    logs: Vec<WalFile>,
     /// The SST files contain all writes up to this sequence number.
     flushed: u64,
 }
@@ -66,8 +66,8 @@ impl ForeignWal {
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): a record is corrupt, or sequence
     /// numbers are missing. [`ErrorKind::Failed`](crate::ErrorKind::Failed).
     pub fn check(&self, rocks: &DB) -> Result<Vec<WalTail>> {
-        let min_log = min_log_number(rocks)?;
-        let needed = || self.logs.iter().filter(|log| log.number >= min_log);
+        let min_wal = min_wal_number(rocks)?;
+        let needed = || self.logs.iter().filter(|log| log.number >= min_wal);
         let Recoverable { last, corruption } = wals::join(needed(), self.flushed)?;
         corruption.map_or(Ok(()), Err)?;
         let recovered = rocks.latest_sequence_number();

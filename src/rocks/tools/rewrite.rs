@@ -7,20 +7,20 @@ use crate::error::{Result, RocksOp};
 use crate::files::fs::DATABASE_DIR;
 use crate::files::wal_dir;
 use crate::rocks::db::Db;
-use crate::rocks::fifo::OldTables;
+use crate::rocks::fifo::OldSsts;
 use crate::rocks::options::database_error;
 
 /// Returns the present SST files of a family.
-pub(crate) fn tables(db: &Db, family: &'static str) -> Result<OldTables> {
-    OldTables::of(db.families.rocks(), family)
+pub(crate) fn tables(db: &Db, family: &'static str) -> Result<OldSsts> {
+    OldSsts::of(db.families.rocks(), family)
 }
 
 /// Closes the store and deletes its `old` SST files. All their records were written again and
 /// synced.
 ///
 /// # Errors
-/// As [`OldTables::delete`].
-pub(crate) fn delete_tables(dir: &Path, db: Db, old: &[OldTables]) -> Result<()> {
+/// As [`OldSsts::delete`].
+pub(crate) fn delete_ssts(dir: &Path, db: Db, old: &[OldSsts]) -> Result<()> {
     flush(&db)?;
     let _lock = db.close();
     let (path, logs) = (dir.join(DATABASE_DIR), wal_dir::find(dir)?);
@@ -69,10 +69,10 @@ mod tests {
         for round in 0..6 {
             write(&|changes| {
                 for key in round..10 {
-                    db.tables.put(changes, &[key], &[round; 100]).unwrap();
+                    db.records.put(changes, &[key], &[round; 100]).unwrap();
                 }
-                db.tables.delete(changes, &[round]).unwrap();
-                db.tables
+                db.records.delete(changes, &[round]).unwrap();
+                db.records
                     .delete_range(changes, &[8 - round / 2], &[9])
                     .unwrap();
             });
@@ -83,7 +83,7 @@ mod tests {
             rows(db.families.rocks()),
         );
         for (key, value) in &expected {
-            write(&|changes| db.tables.put(changes, key, value).unwrap());
+            write(&|changes| db.records.put(changes, key, value).unwrap());
         }
         flush(&db).unwrap();
         drop(db);

@@ -133,17 +133,17 @@ impl View {
         self.families = state.family_names();
         // The recovery may give a new SST file the name of an orphan, and would follow its link.
         for (number, link) in list_numbered(replica, ".sst")? {
-            if !state.live_tables.contains_key(&number) {
+            if !state.live_ssts.contains_key(&number) {
                 remove_file(&link)?;
             }
         }
-        let has_all_logs = state.required_logs().all(|(number, synced)| {
+        let has_all_wals = state.required_wals().all(|(number, synced)| {
             fs::metadata(replica.join(format!("{number:06}.log")))
                 .is_ok_and(|of| of.len() >= *synced)
         });
         // If a WAL is missing, no later one continues the flushed data.
-        let flushed = has_all_logs.then_some(state.settled_sequence);
-        let (cuts, end) = consistent_prefix(replica, state.min_log, flushed)?;
+        let flushed = has_all_wals.then_some(state.settled_sequence);
+        let (cuts, end) = consistent_prefix(replica, state.min_wal, flushed)?;
         self.is_inconsistent = state.are_families_flushed_apart() && end <= state.last_sequence;
         self.cuts = cuts;
         for cut in &self.cuts {

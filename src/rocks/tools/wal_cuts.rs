@@ -7,18 +7,18 @@ use crate::rocks::open::plan::Cut;
 use crate::rocks::open::wal_scan;
 use crate::rocks::wal::files::list;
 
-/// Finds the longest prefix of the WALs from number `min_log` on that is valid, contiguous, and
+/// Finds the longest prefix of the WALs from number `min_wal` on that is valid, contiguous, and
 /// continues the `flushed` sequence numbers; it is empty without `flushed`. Returns the cuts that
 /// leave this prefix, and the end of its sequence numbers or 0.
 pub(crate) fn consistent_prefix(
     dir: &Path,
-    min_log: u64,
+    min_wal: u64,
     flushed: Option<u64>,
 ) -> Result<(Vec<Cut>, u64)> {
     let (mut cuts, mut end) = (Vec::new(), None);
     let mut continues = flushed.is_some();
     for (number, path) in list(dir)? {
-        if number < min_log {
+        if number < min_wal {
             continue;
         }
         let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;

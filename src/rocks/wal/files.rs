@@ -13,7 +13,7 @@ pub(crate) fn list(dir: &Path) -> Result<Vec<(u64, PathBuf)>> {
 }
 
 /// Returns the number of the first WAL that recovery reads.
-pub(in crate::rocks) fn min_log_number(rocks: &rocksdb::DB) -> Result<u64> {
+pub(in crate::rocks) fn min_wal_number(rocks: &rocksdb::DB) -> Result<u64> {
     let property = rocksdb::properties::MIN_LOG_NUMBER_TO_KEEP;
     let number = rocks.property_int_value(property);
     Ok(number.map_err(Error::rocks(RocksOp::Read))?.unwrap_or(0))
@@ -36,12 +36,12 @@ pub(in crate::rocks) fn set_lens(path: &Path, lens: &[u64]) -> Result<()> {
 /// with the newest WAL. That WAL has no record then, and the MANIFEST has no length for it. A crash
 /// may undo any of the changes.
 #[derive(Default)]
-pub(crate) struct StaleLogs {
+pub(crate) struct StaleWals {
     /// The directory of the WALs, and the number of the newest one.
     newest: OnceLock<(PathBuf, u64)>,
 }
 
-impl StaleLogs {
+impl StaleWals {
     pub(in crate::rocks) fn arm(&self, dir: &Path, newest: u64) {
         self.newest.get_or_init(|| (dir.to_owned(), newest));
     }
@@ -61,7 +61,7 @@ impl StaleLogs {
     }
 }
 
-impl Drop for StaleLogs {
+impl Drop for StaleWals {
     fn drop(&mut self) {
         if let Err(e) = self.empty() {
             log::warn!("the next open will read old WALs: {e}");
