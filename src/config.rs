@@ -9,7 +9,7 @@ use std::time::Duration;
 
 #[cfg(doc)]
 use crate::error::ErrorKind;
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, Result};
 use crate::memory::{BlockCache, MemoryBudget};
 
 /// The policy that decides when writes are synced.
@@ -285,8 +285,10 @@ pub struct StoreOptions {
     /// finds the WAL without this option.
     pub wal_dir: Option<PathBuf>,
 
-    /// Whether old WALs are overwritten, which spares each sync the file system's
-    /// journal. A recycled WAL ends in old records, so only the sync marker distinguishes a corrupt
+    /// Whether old WAL files are reused. Their blocks are already allocated, so a sync need not
+    /// write the file system's journal.
+    ///
+    /// A recycled WAL ends in old records, so only the sync marker distinguishes a corrupt
     /// last write from an interrupted one. It has no effect if disk space is scarce
     /// when the store is opened. Default: on.
     /// Only the tests of this project change it.
@@ -345,7 +347,8 @@ impl Default for StoreOptions {
 /// database.
 pub(crate) const RAFT_COLUMN_FAMILY: &str = "default";
 
-/// The column family of the small records that writes replace, in a store that owns its database.
+/// The column family of the small records that are often overwritten, such as the last index and
+/// the hard state, in a store that owns its database.
 pub const STATE_COLUMN_FAMILY: &str = "raft-rocks-states";
 
 /// The column family of the entries of group 0, in a store that owns its database.
@@ -363,7 +366,7 @@ pub const COLUMN_FAMILIES: [&str; 4] = [
     SEGMENT_COLUMN_FAMILY,
 ];
 
-/// Returns whether a family holds segments.
+/// Returns whether a column family holds entries, which are stored in segments.
 pub fn has_segments(family: &str) -> bool {
     [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY].contains(&family)
 }
@@ -371,10 +374,12 @@ pub fn has_segments(family: &str) -> bool {
 /// RocksDB raises a lower `max_open_files` to this number.
 pub(crate) const OPEN_FILES_MIN: usize = 20;
 
-/// RocksDB's default, to which the default sizes of its levels are matched.
+/// The default size of the memtables if the application has column families. It is RocksDB's own
+/// default, so it suits the default sizes of RocksDB's levels.
 pub(crate) const ROCKSDB_MEMTABLE_BYTES: usize = 64 << 20;
 
-/// The default for a store that has only logs, whose SST files RocksDB never merges.
+/// The default size of the memtables if the store has only logs. RocksDB never merges their SST
+/// files, so frequent flushes cause no additional compactions.
 pub const LOG_MEMTABLE_BYTES: usize = 16 << 20;
 
 const SCRUB_BYTES_PER_SECOND: u64 = 1 << 20;
@@ -492,26 +497,32 @@ impl StoreOptions {
         self
     }
 
+    /// Returns [`memtable_bytes`](Self::memtable_bytes), or its default.
     pub(crate) fn memtable_capacity(&self) -> usize {
-        self.memtable_bytes
-            .unwrap_or(match self.column_families[..] {
-                [] => LOG_MEMTABLE_BYTES,
-                _ => ROCKSDB_MEMTABLE_BYTES,
-            })
+        match self.memtable_bytes {
+            Some(bytes) => bytes,
+            None if self.column_families.is_empty() => LOG_MEMTABLE_BYTES,
+            None => ROCKSDB_MEMTABLE_BYTES,
+        }
     }
 
+    /// Returns [`reserve_bytes`](Self::reserve_bytes), or its default.
     pub(crate) fn reserve_len(&self) -> u64 {
-        let memtable = self.memtable_capacity() as u64;
-        let default = memtable
-            .saturating_mul(2)
-            .saturating_add((memtable / 8).max(2 << 20));
-        self.reserve_bytes.unwrap_or(default)
+        if let Some(bytes) = self.reserve_bytes {
+            return bytes;
+        }
+
+        // An open after a crash may have to flush the contents of two WALs.
+        let memtable_bytes = self.memtable_capacity() as u64;
+        let margin = (memtable_bytes / 8).max(2 << 20);
+        memtable_bytes.saturating_mul(2).saturating_add(margin)
     }
 
     pub(crate) fn continues_after_corruption(&self) -> bool {
         self.corruption_policy == CorruptionPolicy::Continue
     }
 
+    /// Returns [`entry_cache_bytes`](Self::entry_cache_bytes), or its default.
     pub(crate) fn entry_cache_capacity(&self) -> usize {
         self.entry_cache_bytes
             .unwrap_or(self.memtable_capacity() / 2)
@@ -539,10 +550,10 @@ impl StoreOptions {
 
     /// Returns the bytes per second of the background scrub, `None` without one.
     pub(crate) fn scrub_rate(&self) -> Option<u64> {
-        let default = self
-            .continues_after_corruption()
-            .then_some(SCRUB_BYTES_PER_SECOND);
-        self.scrub_bytes_per_second.or(default)
+        match self.scrub_bytes_per_second {
+            None if self.continues_after_corruption() => Some(SCRUB_BYTES_PER_SECOND),
+            rate => rate,
+        }
     }
 
     /// Checks the ranges of all fields.
@@ -550,39 +561,55 @@ impl StoreOptions {
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: the text names the first field that is out of range.
     pub fn validate(&self) -> Result<()> {
-        let interval = match self.fsync {
-            FsyncPolicy::Interval(interval) => interval,
-            FsyncPolicy::Always | FsyncPolicy::Never => SYNC_INTERVAL_MIN,
-        };
-        let families = &self.column_families;
-        let is_name = |name: &String| {
-            !name.is_empty() && !COLUMN_FAMILIES.contains(&&**name) && !name.contains('\0')
-        };
-        let (queue, memtable) = (self.write_queue_bytes, self.memtable_capacity());
-        let inline = self.snapshot_inline_bytes_max;
-        #[rustfmt::skip]
-        let checks = [
-            ("fsync", interval >= SYNC_INTERVAL_MIN, "the shortest interval is 1 ms"),
-            ("write_queue_bytes", queue >= WRITE_QUEUE_BYTES_MIN, "the minimum is 65536 (64 KiB)"),
-            ("memtable_bytes", memtable >= MEMTABLE_BYTES_MIN, "the minimum is 65536 (64 KiB)"),
-            ("open_files_max", self.open_files_max.is_none_or(|max| max >= OPEN_FILES_MIN), "the minimum is 20"),
-            ("snapshot_inline_bytes_max", inline <= SNAPSHOT_INLINE_BYTES_MAX, "the maximum is 67108864 (64 MiB)"),
-            ("column_families", families.iter().all(is_name), "a name is empty, contains NUL, or is one of raft_rocks::COLUMN_FAMILIES, such as \"default\""),
-            ("column_families", BTreeSet::from_iter(families).len() == families.len(), "list each name once"),
-        ];
-        match checks.into_iter().find(|(_, holds, _)| !holds) {
-            None => Ok(()),
-            Some((field, _, reason)) => {
-                let reason = reason.to_owned();
-                Err(Error(Reason::InvalidArgument { field, reason }))
+        if let FsyncPolicy::Interval(interval) = self.fsync
+            && interval < SYNC_INTERVAL_MIN
+        {
+            return Err(Error::invalid("fsync", "the shortest interval is 1 ms"));
+        }
+
+        if self.write_queue_bytes < WRITE_QUEUE_BYTES_MIN {
+            let reason = "the minimum is 65536 (64 KiB)";
+            return Err(Error::invalid("write_queue_bytes", reason));
+        }
+
+        if self.memtable_capacity() < MEMTABLE_BYTES_MIN {
+            let reason = "the minimum is 65536 (64 KiB)";
+            return Err(Error::invalid("memtable_bytes", reason));
+        }
+
+        if self.open_files_max.is_some_and(|max| max < OPEN_FILES_MIN) {
+            return Err(Error::invalid("open_files_max", "the minimum is 20"));
+        }
+
+        if self.snapshot_inline_bytes_max > SNAPSHOT_INLINE_BYTES_MAX {
+            let reason = "the maximum is 67108864 (64 MiB)";
+            return Err(Error::invalid("snapshot_inline_bytes_max", reason));
+        }
+
+        self.validate_column_families()
+    }
+
+    fn validate_column_families(&self) -> Result<()> {
+        let names = &self.column_families;
+        for name in names {
+            if name.is_empty() || name.contains('\0') || COLUMN_FAMILIES.contains(&name.as_str()) {
+                let reason = "a name is empty, contains NUL, or is one of \
+                              raft_rocks::COLUMN_FAMILIES, such as \"default\"";
+                return Err(Error::invalid("column_families", reason));
             }
         }
+
+        if BTreeSet::from_iter(names).len() < names.len() {
+            return Err(Error::invalid("column_families", "list each name once"));
+        }
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::Reason;
 
     fn refused_field(change: impl FnOnce(&mut StoreOptions)) -> &'static str {
         let mut options = StoreOptions::default();
@@ -593,8 +620,8 @@ mod tests {
         }
     }
 
-    /// A new field does not compile until `testing/testkit/src/model/settings.rs` draws or excuses
-    /// it.
+    /// The model test has to try random values for each option. This test fails to compile if a
+    /// field is missing from the list in `testing/testkit/src/model/settings.rs`.
     #[test]
     fn model_draws_every_field() {
         let raft_rocks_testkit::drawn_fields!(StoreOptions) = StoreOptions::default();
@@ -608,28 +635,28 @@ mod tests {
     #[test]
     fn validate_names_the_invalid_field() {
         assert_eq!(
-            refused_field(|o| o.fsync = FsyncPolicy::Interval(Duration::ZERO)),
+            refused_field(|options| options.fsync = FsyncPolicy::Interval(Duration::ZERO)),
             "fsync"
         );
         assert_eq!(
-            refused_field(|o| o.memtable_bytes = Some(1)),
+            refused_field(|options| options.memtable_bytes = Some(1)),
             "memtable_bytes"
         );
         assert_eq!(
-            refused_field(|o| o.open_files_max = Some(19)),
+            refused_field(|options| options.open_files_max = Some(19)),
             "open_files_max"
         );
         assert_eq!(
-            refused_field(|o| o.write_queue_bytes = 1),
+            refused_field(|options| options.write_queue_bytes = 1),
             "write_queue_bytes"
         );
         assert_eq!(
-            refused_field(|o| o.snapshot_inline_bytes_max = usize::MAX),
+            refused_field(|options| options.snapshot_inline_bytes_max = usize::MAX),
             "snapshot_inline_bytes_max"
         );
         for name in COLUMN_FAMILIES {
             assert_eq!(
-                refused_field(|o| o.column_families = vec![name.to_owned()]),
+                refused_field(|options| options.column_families = vec![name.to_owned()]),
                 "column_families"
             );
         }

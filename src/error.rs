@@ -1,8 +1,10 @@
 //! The error type of the crate.
 //!
-//! Applications see an [`ErrorKind`] and a text. Only the crates of this project match on the [`Reason`], so
-//! reasons and their fields can change in any release.
-//! A test keeps the table of errors in the reference up to date.
+//! Applications see an [`ErrorKind`] and a text. Only the crates of this project match on the
+//! [`Reason`], so reasons and their fields can change in any release.
+//!
+//! A new reason needs a kind in [`Error::kind`], and an example in `tests/engine/errors.rs`, from
+//! which the table of errors in the reference is generated.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,9 +18,10 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 /// An operation that was refused or has failed.
 ///
-/// Code decides on the [`kind`](Self::kind). The text is for people and may change: it says what has failed, gives
-/// the evidence, and ends with the remedy. It includes the message of the system or of RocksDB, so the error has no
-/// [`source`](std::error::Error::source) that a report would print a second time.
+/// Code decides on the [`kind`](Self::kind). The text is for people and may change: it says what
+/// has failed, gives the evidence, and ends with the remedy. It includes the message of the system
+/// or of RocksDB, so the error has no [`source`](std::error::Error::source) that a report would
+/// print a second time.
 ///
 /// ```
 /// use raft_rocks::{ErrorKind, RaftMachineStorage, StoreOptions};
@@ -41,8 +44,8 @@ pub struct Error(#[doc(hidden)] pub Reason);
 pub enum ErrorKind {
     /// An option or argument is invalid, or the call would break a rule of Raft or of the store.
     InvalidInput,
-    /// The store has moved on: the index is compacted, the snapshot or the applied index is older than the stored
-    /// one, or the group was destroyed.
+    /// The store has moved on: the index is compacted, the snapshot or the applied index is older
+    /// than the stored one, or the group was destroyed.
     OutOfDate,
     /// The store or group already has Raft state, such as a log or a configuration.
     AlreadyExists,
@@ -52,18 +55,23 @@ pub enum ErrorKind {
     /// Another process or handle has the store open.
     Locked,
     /// The disk has too little space for these entries, this snapshot, this backup, or an open. The
-    /// call can be repeated after a compaction, without a reopen. See also [`Error::is_storage_full`].
+    /// call can be repeated after a compaction, without a reopen. See also
+    /// [`Error::is_storage_full`].
     StorageFull,
-    /// The system has refused an operation, such as writing a snapshot file or starting a thread. The store is sound.
+    /// The system has refused an operation, such as writing a snapshot file or starting a thread.
+    /// The store is sound.
     Io,
-    /// RocksDB has failed to open, read, write or sync, or the store's files were deleted. Whether a failed write is
-    /// on the disk is unknown, so the store is then *poisoned*: it refuses all later writes with this kind. Stop the
-    /// node, drop all handles, and open the store again. A `DurableNode` also returns this kind if its
-    /// state machine has failed, and after it has stopped.
+    /// RocksDB has failed to open, read, write or sync, or the store's files were deleted. Whether
+    /// a failed write is on the disk is unknown, so the store is then *poisoned*: it refuses all
+    /// later writes with this kind. Stop the node, drop all handles, and open the store again. A
+    /// `DurableNode` also returns this kind if its state machine has failed, and after it has
+    /// stopped.
     Failed,
-    /// Stored data is corrupt, or acknowledged writes are lost. The store has to be repaired or replaced.
+    /// Stored data is corrupt, or acknowledged writes are lost. The store has to be repaired or
+    /// replaced.
     Corruption,
-    /// This version cannot read the store, because another version of the crate or of RocksDB has written it.
+    /// This version cannot read the store, because another version of the crate or of RocksDB has
+    /// written it.
     Unsupported,
     /// A `DurableNode` accepts proposals only while it leads.
     NotLeader,
@@ -102,36 +110,42 @@ fn io_remedy(error: &std::io::Error) -> &'static str {
 
 /// Returns the number of descriptors that this process may have, if it is limited.
 pub(crate) fn open_files_limit() -> Option<usize> {
-    sysconf(SysconfVar::OPEN_MAX).ok()??.try_into().ok()
-}
-
-/// Returns the remedy if a call has failed for lack of a descriptor. RocksDB passes on no error
-/// number, but only the system's text for it.
-fn descriptor_remedy(cause: &dyn fmt::Display) -> Option<String> {
-    let cause = cause.to_string();
-    let is = |errno: Errno| {
-        let text = io::Error::from(errno).to_string();
-        text.split(" (")
-            .next()
-            .is_some_and(|text| cause.contains(text))
+    let Ok(Some(limit)) = sysconf(SysconfVar::OPEN_MAX) else {
+        return None;
     };
-    if is(Errno::ENFILE) {
-        return Some("raise the system's limit of open files (fs.file-max)".to_owned());
-    }
-    let limit = open_files_limit().filter(|_| is(Errno::EMFILE))?;
-    Some(format!(
-        "raise the limit of {limit} open files (ulimit -n), or close other files"
-    ))
+    limit.try_into().ok()
 }
 
+/// Returns whether `message` contains the system's description of this error number.
+fn mentions(message: &str, errno: Errno) -> bool {
+    // Rust appends " (os error 24)" to the description, but RocksDB does not.
+    let text = io::Error::from(errno).to_string();
+    let description = text.split(" (").next().unwrap_or(&text);
+    message.contains(description)
+}
+
+/// Returns the remedy for a lack of file descriptors if that is the `cause`, and otherwise the
+/// `usual` one. It has to look at the text, because RocksDB passes on no error number.
 fn remedy_or(cause: &dyn fmt::Display, usual: &str) -> String {
-    descriptor_remedy(cause).unwrap_or_else(|| usual.to_owned())
+    let message = cause.to_string();
+    if mentions(&message, Errno::ENFILE) {
+        return "raise the system's limit of open files (fs.file-max)".to_owned();
+    }
+
+    if mentions(&message, Errno::EMFILE)
+        && let Some(limit) = open_files_limit()
+    {
+        return format!("raise the limit of {limit} open files (ulimit -n), or close other files");
+    }
+
+    usual.to_owned()
 }
 
 fn leader_remedy(leader: Option<u64>) -> String {
-    leader.map_or("try again after the election".into(), |id| {
-        format!("send the request to node {id}")
-    })
+    match leader {
+        Some(id) => format!("send the request to node {id}"),
+        None => "try again after the election".to_owned(),
+    }
 }
 
 impl Error {
@@ -150,32 +164,40 @@ impl Error {
             Reason::Locked { .. } => ErrorKind::Locked,
             Reason::NotLeader { .. } => ErrorKind::NotLeader,
             Reason::LeaderBusy { .. } => ErrorKind::Busy,
+
             Reason::NoSpace { .. }
             | Reason::NoSpaceForWrite { .. }
             | Reason::FollowersFull { .. } => ErrorKind::StorageFull,
+
             Reason::StoreMissing { .. }
             | Reason::WrongStart { exists: false, .. }
             | Reason::WalDirMissing { .. }
             | Reason::SnapshotNotStaged { .. } => ErrorKind::NotFound,
+
             Reason::SyncMarker { .. }
             | Reason::Rocks { .. }
             | Reason::Poisoned { .. }
             | Reason::DiskFilled { .. }
             | Reason::Machine { .. }
             | Reason::NodeStopped { .. } => ErrorKind::Failed,
+
             Reason::UnsupportedFormat { .. }
             | Reason::OutdatedFormat
             | Reason::UnsupportedRocksDb { .. } => ErrorKind::Unsupported,
+
             Reason::Corruption { .. }
             | Reason::AcknowledgedWritesLost { .. }
             | Reason::NodeLostEntries { .. } => ErrorKind::Corruption,
+
             Reason::Compacted { .. }
             | Reason::AppliedOutOfDate { .. }
             | Reason::SnapshotOutOfDate { .. }
             | Reason::GroupDestroyed { .. } => ErrorKind::OutOfDate,
+
             Reason::AlreadyInitialized { .. }
             | Reason::StoreExists { .. }
             | Reason::WrongStart { exists: true, .. } => ErrorKind::AlreadyExists,
+
             Reason::InvalidArgument { .. }
             | Reason::ForeignDirectory { .. }
             | Reason::UnrestoredBackup { .. }
@@ -202,8 +224,8 @@ impl Error {
         }
     }
 
-    /// Returns whether the same call can succeed later without repairing or reopening the store. These are the kinds
-    /// `Busy`, `Io`, `Locked`, `NotFound`, `NotLeader` and `StorageFull`.
+    /// Returns whether the same call can succeed later without repairing or reopening the store.
+    /// These are the kinds `Busy`, `Io`, `Locked`, `NotFound`, `NotLeader` and `StorageFull`.
     pub fn is_retryable(&self) -> bool {
         use ErrorKind::{Busy, Io, Locked, NotFound, NotLeader, StorageFull};
         matches!(
@@ -212,15 +234,17 @@ impl Error {
         )
     }
 
-    /// Returns whether the node must stop acknowledging and voting with this store, because the state on disk is
-    /// unknown or wrong. These are the kinds `Failed`, `Corruption` and `Unsupported`.
+    /// Returns whether the node must stop acknowledging and voting with this store, because the
+    /// state on disk is unknown or wrong. These are the kinds `Failed`, `Corruption` and
+    /// `Unsupported`.
     pub fn is_fatal(&self) -> bool {
         use ErrorKind::{Corruption, Failed, Unsupported};
         matches!(self.kind(), Failed | Corruption | Unsupported)
     }
 
-    /// Returns whether the error proves that stored data is corrupt or lost, which is the kind `Corruption`. After
-    /// [`ErrorKind::Failed`], only the next open shows whether there is corruption.
+    /// Returns whether the error proves that stored data is corrupt or lost, which is the kind
+    /// `Corruption`. After [`ErrorKind::Failed`], only the next open shows whether there is
+    /// corruption.
     pub fn is_corruption(&self) -> bool {
         self.kind() == ErrorKind::Corruption
     }
@@ -253,7 +277,8 @@ impl Error {
         }
     }
 
-    /// Returns the system's error if a call outside RocksDB has failed. RocksDB reports its failures only as text.
+    /// Returns the system's error if a call outside RocksDB has failed. RocksDB reports its
+    /// failures only as text.
     pub fn io_error(&self) -> Option<&io::Error> {
         match &self.0 {
             Reason::Io { source, .. }
@@ -286,15 +311,17 @@ impl Error {
         matches!(&self.0, Reason::Rocks { source, .. } if source.as_ref().starts_with(NO_SPACE))
     }
 
-    /// Adds the location to an error of corruption that lacks it.
+    /// Fills in the group and the index of a corruption error, unless it has them already.
     pub(crate) fn located(mut self, in_group: u64, at: impl Into<Option<u64>>) -> Self {
         if let Reason::Corruption { group, index, .. } = &mut self.0 {
-            (*group, *index) = (group.or(Some(in_group)), index.or(at.into()));
+            *group = group.or(Some(in_group));
+            *index = index.or(at.into());
         }
         self
     }
 
-    /// Returns the text, but not the remedy for corruption: that is for a node that has stopped.
+    /// Returns the text for a report of a running store. It omits the remedy for corruption, which
+    /// applies only to a node that has stopped.
     pub(crate) fn evidence(&self) -> String {
         match &self.0 {
             Reason::Corruption {
@@ -308,6 +335,7 @@ impl Error {
         }
     }
 
+    /// Wraps the error of one group's part of a `StoreBatch`.
     pub(crate) fn in_batch(self, group: u64) -> Self {
         let source = Box::new(self);
         Error(Reason::BatchRefused { group, source })
@@ -324,13 +352,15 @@ impl Error {
     }
 
     pub(crate) fn io(op: &'static str, path: &Path, source: std::io::Error) -> Self {
-        // A snapshot's writer wraps the store's own refusals.
+        // `SnapshotWriter` implements `io::Write`, so it returns errors of the store, such as a
+        // lack of space, inside an `io::Error`. Those are unwrapped here and keep their kind.
         source.downcast().unwrap_or_else(|source| {
             let path = path.to_path_buf();
             Error(Reason::Io { op, path, source })
         })
     }
 
+    /// Returns a conversion for `map_err`.
     pub(crate) fn rocks(op: RocksOp) -> impl FnOnce(rocksdb::Error) -> Self {
         move |source| Error(Reason::Rocks { op, source })
     }
@@ -418,9 +448,9 @@ pub enum Reason {
         path: PathBuf,
     },
 
-    /// An earlier write or sync failed, or the store's files were deleted. The state on disk is unknown, and nothing may be
-    /// acknowledged until the store is opened again: after a failed fsync the kernel may drop the
-    /// dirty pages and report success the next time ("fsyncgate").
+    /// An earlier write or sync failed, or the store's files were deleted. The state on disk is
+    /// unknown, and nothing may be acknowledged until the store is opened again: after a failed
+    /// fsync the kernel may drop the dirty pages and report success the next time ("fsyncgate").
     #[error(
         "the store refuses writes after an earlier failure: {cause}; stop the node, drop all handles of the store, then open it again"
     )]
@@ -472,8 +502,8 @@ pub enum Reason {
         recovered: u64,
     },
 
-    /// The disk or a quota has too little space for a copy, or for an open without the reserve. No data is
-    /// lost. The open may have left files, which the next one deletes.
+    /// The disk or a quota has too little space for a copy, or for an open without the reserve. No
+    /// data is lost. The open may have left files, which the next one deletes.
     #[error(
         "disk or quota full: the store can use {free} bytes in {}, but may need {needed}; free disk space or raise the quota, then try again", path.display()
     )]
@@ -487,7 +517,7 @@ pub enum Reason {
         free: u64,
     },
 
-    /// The rule for disk space has refused entries, a snapshot or a backup.
+    /// The store has refused entries, a snapshot or a backup, because they could fill the disk.
     #[error(
         "disk nearly full: {free} bytes are free in {}, but this write, the pending ones and a later compaction may need {needed}; \
          compact the logs, delete backups or free space, then try again; if the state has outgrown the disk, enlarge it", path.display()
@@ -495,7 +525,7 @@ pub enum Reason {
     NoSpaceForWrite {
         /// The directory on this disk.
         path: PathBuf,
-        /// The space that the write has to find, in bytes.
+        /// The free space at which the write would be accepted, in bytes.
         needed: u64,
         /// The free space, in bytes.
         free: u64,
@@ -527,8 +557,8 @@ pub enum Reason {
         call: &'static str,
     },
 
-    /// The directory holds other data and no store. A new store there would start a node without its log and its
-    /// vote, or overwrite the data. No file was created or changed.
+    /// The directory holds other data and no store. A new store there would start a node without
+    /// its log and its vote, or overwrite the data. No file was created or changed.
     #[error("{} {kind} ({}), and was left unchanged; {}", path.display(), found.display(), kind.remedy())]
     ForeignDirectory {
         /// The directory.
@@ -539,7 +569,8 @@ pub enum Reason {
         found: PathBuf,
     },
 
-    /// The directory holds a backup, which lacks the later votes of its node. No file was created or changed.
+    /// The directory holds a backup, which lacks the later votes of its node. No file was created
+    /// or changed.
     #[error(
         "{} holds a backup, on which its node might vote twice; let a new node join with an empty directory, or \
          use `raft-rocks-ctl restore` or RaftStore::restore if the whole cluster is lost", path.display()
@@ -555,7 +586,8 @@ pub enum Reason {
         "the store's WALs are missing: no directory {}; mount their device, or set wal_dir to where it is mounted", path.display()
     )]
     WalDirMissing {
-        /// The missing directory, in the former [`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir).
+        /// The missing directory, in the former
+        /// [`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir).
         path: PathBuf,
     },
 
@@ -683,7 +715,7 @@ pub enum Reason {
         last: u64,
     },
 
-    /// A `Ready` has no entries, but shows that it had some.
+    /// A `Ready` refers to entries that neither it nor the log contains, as after `take_entries`.
     #[error(
         "incomplete Ready: it has no entries and the log ends at {last}, but it {evidence}; write each Ready once, \
          before take_entries or with batch().ready(&ready).append(&taken)"
@@ -695,8 +727,9 @@ pub enum Reason {
         evidence: &'static str,
     },
 
-    /// A node without a configuration gets the log from index 1 in a `Ready`, or applies a change of
-    /// that log. The log lacks the initial members, so the node could take itself for the only voter.
+    /// A node without a configuration gets the log from index 1 in a `Ready`, or applies a change
+    /// of that log. The log lacks the initial members, so the node could take itself for the only
+    /// voter.
     #[error(
         "group {group} has no configuration, and the leader's log from index 1 does not contain the first one; \
          create a snapshot and compact entry 1 on every member, then start this node again"
@@ -948,8 +981,8 @@ pub enum Reason {
         cause: String,
     },
 
-    /// A part of a [`StoreBatch`](crate::StoreBatch) is invalid, so no part was written. The error has the kind
-    /// of its source.
+    /// A part of a [`StoreBatch`](crate::StoreBatch) is invalid, so no part was written. The error
+    /// has the kind of its source.
     #[error("no group of the batch was written, because of group {group}: {source}")]
     BatchRefused {
         /// The group of the part.
@@ -1058,7 +1091,7 @@ pub enum CorruptionKind {
     FormatRecord,
     /// The WAL, before the point up to which it had been synced.
     Wal,
-    /// The sync marker has no whole slot.
+    /// Both slots of the sync marker are corrupt.
     SyncMarker,
     /// The sync marker is missing.
     SyncMarkerMissing,

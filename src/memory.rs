@@ -32,10 +32,10 @@ use crate::metrics;
 /// ```
 #[derive(Clone)]
 pub struct MemoryBudget {
-    shared: Arc<Shared>,
+    shared: Arc<BudgetState>,
 }
 
-struct Shared {
+struct BudgetState {
     memtable_bytes: u64,
     block_cache: Arc<BlockCache>,
     /// The part of `memtable_bytes` for each store.
@@ -58,7 +58,7 @@ pub struct MemoryUsage {
 }
 
 impl MemoryBudget {
-    /// The least share of a store.
+    /// The smallest share of the memtable budget that a store gets, in bytes.
     const SHARE_MIN: u64 = 64 << 10;
 
     /// Creates a budget in bytes.
@@ -69,7 +69,7 @@ impl MemoryBudget {
     /// store without writes keeps its memtable.
     pub fn new(memtable_bytes: u64, block_cache_bytes: usize) -> Self {
         MemoryBudget {
-            shared: Arc::new(Shared {
+            shared: Arc::new(BudgetState {
                 memtable_bytes,
                 block_cache: BlockCache::new(block_cache_bytes),
                 share: AtomicU64::new(memtable_bytes),
@@ -85,6 +85,7 @@ impl MemoryBudget {
         let sizes = stores.iter().filter_map(Weak::upgrade);
         let sizes: Vec<u64> = sizes.map(|size| size.load(Ordering::Relaxed)).collect();
         drop(stores);
+
         let usage = MemoryUsage {
             stores: sizes.len(),
             memtable_bytes: sizes.iter().sum(),
@@ -102,23 +103,27 @@ impl MemoryBudget {
         Arc::clone(&self.shared.block_cache)
     }
 
-    /// Adds an open store until the drop of the result.
+    /// Registers an open store. It counts until the returned share is dropped.
     pub(crate) fn add(&self) -> MemoryShare {
         let size = Arc::default();
-        self.divide(|stores| stores.push(Arc::downgrade(&size)));
+        self.change_stores(|stores| stores.push(Arc::downgrade(&size)));
         MemoryShare {
             budget: self.clone(),
             size,
         }
     }
 
-    fn divide(&self, change: impl FnOnce(&mut Vec<Weak<AtomicU64>>)) {
+    /// Changes the list of open stores, and divides the memtable budget among them again.
+    fn change_stores(&self, change: impl FnOnce(&mut Vec<Weak<AtomicU64>>)) {
         let mut stores = self.shared.stores.lock();
         change(&mut stores);
+
         let share = self.shared.memtable_bytes / stores.len().max(1) as u64;
         let share = share.max(Self::SHARE_MIN);
         self.shared.share.store(share, Ordering::Relaxed);
         drop(stores);
+
+        // This call updates the metrics.
         self.usage();
     }
 }
@@ -148,7 +153,8 @@ impl BlockCache {
         &self.cache
     }
 
-    /// Evicts all blocks that are not in use. Concurrent calls also end with the full capacity.
+    /// Evicts all blocks that are not in use, by shrinking the cache for a moment. The capacity is
+    /// restored from a field, so concurrent calls cannot leave it at 0.
     pub(crate) fn clear(&self) {
         let mut cache = self.cache.clone();
         cache.set_capacity(0);
@@ -171,6 +177,8 @@ impl MemoryShare {
     /// Records the size of this store's memtables.
     pub(crate) fn record(&self, memtable_bytes: u64) {
         self.size.store(memtable_bytes, Ordering::Relaxed);
+
+        // This call updates the metrics.
         self.budget.usage();
     }
 }
@@ -179,6 +187,6 @@ impl Drop for MemoryShare {
     fn drop(&mut self) {
         let own = Arc::downgrade(&self.size);
         self.budget
-            .divide(|stores| stores.retain(|store| !store.ptr_eq(&own)));
+            .change_stores(|stores| stores.retain(|store| !store.ptr_eq(&own)));
     }
 }

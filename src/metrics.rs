@@ -188,8 +188,8 @@ macro_rules! handle {
 
 /// Records appended entries of these sizes, in bytes.
 pub(crate) fn appended(sizes: impl Iterator<Item = usize>) {
-    recorded(|| {
-        let (entries, bytes) = sum(sizes);
+    catch_recorder_panic(|| {
+        let (entries, bytes) = count_and_sum(sizes);
         handle!(register_counter, APPENDED_ENTRIES).increment(entries);
         handle!(register_counter, APPENDED_BYTES).increment(bytes);
     });
@@ -197,8 +197,8 @@ pub(crate) fn appended(sizes: impl Iterator<Item = usize>) {
 
 /// Records writes of these sizes, in bytes, that were merged into one.
 pub(crate) fn wrote(sizes: impl Iterator<Item = usize>) {
-    recorded(|| {
-        let (writes, bytes) = sum(sizes);
+    catch_recorder_panic(|| {
+        let (writes, bytes) = count_and_sum(sizes);
         handle!(register_histogram, BATCH_WRITES).record(writes as f64);
         handle!(register_histogram, BATCH_BYTES).record(bytes as f64);
     });
@@ -206,14 +206,14 @@ pub(crate) fn wrote(sizes: impl Iterator<Item = usize>) {
 
 /// Records a sync and its duration.
 pub(crate) fn synced(took: Duration) {
-    recorded(|| {
+    catch_recorder_panic(|| {
         handle!(register_histogram, SYNC_SECONDS).record(took);
     });
 }
 
 /// Records the number and the bytes of unacknowledged writes.
 pub(crate) fn queue(writes: usize, bytes: usize) {
-    recorded(|| {
+    catch_recorder_panic(|| {
         handle!(register_gauge, QUEUE_WRITES).set(writes as f64);
         handle!(register_gauge, QUEUE_BYTES).set(bytes as f64);
     });
@@ -221,14 +221,14 @@ pub(crate) fn queue(writes: usize, bytes: usize) {
 
 /// Records a write that has to wait for capacity in the queue.
 pub(crate) fn stalled() {
-    recorded(|| {
+    catch_recorder_panic(|| {
         handle!(register_counter, QUEUE_STALLS).increment(1);
     });
 }
 
-/// Records a read of entries, from memory alone or not.
+/// Records a read of entries as a hit or a miss of the entry cache.
 pub(crate) fn read(from_memory: bool) {
-    recorded(|| {
+    catch_recorder_panic(|| {
         if from_memory {
             handle!(register_counter, CACHE_HITS).increment(1);
         } else {
@@ -239,21 +239,21 @@ pub(crate) fn read(from_memory: bool) {
 
 /// Records a read that was deferred until its entries are fetched.
 pub(crate) fn deferred_read() {
-    recorded(|| {
+    catch_recorder_panic(|| {
         handle!(register_counter, DEFERRED_READS).increment(1);
     });
 }
 
 /// Records a store that refuses all further writes.
 pub(crate) fn poisoned() {
-    recorded(|| {
+    catch_recorder_panic(|| {
         handle!(register_counter, POISONINGS).increment(1);
     });
 }
 
 /// Records the memory that the stores of a budget use.
 pub(crate) fn memory(memtable_bytes: u64, block_cache_bytes: u64) {
-    recorded(|| {
+    catch_recorder_panic(|| {
         handle!(register_gauge, MEMTABLE_BYTES).set(memtable_bytes as f64);
         handle!(register_gauge, BLOCK_CACHE_BYTES).set(block_cache_bytes as f64);
     });
@@ -261,11 +261,17 @@ pub(crate) fn memory(memtable_bytes: u64, block_cache_bytes: u64) {
 
 /// Runs `record` and catches its panics: the application's recorder must neither end a thread of
 /// the store nor interrupt a write.
-fn recorded(record: impl FnOnce()) {
+fn catch_recorder_panic(record: impl FnOnce()) {
     // The panic hook has reported the panic.
     let _ = catch_unwind(AssertUnwindSafe(record));
 }
 
-fn sum(sizes: impl Iterator<Item = usize>) -> (u64, u64) {
-    sizes.fold((0, 0), |(count, sum), size| (count + 1, sum + size as u64))
+fn count_and_sum(sizes: impl Iterator<Item = usize>) -> (u64, u64) {
+    let mut count = 0;
+    let mut sum = 0;
+    for size in sizes {
+        count += 1;
+        sum += size as u64;
+    }
+    (count, sum)
 }

@@ -13,11 +13,17 @@ pub(crate) fn spawn(
     started.map_err(|source| Error(Reason::Thread { name, source }))
 }
 
-/// Waits for the end of a thread, unless it is the calling one: a callback may drop the last handle
-/// of its store.
+/// Waits for the end of a thread, unless it is the calling thread.
 pub(crate) fn join(handle: JoinHandle<()>) {
     let thread = handle.thread().clone();
-    if thread.id() != current().id() && handle.join().is_err() {
+
+    // A callback that drops the last handle closes the store on one of the store's own threads,
+    // and a thread cannot join itself.
+    if thread.id() == current().id() {
+        return;
+    }
+
+    if handle.join().is_err() {
         log::error!("thread {} panicked", thread.name().unwrap_or_default());
     }
 }
