@@ -1,4 +1,6 @@
-//! The formats on disk: keys, records and RocksDB's write batch. Pure: no I/O, no clock.
+//! The formats on disk: keys, records and RocksDB's write batch.
+//!
+//! These modules only convert between values and bytes. They do no I/O and read no clock.
 
 pub(crate) mod compression;
 pub(crate) mod crc;

@@ -1,24 +1,27 @@
-//! Compresses the data of entries. Pure.
+//! Compresses the data of entries.
 //!
-//! Compressed data is its length (4 bytes, little-endian) and an LZ4 block.
+//! Compressed data consists of the original length (4 bytes, little-endian) and an LZ4 block.
 
-/// The most bytes to which LZ4 expands one.
+/// The highest compression ratio of LZ4: one byte of a block yields at most this many bytes.
 const RATIO_MAX: usize = 255;
 
-/// Returns `None` if compressed data would not be shorter.
+/// Compresses `data`. Returns `None` if the result would not be shorter.
 pub(crate) fn compress(data: &[u8]) -> Option<Vec<u8>> {
     let compressed = lz4::block::compress(data, None, true).ok()?;
     (compressed.len() < data.len()).then_some(compressed)
 }
 
-/// Returns `None` if the bytes are no compressed data.
+/// Reverses [`compress`]. Returns `None` if the bytes are not valid compressed data.
 pub(super) fn decompress(compressed: &[u8]) -> Option<Vec<u8>> {
     let (len, block) = compressed.split_first_chunk::<4>()?;
     let len = usize::try_from(u32::from_le_bytes(*len)).ok()?;
-    // Corrupt lengths must not allocate gigabytes.
+
+    // LZ4 allocates the stated length before it reads the block. Refuse an impossible length first,
+    // so that a corrupt one cannot allocate gigabytes.
     if len > block.len().saturating_mul(RATIO_MAX) {
         return None;
     }
+
     let data = lz4::block::decompress(compressed, None).ok()?;
     (data.len() == len).then_some(data)
 }

@@ -1,4 +1,4 @@
-//! The key layout. Pure.
+//! The layout of the keys in the database.
 //!
 //! The keys of group 0 have no prefix. Other groups prefix the same keys with their id:
 //!
@@ -11,8 +11,8 @@
 //! /group/<id: 8 bytes, big-endian>/raft/entry/<index: 8 bytes, big-endian>
 //! ```
 //!
-//! In a store's own database, the entries of groups other than 0 are stored with the number of
-//! their segment before these keys, and the segment map has a record for each extent:
+//! In a store's own database, the key of an entry also begins with the number of its segment,
+//! except in group 0. The segment map of such a database has one record for each extent:
 //!
 //! ```text
 //! <segment: 8 bytes, big-endian>/group/<id>/raft/entry/<index>
@@ -37,10 +37,12 @@ pub(crate) const GROUP_ZERO: &[u8] = b"/raft/";
 const GROUP: &[u8] = b"/group/";
 const ENTRY: &[u8] = b"/raft/entry/";
 const METADATA: &[u8] = b"/raft/metadata/";
+const GROUP_ID_LEN: usize = 8;
 const INDEX_LEN: usize = 8;
 const SEGMENT_LEN: usize = 8;
 
-/// The keys of the segment map. They sort before all others.
+/// The key range of the segment map: all keys with the prefix `/extent/` (`0` is the byte after
+/// `/`). It sorts before the format record and the prefixes of all groups.
 pub const EXTENTS: Range<&[u8]> = b"/extent/"..b"/extent0";
 
 /// The kinds of state records. A group has at most one record of each kind.
@@ -96,12 +98,15 @@ impl Meta {
     }
 }
 
-/// The length of the longest key without a name, in bytes: that of an entry in a group other
-/// than 0.
-pub const KEY_LEN_MAX: usize = GROUP.len() + 8 + ENTRY.len() + INDEX_LEN;
+/// The length of an entry's key in a group other than 0, in bytes and without a segment number.
+/// Only the keys of metadata records, which end with a name, can be longer.
+pub const KEY_LEN_MAX: usize = GROUP.len() + GROUP_ID_LEN + ENTRY.len() + INDEX_LEN;
 const _: () = assert!(KEY_LEN_MAX == 35);
 
-/// A key on the stack: every write needs several, and allocates none of them.
+/// The length of an entry's key that begins with a segment number, in bytes.
+const SEGMENT_KEY_LEN: usize = SEGMENT_LEN + KEY_LEN_MAX;
+
+/// A key on the stack. Every write needs several keys, and this type avoids their allocation.
 pub(crate) struct KeyBuf {
     bytes: [u8; KEY_LEN_MAX],
     len: usize,
@@ -115,12 +120,13 @@ impl KeyBuf {
         }
     }
 
-    /// Appends a part of a key, which never exceeds [`KEY_LEN_MAX`].
+    /// Appends `part`. The caller ensures that the whole key fits in [`KEY_LEN_MAX`] bytes.
     fn extend_from_slice(&mut self, part: &[u8]) {
         let end = self.len + part.len();
         debug_assert!(end <= KEY_LEN_MAX, "the key exceeds KEY_LEN_MAX");
-        if let Some(room) = self.bytes.get_mut(self.len..end) {
-            room.copy_from_slice(part);
+
+        if let Some(target) = self.bytes.get_mut(self.len..end) {
+            target.copy_from_slice(part);
             self.len = end;
         }
     }
@@ -141,7 +147,7 @@ impl DerefMut for KeyBuf {
 }
 
 /// The length of the prefix that the entries of one group share in one segment, in bytes.
-pub(crate) const SEGMENT_PREFIX_LEN: usize = SEGMENT_LEN + KEY_LEN_MAX - INDEX_LEN;
+pub(crate) const SEGMENT_PREFIX_LEN: usize = SEGMENT_KEY_LEN - INDEX_LEN;
 
 /// Appends the prefix of a group to `out`; group 0 has none.
 fn put_prefix(out: &mut KeyBuf, group: u64) {
@@ -186,7 +192,7 @@ pub(crate) fn set_index(entry_key: &mut [u8], index: u64) {
     }
 }
 
-/// Returns the key under which a segment stores an entry. Group 0 has no number in its keys.
+/// Returns the key of an entry in a segment. The keys of group 0 have no segment number.
 pub fn entry_in_segment(segment: u64, group: u64, index: u64) -> Vec<u8> {
     if group == 0 {
         return entry(group, index);
@@ -194,12 +200,14 @@ pub fn entry_in_segment(segment: u64, group: u64, index: u64) -> Vec<u8> {
     [&segment.to_be_bytes(), &*entry_buf(group, index)].concat()
 }
 
-/// Replaces the segment in bytes that end with a key of [`entry_in_segment`], if that has one.
+/// Replaces the segment number in a key of [`entry_in_segment`]; does nothing for group 0.
+///
+/// The key is at the end of `bytes`, so the caller can pass an encoded put up to the end of its
+/// key.
 #[inline]
-pub(crate) fn set_segment(key: &mut [u8], group: u64, segment: u64) {
-    if let Some(key) = key
-        .last_chunk_mut::<{ SEGMENT_LEN + KEY_LEN_MAX }>()
-        .filter(|_| group != 0)
+pub(crate) fn set_segment(bytes: &mut [u8], group: u64, segment: u64) {
+    if group != 0
+        && let Some(key) = bytes.last_chunk_mut::<SEGMENT_KEY_LEN>()
     {
         key[..SEGMENT_LEN].copy_from_slice(&segment.to_be_bytes());
     }
@@ -207,37 +215,47 @@ pub(crate) fn set_segment(key: &mut [u8], group: u64, segment: u64) {
 
 /// Returns whether [`set_segment`] would change these bytes.
 #[inline]
-pub(crate) fn has_other_segment(key: &[u8], group: u64, segment: u64) -> bool {
-    let key = key.last_chunk::<{ SEGMENT_LEN + KEY_LEN_MAX }>();
+pub(crate) fn has_other_segment(bytes: &[u8], group: u64, segment: u64) -> bool {
+    let key = bytes.last_chunk::<SEGMENT_KEY_LEN>();
     group != 0 && key.is_some_and(|key| segment_of(key) != Some(segment))
 }
 
-/// Returns the number with which a key of a segment begins.
+/// Returns the segment number at the start of a key of [`entry_in_segment`].
 #[inline]
 pub(crate) fn segment_of(key: &[u8]) -> Option<u64> {
     key.first_chunk().map(|number| u64::from_be_bytes(*number))
 }
 
-/// Returns the index of the entry of group 0 with whose key `key` begins.
+/// Returns the index if `key` is an entry key of group 0. Ignores any bytes after the index.
 pub(crate) fn group_zero_index_of(key: &[u8]) -> Option<u64> {
     key.strip_prefix(ENTRY)?
         .first_chunk()
         .map(|index| u64::from_be_bytes(*index))
 }
 
-/// Returns the first index of a group whose key is not below `bound`, or `u64::MAX` if there is
-/// none.
+/// Returns the lowest index whose entry key in `group` sorts at or after `bound`, or `u64::MAX` if
+/// there is none. `bound` need not be a valid key.
 #[cfg(any(test, feature = "tools"))]
 pub(crate) fn first_index_from(group: u64, bound: &[u8]) -> u64 {
     let prefix = [&group_floor(group), ENTRY].concat();
     let Some(rest) = bound.strip_prefix(&*prefix) else {
+        // The bound sorts either before or after all entries of the group.
         return if *bound < *prefix { 0 } else { u64::MAX };
     };
-    let index = u64::from_be_bytes(std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0)));
-    index.saturating_add((rest.len() > INDEX_LEN).into())
+
+    // A bound that ends within the index is padded with zeros.
+    let index_bytes = std::array::from_fn(|offset| rest.get(offset).copied().unwrap_or(0));
+    let index = u64::from_be_bytes(index_bytes);
+
+    // A bound that continues after the index sorts after the key of that index.
+    if rest.len() > INDEX_LEN {
+        index.saturating_add(1)
+    } else {
+        index
+    }
 }
 
-/// Returns the group if `[low, high)` has the keys of no other.
+/// Returns the group of `low` if the key range `[low, high)` does not reach beyond that group.
 #[cfg(any(test, feature = "tools"))]
 pub(crate) fn only_group_in(low: &[u8], high: &[u8]) -> Option<u64> {
     group_of(low).filter(|group| *high <= *group_range(*group).end)
@@ -251,10 +269,9 @@ pub fn extent(group: u64, first: u64) -> Vec<u8> {
 /// Returns the group and the first index if the key is that of an extent.
 pub fn parse_extent(key: &[u8]) -> Option<(u64, u64)> {
     let (group, first) = key.strip_prefix(EXTENTS.start)?.split_first_chunk()?;
-    Some((
-        u64::from_be_bytes(*group),
-        u64::from_be_bytes(first.try_into().ok()?),
-    ))
+    let group = u64::from_be_bytes(*group);
+    let first = u64::from_be_bytes(first.try_into().ok()?);
+    Some((group, first))
 }
 
 /// Returns the exclusive upper bound of a group's entry keys: the key of index `u64::MAX`, followed
@@ -282,15 +299,18 @@ pub(crate) fn group_range(group: u64) -> Range<Vec<u8>> {
 
 /// Returns the range of the keys that begin with `prefix`, which begins with a slash.
 fn prefix_range(prefix: Vec<u8>) -> Range<Vec<u8>> {
+    // The end is the prefix with its last byte incremented. Trailing bytes of 0xff cannot be
+    // incremented and are removed first; the slash ensures that a byte remains.
     let mut end = prefix.clone();
     while end.pop_if(|last| *last == u8::MAX).is_some() {}
     if let Some(last) = end.last_mut() {
         *last += 1;
     }
+
     prefix..end
 }
 
-/// Returns the prefix of a group, a lower bound of the keys of all groups from `id` on.
+/// Returns the prefix of group `id`. No key of this or a higher group sorts before it.
 pub fn group_floor(id: u64) -> Vec<u8> {
     let mut key = KeyBuf::new();
     put_prefix(&mut key, id);
@@ -315,27 +335,36 @@ pub fn parse(key: &[u8]) -> Option<Key<'_>> {
     if key == FORMAT {
         return Some(Key::Format);
     }
+
     let (group, rest) = match key.strip_prefix(GROUP) {
         None => (0, key),
         Some(tail) => {
-            let (id, rest) = tail.split_at_checked(8)?;
-            // Group 0 has no prefix, so that each key has one spelling.
-            (Some(BigEndian::read_u64(id)).filter(|id| *id != 0)?, rest)
+            let (id, rest) = tail.split_at_checked(GROUP_ID_LEN)?;
+            let group = BigEndian::read_u64(id);
+            // The store never writes group 0 with a prefix, so that each record has only one key.
+            if group == 0 {
+                return None;
+            }
+            (group, rest)
         }
     };
+
     if let Some(index) = rest.strip_prefix(ENTRY) {
-        return (index.len() == INDEX_LEN).then(|| Key::Entry(group, BigEndian::read_u64(index)));
+        if index.len() != INDEX_LEN {
+            return None;
+        }
+        return Some(Key::Entry(group, BigEndian::read_u64(index)));
     }
     if let Some(name) = rest.strip_prefix(METADATA) {
         return Some(Key::Metadata(group, name));
     }
     Meta::ALL
         .into_iter()
-        .find(|m| m.key() == rest)
-        .map(|m| Key::Meta(group, m))
+        .find(|kind| kind.key() == rest)
+        .map(|kind| Key::Meta(group, kind))
 }
 
-/// Returns group and kind if the key is that of one of [`Meta::STATES`].
+/// Returns the group and the kind if `key` belongs to a record of [`Meta::STATES`].
 pub fn state_of(key: &[u8]) -> Option<(u64, Meta)> {
     match parse(key)? {
         Key::Meta(group, meta) if meta != Meta::Snapshot => Some((group, meta)),
@@ -343,11 +372,14 @@ pub fn state_of(key: &[u8]) -> Option<(u64, Meta)> {
     }
 }
 
-/// The name of [`filter_prefix`] in the SST files. Another function needs another name.
+/// The name under which SST files record that their filters were built with [`filter_prefix`].
+/// Change this name whenever that function changes, or RocksDB reuses stale filters.
 pub(crate) const FILTER_PREFIX_NAME: &str = "raft-rocks.1";
 
-/// Returns the part of a key that the filter of an SST file records: that of a metadata record
-/// without the name, and all of any other key.
+/// Returns the part of a key that the filter of an SST file records.
+///
+/// For a metadata record, this is the key without the name, so all metadata of a group shares one
+/// prefix. Any other key is recorded whole.
 pub(crate) fn filter_prefix(key: &[u8]) -> &[u8] {
     let len = match parse(key) {
         Some(Key::Metadata(_, name)) => key.len() - name.len(),
@@ -361,7 +393,8 @@ pub(crate) fn group_of(key: &[u8]) -> Option<u64> {
     if key.starts_with(GROUP_ZERO) {
         return Some(0);
     }
-    let id = key.strip_prefix(GROUP)?.first_chunk::<8>()?;
+
+    let id = key.strip_prefix(GROUP)?.first_chunk::<GROUP_ID_LEN>()?;
     Some(u64::from_be_bytes(*id)).filter(|id| *id != 0)
 }
 
@@ -370,11 +403,12 @@ pub fn display(key: &[u8]) -> String {
     if let Some((group, first)) = parse_extent(key) {
         return format!("/extent/{group}/{first}");
     }
+
     match parse(key) {
         Some(Key::Entry(0, index)) => format!("/raft/entry/{index}"),
         Some(Key::Entry(group, index)) => format!("/group/{group}/raft/entry/{index}"),
-        Some(Key::Meta(0, m)) => m.key().escape_ascii().to_string(),
-        Some(Key::Meta(group, m)) => format!("/group/{group}{}", m.key().escape_ascii()),
+        Some(Key::Meta(0, kind)) => kind.key().escape_ascii().to_string(),
+        Some(Key::Meta(group, kind)) => format!("/group/{group}{}", kind.key().escape_ascii()),
         Some(Key::Metadata(group @ 1.., name)) => {
             format!("/group/{group}{}", metadata(0, name).escape_ascii())
         }
@@ -412,8 +446,9 @@ mod tests {
             assert!(entry(group, 9) < entry(group, 10));
             assert!(entry(group, 255) < entry(group, 256));
             assert!(entry(group, u64::MAX) < entries_end(group));
-            for m in Meta::ALL {
-                let key = meta(group, m);
+
+            for kind in Meta::ALL {
+                let key = meta(group, kind);
                 assert!(key < entry(group, 0) || key > entries_end(group));
             }
         }
@@ -430,32 +465,42 @@ mod tests {
     #[test]
     fn parse_accepts_only_keys_that_the_store_writes() {
         for group in [0, 1, u64::MAX] {
-            for m in Meta::ALL {
-                assert_eq!(parse(&meta(group, m)), Some(Key::Meta(group, m)));
+            for kind in Meta::ALL {
+                assert_eq!(parse(&meta(group, kind)), Some(Key::Meta(group, kind)));
             }
             for index in [0, 1, u64::MAX] {
                 assert_eq!(parse(&entry(group, index)), Some(Key::Entry(group, index)));
             }
             assert_eq!(parse(&entries_end(group)), None);
         }
+
         assert_eq!(parse(FORMAT), Some(Key::Format));
         assert_eq!(parse(b"/group/\0\0\0\0\0\0\0\0/raft/snapshot"), None);
         assert_eq!(parse(b""), None);
         assert_eq!(parse(b"/group/"), None);
     }
 
-    /// RocksDB requires both properties (`prefix_extractor` in `options.h`).
+    /// RocksDB requires that the prefix of a prefix is that prefix itself, and that prefixes sort
+    /// like their keys (`prefix_extractor` in `options.h`).
     #[test]
     fn filter_prefixes_are_their_own_and_sort_like_their_keys() {
         let mut keys = vec![FORMAT.to_vec()];
         for group in [0, 1, 256, u64::MAX] {
-            keys.extend(Meta::ALL.map(|m| meta(group, m)));
+            keys.extend(Meta::ALL.map(|kind| meta(group, kind)));
             keys.extend(["", "a", "b"].map(|name| metadata(group, name.as_bytes())));
         }
         keys.sort();
+
         let mut prefixes: Vec<&[u8]> = keys.iter().map(|key| filter_prefix(key)).collect();
         assert!(prefixes.is_sorted());
-        assert!(prefixes.iter().all(|of| filter_prefix(of) == *of));
+        assert!(
+            prefixes
+                .iter()
+                .all(|prefix| filter_prefix(prefix) == *prefix)
+        );
+
+        // The format record has one prefix. Each of the four groups has one per state record, and
+        // one for all its metadata.
         prefixes.dedup();
         assert_eq!(prefixes.len(), 1 + 4 * (Meta::ALL.len() + 1));
     }

@@ -1,10 +1,14 @@
 //! The encoding of raft-rs's messages.
 //!
-//! prost decodes them under both codecs: protobuf 2 is not maintained, and does not limit its
-//! recursion (RUSTSEC-2024-0437). Unknown fields are dropped, so they never reach raft-rs's own
+//! raft-rs generates its message types with one of two codecs: the crate `protobuf` 2, or prost.
+//!
+//! This module always decodes with prost, because protobuf 2 is not maintained and does not limit
+//! its recursion (RUSTSEC-2024-0437). It decodes into private copies of the message types, and
+//! converts them to raft-rs's types. Unknown fields are dropped, so they never reach raft-rs's own
 //! calls of protobuf.
 //!
-//! Each codec encodes through its own trait: later revisions of raft-rs implement no other.
+//! Encoding uses the trait of the selected codec, because later revisions of raft-rs implement only
+//! that trait.
 
 #![cfg_attr(
     feature = "fork-rmqtt",
@@ -37,7 +41,8 @@ pub trait RaftMessage: Default {
     fn from_bytes(bytes: &[u8]) -> io::Result<Self>;
 }
 
-/// Encodes a message at the end of `out`, so that a header needs no copy of a large snapshot.
+/// Appends an encoded message to `out`. The caller can thus put a header before the message without
+/// copying it, which matters if the message contains a large snapshot.
 #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
 pub(crate) fn append_message(message: &eraftpb::Message, out: &mut Vec<u8>) -> io::Result<()> {
     #[cfg(feature = "protobuf-codec")]
@@ -73,8 +78,11 @@ mod codec {
     }
 }
 
-/// Declares the fields of a message in `eraftpb.proto`, and implements [`RaftMessage`] for
-/// raft-rs's type of the same name. An expression after `=>` converts a field and can fail.
+/// Declares a private prost struct with the fields of a message in `eraftpb.proto`, and uses it to
+/// implement [`RaftMessage`] for raft-rs's type of the same name.
+///
+/// An optional expression after `=>` converts the decoded field to raft-rs's type. It returns an
+/// `io::Result`.
 macro_rules! message {
     ($name:ident {
         $(#[$prost:meta] $field:ident: $type:ident $(<$item:ident>)? $(=> $convert:expr)?,)*
@@ -114,7 +122,7 @@ macro_rules! message {
 }
 
 message!(Entry {
-    #[prost(int32, tag = "1")] entry_type: i32 => known(entry_type, eraftpb::EntryType::from_i32),
+    #[prost(int32, tag = "1")] entry_type: i32 => to_enum(entry_type, eraftpb::EntryType::from_i32),
     #[prost(uint64, tag = "2")] term: u64,
     #[prost(uint64, tag = "3")] index: u64,
     #[prost(bytes = "bytes", tag = "4")] data: Bytes,
@@ -151,13 +159,13 @@ message!(Snapshot {
 });
 
 message!(Message {
-    #[prost(int32, tag = "1")] msg_type: i32 => known(msg_type, eraftpb::MessageType::from_i32),
+    #[prost(int32, tag = "1")] msg_type: i32 => to_enum(msg_type, eraftpb::MessageType::from_i32),
     #[prost(uint64, tag = "2")] to: u64,
     #[prost(uint64, tag = "3")] from: u64,
     #[prost(uint64, tag = "4")] term: u64,
     #[prost(uint64, tag = "5")] log_term: u64,
     #[prost(uint64, tag = "6")] index: u64,
-    #[prost(message, repeated, tag = "7")] entries: Vec<Entry> => each(entries, Entry::into_raft),
+    #[prost(message, repeated, tag = "7")] entries: Vec<Entry> => convert_all(entries, Entry::into_raft),
     #[prost(uint64, tag = "8")] commit: u64,
     #[prost(message, optional, tag = "9")] snapshot: Option<Snapshot> => snapshot.map(Snapshot::into_raft).transpose(),
     #[prost(bool, tag = "10")] reject: bool,
@@ -171,29 +179,30 @@ message!(Message {
 
 message!(ConfChange {
     #[prost(uint64, tag = "1")] id: u64,
-    #[prost(int32, tag = "2")] change_type: i32 => known(change_type, eraftpb::ConfChangeType::from_i32),
+    #[prost(int32, tag = "2")] change_type: i32 => to_enum(change_type, eraftpb::ConfChangeType::from_i32),
     #[prost(uint64, tag = "3")] node_id: u64,
     #[prost(bytes = "bytes", tag = "4")] context: Bytes,
 });
 
 message!(ConfChangeSingle {
-    #[prost(int32, tag = "1")] change_type: i32 => known(change_type, eraftpb::ConfChangeType::from_i32),
+    #[prost(int32, tag = "1")] change_type: i32 => to_enum(change_type, eraftpb::ConfChangeType::from_i32),
     #[prost(uint64, tag = "2")] node_id: u64,
 });
 
 message!(ConfChangeV2 {
-    #[prost(int32, tag = "1")] transition: i32 => known(transition, eraftpb::ConfChangeTransition::from_i32),
-    #[prost(message, repeated, tag = "2")] changes: Vec<ConfChangeSingle> => each(changes, ConfChangeSingle::into_raft),
+    #[prost(int32, tag = "1")] transition: i32 => to_enum(transition, eraftpb::ConfChangeTransition::from_i32),
+    #[prost(message, repeated, tag = "2")] changes: Vec<ConfChangeSingle> => convert_all(changes, ConfChangeSingle::into_raft),
     #[prost(bytes = "bytes", tag = "3")] context: Bytes,
 });
 
-/// Refuses an unknown value of an enum, at which raft-rs's getters panic under the prost codec.
-fn known<E>(number: i32, convert: fn(i32) -> Option<E>) -> io::Result<E> {
+/// Converts a number to a value of an enum. An unknown number is refused here, because raft-rs's
+/// getters would panic on it under the prost codec.
+fn to_enum<E>(number: i32, convert: fn(i32) -> Option<E>) -> io::Result<E> {
     let unknown = || io::Error::new(io::ErrorKind::InvalidData, format!("unknown type {number}"));
     convert(number).ok_or_else(unknown)
 }
 
-fn each<T, R>(items: Vec<T>, convert: fn(T) -> io::Result<R>) -> io::Result<Vec<R>> {
+fn convert_all<T, R>(items: Vec<T>, convert: fn(T) -> io::Result<R>) -> io::Result<Vec<R>> {
     items.into_iter().map(convert).collect()
 }
 
@@ -201,7 +210,8 @@ fn each<T, R>(items: Vec<T>, convert: fn(T) -> io::Result<R>) -> io::Result<Vec<
 mod tests {
     use super::*;
 
-    /// Compares with raft-rs's own decoder, for each field that it knows, with each kind of value.
+    /// Asserts that our decoder and raft-rs's agree on each field that raft-rs knows, and that the
+    /// message type `$name` has `$count` such fields.
     macro_rules! assert_same_fields {
         ($($name:ident: $count:literal),*) => {$({
             let mut tags = std::collections::BTreeSet::new();
@@ -216,25 +226,34 @@ mod tests {
         })*};
     }
 
-    /// Returns messages of one field: a number, or bytes that are also a message and a list of
-    /// numbers.
+    /// Returns encoded messages that have a single field, each with the tag of that field.
+    ///
+    /// The type of a field is unknown here, so each tag gets three values: a number, empty bytes,
+    /// and bytes that are valid both as a nested message and as a packed list of numbers.
     fn single_fields() -> impl Iterator<Item = (u32, Vec<u8>)> {
         (1..32).flat_map(|tag| {
-            let (mut number, mut nested) = (Vec::new(), Vec::new());
+            let mut number = Vec::new();
             prost::encoding::uint64::encode(tag, &2, &mut number);
+
+            let mut nested = Vec::new();
             prost::encoding::bytes::encode(tag, &vec![0x10, 7], &mut nested);
+
             let mut empty = Vec::new();
             prost::encoding::bytes::encode(tag, &Vec::new(), &mut empty);
+
             [(tag, number), (tag, nested), (tag, empty)]
         })
     }
 
+    /// Decodes with raft-rs's own codec. Returns `None` unless that codec knows the field.
     #[cfg(feature = "protobuf-codec")]
     fn decode_known<M: protobuf::Message>(bytes: &[u8]) -> Option<M> {
         let message = M::parse_from_bytes(bytes).ok();
         message.filter(|message| message.get_unknown_fields().iter().next().is_none())
     }
 
+    /// Decodes with raft-rs's own codec. Returns `None` if the result is empty, as it is after
+    /// prost has skipped an unknown field.
     #[cfg(not(feature = "protobuf-codec"))]
     fn decode_known<M: prost::Message + Default>(bytes: &[u8]) -> Option<M> {
         M::decode(bytes)

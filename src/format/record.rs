@@ -1,4 +1,9 @@
-//! Encodes and decodes values, which are versioned and checksummed records. Pure.
+//! Encodes and decodes the values in the database, which are versioned and checksummed records.
+//!
+//! A group has *entries*, *state records* (one per kind of [`Meta`], such as the hard state) and
+//! *metadata records* (named values of the application). The store also has one format record, and
+//! the extents of the segment map. The payload of an entry is shown below, that of a metadata
+//! record is the plain value, and all other payloads are protobuf messages.
 //!
 //! Every value starts with an envelope of eight bytes. Integers are big-endian.
 //!
@@ -16,9 +21,9 @@
 //! ```
 //!
 //! Invariants:
-//! 1. The checksum covers format, kind and flags, the group id, the index (0 for state records, the
-//!    checksum of the name for metadata) and the payload.
-//!    A record under the key of another is therefore refused.
+//! 1. The checksum covers format, kind and flags, the group id, an index and the payload. Group id
+//!    and index come from the key, so a record that is stored under the wrong key is refused. In
+//!    place of an index, state records use 0, and metadata records the checksum of their name.
 //! 2. Every flipped bit is detected: CRC-32C detects all single-bit errors at any length.
 //! 3. Decoding never panics, for any input.
 //! 4. `decode(encode(x)) == x`. The index of an entry is stored in its key only.
@@ -41,7 +46,7 @@ use crate::format::write_batch::for_varint;
 /// The version of the envelope and of entries.
 pub const FORMAT_VERSION: u8 = 1;
 
-/// The version of stores ([Storage format]). An open refuses any other.
+/// The format version of a whole store ([Storage format]). An open refuses any other version.
 ///
 /// [Storage format]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/format/
 pub const STORE_VERSION: u32 = 7;
@@ -53,12 +58,18 @@ pub const ENVELOPE_LEN: usize = 8;
 pub const ENTRY_HEADER_LEN: usize = 20;
 const _: () = assert!(ENTRY_HEADER_LEN == ENVELOPE_LEN + 8 + 4);
 
+/// The position of the checksum in the envelope. The bytes before it (format, kind and flags) are
+/// called the prefix.
 const CRC_OFFSET: usize = 4;
+
 const FLAG_SYNC_LOG: u16 = 1;
 const FLAG_COMPRESSED: u16 = 2;
+
+// The kinds 0x01 to 0x06 are state records: see `kind_of`.
 const KIND_FORMAT: u8 = 0x07;
 const KIND_METADATA: u8 = 0x08;
 const KIND_EXTENT: u8 = 0x09;
+/// The kind of a normal entry. The other types of entries add their [`entry_type_code`].
 const KIND_ENTRY: u8 = 0x10;
 
 /// A mismatch between stored bytes and the expected record.
@@ -107,7 +118,8 @@ pub struct LastIndex {
     /// The term at the last index.
     #[prost(uint64, tag = "2")]
     pub last_term: u64,
-    /// The commit index. A repair restores [`UncommitIndex`] from this copy, and the reverse.
+    /// The commit index, which [`UncommitIndex`] also records. If one of the two records is lost, a
+    /// repair takes the commit index from the other.
     #[prost(uint64, tag = "3")]
     pub commit: u64,
 }
@@ -155,9 +167,10 @@ pub struct AppliedConfState {
     /// The applied index.
     #[prost(uint64, tag = "2")]
     pub applied: u64,
-    /// The creation id, which is absent or zero in an imported group. It is part of this record
-    /// because a separate one would never be rewritten, and its lookup would search all newer SST
-    /// files.
+    /// The creation id, which is absent or zero in an imported group.
+    ///
+    /// The id has no record of its own, because that record would never be rewritten. It would stay
+    /// in an old SST file, and each lookup would search all newer files first.
     #[prost(message, optional, tag = "3")]
     pub creation_id: Option<CreationId>,
 }
@@ -218,8 +231,10 @@ pub struct CreationId {
 impl CreationId {
     pub(crate) fn from_bytes(bytes: [u8; 16]) -> Self {
         let id = u128::from_be_bytes(bytes);
-        let (high, low) = ((id >> 64) as u64, id as u64);
-        CreationId { high, low }
+        CreationId {
+            high: (id >> 64) as u64,
+            low: id as u64,
+        }
     }
 
     pub(crate) fn to_bytes(self) -> [u8; 16] {
@@ -241,8 +256,8 @@ pub struct StoreFormat {
     pub owns_database: bool,
 }
 
-/// The payload of a record of the segment map: consecutive entries of a group, from the index in
-/// its key on.
+/// The payload of a record of the segment map. It describes an extent: a run of consecutive entries
+/// of one group in one segment. The group and the first index are in the record's key.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct ExtentRecord {
     /// The index after the last entry.
@@ -251,58 +266,60 @@ pub struct ExtentRecord {
     /// The segment of the entries.
     #[prost(uint64, tag = "2")]
     pub segment: u64,
-    /// Their size in an SST file, in bytes.
+    /// The size of the entries in an SST file, in bytes.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
-    /// Whether all later entries up to the last index are in the same segment.
+    /// Whether the extent continues past `end` up to the group's last index, so that appends can
+    /// lengthen it without rewriting this record.
     #[prost(bool, tag = "4")]
     pub is_open: bool,
 }
 
 impl From<&eraftpb::HardState> for HardState {
-    fn from(hs: &eraftpb::HardState) -> Self {
+    fn from(state: &eraftpb::HardState) -> Self {
         HardState {
-            term: hs.term,
-            vote: hs.vote,
-            commit: hs.commit,
+            term: state.term,
+            vote: state.vote,
+            commit: state.commit,
         }
     }
 }
 
 impl From<&HardState> for eraftpb::HardState {
     fn from(record: &HardState) -> Self {
-        let mut hs = eraftpb::HardState::default();
-        hs.term = record.term;
-        hs.vote = record.vote;
-        hs.commit = record.commit;
-        hs
+        let mut state = eraftpb::HardState::default();
+        state.term = record.term;
+        state.vote = record.vote;
+        state.commit = record.commit;
+        state
     }
 }
 
 impl From<&eraftpb::ConfState> for ConfState {
-    fn from(cs: &eraftpb::ConfState) -> Self {
+    fn from(state: &eraftpb::ConfState) -> Self {
         ConfState {
-            voters: cs.voters.clone(),
-            learners: cs.learners.clone(),
-            voters_outgoing: cs.voters_outgoing.clone(),
-            learners_next: cs.learners_next.clone(),
-            auto_leave: cs.auto_leave,
+            voters: state.voters.clone(),
+            learners: state.learners.clone(),
+            voters_outgoing: state.voters_outgoing.clone(),
+            learners_next: state.learners_next.clone(),
+            auto_leave: state.auto_leave,
         }
     }
 }
 
 impl From<&ConfState> for eraftpb::ConfState {
     fn from(record: &ConfState) -> Self {
-        let mut cs = eraftpb::ConfState::default();
-        cs.voters.clone_from(&record.voters);
-        cs.learners.clone_from(&record.learners);
-        cs.voters_outgoing.clone_from(&record.voters_outgoing);
-        cs.learners_next.clone_from(&record.learners_next);
-        cs.auto_leave = record.auto_leave;
-        cs
+        let mut state = eraftpb::ConfState::default();
+        state.voters.clone_from(&record.voters);
+        state.learners.clone_from(&record.learners);
+        state.voters_outgoing.clone_from(&record.voters_outgoing);
+        state.learners_next.clone_from(&record.learners_next);
+        state.auto_leave = record.auto_leave;
+        state
     }
 }
 
+/// Returns the kind byte in the envelope of a state record.
 const fn kind_of(meta: Meta) -> u8 {
     match meta {
         Meta::FirstIndex => 0x01,
@@ -321,22 +338,28 @@ fn checksum(prefix: [u8; CRC_OFFSET], group: u64, index: u64, payload: &[u8]) ->
     head[..CRC_OFFSET].copy_from_slice(&prefix);
     head[CRC_OFFSET..12].copy_from_slice(&group.to_be_bytes());
     head[12..].copy_from_slice(&index.to_be_bytes());
+
     crc::append(crc::append(0, &head), payload)
 }
 
+/// Returns the record that [`append_envelope`] encodes.
 fn encode_envelope(kind: u8, group: u64, payload: &impl Message) -> Vec<u8> {
     let mut out = Vec::with_capacity(ENVELOPE_LEN + payload.encoded_len());
     append_envelope(kind, group, payload, &mut out);
     out
 }
 
+/// Appends a record whose key has no index: the envelope, and then `payload`.
 fn append_envelope(kind: u8, group: u64, payload: &impl Message, out: &mut Vec<u8>) {
+    // The checksum is zero until the payload is encoded.
     let start = out.len();
     let prefix = [FORMAT_VERSION, kind, 0, 0];
     out.extend_from_slice(&prefix);
     out.extend_from_slice(&[0; 4]);
+
     let encoded = payload.encode(out);
     debug_assert!(encoded.is_ok(), "encoding to a vector cannot fail");
+
     let record = out.get_mut(start..).unwrap_or_default();
     if let Some((head, payload)) = record.split_first_chunk_mut::<ENVELOPE_LEN>() {
         let crc = checksum(prefix, group, 0, payload).to_be_bytes();
@@ -345,14 +368,16 @@ fn append_envelope(kind: u8, group: u64, payload: &impl Message, out: &mut Vec<u
 }
 
 /// A record with a verified checksum.
-struct Opened<'a> {
+struct VerifiedRecord<'a> {
     kind: u8,
     flags: u16,
     payload: &'a [u8],
 }
 
+/// Verifies the checksum and the format version of a record. `group` and `index` come from the
+/// record's key (invariant 1).
 #[inline(always)]
-fn open_envelope(bytes: &[u8], group: u64, index: u64) -> Result<Opened<'_>, Corruption> {
+fn open_envelope(bytes: &[u8], group: u64, index: u64) -> Result<VerifiedRecord<'_>, Corruption> {
     let Some((&[format, kind, f0, f1, c0, c1, c2, c3], payload)) =
         bytes.split_first_chunk::<ENVELOPE_LEN>()
     else {
@@ -362,12 +387,17 @@ fn open_envelope(bytes: &[u8], group: u64, index: u64) -> Result<Opened<'_>, Cor
             found,
         ));
     };
-    let stored = u32::from_be_bytes([c0, c1, c2, c3]);
-    let computed = checksum([format, kind, f0, f1], group, index, payload);
-    if stored != computed {
-        let found = format!("{computed:#010x}");
-        return Err(Corruption::new(format!("checksum {stored:#010x}"), found));
+
+    let stored_crc = u32::from_be_bytes([c0, c1, c2, c3]);
+    let computed_crc = checksum([format, kind, f0, f1], group, index, payload);
+    if stored_crc != computed_crc {
+        let found = format!("{computed_crc:#010x}");
+        return Err(Corruption::new(
+            format!("checksum {stored_crc:#010x}"),
+            found,
+        ));
     }
+
     if format != FORMAT_VERSION {
         let found = format!("format {format}");
         return Err(Corruption::new(
@@ -375,26 +405,29 @@ fn open_envelope(bytes: &[u8], group: u64, index: u64) -> Result<Opened<'_>, Cor
             found,
         ));
     }
-    Ok(Opened {
+
+    Ok(VerifiedRecord {
         kind,
         flags: u16::from_be_bytes([f0, f1]),
         payload,
     })
 }
 
-/// Returns the payload of a record of this kind without flags.
+/// Verifies a record, which must be of this kind and have no flags, and returns its payload.
 fn open_kind(bytes: &[u8], kind: u8, group: u64, index: u64) -> Result<&[u8], Corruption> {
-    let opened = open_envelope(bytes, group, index)?;
-    if (opened.kind, opened.flags) != (kind, 0) {
-        let found = format!("kind {:#04x}, flags {:#06x}", opened.kind, opened.flags);
+    let record = open_envelope(bytes, group, index)?;
+    if record.kind != kind || record.flags != 0 {
+        let found = format!("kind {:#04x}, flags {:#06x}", record.kind, record.flags);
         return Err(Corruption::new(
             format!("kind {kind:#04x}, flags 0x0000"),
             found,
         ));
     }
-    Ok(opened.payload)
+
+    Ok(record.payload)
 }
 
+/// Verifies a record of this kind, and decodes its payload as a protobuf message.
 fn decode_envelope<M: Message + Default>(
     bytes: &[u8],
     kind: u8,
@@ -443,11 +476,21 @@ pub(crate) fn append_meta<R: MetaRecord>(group: u64, record: &R, out: &mut Vec<u
     append_envelope(kind_of(R::META), group, record, out);
 }
 
-/// An index or a hard state, encoded on the stack with the same result as [`append_meta`]. Each
-/// append needs these records, and `prost` is slower because it checks the capacity for each byte.
+/// The protobuf keys of varint fields with the tags 1, 2 and 3. A key is the tag, shifted left by
+/// three bits.
+const VARINT_FIELD_KEYS: [u8; 3] = [0x08, 0x10, 0x18];
+
+/// The longest encoding of such a field: one byte for the key, and ten for the value.
+const VARINT_FIELD_LEN_MAX: usize = 11;
+
+const ENCODED_INDEX_LEN_MAX: usize = ENVELOPE_LEN + VARINT_FIELD_KEYS.len() * VARINT_FIELD_LEN_MAX;
+
+/// A [`LastIndex`], [`HardState`] or [`UncommitIndex`] record, encoded on the stack.
+///
+/// The bytes equal those of [`append_meta`]. Appends write these records all the time, so they are
+/// encoded by hand: `prost` is slower, because it checks the buffer's capacity for each byte.
 pub(crate) struct EncodedIndex {
-    /// A field has a tag of one byte and at most ten more.
-    bytes: [u8; ENVELOPE_LEN + 3 * 11],
+    bytes: [u8; ENCODED_INDEX_LEN_MAX],
     len: usize,
 }
 
@@ -460,11 +503,8 @@ impl EncodedIndex {
 
     #[inline(always)]
     pub(crate) fn hard_state(group: u64, state: &HardState) -> Self {
-        Self::new(
-            group,
-            Meta::HardState,
-            [state.term, state.vote, state.commit],
-        )
+        let fields = [state.term, state.vote, state.commit];
+        Self::new(group, Meta::HardState, fields)
     }
 
     #[inline(always)]
@@ -472,24 +512,32 @@ impl EncodedIndex {
         Self::new(group, Meta::UncommitIndex, [uncommit_index, 0, 0])
     }
 
+    /// Encodes a record whose payload has `fields` under the tags 1 to 3. As in any protobuf
+    /// message, a field with the value 0 is omitted.
     #[inline(always)]
     fn new(group: u64, meta: Meta, fields: [u64; 3]) -> Self {
-        let (mut bytes, mut len) = ([0; ENVELOPE_LEN + 3 * 11], ENVELOPE_LEN);
+        let mut bytes = [0; ENCODED_INDEX_LEN_MAX];
+        let mut len = ENVELOPE_LEN;
         let mut push = |byte| {
-            bytes.get_mut(len).into_iter().for_each(|at| *at = byte);
+            if let Some(target) = bytes.get_mut(len) {
+                *target = byte;
+            }
             len += 1;
         };
-        for (tag, value) in [0x08, 0x10, 0x18].into_iter().zip(fields) {
+
+        for (field_key, value) in VARINT_FIELD_KEYS.into_iter().zip(fields) {
             if value != 0 {
-                push(tag);
+                push(field_key);
                 for_varint(value, &mut push);
             }
         }
+
         let prefix = [FORMAT_VERSION, kind_of(meta), 0, 0];
         let payload = bytes.get(ENVELOPE_LEN..len).unwrap_or_default();
         let crc = checksum(prefix, group, 0, payload);
         bytes[..CRC_OFFSET].copy_from_slice(&prefix);
         bytes[CRC_OFFSET..ENVELOPE_LEN].copy_from_slice(&crc.to_be_bytes());
+
         EncodedIndex { bytes, len }
     }
 
@@ -528,13 +576,10 @@ pub fn decode_metadata<'a>(
 
 /// Encodes the extent of a group that begins at index `first`.
 pub fn encode_extent(group: u64, first: u64, extent: &ExtentRecord) -> Vec<u8> {
-    let (prefix, payload) = ([FORMAT_VERSION, KIND_EXTENT, 0, 0], extent.encode_to_vec());
-    [
-        &prefix,
-        &checksum(prefix, group, first, &payload).to_be_bytes(),
-        &*payload,
-    ]
-    .concat()
+    let prefix = [FORMAT_VERSION, KIND_EXTENT, 0, 0];
+    let payload = extent.encode_to_vec();
+    let crc = checksum(prefix, group, first, &payload);
+    [&prefix, &crc.to_be_bytes(), &*payload].concat()
 }
 
 /// Decodes the extent of a group that begins at index `first`.
@@ -568,14 +613,15 @@ pub fn encode_entry(group: u64, entry: &eraftpb::Entry, out: &mut Vec<u8>) -> Re
     append_entry(group, entry, None, out)
 }
 
-/// Returns the length of an encoded entry, in bytes. `compressed` replaces its data.
+/// Returns the number of bytes that [`append_entry`] appends for the same arguments.
 #[inline]
 pub(crate) fn entry_len(entry: &eraftpb::Entry, compressed: Option<&[u8]>) -> usize {
-    let data = compressed.map_or(entry.data.len(), <[u8]>::len);
-    ENTRY_HEADER_LEN + entry.context.len() + data
+    let data_len = compressed.map_or(entry.data.len(), <[u8]>::len);
+    ENTRY_HEADER_LEN + entry.context.len() + data_len
 }
 
-/// Appends an encoded entry to `out`. `compressed` replaces its data.
+/// Appends an encoded entry to `out`. If `compressed` is given, it is stored in place of the
+/// entry's data.
 ///
 /// # Errors
 /// [`Reason::TooLong`] if the context is 4 GiB or longer; `out` is then unchanged.
@@ -594,6 +640,7 @@ pub(crate) fn append_entry(
             len: entry.context.len(),
         })
     })?;
+
     let kind = KIND_ENTRY + entry_type_code(entry.get_entry_type());
     let mut flags = if sync_log(entry) { FLAG_SYNC_LOG } else { 0 };
     if compressed.is_some() {
@@ -602,23 +649,27 @@ pub(crate) fn append_entry(
     let [f0, f1] = flags.to_be_bytes();
     let prefix = [FORMAT_VERSION, kind, f0, f1];
 
-    // The same bytes as in `checksum`, in whole words.
-    let mut covered = [0; 32];
-    covered[..4].copy_from_slice(&prefix);
-    covered[4..12].copy_from_slice(&group.to_be_bytes());
-    covered[12..20].copy_from_slice(&entry.index.to_be_bytes());
-    covered[20..28].copy_from_slice(&entry.term.to_be_bytes());
-    covered[28..].copy_from_slice(&context_len.to_be_bytes());
-    let mut crc = crc::append(0, &covered);
+    // This computes the same value as `checksum`. The fields of fixed length are gathered in 32
+    // bytes, so that the CRC instruction can take them as four whole words.
+    let mut fixed_fields = [0; 32];
+    fixed_fields[..4].copy_from_slice(&prefix);
+    fixed_fields[4..12].copy_from_slice(&group.to_be_bytes());
+    fixed_fields[12..20].copy_from_slice(&entry.index.to_be_bytes());
+    fixed_fields[20..28].copy_from_slice(&entry.term.to_be_bytes());
+    fixed_fields[28..].copy_from_slice(&context_len.to_be_bytes());
+
+    let mut crc = crc::append(0, &fixed_fields);
     if !context.is_empty() {
         crc = crc::append(crc, context);
     }
     let crc = crc::append(crc, data);
 
+    let term_and_context_len = &fixed_fields[20..];
     let mut header = [0; ENTRY_HEADER_LEN];
     header[..CRC_OFFSET].copy_from_slice(&prefix);
     header[CRC_OFFSET..ENVELOPE_LEN].copy_from_slice(&crc.to_be_bytes());
-    header[ENVELOPE_LEN..].copy_from_slice(&covered[20..]);
+    header[ENVELOPE_LEN..].copy_from_slice(term_and_context_len);
+
     out.extend_from_slice(&header);
     if !context.is_empty() {
         out.extend_from_slice(context);
@@ -658,59 +709,85 @@ impl EntryView<'_> {
     }
 }
 
+/// The fields of an encoded entry after its envelope.
+struct EntryPayload<'a> {
+    term: u64,
+    context: &'a [u8],
+    /// The data as it is stored, which may be compressed.
+    data: &'a [u8],
+}
+
+impl<'a> EntryPayload<'a> {
+    /// Splits a payload into its fields. Returns `None` if it is too short for them.
+    #[inline(always)]
+    fn parse(payload: &'a [u8]) -> Option<Self> {
+        let (term, rest) = payload.split_first_chunk::<8>()?;
+        let (context_len, rest) = rest.split_first_chunk::<4>()?;
+        let context_len = usize::try_from(u32::from_be_bytes(*context_len)).ok()?;
+        let (context, data) = rest.split_at_checked(context_len)?;
+
+        Some(EntryPayload {
+            term: u64::from_be_bytes(*term),
+            context,
+            data,
+        })
+    }
+}
+
 /// Verifies an encoded entry and returns its parts without copying them.
 ///
 /// # Errors
 /// [`Corruption`] if `bytes` are not a valid entry of this group and index.
 #[inline(always)]
 pub fn view_entry(group: u64, index: u64, bytes: &[u8]) -> Result<EntryView<'_>, Corruption> {
-    let opened = open_envelope(bytes, group, index)?;
-    let Some(entry_type) = opened.kind.checked_sub(KIND_ENTRY).and_then(entry_type_of) else {
+    let record = open_envelope(bytes, group, index)?;
+
+    let Some(entry_type) = record.kind.checked_sub(KIND_ENTRY).and_then(entry_type_of) else {
         return Err(Corruption::new(
             "an entry (kind 0x10 to 0x12)",
-            format!("kind {:#04x}", opened.kind),
+            format!("kind {:#04x}", record.kind),
         ));
     };
-    if opened.flags & !(FLAG_SYNC_LOG | FLAG_COMPRESSED) != 0 {
+    if record.flags & !(FLAG_SYNC_LOG | FLAG_COMPRESSED) != 0 {
         return Err(Corruption::new(
             "no unknown flags",
-            format!("flags {:#06x}", opened.flags),
+            format!("flags {:#06x}", record.flags),
         ));
     }
-    let parts = opened
-        .payload
-        .split_first_chunk::<8>()
-        .and_then(|(term, rest)| {
-            let (len, rest) = rest.split_first_chunk::<4>()?;
-            let len = usize::try_from(u32::from_be_bytes(*len)).ok()?;
-            let (context, data) = rest.split_at_checked(len)?;
-            Some((u64::from_be_bytes(*term), context, data))
-        });
-    let Some((term, context, data)) = parts else {
+
+    let Some(EntryPayload {
+        term,
+        context,
+        data,
+    }) = EntryPayload::parse(record.payload)
+    else {
         let found = format!("{} bytes", bytes.len());
         return Err(Corruption::new(
             "enough bytes for the header and the context it declares",
             found,
         ));
     };
-    let data = if opened.flags & FLAG_COMPRESSED == 0 {
+
+    let data = if record.flags & FLAG_COMPRESSED == 0 {
         Cow::Borrowed(data)
     } else {
         let invalid = || Corruption::new("compressed data", format!("{} other bytes", data.len()));
         Cow::Owned(decompress(data).ok_or_else(invalid)?)
     };
+
     Ok(EntryView {
         entry_type,
         term,
         context,
         data,
-        sync_log: opened.flags & FLAG_SYNC_LOG != 0,
+        sync_log: record.flags & FLAG_SYNC_LOG != 0,
     })
 }
 
-/// Decodes the entry at `place` in `bytes` without verifying its checksum, for bytes that
-/// [`append_entry`] encoded and that never left memory. Returns `None` if they are no entry. With
-/// raft's `protobuf-codec`, context and data share the memory of `bytes`.
+/// Decodes the cached entry at `place` in `bytes`. Returns `None` if the bytes are not an entry.
+///
+/// The checksum is not verified, so the bytes must come from [`append_entry`] and must never have
+/// left memory. With raft's `protobuf-codec`, context and data share the memory of `bytes`.
 #[inline]
 pub(crate) fn recall_entry(
     index: u64,
@@ -718,62 +795,43 @@ pub(crate) fn recall_entry(
     place: &Range<usize>,
 ) -> Option<eraftpb::Entry> {
     let record = bytes.get(place.clone())?;
-    let (head, rest) = record.split_first_chunk::<ENTRY_HEADER_LEN>()?;
-    let &[
-        _,
-        kind,
-        _,
-        flags,
-        _,
-        _,
-        _,
-        _,
-        t0,
-        t1,
-        t2,
-        t3,
-        t4,
-        t5,
-        t6,
-        t7,
-        c0,
-        c1,
-        c2,
-        c3,
-    ] = head;
-    let context_len = usize::try_from(u32::from_be_bytes([c0, c1, c2, c3])).ok()?;
-    if context_len > rest.len() {
-        return None;
-    }
-    let context = place.start + ENTRY_HEADER_LEN..place.start + ENTRY_HEADER_LEN + context_len;
+    let (envelope, payload) = record.split_first_chunk::<ENVELOPE_LEN>()?;
+    // All defined flags are in the low byte.
+    let &[_format, kind, _high_flags, low_flags, ..] = envelope;
+    let flags = u16::from(low_flags);
+    let payload = EntryPayload::parse(payload)?;
+
+    let context_start = place.start + ENTRY_HEADER_LEN;
+    let data_start = context_start + payload.context.len();
+
     let mut entry = eraftpb::Entry::default();
     entry.set_entry_type(entry_type_of(kind.checked_sub(KIND_ENTRY)?)?);
-    entry.term = u64::from_be_bytes([t0, t1, t2, t3, t4, t5, t6, t7]);
+    entry.term = payload.term;
     entry.index = index;
-    entry.data = if u16::from(flags) & FLAG_COMPRESSED == 0 {
-        Part::part_of(bytes, context.end..place.end)
+    entry.data = if flags & FLAG_COMPRESSED == 0 {
+        BytesField::from_range(bytes, data_start..place.end)
     } else {
-        decompress(bytes.get(context.end..place.end)?)?.into()
+        decompress(payload.data)?.into()
     };
-    entry.context = Part::part_of(bytes, context);
-    set_sync_log(&mut entry, u16::from(flags) & FLAG_SYNC_LOG != 0);
+    entry.context = BytesField::from_range(bytes, context_start..data_start);
+    set_sync_log(&mut entry, flags & FLAG_SYNC_LOG != 0);
     Some(entry)
 }
 
-/// The type of byte fields in raft-rs's messages, which depends on the codec. `part_of` returns a
-/// range that lies within `bytes`.
-trait Part {
-    fn part_of(bytes: &Bytes, range: Range<usize>) -> Self;
+/// The type of the byte fields in raft-rs's messages: `Vec<u8>` or `Bytes`, depending on the codec.
+trait BytesField {
+    /// Returns a field with the content `bytes[range]`. The range must lie within `bytes`.
+    fn from_range(bytes: &Bytes, range: Range<usize>) -> Self;
 }
 
-impl Part for Vec<u8> {
-    fn part_of(bytes: &Bytes, range: Range<usize>) -> Self {
+impl BytesField for Vec<u8> {
+    fn from_range(bytes: &Bytes, range: Range<usize>) -> Self {
         bytes.get(range).unwrap_or_default().to_vec()
     }
 }
 
-impl Part for Bytes {
-    fn part_of(bytes: &Bytes, range: Range<usize>) -> Self {
+impl BytesField for Bytes {
+    fn from_range(bytes: &Bytes, range: Range<usize>) -> Self {
         if range.is_empty() {
             Bytes::new()
         } else {
@@ -808,7 +866,8 @@ fn entry_type_of(code: u8) -> Option<eraftpb::EntryType> {
     }
 }
 
-/// Returns a deprecated field, which is stored because a read must return the entry as appended.
+/// Returns raft-rs's deprecated field `sync_log`. The store keeps this field because a read must
+/// return an entry exactly as it was appended.
 fn sync_log(entry: &eraftpb::Entry) -> bool {
     entry.sync_log
 }

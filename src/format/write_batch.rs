@@ -1,7 +1,7 @@
-//! Encodes the changes of an atomic write in the format of RocksDB's write batch. Pure.
+//! Encodes the changes of an atomic write in the format of RocksDB's write batch.
 //!
-//! RocksDB copies these bytes to its WAL, so the format is as stable as that of the log
-//! (`db/write_batch.cc`):
+//! RocksDB copies these bytes to its WAL, so the format (`db/write_batch.cc`) is as stable as that
+//! of the WAL:
 //!
 //! ```text
 //! batch    sequence number: 8, zero before the write | count of records: 4 | records
@@ -12,6 +12,16 @@
 //! call through RocksDB's C interface, which took a third of the time of an append. Encoded batches
 //! can also be joined, which that interface does not support. Deletions and the application's
 //! changes are copied from batches that RocksDB encoded.
+//!
+//! # Path of a write
+//!
+//! 1. A [`BatchEncoder`] collects the records. Next to their bytes, it lists which state records
+//!    and entries they change, so that later steps need not parse the whole batch.
+//! 2. [`BatchEncoder::finish`] returns an immutable [`EncodedBatch`], which goes to the group
+//!    commit. [`join`] combines several such batches into one.
+//! 3. The writer builds the bytes for RocksDB with [`Joined`]. It concatenates the batches of a
+//!    group commit, corrects the segment number in the keys of entries that were encoded for an
+//!    earlier segment, and inserts the changes of the segment map.
 
 use std::borrow::Borrow;
 use std::ops::Range;
@@ -22,11 +32,13 @@ use smallvec::SmallVec;
 use crate::error::Result;
 use crate::format::keys::{self, Meta};
 
-/// The length of sequence number and count, in bytes.
+/// The length of a batch's header (sequence number and count of records), in bytes.
 pub(crate) const HEADER_LEN: usize = 12;
 
-/// The bytes before the key length of a put to one column family. They are taken from a batch that
-/// RocksDB encoded, so that this module needs to know neither tags nor ids of column families.
+/// The bytes with which every put to one column family begins, up to the key length.
+///
+/// The bytes are taken from a sample batch that RocksDB encoded, so that this module needs to know
+/// neither RocksDB's record types nor the ids of column families.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PutTag(Vec<u8>);
 
@@ -34,17 +46,23 @@ impl PutTag {
     /// Extracts the tag from a batch of RocksDB's whose only record is a put of `key` with an empty
     /// value. Returns `None` if the layout is unknown.
     pub(crate) fn learn(batch: &[u8], key: &[u8]) -> Option<Self> {
+        // The put ends with the key and the empty value. The tag is everything before them.
         let mut tail = Vec::new();
         put_varint(&mut tail, key.len());
         tail.extend_from_slice(key);
         put_varint(&mut tail, 0);
+
         let (header, record) = batch.split_first_chunk::<HEADER_LEN>()?;
         let tag = record.strip_suffix(tail.as_slice())?;
-        let one_record = header.ends_with(&1u32.to_le_bytes());
-        (one_record && !tag.is_empty()).then(|| PutTag(tag.to_vec()))
+
+        let has_one_record = header.ends_with(&1u32.to_le_bytes());
+        if !has_one_record || tag.is_empty() {
+            return None;
+        }
+        Some(PutTag(tag.to_vec()))
     }
 
-    /// Returns the bytes of a put up to the end of its key, which is shorter than 4 GiB.
+    /// Encodes a put up to the end of its key. The key must be shorter than 4 GiB.
     #[inline]
     pub(crate) fn with_key(&self, key: &[u8]) -> PutKey {
         let mut bytes = SmallVec::from_slice(&self.0);
@@ -54,7 +72,9 @@ impl PutTag {
     }
 }
 
-/// The tag, the key length and the key of a put. The entries of a write share one.
+/// The start of an encoded put: the tag, the key length and the key.
+///
+/// A write encodes this once for all its entries, and only replaces the index for each entry.
 pub(crate) struct PutKey(SmallVec<[u8; 64]>);
 
 impl PutKey {
@@ -87,7 +107,7 @@ impl PutKey {
     }
 }
 
-/// A change of one of [`Meta::STATES`].
+/// A put or deletion of a state record whose kind is in [`Meta::STATES`].
 #[derive(Clone, Debug)]
 pub(crate) struct StateChange {
     pub group: u64,
@@ -96,29 +116,28 @@ pub(crate) struct StateChange {
     pub place: Option<Range<usize>>,
 }
 
-/// A change of a group's entries, from which the writer derives those of the segment map.
+/// A change of consecutive entries of a group. The writer updates the segment map accordingly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EntryChange {
     pub group: u64,
     pub indexes: Range<u64>,
     pub op: EntryOp,
-    /// The position of its puts in the batch. It is empty for a change without any.
+    /// The position of the entries' puts in the batch. The range is empty if there are no puts.
     place: Range<usize>,
 }
 
+/// The operation of an [`EntryChange`]. `key_end` is the [`PutKey::key_end`] of each of its puts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EntryOp {
-    /// Puts with this [`PutKey::key_end`], in a write that keeps the last index equal to the end of
-    /// the log.
-    Append {
-        key_end: u8,
-    },
-    /// Any other puts.
-    Put {
-        key_end: u8,
-    },
+    /// Puts entries at the end of the log, in a write that also updates the last index. Their
+    /// extent is open: it implicitly ends at the group's last index.
+    Append { key_end: u8 },
+    /// Puts entries without a matching update of the last index. Their extent has a fixed end.
+    Put { key_end: u8 },
+    /// Deletes entries.
     Delete,
-    /// The last index changes without the entries.
+    /// Gives the group's open extent a fixed end, because the last index is about to change while
+    /// the entries stay as they are.
     #[cfg_attr(
         not(feature = "tools"),
         allow(dead_code, reason = "only tools do this")
@@ -128,7 +147,8 @@ pub(crate) enum EntryOp {
 
 type EntryChanges = SmallVec<[EntryChange; 1]>;
 
-/// Most writes change only the last index, the hard state and the uncommit index.
+/// Three changes need no allocation: most writes change only the last index, the hard state and the
+/// uncommit index.
 type StateChanges = SmallVec<[StateChange; 3]>;
 
 /// A builder of the encoded changes of one atomic write.
@@ -138,6 +158,7 @@ type StateChanges = SmallVec<[StateChange; 3]>;
 #[derive(Debug)]
 pub(crate) struct BatchEncoder {
     bytes: Vec<u8>,
+    /// The number of records in `bytes`.
     count: u32,
     has_deletions: bool,
     range_deletions: u32,
@@ -152,11 +173,12 @@ impl Default for BatchEncoder {
 }
 
 impl BatchEncoder {
-    /// Returns an empty batch with capacity for `bytes` bytes of records.
+    /// Returns an empty batch with capacity for `records_len` bytes of records.
     #[inline]
-    pub(crate) fn with_capacity(bytes: usize) -> Self {
-        let mut bytes = Vec::with_capacity(HEADER_LEN + bytes);
+    pub(crate) fn with_capacity(records_len: usize) -> Self {
+        let mut bytes = Vec::with_capacity(HEADER_LEN + records_len);
         bytes.extend_from_slice(&[0; HEADER_LEN]);
+
         BatchEncoder {
             bytes,
             count: 0,
@@ -167,8 +189,9 @@ impl BatchEncoder {
         }
     }
 
-    /// Adds a put and returns the position of its value. `encode` appends the value, which has
-    /// `len` bytes. The caller ensures that it is shorter than 4 GiB.
+    /// Adds a put and returns the position of its value.
+    ///
+    /// `encode` must append the value, which has exactly `len` bytes and is shorter than 4 GiB.
     ///
     /// # Errors
     /// The error of `encode`. The batch is incomplete and must be dropped.
@@ -181,9 +204,11 @@ impl BatchEncoder {
     ) -> Result<Range<usize>> {
         self.bytes.extend_from_slice(&key.0);
         put_varint(&mut self.bytes, len);
+
         let start = self.bytes.len();
         encode(&mut self.bytes)?;
         debug_assert_eq!(self.bytes.len() - start, len, "wrong value length");
+
         self.count += 1;
         Ok(start..self.bytes.len())
     }
@@ -198,7 +223,8 @@ impl BatchEncoder {
         self.bytes.len() - value.len()..self.bytes.len()
     }
 
-    /// Lists a put or deletion that was just added for [`EncodedBatch::states`].
+    /// Notes that the record just added changes a state, so that [`EncodedBatch::states`] returns
+    /// the change.
     #[inline]
     pub(crate) fn list_state(&mut self, change: StateChange) {
         self.states.push(change);
@@ -210,8 +236,8 @@ impl BatchEncoder {
         self.bytes.len()
     }
 
-    /// Lists a change for [`EncodedBatch::entries`]. Its puts are the records from position `start`
-    /// on.
+    /// Notes a change of entries, so that [`EncodedBatch::entries`] returns it. The puts of the
+    /// change are all records from position `start` to the present end of the batch.
     #[inline]
     pub(crate) fn list_entries(
         &mut self,
@@ -221,19 +247,23 @@ impl BatchEncoder {
         start: usize,
     ) {
         let place = start..self.bytes.len();
-        match self.entries.last_mut() {
-            Some(last)
-                if (last.group, last.op, last.indexes.end, last.place.end)
-                    == (group, op, indexes.start, start) =>
-            {
-                (last.indexes.end, last.place.end) = (indexes.end, place.end);
-            }
-            _ => self.entries.push(EntryChange {
+
+        // A change that directly continues the previous one is merged into it.
+        if let Some(last) = self.entries.last_mut()
+            && last.group == group
+            && last.op == op
+            && last.indexes.end == indexes.start
+            && last.place.end == place.start
+        {
+            last.indexes.end = indexes.end;
+            last.place.end = place.end;
+        } else {
+            self.entries.push(EntryChange {
                 group,
                 indexes,
                 op,
                 place,
-            }),
+            });
         }
     }
 
@@ -244,7 +274,7 @@ impl BatchEncoder {
         states.chain(self.entries.iter().map(|change| change.group))
     }
 
-    /// Returns a batch with the records of an encoded one.
+    /// Returns an encoder that begins with the records of an encoded batch.
     pub(crate) fn of(batch: &[u8]) -> Self {
         let mut changes = BatchEncoder::with_capacity(batch.len());
         changes.append(batch);
@@ -271,7 +301,7 @@ impl BatchEncoder {
         self.append(batch);
     }
 
-    /// Returns unused memory.
+    /// Frees the unused capacity of the buffer.
     pub(crate) fn shrink_to_fit(&mut self) {
         self.bytes.shrink_to_fit();
     }
@@ -280,11 +310,8 @@ impl BatchEncoder {
     #[inline]
     pub(crate) fn finish(mut self) -> EncodedBatch {
         set_count(&mut self.bytes, self.count);
-        let listed = usize::from(self.states.spilled()) * self.states.capacity();
-        let entries = usize::from(self.entries.spilled()) * self.entries.capacity();
-        let capacity = self.bytes.capacity()
-            + listed * size_of::<StateChange>()
-            + entries * size_of::<EntryChange>();
+
+        let capacity = self.bytes.capacity() + heap_bytes(&self.states) + heap_bytes(&self.entries);
         let bytes = self.bytes.into();
         EncodedBatch {
             bytes,
@@ -297,14 +324,25 @@ impl BatchEncoder {
     }
 }
 
+/// Returns the heap memory of a list in bytes, which is 0 while its items are stored inline.
+#[inline]
+fn heap_bytes<A: smallvec::Array>(list: &SmallVec<A>) -> usize {
+    if list.spilled() {
+        list.capacity() * size_of::<A::Item>()
+    } else {
+        0
+    }
+}
+
 /// The encoded changes of one atomic write.
 #[derive(Debug)]
 pub(crate) struct EncodedBatch {
     bytes: Bytes,
+    /// The heap memory of the bytes and of both lists of changes, in bytes.
     capacity: usize,
     /// Whether the batch deletes raft records.
     pub has_deletions: bool,
-    /// The number of its deletions that cover a range.
+    /// The number of range deletions in the batch.
     pub range_deletions: u32,
     states: StateChanges,
     entries: EntryChanges,
@@ -340,14 +378,17 @@ impl EncodedBatch {
 /// Returns one batch with the records of all `batches`, in order.
 pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
     let batches = batches.iter().map(Borrow::borrow);
-    let bytes = batches.clone().map(|batch| batch.bytes.len());
-    let mut joined = BatchEncoder::with_capacity(bytes.sum());
+    let total_len = batches.clone().map(|batch| batch.bytes.len()).sum();
+    let state_count = batches.clone().map(|batch| batch.states.len()).sum();
+
+    let mut joined = BatchEncoder::with_capacity(total_len);
     joined.entries.reserve_exact(batches.len());
-    let states = batches.clone().map(|batch| batch.states.len());
-    joined.states.reserve_exact(states.sum());
+    joined.states.reserve_exact(state_count);
+
     for batch in batches {
+        // The records of this batch follow those already joined, so their positions shift.
         let shift = joined.bytes.len() - HEADER_LEN;
-        let shifted = |at: &Range<usize>| at.start + shift..at.end + shift;
+        let shifted = |place: &Range<usize>| place.start + shift..place.end + shift;
         for change in &batch.states {
             let place = change.place.as_ref().map(shifted);
             joined.states.push(StateChange { place, ..*change });
@@ -359,21 +400,31 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
                 ..change.clone()
             });
         }
+
         joined.append(&batch.bytes);
         joined.has_deletions |= batch.has_deletions;
         joined.range_deletions += batch.range_deletions;
     }
+
     joined.finish()
 }
 
-/// The batch that the writer passes to RocksDB: those of several writes, with records inserted
-/// between theirs.
+/// Builds the batch that the writer passes to RocksDB from the batches of several writes.
+///
+/// For each source batch, call [`begin`](Self::begin), then [`add_through`](Self::add_through) for
+/// its changes of entries in order, and then [`finish`](Self::finish). Between these calls,
+/// [`append`](Self::append) can insert further records.
+///
+/// The bytes are copied lazily: a single batch that needs no change reaches RocksDB without a copy.
 pub(crate) struct Joined<'a> {
+    /// The buffer for the result. It is empty as long as `uncopied` is set.
     bytes: &'a mut Vec<u8>,
-    /// A prefix of the first batch, which stands in for `bytes` until a change makes a copy
-    /// necessary.
+    /// The result so far, as long as it is an unchanged prefix of the first batch. `None` once the
+    /// result has been copied to `bytes`.
     uncopied: Option<&'a [u8]>,
+    /// The number of records, including all those of the batch that is being added.
     count: u32,
+    /// The number of range deletions in the batch.
     pub range_deletions: u32,
     /// Whether the batch deletes or replaces entries in segments.
     pub deletes_entries: bool,
@@ -381,11 +432,15 @@ pub(crate) struct Joined<'a> {
     pub deletes_records: bool,
 }
 
-/// A batch, and the position up to which it is copied.
-pub(crate) struct Rest<'a>(&'a [u8], usize);
+/// The progress of a [`Joined`] in one of its source batches.
+pub(crate) struct BatchCursor<'a> {
+    batch: &'a [u8],
+    /// The position of the first record that has not been added yet.
+    position: usize,
+}
 
 impl<'a> Joined<'a> {
-    /// Replaces the content of `bytes`.
+    /// Returns an empty batch that uses `bytes` as its buffer, and clears that buffer.
     pub(crate) fn new(bytes: &'a mut Vec<u8>) -> Self {
         bytes.clear();
         Joined {
@@ -398,103 +453,122 @@ impl<'a> Joined<'a> {
         }
     }
 
-    /// Begins to copy a batch; [`Joined::finish`] has to follow.
+    /// Begins to add a batch. The caller must pass the returned cursor to [`Joined::finish`].
     #[inline]
-    pub(crate) fn begin(&mut self, batch: &'a EncodedBatch) -> Rest<'a> {
+    pub(crate) fn begin(&mut self, batch: &'a EncodedBatch) -> BatchCursor<'a> {
+        // The records of two batches can only be combined in the buffer.
         if self.count > 0 {
-            self.copied();
+            self.make_mut();
         }
+
         self.count += batch.bytes.first_chunk().map_or(0, count_of);
         self.range_deletions += batch.range_deletions;
         self.deletes_records |= batch.has_deletions;
-        Rest(&batch.bytes, HEADER_LEN)
+
+        BatchCursor {
+            batch: &batch.bytes,
+            position: HEADER_LEN,
+        }
     }
 
+    /// Copies the result so far to the buffer unless it is there already, and returns the buffer.
     #[inline]
-    fn copied(&mut self) -> &mut Vec<u8> {
-        if let Some(start) = self.uncopied.take() {
-            self.bytes.extend_from_slice(start);
+    fn make_mut(&mut self) -> &mut Vec<u8> {
+        if let Some(prefix) = self.uncopied.take() {
+            self.bytes.extend_from_slice(prefix);
         }
         self.bytes
     }
 
+    /// Adds the bytes of the source batch from the cursor up to position `end`.
     #[inline]
-    fn advance(&mut self, rest: &mut Rest<'a>, end: usize) {
+    fn advance(&mut self, cursor: &mut BatchCursor<'a>, end: usize) {
         match &mut self.uncopied {
-            Some(start) => *start = rest.0.get(..end).unwrap_or_default(),
-            None => self
-                .bytes
-                .extend_from_slice(rest.0.get(rest.1..end).unwrap_or_default()),
+            Some(prefix) => *prefix = cursor.batch.get(..end).unwrap_or_default(),
+            None => {
+                let records = cursor.batch.get(cursor.position..end).unwrap_or_default();
+                self.bytes.extend_from_slice(records);
+            }
         }
-        rest.1 = end;
+        cursor.position = end;
     }
 
-    /// Adds the records up to the end of `change`, with its puts in this segment. Visits the length
-    /// of each value.
+    /// Adds the records up to the end of `change`, and sets the segment number in the keys of its
+    /// puts to `segment`. Calls `visit` with the length of the value of each of these puts.
     #[inline]
     pub(crate) fn add_through(
         &mut self,
-        rest: &mut Rest<'a>,
+        cursor: &mut BatchCursor<'a>,
         change: &EntryChange,
         segment: u64,
         mut visit: impl FnMut(usize),
     ) {
-        self.advance(rest, change.place.end);
+        self.advance(cursor, change.place.end);
         let (EntryOp::Append { key_end } | EntryOp::Put { key_end }) = change.op else {
             return;
         };
-        let mut puts = rest.0.get(change.place.clone()).unwrap_or_default();
-        while let Some(key) = puts.split_off(..usize::from(key_end)) {
-            if keys::has_other_segment(key, change.group, segment) {
-                let copy = self.copied();
-                let through_key = copy.len().saturating_sub(puts.len());
-                let key = copy.get_mut(..through_key).unwrap_or_default();
-                keys::set_segment(key, change.group, segment);
+
+        let mut unread_puts = cursor.batch.get(change.place.clone()).unwrap_or_default();
+        while let Some(put_key) = unread_puts.split_off(..usize::from(key_end)) {
+            if keys::has_other_segment(put_key, change.group, segment) {
+                // The buffer ends with the same bytes as `unread_puts`, and the key to correct is
+                // directly before them.
+                let buffer = self.make_mut();
+                let key_end_in_buffer = buffer.len().saturating_sub(unread_puts.len());
+                let through_key = buffer.get_mut(..key_end_in_buffer).unwrap_or_default();
+                keys::set_segment(through_key, change.group, segment);
             }
-            visit(take_field(&mut puts).map_or(0, <[u8]>::len));
+
+            let value = take_field(&mut unread_puts).unwrap_or_default();
+            visit(value.len());
         }
     }
 
+    /// Adds the remaining records of a source batch.
     #[inline]
-    pub(crate) fn finish(&mut self, mut rest: Rest<'a>) {
-        let end = rest.0.len();
-        self.advance(&mut rest, end);
+    pub(crate) fn finish(&mut self, mut cursor: BatchCursor<'a>) {
+        let end = cursor.batch.len();
+        self.advance(&mut cursor, end);
     }
 
     /// Adds the records of a batch that RocksDB has encoded.
     pub(crate) fn append(&mut self, batch: &[u8]) {
         if let Some((header, records)) = batch.split_first_chunk::<HEADER_LEN>() {
             self.count += count_of(header);
-            self.copied().extend_from_slice(records);
+            self.make_mut().extend_from_slice(records);
         }
     }
 
     /// Returns the batch in RocksDB's format.
     pub(crate) fn bytes(&mut self) -> &[u8] {
+        // If nothing was copied, the buffer is empty, and the source batch has the right count.
         set_count(self.bytes, self.count);
         self.uncopied.unwrap_or(self.bytes)
     }
 }
 
+/// Removes a varint from the front of `bytes`, and returns its value.
 #[inline]
 fn take_varint(bytes: &mut &[u8]) -> Option<usize> {
     let value = prost::encoding::decode_varint(bytes).ok()?;
     usize::try_from(value).ok()
 }
 
-/// Takes a length and as many bytes.
+/// Removes a length-prefixed field from the front of `bytes`, and returns its content.
 #[inline]
 fn take_field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = take_varint(bytes)?;
     bytes.split_off(..len)
 }
 
+/// Sets the count of records in the header of a batch. Does nothing if there is no header.
 fn set_count(batch: &mut [u8], count: u32) {
     if let Some([.., c0, c1, c2, c3]) = batch.first_chunk_mut::<HEADER_LEN>() {
         [*c0, *c1, *c2, *c3] = count.to_le_bytes();
     }
 }
 
+/// Returns the count of records in the header of a batch.
 fn count_of(header: &[u8; HEADER_LEN]) -> u32 {
     let [.., c0, c1, c2, c3] = *header;
     u32::from_le_bytes([c0, c1, c2, c3])
@@ -536,7 +610,9 @@ mod tests {
         put(&mut changes, b"a", b"");
         let place = put(&mut changes, b"key", &[7; 300]);
         let batch = changes.finish();
+
         assert_eq!(batch.bytes()[place], [7; 300]);
+        // The count in the header, the first put, and the second put up to its value.
         assert_eq!(batch.bytes()[8..12], [2, 0, 0, 0]);
         assert_eq!(batch.bytes()[12..16], [1, 1, b'a', 0]);
         assert_eq!(batch.bytes()[16..23], [1, 3, b'k', b'e', b'y', 0xac, 0x02]);
@@ -550,29 +626,33 @@ mod tests {
             changes.finish()
         };
         let all = [batch(b"a"), BatchEncoder::default().finish(), batch(b"bc")];
-        let joined = join(&all);
+
         let mut expected = BatchEncoder::default();
         put(&mut expected, b"a", b"v");
         put(&mut expected, b"bc", b"v");
+
+        let joined = join(&all);
         assert_eq!(joined.bytes(), expected.finish().bytes());
-        let mut reused = vec![7; 99];
-        let mut copied = Joined::new(&mut reused);
+
+        // `Joined` gives the same bytes, even in a buffer with old content.
+        let mut buffer = vec![7; 99];
+        let mut for_writer = Joined::new(&mut buffer);
         for batch in &all {
-            let rest = copied.begin(batch);
-            copied.finish(rest);
+            let cursor = for_writer.begin(batch);
+            for_writer.finish(cursor);
         }
-        assert_eq!(joined.bytes(), copied.bytes());
+        assert_eq!(joined.bytes(), for_writer.bytes());
     }
 
+    /// A batch is encoded for segment 4. Writing it to segment 4 leaves the buffer unused, and
+    /// writing it to segment 5 gives the same bytes as encoding it for segment 5.
     #[test]
     fn entries_are_copied_only_to_correct_their_segment() {
         let encoded = |segment| {
             let mut changes = BatchEncoder::default();
             for index in 1..3 {
-                let (key, start) = (
-                    keys::entry_in_segment(segment, 7, index),
-                    changes.position(),
-                );
+                let key = keys::entry_in_segment(segment, 7, index);
+                let start = changes.position();
                 put(&mut changes, &key, b"entry");
                 let key_end = PutTag(vec![1]).with_key(&key).key_end();
                 changes.list_entries(7, index..index + 1, EntryOp::Append { key_end }, start);
@@ -580,12 +660,16 @@ mod tests {
             put(&mut changes, b"state", b"v");
             changes.finish()
         };
+
         for (segment, is_copied) in [(4, false), (5, true)] {
-            let (batch, mut buffer) = (encoded(4), Vec::new());
+            let batch = encoded(4);
+            let mut buffer = Vec::new();
+
             let mut joined = Joined::new(&mut buffer);
-            let mut rest = joined.begin(&batch);
-            joined.add_through(&mut rest, &batch.entries()[0], segment, drop);
-            joined.finish(rest);
+            let mut cursor = joined.begin(&batch);
+            joined.add_through(&mut cursor, &batch.entries()[0], segment, drop);
+            joined.finish(cursor);
+
             assert_eq!(encoded(segment).bytes(), joined.bytes());
             assert_eq!(!buffer.is_empty(), is_copied);
         }
@@ -601,7 +685,9 @@ mod tests {
             changes.finish()
         };
         let all: [(u64, Option<&[u8]>); 3] = [(1, Some(b"a")), (2, None), (3, Some(b"bc"))];
+
         let joined = join(&all.map(|(group, value)| batch(group, value)));
+
         let expected = all.map(|(group, value)| (group, meta, value));
         assert!(joined.states().eq(expected));
     }
@@ -611,13 +697,17 @@ mod tests {
         let mut changes = BatchEncoder::default();
         put(&mut changes, b"key", b"");
         let batch = changes.finish();
-        let learnt = PutTag::learn(batch.bytes(), b"key");
-        assert_eq!(learnt, Some(PutTag(vec![1])));
+
+        let tag = PutTag::learn(batch.bytes(), b"key");
+        assert_eq!(tag, Some(PutTag(vec![1])));
+
+        // Another key, and a truncated header.
         assert_eq!(PutTag::learn(batch.bytes(), b"kez"), None);
         assert_eq!(PutTag::learn(&batch.bytes()[..11], b"key"), None);
-        let mut two = BatchEncoder::default();
-        two.append(batch.bytes());
-        two.append(batch.bytes());
-        assert_eq!(PutTag::learn(two.finish().bytes(), b"key"), None);
+
+        let mut two_puts = BatchEncoder::default();
+        two_puts.append(batch.bytes());
+        two_puts.append(batch.bytes());
+        assert_eq!(PutTag::learn(two_puts.finish().bytes(), b"key"), None);
     }
 }

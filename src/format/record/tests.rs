@@ -24,10 +24,12 @@ fn encoded(group: u64, entry: &eraftpb::Entry) -> Vec<u8> {
 #[test]
 fn encoded_entry_has_the_documented_layout() {
     let bytes = encoded(0, &entry(7, 5, b"cx", b"data"));
+
     assert_eq!(&bytes[..4], [1, 0x10, 0, 0]);
     assert_eq!(&bytes[8..16], 5u64.to_be_bytes());
     assert_eq!(&bytes[16..20], 2u32.to_be_bytes());
     assert_eq!(&bytes[20..], b"cxdata");
+
     // Computed by hand from the documented layout. Another checksum would make existing stores
     // unreadable.
     assert_eq!(BigEndian::read_u32(&bytes[4..8]), 0x67a4_b00f);
@@ -36,7 +38,7 @@ fn encoded_entry_has_the_documented_layout() {
 #[test]
 fn decoded_entry_equals_the_encoded_one() {
     for entry_type in [0u8, 1, 2].map(|code| entry_type_of(code).unwrap()) {
-        for flag in [false, true] {
+        for sync_log in [false, true] {
             for (context, data) in [
                 (&b""[..], &b""[..]),
                 (b"c", b""),
@@ -45,7 +47,8 @@ fn decoded_entry_equals_the_encoded_one() {
             ] {
                 let mut original = entry(9, u64::MAX, context, data);
                 original.set_entry_type(entry_type);
-                set_sync_log(&mut original, flag);
+                set_sync_log(&mut original, sync_log);
+
                 let bytes = encoded(3, &original);
                 assert_eq!(decode_entry(3, 9, &bytes), Ok(original));
             }
@@ -57,18 +60,23 @@ fn decoded_entry_equals_the_encoded_one() {
 fn compressed_entry_is_decoded_from_disk_and_memory() {
     let original = entry(9, 2, b"context", &[b'x'; 3000]);
     let compressed = compress(&original.data).unwrap();
+
     let mut bytes = Vec::new();
     append_entry(3, &original, Some(&compressed), &mut bytes).unwrap();
     assert_eq!(bytes.len(), entry_len(&original, Some(&compressed)));
     assert!(bytes.len() < 100, "{} bytes", bytes.len());
+
     assert_eq!(decode_entry(3, 9, &bytes).as_ref(), Ok(&original));
+
     let len = bytes.len();
     let recalled = recall_entry(9, &bytes.into(), &(0..len));
     assert_eq!(recalled.as_ref(), Some(&original));
+
     assert_eq!(compress(b"short"), None);
 }
 
-/// The checksum of such a record can be valid, if a faulty program has written it.
+/// A faulty program can write invalid compressed data under a valid checksum, so the decoder has to
+/// check the data itself.
 #[test]
 fn invalid_compressed_data_is_refused() {
     let whole = compress(&[b'x'; 3000]).unwrap();
@@ -76,6 +84,7 @@ fn invalid_compressed_data_is_refused() {
     too_long[..4].copy_from_slice(&u32::MAX.to_le_bytes());
     let mut other_length = whole.clone();
     other_length[0] += 1;
+
     for data in [&[][..], &whole[..3], &whole[..9], &too_long, &other_length] {
         let mut bytes = Vec::new();
         append_entry(3, &entry(9, 2, b"", b""), Some(data), &mut bytes).unwrap();
@@ -86,6 +95,7 @@ fn invalid_compressed_data_is_refused() {
 #[test]
 fn decode_refuses_every_flipped_bit_of_an_entry() {
     let bytes = encoded(1, &entry(7, 5, b"context", b"some data"));
+
     for bit in 0..bytes.len() * 8 {
         let mut corrupt = bytes.clone();
         corrupt[bit / 8] ^= 1 << (bit % 8);
@@ -103,6 +113,7 @@ fn decode_refuses_every_flipped_bit_of_a_state_record() {
             commit: 99,
         },
     );
+
     for bit in 0..bytes.len() * 8 {
         let mut corrupt = bytes.clone();
         corrupt[bit / 8] ^= 1 << (bit % 8);
@@ -115,9 +126,10 @@ fn decode_refuses_a_record_of_another_key() {
     let bytes = encoded(1, &entry(7, 5, b"", b"x"));
     assert!(decode_entry(1, 8, &bytes).is_err());
     assert!(decode_entry(2, 7, &bytes).is_err());
-    let first = encode_meta(1, &UncommitIndex { uncommit_index: 4 });
-    assert!(decode_meta::<UncommitIndex>(0, &first).is_err());
-    assert!(decode_meta::<FirstIndex>(1, &first).is_err());
+
+    let uncommit_record = encode_meta(1, &UncommitIndex { uncommit_index: 4 });
+    assert!(decode_meta::<UncommitIndex>(0, &uncommit_record).is_err());
+    assert!(decode_meta::<FirstIndex>(1, &uncommit_record).is_err());
 }
 
 #[test]
@@ -130,11 +142,13 @@ fn decode_refuses_truncated_entries() {
 
 #[test]
 fn decode_refuses_a_context_longer_than_its_entry() {
-    // The checksum matches, so the fault lies with the writer and not with the disk.
+    // Give the wrong length a matching checksum, as a faulty writer would. Otherwise the decoder
+    // would refuse the checksum and never look at the length.
     let mut bytes = encoded(0, &entry(7, 5, b"context", b""));
     bytes[16..20].copy_from_slice(&u32::MAX.to_be_bytes());
     let crc = checksum([1, 0x10, 0, 0], 0, 7, &bytes[8..]).to_be_bytes();
     bytes[4..8].copy_from_slice(&crc);
+
     let corruption = decode_entry(0, 7, &bytes).unwrap_err();
     assert!(corruption.expected.contains("context"), "{corruption:?}");
 }
@@ -173,16 +187,18 @@ fn state_records_share_the_wire_format_of_raft_rs() {
 #[test]
 fn last_index_on_the_stack_equals_that_of_prost() {
     let values = [0, 1, 127, 128, 1 << 35, u64::MAX];
-    for n in 0..values.len().pow(3) {
-        let [last_index, last_term, commit] = [1, 6, 36].map(|step| values[n / step % 6]);
-        let record = LastIndex {
-            last_index,
-            last_term,
-            commit,
-        };
-        assert_eq!(
-            EncodedIndex::last(7, &record).bytes(),
-            encode_meta(7, &record)
-        );
+
+    for commit in values {
+        for last_term in values {
+            for last_index in values {
+                let record = LastIndex {
+                    last_index,
+                    last_term,
+                    commit,
+                };
+                let on_stack = EncodedIndex::last(7, &record);
+                assert_eq!(on_stack.bytes(), encode_meta(7, &record));
+            }
+        }
     }
 }
