@@ -1,4 +1,4 @@
-//! The files next to the database: snapshots, the sync marker, the reserve, the place of the WALs.
+//! The files next to the database: snapshots, the sync marker, locks, and the location of the WALs.
 
 pub(crate) mod copy;
 pub(crate) mod fs;

@@ -11,17 +11,31 @@ use crate::files::fs::{
 };
 use crate::files::wal_dir;
 
-/// Files that never change after they get their final name.
-const IMMUTABLE: [&str; 3] = [".sst", ".blob", ".snap"];
+/// The suffixes of files that never change after they get their final name. A copy can share such
+/// files with the original through hard links.
+const IMMUTABLE_SUFFIXES: [&str; 3] = [".sst", ".blob", ".snap"];
 
-/// Copies a closed store durably. The WALs of the copy are next to its SST files.
+/// Copies a closed store durably. The copy has its WALs in its database directory, even if the
+/// original keeps them elsewhere.
 pub(crate) fn copy_store(from: &Path, to: &Path) -> Result<()> {
     check_whole(from)?;
     check_vacant(to, "dir")?;
-    // The copy would contain itself.
+    check_not_inside(from, to)?;
+
+    copy_dir(from, to)?;
+    if wal_dir::outside(from)?.is_some() {
+        copy_dir(&wal_dir::find(from)?, &to.join(DATABASE_DIR))?;
+    }
+    Ok(())
+}
+
+/// Refuses a destination inside the store, because the copy would then contain itself.
+fn check_not_inside(from: &Path, to: &Path) -> Result<()> {
+    // The destination may not exist yet, so resolve the links in its nearest existing ancestor.
     let absolute = std::path::absolute(to).map_err(|e| Error::io("find", to, e))?;
-    let existing = absolute.ancestors().find_map(|dir| canonical(dir).ok());
-    if existing.unwrap_or_default().starts_with(canonical(from)?) {
+    let ancestor = absolute.ancestors().find_map(|dir| canonical(dir).ok());
+
+    if ancestor.unwrap_or_default().starts_with(canonical(from)?) {
         return Err(Error(Reason::InvalidArgument {
             field: "dir",
             reason: format!(
@@ -30,50 +44,53 @@ pub(crate) fn copy_store(from: &Path, to: &Path) -> Result<()> {
             ),
         }));
     }
-    copy_dir(from, to)?;
-    match wal_dir::outside(from)? {
-        Some(_) => copy_dir(&wal_dir::find(from)?, &to.join(DATABASE_DIR)),
-        None => Ok(()),
-    }
+    Ok(())
 }
 
+/// Copies a directory recursively and durably, except for the [omitted](is_omitted) files.
 fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     make_dir(to)?;
+
     for path in list(from)? {
         let name = path.file_name().unwrap_or_default();
         let target = to.join(name);
         if is_omitted(&name.to_string_lossy()) {
             continue;
         }
+
         if path.is_dir() {
             copy_dir(&path, &target)?;
         } else {
             copy_file(&path, &target).map_err(|e| Error::io("copy", &path, e))?;
         }
     }
+
     sync_dir(to)
 }
 
-/// Returns whether `name` is a lock file, an info log of RocksDB, a reserve, `lost+found`, or the
-/// file that names the directory of the WALs.
+/// Returns whether a copy leaves out the file `name`: a lock file, an info log of RocksDB, a
+/// reserve, `lost+found`, or the file that names the directory of the WALs.
 fn is_omitted(name: &str) -> bool {
-    [
+    let omitted_names = [
         LOCK_FILE,
         "LOCK",
         LOST_AND_FOUND,
         RESERVE_FILE,
         wal_dir::FILE,
-    ]
-    .contains(&name)
-        || name.starts_with("LOG")
+    ];
+    omitted_names.contains(&name) || name.starts_with("LOG")
 }
 
+/// Links an immutable file if possible. Otherwise copies the file and syncs the copy.
 fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
     let name = from.to_string_lossy();
-    let is_immutable = IMMUTABLE.iter().any(|suffix| name.ends_with(suffix));
+    let is_immutable = IMMUTABLE_SUFFIXES
+        .iter()
+        .any(|suffix| name.ends_with(suffix));
     if is_immutable && fs::hard_link(from, to).is_ok() {
         return Ok(());
     }
+
     fs::copy(from, to)?;
     fs::File::open(to)?.sync_all()
 }

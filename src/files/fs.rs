@@ -19,10 +19,20 @@ pub(crate) const BACKUP_FILE: &str = "unrestored-backup";
 pub(crate) const RESERVE_FILE: &str = "reserve";
 /// The only entry in the root of a new ext4 file system.
 pub(crate) const LOST_AND_FOUND: &str = "lost+found";
-/// The name, or the end of the name, of a directory that [`create_whole`] has not finished.
+/// Marks the temporary directory of [`create_whole`]. It is the name of a subdirectory if the
+/// destination exists, and otherwise a suffix of the destination's name.
 const PARTIAL: &str = ".raft-rocks-partial";
 
-/// Returns the directory of snapshot files, unless the options name another.
+/// The mode of a directory to which only its owner has access.
+const PRIVATE_MODE: u32 = 0o700;
+/// The mode of a directory whose permissions are left to the umask.
+const UMASK_MODE: u32 = 0o777;
+
+/// The highest result of [`free_bytes`]. It is far below `u64::MAX`, so that sums of the disk space
+/// that the store promises to its writes cannot overflow.
+const FREE_BYTES_MAX: u64 = 1 << 56;
+
+/// Returns the directory of the snapshot files for a store whose options name none.
 pub(crate) fn default_snapshot_dir(dir: &Path) -> PathBuf {
     dir.join("snapshots")
 }
@@ -34,22 +44,24 @@ pub(crate) fn was_opened(dir: &Path) -> bool {
     dirs.iter().all(|dir| dir.join(LOCK_FILE).is_file())
 }
 
-/// Returns the one path of an existing file that depends neither on the working directory nor on
-/// symbolic links.
+/// Returns the absolute path of an existing file, with all symbolic links resolved.
 pub(crate) fn canonical(path: &Path) -> Result<PathBuf> {
     fs::canonicalize(path).map_err(|e| Error::io("find", path, e))
 }
 
 /// Returns the default snapshot directory of a column family in the caller's database.
+///
+/// The directory is next to the database. The family's name is percent-encoded, because it may
+/// contain characters such as `/`.
 pub(crate) fn snapshot_dir_of_family(database: &Path, family: &str) -> PathBuf {
-    let escaped: String = family
+    let escaped_name: String = family
         .bytes()
         .map(|byte| match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b'-' => char::from(byte).to_string(),
             other => format!("%{other:02x}"),
         })
         .collect();
-    with_suffix(database, &format!(".raft-snapshots-{escaped}"))
+    with_suffix(database, &format!(".raft-snapshots-{escaped_name}"))
 }
 
 fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
@@ -58,10 +70,10 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     path.into()
 }
 
-/// A lock on a file, against this process and others.
+/// A lock on a file or directory, which excludes other users in this process and in others.
 ///
-/// Unlocked explicitly: a child process has a copy of the open file from its fork until its exec,
-/// which would keep the lock.
+/// Dropping the lock unlocks the file explicitly. Closing the file would not be enough: a child
+/// process has a copy of the descriptor from its fork until its exec, which would keep the lock.
 #[derive(Debug)]
 pub(crate) struct Lock(File);
 
@@ -71,6 +83,7 @@ impl Lock {
         let mut options = OpenOptions::new();
         let options = options.create(true).truncate(false).write(true);
         let file = options.open(path).map_err(|e| Error::io("open", path, e))?;
+
         Lock::check(path, file.try_lock())?;
         Ok(Lock(file))
     }
@@ -82,19 +95,21 @@ impl Lock {
         Ok(Lock(file))
     }
 
-    /// Shares the lock with other readers; `None` if there is no file.
+    /// Takes a lock that other readers can share. Returns `None` if the file does not exist.
     pub(crate) fn shared(path: &Path) -> Result<Option<Lock>> {
         let file = match File::open(path) {
             Ok(file) => file,
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(Error::io("open", path, e)),
         };
+
         Lock::check(path, file.try_lock_shared())?;
         Ok(Some(Lock(file)))
     }
 
-    fn check(path: &Path, locked: std::result::Result<(), TryLockError>) -> Result<()> {
-        locked.map_err(|e| match e {
+    /// Converts the result of an attempt to lock `path` to the error type of this crate.
+    fn check(path: &Path, attempt: std::result::Result<(), TryLockError>) -> Result<()> {
+        attempt.map_err(|e| match e {
             TryLockError::WouldBlock => Error(Reason::Locked {
                 path: path.to_path_buf(),
             }),
@@ -111,7 +126,8 @@ impl Drop for Lock {
     }
 }
 
-/// Returns the paths in a directory, in order. File systems list them in different orders.
+/// Returns the paths in a directory. They are sorted, so that the order does not depend on the file
+/// system.
 pub(crate) fn list(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut paths: Vec<_> = fs::read_dir(dir)
         .and_then(|files| files.map(|file| Ok(file?.path())).collect())
@@ -120,25 +136,25 @@ pub(crate) fn list(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// Returns the paths in a directory, none if it does not exist.
+/// Returns the paths in a directory like [`list`], or an empty list if it does not exist.
 pub(crate) fn list_if_present(dir: &Path) -> Result<Vec<PathBuf>> {
     match list(dir) {
         Err(Error(Reason::Io { source, .. })) if source.kind() == ErrorKind::NotFound => {
             Ok(Vec::new())
         }
-        listed => listed,
+        result => result,
     }
 }
 
 /// Durably creates a directory that only this user can read. An existing one keeps its mode, and
 /// new parents follow the umask.
 pub(crate) fn make_dir(path: &Path) -> Result<()> {
-    make_dir_with_mode(path, 0o700)
+    make_dir_with_mode(path, PRIVATE_MODE)
 }
 
 /// Gives an existing directory the mode of [`make_dir`].
 pub(crate) fn make_private(path: &Path) -> Result<()> {
-    let mode = fs::Permissions::from_mode(0o700);
+    let mode = fs::Permissions::from_mode(PRIVATE_MODE);
     fs::set_permissions(path, mode).map_err(|e| Error::io("set the mode of", path, e))
 }
 
@@ -146,9 +162,11 @@ fn make_dir_with_mode(path: &Path, mode: u32) -> Result<()> {
     if path.is_dir() {
         return Ok(());
     }
+
     if let Some(parent) = path.parent().filter(|path| !path.as_os_str().is_empty()) {
-        make_dir_with_mode(parent, 0o777)?;
+        make_dir_with_mode(parent, UMASK_MODE)?;
     }
+
     match fs::DirBuilder::new().mode(mode).create(path) {
         Err(e) if e.kind() != ErrorKind::AlreadyExists => Err(Error::io("create", path, e)),
         _ => sync_parent(path),
@@ -165,6 +183,7 @@ pub(crate) fn list_numbered(dir: &Path, suffix: &str) -> Result<Vec<(u64, PathBu
             .parse()
             .ok()
     };
+
     let files = list_if_present(dir)?.into_iter();
     let mut numbered: Vec<_> = files
         .filter_map(|file| Some((number(&file)?, file)))
@@ -173,7 +192,7 @@ pub(crate) fn list_numbered(dir: &Path, suffix: &str) -> Result<Vec<(u64, PathBu
     Ok(numbered)
 }
 
-/// Refuses a path at which no directory can be created; `field` names the argument.
+/// Refuses a path at which no directory can be created. The error names the argument `field`.
 pub(crate) fn check_directory_path(dir: &Path, field: &'static str) -> Result<()> {
     if dir.as_os_str().is_empty() || dir.ancestors().any(Path::is_file) {
         let reason = format!("the path {dir:?} is empty or leads to a file; name a directory");
@@ -182,12 +201,14 @@ pub(crate) fn check_directory_path(dir: &Path, field: &'static str) -> Result<()
     Ok(())
 }
 
-/// Refuses a directory with contents; `field` names the argument.
+/// Refuses a directory that is not empty, apart from `lost+found` and the temporary directory of
+/// [`create_whole`]. The error names the argument `field`.
 pub(crate) fn check_vacant(dir: &Path, field: &'static str) -> Result<()> {
     let is_ignored = |path: &PathBuf| path.ends_with(LOST_AND_FOUND) || path.ends_with(PARTIAL);
     if !dir.exists() || list(dir)?.iter().all(is_ignored) {
         return Ok(());
     }
+
     let reason = format!(
         "{} is not empty; name a new or empty directory",
         dir.display()
@@ -200,6 +221,7 @@ pub(crate) fn check_whole(dir: &Path) -> Result<()> {
     if !dir.join(PARTIAL).exists() {
         return Ok(());
     }
+
     Err(Error(Reason::InvalidArgument {
         field: "dir",
         reason: format!(
@@ -209,53 +231,68 @@ pub(crate) fn check_whole(dir: &Path) -> Result<()> {
     }))
 }
 
-/// Fills a missing or empty directory whole or not at all: `fill` writes to another path.
+/// Fills a missing or empty directory so that a partial result is never taken for a complete one.
 ///
-/// An existing directory may be a mount point, and has its owner and mode, so it is never replaced.
-/// The contents move into it one by one, and [`check_whole`] refuses it until the last has moved.
+/// `fill` creates a temporary directory at the path that it gets, and writes the contents there. If
+/// `dir` is missing, the temporary directory is then renamed to `dir`.
+///
+/// An existing `dir` is never replaced, because it may be a mount point and must keep its owner and
+/// mode. The temporary directory is then inside `dir`, and its contents move up one by one.
+/// [`check_whole`] refuses `dir` until all of them have moved.
 pub(crate) fn create_whole<E: From<Error>>(
     dir: &Path,
     field: &'static str,
     fill: impl FnOnce(&Path) -> std::result::Result<(), E>,
 ) -> std::result::Result<(), E> {
-    // Without a trailing slash.
+    // Remove a trailing slash, so that a suffix extends the name of the directory.
     let dir = dir.components().as_path();
-    let existing = dir.exists().then(|| Lock::directory(dir)).transpose()?;
-    check_vacant(dir, field)?;
-    let partial = match existing {
-        Some(_) => dir.join(PARTIAL),
-        None => with_suffix(dir, PARTIAL),
+    let dir_exists = dir.exists();
+    let _lock = if dir_exists {
+        Some(Lock::directory(dir)?)
+    } else {
+        None
     };
-    remove_dir(&partial)?;
-    let filled = fill(&partial).and_then(|()| match existing {
-        Some(_) => Ok(()),
-        None => Ok(rename(&partial, dir)?),
-    });
-    if let Err(e) = filled {
-        remove_dir(&partial)?;
+    check_vacant(dir, field)?;
+
+    let partial_dir = if dir_exists {
+        dir.join(PARTIAL)
+    } else {
+        with_suffix(dir, PARTIAL)
+    };
+    // An interrupted attempt may have left its temporary directory.
+    remove_dir(&partial_dir)?;
+
+    let mut result = fill(&partial_dir);
+    if result.is_ok() && !dir_exists {
+        result = rename(&partial_dir, dir).map_err(E::from);
+    }
+    if let Err(e) = result {
+        remove_dir(&partial_dir)?;
         return Err(e);
     }
-    if existing.is_some() {
-        for path in list(&partial)? {
+
+    if dir_exists {
+        for path in list(&partial_dir)? {
             rename(&path, &dir.join(path.file_name().unwrap_or_default()))?;
         }
         sync_dir(dir)?;
-        remove_dir(&partial)?;
+        remove_dir(&partial_dir)?;
     }
-    Ok(sync_parent(&partial)?)
+    Ok(sync_parent(&partial_dir)?)
 }
 
 fn rename(from: &Path, to: &Path) -> Result<()> {
     fs::rename(from, to).map_err(|e| Error::io("rename", from, e))
 }
 
-/// Creates or replaces a file atomically and durably. `suffix` ends the name of the file until it
-/// is complete.
+/// Creates or replaces a file atomically and durably. The bytes are written to a temporary file,
+/// whose name is `path` followed by `suffix`, and that file is then renamed.
 pub(crate) fn write_whole(path: &Path, suffix: &str, bytes: &[u8]) -> Result<()> {
     let tmp = with_suffix(path, suffix);
     fs::write(&tmp, bytes)
         .and_then(|()| File::open(&tmp)?.sync_all())
         .map_err(|e| Error::io("write", &tmp, e))?;
+
     rename(&tmp, path)?;
     sync_parent(path)
 }
@@ -279,14 +316,18 @@ pub(crate) fn create_empty(path: &Path) -> Result<()> {
     sync_parent(path)
 }
 
-/// Makes the next reads of a directory's SST files and snapshot files come from the disk, as far as
-/// the system allows. Opens no other file: a close of RocksDB's `LOCK` would release its lock
-/// (fcntl(2)).
+/// Evicts the SST, blob and snapshot files of a directory from the page cache, as far as the system
+/// allows, so that the next reads come from the disk.
+///
+/// No other file is opened, because closing any descriptor of RocksDB's `LOCK` file would release
+/// RocksDB's lock on it (fcntl(2)).
 pub(crate) fn forget_cached_pages(dir: &Path) {
-    let has_data = |end: &std::ffi::OsStr| end == "sst" || end == "blob" || end == "snap";
-    let files = list(dir).into_iter().flatten();
-    let files = files.filter(|path| path.extension().is_some_and(has_data));
-    files.for_each(forget_file);
+    for path in list(dir).unwrap_or_default() {
+        let extension = path.extension().unwrap_or_default();
+        if extension == "sst" || extension == "blob" || extension == "snap" {
+            forget_file(path);
+        }
+    }
 }
 
 /// Evicts a file from the page cache. If that fails, the next read just gets the cached pages.
@@ -299,34 +340,34 @@ pub(crate) fn forget_file(path: PathBuf) {
     }
 }
 
-/// Returns the bytes that are free for users other than root. A file system that reports no size,
-/// such as ramfs, is never full.
+/// Returns the disk space that is free for users other than root, in bytes. A file system that
+/// cannot be queried or that reports no size, such as ramfs, counts as never full.
 #[allow(
     clippy::useless_conversion,
     reason = "the types differ between systems"
 )]
 pub(crate) fn free_bytes(dir: &Path) -> u64 {
-    let stat = nix::sys::statvfs::statvfs(dir)
-        .ok()
-        .filter(|stat| stat.blocks() > 0);
-    let free = stat.and_then(|stat| {
-        u64::from(stat.blocks_available()).checked_mul(stat.fragment_size().into())
-    });
-    // Sums of promises must not overflow.
-    free.unwrap_or(u64::MAX).min(1 << 56)
+    match nix::sys::statvfs::statvfs(dir) {
+        Ok(stat) if stat.blocks() > 0 => {
+            let free_blocks = u64::from(stat.blocks_available());
+            let block_len = u64::from(stat.fragment_size());
+            free_blocks.saturating_mul(block_len).min(FREE_BYTES_MAX)
+        }
+        _ => FREE_BYTES_MAX,
+    }
 }
 
-/// Returns the total length of the files with an extension in a directory.
+/// Returns the total length of the files in `dir` that have this extension, in bytes.
 ///
 /// # Errors
 /// [`Reason::Io`]: the files cannot be listed.
 pub(crate) fn files_len(dir: &Path, extension: &str) -> Result<u64> {
     let mut len = 0u64;
     for file in list_if_present(dir)? {
-        if file.extension().is_some_and(|end| end == extension) {
+        if file.extension() == Some(extension.as_ref()) {
             match fs::metadata(&file) {
-                Ok(found) => len = len.saturating_add(found.len()),
-                // An open store deletes and renames files at any time.
+                Ok(metadata) => len = len.saturating_add(metadata.len()),
+                // An open store may have deleted or renamed the file since it was listed.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => return Err(Error::io("find", &file, e)),
             }
@@ -337,15 +378,16 @@ pub(crate) fn files_len(dir: &Path, extension: &str) -> Result<u64> {
 
 /// Deletes a file if it exists.
 pub(crate) fn remove_file(path: &Path) -> Result<()> {
-    removed(path, fs::remove_file(path))
+    check_removal(path, fs::remove_file(path))
 }
 
 /// Deletes a directory and its contents if it exists.
 pub(crate) fn remove_dir(path: &Path) -> Result<()> {
-    removed(path, fs::remove_dir_all(path))
+    check_removal(path, fs::remove_dir_all(path))
 }
 
-fn removed(path: &Path, result: io::Result<()>) -> Result<()> {
+/// Converts the result of a deletion. A path that was already missing counts as a success.
+fn check_removal(path: &Path, result: io::Result<()>) -> Result<()> {
     match result {
         Err(e) if e.kind() != ErrorKind::NotFound => Err(Error::io("remove", path, e)),
         _ => Ok(()),
@@ -356,22 +398,31 @@ fn removed(path: &Path, result: io::Result<()>) -> Result<()> {
 mod tests {
     use super::*;
 
-    /// A store could not be opened again while the process started another program.
+    /// A forked child process has a copy of the lock's descriptor until its exec. If that copy kept
+    /// the
+    /// lock, a store could not be reopened while its process starts another program.
     #[test]
     fn copy_of_the_open_file_does_not_keep_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lock");
         let lock = Lock::exclusive(&path).unwrap();
-        let _of_child = lock.0.try_clone().unwrap();
+        let _child_descriptor = lock.0.try_clone().unwrap();
         assert!(Lock::exclusive(&path).is_err());
+
         drop(lock);
         Lock::exclusive(&path).unwrap();
     }
 
     #[test]
     fn snapshot_directories_differ_between_families() {
-        let of = |family| snapshot_dir_of_family(Path::new("/data/db"), family);
-        assert_eq!(of("raft_1"), Path::new("/data/db.raft-snapshots-raft_1"));
-        assert_eq!(of("../a"), Path::new("/data/db.raft-snapshots-%2e%2e%2fa"));
+        let dir_of = |family| snapshot_dir_of_family(Path::new("/data/db"), family);
+        assert_eq!(
+            dir_of("raft_1"),
+            Path::new("/data/db.raft-snapshots-raft_1")
+        );
+        assert_eq!(
+            dir_of("../a"),
+            Path::new("/data/db.raft-snapshots-%2e%2e%2fa")
+        );
     }
 }

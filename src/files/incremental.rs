@@ -9,16 +9,19 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::error::{Error, Result};
 
-/// The most bytes between two syncs.
+/// The size of a part: the most bytes that an [`IncrementalFile`] writes between two syncs.
 const PART_LEN: usize = 4 << 20;
 
-/// The WALs have no backlog once none has synced for this long.
+/// The WALs count as idle once no sync of a WAL has run for this long.
 const IDLE_TIME: Duration = Duration::from_millis(1);
 
-/// The stores of a process share this, because they usually share a disk.
+/// The size of the write buffer of [`copy`], in bytes.
+const COPY_BUFFER_LEN: usize = 256 << 10;
+
+/// The WAL activity of all stores in this process. It is global because they usually share a disk.
 pub(crate) static WAL_ACTIVITY: WalActivity = WalActivity::new();
 
-/// The syncs of WALs, to which large files give way.
+/// Tracks the syncs of WALs, so that work on large files can wait until the WALs are idle.
 ///
 /// A sync that waits behind a part of a large file delays the appends after it. If the next part
 /// followed at once, a slow disk would serve one append per part, and the backlog would grow until
@@ -26,16 +29,18 @@ pub(crate) static WAL_ACTIVITY: WalActivity = WalActivity::new();
 #[derive(Debug)]
 pub(crate) struct WalActivity {
     syncs: Mutex<Syncs>,
-    ended: Condvar,
+    sync_ended: Condvar,
 }
 
 #[derive(Debug)]
 struct Syncs {
+    /// The number of syncs in progress.
     running: usize,
+    /// The time at which a sync last ended, or `None` if none has ended yet.
     last_end: Option<Instant>,
 }
 
-/// Counts as a running sync until it is dropped.
+/// A guard that counts as a running sync of a WAL until it is dropped.
 pub(crate) struct WalSync<'a>(&'a WalActivity);
 
 impl Drop for WalSync<'_> {
@@ -43,7 +48,7 @@ impl Drop for WalSync<'_> {
         let mut syncs = self.0.syncs.lock();
         syncs.running -= 1;
         syncs.last_end = Some(Instant::now());
-        self.0.ended.notify_all();
+        self.0.sync_ended.notify_all();
     }
 }
 
@@ -54,51 +59,56 @@ impl WalActivity {
                 running: 0,
                 last_end: None,
             }),
-            ended: Condvar::new(),
+            sync_ended: Condvar::new(),
         }
     }
 
+    /// Registers a sync of a WAL, which lasts until the returned guard is dropped.
     pub(crate) fn begin_sync(&self) -> WalSync<'_> {
         self.syncs.lock().running += 1;
         WalSync(self)
     }
 
+    /// Blocks until no WAL has synced for [`IDLE_TIME`], or until `deadline`.
     pub(crate) fn wait_until_idle(&self, deadline: Instant) {
         while let Some(pause) = self.pause(Instant::now(), deadline) {
             let mut syncs = self.syncs.lock();
             match syncs.running {
-                0 => self.ended.wait_for(&mut syncs, pause),
-                _ => self.ended.wait_until(&mut syncs, deadline),
+                0 => self.sync_ended.wait_for(&mut syncs, pause),
+                _ => self.sync_ended.wait_until(&mut syncs, deadline),
             };
         }
     }
 
-    /// Returns how long to wait before the next look, or `None` if the WALs are idle or the
-    /// deadline has come.
+    /// Returns how long to wait before checking again, or `None` if the WALs are idle or the
+    /// deadline has passed.
     fn pause(&self, now: Instant, deadline: Instant) -> Option<Duration> {
         let syncs = self.syncs.lock();
         let busy_until = match syncs.running {
             0 => syncs.last_end?,
             _ => now,
         };
+
         let end = deadline.min(busy_until + IDLE_TIME);
-        (now < end).then(|| end - now)
+        if now < end { Some(end - now) } else { None }
     }
 }
 
-/// A file that is synced part by part. After a single sync at the end, each sync of the WAL would
-/// wait until the disk has the whole file.
+/// A file that is synced part by part while it is written.
+///
+/// If a large file were synced only at its end, a concurrent sync of the WAL would have to wait
+/// until the disk had written the whole file.
 ///
 /// Invariants:
 /// 1. At most [`PART_LEN`] bytes are unsynced.
-/// 2. A failed sync fails its write. The caller has to give the file up, because a later sync may
-///    succeed although the kernel has dropped pages.
-/// 3. A part waits for busy WALs, but no longer than the previous part took. The pauses thus take
-///    at most half of the time.
+/// 2. If the sync of a part fails, the call of `write` fails. The caller must then abandon the
+///    file, because a later sync may succeed although the kernel has dropped pages.
+/// 3. The sync of a part waits for busy WALs, but no longer than the sync of the previous part
+///    took. The pauses thus take at most half of the time.
 #[derive(Debug)]
 pub(crate) struct IncrementalFile {
     file: File,
-    unsynced: usize,
+    unsynced_bytes: usize,
     /// The time from which the next part no longer waits for the WALs.
     deadline: Instant,
 }
@@ -107,22 +117,24 @@ impl IncrementalFile {
     pub(crate) fn new(file: File) -> Self {
         IncrementalFile {
             file,
-            unsynced: 0,
+            unsynced_bytes: 0,
             deadline: Instant::now(),
         }
     }
 
+    /// Waits for busy WALs (invariant 3), and syncs the bytes written so far.
     fn sync_part(&mut self) -> io::Result<()> {
         WAL_ACTIVITY.wait_until_idle(self.deadline);
+
         let start = Instant::now();
         self.file.sync_data()?;
         self.deadline = Instant::now() + start.elapsed();
-        self.unsynced = 0;
+        self.unsynced_bytes = 0;
         Ok(())
     }
 
-    /// Frees the space of an abandoned file. If this fails, the deletion of the file frees it
-    /// later.
+    /// Truncates an abandoned file to free its disk space at once. A failure is ignored, because
+    /// the later deletion of the file also frees the space.
     pub(crate) fn clear(&self) {
         let _ = self.file.set_len(0);
     }
@@ -134,12 +146,14 @@ impl IncrementalFile {
 
 impl Write for IncrementalFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.unsynced == PART_LEN {
+        if self.unsynced_bytes == PART_LEN {
             self.sync_part()?;
         }
-        let part = bytes.get(..PART_LEN - self.unsynced).unwrap_or(bytes);
+
+        // Take only the bytes that fit in the current part.
+        let part = bytes.get(..PART_LEN - self.unsynced_bytes).unwrap_or(bytes);
         let written = self.file.write(part)?;
-        self.unsynced += written;
+        self.unsynced_bytes += written;
         Ok(written)
     }
 
@@ -162,11 +176,13 @@ pub(crate) fn link_into(file: &Path, dir: &Path) -> Result<()> {
 
 /// Copies a file with its permissions, and syncs the copy.
 pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    let (mut source, copy) = (File::open(from)?, File::create(to)?);
-    copy.set_permissions(source.metadata()?.permissions())?;
-    let mut copy = BufWriter::with_capacity(256 << 10, IncrementalFile::new(copy));
-    io::copy(&mut source, &mut copy)?;
-    copy.into_inner()?.sync_all()
+    let mut source = File::open(from)?;
+    let target = File::create(to)?;
+    target.set_permissions(source.metadata()?.permissions())?;
+
+    let mut writer = BufWriter::with_capacity(COPY_BUFFER_LEN, IncrementalFile::new(target));
+    io::copy(&mut source, &mut writer)?;
+    writer.into_inner()?.sync_all()
 }
 
 #[cfg(test)]
@@ -176,34 +192,53 @@ mod tests {
     #[test]
     fn copy_of_several_parts_equals_its_source() {
         let dir = tempfile::tempdir().unwrap();
-        let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
+        let from = dir.path().join("from");
+        let to = dir.path().join("to");
         let bytes = b"abcdefg".repeat(PART_LEN / 3);
         std::fs::write(&from, &bytes).unwrap();
+
         copy(&from, &to).unwrap();
+
         assert!(std::fs::read(to).unwrap() == bytes);
     }
 
     #[test]
-    fn parts_wait_for_busy_logs_until_their_deadline() {
-        let (logs, start) = (WalActivity::new(), Instant::now());
-        let far = start + Duration::from_secs(3600);
-        assert_eq!(logs.pause(start, far), None);
-        let [first, second] = [logs.begin_sync(), logs.begin_sync()];
+    fn parts_wait_for_busy_wals_until_their_deadline() {
+        let wals = WalActivity::new();
+        let start = Instant::now();
+        let deadline = start + Duration::from_secs(3600);
+
+        // No WAL has synced yet.
+        assert_eq!(wals.pause(start, deadline), None);
+
+        // While one of two syncs still runs, only the deadline ends the wait.
+        let first = wals.begin_sync();
+        let second = wals.begin_sync();
         drop(first);
-        assert_eq!(logs.pause(far - 2 * IDLE_TIME, far), Some(IDLE_TIME));
-        assert_eq!(logs.pause(far - IDLE_TIME / 2, far), Some(IDLE_TIME / 2));
-        assert_eq!(logs.pause(far, far), None);
+        assert_eq!(
+            wals.pause(deadline - 2 * IDLE_TIME, deadline),
+            Some(IDLE_TIME)
+        );
+        assert_eq!(
+            wals.pause(deadline - IDLE_TIME / 2, deadline),
+            Some(IDLE_TIME / 2)
+        );
+        assert_eq!(wals.pause(deadline, deadline), None);
+
+        // After the last sync, the WALs stay busy for `IDLE_TIME`.
         drop(second);
-        assert!(logs.pause(start, far).is_some());
-        assert_eq!(logs.pause(Instant::now() + IDLE_TIME, far), None);
+        assert!(wals.pause(start, deadline).is_some());
+        assert_eq!(wals.pause(Instant::now() + IDLE_TIME, deadline), None);
     }
 
-    /// The null device accepts writes, but no sync.
+    /// `/dev/null` accepts writes but fails each sync, so an error shows that a sync was attempted.
     #[cfg(target_os = "linux")]
     #[test]
     fn byte_after_a_full_part_needs_a_sync() {
         let write =
             |len| IncrementalFile::new(File::create("/dev/null").unwrap()).write_all(&vec![0; len]);
-        assert!(write(PART_LEN).is_ok() && write(PART_LEN + 1).is_err());
+
+        assert!(write(PART_LEN).is_ok());
+        assert!(write(PART_LEN + 1).is_err());
     }
 }

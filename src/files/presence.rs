@@ -1,11 +1,12 @@
 //! Notices that the files of an open store were deleted, moved or replaced.
 //!
-//! Writes and syncs of a deleted file succeed, so no write fails when its vote can no longer
-//! survive a restart.
+//! Writes and syncs of a deleted file still succeed. Without this check, a store would go on
+//! acknowledging votes and entries that can no longer survive a restart.
 //!
 //! Invariants:
 //! 1. The store or RocksDB keeps each watched file open, so no other file can get its inode.
-//! 2. Only a definite answer of the file system poisons the store. Other errors may pass.
+//! 2. A file counts as lost only if the file system says that it is missing or is another file. A
+//!    lost file poisons the store, so other errors, which may be temporary, are ignored.
 
 use std::io::ErrorKind::{NotADirectory, NotFound, StaleNetworkFileHandle};
 use std::os::unix::fs::MetadataExt;
@@ -13,49 +14,83 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-/// The device and the inode of a file.
-type FileId = (u64, u64);
+/// The identity of a file, which does not depend on its path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
+}
 
-/// The files of an open database, with their ids at its open.
+/// A path, and the file to which it led when the watch began.
+struct WatchedFile {
+    path: PathBuf,
+    id: FileId,
+}
+
+impl WatchedFile {
+    /// Returns whether the path no longer leads to the same file (invariant 2).
+    fn is_lost(&self) -> bool {
+        match id_of(&self.path) {
+            Ok(id) => id != self.id,
+            Err(e) => matches!(e.kind(), NotFound | NotADirectory | StaleNetworkFileHandle),
+        }
+    }
+}
+
+/// The watched files of an open database.
 #[derive(Default)]
 pub(crate) struct Presence {
-    files: Vec<(PathBuf, FileId)>,
-    /// The WAL at the last check. No other lock is taken while this one is held.
-    wal: Mutex<Option<(PathBuf, FileId)>>,
+    files: Vec<WatchedFile>,
+    /// The newest WAL at the last call of [`Presence::is_replaced`]. No other lock is taken while
+    /// this one is held.
+    wal: Mutex<Option<WatchedFile>>,
 }
 
 impl Presence {
-    /// Watches those of `paths` that exist: a database that is only read may have no lock file.
+    /// Watches `paths`. Skips missing files, because a read-only database may have no lock file.
     pub(crate) fn of(paths: impl IntoIterator<Item = PathBuf>) -> Self {
         let mut presence = Presence::default();
-        paths.into_iter().for_each(|path| presence.watch(path));
+        for path in paths {
+            presence.watch(path);
+        }
         presence
     }
 
     /// Watches one more path, if it exists.
     pub(crate) fn watch(&mut self, path: PathBuf) {
-        self.files.extend(id_of(&path).ok().map(|id| (path, id)));
+        if let Ok(id) = id_of(&path) {
+            self.files.push(WatchedFile { path, id });
+        }
     }
 
-    /// Returns whether the path of the newest WAL led to another file at the last call. RocksDB
-    /// uses each name once.
+    /// Returns whether the newest WAL was replaced since the last call.
+    ///
+    /// RocksDB never uses the name of a WAL twice. If the same path now leads to another file,
+    /// something other than RocksDB has put it there.
     pub(crate) fn is_replaced(&self, wal: &Path) -> bool {
         let Ok(id) = id_of(wal) else { return false };
-        let last = self.wal.lock().replace((wal.to_owned(), id));
-        last.is_some_and(|last| last.0 == wal && last.1 != id)
+        let current = WatchedFile {
+            path: wal.to_owned(),
+            id,
+        };
+
+        let previous = self.wal.lock().replace(current);
+        previous.is_some_and(|previous| previous.path == wal && previous.id != id)
     }
 
     /// Returns a path that no longer leads to its file.
     pub(crate) fn lost(&self) -> Option<&Path> {
-        let is_lost = |(path, known): &&(PathBuf, FileId)| match id_of(path) {
-            Ok(id) => id != *known,
-            Err(e) => matches!(e.kind(), NotFound | NotADirectory | StaleNetworkFileHandle),
-        };
-        self.files.iter().find(is_lost).map(|(path, _)| &**path)
+        let file = self.files.iter().find(|file| file.is_lost())?;
+        Some(&file.path)
     }
 }
 
-/// Opens no file: a close of RocksDB's `LOCK` would release its lock (fcntl(2)).
+/// Returns the identity of a file without opening it. Closing any descriptor of RocksDB's `LOCK`
+/// file would release RocksDB's lock on it (fcntl(2)).
 fn id_of(path: &Path) -> std::io::Result<FileId> {
-    path.metadata().map(|found| (found.dev(), found.ino()))
+    let metadata = path.metadata()?;
+    Ok(FileId {
+        device: metadata.dev(),
+        inode: metadata.ino(),
+    })
 }

@@ -7,14 +7,26 @@
 //! end         length: 4 (0)          | CRC-32C: 4 | data bytes: 8 | CRC-32C of the data: 4
 //! ```
 //!
+//! # Life of a file
+//!
+//! 1. A [`SnapshotWriter`](writer::SnapshotWriter) writes the data to the file
+//!    `<group>-<index>-<term>-<number>.snap.tmp`. The numbers are hexadecimal.
+//! 2. The writer syncs the file and gives it its *final* name, without `.tmp`. The snapshot is now
+//!    *staged*.
+//! 3. A write to the database *installs* the snapshot: the group's snapshot record names the file.
+//! 4. The file is deleted once the durable record no longer names it. A [`Hold`] delays the
+//!    deletion during a backup.
+//!
+//! A crash between these steps leaves an *orphan*, a file that no record names.
+//!
 //! Invariants:
 //! 1. A file ends in `.tmp` until all its bytes are synced. The directory is synced after the
 //!    rename, before a record names the file.
 //! 2. A chunk's checksum covers the header's checksum and the chunk's number, so that a chunk of
 //!    another file or position is refused.
 //! 3. A final name is never reused while a record may name it.
-//! 4. A staged file that is not installed is deleted when it is dropped or, after a crash, when
-//!    its group is opened: no record names it.
+//! 4. A staged file that is never installed is deleted when its handle is dropped. After a crash,
+//!    it is deleted as an orphan when its group is opened.
 //! 5. The names of all files are in memory, so that only the open of the store lists the directory.
 
 pub(crate) mod reader;
@@ -41,7 +53,11 @@ use crate::format::record;
 const MAGIC: [u8; 8] = *b"RRSNAP\0\x01";
 const HEADER_LEN: usize = 36;
 const CHUNK_HEADER_LEN: usize = 8;
+/// The length of the result of [`encode_end`].
+const END_LEN: usize = 12;
+/// The length of the data in each chunk that the writer produces, except the last.
 const CHUNK_BYTES: usize = 256 << 10;
+/// The length of the data in the longest chunk that a reader accepts.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 const FINAL_SUFFIX: &str = ".snap";
 const TMP_SUFFIX: &str = ".snap.tmp";
@@ -86,7 +102,7 @@ impl SnapshotReference {
     /// Decodes the data of a received snapshot.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: `data` is no reference; the sender uses
+    /// [`ErrorKind::InvalidInput`]: `data` is not a reference, because the sender uses
     /// [`SnapshotPayload::Inline`](crate::SnapshotPayload::Inline).
     pub fn from_bytes(data: &[u8]) -> Result<Self> {
         data.strip_prefix(REFERENCE_MAGIC)
@@ -109,12 +125,12 @@ pub(crate) fn reference_of(record: &record::SnapshotRecord) -> SnapshotReference
     }
 }
 
-/// The disk space of an open store, as its snapshot files use it.
+/// The store's accounting of disk space, through which snapshot files are written and deleted.
 pub(crate) trait SnapshotSpace: Send + Sync {
     /// Calls `write` if the store can spare `bytes` for it, and otherwise fails with `StorageFull`.
     fn admit(&self, bytes: u64, write: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()>;
 
-    /// Deletes a file, and only logs a failure. Its space may return later.
+    /// Deletes a file, and only logs a failure. The disk space may become free only later.
     fn delete(&self, path: &Path);
 }
 
@@ -124,7 +140,7 @@ impl fmt::Debug for dyn SnapshotSpace {
     }
 }
 
-/// The space of a closed store.
+/// The [`SnapshotSpace`] of a closed store, which admits every write and deletes files at once.
 struct Unlimited;
 
 impl SnapshotSpace for Unlimited {
@@ -137,8 +153,11 @@ impl SnapshotSpace for Unlimited {
     }
 }
 
-/// The sizes of the snapshot files by group and name. A file that is being written has both of its
-/// names, and its size under the temporary one.
+/// The sizes of the snapshot files in bytes, by group and name.
+///
+/// A file that is being written is listed twice: under its temporary name with its size so far, and
+/// under its final name with size 0. [`SnapshotDir::remove_of_group`] thus finds the file both
+/// before and after its rename.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotFiles(Mutex<BTreeMap<(u64, String), u64>>);
 
@@ -147,17 +166,30 @@ impl SnapshotFiles {
     /// will replace current ones. A group's current snapshot is its complete file with the lowest
     /// index.
     pub(crate) fn largest_and_new(&self) -> (u64, u64) {
-        let (mut largest, mut new, mut last_group) = (0, 0, None);
-        for ((group, name), &bytes) in self.0.lock().iter().filter(|(_, bytes)| **bytes > 0) {
-            if name.ends_with(FINAL_SUFFIX) && last_group.replace(*group) != Some(*group) {
-                largest = bytes.max(largest);
+        let mut largest_current = 0;
+        let mut new_bytes = 0;
+        let mut group_of_last_current = None;
+
+        // The map is sorted by group and name, and the names of a group sort by index. The first
+        // complete file of each group is therefore its current snapshot.
+        for ((group, name), &bytes) in self.0.lock().iter() {
+            if bytes == 0 {
+                continue;
+            }
+
+            let is_current = name.ends_with(FINAL_SUFFIX) && group_of_last_current != Some(*group);
+            if is_current {
+                group_of_last_current = Some(*group);
+                largest_current = largest_current.max(bytes);
             } else {
-                new += bytes;
+                new_bytes += bytes;
             }
         }
-        (largest, new)
+
+        (largest_current, new_bytes)
     }
 
+    /// Updates the size of a listed file. A file that was deleted meanwhile is not listed again.
     fn set_size(&self, group: u64, name: String, bytes: u64) {
         self.0
             .lock()
@@ -166,53 +198,62 @@ impl SnapshotFiles {
     }
 }
 
+/// Deletes a file if it exists, and only logs a failure.
 pub(crate) fn remove_or_warn(path: &Path) {
     if let Err(e) = remove_file(path) {
         log::warn!("{e}");
     }
 }
 
-/// The directory of a store's snapshot files. Opening a group deletes unknown files, so two stores
-/// must not share the directory, and a staged file must not outlive its store: every handle keeps
-/// the directory locked.
+/// A handle of the directory of a store's snapshot files.
+///
+/// Opening a group deletes the files that its record does not name. No other store may therefore
+/// open the directory while this store, or one of its writers or staged snapshots, still exists.
+/// Each of these has a clone of the handle, and every clone keeps the directory locked.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotDir {
     path: PathBuf,
     files: Arc<SnapshotFiles>,
     space: Arc<dyn SnapshotSpace>,
-    retention: Arc<Mutex<Retention>>,
+    retention: Arc<Mutex<FileRetention>>,
     /// `None` if no store is open on the directory.
     lock: Option<Arc<Lock>>,
 }
 
+/// The deletions that wait for the end of all [`Hold`]s.
 #[derive(Debug, Default)]
-struct Retention {
+struct FileRetention {
+    /// The number of existing holds.
     holds: usize,
-    /// Files to delete after the last hold.
-    pending: Vec<PathBuf>,
+    /// The files to delete when the last hold is dropped.
+    pending_deletions: Vec<PathBuf>,
 }
 
-/// Delays the deletion of files, so that a copy of the records still finds all their files.
+/// A guard that delays the deletion of snapshot files. A backup holds it so that the files named by
+/// its copy of the records still exist when it copies them.
 pub(crate) struct Hold<'a>(&'a SnapshotDir);
 
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
-        let mut retention = self.0.retention.lock();
+        let dir = self.0;
+        let mut retention = dir.retention.lock();
         retention.holds -= 1;
+
         if retention.holds == 0 {
-            retention
-                .pending
-                .drain(..)
-                .for_each(|path| self.0.space.delete(&path));
+            for path in retention.pending_deletions.drain(..) {
+                dir.space.delete(&path);
+            }
         }
     }
 }
 
 impl SnapshotDir {
+    /// Creates the directory if necessary, and locks it. [`SnapshotDir::load`] lists its files.
     pub(crate) fn open(path: &Path) -> Result<Self> {
         make_dir(path)?;
         let path = canonical(path)?;
         let lock = Lock::exclusive(&path.join(LOCK_FILE))?;
+
         Ok(SnapshotDir {
             lock: Some(Arc::new(lock)),
             ..SnapshotDir::unlocked(path)
@@ -230,7 +271,8 @@ impl SnapshotDir {
         }
     }
 
-    /// Makes later writes and deletions use the space of an open store.
+    /// Routes later writes and deletions through an open store's accounting of disk space. Returns
+    /// the sizes of the files, which that accounting needs.
     pub(crate) fn use_space(&mut self, space: Arc<dyn SnapshotSpace>) -> Arc<SnapshotFiles> {
         self.space = space;
         Arc::clone(&self.files)
@@ -247,23 +289,26 @@ impl SnapshotDir {
         Hold(self)
     }
 
-    /// Deletes a file, now or after the last hold. After a failure, which is logged, the next open
-    /// finds the file again.
+    /// Deletes a file now, or when the last hold is dropped. A failure is only logged, because the
+    /// next open finds the file again as an orphan.
     fn remove(&self, name: &str) {
         self.forget(name);
         let path = self.path.join(name);
+
         let mut retention = self.retention.lock();
         if retention.holds == 0 {
             self.space.delete(&path);
         } else {
-            retention.pending.push(path);
+            retention.pending_deletions.push(path);
         }
     }
 
-    fn knows(&self, group: u64, name: &str) -> bool {
+    /// Returns whether a file is in the list in memory.
+    fn is_listed(&self, group: u64, name: &str) -> bool {
         self.files.0.lock().contains_key(&(group, name.to_owned()))
     }
 
+    /// Removes a file from the list in memory, but not from the disk.
     fn forget(&self, name: &str) {
         if let Some(group) = group_of_file(name) {
             self.files.0.lock().remove(&(group, name.to_owned()));
@@ -274,22 +319,27 @@ impl SnapshotDir {
         &self.path
     }
 
-    /// Returns the path of the file that makes an open verify the whole group. The file is among
-    /// the snapshots because a store in a caller's database has no other directory. It is empty, so
-    /// it needs no free block.
+    /// Returns the path of the file that marks a group as corrupt. While the file exists, an open
+    /// verifies the whole group.
+    ///
+    /// The file is among the snapshots because a store in a caller's database has no other
+    /// directory. It is empty, so that creating it needs no free block.
     fn corruption_mark(&self, group: u64) -> PathBuf {
         self.path.join(format!("{group:016x}.corrupt"))
     }
 
+    /// Creates the group's [corruption mark](Self::corruption_mark), and only logs a failure.
     pub(crate) fn mark_corrupt(&self, group: u64) {
         if self.corruption_mark(group).exists() {
             return;
         }
+
         if let Err(e) = create_empty(&self.corruption_mark(group)) {
             log::warn!("the next open will not know of the corruption in group {group}: {e}");
         }
     }
 
+    /// Returns whether the group has a corruption mark. If the lookup fails, assumes that it has.
     pub(crate) fn is_marked_corrupt(&self, group: u64) -> bool {
         self.corruption_mark(group).try_exists().unwrap_or(true)
     }
@@ -302,64 +352,77 @@ impl SnapshotDir {
         self.path.join(&file.name)
     }
 
-    /// Creates a file under a name that is new since the store was opened.
+    /// Creates a temporary file under an unused name, and returns it with that name minus its
+    /// suffix.
     fn create(&self, id: SnapshotId) -> Result<(BufWriter<IncrementalFile>, String)> {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
+        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
+        let SnapshotId { group, index, term } = id;
+
+        // The numbers restart in each process, so skip those that files of an earlier one still
+        // use.
         loop {
-            let SnapshotId { group, index, term } = id;
-            let number = NEXT.fetch_add(1, Ordering::Relaxed);
-            let name = format!("{group:016x}-{index:016x}-{term:016x}-{number:x}");
-            if self.path.join(format!("{name}{FINAL_SUFFIX}")).exists() {
+            let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+            let stem = format!("{group:016x}-{index:016x}-{term:016x}-{number:x}");
+            let final_name = format!("{stem}{FINAL_SUFFIX}");
+            if self.path.join(&final_name).exists() {
                 continue;
             }
-            let path = self.path.join(format!("{name}{TMP_SUFFIX}"));
-            match OpenOptions::new().write(true).create_new(true).open(&path) {
-                Ok(file) => {
-                    let names =
-                        [TMP_SUFFIX, FINAL_SUFFIX].map(|end| ((group, format!("{name}{end}")), 0));
-                    self.files.0.lock().extend(names);
-                    return Ok((
-                        BufWriter::with_capacity(CHUNK_BYTES, IncrementalFile::new(file)),
-                        name,
-                    ));
-                }
-                Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
+
+            let tmp_name = format!("{stem}{TMP_SUFFIX}");
+            let path = self.path.join(&tmp_name);
+            let file = match OpenOptions::new().write(true).create_new(true).open(&path) {
+                Ok(file) => file,
+                Err(e) if e.kind() == io::ErrorKind::AlreadyExists => continue,
                 Err(e) => return Err(Error::io("create", &path, e)),
-            }
+            };
+
+            let mut sizes = self.files.0.lock();
+            sizes.insert((group, tmp_name), 0);
+            sizes.insert((group, final_name), 0);
+            drop(sizes);
+
+            let out = BufWriter::with_capacity(CHUNK_BYTES, IncrementalFile::new(file));
+            return Ok((out, stem));
         }
     }
 
-    /// Lists the snapshot files, and deletes those for which `is_orphan` returns true, given group
-    /// and name. Leaves other files alone.
+    /// Reads the names and sizes of the snapshot files into memory, and deletes each file for which
+    /// `is_orphan(group, name)` returns true. Ignores files that are not named like snapshots.
     pub(crate) fn load(&self, is_orphan: impl Fn(u64, &str) -> bool) -> Result<()> {
         for path in list(&self.path)? {
-            let name = path.file_name().and_then(|name| name.to_str());
-            match name.and_then(group_of_file).zip(name) {
-                Some((group, name)) if is_orphan(group, name) => self.remove_orphan(name),
-                Some((group, name)) => {
-                    let bytes = path.metadata().map_or(0, |file| file.len());
-                    self.files.0.lock().insert((group, name.to_owned()), bytes);
-                }
-                None => {}
+            let Some(name) = path.file_name().and_then(|name| name.to_str()) else {
+                continue;
+            };
+            let Some(group) = group_of_file(name) else {
+                continue;
+            };
+
+            if is_orphan(group, name) {
+                self.remove_orphan(name);
+            } else {
+                let bytes = path.metadata().map_or(0, |file| file.len());
+                self.files.0.lock().insert((group, name.to_owned()), bytes);
             }
         }
         Ok(())
     }
 
-    /// Deletes the files of a group except `kept`, also staged and unfinished ones.
-    pub(crate) fn remove_of_group(&self, group: u64, kept: Option<&record::SnapshotFile>) {
+    /// Deletes all files of a group except `kept_file`, including staged and unfinished ones.
+    pub(crate) fn remove_of_group(&self, group: u64, kept_file: Option<&record::SnapshotFile>) {
         let names = self.files.0.lock();
         let orphans: Vec<String> = names
             .range((group, String::new())..)
-            .map_while(|((id, name), _)| (*id == group).then(|| name.clone()))
-            .filter(|name| kept.is_none_or(|kept| kept.name != *name))
+            .take_while(|((file_group, _), _)| *file_group == group)
+            .map(|((_, name), _)| name.clone())
+            .filter(|name| kept_file.is_none_or(|file| file.name != *name))
             .collect();
         drop(names);
-        // The temporary name first: a writer may rename its file meanwhile.
-        orphans
-            .iter()
-            .rev()
-            .for_each(|name| self.remove_orphan(name));
+
+        // The reverse order deletes a file's temporary name before its final name. Otherwise a
+        // writer could rename the file between the two deletions, and both would miss it.
+        for name in orphans.iter().rev() {
+            self.remove_orphan(name);
+        }
     }
 
     fn remove_orphan(&self, name: &str) {
@@ -384,6 +447,8 @@ fn group_of_file(name: &str) -> Option<u64> {
     let stem = name
         .strip_suffix(FINAL_SUFFIX)
         .or_else(|| name.strip_suffix(TMP_SUFFIX))?;
+
+    // The group has 16 digits, and three parts follow it: index, term and number.
     let mut parts = stem.split('-');
     let group = parts.next().filter(|hex| hex.len() == 16)?;
     let group = u64::from_str_radix(group, 16).ok()?;
@@ -404,12 +469,13 @@ fn encode_header(id: SnapshotId) -> [u8; HEADER_LEN] {
     header
 }
 
+/// Returns the checksum of a chunk, bound to its file and its position in it (invariant 2).
 fn chunk_crc(header_crc: u32, number: u64, data: &[u8]) -> u32 {
-    let seeded = crc32c::crc32c_append(header_crc, &number.to_be_bytes());
-    crc32c::crc32c_append(seeded, data)
+    let seed = crc32c::crc32c_append(header_crc, &number.to_be_bytes());
+    crc32c::crc32c_append(seed, data)
 }
 
-/// Encodes the length and checksum of the data, as the end of a file states them.
+/// Encodes the length and the checksum of all data, which are the last bytes of a file.
 fn encode_end(data_bytes: u64, data_crc: u32) -> Vec<u8> {
     [&data_bytes.to_be_bytes()[..], &data_crc.to_be_bytes()].concat()
 }
@@ -419,22 +485,29 @@ mod tests {
     use super::writer::tests::{staged, temp};
     use super::*;
 
+    /// Of four files, the orphan and the unfinished snapshot are deleted. The file that the caller
+    /// names and a file that is not a snapshot remain.
     #[test]
     fn remove_of_group_keeps_named_and_foreign_files() {
         let (_temp, dir) = temp();
         let staged_snapshot = staged(&dir, b"kept");
         let kept = staged_snapshot.record().file.unwrap();
+
         let orphan = staged(&dir, b"orphan");
         let orphan_path = dir.file_path(&orphan.record().file.unwrap());
         orphan.keep();
+
         let unfinished = dir.path.join(format!("{:016x}-1-1-9{TMP_SUFFIX}", 3));
         let foreign = dir.path.join("README.snap");
         std::fs::write(&unfinished, b"").unwrap();
         std::fs::write(&foreign, b"").unwrap();
+
         dir.load(|_, _| false).unwrap();
         dir.remove_of_group(3, Some(&kept));
+
         assert!(!orphan_path.exists() && !unfinished.exists());
         assert!(foreign.exists() && dir.file_path(&kept).exists());
+
         drop(staged_snapshot);
         assert!(dir.files.0.lock().is_empty());
     }
@@ -447,6 +520,7 @@ mod tests {
             data_bytes: 3,
             data_crc: 4,
         };
+
         assert_eq!(
             SnapshotReference::from_bytes(&reference.to_bytes()).unwrap(),
             reference

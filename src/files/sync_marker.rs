@@ -1,22 +1,30 @@
 //! The sync marker: a file next to the database that records how far the WAL has been synced.
 //!
-//! The end of a WAL does not show whether it once was longer. The store therefore
-//! records what each sync covered before it acknowledges the writes. A WAL that ends earlier has
-//! lost acknowledged writes; corruption behind the recorded position is a torn write.
+//! The end of a WAL does not show whether the WAL once was longer. Before the store acknowledges
+//! synced writes, it therefore records the last of RocksDB's sequence numbers that the sync
+//! covered. At the next open, a WAL that ends before that number has lost acknowledged writes,
+//! whereas invalid bytes after it are taken for a torn write.
+//!
+//! The file has two [slots](slot). One holds a synced record, and [`SyncMarker::record`] overwrites
+//! the other, which is then *dirty*. Each sync of the file swaps their roles.
+//!
+//! - Under [`SyncMarkerPolicy::Strict`], each new record is synced at once.
+//! - Under [`SyncMarkerPolicy::Background`], a thread syncs the file [`SYNC_INTERVAL`] after a slot
+//!   became dirty, and when the marker is dropped. The thread holds the marker's lock during the
+//!   sync, because neither slot may be written then. One acknowledgement per interval can thus wait
+//!   for this sync in addition to that of the WAL. Avoiding the wait would take a third slot.
 //!
 //! Invariants:
-//! 1. The marker is never ahead of the WAL: it records a sequence number only after a sync that
-//!    began after that write. Its pages may therefore reach the disk at any time.
+//! 1. The marker is never ahead of the WAL: it records the sequence number of a write only after a
+//!    sync of the WAL that began after that write. The kernel may therefore write the marker to the
+//!    disk at any time.
 //! 2. At most one slot is dirty. The store syncs it before it writes to the other one, so that a
 //!    power cut cannot tear both.
 //! 3. Sequence numbers and counters never fall.
-//! 4. The file always has a valid slot: it is written under another name, synced and renamed.
+//! 4. The file always has a valid slot, because a new file is written under another name, synced
+//!    and then renamed.
 //! 5. A failed sync is final: [`SyncMarker::check`] and [`SyncMarker::record`] report it from then
 //!    on.
-//!
-//! Under [`SyncMarkerPolicy::Background`] a thread syncs the file [`SYNC_INTERVAL`] after the first
-//! write to a slot. It holds the lock meanwhile, so that one acknowledgement per interval waits for
-//! a second sync. Avoiding that would take a third slot.
 
 pub(crate) mod slot;
 
@@ -39,6 +47,7 @@ use crate::thread::spawn;
 use slot::{FILE_LEN, RECORD_LEN, Record, Slot};
 
 const FILE: &str = "sync-marker";
+/// The time for which a slot stays dirty before the background thread syncs it.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the path of a store's sync marker.
@@ -46,7 +55,7 @@ pub(crate) fn path(dir: &Path) -> PathBuf {
     dir.join(FILE)
 }
 
-/// Reads a store's sync marker; `None` if there is no file.
+/// Returns the newest record of a store's sync marker and its slot, or `None` if there is no file.
 ///
 /// # Errors
 /// [`Reason::Corruption`]: neither slot is valid. [`Reason::UnsupportedFormat`]: a newer version
@@ -58,34 +67,38 @@ pub(crate) fn read(dir: &Path) -> Result<Option<(Record, Slot)>> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(Error::io("read", &path, e)),
     };
-    let newest = Record::newest(&bytes).ok_or_else(|| {
-        if let Some(found) = Record::newer_version(&bytes) {
-            return Error(Reason::UnsupportedFormat {
-                found: found.into(),
-                supported: STORE_VERSION,
-            });
-        }
-        let found = format!("{} bytes without one", bytes.len());
-        let path = path.display().to_string();
-        Error::corruption(
-            CorruptionKind::SyncMarker,
-            path,
-            "at least one valid slot",
-            found,
-        )
-    });
-    newest.map(Some)
+
+    if let Some(newest) = Record::newest(&bytes) {
+        return Ok(Some(newest));
+    }
+
+    // Neither slot is valid in this format. That is corruption, unless the format is a newer one.
+    if let Some(version) = Record::newer_version(&bytes) {
+        return Err(Error(Reason::UnsupportedFormat {
+            found: version.into(),
+            supported: STORE_VERSION,
+        }));
+    }
+    Err(Error::corruption(
+        CorruptionKind::SyncMarker,
+        path.display().to_string(),
+        "at least one valid slot",
+        format!("{} bytes without one", bytes.len()),
+    ))
 }
 
-/// Returns whether `dir` has the marker of a build before the first release. Its store must not be
-/// taken for a corrupt one, which a supervisor would replace.
+/// Returns whether `dir` has the file `witness`, the sync marker of builds before the first
+/// release.
+///
+/// Such a store lacks the present marker, but must not be reported as corrupt: a supervisor would
+/// react by replacing the store.
 pub(crate) fn is_outdated(dir: &Path) -> bool {
     let mut magic = [0; 6];
     let read = File::open(dir.join("witness")).and_then(|file| file.read_exact_at(&mut magic, 0));
     read.is_ok() && magic == *b"RRWITN"
 }
 
-/// Creates or replaces the file atomically and durably.
+/// Creates or replaces the marker atomically and durably, with `record` in its first slot.
 pub(crate) fn write_new(dir: &Path, record: &Record) -> Result<()> {
     let mut bytes = record.encode().to_vec();
     bytes.resize(FILE_LEN, 0);
@@ -94,29 +107,35 @@ pub(crate) fn write_new(dir: &Path, record: &Record) -> Result<()> {
 
 /// The sync marker of an open store.
 pub(crate) struct SyncMarker {
-    shared: Arc<Shared>,
+    shared: Arc<MarkerFile>,
+    /// The thread that syncs the file under [`SyncMarkerPolicy::Background`].
     syncer: Option<thread::JoinHandle<()>>,
 }
 
-struct Shared {
+/// The open file and its state, which a [`SyncMarker`] shares with its background thread.
+struct MarkerFile {
     file: File,
     path: PathBuf,
     policy: SyncMarkerPolicy,
-    state: Mutex<State>,
+    state: Mutex<MarkerState>,
     /// Signals that the file is dirty or the marker is being closed.
     changed: Condvar,
-    /// The error of the failed sync. It is outside of the state, so that writes can check it during
-    /// a sync.
+    /// The error of the first failed sync. It is outside of `state`, so that [`SyncMarker::check`]
+    /// does not wait for the lock, which is held during a sync.
     failure: OnceLock<io::Error>,
+    /// The number of successful syncs.
     syncs: AtomicU64,
 }
 
-struct State {
+struct MarkerState {
+    /// The newest record in the file, which may not be synced yet.
     last: Record,
     /// The slot to write to; the other one is valid and synced.
     slot: Slot,
-    dirty: bool,
-    stopped: bool,
+    /// Whether `slot` was written since the last sync.
+    is_dirty: bool,
+    /// Tells the background thread to sync a dirty slot and exit.
+    is_closing: bool,
 }
 
 impl SyncMarker {
@@ -130,17 +149,21 @@ impl SyncMarker {
         SyncMarker::open(dir, (record, Slot::First), policy)
     }
 
-    /// Continues with the result of [`read`].
+    /// Opens an existing marker for writing. `last` is the result of [`read`].
     pub(crate) fn open(dir: &Path, last: (Record, Slot), policy: SyncMarkerPolicy) -> Result<Self> {
         let path = path(dir);
         let file = File::options().write(true).open(&path);
         let file = file.map_err(|e| Error::io("open", &path, e))?;
-        // A killed process may have left its last write in the page cache only.
+
+        // A killed process may have left its last record in the page cache only. Sync that slot
+        // before the other one is overwritten (invariant 2).
         file.sync_data().map_err(|e| Error::io("sync", &path, e))?;
-        SyncMarker::start(Shared::new(file, path, last, policy))
+
+        SyncMarker::start(MarkerFile::new(file, path, last, policy))
     }
 
-    fn start(shared: Shared) -> Result<Self> {
+    /// Returns the marker, and starts its background thread if the policy needs one.
+    fn start(shared: MarkerFile) -> Result<Self> {
         let shared = Arc::new(shared);
         let syncer = if shared.policy == SyncMarkerPolicy::Background {
             let shared = Arc::clone(&shared);
@@ -150,10 +173,13 @@ impl SyncMarker {
         } else {
             None
         };
+
         Ok(SyncMarker { shared, syncer })
     }
 
-    /// Records that a completed sync covered `sequence`: the write preceded the start of the sync.
+    /// Records that the WAL is durable up to the sequence number `sequence`.
+    ///
+    /// The caller must have completed a sync of the WAL that began after that write (invariant 1).
     ///
     /// # Errors
     /// [`Reason::SyncMarker`]: the store must not acknowledge anything from now on.
@@ -164,6 +190,7 @@ impl SyncMarker {
         if sequence <= state.last.sequence {
             return Ok(());
         }
+
         let next = Record {
             counter: state.last.counter + 1,
             sequence,
@@ -171,7 +198,8 @@ impl SyncMarker {
         };
         shared.write(&next.encode(), state.slot)?;
         state.last = next;
-        let was_dirty = std::mem::replace(&mut state.dirty, true);
+
+        let was_dirty = std::mem::replace(&mut state.is_dirty, true);
         if shared.policy == SyncMarkerPolicy::Strict {
             return shared.sync(&mut state);
         }
@@ -188,7 +216,7 @@ impl SyncMarker {
     #[inline]
     pub(crate) fn check(&self) -> Result<()> {
         match self.shared.failure.get() {
-            Some(failure) => Err(self.shared.failed_sync(failure)),
+            Some(failure) => Err(self.shared.sync_error(failure)),
             None => Ok(()),
         }
     }
@@ -209,7 +237,7 @@ impl SyncMarker {
         let path = PathBuf::from("/dev/null");
         let file = File::create(&path).map_err(|e| Error::io("open", &path, e))?;
         let last = (Record::of_creation(), Slot::First);
-        SyncMarker::start(Shared::new(file, path, last, policy))
+        SyncMarker::start(MarkerFile::new(file, path, last, policy))
     }
 
     /// Returns a marker whose writes fail.
@@ -219,14 +247,15 @@ impl SyncMarker {
         write_new(dir, &record)?;
         let path = path(dir);
         let file = File::open(&path).map_err(|e| Error::io("open", &path, e))?;
-        SyncMarker::start(Shared::new(file, path, (record, Slot::First), policy))
+        SyncMarker::start(MarkerFile::new(file, path, (record, Slot::First), policy))
     }
 }
 
 impl Drop for SyncMarker {
     fn drop(&mut self) {
-        self.shared.state.lock().stopped = true;
+        self.shared.state.lock().is_closing = true;
         self.shared.changed.notify_one();
+
         if let Some(thread) = self.syncer.take()
             && thread.join().is_err()
         {
@@ -235,22 +264,22 @@ impl Drop for SyncMarker {
     }
 }
 
-impl Shared {
+impl MarkerFile {
     fn new(
         file: File,
         path: PathBuf,
-        (last, valid): (Record, Slot),
+        (last, synced_slot): (Record, Slot),
         policy: SyncMarkerPolicy,
     ) -> Self {
-        Shared {
+        MarkerFile {
             file,
             path,
             policy,
-            state: Mutex::new(State {
+            state: Mutex::new(MarkerState {
                 last,
-                slot: valid.other(),
-                dirty: false,
-                stopped: false,
+                slot: synced_slot.other(),
+                is_dirty: false,
+                is_closing: false,
             }),
             changed: Condvar::new(),
             failure: OnceLock::new(),
@@ -258,31 +287,36 @@ impl Shared {
         }
     }
 
-    fn failed(&self, op: &'static str, source: io::Error) -> Error {
+    fn error(&self, op: &'static str, source: io::Error) -> Error {
         let path = self.path.clone();
         Error(Reason::SyncMarker { op, path, source })
     }
 
+    /// Returns an error with a copy of `failure`, which is rebuilt because `io::Error` cannot be
+    /// cloned.
     #[cold]
-    fn failed_sync(&self, failure: &io::Error) -> Error {
-        let copy = failure
-            .raw_os_error()
-            .map_or_else(|| failure.kind().into(), io::Error::from_raw_os_error);
-        self.failed("sync", copy)
+    fn sync_error(&self, failure: &io::Error) -> Error {
+        let copy = match failure.raw_os_error() {
+            Some(code) => io::Error::from_raw_os_error(code),
+            None => failure.kind().into(),
+        };
+        self.error("sync", copy)
     }
 
     fn write(&self, record: &[u8; RECORD_LEN], slot: Slot) -> Result<()> {
         self.file
             .write_all_at(record, slot.offset() as u64)
-            .map_err(|source| self.failed("write", source))
+            .map_err(|source| self.error("write", source))
     }
 
-    /// Makes the dirty slot durable and switches to the other one.
-    fn sync(&self, state: &mut State) -> Result<()> {
-        self.file
-            .sync_data()
-            .map_err(|source| self.failed_sync(self.failure.get_or_init(|| source)))?;
-        state.dirty = false;
+    /// Makes the dirty slot durable, and directs further writes to the other slot.
+    fn sync(&self, state: &mut MarkerState) -> Result<()> {
+        if let Err(source) = self.file.sync_data() {
+            let failure = self.failure.get_or_init(|| source);
+            return Err(self.sync_error(failure));
+        }
+
+        state.is_dirty = false;
         state.slot = state.slot.other();
         self.syncs.fetch_add(1, Ordering::Relaxed);
         Ok(())
@@ -292,20 +326,23 @@ impl Shared {
     fn sync_periodically(&self) {
         let mut state = self.state.lock();
         loop {
-            while !state.dirty && !state.stopped {
+            while !state.is_dirty && !state.is_closing {
                 self.changed.wait(&mut state);
             }
-            if !state.stopped {
-                // A dirty file sends no more signals: only closing wakes the thread early.
+
+            if !state.is_closing {
+                // Let more records share the sync. `record` signals only when the slot becomes
+                // dirty, so only the close of the marker ends this wait early.
                 let _ = self.changed.wait_for(&mut state, SYNC_INTERVAL);
             }
-            if state.dirty
+
+            if state.is_dirty
                 && let Err(e) = self.sync(&mut state)
             {
                 log::error!("{e}");
                 return;
             }
-            if state.stopped {
+            if state.is_closing {
                 return;
             }
         }
@@ -322,23 +359,28 @@ mod tests {
         fs::read(path(dir)).unwrap()
     }
 
+    /// Each round records three sequence numbers, of which the last is out of order and must be
+    /// ignored, and then reopens the marker.
     #[test]
     fn read_returns_last_record() {
         for policy in [SyncMarkerPolicy::Background, SyncMarkerPolicy::Strict] {
             let dir = tempfile::tempdir().unwrap();
             assert_eq!(read(dir.path()).unwrap(), None);
             let mut marker = SyncMarker::create(dir.path(), ID, policy).unwrap();
-            for opened in 1..4 {
-                for sequence in [opened * 10, opened * 10 + 5, opened * 10 + 3] {
+
+            for round in 1..4 {
+                for sequence in [round * 10, round * 10 + 5, round * 10 + 3] {
                     marker.record(sequence).unwrap();
                 }
+
                 // Read before closing, as after a kill.
                 let (record, _) = read(dir.path()).unwrap().unwrap();
-                assert_eq!((record.store_id, record.sequence), (ID, opened * 10 + 5));
+                assert_eq!((record.store_id, record.sequence), (ID, round * 10 + 5));
+
                 drop(marker);
-                let found = read(dir.path()).unwrap().unwrap();
-                assert_eq!(found.0, record);
-                marker = SyncMarker::open(dir.path(), found, policy).unwrap();
+                let (after_close, slot) = read(dir.path()).unwrap().unwrap();
+                assert_eq!(after_close, record);
+                marker = SyncMarker::open(dir.path(), (after_close, slot), policy).unwrap();
             }
         }
     }
@@ -347,15 +389,22 @@ mod tests {
     fn synced_slot_is_unchanged_until_other_slot_is_synced() {
         let dir = tempfile::tempdir().unwrap();
         drop(SyncMarker::create(dir.path(), ID, SyncMarkerPolicy::Strict).unwrap());
-        let found = read(dir.path()).unwrap().unwrap();
-        // Without a thread, only the test syncs the file.
+        let newest = read(dir.path()).unwrap().unwrap();
+
+        // Build the marker without its background thread, so that only the test syncs the file.
         let path = path(dir.path());
         let file = File::options().write(true).open(&path).unwrap();
         let marker = SyncMarker {
-            shared: Arc::new(Shared::new(file, path, found, SyncMarkerPolicy::Background)),
+            shared: Arc::new(MarkerFile::new(
+                file,
+                path,
+                newest,
+                SyncMarkerPolicy::Background,
+            )),
             syncer: None,
         };
-        let mut kept = found.1;
+
+        let (_, mut synced_slot) = newest;
         let mut sequence = 0;
         for _ in 0..5 {
             let before = read_slots(dir.path());
@@ -363,12 +412,19 @@ mod tests {
                 sequence += 1;
                 marker.record(sequence).unwrap();
             }
+
             let after = read_slots(dir.path());
-            let of = |bytes: &[u8]| bytes[kept.offset()..kept.offset() + RECORD_LEN].to_vec();
-            assert_eq!(of(&before), of(&after), "the synced slot changed");
-            assert_eq!(read(dir.path()).unwrap().unwrap().1, kept.other());
+            let place = synced_slot.offset()..synced_slot.offset() + RECORD_LEN;
+            assert_eq!(
+                before[place.clone()],
+                after[place],
+                "the synced slot changed"
+            );
+            let (_, newest_slot) = read(dir.path()).unwrap().unwrap();
+            assert_eq!(newest_slot, synced_slot.other());
+
             marker.shared.sync(&mut marker.shared.state.lock()).unwrap();
-            kept = kept.other();
+            synced_slot = synced_slot.other();
         }
     }
 
@@ -376,8 +432,13 @@ mod tests {
     fn strict_policy_syncs_each_record_once() {
         let dir = tempfile::tempdir().unwrap();
         let strict = SyncMarker::create(dir.path(), ID, SyncMarkerPolicy::Strict).unwrap();
-        (1..20).for_each(|sequence| strict.record(sequence).unwrap());
+
+        for sequence in 1..20 {
+            strict.record(sequence).unwrap();
+        }
+        // A repeated sequence number needs no sync.
         strict.record(19).unwrap();
+
         assert_eq!(strict.syncs(), 19);
     }
 
@@ -391,12 +452,15 @@ mod tests {
                 Err(Error(Reason::SyncMarker { op: "write", .. }))
             ));
         }
+
         let marker = SyncMarker::unsyncable(SyncMarkerPolicy::Background).unwrap();
         marker.record(1).unwrap();
         raft_rocks_testkit::until_blocking("the sync fails", || marker.check().err());
         assert_keeps_failing(&marker);
     }
 
+    /// The first call writes sequence number 1 and fails to sync it. A second call with the same
+    /// number must fail too, although the number is already recorded.
     #[test]
     fn strict_marker_does_not_take_a_record_for_synced_after_a_failure() {
         assert_keeps_failing(&SyncMarker::unsyncable(SyncMarkerPolicy::Strict).unwrap());
@@ -415,6 +479,7 @@ mod tests {
     fn read_refuses_file_without_valid_slot() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(path(dir.path()), vec![0; FILE_LEN]).unwrap();
+
         let error = read(dir.path()).unwrap_err();
         assert!(
             matches!(
@@ -435,6 +500,7 @@ mod tests {
         let mut bytes = fs::read(path(dir.path())).unwrap();
         bytes[slot::VERSION_OFFSET] = 9;
         fs::write(path(dir.path()), bytes).unwrap();
+
         let error = read(dir.path()).unwrap_err();
         assert!(
             matches!(error, Error(Reason::UnsupportedFormat { found: 9, .. })),

@@ -1,16 +1,29 @@
-//! The directory of the WALs: that of the database, or one on another device.
+//! Finds and changes the directory of a store's WALs.
 //!
-//! The file `wal-dir` in the store's directory names the latter: a subdirectory of
-//! [`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir) that belongs to this store alone. A
-//! device that is missing, empty or that of another store has no such subdirectory.
+//! By default, the WALs are in the directory of the database. With
+//! [`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir) they are *outside*, usually on another
+//! device, in a subdirectory that belongs to this store alone. Two files then link the directories:
+//!
+//! ```text
+//! <store>/wal-dir                      the path of the subdirectory
+//! <wal_dir>/raft-rocks-<id>/owner      the identity and the path of the store
+//! ```
+//!
+//! An open calls [`locate`] and [`lock`]. If [`destination`] finds that the options name another
+//! directory, the open empties the WALs and calls [`change`]; no WAL is ever copied. A device that
+//! is not mounted, is empty or belongs to another store lacks the subdirectory, so the open fails
+//! instead of starting without the last writes.
+//!
+//! In all functions, `dir` is the store's directory, `wal_dir` is the directory that contains the
+//! WALs, and `wanted` is the directory that the options name.
 //!
 //! Invariants:
-//! 1. The file alone decides which WALs count. It changes atomically, and only while the WALs hold
-//!    no writes, so that a crash before or after the change loses nothing.
-//! 2. Each move makes a directory with a new random name, so that nothing that remains of an
-//!    earlier one is mistaken for the present WALs.
-//! 3. The WALs name their store by the identity of its directory ([`Owner`]). A copy of the store
-//!    cannot use them: it would take the last writes from the original.
+//! 1. The file `wal-dir` alone decides which WALs the store uses. It changes atomically, and only
+//!    while the WALs hold no writes, so that a crash before or after the change loses nothing.
+//! 2. Each move makes a subdirectory with a new random name, so that the remains of an earlier move
+//!    are never mistaken for the present WALs.
+//! 3. The file `owner` names the store by the identity of its directory ([`Owner`]). A copy of the
+//!    store cannot use the WALs, because it would take the last writes away from the original.
 //! 4. Both files end with a checksum, so that corruption is not mistaken for a missing device or a
 //!    copy.
 
@@ -28,22 +41,26 @@ use crate::files::fs::{
     write_whole,
 };
 
-/// The file that names the directory.
+/// The file in the store's directory that names the WAL directory, if that is outside.
 pub(crate) const FILE: &str = "wal-dir";
-/// The file in that directory that names the store.
+/// The file in an outside WAL directory that names the store.
 const OWNER_FILE: &str = "owner";
-/// The start of a directory's name; 32 hexadecimal digits follow.
+/// The start of the name of an outside WAL directory. A random id follows.
 const PREFIX: &str = "raft-rocks-";
+/// The number of hexadecimal digits in the random id of a WAL directory.
+const ID_DIGITS: usize = 32;
 
 /// Returns the directory of the store's WALs.
 ///
 /// # Errors
-/// [`Reason::WalDirMissing`]; [`Reason::InvalidArgument`]: they belong to another store, of which
-/// this is a copy. [`Reason::Corruption`], [`Reason::Io`].
+/// - [`Reason::WalDirMissing`]: the recorded directory does not exist.
+/// - [`Reason::InvalidArgument`]: this store is a copy, and the WALs belong to the original.
+/// - [`Reason::Corruption`], [`Reason::Io`]: `wal-dir` or `owner` is invalid or unreadable.
 pub(crate) fn find(dir: &Path) -> Result<PathBuf> {
     let Some(path) = outside(dir)? else {
         return Ok(dir.join(DATABASE_DIR));
     };
+
     if !is_dir(&path)? {
         return Err(Error(Reason::WalDirMissing { path }));
     }
@@ -51,207 +68,269 @@ pub(crate) fn find(dir: &Path) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Locks the `logs` if they are outside of the store's directory, whose lock a copy does not share.
+/// Locks the WAL directory if it is outside of the store's directory.
+///
+/// The store's own lock does not protect such WALs: a copy of the store has another lock file, but
+/// names the same WAL directory.
 ///
 /// # Errors
 /// [`Reason::Locked`], [`Reason::Io`].
-pub(crate) fn lock(dir: &Path, logs: &Path) -> Result<Option<Lock>> {
-    let is_outside = logs != dir.join(DATABASE_DIR);
-    is_outside.then(|| Lock::directory(logs)).transpose()
+pub(crate) fn lock(dir: &Path, wal_dir: &Path) -> Result<Option<Lock>> {
+    if wal_dir == dir.join(DATABASE_DIR) {
+        return Ok(None);
+    }
+    Lock::directory(wal_dir).map(Some)
 }
 
-/// Returns the directory of the WALs if it is not that of the database. It may be missing.
+/// Returns the recorded WAL directory, or `None` if the WALs are in the directory of the database.
+/// Does not check that the recorded directory exists.
 ///
 /// # Errors
-/// [`Reason::Corruption`]: the file does not name such a directory. [`Reason::Io`].
+/// [`Reason::Corruption`]: the file `wal-dir` does not contain a valid path. [`Reason::Io`].
 pub(crate) fn outside(dir: &Path) -> Result<Option<PathBuf>> {
     let file = dir.join(FILE);
     let expected = "the directory of the WALs";
     let Some(text) = read_checked(&file, expected)? else {
         return Ok(None);
     };
+
     let path = PathBuf::from(OsStr::from_bytes(&text));
     let name = path.file_name().and_then(OsStr::to_str);
     let id = name.and_then(|name| name.strip_prefix(PREFIX));
-    let is_id = |id: &str| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_id = |id: &str| id.len() == ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     if !path.is_absolute() || !id.is_some_and(is_id) {
         return Err(corrupt(&file, expected, &text));
     }
+
     Ok(Some(path))
 }
 
-/// Returns whether `wanted` holds the WALs that are outside of the store's directory, or is their
-/// own subdirectory.
+/// Returns whether the store already has outside WALs in `wanted`, which may be either the store's
+/// subdirectory or the parent of that subdirectory.
 pub(crate) fn is_in_use(dir: &Path, wanted: &Path) -> Result<bool> {
     let Some(path) = outside(dir)? else {
         return Ok(false);
     };
+
     let name = path.file_name().unwrap_or_default();
     Ok(wanted.join(name).is_dir() || canonical(wanted).is_ok_and(|wanted| wanted.ends_with(name)))
 }
 
-/// Returns the directory of the WALs as [`find`] does, and also after their device was mounted at
-/// `wanted`. Writes nothing.
+/// Returns the directory of the WALs like [`find`], but also finds it after a change of the mount
+/// point: if the recorded directory is missing, looks for its name in `wanted`. Writes nothing.
 ///
 /// # Errors
-/// [`Reason::InvalidArgument`]: the WALs are outside, but `wanted` names no directory. Otherwise as
+/// [`Reason::InvalidArgument`]: the WALs are outside, but `wanted` is `None`. Otherwise as
 /// [`find`].
 pub(crate) fn locate(dir: &Path, wanted: Option<&Path>) -> Result<PathBuf> {
-    if let Some(path) = outside(dir)? {
-        let wanted = wanted.ok_or_else(|| not_named(dir, &path))?;
-        let moved = wanted.join(path.file_name().unwrap_or_default());
-        if !is_dir(&path)? && is_dir(&moved)? {
-            Owner::of(dir)?.check(&moved)?;
-            return canonical(&moved);
+    if let Some(recorded_dir) = outside(dir)? {
+        let wanted = wanted.ok_or_else(|| missing_option_error(dir, &recorded_dir))?;
+        let remounted_dir = wanted.join(recorded_dir.file_name().unwrap_or_default());
+        if !is_dir(&recorded_dir)? && is_dir(&remounted_dir)? {
+            Owner::of(dir)?.check(&remounted_dir)?;
+            return canonical(&remounted_dir);
         }
     }
+
     find(dir)
 }
 
-/// Records the present paths of the store and of its `logs`, which are located and locked. Returns
-/// the directory to which the WALs have to move, `None` if they are where `wanted` says.
+/// Returns the directory to which the WALs must move, or `None` if they are in `wanted` already.
+///
+/// Also creates `wanted`, and updates the files `owner` and `wal-dir` if the path of the store or
+/// of its WALs has changed. `wal_dir` is the result of [`locate`], and the caller has locked it.
 ///
 /// # Errors
 /// As [`find`].
-pub(crate) fn destination(dir: &Path, logs: &Path, wanted: &Path) -> Result<Option<PathBuf>> {
-    let outside = outside(dir)?;
-    if let Some(recorded) = &outside {
-        Owner::of(dir)?.claim(logs)?;
-        if recorded != logs {
-            return write(dir, logs).map(|()| None);
+pub(crate) fn destination(dir: &Path, wal_dir: &Path, wanted: &Path) -> Result<Option<PathBuf>> {
+    let recorded_dir = outside(dir)?;
+    if let Some(recorded_dir) = &recorded_dir {
+        Owner::of(dir)?.claim(wal_dir)?;
+        if recorded_dir != wal_dir {
+            // `locate` found the WALs in `wanted`, under a new mount point.
+            record_wal_dir(dir, wal_dir)?;
+            return Ok(None);
         }
     }
+
     make_dir(wanted)?;
     let wanted = canonical(wanted)?;
-    // A part of the stored path may have become a symbolic link.
-    let is_there = match outside.as_deref().map(canonical).transpose()? {
-        // Also if `wanted` names the subdirectory itself.
-        Some(path) => path.parent() == Some(&wanted) || wanted.starts_with(path),
+
+    let is_in_place = match recorded_dir {
+        Some(recorded_dir) => {
+            // Resolve the path again, because a part of it may have become a symbolic link.
+            let current_dir = canonical(&recorded_dir)?;
+            // The options usually name the parent, but may name the store's subdirectory itself.
+            current_dir.parent() == Some(&wanted) || wanted.starts_with(current_dir)
+        }
         None => is_database(dir, &wanted)?,
     };
-    Ok((!is_there).then_some(wanted))
+    if is_in_place {
+        Ok(None)
+    } else {
+        Ok(Some(wanted))
+    }
 }
 
-/// Makes the store use WALs in `to`, the result of [`destination`]. The store is closed, and its
-/// WALs hold no writes.
+/// Makes the store use WALs in `to`, the result of [`destination`], and deletes the old WALs. The
+/// store must be closed, and its WALs must hold no writes.
 ///
 /// # Errors
-/// [`Reason::Io`], [`Reason::RandomSource`]: the store uses the old directory or the new one.
+/// [`Reason::Io`], [`Reason::RandomSource`]. After an error, the store uses either the old
+/// directory or the new one.
 pub(crate) fn change(dir: &Path, to: &Path) -> Result<()> {
-    let (old, database) = (outside(dir)?, dir.join(DATABASE_DIR));
+    let old_wal_dir = outside(dir)?;
+    let database = dir.join(DATABASE_DIR);
+
     if is_database(dir, to)? {
-        // An interrupted move may have left WALs here.
+        // An earlier move out of this directory may have been interrupted before it deleted its old
+        // WALs. Delete them before the store uses the directory again.
         remove_wals(&database)?;
         remove_file(&dir.join(FILE))?;
         sync_dir(dir)?;
     } else {
-        let mut id = [0; 16];
-        getrandom::getrandom(&mut id)
-            .map_err(|e| Error(Reason::RandomSource { source: e.into() }))?;
-        let path = to.join(format!("{PREFIX}{:032x}", u128::from_be_bytes(id)));
-        // The permissions of the store's directory do not protect this one.
-        let created = fs::DirBuilder::new().mode(0o700).create(&path);
-        created.map_err(|e| Error::io("create", &path, e))?;
-        sync_dir(to)?;
-        let owner = Owner::of(dir)?;
-        if fs::metadata(to).is_ok_and(|to| to.dev() == owner.device) {
-            log::warn!(
-                "{} is on the file system of the store; check that its device is mounted",
-                to.display()
-            );
-        }
-        owner.write(&path)?;
-        write(dir, &path)?;
+        let wal_dir = create_subdirectory(dir, to)?;
+        record_wal_dir(dir, &wal_dir)?;
     }
-    match old {
-        Some(old) => remove_dir(&old),
+
+    match old_wal_dir {
+        Some(old_wal_dir) => remove_dir(&old_wal_dir),
         None => remove_wals(&database),
     }
 }
 
+/// Creates a WAL directory with a random name in `parent`, and makes the store its owner.
+fn create_subdirectory(dir: &Path, parent: &Path) -> Result<PathBuf> {
+    let mut id = [0; 16];
+    getrandom::getrandom(&mut id).map_err(|e| Error(Reason::RandomSource { source: e.into() }))?;
+    let wal_dir = parent.join(format!("{PREFIX}{:0ID_DIGITS$x}", u128::from_be_bytes(id)));
+
+    // Only this user gets access. The mode of the store's directory does not protect outside WALs.
+    fs::DirBuilder::new()
+        .mode(0o700)
+        .create(&wal_dir)
+        .map_err(|e| Error::io("create", &wal_dir, e))?;
+    sync_dir(parent)?;
+
+    let owner = Owner::of(dir)?;
+    if fs::metadata(parent).is_ok_and(|metadata| metadata.dev() == owner.device) {
+        log::warn!(
+            "{} is on the file system of the store; check that its device is mounted",
+            parent.display()
+        );
+    }
+    owner.write(&wal_dir)?;
+    Ok(wal_dir)
+}
+
 /// Deletes the WALs outside of the store's directory, if they are known to belong to this store.
-/// Afterwards the store is corrupt.
+/// The store is corrupt afterwards, so this is only a step in the deletion of a whole store.
 #[cfg(feature = "tools")]
 pub(crate) fn delete(dir: &Path) -> Result<()> {
-    let logs = match outside(dir) {
+    let wal_dir = match outside(dir) {
         Err(e) if e.is_corruption() => {
             log::warn!("the WALs of {} are not deleted: {e}", dir.display());
             None
         }
-        found => found?,
+        result => result?,
     };
-    let is_own = |logs: &PathBuf| Owner::of(dir).and_then(|owner| owner.check(logs)).is_ok();
+
+    let is_own = |wal_dir: &PathBuf| {
+        Owner::of(dir)
+            .and_then(|owner| owner.check(wal_dir))
+            .is_ok()
+    };
     // If the WALs are locked, this store is a copy and the original is using them.
-    let logs = logs.filter(|logs| is_own(logs) && Lock::directory(logs).is_ok());
-    // This comes first, so that a crash cannot leave a store that reports a missing WAL device.
+    let wal_dir = wal_dir.filter(|wal_dir| is_own(wal_dir) && Lock::directory(wal_dir).is_ok());
+
+    // Delete the file before the directory that it names. In the other order, a crash could leave a
+    // store that reports a missing WAL device.
     remove_file(&dir.join(FILE))?;
     sync_dir(dir)?;
-    logs.map_or(Ok(()), |logs| remove_dir(&logs))
+
+    if let Some(wal_dir) = wal_dir {
+        remove_dir(&wal_dir)?;
+    }
+    Ok(())
 }
 
-/// Identifies a store's directory: a renamed one is the same, a copy is another.
+/// The identity of a store. A store keeps its identity when it is renamed, but a copy has another.
 struct Owner {
-    /// The inode and the time of its creation, where the file system has one.
+    /// The inode of the database directory and, if the file system records it, its creation time.
     id: String,
-    /// Distinguishes snapshots of a file system, which keep the id. Not stored: it can change at a
-    /// reboot.
+    /// The device of the database directory. It tells the store from its image in a snapshot of the
+    /// file system, which has the same `id`. It is not stored, because it can change at a reboot.
     device: u64,
+    /// The canonical path of the store's directory.
     path: PathBuf,
 }
 
 impl Owner {
+    /// Returns the identity of the store in `dir`.
     fn of(dir: &Path) -> Result<Owner> {
         let database = dir.join(DATABASE_DIR);
-        let found = fs::metadata(&database).map_err(|e| match e.kind() {
+        let metadata = fs::metadata(&database).map_err(|e| match e.kind() {
             ErrorKind::NotFound => corrupt(&database, "the database of the WALs", b""),
             _ => Error::io("find", &database, e),
         })?;
-        let created = found.created().ok();
-        let created = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        let created = created.unwrap_or_default().as_nanos();
+
+        let creation_time = metadata.created().ok();
+        let since_epoch = creation_time.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let creation_nanos = since_epoch.unwrap_or_default().as_nanos();
+
         Ok(Owner {
-            id: format!("{} {created}", found.ino()),
-            device: found.dev(),
+            id: format!("{} {creation_nanos}", metadata.ino()),
+            device: metadata.dev(),
             path: canonical(dir)?,
         })
     }
 
-    fn write(&self, logs: &Path) -> Result<()> {
+    /// Writes the file `owner`: a line with the id, and then the path.
+    fn write(&self, wal_dir: &Path) -> Result<()> {
         let text = [self.id.as_bytes(), b"\n", self.path.as_os_str().as_bytes()].concat();
-        write_checked(&logs.join(OWNER_FILE), &text)
+        write_checked(&wal_dir.join(OWNER_FILE), &text)
     }
 
     /// Checks that the WALs belong to this store, and records its present path.
-    fn claim(&self, logs: &Path) -> Result<()> {
-        if self.check(logs)?.as_ref() == Some(&self.path) {
+    fn claim(&self, wal_dir: &Path) -> Result<()> {
+        if self.check(wal_dir)?.as_ref() == Some(&self.path) {
             return Ok(());
         }
-        self.write(logs)
+        self.write(wal_dir)
     }
 
-    /// Checks that the WALs belong to no other store, and returns the recorded path. The operator
-    /// can delete the file to give them to another store.
-    fn check(&self, logs: &Path) -> Result<Option<PathBuf>> {
-        let file = logs.join(OWNER_FILE);
+    /// Checks that the WALs belong to no other store, and returns the recorded path of the store.
+    ///
+    /// Returns `None` if there is no file `owner`. The operator can delete that file to give the
+    /// WALs to another store.
+    fn check(&self, wal_dir: &Path) -> Result<Option<PathBuf>> {
+        let file = wal_dir.join(OWNER_FILE);
         let expected = "the store of these WALs; delete the file if no other store uses them";
         let Some(text) = read_checked(&file, expected)? else {
             return Ok(None);
         };
+
         let mut lines = text.splitn(2, |byte| *byte == b'\n');
-        let (Some(id), Some(path)) = (lines.next(), lines.next()) else {
+        let id = lines.next().unwrap_or_default();
+        let Some(path) = lines.next() else {
             return Err(corrupt(&file, expected, &text));
         };
         let path = PathBuf::from(OsStr::from_bytes(path));
+
+        // A matching id is not enough, because a snapshot of the file system keeps the id. If the
+        // recorded path leads to a store with this id on another device, that store is the
+        // original.
         let is_original = |other: Owner| other.id == self.id && other.device != self.device;
         if id == self.id.as_bytes() && !Owner::of(&path).is_ok_and(is_original) {
             return Ok(Some(path));
         }
+
         Err(Error(Reason::InvalidArgument {
             field: "wal_dir",
             reason: format!(
                 "the WALs in {} belong to the store in {}, and this is a copy; copy stores \
                  with raft-rocks-ctl, or delete {} if the original no longer exists",
-                logs.display(),
+                wal_dir.display(),
                 path.display(),
                 file.display()
             ),
@@ -260,12 +339,13 @@ impl Owner {
 }
 
 fn corrupt(file: &Path, expected: &str, found: &[u8]) -> Error {
-    let (kind, key) = (CorruptionKind::Database, file.display().to_string());
+    let key = file.display().to_string();
     let found = format!("{:?}", String::from_utf8_lossy(found));
-    Error::corruption(kind, key, expected, found)
+    Error::corruption(CorruptionKind::Database, key, expected, found)
 }
 
-fn not_named(dir: &Path, path: &Path) -> Error {
+/// Returns the error for options without a `wal_dir`, although the WALs are outside, in `path`.
+fn missing_option_error(dir: &Path, path: &Path) -> Error {
     Error(Reason::InvalidArgument {
         field: "wal_dir",
         reason: format!(
@@ -277,49 +357,57 @@ fn not_named(dir: &Path, path: &Path) -> Error {
     })
 }
 
-fn write(dir: &Path, path: &Path) -> Result<()> {
-    write_checked(&dir.join(FILE), path.as_os_str().as_bytes())
+/// Replaces the file `wal-dir`, which makes the store use the WALs in `wal_dir` (invariant 1).
+fn record_wal_dir(dir: &Path, wal_dir: &Path) -> Result<()> {
+    write_checked(&dir.join(FILE), wal_dir.as_os_str().as_bytes())
 }
 
-/// Returns the end of a file with this text: a line with its CRC-32C.
+/// Returns the line with the CRC-32C of `text` that ends a file. Its length is constant.
 fn checksum_line(text: &[u8]) -> Vec<u8> {
     format!("\n{:08x}\n", crc32c::crc32c(text)).into_bytes()
 }
 
+/// Replaces a file atomically and durably with `text` and its checksum.
 fn write_checked(file: &Path, text: &[u8]) -> Result<()> {
     write_whole(file, ".tmp", &[text, &checksum_line(text)].concat())
 }
 
-/// Returns the text of a file without its checksum, `None` if the file does not exist.
+/// Verifies a file of [`write_checked`] and returns its text, or `None` if the file does not exist.
+/// `expected` describes the content in the error for a wrong checksum.
 fn read_checked(file: &Path, expected: &str) -> Result<Option<Vec<u8>>> {
     let bytes = match fs::read(file) {
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|e| Error::io("read", file, e))?,
     };
-    let (text, end) = bytes.split_at(bytes.len().saturating_sub(checksum_line(b"").len()));
-    if end != checksum_line(text) {
+
+    let text_len = bytes.len().saturating_sub(checksum_line(b"").len());
+    let (text, checksum) = bytes.split_at(text_len);
+    if checksum != checksum_line(text) {
         return Err(corrupt(file, expected, &bytes));
     }
     Ok(Some(text.to_vec()))
 }
 
+/// Durably deletes the WALs in a directory. RocksDB gives them the extension `log`.
 fn remove_wals(path: &Path) -> Result<()> {
     for file in list_if_present(path)? {
-        if file.extension().is_some_and(|end| end == "log") {
+        if file.extension().is_some_and(|extension| extension == "log") {
             remove_file(&file)?;
         }
     }
     sync_dir(path)
 }
 
+/// Returns whether `path`, which is canonical, is the directory of the store's database.
 fn is_database(dir: &Path, path: &Path) -> Result<bool> {
     let database = dir.join(DATABASE_DIR);
     Ok(is_dir(&database)? && canonical(&database)? == *path)
 }
 
+/// Returns whether `path` is a directory. Unlike [`Path::is_dir`], reports I/O errors.
 fn is_dir(path: &Path) -> Result<bool> {
     match fs::metadata(path) {
-        Ok(found) => Ok(found.is_dir()),
+        Ok(metadata) => Ok(metadata.is_dir()),
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(false),
         Err(e) => Err(Error::io("find", path, e)),
     }

@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::{
-    CHUNK_BYTES_MAX, CHUNK_HEADER_LEN, HEADER_LEN, SnapshotDir, SnapshotId, SnapshotReference,
-    chunk_crc, encode_end, encode_header, reference_of,
+    CHUNK_BYTES_MAX, CHUNK_HEADER_LEN, END_LEN, HEADER_LEN, SnapshotDir, SnapshotId,
+    SnapshotReference, chunk_crc, encode_end, encode_header, reference_of,
 };
 use crate::error::{CorruptionKind, Error, Result};
 use crate::format::record;
@@ -22,13 +22,17 @@ pub struct SnapshotReader {
     observer: Option<Observer>,
 }
 
+/// The place from which a [`SnapshotReader`] takes the data.
 #[derive(Debug)]
 enum Source {
+    /// The data is stored in the snapshot record itself.
     Record(Cursor<Vec<u8>>),
+    /// The data is in a file. The path and the id are kept for error messages.
     File(ChunkReader, PathBuf, SnapshotId),
 }
 
-/// Gets the errors of a reader, which its user sees only as those of `io::Read`.
+/// A callback for the errors of a reader. The application reads through `io::Read`, so the store
+/// would not otherwise learn of the corruption that a read finds.
 struct Observer(Box<dyn Fn(&Error) + Send + Sync>);
 
 impl fmt::Debug for Observer {
@@ -38,7 +42,7 @@ impl fmt::Debug for Observer {
 }
 
 impl SnapshotReader {
-    /// Opens the data of a record.
+    /// Opens the data of a snapshot record. If the data is in a file, verifies the file's header.
     pub(crate) fn open(
         dir: &SnapshotDir,
         group: u64,
@@ -53,31 +57,36 @@ impl SnapshotReader {
                 observer: None,
             });
         };
+
         let path = dir.file_path(file);
         let id = SnapshotId {
             group,
             index: record.index,
             term: record.term,
         };
-        let opened = File::open(&path).and_then(pin);
-        let opened = opened.map_err(|e| match e.kind() {
-            io::ErrorKind::NotFound => corrupt(
-                &path,
-                id,
-                "the file that the snapshot record names",
-                "no file (check the option snapshot_dir first)",
-            ),
-            _ => Error::io("open", &path, e),
-        })?;
-        let source = ChunkReader::new(io::BufReader::new(opened), id, file.clone())
+
+        let input = File::open(&path)
+            .and_then(pin)
+            .map_err(|e| match e.kind() {
+                io::ErrorKind::NotFound => corrupt(
+                    &path,
+                    id,
+                    "the file that the snapshot record names",
+                    "no file (check the option snapshot_dir first)",
+                ),
+                _ => Error::io("open", &path, e),
+            })?;
+        let chunks = ChunkReader::new(io::BufReader::new(input), id, file.clone())
             .map_err(|e| read_error(&path, id, &e))?;
+
         Ok(SnapshotReader {
-            source: Source::File(source, path, id),
+            source: Source::File(chunks, path, id),
             reference,
             observer: None,
         })
     }
 
+    /// Makes the reader call `on_error` with each error of [`Read::read`].
     pub(crate) fn observed(mut self, on_error: impl Fn(&Error) + Send + Sync + 'static) -> Self {
         self.observer = Some(Observer(Box::new(on_error)));
         self
@@ -88,14 +97,15 @@ impl SnapshotReader {
         &self.reference
     }
 
-    /// Verifies up to `bytes_max` more bytes of the file, and returns their number: 0 at its end,
-    /// and if the data is in the record.
+    /// Verifies and discards up to `bytes_max` more bytes of data, and returns their number.
+    /// Returns 0 at the end of the file, and for a snapshot without a file.
     pub(crate) fn skip(&mut self, bytes_max: u64) -> Result<u64> {
         let Source::File(chunks, path, id) = &mut self.source else {
             return Ok(0);
         };
-        let copied = io::copy(&mut chunks.take(bytes_max), &mut io::sink());
-        copied.map_err(|e| read_error(path, *id, &e))
+
+        io::copy(&mut chunks.take(bytes_max), &mut io::sink())
+            .map_err(|e| read_error(path, *id, &e))
     }
 }
 
@@ -123,17 +133,20 @@ pub(crate) fn read_all(
     let Some(file) = &record.file else {
         return Ok(record.data.clone());
     };
+
     let mut data = Vec::new();
     SnapshotReader::open(dir, group, record)?
         .read_to_end(&mut data)
         .map_err(|e| {
+            // Unwrap the `Error` that the reader has put into the `io::Error`.
             e.downcast()
                 .unwrap_or_else(|e| Error::io("read", &dir.file_path(file), e))
         })?;
     Ok(data)
 }
 
-/// Checks that a record's file exists and belongs to the record; with `all_data` also reads it.
+/// Checks that a record's file exists and that its header matches the record. If `all_data` is set,
+/// also verifies every chunk.
 pub(crate) fn verify(
     dir: &SnapshotDir,
     group: u64,
@@ -143,6 +156,7 @@ pub(crate) fn verify(
     if record.file.is_none() {
         return Ok(());
     }
+
     let mut reader = SnapshotReader::open(dir, group, record)?;
     if all_data {
         reader.skip(u64::MAX)?;
@@ -150,15 +164,19 @@ pub(crate) fn verify(
     Ok(())
 }
 
+/// Classifies an error of a [`ChunkReader`]: invalid or missing bytes are corruption, and anything
+/// else is an I/O error.
 fn read_error(path: &Path, id: SnapshotId, e: &io::Error) -> Error {
     match e.kind() {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
             corrupt(path, id, "the written data", &e.to_string())
         }
         kind => {
-            let source = e
-                .raw_os_error()
-                .map_or(kind.into(), io::Error::from_raw_os_error);
+            // `io::Error` cannot be cloned, so rebuild it from its code or kind.
+            let source = match e.raw_os_error() {
+                Some(code) => io::Error::from_raw_os_error(code),
+                None => kind.into(),
+            };
             Error::io("read", path, source)
         }
     }
@@ -170,20 +188,26 @@ fn corrupt(path: &Path, id: SnapshotId, expected: &str, found: &str) -> Error {
         .located(id.group, id.index)
 }
 
-/// Reads a file chunk by chunk.
+/// Reads a snapshot file chunk by chunk, and returns only bytes of verified chunks.
 #[derive(Debug)]
 struct ChunkReader {
     input: io::BufReader<File>,
+    /// The length and the checksum that the snapshot record states for the data.
     file: record::SnapshotFile,
     header_crc: u32,
+    /// The data of the current chunk, and the position up to which it was returned.
     chunk: Cursor<Vec<u8>>,
-    chunks: u64,
+    /// The number of chunks verified so far.
+    chunk_count: u64,
+    /// The length of the data in the verified chunks.
     data_bytes: u64,
+    /// The checksum of the data in the verified chunks.
     data_crc: u32,
-    ended: bool,
+    is_at_end: bool,
 }
 
 impl ChunkReader {
+    /// Reads the header, and checks that the file belongs to the snapshot `id`.
     fn new(
         mut input: io::BufReader<File>,
         id: SnapshotId,
@@ -194,15 +218,16 @@ impl ChunkReader {
         if header != encode_header(id) {
             return Err(invalid("a header of another group, index or term"));
         }
+
         Ok(ChunkReader {
             input,
             file,
             header_crc: crc32c::crc32c(&header),
             chunk: Cursor::default(),
-            chunks: 0,
+            chunk_count: 0,
             data_bytes: 0,
             data_crc: 0,
-            ended: false,
+            is_at_end: false,
         })
     }
 
@@ -212,35 +237,44 @@ impl ChunkReader {
         self.input.read_exact(&mut header)?;
         let [l0, l1, l2, l3, c0, c1, c2, c3] = header;
         let crc = u32::from_be_bytes([c0, c1, c2, c3]);
+
         // The length may be corrupt: check it before allocating memory.
         let len = u32::from_be_bytes([l0, l1, l2, l3]) as usize;
         if len > CHUNK_BYTES_MAX {
             return Err(invalid("a chunk longer than 1 MiB"));
         }
-        let mut data = vec![0; if len == 0 { 12 } else { len }];
+
+        // A length of 0 marks the end of the file, which has the totals in place of data.
+        let is_end = len == 0;
+        let mut data = vec![0; if is_end { END_LEN } else { len }];
         self.input.read_exact(&mut data)?;
-        if chunk_crc(self.header_crc, self.chunks, &data) != crc {
-            let reason = format!("a wrong checksum of chunk {}", self.chunks);
+        if chunk_crc(self.header_crc, self.chunk_count, &data) != crc {
+            let reason = format!("a wrong checksum of chunk {}", self.chunk_count);
             return Err(invalid(&reason));
         }
-        if len == 0 {
+        if is_end {
             return self.check_end(&data);
         }
-        self.chunks += 1;
+
+        self.chunk_count += 1;
         self.data_bytes += data.len() as u64;
         self.data_crc = crc32c::crc32c_append(self.data_crc, &data);
         self.chunk = Cursor::new(data);
         Ok(())
     }
 
+    /// Checks the length and the checksum of the data against the totals in `end` and in the
+    /// snapshot record, and checks that no bytes follow.
     fn check_end(&mut self, end: &[u8]) -> io::Result<()> {
-        self.ended = true;
-        let recorded = (self.file.data_bytes, self.file.data_crc);
-        if end != encode_end(self.data_bytes, self.data_crc)
-            || recorded != (self.data_bytes, self.data_crc)
-        {
+        self.is_at_end = true;
+
+        let matches_end = end == encode_end(self.data_bytes, self.data_crc);
+        let matches_record =
+            self.file.data_bytes == self.data_bytes && self.file.data_crc == self.data_crc;
+        if !matches_end || !matches_record {
             return Err(invalid("a length or checksum that differs from the record"));
         }
+
         if self.input.read(&mut [0])? != 0 {
             return Err(invalid("data after the end of the snapshot"));
         }
@@ -252,7 +286,7 @@ impl Read for ChunkReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         loop {
             let read = self.chunk.read(out)?;
-            if read > 0 || out.is_empty() || self.ended {
+            if read > 0 || out.is_empty() || self.is_at_end {
                 return Ok(read);
             }
             self.next_chunk()?;
@@ -264,16 +298,21 @@ fn invalid(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_owned())
 }
 
-/// Takes a shared lock, which keeps the deleter from shortening the file while it is read.
+/// Takes a shared lock on a file, so that its data stays readable even if the file is deleted.
+///
+/// The store frees the space of a deleted file by truncating it step by step
+/// (`rocks/space/deleter.rs`), but only while it can lock the file exclusively.
 ///
 /// # Errors
-/// `NotFound` if the file was deleted since it was opened, because it may be shortened already.
+/// `NotFound` if the file was deleted between its open and this call, because it may be truncated
+/// already.
 fn pin(file: File) -> io::Result<File> {
-    let locked = file.try_lock_shared();
+    // A deletion is reported before a failure to lock, which the deleter's own lock can cause.
+    let lock_result = file.try_lock_shared();
     if file.metadata()?.nlink() == 0 {
         return Err(io::ErrorKind::NotFound.into());
     }
-    locked?;
+    lock_result?;
     Ok(file)
 }
 
@@ -310,10 +349,12 @@ mod tests {
         let record = staged.record();
         let path = dir.file_path(record.file.as_ref().unwrap());
         let whole = fs::read(&path).unwrap();
+
         for bit in 0..whole.len() * 8 {
             let mut corrupt = whole.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, &corrupt).unwrap();
+
             let error = verify(&dir, 3, &record, true).unwrap_err();
             let is_corruption = matches!(error, Error(Reason::Corruption { .. }));
             assert!(is_corruption, "bit {bit}: {error}");
@@ -327,12 +368,15 @@ mod tests {
         let record = staged.record();
         let path = dir.file_path(record.file.as_ref().unwrap());
         let whole = fs::read(&path).unwrap();
+
         for cut in [0, 1, HEADER_LEN, HEADER_LEN + CHUNK_BYTES, whole.len() - 1] {
             fs::write(&path, &whole[..cut]).unwrap();
             assert!(verify(&dir, 3, &record, true).is_err(), "cut at {cut}");
         }
+
         fs::write(&path, [&whole[..], b"x"].concat()).unwrap();
         assert!(verify(&dir, 3, &record, true).is_err());
+
         fs::remove_file(&path).unwrap();
         let error = verify(&dir, 3, &record, false).unwrap_err();
         let kind = CorruptionKind::SnapshotFile;
@@ -346,6 +390,7 @@ mod tests {
     fn verify_refuses_file_of_another_snapshot() {
         let (_temp, dir) = temp();
         let staged = staged(&dir, b"data");
+
         let mut record = staged.record();
         record.index += 1;
         assert!(verify(&dir, 3, &record, false).is_err());

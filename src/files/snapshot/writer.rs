@@ -23,82 +23,100 @@ use crate::format::record;
 /// To avoid delaying appends, the writer syncs after each 4 MiB, and pauses while the stores of
 /// this process sync their WALs. The pauses can halve its speed.
 ///
-/// A write that would take the space of the log fails with [`io::ErrorKind::StorageFull`]. After
-/// any failed write, the data is deleted and all further calls fail.
+/// A write fails with [`io::ErrorKind::StorageFull`] if it would take disk space that the log
+/// needs. After any failed write, the data is deleted and all further calls fail.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     dir: SnapshotDir,
     id: SnapshotId,
     conf_state: record::ConfState,
     out: BufWriter<IncrementalFile>,
-    name: String,
+    /// The name of the file without its suffix.
+    stem: String,
+    /// The data of the next chunk, which is written when it is full or the snapshot ends.
     chunk: Vec<u8>,
-    chunks: u64,
+    /// The number of chunks written so far.
+    chunk_count: u64,
     header_crc: u32,
+    /// The length of the data in the written chunks.
     data_bytes: u64,
+    /// The checksum of the data in the written chunks.
     data_crc: u32,
-    finished: bool,
-    /// The kind of the first failed write.
-    failed: Option<io::ErrorKind>,
+    /// Whether the file has its final name. From then on, a [`StagedSnapshot`] owns it.
+    is_finished: bool,
+    /// The error kind of the first failed write.
+    failure: Option<io::ErrorKind>,
 }
 
 impl SnapshotWriter {
+    /// Creates the temporary file of a snapshot, and writes its header.
     pub(crate) fn create(
         dir: &SnapshotDir,
         id: SnapshotId,
         conf_state: record::ConfState,
     ) -> Result<Self> {
-        let (out, name) = dir.create(id)?;
+        let (out, stem) = dir.create(id)?;
         let header = encode_header(id);
         let mut writer = SnapshotWriter {
             dir: dir.clone(),
             id,
             conf_state,
             out,
-            name,
+            stem,
             chunk: Vec::with_capacity(CHUNK_BYTES),
-            chunks: 0,
+            chunk_count: 0,
             header_crc: crc32c::crc32c(&header),
             data_bytes: 0,
             data_crc: 0,
-            finished: false,
-            failed: None,
+            is_finished: false,
+            failure: None,
         };
-        let written = writer.out.write_all(&header);
-        written.map_err(|e| Error::io("write", &writer.tmp_path(), e))?;
+
+        writer
+            .out
+            .write_all(&header)
+            .map_err(|e| Error::io("write", &writer.tmp_path(), e))?;
         Ok(writer)
     }
 
+    fn file_name(&self, suffix: &str) -> String {
+        format!("{}{suffix}", self.stem)
+    }
+
     fn tmp_path(&self) -> PathBuf {
-        self.dir.path.join(format!("{}{TMP_SUFFIX}", self.name))
+        self.dir.path.join(self.file_name(TMP_SUFFIX))
     }
 
     /// Writes all of `data`.
     pub(crate) fn add(&mut self, data: &[u8]) -> Result<()> {
-        let added = self.write_all(data);
-        added.map_err(|e| Error::io("write", &self.tmp_path(), e))
+        self.write_all(data)
+            .map_err(|e| Error::io("write", &self.tmp_path(), e))
     }
 
+    /// Writes the buffered data as one chunk, if the store can spare the disk space.
     fn put_chunk(&mut self) -> io::Result<()> {
         if self.chunk.is_empty() {
             return Ok(());
         }
-        let crc = chunk_crc(self.header_crc, self.chunks, &self.chunk);
+
+        let crc = chunk_crc(self.header_crc, self.chunk_count, &self.chunk);
         self.put_chunk_header(self.chunk.len(), crc)?;
         let len = self.chunk.len() as u64;
         self.dir
             .space
             .admit(len, &mut || self.out.write_all(&self.chunk))?;
+
         self.data_bytes += len;
         self.set_size(TMP_SUFFIX);
         self.data_crc = crc32c::crc32c_append(self.data_crc, &self.chunk);
-        self.chunks += 1;
+        self.chunk_count += 1;
         self.chunk.clear();
         Ok(())
     }
 
+    /// Reports the length of the data to the directory's list, under the name with this suffix.
     fn set_size(&self, suffix: &str) {
-        let name = format!("{}{suffix}", self.name);
+        let name = self.file_name(suffix);
         self.dir
             .files
             .set_size(self.id.group, name, self.data_bytes);
@@ -110,54 +128,65 @@ impl SnapshotWriter {
         self.out.write_all(&crc.to_be_bytes())
     }
 
-    /// Runs a write, unless an earlier one failed.
+    /// Runs `write`, unless an earlier write failed. A failure abandons the file.
     fn unless_failed(&mut self, write: impl FnOnce(&mut Self) -> io::Result<()>) -> io::Result<()> {
-        if let Some(kind) = self.failed {
+        if let Some(kind) = self.failure {
             return Err(io::Error::new(
                 kind,
                 "an earlier write failed; begin a new snapshot",
             ));
         }
+
         write(self).inspect_err(|error| {
-            // The log needs the space now, and the caller may keep this writer.
+            // Free the disk space now rather than in `drop`: the disk may be full, and the caller
+            // may keep this writer for a long time.
             self.out.get_ref().clear();
-            (self.failed, self.data_bytes) = (Some(error.kind()), 0);
+            self.failure = Some(error.kind());
+            self.data_bytes = 0;
             self.set_size(TMP_SUFFIX);
         })
     }
 
+    /// Writes the last chunk and the end of the file, and syncs the file.
     fn put_end(&mut self) -> io::Result<()> {
         self.put_chunk()?;
+
         let end = encode_end(self.data_bytes, self.data_crc);
-        self.put_chunk_header(0, chunk_crc(self.header_crc, self.chunks, &end))?;
+        self.put_chunk_header(0, chunk_crc(self.header_crc, self.chunk_count, &end))?;
         self.out.write_all(&end)?;
+
         self.out.flush()?;
         self.out.get_ref().sync_all()
+    }
+
+    /// Returns the error for a failed rename to the final name.
+    fn rename_error(&self, source: io::Error) -> Error {
+        let group = self.id.group;
+        if self.dir.is_listed(group, &self.file_name(TMP_SUFFIX)) {
+            Error::io("rename", &self.tmp_path(), source)
+        } else {
+            // The store itself has deleted the file, as it does when it destroys the group.
+            Error(Reason::GroupDestroyed { group })
+        }
     }
 
     /// Syncs the file and renames it to its final name.
     ///
     /// # Errors
     /// [`ErrorKind::StorageFull`], [`ErrorKind::Io`], or [`ErrorKind::OutOfDate`] if the group was
-    /// destroyed: the file is deleted.
+    /// destroyed. After any error, the file is deleted.
     pub fn finish(mut self) -> Result<StagedSnapshot> {
         let tmp = self.tmp_path();
         self.unless_failed(Self::put_end)
             .map_err(|e| Error::io("write", &tmp, e))?;
-        let name = format!("{}{FINAL_SUFFIX}", self.name);
-        fs::rename(&tmp, self.dir.path.join(&name)).map_err(|e| {
-            if self
-                .dir
-                .knows(self.id.group, &format!("{}{TMP_SUFFIX}", self.name))
-            {
-                return Error::io("rename", &tmp, e);
-            }
-            Error(Reason::GroupDestroyed {
-                group: self.id.group,
-            })
-        })?;
-        self.finished = true;
+
+        let name = self.file_name(FINAL_SUFFIX);
+        fs::rename(&tmp, self.dir.path.join(&name)).map_err(|e| self.rename_error(e))?;
+        self.is_finished = true;
         self.set_size(FINAL_SUFFIX);
+
+        // The staged snapshot is created before the sync, so that its drop deletes the file if the
+        // sync fails.
         let staged = StagedSnapshot {
             dir: self.dir.clone(),
             id: self.id,
@@ -176,12 +205,14 @@ impl SnapshotWriter {
 
 impl Write for SnapshotWriter {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        let taken = data.get(..CHUNK_BYTES - self.chunk.len()).unwrap_or(data);
-        self.chunk.extend_from_slice(taken);
+        // Take only the bytes that fit in the current chunk.
+        let part = data.get(..CHUNK_BYTES - self.chunk.len()).unwrap_or(data);
+        self.chunk.extend_from_slice(part);
+
         if self.chunk.len() == CHUNK_BYTES {
             self.unless_failed(Self::put_chunk)?;
         }
-        Ok(taken.len())
+        Ok(part.len())
     }
 
     /// Passes complete chunks to the operating system. Only [`finish`](SnapshotWriter::finish)
@@ -193,9 +224,9 @@ impl Write for SnapshotWriter {
 
 impl Drop for SnapshotWriter {
     fn drop(&mut self) {
-        self.dir.forget(&format!("{}{TMP_SUFFIX}", self.name));
-        if !self.finished {
-            self.dir.forget(&format!("{}{FINAL_SUFFIX}", self.name));
+        self.dir.forget(&self.file_name(TMP_SUFFIX));
+        if !self.is_finished {
+            self.dir.forget(&self.file_name(FINAL_SUFFIX));
             self.dir.space.delete(&self.tmp_path());
         }
     }
@@ -208,6 +239,7 @@ pub struct StagedSnapshot {
     id: SnapshotId,
     conf_state: record::ConfState,
     file: record::SnapshotFile,
+    /// Whether the file stays when this value is dropped.
     keep: bool,
 }
 
@@ -232,7 +264,7 @@ impl StagedSnapshot {
         reference_of(&self.record())
     }
 
-    /// Returns an error if the file was deleted.
+    /// Checks that the file still exists. The destruction of its group deletes a staged file.
     pub(crate) fn check_present(&self) -> Result<()> {
         let path = self.dir.file_path(&self.file);
         match fs::metadata(&path) {
@@ -244,6 +276,7 @@ impl StagedSnapshot {
         }
     }
 
+    /// Checks that the snapshot was staged for this group, in the store that owns `dir`.
     pub(crate) fn check_owner(&self, dir: &SnapshotDir, group: u64) -> Result<()> {
         if self.dir.path == dir.path && self.id.group == group {
             Ok(())
@@ -252,12 +285,13 @@ impl StagedSnapshot {
         }
     }
 
-    /// Returns the error for a batch that installs another snapshot.
+    /// Returns the error for a batch that does not match this staged snapshot.
     pub(crate) fn mismatch(&self) -> Error {
         let SnapshotId { group, index, .. } = self.id;
         Error(Reason::StagedSnapshotMismatch { group, index })
     }
 
+    /// Returns the snapshot record that installs this file.
     pub(crate) fn record(&self) -> record::SnapshotRecord {
         record::SnapshotRecord {
             index: self.id.index,
@@ -268,8 +302,10 @@ impl StagedSnapshot {
         }
     }
 
-    /// Keeps the file. Call it before the write that installs the snapshot: even after a failed
-    /// write the stored record may name the file.
+    /// Consumes the handle without deleting the file.
+    ///
+    /// Call this before the write that installs the snapshot. Even a failed write may have reached
+    /// the disk, and the stored record would then name the file.
     pub(crate) fn keep(mut self) {
         self.keep = true;
     }
@@ -315,16 +351,20 @@ pub(super) mod tests {
         noise
     }
 
-    /// After a partial write, further data would land at the wrong position.
+    /// A writer must keep failing even if its file works again, because further data would land at
+    /// the wrong position after a partial write.
     #[test]
     fn writer_stays_failed_after_failed_write() {
         let (_temp, dir) = temp();
         let mut writer = writer(&dir);
+
         // Writing to a file that was opened for reading fails, like a full disk.
         let read_only = IncrementalFile::new(fs::File::open(writer.tmp_path()).unwrap());
-        let good = std::mem::replace(&mut writer.out, BufWriter::with_capacity(0, read_only));
+        let working_out =
+            std::mem::replace(&mut writer.out, BufWriter::with_capacity(0, read_only));
         assert!(writer.write_all(&noise(2 * CHUNK_BYTES)).is_err());
-        writer.out = good;
+
+        writer.out = working_out;
         assert!(writer.write(&noise(CHUNK_BYTES)).is_err());
         assert!(writer.finish().is_err());
         assert_eq!(fs::read_dir(&dir.path).unwrap().count(), 1, "the lock");
@@ -334,9 +374,14 @@ pub(super) mod tests {
     fn finish_tells_a_destroyed_group_from_a_lost_file() {
         use crate::error::ErrorKind;
         let (_temp, dir) = temp();
-        let [lost, destroyed] = [writer(&dir), writer(&dir)];
+        let lost = writer(&dir);
+        let destroyed = writer(&dir);
+
+        // Something other than the store deletes the file.
         fs::remove_file(lost.tmp_path()).unwrap();
         assert_eq!(lost.finish().unwrap_err().kind(), ErrorKind::Io);
+
+        // The store deletes the file with its group.
         dir.remove_of_group(ID.group, None);
         assert_eq!(destroyed.finish().unwrap_err().kind(), ErrorKind::OutOfDate);
     }
@@ -344,8 +389,10 @@ pub(super) mod tests {
     #[test]
     fn drop_deletes_unfinished_and_staged_files() {
         let (_temp, dir) = temp();
+
         writer(&dir).write_all(b"unfinished").unwrap();
         drop(staged(&dir, b"finished, not installed"));
+
         assert_eq!(fs::read_dir(&dir.path).unwrap().count(), 1, "the lock");
     }
 }

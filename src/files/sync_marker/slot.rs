@@ -1,4 +1,4 @@
-//! The sync marker's file format. Pure.
+//! The sync marker's file format.
 //!
 //! ```text
 //! file    slot: 4096 | slot: 4096
@@ -15,6 +15,7 @@ use crate::format::record::STORE_VERSION;
 const MAGIC: [u8; 7] = *b"RRSYNC\0";
 pub(crate) const VERSION_OFFSET: usize = MAGIC.len();
 const VERSION: u8 = STORE_VERSION as u8;
+/// The length of the part of a record that its checksum covers.
 const CHECKED_LEN: usize = 76;
 /// The length of a record; zeros fill the rest of its slot.
 pub(crate) const RECORD_LEN: usize = CHECKED_LEN + 4;
@@ -52,7 +53,9 @@ pub(crate) struct DatabaseId([u8; 36]);
 
 impl DatabaseId {
     pub(crate) fn new(id: &[u8]) -> Self {
-        DatabaseId(std::array::from_fn(|at| id.get(at).copied().unwrap_or(0)))
+        DatabaseId(std::array::from_fn(|offset| {
+            id.get(offset).copied().unwrap_or(0)
+        }))
     }
 }
 
@@ -61,7 +64,8 @@ impl DatabaseId {
 pub(crate) struct Record {
     /// The id of the store.
     pub store_id: [u8; 16],
-    /// Both ids are zeros while the store [is being created](Record::is_of_creation).
+    /// The id of the database. Like `store_id`, it is all zeros while the store
+    /// [is being created](Record::is_of_creation).
     pub database_id: DatabaseId,
     /// Grows with every write; the slot with the higher counter is newer.
     pub counter: u64,
@@ -70,7 +74,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Returns the record that precedes the database of a new store.
+    /// Returns the record that a new store writes before it creates its database.
     pub(crate) fn of_creation() -> Record {
         Record {
             store_id: [0; 16],
@@ -80,8 +84,7 @@ impl Record {
         }
     }
 
-    /// Returns whether the creation of the store is incomplete, so that no caller has written to
-    /// it.
+    /// Returns whether the store's creation has not finished. Such a store has no data of a caller.
     pub(crate) fn is_of_creation(&self) -> bool {
         self.sequence == 0
     }
@@ -93,19 +96,27 @@ impl Record {
         out[8..24].copy_from_slice(&self.store_id);
         out[24..60].copy_from_slice(&self.database_id.0);
         BigEndian::write_u64_into(&[self.counter, self.sequence], &mut out[60..CHECKED_LEN]);
-        let (checked, crc) = out.split_at_mut(CHECKED_LEN);
-        BigEndian::write_u32(crc, crc32c::crc32c(checked));
+
+        let (body, crc) = out.split_at_mut(CHECKED_LEN);
+        BigEndian::write_u32(crc, crc32c::crc32c(body));
         out
     }
 
+    /// Decodes the record at the start of `slot`. Returns `None` if it is truncated, corrupt or of
+    /// another format version.
     fn decode(slot: &[u8]) -> Option<Record> {
-        let (checked, rest) = slot.split_at_checked(CHECKED_LEN)?;
+        let (body, rest) = slot.split_at_checked(CHECKED_LEN)?;
         let crc = BigEndian::read_u32(rest.get(..4)?);
-        let rest = checked.strip_prefix(&MAGIC)?.strip_prefix(&[VERSION])?;
+        if crc32c::crc32c(body) != crc {
+            return None;
+        }
+
+        let rest = body.strip_prefix(&MAGIC)?.strip_prefix(&[VERSION])?;
         let (store_id, rest) = rest.split_first_chunk()?;
         let (database_id, numbers) = rest.split_first_chunk()?;
         let (counter, sequence) = numbers.split_at_checked(8)?;
-        (crc32c::crc32c(checked) == crc).then(|| Record {
+
+        Some(Record {
             store_id: *store_id,
             database_id: DatabaseId(*database_id),
             counter: BigEndian::read_u64(counter),
@@ -115,16 +126,21 @@ impl Record {
 
     /// Returns the newest valid record of a file and its slot.
     pub(crate) fn newest(file: &[u8]) -> Option<(Record, Slot)> {
+        let decode_slot = |slot: Slot| {
+            let record = Record::decode(file.get(slot.offset()..)?)?;
+            Some((record, slot))
+        };
+
         [Slot::First, Slot::Second]
             .into_iter()
-            .filter_map(|slot| Some((Record::decode(file.get(slot.offset()..)?)?, slot)))
+            .filter_map(decode_slot)
             .max_by_key(|(record, _)| record.counter)
     }
 
-    /// Returns the format version of a file that a newer version of this crate wrote.
+    /// Returns the format version of the file if it is newer than the one that this crate supports.
     pub(crate) fn newer_version(file: &[u8]) -> Option<u8> {
-        let found = file.strip_prefix(&MAGIC)?.first()?;
-        (*found > VERSION).then_some(*found)
+        let version = file.strip_prefix(&MAGIC)?.first()?;
+        (*version > VERSION).then_some(*version)
     }
 }
 
@@ -158,10 +174,12 @@ mod tests {
     #[test]
     fn newest_returns_other_slot_after_any_flipped_bit() {
         let whole = file(record(7), record(8));
+
         for slot in [Slot::First, Slot::Second] {
             for bit in 0..RECORD_LEN * 8 {
                 let mut corrupt = whole.clone();
                 corrupt[slot.offset() + bit / 8] ^= 1 << (bit % 8);
+
                 let (_, found) = Record::newest(&corrupt).unwrap();
                 assert_eq!(found, slot.other(), "{slot:?}, bit {bit}");
             }
@@ -171,6 +189,7 @@ mod tests {
     #[test]
     fn newest_ignores_truncated_and_empty_slots() {
         let whole = file(record(7), record(8));
+
         for len in 0..whole.len() {
             let found = Record::newest(&whole[..len]).map(|(record, _)| record.counter);
             let expected = if len < RECORD_LEN {
@@ -182,6 +201,7 @@ mod tests {
             };
             assert_eq!(found, expected, "{len} bytes");
         }
+
         assert_eq!(Record::newest(&[0; FILE_LEN]), None);
     }
 
@@ -194,12 +214,14 @@ mod tests {
             store_id: [0x11; 16],
             database_id: DatabaseId([0x22; 36]),
         };
+
         let mut expected = b"RRSYNC\0\x07".to_vec();
         expected.extend([0x11; 16]);
         expected.extend([0x22; 36]);
         expected.extend([0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 1, 0x2c]);
         let crc = crc32c::crc32c(&expected);
         expected.extend(crc.to_be_bytes());
+
         assert_eq!(record.encode()[..], expected);
     }
 }
