@@ -98,10 +98,10 @@ fn rustdoc_target(page: &Path, target: &str) -> io::Result<String> {
         Some("md") => format!("crate::docs::{}{anchor}", module_name(file)),
         Some("png") => data_url("image/png", &path)?,
         Some("svg") => data_url("image/svg+xml", &path)?,
-        _ => format!(
-            "https://docs.rs/crate/raft-rocks/latest/source/{}",
-            path.display()
-        ),
+        _ => {
+            let reason = format!("the link to {} names no page or image", path.display());
+            return Err(io::Error::other(reason));
+        }
     })
 }
 

@@ -187,13 +187,13 @@
 //!
 //! [`DurableNode`]: node::DurableNode
 //! [`StateMachine`]: node::StateMachine
-//! [book]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/
-//! [Your own RawNode]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/raw_node/
-//! [Coming from MemStorage]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/memstorage/
-//! [Testing]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/testing/
-//! [Dependencies and forks]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/dependencies/
-//! [Durability]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/durability/
-//! [Metrics]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/metrics/
+//! [book]: crate::docs
+//! [Your own RawNode]: crate::docs::raw_node
+//! [Coming from MemStorage]: crate::docs::memstorage
+//! [Testing]: crate::docs::testing
+//! [Dependencies and forks]: crate::docs::dependencies
+//! [Durability]: crate::docs::durability
+//! [Metrics]: crate::docs::metrics
 
 #[cfg(all(feature = "prost-codec", feature = "protobuf-codec"))]
 compile_error!(

@@ -10,7 +10,7 @@
 //! raft_rocks::metrics::describe();
 //! ```
 //!
-//! [Metrics]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/metrics/
+//! [Metrics]: crate::docs::metrics
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;

@@ -3,8 +3,8 @@
 //! The [crate's example](crate#example-with-a-durablenode) runs a group of one. The chapters
 //! [A durable cluster] and [Operating a cluster] add a transport, shutdowns, backups and recovery.
 //!
-//! [A durable cluster]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/engine/
-//! [Operating a cluster]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/node_operation/
+//! [A durable cluster]: crate::docs::engine
+//! [Operating a cluster]: crate::docs::node_operation
 
 mod applier;
 mod changes;

@@ -4,7 +4,7 @@
 //! [`View`] reads a store without changing it. [`Locked`] holds the store's lock and changes it.
 //! Only the next open checks these changes: read [Store operations] first.
 //!
-//! [Store operations]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/stores/
+//! [Store operations]: crate::docs::stores
 
 mod healing;
 

@@ -65,7 +65,7 @@ pub enum Meta {
 impl Meta {
     /// All kinds, in the order of [Storage format].
     ///
-    /// [Storage format]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/format/
+    /// [Storage format]: crate::docs::format
     pub const ALL: [Meta; 6] = [
         Meta::FirstIndex,
         Meta::LastIndex,

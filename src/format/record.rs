@@ -48,7 +48,7 @@ pub const FORMAT_VERSION: u8 = 1;
 
 /// The format version of a whole store ([Storage format]). An open refuses any other version.
 ///
-/// [Storage format]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/format/
+/// [Storage format]: crate::docs::format
 pub const STORE_VERSION: u32 = 7;
 
 /// The length of the envelope before a payload, in bytes.

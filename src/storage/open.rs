@@ -72,7 +72,7 @@ impl RaftStore {
     /// - [`ErrorKind::Unsupported`]: another version wrote the store. No data was changed.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: a file cannot be read or written.
     ///
-    /// [Store operations]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/stores/
+    /// [Store operations]: crate::docs::stores
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         RaftStore::in_directory(dir.as_ref(), options, Expected::Existing)
     }
@@ -120,7 +120,7 @@ impl RaftStore {
     ///   refused, or a store was poisoned since the database was opened. The text says whether
     ///   [`StoreOptions::accepted_db_options`] can accept the option.
     ///
-    /// [Durability]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/durability/
+    /// [Durability]: crate::docs::durability
     pub fn open_with_db(
         db: Arc<Database>,
         column_family: &str,

@@ -85,7 +85,7 @@
 //! }
 //! ```
 //!
-//! The [guide](https://docs.rs/raft-rocks/latest/raft_rocks/docs/driver/) continues with
+//! The chapter "The driver" in the book of [`raft_rocks`] continues with
 //! several nodes and many groups.
 //!
 //! # Cargo features
@@ -94,7 +94,7 @@
 //! - `recovery` adds `recovery::supervise`, which repairs or replaces a corrupt store.
 //! - `metrics` reports the state of each host through the `metrics` facade.
 //! - `unreleased-raft` needs a
-//!   [later revision](https://docs.rs/raft-rocks/latest/raft_rocks/docs/raft_revisions/)
+//!   later revision (see the book of [`raft_rocks`])
 //!   of raft-rs. It adds `PeerOptions::apply_unpersisted_max`, with which a slow disk of the leader
 //!   does not delay writes.
 //! - `core` exposes internals for this project's simulator, and is exempt from SemVer.

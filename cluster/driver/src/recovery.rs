@@ -3,7 +3,7 @@
 //! `supervise` opens the store and passes it to a function of the application, which starts the
 //! groups. After corruption it cancels that function and stops the groups. It then repairs the store,
 //! or replaces it with a copy from the other members, and calls the function again. The
-//! [guide](https://docs.rs/raft-rocks/latest/raft_rocks/docs/recovery/) has an example.
+//! chapter "Recovery" in the book of [`raft_rocks`] has an example.
 
 #[cfg(feature = "recovery")]
 mod abandoned;

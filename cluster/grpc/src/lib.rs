@@ -13,7 +13,7 @@
 //! - [`Tls`] authenticates both sides with certificates that name their cluster and node. The owner of a node's
 //!   certificate can join and read every group, even after its removal, unless a
 //!   [`JoinFilter`](raft_rocks_driver::JoinFilter) refuses it.
-//!   [Server operations] lists its rights.
+//!   The chapter "Server operations" in the book of [`raft_rocks`] lists its rights.
 //!
 //! `proto/raft_rocks.proto` describes the services.
 //!
@@ -38,7 +38,6 @@
 //! - `certs`: creates a private authority and certificates, for trials and tests.
 //!
 //! [`Transport`]: raft_rocks_driver::Transport
-//! [Server operations]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/operations/
 
 mod add;
 mod call;

@@ -75,7 +75,8 @@
 //! # Migration
 //!
 //! [`LogStorage::copy_from`] copies the log of a stopped node from any other storage of the same
-//! version of openraft. [Migration] also describes how to replace the nodes of a running cluster.
+//! version of openraft. The chapter "Migration" in the book of [`raft_rocks`] also describes how to
+//! replace the nodes of a running cluster.
 //!
 //! # Guarantees
 //!
@@ -115,7 +116,6 @@
 //! - openraft's feature `singlethreaded` (0.10: `single-threaded`) is not supported.
 //!
 //! [`append`]: openraft::storage::RaftLogStorage::append
-//! [Migration]: https://docs.rs/raft-rocks/latest/raft_rocks/docs/migration/
 
 #[cfg(not(any(feature = "openraft-0-9", feature = "openraft-0-10")))]
 compile_error!(
