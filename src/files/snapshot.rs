@@ -34,7 +34,7 @@ pub(crate) mod writer;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::OpenOptions;
+use std::fs::{self, OpenOptions};
 use std::io::{self, BufWriter};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -46,7 +46,7 @@ use prost::Message;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
-use crate::files::fs::{LOCK_FILE, Lock, canonical, create_empty, list, make_dir, remove_file};
+use crate::files::fs::{LOCK_FILE, Lock, canonical, create_empty, list, make_dir};
 use crate::files::incremental::IncrementalFile;
 use crate::format::record;
 
@@ -200,8 +200,21 @@ impl SnapshotFiles {
 
 /// Deletes a file if it exists, and only logs a failure.
 pub(crate) fn remove_or_warn(path: &Path) {
-    if let Err(e) = remove_file(path) {
-        log::warn!("{e}");
+    match fs::remove_file(path) {
+        Ok(()) => log_deletion(path),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        Err(e) => log::warn!("{}", Error::io("remove", path, e)),
+    }
+}
+
+/// Logs the deletion of a snapshot file. Ignores other files, such as corruption marks.
+fn log_deletion(path: &Path) {
+    let name = path.file_name().and_then(|name| name.to_str());
+    if let Some(group) = name.and_then(group_of_file) {
+        log::debug!(
+            "group {group}: deleted the snapshot file {}",
+            path.display()
+        );
     }
 }
 

@@ -199,6 +199,14 @@ impl SnapshotWriter {
             keep: false,
         };
         sync_dir(&self.dir.path)?;
+
+        log::debug!(
+            "group {}: wrote the snapshot file {} at index {} ({} bytes)",
+            self.id.group,
+            self.dir.file_path(&staged.file).display(),
+            self.id.index,
+            self.data_bytes
+        );
         Ok(staged)
     }
 }
