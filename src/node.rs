@@ -41,7 +41,7 @@ use self::followers::Followers;
 use self::fuse::Fuse;
 use self::identity::Identity;
 use self::requests::Requests;
-use self::space::Space;
+use self::space::NodeSpace;
 use self::state::AppliedState;
 use crate::error::{Error, ErrorKind, Reason, Result};
 use crate::rocks::space::rule::BulkWrite;
@@ -89,15 +89,19 @@ pub struct DurableNode<M: StateMachine> {
     state: AppliedState<M>,
     requests: Requests<M::Output>,
     followers: Followers,
-    space: Space,
+    space: NodeSpace,
     departure: Departure,
-    /// The committed entries that are not applied. Only a departure leaves some between two calls.
-    committed: Vec<Entry>,
-    /// The message that starts a campaign, once the node has written and applied its log.
-    campaign_order: Option<Message>,
-    /// Keeps invariant 3.
+    /// The entries that are committed but not applied yet. Between two calls this is empty, unless
+    /// the [`Departure`] of a leader delays a configuration change.
+    unapplied_entries: Vec<Entry>,
+    /// A `MsgHup` or `MsgTimeoutNow`, which starts a campaign. The node holds the message back from
+    /// raft-rs until it has written and applied its log; see [`guards::may_campaign`].
+    pending_campaign: Option<Message>,
+    /// Refuses all calls after a failure or a panic (invariant 3).
     fuse: Fuse,
+    /// The range of ticks from which raft-rs draws its random election timeout.
     election_timeouts: std::ops::Range<usize>,
+    /// The ticks that [`set_election_timeout`](Self::set_election_timeout) has chosen instead.
     fixed_election_timeout: Option<usize>,
 }
 
@@ -116,6 +120,8 @@ impl<M: StateMachine> DurableNode<M> {
         });
     }
 
+    /// Advances the clock of raft-rs, unless the tick could start a campaign for which the node is
+    /// not ready.
     fn tick_raft(&mut self) {
         let raft = &mut self.raw.raft;
         let may_tick = raft.state == StateRole::Leader || guards::may_campaign(raft);
@@ -123,6 +129,8 @@ impl<M: StateMachine> DurableNode<M> {
             return;
         }
 
+        // raft-rs draws a new timeout when the term or the role changes, so set the fixed one again
+        // before each tick.
         if let Some(ticks) = self.fixed_election_timeout {
             raft.set_randomized_election_timeout(ticks);
         }
@@ -141,12 +149,14 @@ impl<M: StateMachine> DurableNode<M> {
     pub fn step(&mut self, envelope: Envelope) -> Result<()> {
         self.guarded(|node| {
             node.identity.admit(&envelope, node.raw.store())?;
-            let received = node.receive(envelope.message, envelope.space);
-            received.inspect_err(|error| node.fuse.stop(error))
+
+            let result = node.receive(envelope.message, envelope.space);
+            result.inspect_err(|error| node.fuse.stop(error))
         })
     }
 
-    fn receive(&mut self, mut message: Message, space: SpaceFor) -> Result<()> {
+    /// Passes a message to raft-rs, unless the node has to drop it or hold it back.
+    fn receive(&mut self, mut message: Message, sender_space: SpaceFor) -> Result<()> {
         let raft = &self.raw.raft;
         if guards::proves_lost_entries(raft, &message) {
             return Err(Error(Reason::NodeLostEntries {
@@ -155,6 +165,7 @@ impl<M: StateMachine> DurableNode<M> {
                 commit: message.commit,
             }));
         }
+
         if !self.space.admit_message(raft, &mut self.state, &message)? {
             return Ok(());
         }
@@ -166,25 +177,28 @@ impl<M: StateMachine> DurableNode<M> {
             {
                 return Ok(());
             }
-            // No follower of this leader can have such an entry.
+            // Drop a response to an entry beyond this node's log. A leader never shortens its log
+            // within its term, so it cannot have sent that entry.
             MessageType::MsgAppendResponse
                 if message.term == raft.term && message.index > raft.raft_log.last_index() =>
             {
                 return Ok(());
             }
-            // Only plain `RawNode`s send these, and raft-rs would forward them.
+            // Only plain `RawNode`s send these requests. Drop them on a follower, where raft-rs
+            // would forward them to the leader.
             MessageType::MsgPropose | MessageType::MsgTransferLeader if !is_leader => return Ok(()),
             MessageType::MsgTimeoutNow => {
-                self.campaign_order = Some(message);
+                self.pending_campaign = Some(message);
                 return Ok(());
             }
             MessageType::MsgReadIndex if is_leader => {
                 guards::tag_read_request(&mut message, self.requests.next_number());
             }
-            MessageType::MsgHeartbeat => self.space.of_leader = space,
+            MessageType::MsgHeartbeat => self.space.leader_space = sender_space,
             _ => {}
         }
-        self.followers.step(&mut self.raw, message, space);
+
+        self.followers.step(&mut self.raw, message, sender_space);
         Ok(())
     }
 
@@ -208,7 +222,7 @@ impl<M: StateMachine> DurableNode<M> {
         }
 
         self.guarded(|node| {
-            node.check_leads()?;
+            node.check_is_leader()?;
             node.check_capacity(command.len() as u64)?;
             node.append(|raw| raw.propose(Vec::new(), command))
         })
@@ -231,9 +245,9 @@ impl<M: StateMachine> DurableNode<M> {
     ///   not a member, or no voter would remain.
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) -> Result<RequestId> {
         self.guarded(|node| {
-            node.check_leads()?;
+            node.check_is_leader()?;
             let change =
-                changes::checked(&node.raw.raft, &node.followers, node.members(), changes)?;
+                changes::validate(&node.raw.raft, &node.followers, node.members(), changes)?;
             node.append(|raw| guards::propose_change(raw, Vec::new(), change))
         })
     }
@@ -267,9 +281,10 @@ impl<M: StateMachine> DurableNode<M> {
         self.guarded(|node| node.begin_handover(vec![id]))
     }
 
+    /// Starts the transfer of the leadership to the best successor among `candidates`.
     fn begin_handover(&mut self, mut candidates: Vec<u64>) -> Result<RequestId> {
-        self.check_leads()?;
-        self.check_stays()?;
+        self.check_is_leader()?;
+        self.check_not_departing()?;
 
         let raft = &self.raw.raft;
         candidates.retain(|id| *id != raft.id && self.members().voters.contains(id));
@@ -277,22 +292,23 @@ impl<M: StateMachine> DurableNode<M> {
             let reason = "it has to be another voter; check the members";
             return Err(Error::invalid("successor", reason));
         }
-        let Some(to) = self.followers.successor(raft, &candidates, SpaceFor::Votes) else {
+
+        let Some(successor) = self.followers.successor(raft, &candidates, SpaceFor::Votes) else {
             return Err(Error::busy(
                 "no successor responds and has the recent entries",
             ));
         };
 
-        self.raw.transfer_leader(to);
+        self.raw.transfer_leader(successor);
         Ok(self.requests.add_handover())
     }
 
     /// Starts an election in the next [`handle_readies`](Self::handle_readies), without a wait for
     /// the timeout. It has no effect unless this node is a voter and a majority has no leader.
     pub fn campaign(&mut self) {
-        let mut order = Message::default();
-        order.set_msg_type(MessageType::MsgHup);
-        self.campaign_order.get_or_insert(order);
+        let mut message = Message::default();
+        message.set_msg_type(MessageType::MsgHup);
+        self.pending_campaign.get_or_insert(message);
     }
 
     /// Reports that the connection to a node is lost. A leader then sends it no more entries until
@@ -333,8 +349,11 @@ impl<M: StateMachine> DurableNode<M> {
         mut send: impl FnMut(Envelope),
     ) -> Result<Vec<(RequestId, Outcome<M::Output>)>> {
         self.guarded(|node| {
-            let handled = node.handle_all(&mut send);
-            handled.inspect_err(|error| node.fuse.stop(error))?;
+            if let Err(error) = node.handle_pending_work(&mut send) {
+                node.fuse.stop(&error);
+                return Err(error);
+            }
+
             Ok(node.requests.take_ended(node.state.index()))
         })
     }
@@ -353,8 +372,13 @@ impl<M: StateMachine> DurableNode<M> {
         self.known_leader()
     }
 
+    /// Returns the leader that raft-rs knows. Unlike [`leader`](Self::leader), this method also
+    /// works within a guarded call, during which the fuse looks stopped.
     fn known_leader(&self) -> Option<u64> {
-        Some(self.raw.raft.leader_id).filter(|id| *id != INVALID_ID)
+        match self.raw.raft.leader_id {
+            INVALID_ID => None,
+            id => Some(id),
+        }
     }
 
     /// Returns the configuration after the applied entries. A joining node has an empty one until
@@ -403,6 +427,7 @@ impl<M: StateMachine> DurableNode<M> {
     fn guarded<T>(&mut self, call: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         self.fuse.begin_call()?;
         let result = call(self);
+
         match &result {
             Err(error) if error.is_fatal() => self.fuse.stop(error),
             _ => self.fuse.end_call(),
@@ -410,9 +435,9 @@ impl<M: StateMachine> DurableNode<M> {
         result
     }
 
-    /// Refuses a request unless this node leads. raft-rs would forward it, and a duplicated
-    /// message would then apply it twice.
-    fn check_leads(&self) -> Result<()> {
+    /// Refuses a request unless this node leads. On a follower, raft-rs would forward a proposal to
+    /// the leader, and the group would apply it twice if the transport repeated that message.
+    fn check_is_leader(&self) -> Result<()> {
         if self.raw.raft.state != StateRole::Leader {
             let leader = self.known_leader();
             return Err(Error(Reason::NotLeader { leader }));
@@ -420,20 +445,22 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
-    /// Refuses a command for which the group lacks the disk space or the speed.
+    /// Refuses a command of `bytes` if the group lacks the disk space for it, or is overloaded.
     fn check_capacity(&mut self, bytes: u64) -> Result<()> {
         let raft = &self.raw.raft;
         self.followers.check_space(raft)?;
 
-        let admitted = self
+        // The admission may compact the log. A lack of space only refuses this command, but any
+        // other error is a failure of the store or the machine, and stops the node.
+        let admission = self
             .space
             .admit(raft, &mut self.state, BulkWrite::Proposal, bytes);
-        if let Err(error) = &admitted
+        if let Err(error) = &admission
             && error.kind() != ErrorKind::StorageFull
         {
             self.fuse.stop(error);
         }
-        admitted?;
+        admission?;
 
         if self.requests.is_overloaded() {
             return Err(Error::busy(
@@ -443,18 +470,21 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
-    fn check_stays(&self) -> Result<()> {
+    /// Refuses a request while this leader waits to apply the change that takes its vote.
+    fn check_not_departing(&self) -> Result<()> {
         if self.departure.has_begun() {
             return Err(Error::busy("it is handing over before it loses its vote"));
         }
         Ok(())
     }
 
+    /// Lets `propose` append one entry to the log, and registers a request for that entry.
     fn append(
         &mut self,
         propose: impl FnOnce(&mut RawNode<RaftMachineStorage>) -> raft::Result<()>,
     ) -> Result<RequestId> {
-        self.check_stays()?;
+        self.check_not_departing()?;
+
         if propose(&mut self.raw).is_err() {
             return Err(Error::busy(
                 "it is handing over, or has too many uncommitted entries",
@@ -462,9 +492,8 @@ impl<M: StateMachine> DurableNode<M> {
         }
 
         let raft = &self.raw.raft;
-        Ok(self
-            .requests
-            .add_proposal(raft.term, raft.raft_log.last_index()))
+        let index = raft.raft_log.last_index();
+        Ok(self.requests.add_proposal(raft.term, index))
     }
 }
 

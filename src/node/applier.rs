@@ -1,8 +1,18 @@
 //! The rules that keep a machine consistent with its store.
+//!
+//! A restart continues after the applied index that the store has recorded, so the machine must be
+//! able to reach that index. The way to ensure this depends on the [`DataLocation`]:
+//! - `Memory`: only a snapshot raises the stored applied index, and each start restores it.
+//! - `Store`: the changes of the commands and the applied index share one atomic write.
+//! - `External`: the machine records its own index. The stored applied index follows after the
+//!   machine has synced its data, or else with a snapshot.
+//!
+//! A restore to the store takes several writes, and the last one sets [`RESTORED_RECORD`]. If a
+//! crash interrupts the restore, the next start finds that record outdated and restores again.
 
 use raft::eraftpb::{ConfState, Entry, EntryType, SnapshotMetadata};
 
-use super::context::{Context, Writes};
+use super::context::{Context, WriteMode};
 use super::machine::{self, DataLocation, StateMachine};
 use super::retention::StateSize;
 use super::streams::{read_snapshot, write_snapshot};
@@ -13,7 +23,7 @@ use crate::storage::{Batch, RaftMachineStorage};
 /// The metadata record with the index of the last snapshot that the data in the store contains.
 const RESTORED_RECORD: &str = "durable-node/restored";
 
-/// A machine with the index of its data.
+/// A state machine, and the log index that its data has reached.
 ///
 /// Invariants:
 /// 1. After any crash, the data or the stored snapshot reaches the stored applied index.
@@ -22,15 +32,17 @@ const RESTORED_RECORD: &str = "durable-node/restored";
 pub(super) struct Applier<M> {
     pub machine: M,
     pub location: DataLocation,
-    /// The last entry that the data contains. After a start, external data can be ahead of raft-rs.
+    /// The index of the last entry that the data contains. After a start, external data can be
+    /// ahead of the applied index of raft-rs.
     pub index: u64,
     pub size: StateSize,
-    /// The bytes of the last attempt to encode the state, up to its end or its failure.
+    /// The bytes that the machine wrote in its last attempt at a snapshot, even if that failed.
     pub encoded_bytes: u64,
 }
 
 impl<M: StateMachine> Applier<M> {
-    /// Refuses data that cannot stem from this log.
+    /// Wraps a machine. Refuses external data that is ahead of the log, because such data cannot
+    /// stem from this log.
     pub(super) fn new(machine: M, storage: &RaftMachineStorage) -> Result<Self> {
         let location = machine.location();
         let index = match location {
@@ -38,18 +50,18 @@ impl<M: StateMachine> Applier<M> {
             DataLocation::Memory | DataLocation::Store => 0,
         };
 
-        let last = storage.log_range().end - 1;
-        if index > last {
+        let last_index = storage.log_range().end - 1;
+        if index > last_index {
             let reason = format!(
-                "its data has the applied index {index}, but the log ends at {last}; correct the \
-                 paths, or give a new node empty data"
+                "its data has the applied index {index}, but the log ends at {last_index}; correct \
+                 the paths, or give a new node empty data"
             );
             return Err(Error::invalid("machine", reason));
         }
 
         let size = StateSize {
             bytes: storage.snapshot_bytes(),
-            is_rewritten: location == DataLocation::Memory,
+            compaction_needs_snapshot: location == DataLocation::Memory,
         };
         Ok(Applier {
             machine,
@@ -73,12 +85,16 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<()> {
         if self.is_in_store() && was_in_store {
             let applied = storage.applied_index();
-            let restored = storage.metadata(RESTORED_RECORD)?;
-            if !has_snapshot_at(storage, applied) || restored == Some(applied.to_be_bytes().into())
-            {
+            let restored_index = storage.metadata(RESTORED_RECORD)?;
+
+            // By invariant 2, the data is complete in every other case, and needs no restore.
+            let is_restore_incomplete = has_snapshot_at(storage, applied)
+                && restored_index != Some(applied.to_be_bytes().into());
+            if !is_restore_incomplete {
                 self.index = applied;
             }
         }
+
         self.restore(storage)
     }
 
@@ -103,18 +119,24 @@ impl<M: StateMachine> Applier<M> {
             }
         };
 
-        let before = storage.store().database().pinned();
-        let mut context = Context::new(storage, &before, self.allow(Writes::InParts), applied);
+        // Pin the reader, so that the machine's scans see the data from before the restore, and
+        // none of the parts that the restore has already written.
+        let reader = storage.store().database().pinned();
+        let mode = self.write_mode(WriteMode::InParts);
+        let mut context = Context::new(storage, &reader, mode, applied);
         read_snapshot(snapshot, |input| {
             machine::restore(&mut self.machine, input, &mut context)
         })?;
+
         context.finish(mark_restored(storage, applied))?;
         self.index = applied;
         Ok(())
     }
 
-    /// Applies the new commands among `entries`, and passes their outputs on. `members` is the
-    /// configuration after the entries, of which only the last may change it.
+    /// Applies the commands among `entries` that the data lacks, and passes each output to
+    /// `on_output`.
+    ///
+    /// Only the last entry may be a configuration change. `members` is the configuration after it.
     pub(super) fn apply(
         &mut self,
         storage: &RaftMachineStorage,
@@ -122,15 +144,20 @@ impl<M: StateMachine> Applier<M> {
         members: &ConfState,
         mut on_output: impl FnMut(&Entry, M::Output),
     ) -> Result<()> {
-        let Some(last) = entries.last().filter(|last| last.index > self.index) else {
+        let Some(last) = entries.last() else {
             return Ok(());
         };
+        if last.index <= self.index {
+            return Ok(());
+        }
 
         let reader = storage.store().database();
-        let mut context = Context::new(storage, &reader, self.allow(Writes::ByCommand), self.index);
+        let mode = self.write_mode(WriteMode::ByCommand);
+        let mut context = Context::new(storage, &reader, mode, self.index);
         for entry in entries {
-            // The first entry of each leader is empty.
-            if entry.index > self.index && !is_change(entry) && !entry.data.is_empty() {
+            // Each leader begins its term with an empty entry, which is not a command.
+            let is_command = !is_conf_change(entry) && !entry.data.is_empty();
+            if is_command && entry.index > self.index {
                 context.advance(entry.index)?;
                 let output = machine::apply(&mut self.machine, &entry.data, &mut context)?;
                 on_output(entry, output);
@@ -138,21 +165,21 @@ impl<M: StateMachine> Applier<M> {
         }
 
         if self.is_in_store() {
-            context.finish(
-                storage
-                    .batch()
-                    .set_applied_and_conf_state(last.index, members),
-            )?;
+            let batch = storage
+                .batch()
+                .set_applied_and_conf_state(last.index, members);
+            context.finish(batch)?;
         }
         self.index = last.index;
         Ok(())
     }
 
-    fn allow(&self, writes: Writes) -> Writes {
+    /// Returns `mode` if the machine keeps its data in the store. Other machines must not write.
+    fn write_mode(&self, mode: WriteMode) -> WriteMode {
         if self.is_in_store() {
-            writes
+            mode
         } else {
-            Writes::Refused
+            WriteMode::Refused
         }
     }
 
@@ -170,13 +197,14 @@ impl<M: StateMachine> Applier<M> {
         metadata.set_conf_state(members.clone());
 
         let reader = storage.store().database();
-        let context = Context::new(storage, &reader, Writes::Refused, index);
+        let context = Context::new(storage, &reader, WriteMode::Refused, index);
         self.encoded_bytes = 0;
         write_snapshot(storage, &metadata, &mut self.encoded_bytes, |out| {
             machine::snapshot(&self.machine, out, &context)
         })
     }
 
+    /// Stores a snapshot at the index of the data, which also raises the stored applied index.
     pub(super) fn create_snapshot(
         &mut self,
         storage: &RaftMachineStorage,
@@ -186,6 +214,8 @@ impl<M: StateMachine> Applier<M> {
         let snapshot = self.stage_snapshot(storage, self.index, term, members)?;
 
         if self.is_in_store() {
+            // The data already contains this snapshot. Record that first, or a restart would take
+            // the snapshot for the sign of an interrupted restore (invariant 2).
             mark_restored(storage, self.index).write_unsynced()?;
         }
         storage.store_own(snapshot)?;
@@ -204,9 +234,11 @@ impl<M: StateMachine> Applier<M> {
             return Ok(());
         }
 
+        // External data that the machine can sync needs no snapshot to survive a crash.
         let is_external = matches!(self.location, DataLocation::External { .. });
         let is_synced = is_external && machine::sync(&mut self.machine, self.index)?;
-        self.size.is_rewritten = !is_synced;
+        self.size.compaction_needs_snapshot = !is_synced;
+
         if is_synced {
             storage.set_applied_and_conf_state(self.index, members)
         } else {
@@ -215,10 +247,11 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
-pub(super) fn is_change(entry: &Entry) -> bool {
+pub(super) fn is_conf_change(entry: &Entry) -> bool {
     entry.get_entry_type() != EntryType::EntryNormal
 }
 
+/// Returns a batch which records that the data in the store contains the snapshot at `index`.
 fn mark_restored(storage: &RaftMachineStorage, index: u64) -> Batch<'_> {
     storage
         .batch()

@@ -6,16 +6,18 @@ use raft::eraftpb::{
 use raft::{Changer, INVALID_ID, Raft, StateRole, Storage};
 
 use super::envelope::SpaceFor;
-use super::followers::{Followers, matched};
+use super::followers::{Followers, matched_index};
 use super::votes::will_vote;
 use crate::error::{Error, Result};
 use crate::format::messages::RaftMessage;
 
-/// The election timeouts for which a removed leader waits for the remaining voters.
+/// The longest wait of a removed leader for the remaining voters, in election timeouts.
 const DEPARTURE_ELECTIONS: usize = 2;
 
-/// Returns the change for these pairs of action and id, unless a leader has to refuse it.
-pub(super) fn checked<S: Storage>(
+/// Builds a configuration change from pairs of action and node id, or refuses the pairs.
+///
+/// `DurableNode::change_members` lists the reasons for a refusal.
+pub(super) fn validate<S: Storage>(
     raft: &Raft<S>,
     followers: &Followers,
     members: &ConfState,
@@ -45,41 +47,50 @@ pub(super) fn checked<S: Storage>(
                     "a new voter has not acknowledged the recent entries yet",
                 ));
             }
-            _ => change.changes.push(single(action, id)),
+            _ => change.changes.push(single_change(action, id)),
         }
     }
 
+    // Compute the future voters. The `Changer` works on a copy of the configuration.
     let voters = match Changer::new(raft.prs()).enter_joint(true, &change.changes) {
-        Ok((next, _)) if !changes.is_empty() => next.to_conf_state().voters,
+        Ok((configuration, _)) if !changes.is_empty() => configuration.to_conf_state().voters,
         _ => return invalid("they are empty or remove all voters; keep at least one voter"),
     };
+
+    // The future voters must be able to elect a leader.
     let can_vote = |id| id == raft.id || (followers.is_live(raft, id) && will_vote(raft, id));
     if !is_majority(&voters, can_vote) {
         return Err(Error::busy(
             "no majority of the future voters responds and has acknowledged an entry",
         ));
     }
+
     Ok(change)
 }
 
-/// Returns the change in an entry, unless it has none or an unreadable one.
+/// Returns the configuration change in an entry, or `None` for a normal or undecodable entry.
 pub(super) fn decode(entry: &Entry) -> Option<ConfChangeV2> {
     match entry.get_entry_type() {
         EntryType::EntryNormal => None,
         EntryType::EntryConfChangeV2 => ConfChangeV2::from_bytes(&entry.data).ok(),
         EntryType::EntryConfChange => {
-            let old = ConfChange::from_bytes(&entry.data).ok()?;
+            let v1_change = ConfChange::from_bytes(&entry.data).ok()?;
             let mut change = ConfChangeV2::default();
-            change
-                .changes
-                .push(single(old.get_change_type(), old.node_id));
+            change.changes.push(single_change(
+                v1_change.get_change_type(),
+                v1_change.node_id,
+            ));
             Some(change)
         }
     }
 }
 
 /// Returns whether a majority of `voters` has reported the commit of `index` to this node.
-pub(super) fn know_commit<S: Storage>(raft: &Raft<S>, voters: &[u64], index: u64) -> bool {
+pub(super) fn majority_knows_commit<S: Storage>(
+    raft: &Raft<S>,
+    voters: &[u64],
+    index: u64,
+) -> bool {
     is_majority(voters, |id| {
         raft.prs()
             .get(id)
@@ -94,40 +105,44 @@ pub(super) fn know_commit<S: Storage>(raft: &Raft<S>, voters: &[u64], index: u64
 /// voters knows of the commit. It then lets one of them campaign at once.
 #[derive(Default)]
 pub(super) struct Departure {
-    /// The duration of the wait, once it has begun.
-    ticks: Option<usize>,
+    /// The ticks for which the leader has waited so far, or `None` if it is not waiting.
+    waited_ticks: Option<usize>,
 }
 
 impl Departure {
     pub(super) fn has_begun(&self) -> bool {
-        self.ticks.is_some()
+        self.waited_ticks.is_some()
     }
 
     pub(super) fn tick(&mut self) {
-        if let Some(ticks) = &mut self.ticks {
-            *ticks += 1;
+        if let Some(waited_ticks) = &mut self.waited_ticks {
+            *waited_ticks += 1;
         }
     }
 
-    /// Returns whether a committed entry has to wait. If not, the caller must apply it now.
+    /// Returns whether the leader has to wait before it applies a committed configuration change.
+    ///
+    /// After `false`, the caller must apply the entry at once, because this call may have told a
+    /// successor to campaign.
     pub(super) fn delays<S: Storage>(
         &mut self,
         raft: &mut Raft<S>,
         followers: &Followers,
         entry: &Entry,
     ) -> bool {
-        let waited = self.ticks.take().unwrap_or(0);
+        let waited_ticks = self.waited_ticks.take().unwrap_or(0);
         let Some(voters) = voters_without_leader(raft, entry) else {
             return false;
         };
 
         let last_index = raft.raft_log.last_index();
         let successor = followers.successor(raft, &voters, SpaceFor::Votes);
-        let is_ready = know_commit(raft, &voters, entry.index)
+        let can_hand_over = majority_knows_commit(raft, &voters, entry.index)
             && raft.raft_log.committed == last_index
-            && successor.is_some_and(|id| matched(raft, id) == last_index);
-        if !is_ready && waited < DEPARTURE_ELECTIONS * raft.election_timeout() {
-            self.ticks = Some(waited);
+            && successor.is_some_and(|id| matched_index(raft, id) == last_index);
+        let has_timed_out = waited_ticks >= DEPARTURE_ELECTIONS * raft.election_timeout();
+        if !can_hand_over && !has_timed_out {
+            self.waited_ticks = Some(waited_ticks);
             return true;
         }
 
@@ -141,26 +156,34 @@ impl Departure {
 /// Returns the voters after an entry, if this node leads and is not among them.
 fn voters_without_leader<S: Storage>(raft: &Raft<S>, entry: &Entry) -> Option<Vec<u64>> {
     let change = decode(entry)?;
-    // A joint configuration still has all former voters.
+
+    // A change that enters a joint configuration takes no vote yet: all former voters remain until
+    // the group leaves that configuration.
     if raft.state != StateRole::Leader || change.enter_joint().is_some() {
         return None;
     }
 
     let mut changer = Changer::new(raft.prs());
-    let changed = if change.leave_joint() {
+    let result = if change.leave_joint() {
         changer.leave_joint()
     } else {
         changer.simple(&change.changes)
     };
-    let (next, _) = changed.ok()?;
-    Some(next.to_conf_state().voters).filter(|voters| !voters.contains(&raft.id))
+    let (configuration, _) = result.ok()?;
+
+    let voters = configuration.to_conf_state().voters;
+    if voters.contains(&raft.id) {
+        return None;
+    }
+    Some(voters)
 }
 
-fn is_majority(voters: &[u64], counts: impl Fn(u64) -> bool) -> bool {
-    voters.iter().filter(|id| counts(**id)).count() >= raft::majority(voters.len())
+/// Returns whether `condition` holds for a majority of `voters`.
+fn is_majority(voters: &[u64], condition: impl Fn(u64) -> bool) -> bool {
+    voters.iter().filter(|id| condition(**id)).count() >= raft::majority(voters.len())
 }
 
-fn single(action: ConfChangeType, id: u64) -> ConfChangeSingle {
+fn single_change(action: ConfChangeType, id: u64) -> ConfChangeSingle {
     let mut single = ConfChangeSingle::default();
     single.node_id = id;
     single.set_change_type(action);

@@ -1,4 +1,15 @@
 //! A machine's access to the store, and the batches in which its changes are written.
+//!
+//! A [`Context`] collects changes in memory, and serves a run of consecutive commands, so that
+//! these share a write. It keeps the changes of the current command apart from those of the earlier
+//! ones. It can thus write the earlier commands at any time, together with their applied index, and
+//! never stores a part of a command. It does so when their changes reach [`WRITE_BYTES`], or when
+//! the machine asks for a reader. [`Context::finish`] writes the rest.
+//!
+//! A restore is one call that may change all data, so its changes are written in parts.
+//!
+//! `put` and `delete` return no error. The context keeps the first failure instead, and the node
+//! collects it with [`Context::check`] after the machine has returned.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -10,7 +21,7 @@ use crate::error::{Error, Reason, Result};
 use crate::rocks::db::reader::DatabaseReader;
 use crate::storage::{Batch, RaftMachineStorage};
 
-/// The size of the changes after which a write ends.
+/// The size at which the collected changes are written, to limit their memory.
 const WRITE_BYTES: usize = 4 << 20;
 
 /// The approximate memory of a change in addition to its key and value.
@@ -23,17 +34,19 @@ type FamilyChanges = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 #[derive(Default)]
 struct Changes {
     families: BTreeMap<String, FamilyChanges>,
-    /// Includes the changes that later ones have replaced.
+    /// The approximate memory of all inserted changes, including those that later ones replaced.
     bytes: usize,
 }
 
 impl Changes {
+    /// Returns `None` for an unchanged key, `Some(None)` for a deleted one, or else the new value.
     fn get(&self, family: &str, key: &[u8]) -> Option<Option<Vec<u8>>> {
         self.families.get(family)?.get(key).cloned()
     }
 
     fn insert(&mut self, family: &str, key: Vec<u8>, value: Option<Vec<u8>>) {
         self.bytes += CHANGE_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Vec::len);
+
         if let Some(changes) = self.families.get_mut(family) {
             changes.insert(key, value);
         } else {
@@ -42,6 +55,7 @@ impl Changes {
         }
     }
 
+    /// Moves all changes to `other`, where they replace any changes of the same keys.
     fn move_to(&mut self, other: &mut Changes) {
         self.bytes = 0;
         for (family, changes) in &mut self.families {
@@ -51,7 +65,8 @@ impl Changes {
         }
     }
 
-    /// Writes the changes without a sync: a node that loses them repeats the calls of the machine.
+    /// Writes the changes atomically with `batch`. The write needs no sync, because a node that
+    /// loses it in a crash applies the commands, or restores the snapshot, again.
     fn write(self, storage: &RaftMachineStorage, mut batch: Batch<'_>) -> Result<()> {
         for (family, changes) in self.families {
             for (key, value) in changes {
@@ -61,6 +76,7 @@ impl Changes {
                 };
             }
         }
+
         storage
             .store()
             .with_space(self.bytes as u64, || batch.write_unsynced())
@@ -69,13 +85,22 @@ impl Changes {
 
 /// The way in which the changes of a context reach the store.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Writes {
-    /// The machine's data is elsewhere. A start would apply its commands on top of their changes.
+pub(super) enum WriteMode {
+    /// No change is allowed, because the call creates a snapshot or the machine's data is not in
+    /// the store. A restart replays the commands of such a machine, and would change the store
+    /// twice.
     Refused,
     /// Whole commands are written together with the applied index.
     ByCommand,
     /// A restore is written in parts.
     InParts,
+}
+
+/// The handles through which a context writes and reads the store.
+#[derive(Clone, Copy)]
+struct StoreAccess<'a> {
+    storage: &'a RaftMachineStorage,
+    reader: &'a DatabaseReader<'a>,
 }
 
 /// The context of a call to a [`StateMachine`](super::StateMachine). It provides the log index, and
@@ -87,13 +112,13 @@ pub(super) enum Writes {
 /// Only a machine with [`DataLocation::Store`](super::DataLocation::Store) may make changes. The
 /// first change of another machine is not written, and stops the node with [`ErrorKind::Failed`].
 pub struct Context<'a> {
-    store: Option<(&'a RaftMachineStorage, &'a DatabaseReader<'a>)>,
-    writes: Writes,
+    store: Option<StoreAccess<'a>>,
+    write_mode: WriteMode,
     index: u64,
     /// The changes of this call.
-    current: Changes,
-    /// The changes of the commands before `index`.
-    earlier: RefCell<Changes>,
+    current_changes: Changes,
+    /// The unwritten changes of the commands before `index`.
+    earlier_changes: RefCell<Changes>,
     /// The first failed or refused write. It fails the call, even if the machine continues.
     failure: Cell<Option<Error>>,
 }
@@ -109,14 +134,16 @@ impl<'a> Context<'a> {
     /// # Errors
     /// As [`DatabaseReader::get`] and [`stored`](Self::stored).
     pub fn get(&self, family: &str, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
-        let (storage, _) = self.store()?;
+        let storage = self.store()?.storage;
         let key = key.as_ref();
 
-        let changed = self.current.get(family, key);
-        match changed.or_else(|| self.earlier.borrow().get(family, key)) {
-            Some(value) => Ok(value),
-            None => storage.store().database().get(family, key),
+        if let Some(value) = self.current_changes.get(family, key) {
+            return Ok(value);
         }
+        if let Some(value) = self.earlier_changes.borrow().get(family, key) {
+            return Ok(value);
+        }
+        storage.store().database().get(family, key)
     }
 
     /// Returns a reader of the data from before this call, for scans. It first writes the changes
@@ -127,14 +154,16 @@ impl<'a> Context<'a> {
     /// - [`ErrorKind::InvalidInput`]: the caller is a test without a store, or the multi-group
     ///   driver.
     pub fn stored(&self) -> Result<&'a DatabaseReader<'a>> {
-        let (storage, _) = self.store()?;
+        let storage = self.store()?.storage;
 
-        let earlier = self.earlier.take();
-        if earlier.bytes > 0 {
-            let written = earlier.write(storage, storage.batch().set_applied(self.index - 1));
-            self.failure.set(written.err());
+        let changes = self.earlier_changes.take();
+        if changes.bytes > 0 {
+            let result = changes.write(storage, storage.batch().set_applied(self.index - 1));
+            self.failure.set(result.err());
         }
-        self.store().map(|(_, reader)| reader)
+
+        // This second call of `store` reports a failure of the write above.
+        Ok(self.store()?.reader)
     }
 
     /// Sets the value of a key.
@@ -150,61 +179,71 @@ impl<'a> Context<'a> {
     pub(super) fn without_store(index: u64) -> Self {
         Context {
             store: None,
-            writes: Writes::Refused,
+            write_mode: WriteMode::Refused,
             index,
-            current: Changes::default(),
-            earlier: RefCell::default(),
+            current_changes: Changes::default(),
+            earlier_changes: RefCell::default(),
             failure: Cell::new(None),
         }
     }
 
-    /// `reader` is the result of [`stored`](Self::stored). A restore needs a pinned one.
+    /// Creates a context whose method [`stored`](Self::stored) returns `reader`.
+    ///
+    /// A restore needs a pinned reader, which does not see the parts that the restore writes.
     pub(super) fn new(
         storage: &'a RaftMachineStorage,
         reader: &'a DatabaseReader<'a>,
-        writes: Writes,
+        write_mode: WriteMode,
         index: u64,
     ) -> Self {
         Context {
-            store: Some((storage, reader)),
-            writes,
+            store: Some(StoreAccess { storage, reader }),
+            write_mode,
             ..Context::without_store(index)
         }
     }
 
-    /// Begins the call for the next command, after that for the previous one has succeeded.
+    /// Prepares the context for the command at `index`. The previous command must have succeeded.
     pub(super) fn advance(&mut self, index: u64) -> Result<()> {
         self.index = index;
-        self.current.move_to(self.earlier.get_mut());
-        if self.earlier.get_mut().bytes >= WRITE_BYTES {
-            let written = self.stored();
+        self.current_changes.move_to(self.earlier_changes.get_mut());
+
+        if self.earlier_changes.get_mut().bytes >= WRITE_BYTES {
+            // `stored` writes the earlier changes. If that fails, prefer the original error from
+            // `check` to the one from `stored`, which only quotes it.
+            let result = self.stored();
             self.check()?;
-            written?;
+            result?;
         }
         Ok(())
     }
 
-    /// Returns the failure of a write during the last call.
+    /// Returns and clears the error of a write that has failed or was refused during the last call.
     pub(super) fn check(&self) -> Result<()> {
-        self.failure.take().map_or(Ok(()), Err)
+        match self.failure.take() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Writes the remaining changes atomically with `batch`.
     pub(super) fn finish(mut self, batch: Batch<'_>) -> Result<()> {
-        if self.writes == Writes::Refused {
+        if self.write_mode == WriteMode::Refused {
             return Ok(());
         }
 
-        let (storage, _) = self.store()?;
-        let mut earlier = self.earlier.take();
-        if earlier.bytes == 0 {
-            return self.current.write(storage, batch);
+        let storage = self.store()?.storage;
+        let mut changes = self.earlier_changes.take();
+        if changes.bytes == 0 {
+            return self.current_changes.write(storage, batch);
         }
-        self.current.move_to(&mut earlier);
-        earlier.write(storage, batch)
+
+        self.current_changes.move_to(&mut changes);
+        changes.write(storage, batch)
     }
 
-    fn store(&self) -> Result<(&'a RaftMachineStorage, &'a DatabaseReader<'a>)> {
+    /// Returns the access to the store, unless a write has failed or the context has no store.
+    fn store(&self) -> Result<StoreAccess<'a>> {
         if let Some(failure) = self.failure.take() {
             let cause = failure.to_string();
             self.failure.set(Some(failure));
@@ -216,16 +255,17 @@ impl<'a> Context<'a> {
         self.store.ok_or_else(|| Error::invalid("context", reason))
     }
 
+    /// Records a new value, or a deletion for `None`. Does nothing after the first failure.
     fn change(&mut self, family: &str, key: Vec<u8>, value: Option<Vec<u8>>) {
         if self.failure.get_mut().is_none() {
-            let changed = self.try_change(family, key, value);
-            self.failure.set(changed.err());
+            let result = self.try_change(family, key, value);
+            self.failure.set(result.err());
         }
     }
 
     fn try_change(&mut self, family: &str, key: Vec<u8>, value: Option<Vec<u8>>) -> Result<()> {
-        let (storage, _) = self.store()?;
-        if self.writes == Writes::Refused {
+        let storage = self.store()?.storage;
+        if self.write_mode == WriteMode::Refused {
             return Err(Error(Reason::Machine {
                 op: "change the store",
                 index: self.index,
@@ -233,9 +273,9 @@ impl<'a> Context<'a> {
             }));
         }
 
-        self.current.insert(family, key, value);
-        if self.writes == Writes::InParts && self.current.bytes >= WRITE_BYTES {
-            std::mem::take(&mut self.current).write(storage, storage.batch())?;
+        self.current_changes.insert(family, key, value);
+        if self.write_mode == WriteMode::InParts && self.current_changes.bytes >= WRITE_BYTES {
+            std::mem::take(&mut self.current_changes).write(storage, storage.batch())?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The messages between nodes, and their encoding. Pure.
+//! The messages between nodes, and their encoding. This module does no I/O.
 //!
 //! ```text
 //! | version: 1 | free space: 1 | cluster: 8 | origin: 4 | Raft message | CRC-32C of the rest: 4 |
@@ -10,7 +10,7 @@
 use std::fmt;
 
 use raft::INVALID_ID;
-use raft::eraftpb::{Entry, Message, MessageType};
+use raft::eraftpb::{Message, MessageType};
 
 #[cfg(doc)]
 use crate::error::ErrorKind;
@@ -20,6 +20,7 @@ use crate::format::messages::{RaftMessage, append_message};
 use crate::log::batch::check_members;
 
 const VERSION: u8 = 1;
+/// The bytes of an encoded envelope around its Raft message: the header and the checksum.
 const FRAMING_LEN: usize = 18;
 /// The most data in a snapshot. The codec `protobuf` counts a message's bytes in 32 bits.
 const SNAPSHOT_LEN_MAX: usize = u32::MAX as usize - (1 << 20);
@@ -27,10 +28,11 @@ const SNAPSHOT_LEN_MAX: usize = u32::MAX as usize - (1 << 20);
 /// The writes for which a node has disk space, in ascending order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SpaceFor {
+    /// The node can store its votes, but no commands.
     Votes = 0,
-    /// The node can follow.
+    /// The node can also store the entries of a leader, and so can follow.
     Entries = 1,
-    /// The node can also lead.
+    /// The node can also accept proposals, and so can lead.
     #[default]
     Proposals = 2,
 }
@@ -88,7 +90,7 @@ impl Envelope {
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: no `RawNode` sends such a message.
     pub fn from_plain(cluster: &str, message: Message) -> Result<Self> {
-        check(&message)?;
+        check_message(&message)?;
         Ok(Envelope {
             cluster: ClusterId::new(cluster, 0),
             space: SpaceFor::default(),
@@ -133,6 +135,7 @@ impl Envelope {
             let reason = format!("it has the version {version}, not {VERSION}; upgrade this node");
             return Err(Error::invalid("envelope", reason));
         }
+
         let space = match space {
             0 => SpaceFor::Votes,
             1 => SpaceFor::Entries,
@@ -147,8 +150,8 @@ impl Envelope {
             origin: u32::from_be_bytes(*origin),
         };
 
-        let message = Message::from_bytes(rest).map_err(|e| malformed(&e.to_string()))?;
-        check(&message)?;
+        let message = Message::from_bytes(rest).map_err(|error| malformed(&error.to_string()))?;
+        check_message(&message)?;
         Ok(Envelope {
             cluster,
             space,
@@ -157,13 +160,15 @@ impl Envelope {
     }
 }
 
-/// Refuses a message that no node sends in any state. raft-rs trusts its peers to send none.
-fn check(message: &Message) -> Result<()> {
+/// Refuses a message that no correct node sends. raft-rs trusts its peers, and lacks these checks.
+fn check_message(message: &Message) -> Result<()> {
     use MessageType::*;
 
     let kind = message.get_msg_type();
     let is_valid = match kind {
+        // These messages are local to a node.
         MsgHup | MsgBeat | MsgUnreachable | MsgSnapStatus | MsgCheckQuorum => false,
+        // A follower forwards these requests without a term.
         MsgPropose | MsgReadIndex => message.term == 0 && !message.entries.is_empty(),
         MsgAppend => message.term > 0 && are_consecutive(message),
         MsgSnapshot => {
@@ -174,23 +179,35 @@ fn check(message: &Message) -> Result<()> {
         }
         _ => message.term > 0,
     };
+
     if is_valid && message.from != INVALID_ID {
         return Ok(());
     }
     Err(malformed(&format!("no node sends such a {kind:?}")))
 }
 
-/// Returns whether the entries of an append can follow the entry that it names.
+/// Returns whether the entries of an append can follow the entry at its `index` and `log_term`.
+///
+/// The indexes must have no gap. The terms must neither decrease nor exceed the sender's term.
 fn are_consecutive(append: &Message) -> bool {
-    let follow = |(index, term): (u64, u64), entry: &Entry| {
-        let follows = index.checked_add(1) == Some(entry.index)
-            && (term.max(1)..=append.term).contains(&entry.term);
-        follows.then_some((entry.index, entry.term))
-    };
+    // Index 0 is the position before the first entry, and the only one with term 0.
+    if (append.index == 0) != (append.log_term == 0) {
+        return false;
+    }
 
-    let previous = (append.index, append.log_term);
-    let is_possible = (append.index == 0) == (append.log_term == 0);
-    is_possible && append.entries.iter().try_fold(previous, follow).is_some()
+    let mut previous_index = append.index;
+    let mut previous_term = append.log_term;
+    for entry in &append.entries {
+        let is_next_index = previous_index.checked_add(1) == Some(entry.index);
+        let is_valid_term = (previous_term.max(1)..=append.term).contains(&entry.term);
+        if !is_next_index || !is_valid_term {
+            return false;
+        }
+
+        previous_index = entry.index;
+        previous_term = entry.term;
+    }
+    true
 }
 
 fn malformed(fault: &str) -> Error {

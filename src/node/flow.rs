@@ -1,24 +1,33 @@
 //! The entries and snapshots that a leader sends to one follower.
 //!
-//! raft-rs sends a message for each proposal, counts its window in messages, and releases more
-//! entries at each heartbeat response. The node therefore keeps that window closed, and opens it
-//! for one message at a time before it takes a Ready. All waiting entries then share a message.
-//! On its own, raft-rs sends only the first probe after an election or a rejection.
+//! The flow control of raft-rs does not limit the bytes in flight: it sends a message for each
+//! proposal, counts its window (`Progress::ins`) in messages, and releases more entries at each
+//! heartbeat response. The node therefore keeps that window *closed*, at a capacity of 0, and
+//! applies its own [`Window`]. Before it takes a Ready, it opens raft-rs's window for one message
+//! at a time, so that the waiting entries share their messages. On its own, raft-rs sends only the
+//! first probe after an election or a rejection.
 //!
-//! A follower that responds to heartbeats but acknowledges nothing gets a probe without entries.
-//! This follows the entries on the link, so its response tells whether they were lost.
+//! A follower that responds to heartbeats but acknowledges nothing is *stalled*: its entries are
+//! either lost or still on their way. The leader sends it a *probe*, which is an append without
+//! entries. The probe travels behind the entries, so a rejection shows that they were lost, and
+//! raft-rs then sends them again. An unacknowledged snapshot is probed likewise, after a pause.
 
 use std::collections::VecDeque;
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{Inflights, Progress, ProgressState, Raft, RawNode, SnapshotStatus, Storage};
 
+use super::envelope::SpaceFor;
 use super::guards::accepts_empty_probe;
 use crate::log::batch::entries_len;
 
 /// The election timeouts before the first repetition of a snapshot.
 const SNAPSHOT_PAUSE_MIN: usize = 2;
+/// The most election timeouts between two repetitions of a snapshot.
 const SNAPSHOT_PAUSE_MAX: usize = 16;
+
+/// The election timeouts between two probes of a follower whose disk is full.
+const FULL_DISK_PROBE_PAUSE: usize = 2;
 
 /// The limits of the unacknowledged entries of one follower.
 #[derive(Clone, Copy)]
@@ -28,7 +37,7 @@ pub(super) struct Window {
 }
 
 /// An unacknowledged message with entries.
-struct Append {
+struct InFlightAppend {
     last_index: u64,
     bytes: u64,
 }
@@ -41,16 +50,19 @@ struct Append {
 /// 3. A snapshot is sent again only after a pause, which doubles each time.
 #[derive(Default)]
 pub(super) struct Flow {
+    /// The id of the follower.
     to: u64,
-    in_flight: VecDeque<Append>,
+    in_flight: VecDeque<InFlightAppend>,
     in_flight_bytes: u64,
     /// The commit index in the last append.
     sent_commit: u64,
-    /// The ticks since the last new acknowledgement or probe, or since the follower had all entries.
+    /// The ticks for which the follower has lacked entries and acknowledged no new one. Each probe
+    /// restarts the count.
     stalled_ticks: usize,
     /// The ticks since the last snapshot was sent.
     snapshot_ticks: usize,
-    /// The election timeouts of the last pause that ended without an acknowledgement, or 0.
+    /// The length of the last wait for a snapshot's acknowledgement that timed out, in election
+    /// timeouts. It is 0 if no wait has timed out since the last acknowledgement.
     snapshot_pause: usize,
 }
 
@@ -67,7 +79,8 @@ impl Flow {
         progress.state == ProgressState::Snapshot || self.snapshot_pause > 0
     }
 
-    pub(super) fn tick<S: Storage>(&mut self, raw: &mut RawNode<S>, is_full: bool) {
+    /// Advances the timers, and ends the wait for a snapshot's acknowledgement after the pause.
+    pub(super) fn tick<S: Storage>(&mut self, raw: &mut RawNode<S>, follower_space: SpaceFor) {
         let raft = &raw.raft;
         let Some(progress) = raft.prs().get(self.to) else {
             return;
@@ -81,12 +94,16 @@ impl Flow {
         if progress.state != ProgressState::Snapshot {
             return;
         }
+
         self.snapshot_ticks += 1;
         let pause = (2 * self.snapshot_pause).clamp(SNAPSHOT_PAUSE_MIN, SNAPSHOT_PAUSE_MAX);
+        let is_full = follower_space == SpaceFor::Votes;
         if self.snapshot_ticks >= pause * raft.election_timeout() && !is_full {
             self.snapshot_ticks = 0;
             self.snapshot_pause = pause;
-            // The next probe then asks for the snapshot's index, and only a rejection repeats it.
+
+            // Report a success, although the snapshot may be lost. The next probe then asks for the
+            // snapshot's index, and the snapshot is sent again only if the follower rejects it.
             raw.report_snapshot(self.to, SnapshotStatus::Finish);
         }
     }
@@ -108,7 +125,8 @@ impl Flow {
             self.snapshot_ticks = 0;
             self.snapshot_pause = 0;
         }
-        // raft-rs refuses no response of a member.
+
+        // The step cannot fail, because raft-rs refuses only the responses of unknown nodes.
         let _ = raw.step(response);
     }
 
@@ -117,14 +135,15 @@ impl Flow {
         &mut self,
         raw: &mut RawNode<S>,
         response: Message,
-        is_full: bool,
+        follower_space: SpaceFor,
     ) {
         step_without_sending(raw, response);
 
-        // Each probe of a full follower causes one message of entries, which it probably drops.
+        // Probe a follower with a full disk less often. Each rejected probe makes raft-rs send a
+        // message of entries, which that follower probably drops again.
         let raft = &mut raw.raft;
-        let pause = if is_full {
-            2 * raft.election_timeout()
+        let pause = if follower_space == SpaceFor::Votes {
+            FULL_DISK_PROBE_PAUSE * raft.election_timeout()
         } else {
             raft.heartbeat_timeout()
         };
@@ -140,9 +159,12 @@ impl Flow {
         while let Some(progress) = raft.prs().get(self.to) {
             self.forget_settled(progress);
 
-            let has_news = progress.next_idx <= last_index
-                || (self.sent_commit < commit && raft.should_bcast_commit());
-            if progress.state != ProgressState::Replicate || !has_news || self.fills(window) {
+            let has_new_entries = progress.next_idx <= last_index;
+            let has_new_commit = self.sent_commit < commit && raft.should_bcast_commit();
+            if !has_new_entries && !has_new_commit {
+                return;
+            }
+            if progress.state != ProgressState::Replicate || self.is_window_full(window) {
                 return;
             }
 
@@ -155,15 +177,16 @@ impl Flow {
         }
     }
 
-    fn fills(&self, window: Window) -> bool {
+    /// Returns whether the next message has to wait. A window of 0 bytes still allows one message.
+    fn is_window_full(&self, window: Window) -> bool {
         self.in_flight.len() >= window.messages || self.in_flight_bytes >= window.bytes.max(1)
     }
 
     /// Forgets the appends that are acknowledged, or that raft-rs has given up for lost.
     fn forget_settled(&mut self, progress: &Progress) {
-        let unsettled = progress.matched + 1..progress.next_idx;
+        let in_flight_indexes = progress.matched + 1..progress.next_idx;
         while let Some(oldest) = self.in_flight.front()
-            && !unsettled.contains(&oldest.last_index)
+            && !in_flight_indexes.contains(&oldest.last_index)
         {
             self.in_flight_bytes -= oldest.bytes;
             self.in_flight.pop_front();
@@ -179,20 +202,23 @@ pub(super) fn allow_messages<S: Storage>(raft: &mut Raft<S>, to: u64, count: usi
 }
 
 /// Lets raft-rs send one message. Returns `None` unless it has sent entries.
-fn send_append<S: Storage>(raft: &mut Raft<S>, to: u64) -> Option<Append> {
+fn send_append<S: Storage>(raft: &mut Raft<S>, to: u64) -> Option<InFlightAppend> {
     let position = raft.msgs.len();
     allow_messages(raft, to, 1);
     raft.send_append(to);
     allow_messages(raft, to, 0);
 
     let entries = &raft.msgs.get(position)?.entries;
-    Some(Append {
+    Some(InFlightAppend {
         last_index: entries.last()?.index,
         bytes: entries_len(entries) as u64,
     })
 }
 
-/// Steps a heartbeat response in the only state in which raft-rs reads and sends no entries for it.
+/// Passes a heartbeat response to raft-rs, and keeps raft-rs from replying with entries.
+///
+/// `Snapshot` is the only state of a follower's progress in which raft-rs reads and sends no
+/// entries, so the progress is put into that state for the duration of the step.
 fn step_without_sending<S: Storage>(raw: &mut RawNode<S>, response: Message) {
     let from = response.from;
     let Some(progress) = raw.raft.mut_prs().get_mut(from) else {
@@ -201,7 +227,7 @@ fn step_without_sending<S: Storage>(raw: &mut RawNode<S>, response: Message) {
     let was_paused = progress.paused;
     let state = std::mem::replace(&mut progress.state, ProgressState::Snapshot);
 
-    // raft-rs refuses no response of a member.
+    // The step cannot fail, because raft-rs refuses only the responses of unknown nodes.
     let _ = raw.step(response);
 
     if let Some(progress) = raw.raft.mut_prs().get_mut(from) {
@@ -210,7 +236,7 @@ fn step_without_sending<S: Storage>(raw: &mut RawNode<S>, response: Message) {
     }
 }
 
-/// Asks a follower whether it has all that was sent, or sends a snapshot if it needs one anyway.
+/// Sends an empty append, which the follower accepts only if it has all entries sent so far.
 fn probe<S: Storage>(raft: &mut Raft<S>, to: u64) {
     let first_index = raft.raft_log.first_index();
     let Some(progress) = raft.mut_prs().get_mut(to) else {
@@ -219,6 +245,8 @@ fn probe<S: Storage>(raft: &mut Raft<S>, to: u64) {
     if progress.state == ProgressState::Snapshot {
         return;
     }
+
+    // If the follower's next entry is already compacted, let raft-rs send a snapshot instead.
     if progress.next_idx < first_index {
         progress.become_probe();
         raft.send_append(to);

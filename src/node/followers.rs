@@ -1,4 +1,9 @@
 //! A leader's knowledge of the other members: liveness, lag and disk space.
+//!
+//! Received messages reach raft-rs through [`Followers::step`], which records the responses of the
+//! followers. With these records, the leader chooses a successor, decides whether a learner may
+//! become a voter, and keeps the entries that followers still need. Each record also has the
+//! [`Flow`] that controls the replication to its follower.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,19 +16,21 @@ use super::flow::{Flow, Window, allow_messages};
 use super::status::FollowerStatus;
 use crate::error::{Error, Reason, Result};
 
-/// The election timeouts for which the log keeps the entries of a silent follower. It may be
-/// creating a snapshot, or restarting.
-const SILENCE_MAX: usize = 16;
+/// The time for which the log keeps the entries that a silent follower needs, in election timeouts.
+/// Such a follower may only be creating a snapshot, or restarting.
+const SILENT_ELECTIONS_MAX: usize = 16;
 
 struct Follower {
     flow: Flow,
+    /// The disk space that the follower has reported in its last response.
     space: SpaceFor,
-    /// The ticks since its last response; the maximum before the first.
+    /// The ticks since the follower's last response, or `usize::MAX` before its first one.
     silent_ticks: usize,
     lag: Lag,
 }
 
 impl Follower {
+    /// Returns whether the follower lacks the disk space for entries.
     fn is_full(&self) -> bool {
         self.space == SpaceFor::Votes
     }
@@ -32,9 +39,11 @@ impl Follower {
 /// Measures a lag in ticks, by the rounds of the Raft dissertation (4.2.1). A round ends when the
 /// follower has the entries that were committed at its start.
 struct Lag {
-    /// The ticks since the start of the last complete round; the maximum before the first.
+    /// The ticks since the start of the last complete round, or `usize::MAX` if none is complete.
     ticks: usize,
+    /// The commit index at the start of the current round.
     round_index: u64,
+    /// The ticks since the start of the current round.
     round_ticks: usize,
 }
 
@@ -50,6 +59,7 @@ impl Lag {
     fn tick(&mut self, matched: u64, commit: u64) {
         self.ticks = self.ticks.saturating_add(1);
         self.round_ticks += 1;
+
         if matched >= self.round_index {
             *self = Lag {
                 ticks: self.round_ticks,
@@ -61,8 +71,9 @@ impl Lag {
 
 /// The followers of this node.
 ///
-/// Invariant: between two inputs, a leader has a record of this term for each other member, and
-/// raft-rs's window for it is closed. Any other node has no records.
+/// Invariant: between two inputs, a leader has a record of the current term for each other member,
+/// and raft-rs's window for that member is closed (see [`super::flow`]). A node that does not lead
+/// has no records.
 pub(super) struct Followers {
     by_id: BTreeMap<u64, Follower>,
     /// The term of the records, if the node leads.
@@ -79,10 +90,14 @@ impl Followers {
         }
     }
 
-    /// Restores the invariant after a configuration change.
+    /// Adds and removes records to match the current members and role, which restores the
+    /// invariant.
     pub(super) fn update_members<S: Storage>(&mut self, raft: &mut Raft<S>) {
-        let term = led_term(raft);
-        let is_same_term = std::mem::replace(&mut self.term, term) == term;
+        let term = leader_term(raft);
+        let is_same_term = self.term == term;
+        self.term = term;
+
+        // Forget the removed members, or all members if the leadership has changed.
         self.by_id
             .retain(|id, _| is_same_term && raft.prs().get(*id).is_some());
         if term.is_none() {
@@ -102,21 +117,22 @@ impl Followers {
         }
     }
 
-    /// Restores the invariant after any other input.
+    /// Restores the invariant after an input that may have made the node gain or lose the lead.
     pub(super) fn update_role<S: Storage>(&mut self, raft: &mut Raft<S>) {
-        if self.term != led_term(raft) {
+        if self.term != leader_term(raft) {
             self.update_members(raft);
         }
     }
 
     pub(super) fn tick<S: Storage>(&mut self, raw: &mut RawNode<S>) {
         self.update_role(&mut raw.raft);
+
         for (id, follower) in &mut self.by_id {
             follower.silent_ticks = follower.silent_ticks.saturating_add(1);
             follower
                 .lag
-                .tick(matched(&raw.raft, *id), raw.raft.raft_log.committed);
-            follower.flow.tick(raw, follower.is_full());
+                .tick(matched_index(&raw.raft, *id), raw.raft.raft_log.committed);
+            follower.flow.tick(raw, follower.space);
         }
     }
 
@@ -141,16 +157,17 @@ impl Followers {
             } else {
                 follower
                     .flow
-                    .step_heartbeat_response(raw, message, follower.is_full());
+                    .step_heartbeat_response(raw, message, follower.space);
             }
         } else {
-            // raft-rs refuses the responses of removed nodes, which are no fault of the caller.
+            // Ignore the error: raft-rs refuses the responses of removed nodes, which are no fault
+            // of the caller.
             let _ = raw.step(message);
             self.update_role(&mut raw.raft);
         }
     }
 
-    /// Adds the appends that are due to raft-rs's messages.
+    /// Lets raft-rs send each follower its waiting entries, as far as the window allows.
     pub(super) fn replicate<S: Storage>(&mut self, raft: &mut Raft<S>) {
         if self.by_id.is_empty() {
             return;
@@ -160,24 +177,26 @@ impl Followers {
         for follower in self.by_id.values_mut() {
             let mut window = self.window;
             if follower.is_full() {
-                // It still accepts the entries of elections and configuration changes.
+                // Keep sending, but one message at a time. A follower with a full disk drops
+                // commands, but still accepts the entries of elections and configuration changes.
                 window.messages = 1;
             }
             follower.flow.send(raft, window, last_index);
         }
     }
 
-    /// See [`FollowerStatus::is_live`].
+    /// Returns whether a follower has responded within an election timeout.
     pub(super) fn is_live<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
         let follower = self.by_id.get(&id);
         follower.is_some_and(|follower| follower.silent_ticks < raft.election_timeout())
     }
 
-    /// See [`FollowerStatus::is_caught_up`].
+    /// Returns whether a follower is live, and lags by at most half an election timeout.
     pub(super) fn is_caught_up<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
-        let is_close = |follower: &Follower| follower.lag.ticks <= raft.election_timeout() / 2;
-        let has_commit = matched(raft, id) >= raft.raft_log.committed.max(1);
-        self.is_live(raft, id) && (has_commit || self.by_id.get(&id).is_some_and(is_close))
+        let has_small_lag = |follower: &Follower| follower.lag.ticks <= raft.election_timeout() / 2;
+        let has_committed_entries = matched_index(raft, id) >= raft.raft_log.committed.max(1);
+        self.is_live(raft, id)
+            && (has_committed_entries || self.by_id.get(&id).is_some_and(has_small_lag))
     }
 
     /// Returns the voter that can serve soonest as the next leader, among those with enough space.
@@ -185,14 +204,21 @@ impl Followers {
         &self,
         raft: &Raft<S>,
         voters: &[u64],
-        space: SpaceFor,
+        required_space: SpaceFor,
     ) -> Option<u64> {
-        let fit = self.by_id.iter().filter(|(id, follower)| {
-            voters.contains(id) && follower.space >= space && self.is_caught_up(raft, **id)
+        let candidates = self.by_id.iter().filter(|(id, follower)| {
+            voters.contains(id) && follower.space >= required_space && self.is_caught_up(raft, **id)
         });
-        let best = fit.max_by_key(|(id, follower)| {
+
+        // Prefer more disk space, then a longer log, then a more recent response, then a lower id.
+        let best = candidates.max_by_key(|(id, follower)| {
             let recency = Reverse(follower.silent_ticks);
-            (follower.space, matched(raft, **id), recency, Reverse(**id))
+            (
+                follower.space,
+                matched_index(raft, **id),
+                recency,
+                Reverse(**id),
+            )
         });
         best.map(|(id, _)| *id)
     }
@@ -203,27 +229,31 @@ impl Followers {
             return Ok(());
         }
 
-        let mut full = Vec::new();
-        let mut able = vec![raft.id];
+        let mut full_nodes = Vec::new();
+        let mut writable_nodes = vec![raft.id];
         for (id, follower) in &self.by_id {
             if follower.is_full() {
-                full.push(*id);
+                full_nodes.push(*id);
             } else if self.is_live(raft, *id) {
-                able.push(*id);
+                writable_nodes.push(*id);
             }
         }
-        if raft.prs().has_quorum(&able.into_iter().collect()) {
+
+        if raft.prs().has_quorum(&writable_nodes.into_iter().collect()) {
             return Ok(());
         }
-        Err(Error(Reason::FollowersFull { nodes: full }))
+        Err(Error(Reason::FollowersFull { nodes: full_nodes }))
     }
 
-    /// Returns the first entry of the log without which a follower would need another snapshot.
-    pub(super) fn first_needed<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
-        let needed = self.by_id.iter().filter_map(|(id, follower)| {
+    /// Returns the lowest index that a follower still needs from the log. A compaction beyond it
+    /// would force the leader to send that follower a snapshot.
+    pub(super) fn first_needed_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
+        let needed_indexes = self.by_id.iter().filter_map(|(id, follower)| {
             let progress = raft.prs().get(*id)?;
-            let is_gone = follower.silent_ticks >= SILENCE_MAX * raft.election_timeout();
-            // A snapshot can fill the link for longer than any timeout.
+
+            // Give up on a silent follower, unless a snapshot is on its way to it. That transfer
+            // can block the connection for longer than any timeout.
+            let is_gone = follower.silent_ticks >= SILENT_ELECTIONS_MAX * raft.election_timeout();
             if is_gone && !follower.flow.awaits_snapshot(progress) {
                 return None;
             }
@@ -234,7 +264,9 @@ impl Followers {
                 ProgressState::Snapshot => progress.pending_snapshot + 1,
             })
         });
-        needed
+
+        // A follower whose next entry is already compacted needs a snapshot in any case.
+        needed_indexes
             .filter(|index| *index >= raft.raft_log.first_index())
             .min()
     }
@@ -256,11 +288,15 @@ impl Followers {
     }
 }
 
-fn led_term<S: Storage>(raft: &Raft<S>) -> Option<u64> {
-    (raft.state == StateRole::Leader).then_some(raft.term)
+/// Returns the current term if this node leads.
+fn leader_term<S: Storage>(raft: &Raft<S>) -> Option<u64> {
+    match raft.state {
+        StateRole::Leader => Some(raft.term),
+        _ => None,
+    }
 }
 
 /// Returns the last index that a member has acknowledged to this leader, or 0.
-pub(super) fn matched<S: Storage>(raft: &Raft<S>, id: u64) -> u64 {
+pub(super) fn matched_index<S: Storage>(raft: &Raft<S>, id: u64) -> u64 {
     raft.prs().get(id).map_or(0, |progress| progress.matched)
 }

@@ -21,6 +21,7 @@ pub(super) enum Fuse {
 }
 
 impl Fuse {
+    /// Marks the start of a call, or refuses the call if an earlier one has failed or panicked.
     pub(super) fn begin_call(&mut self) -> Result<()> {
         let cause = match self {
             Fuse::Idle => {
@@ -33,7 +34,8 @@ impl Fuse {
         Err(Error(Reason::NodeStopped { cause }))
     }
 
-    /// Returns whether the node has stopped. Only valid between two calls.
+    /// Returns whether the node has stopped. The result is valid only between two calls, because a
+    /// running call looks the same as one that has panicked.
     pub(super) fn has_stopped(&self) -> bool {
         !matches!(self, Fuse::Idle)
     }

@@ -6,37 +6,41 @@ use raft::{INVALID_ID, Progress, ProgressState, Raft, RawNode, StateRole, Storag
 /// Proposes a configuration change.
 ///
 /// raft-rs counts even a refused change as pending, until another entry is applied. An idle group
-/// would accept no later one.
+/// would then accept no further change, so this function resets the pending index after a refusal.
 ///
 /// # Errors
-/// raft-rs has refused the change, and is as before.
+/// raft-rs has refused the change, and the node is unchanged.
 pub fn propose_change<S: Storage>(
     raw: &mut RawNode<S>,
     context: Vec<u8>,
     change: ConfChangeV2,
 ) -> raft::Result<()> {
-    let pending = raw.raft.pending_conf_index;
-    let proposed = raw.propose_conf_change(context, change);
-    if proposed.is_err() {
-        raw.raft.pending_conf_index = pending;
+    let previous_index = raw.raft.pending_conf_index;
+    let result = raw.propose_conf_change(context, change);
+    if result.is_err() {
+        raw.raft.pending_conf_index = previous_index;
     }
-    proposed
+    result
 }
 
 /// Ends the leadership or campaign of a node that has lost its vote.
 ///
-/// raft-rs lets it continue. A removed leader then panics at the next commit (`Raft::maybe_commit`
-/// needs its own progress), and a learner that leads a single voter confirms reads alone.
+/// raft-rs would let such a node continue. A removed leader then panics at the next commit, because
+/// `Raft::maybe_commit` needs the leader's own progress. A leader that has become a learner next to
+/// a single voter would confirm reads without asking that voter.
 pub fn step_down<S: Storage>(raft: &mut Raft<S>) {
     if raft.state != StateRole::Follower {
-        // The last heartbeats of a leader carry the commit of its removal.
+        // A leader sends a last round of heartbeats, which carry the commit of its removal.
         raft.ping();
         raft.become_follower(raft.term, INVALID_ID);
     }
 }
 
-/// Returns whether a message proves that this node has lost entries, at which raft-rs would panic.
-/// A heartbeat carries the commit index only up to the entries that its receiver has acknowledged.
+/// Returns whether a message proves that this node has lost entries.
+///
+/// A leader limits the commit index in a heartbeat to the entries that the receiver has
+/// acknowledged. If that index is beyond the receiver's log, acknowledged entries are missing, and
+/// raft-rs would panic at the message.
 pub fn proves_lost_entries<S: Storage>(raft: &Raft<S>, message: &Message) -> bool {
     message.get_msg_type() == MessageType::MsgHeartbeat
         && message.to == raft.id
@@ -54,9 +58,11 @@ pub fn accepts_empty_probe(progress: &Progress, response: &Message) -> bool {
         && response.index + 1 >= progress.next_idx
 }
 
-/// Appends a tag to a follower's `ReadIndex` request, so that it differs from other copies of the
-/// message. raft-rs would take the heartbeat responses for the first copy as a confirmation of the
-/// second, and of all reads between them.
+/// Appends a tag to the context of a follower's `ReadIndex` request, to make it unique.
+///
+/// The transport can deliver a request twice, and raft-rs identifies a request by its context.
+/// Without a tag, it would take late heartbeat responses for the first copy as a confirmation of
+/// the second copy, and of all reads that arrived between the two.
 pub fn tag_read_request(request: &mut Message, tag: u64) {
     if let Some(context) = request.entries.first_mut() {
         context.data = [&context.data[..], &tag.to_be_bytes()].concat().into();

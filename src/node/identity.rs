@@ -7,8 +7,10 @@ use crate::error::{Error, Result};
 use crate::storage::{Batch, RaftMachineStorage};
 
 /// The name of the metadata record.
-const RECORD: &str = "durable-node";
+const IDENTITY_RECORD: &str = "durable-node";
 
+/// The node and the cluster to which a store belongs.
+///
 /// Invariant: the record is durable before the node sends a message or stores a received snapshot.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Identity {
@@ -16,16 +18,20 @@ pub(super) struct Identity {
     pub node: u64,
     #[prost(string, tag = "2")]
     pub cluster: String,
-    /// A restore from a backup changes the id of the store.
+    /// The id of the store in which this record was written. A restore from a backup gives the
+    /// store a new id, so a mismatch reveals a restored copy.
     #[prost(bytes, tag = "3")]
     pub store_id: Vec<u8>,
-    /// A checksum of the initial voters and state, or a random number after a recovery. It is 0 in
-    /// an adopted group, and on a joining node before its first snapshot.
+    /// Distinguishes groups that have the same cluster name but different histories.
+    ///
+    /// The value is a checksum of the initial voters and state, or a random number after a
+    /// recovery. It is 0 (unknown) in an adopted group, and on a joining node before its first
+    /// snapshot.
     #[prost(fixed32, tag = "4")]
     pub origin: u32,
     /// Whether the machine of the last start kept its data in the store.
     #[prost(bool, tag = "5")]
-    pub has_data: bool,
+    pub has_data_in_store: bool,
     /// Whether a recovery has begun, so that the log is no longer that of this cluster.
     #[prost(bool, tag = "6")]
     pub is_recovering: bool,
@@ -33,12 +39,12 @@ pub(super) struct Identity {
 
 impl Identity {
     pub(super) fn load(storage: &RaftMachineStorage) -> Result<Option<Identity>> {
-        let record = storage.metadata(RECORD)?;
-        // An unreadable record matches no node.
+        let record = storage.metadata(IDENTITY_RECORD)?;
+        // An undecodable record becomes the default identity, which `check` refuses for every node.
         Ok(record.map(|record| Identity::decode(&record[..]).unwrap_or_default()))
     }
 
-    /// Refuses this stored record unless it is that of the node `expected`.
+    /// Checks that this stored identity allows the node `expected` to start on the store.
     pub(super) fn check(&self, expected: &Identity) -> Result<()> {
         let Identity { node, cluster, .. } = self;
         let reason = if self.is_recovering {
@@ -57,10 +63,11 @@ impl Identity {
         Err(Error::invalid("store", reason))
     }
 
+    /// Returns a batch that stores this record with a sync.
     pub(super) fn batch<'a>(&self, storage: &'a RaftMachineStorage) -> Batch<'a> {
         storage
             .batch()
-            .put_metadata(RECORD, self.encode_to_vec())
+            .put_metadata(IDENTITY_RECORD, self.encode_to_vec())
             .must_sync()
     }
 
@@ -68,7 +75,9 @@ impl Identity {
         ClusterId::new(&self.cluster, self.origin)
     }
 
-    /// Refuses a message for another node or group. The first snapshot sets an unknown origin.
+    /// Refuses a message for another node or group.
+    ///
+    /// A node that does not know its origin yet takes it from a received snapshot, and stores it.
     pub(super) fn admit(
         &mut self,
         envelope: &Envelope,
@@ -86,6 +95,7 @@ impl Identity {
         Ok(())
     }
 
+    /// Returns why an envelope is not for this node, as a text that follows the sender's name.
     fn mismatch(&self, envelope: &Envelope) -> Option<&'static str> {
         let ClusterId { name, origin } = envelope.cluster;
         if envelope.to() != self.node {

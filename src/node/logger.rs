@@ -1,4 +1,4 @@
-//! Passes the log of raft-rs to the `log` crate.
+//! Passes the diagnostic messages of raft-rs from `slog` to the `log` crate.
 
 use std::fmt::{Arguments, Write as _};
 
@@ -7,12 +7,12 @@ use slog::{Drain, KV as _, Key, Level, Logger, Never, OwnedKVList, Record, Seria
 /// Returns the logger of a group. raft-rs reports each step of an election, also as a warning, so
 /// only its errors keep their level; the rest is `debug` or `trace`.
 pub fn raft_logger(group: u64) -> Logger {
-    Logger::root(Forward, slog::o!("group" => group))
+    Logger::root(ForwardingDrain, slog::o!("group" => group))
 }
 
-struct Forward;
+struct ForwardingDrain;
 
-impl Drain for Forward {
+impl Drain for ForwardingDrain {
     type Ok = ();
     type Err = Never;
 
@@ -22,9 +22,10 @@ impl Drain for Forward {
             Level::Warning | Level::Info => log::Level::Debug,
             Level::Debug | Level::Trace => log::Level::Trace,
         };
+
         if log::log_enabled!(target: "raft", level) {
             let mut line = Line(record.msg().to_string());
-            // A line without some of its values is still useful.
+            // Ignore formatting errors, because a line without some of its values is still useful.
             let _ = record.kv().serialize(record, &mut line);
             let _ = context.serialize(record, &mut line);
             log::log!(target: "raft", level, "{}", line.0);
@@ -33,6 +34,7 @@ impl Drain for Forward {
     }
 }
 
+/// The text of a message, to which `slog` appends its pairs of key and value.
 struct Line(String);
 
 impl Serializer for Line {

@@ -64,7 +64,8 @@ pub enum DataLocation {
     },
 }
 
-/// Calls a machine in memory for another driver.
+/// Runs `call` with a context that has no store, so that another driver can run a machine in
+/// memory.
 ///
 /// # Errors
 /// The call has failed, or has tried to change the store.
@@ -78,6 +79,7 @@ pub fn call_without_store<T>(
     result
 }
 
+/// Applies a command. A failed write of the context takes precedence over the machine's result.
 pub(super) fn apply<M: StateMachine>(
     machine: &mut M,
     command: &[u8],
@@ -85,7 +87,7 @@ pub(super) fn apply<M: StateMachine>(
 ) -> Result<M::Output> {
     let output = machine.apply(command, context);
     context.check()?;
-    checked(output, "apply the command", context.index())
+    into_node_result(output, "apply the command", context.index())
 }
 
 pub(super) fn snapshot(
@@ -93,29 +95,30 @@ pub(super) fn snapshot(
     out: &mut dyn Write,
     context: &Context<'_>,
 ) -> Result<()> {
-    checked(
-        machine.snapshot(out, context),
-        "create a snapshot",
-        context.index(),
-    )
+    let result = machine.snapshot(out, context);
+    into_node_result(result, "create a snapshot", context.index())
 }
 
+/// Restores a snapshot. A failed write of the context takes precedence over the machine's result.
 pub(super) fn restore(
     machine: &mut impl StateMachine,
     snapshot: &mut dyn Read,
     context: &mut Context<'_>,
 ) -> Result<()> {
-    let restored = machine.restore(snapshot, context);
+    let result = machine.restore(snapshot, context);
     context.check()?;
-    checked(restored, "restore the snapshot", context.index())
+    into_node_result(result, "restore the snapshot", context.index())
 }
 
 pub(super) fn sync(machine: &mut impl StateMachine, index: u64) -> Result<bool> {
-    checked(machine.sync(index), "sync", index)
+    into_node_result(machine.sync(index), "sync", index)
 }
 
-/// Keeps the kind of the store's own errors, which a machine gets from its context.
-fn checked<T>(result: MachineResult<T>, op: &'static str, index: u64) -> Result<T> {
+/// Converts the error of a machine into an [`Error`] that names the operation and the index.
+///
+/// A machine may also pass on an error of the store, which it got from its context. Such an error
+/// is returned unchanged, so that it keeps its kind.
+fn into_node_result<T>(result: MachineResult<T>, op: &'static str, index: u64) -> Result<T> {
     result.map_err(|error| match error.downcast::<Error>() {
         Ok(error) => *error,
         Err(error) => {

@@ -26,12 +26,14 @@ pub struct NodeConfig {
     /// The bytes of applied entries that a compaction keeps for slow followers; the default is
     /// 16 MiB, and any value is valid. An entry counts with about 80 bytes in addition to its data.
     ///
-    /// If each compaction needs a snapshot and the last one is larger, its size replaces this
-    /// value. The node compacts when its log is twice as large. A leader waits for eight times the
-    /// larger of both while a follower catches up. A node keeps less if disk space is short.
+    /// If each compaction needs a snapshot, as with a machine in memory, the node keeps at least as
+    /// many bytes as its last snapshot has. It compacts when the log has twice the size to keep.
+    /// While a follower catches up, a leader lets the log grow to eight times this value or eight
+    /// times the snapshot, whichever is larger. A node keeps less if disk space is short.
     pub kept_bytes: u64,
     /// The most applied entries that a compaction keeps; the default is no limit. The node compacts
-    /// when it has twice as many. Set it if commands are so slow that a restart would take too long.
+    /// when it has twice as many. Set it if commands are so slow that a restart would take too
+    /// long.
     pub kept_entries: Option<u64>,
     /// The bytes of unacknowledged entries at which a leader stops sending to a follower; the
     /// default is 8 MiB. The last message can exceed it, and 0 allows one message at a time.
@@ -58,6 +60,7 @@ impl NodeConfig {
         }
     }
 
+    /// Refuses the options of raft-rs and of the store that are invalid or that a node cannot use.
     pub(super) fn check(&self, store: &StoreOptions) -> Result<()> {
         let raft = self.raft_config(0);
         raft.validate().map_err(invalid_config)?;

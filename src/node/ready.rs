@@ -1,10 +1,19 @@
 //! The order of a Ready, and the work before and after it.
+//!
+//! Ticks, messages and proposals leave their work in raft-rs. `DurableNode::handle_readies` then
+//! does that work in three phases:
+//! 1. The node measures its free disk space, which it reports in each message.
+//! 2. It handles Readies until raft-rs has none. `prepare_ready` passes the postponed work to
+//!    raft-rs, and `handle_ready` writes, sends and applies the result.
+//! 3. It ends the finished handovers, and creates a snapshot or compacts the log if necessary.
+//!
+//! An error can leave a Ready half handled, so the caller stops the node after any error.
 
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Raft, Ready, StateRole};
 
 use super::DurableNode;
-use super::applier::is_change;
+use super::applier::is_conf_change;
 use super::changes::{self, Departure};
 use super::envelope::{Envelope, SpaceFor};
 use super::guards;
@@ -14,7 +23,11 @@ use crate::error::Result;
 use crate::storage::RaftMachineStorage;
 
 impl<M: StateMachine> DurableNode<M> {
-    pub(super) fn handle_all(&mut self, transport: &mut impl FnMut(Envelope)) -> Result<()> {
+    /// Runs the three phases that the module describes, and passes each message to `transport`.
+    pub(super) fn handle_pending_work(
+        &mut self,
+        transport: &mut impl FnMut(Envelope),
+    ) -> Result<()> {
         self.space.measure(&self.raw.raft, &mut self.state)?;
 
         let cluster = self.identity.cluster_id();
@@ -32,12 +45,13 @@ impl<M: StateMachine> DurableNode<M> {
 
         self.end_handovers();
         self.state
-            .maintain(|| self.followers.first_needed(&self.raw.raft))
+            .snapshot_and_compact(|| self.followers.first_needed_index(&self.raw.raft))
     }
 
     /// Handles Readies until there is none.
     pub(super) fn drain_readies(&mut self, send: &mut impl FnMut(Message)) -> Result<()> {
-        // A departure can end without a Ready, at an acknowledgement or a tick.
+        // Try to apply entries even if there is no Ready. A departing leader delays a committed
+        // change, and an acknowledgement or a tick can end that delay without causing a Ready.
         while self.prepare_ready() || self.apply_committed()? {
             let ready = self.raw.ready();
             self.handle_ready(ready, send)?;
@@ -45,61 +59,82 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
-    /// Passes the work that has waited to raft-rs, and returns whether it has a Ready.
+    /// Passes the postponed work to raft-rs, and returns whether raft-rs has a Ready.
     fn prepare_ready(&mut self) -> bool {
-        let raft = &mut self.raw.raft;
-        if let Some(order) = self.campaign_order.take_if(|_| guards::may_campaign(raft))
-            && raft.promotable()
-        {
-            // raft-rs ignores an order of an earlier term, and refuses none.
-            let _ = raft.step(order);
-            self.followers.update_role(raft);
-        }
+        self.start_pending_campaign();
+        self.hand_over_if_disk_stays_full();
 
-        let voters = &self.state.members.voters;
-        if self.space.stays_short(raft)
-            && raft.lead_transferee.is_none()
-            && let Some(to) = self.followers.successor(raft, voters, SpaceFor::Proposals)
-        {
-            log::warn!(
-                "node {} lacks disk space, and hands over to node {to}",
-                raft.id
-            );
-            self.raw.transfer_leader(to);
-        }
-
-        // raft-rs drops the request until the leader has committed an entry of its term.
+        // Postpone the `ReadIndex` request until the leader has committed an entry of its term,
+        // because raft-rs would drop an earlier request.
         if self.requests.is_read_index_due() && self.raw.raft.commit_to_current_term() {
-            self.raw.read_index(self.requests.next_read_index());
+            self.raw.read_index(self.requests.next_read_index_context());
         }
 
         self.followers.replicate(&mut self.raw.raft);
         self.raw.has_ready()
     }
 
+    /// Starts a requested campaign, once the node has written and applied its log. A node that is
+    /// not a voter by then discards the request.
+    fn start_pending_campaign(&mut self) {
+        let raft = &mut self.raw.raft;
+        if self.pending_campaign.is_none() || !guards::may_campaign(raft) {
+            return;
+        }
+
+        if let Some(message) = self.pending_campaign.take()
+            && raft.promotable()
+        {
+            // raft-rs returns no error for these messages, and ignores those of an earlier term.
+            let _ = raft.step(message);
+            self.followers.update_role(raft);
+        }
+    }
+
+    /// Transfers the leadership to a voter with disk space, if this node keeps lacking space.
+    fn hand_over_if_disk_stays_full(&mut self) {
+        let raft = &self.raw.raft;
+        if !self.space.has_lasting_shortage(raft) || raft.lead_transferee.is_some() {
+            return;
+        }
+
+        let voters = &self.state.members.voters;
+        if let Some(successor) = self.followers.successor(raft, voters, SpaceFor::Proposals) {
+            log::warn!(
+                "node {} lacks disk space, and hands over to node {successor}",
+                raft.id
+            );
+            self.raw.transfer_leader(successor);
+        }
+    }
+
     /// Handles one Ready. Raft's safety depends on the order of these steps.
     fn handle_ready(&mut self, mut ready: Ready, send: &mut impl FnMut(Message)) -> Result<()> {
         // 1. A leader sends its entries before it writes them, so that all nodes sync at the same
-        //    time. A sole voter leads before its term is durable, and has to wait.
+        //    time. But a sole voter becomes the leader before its term is durable, and its messages
+        //    then have to wait for step 5.
         let raft = &self.raw.raft;
-        if raft.store().hard_state().term == raft.term {
+        let is_term_durable = raft.store().hard_state().term == raft.term;
+        if is_term_durable {
             ready.take_messages().into_iter().for_each(&mut *send);
         }
 
         // 2. One atomic write makes snapshot, entries and vote durable.
-        write(raft, &ready)?;
+        write_ready(raft, &ready)?;
         log::trace!("node {} wrote Ready {}", raft.id, ready.number());
 
         // 3. raft-rs learns of the write, which may commit more entries.
         let has_snapshot = !ready.snapshot().is_empty();
         let mut messages = ready.take_messages();
         messages.extend(ready.take_persisted_messages());
-        self.committed.extend(ready.take_committed_entries());
+        self.unapplied_entries
+            .extend(ready.take_committed_entries());
         self.requests.confirm_reads(ready.read_states());
-        let mut light = self.raw.advance_append(ready);
-        messages.extend(light.take_messages());
+        let mut light_ready = self.raw.advance_append(ready);
+        messages.extend(light_ready.take_messages());
 
-        // 4. A snapshot replaces the state. Its message is freed by now, and its file is read.
+        // 4. A received snapshot replaces the state. Step 3 has freed the snapshot's data in
+        //    memory, and the machine reads the stored copy.
         if has_snapshot {
             self.restore_snapshot()?;
         }
@@ -108,31 +143,35 @@ impl<M: StateMachine> DurableNode<M> {
         messages.into_iter().for_each(send);
 
         // 6. Apply last: a configuration change must not alter raft-rs while a Ready is pending.
-        self.committed.extend(light.take_committed_entries());
+        self.unapplied_entries
+            .extend(light_ready.take_committed_entries());
         self.apply_committed()?;
         self.raw.advance_apply_to(self.state.index());
         Ok(())
     }
 
+    /// Restores the snapshot that the last Ready has stored, and discards the work that it
+    /// replaces.
     fn restore_snapshot(&mut self) -> Result<()> {
         self.state.restore()?;
         self.requests.skip_through(self.state.index());
 
         // The snapshot includes the entries that a departure has delayed.
-        self.committed.clear();
+        self.unapplied_entries.clear();
         self.departure = Departure::default();
         Ok(())
     }
 
-    /// Applies the committed entries that need not wait. Returns whether there were any.
+    /// Applies the committed entries, but stops before a change that the [`Departure`] delays.
+    /// Returns whether it has applied any entry.
     fn apply_committed(&mut self) -> Result<bool> {
-        let mut committed = std::mem::take(&mut self.committed);
-        let mut count = 0;
+        let mut entries = std::mem::take(&mut self.unapplied_entries);
+        let mut applied_count = 0;
 
         // Consecutive commands share one write, and each configuration change has its own.
-        for run in committed.chunk_by(|a, b| !is_change(a) && !is_change(b)) {
+        for run in entries.chunk_by(|a, b| !is_conf_change(a) && !is_conf_change(b)) {
             let Some(last) = run.last() else { break };
-            if is_change(last) {
+            if is_conf_change(last) {
                 if self
                     .departure
                     .delays(&mut self.raw.raft, &self.followers, last)
@@ -146,21 +185,25 @@ impl<M: StateMachine> DurableNode<M> {
                 self.requests.end_command(entry, output)
             })?;
             self.requests.drop_through(last);
-            count += run.len();
+            applied_count += run.len();
         }
 
-        committed.drain(..count);
-        self.committed = committed;
-        Ok(count > 0)
+        entries.drain(..applied_count);
+        self.unapplied_entries = entries;
+        Ok(applied_count > 0)
     }
 
+    /// Applies a committed configuration change to raft-rs, and ends its request if it is complete.
     fn apply_change(&mut self, entry: &Entry) -> Result<()> {
         // This is the last chance to send the commit to a node that the change removes.
         self.followers.replicate(&mut self.raw.raft);
 
-        // All nodes refuse the same changes.
-        let applied = changes::decode(entry).map(|change| self.raw.apply_conf_change(&change));
-        let Some(Ok(mut members)) = applied else {
+        // Skip a change that is undecodable or that raft-rs refuses. Every node skips the same
+        // changes, so their configurations stay equal.
+        let Some(change) = changes::decode(entry) else {
+            return Ok(());
+        };
+        let Ok(mut members) = self.raw.apply_conf_change(&change) else {
             return Ok(());
         };
         members.voters.sort_unstable();
@@ -176,10 +219,13 @@ impl<M: StateMachine> DurableNode<M> {
             .write()?;
         log::debug!("node {} has the members {members:?}", raft.id);
 
+        // The request ends when the group is not, or no longer, in a joint configuration.
         self.requests.begin_change(entry);
         if members.voters_outgoing.is_empty() {
-            let is_safe =
-                raft.promotable() || changes::know_commit(raft, &members.voters, entry.index);
+            // `MembersChanged` allows the caller to stop the removed nodes. If this node has lost
+            // its vote, that is safe only once a majority of the voters knows of the commit.
+            let is_safe = raft.promotable()
+                || changes::majority_knows_commit(raft, &members.voters, entry.index);
             let outcome = if is_safe {
                 Outcome::MembersChanged
             } else {
@@ -196,6 +242,7 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
+    /// Ends the requests for a handover once its result is known.
     fn end_handovers(&mut self) {
         let raft = &self.raw.raft;
         if !self.requests.has_handovers() || raft.lead_transferee.is_some() {
@@ -203,7 +250,8 @@ impl<M: StateMachine> DurableNode<M> {
         }
 
         if raft.state == StateRole::Leader {
-            // raft-rs has given up, but its order to campaign may still arrive.
+            // raft-rs has aborted the transfer. The outcome is unknown, because a `MsgTimeoutNow`
+            // may still reach the successor and make it campaign.
             self.requests.end_handovers(|| Outcome::Unknown);
         } else if self.known_leader().is_some() && raft.apply_to_current_term() {
             self.requests.end_handovers(|| Outcome::HandedOver);
@@ -211,17 +259,19 @@ impl<M: StateMachine> DurableNode<M> {
     }
 }
 
-/// Writes a Ready. The commit of a configuration change needs a sync, because a removed leader
-/// relies on the followers' reports of it.
-fn write(raft: &Raft<RaftMachineStorage>, ready: &Ready) -> Result<()> {
+/// Writes a Ready, and forces a sync if it commits a configuration change.
+///
+/// A new commit index normally needs no sync. But a removed leader leaves once its followers report
+/// the commit of its removal, so they must not forget that commit in a crash.
+fn write_ready(raft: &Raft<RaftMachineStorage>, ready: &Ready) -> Result<()> {
     let storage = raft.store();
-    let new = raft.raft_log.applied + 1..=raft.raft_log.committed;
+    let indexes_to_apply = raft.raft_log.applied + 1..=raft.raft_log.committed;
     let commits_change = ready.hs().is_some()
         && storage.log().state(|state| {
             state
                 .unapplied_changes
                 .iter()
-                .any(|index| new.contains(index))
+                .any(|index| indexes_to_apply.contains(index))
         });
 
     let mut batch = storage.batch().ready(ready);

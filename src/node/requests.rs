@@ -1,17 +1,28 @@
-//! The requests that wait for their outcomes. Pure.
+//! The requests that wait for their outcomes. This module does no I/O.
+//!
+//! - A proposal is identified by the term and index of its entry. It succeeds when the node applies
+//!   that entry, and is dropped when the applied entries prove that it was replaced.
+//! - A configuration change begins as a proposal. If its entry enters a joint configuration, the
+//!   request keeps waiting until the group has left that configuration.
+//! - A read waits for the response to a `ReadIndex` request, which names a commit index, and then
+//!   for the machine to reach that index. One such request serves all earlier reads.
+//! - A handover waits until the node reports its result.
+//!
+//! Every request can also time out. The outcomes collect until [`Requests::take_ended`].
 
 use std::collections::VecDeque;
 
 use raft::ReadState;
 use raft::eraftpb::Entry;
 
-/// The election timeouts after which a request ends.
+/// The time after which a request ends without a result, in election timeouts.
 const TIMEOUT_ELECTIONS: u64 = 4;
 
 /// Identifies a request to a [`DurableNode`](super::DurableNode). Other nodes and other starts of
 /// this node return different ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId {
+    /// The random bytes that identify the start of the node which has accepted the request.
     start: [u8; 16],
     number: u64,
 }
@@ -41,19 +52,19 @@ pub enum Outcome<T> {
 }
 
 #[derive(Clone, Copy)]
-struct Pending {
+struct PendingRequest {
     id: RequestId,
     start_tick: u64,
 }
 
-struct Proposal {
-    request: Pending,
+struct PendingProposal {
+    request: PendingRequest,
     term: u64,
     index: u64,
 }
 
-struct Read {
-    request: Pending,
+struct PendingRead {
+    request: PendingRequest,
     /// The index that the machine must reach, once a majority has confirmed the read.
     index: Option<u64>,
 }
@@ -69,17 +80,20 @@ pub(super) struct Requests<T> {
     /// Random bytes that distinguish this start of the node.
     start: [u8; 16],
     /// The last result of `next_number`.
-    number: u64,
+    last_number: u64,
     ticks: u64,
     election_ticks: u64,
     /// The tick at which the last proposal succeeded.
-    success_tick: u64,
-    proposals: VecDeque<Proposal>,
-    /// The configuration change whose first entry is applied.
-    change: Option<Pending>,
-    handovers: Vec<Pending>,
-    reads: VecDeque<Read>,
+    last_success_tick: u64,
+    proposals: VecDeque<PendingProposal>,
+    /// The configuration change whose entry is applied, but whose joint configuration has not
+    /// ended.
+    change: Option<PendingRequest>,
+    handovers: Vec<PendingRequest>,
+    reads: VecDeque<PendingRead>,
+    /// Whether a read waits for the node to make, or to repeat, a `ReadIndex` request.
     is_read_index_due: bool,
+    /// The outcomes that the caller has not taken yet.
     ended: Vec<(RequestId, Outcome<T>)>,
 }
 
@@ -87,10 +101,10 @@ impl<T> Requests<T> {
     pub(super) fn new(start: [u8; 16], election_ticks: usize) -> Self {
         Requests {
             start,
-            number: 0,
+            last_number: 0,
             ticks: 0,
             election_ticks: election_ticks as u64,
-            success_tick: 0,
+            last_success_tick: 0,
             proposals: VecDeque::new(),
             change: None,
             handovers: Vec::new(),
@@ -102,24 +116,24 @@ impl<T> Requests<T> {
 
     /// Returns a higher number than all earlier calls.
     pub(super) fn next_number(&mut self) -> u64 {
-        self.number += 1;
-        self.number
+        self.last_number += 1;
+        self.last_number
     }
 
-    fn begin(&mut self) -> Pending {
+    fn new_request(&mut self) -> PendingRequest {
         let id = RequestId {
             start: self.start,
             number: self.next_number(),
         };
-        Pending {
+        PendingRequest {
             id,
             start_tick: self.ticks,
         }
     }
 
     pub(super) fn add_proposal(&mut self, term: u64, index: u64) -> RequestId {
-        let request = self.begin();
-        self.proposals.push_back(Proposal {
+        let request = self.new_request();
+        self.proposals.push_back(PendingProposal {
             request,
             term,
             index,
@@ -128,8 +142,8 @@ impl<T> Requests<T> {
     }
 
     pub(super) fn add_read(&mut self) -> RequestId {
-        let request = self.begin();
-        self.reads.push_back(Read {
+        let request = self.new_request();
+        self.reads.push_back(PendingRead {
             request,
             index: None,
         });
@@ -138,7 +152,7 @@ impl<T> Requests<T> {
     }
 
     pub(super) fn add_handover(&mut self) -> RequestId {
-        let request = self.begin();
+        let request = self.new_request();
         self.handovers.push(request);
         request.id
     }
@@ -146,33 +160,50 @@ impl<T> Requests<T> {
     /// Returns whether the oldest proposal has waited for more than half an election timeout.
     /// Unlike a limit of bytes, this sign of overload fits links and disks of any speed.
     pub(super) fn is_overloaded(&self) -> bool {
-        let oldest = self.proposals.front();
-        oldest
-            .is_some_and(|oldest| self.ticks - oldest.request.start_tick > self.election_ticks / 2)
+        let Some(oldest) = self.proposals.front() else {
+            return false;
+        };
+
+        let waited_ticks = self.ticks - oldest.request.start_tick;
+        waited_ticks > self.election_ticks / 2
     }
 
     pub(super) fn tick(&mut self) {
         self.ticks += 1;
+        self.expire_requests();
 
-        let timeout = self.election_ticks.saturating_mul(TIMEOUT_ELECTIONS);
-        let mut keeps = |request: &Pending, restart_tick: u64, outcome| {
-            let is_in_time = self.ticks - request.start_tick.max(restart_tick) < timeout;
-            if !is_in_time {
-                self.ended.push((request.id, outcome));
-            }
-            is_in_time
-        };
-        self.proposals
-            .retain(|proposal| keeps(&proposal.request, self.success_tick, Outcome::Unknown));
-        self.change
-            .take_if(|change| !keeps(change, self.success_tick, Outcome::Unknown));
-        self.handovers
-            .retain(|handover| keeps(handover, 0, Outcome::Unknown));
-        self.reads
-            .retain(|read| keeps(&read.request, 0, Outcome::Dropped));
-
-        // The last request or its response may be lost.
+        // Repeat the `ReadIndex` request while the newest read is unconfirmed, because the
+        // transport may have lost the request or its response.
         self.is_read_index_due = self.reads.back().is_some_and(|read| read.index.is_none());
+    }
+
+    /// Ends the requests that have timed out.
+    fn expire_requests(&mut self) {
+        let timeout = self.election_ticks.saturating_mul(TIMEOUT_ELECTIONS);
+
+        // Ends a request if the timeout has passed since `since_tick`, and returns whether it has.
+        let mut expire = |id: RequestId, since_tick: u64, outcome| {
+            let has_expired = self.ticks - since_tick >= timeout;
+            if has_expired {
+                self.ended.push((id, outcome));
+            }
+            has_expired
+        };
+
+        // The timeout of a proposal or a change begins again whenever a proposal succeeds.
+        self.proposals.retain(|proposal| {
+            let since_tick = proposal.request.start_tick.max(self.last_success_tick);
+            !expire(proposal.request.id, since_tick, Outcome::Unknown)
+        });
+        self.change.take_if(|change| {
+            let since_tick = change.start_tick.max(self.last_success_tick);
+            expire(change.id, since_tick, Outcome::Unknown)
+        });
+
+        self.handovers
+            .retain(|handover| !expire(handover.id, handover.start_tick, Outcome::Unknown));
+        self.reads
+            .retain(|read| !expire(read.request.id, read.request.start_tick, Outcome::Dropped));
     }
 
     /// Ends the proposal of an applied command.
@@ -195,17 +226,19 @@ impl<T> Requests<T> {
         }
     }
 
-    /// Drops the proposals up to an applied entry that have not succeeded.
+    /// Ends as `Dropped` all proposals that still wait, up to and including the applied `entry`.
     pub(super) fn drop_through(&mut self, entry: &Entry) {
         if let Some(request) = self.take_proposal(entry) {
             self.ended.push((request.id, Outcome::Dropped));
         }
     }
 
-    /// Returns the proposal of an applied entry, and drops all earlier ones. Terms never decrease
-    /// in a log, so those of earlier terms cannot be committed at a later index either.
-    fn take_proposal(&mut self, entry: &Entry) -> Option<Pending> {
-        while let Some(&Proposal {
+    /// Removes and returns the proposal of an applied entry, if this node has proposed it.
+    ///
+    /// All earlier proposals end as `Dropped`. These include the proposals of earlier terms with a
+    /// higher index: terms never decrease in a log, so they can no longer be committed.
+    fn take_proposal(&mut self, entry: &Entry) -> Option<PendingRequest> {
+        while let Some(&PendingProposal {
             request,
             term,
             index,
@@ -214,7 +247,7 @@ impl<T> Requests<T> {
         {
             self.proposals.pop_front();
             if (term, index) == (entry.term, entry.index) {
-                self.success_tick = self.ticks;
+                self.last_success_tick = self.ticks;
                 return Some(request);
             }
             self.ended.push((request.id, Outcome::Dropped));
@@ -222,7 +255,8 @@ impl<T> Requests<T> {
         None
     }
 
-    /// Ends the proposals that a received snapshot may contain.
+    /// Ends the proposals that a received snapshot may contain. Their outcome is `Unknown`, because
+    /// a snapshot does not tell which entries it covers.
     pub(super) fn skip_through(&mut self, snapshot_index: u64) {
         self.end_change(Outcome::Unknown);
         self.proposals.retain(|proposal| {
@@ -250,31 +284,38 @@ impl<T> Requests<T> {
         self.is_read_index_due
     }
 
-    /// Returns the context of a `ReadIndex` request for all reads so far.
-    pub(super) fn next_read_index(&mut self) -> Vec<u8> {
+    /// Returns the context for a new `ReadIndex` request, which serves all reads so far.
+    ///
+    /// The context consists of the random bytes of this start, and a number above those of the
+    /// reads.
+    pub(super) fn next_read_index_context(&mut self) -> Vec<u8> {
         self.is_read_index_due = false;
         let number = self.next_number();
         [&self.start[..], &number.to_be_bytes()].concat()
     }
 
+    /// Gives the index in each `ReadIndex` response to the reads that began before its request.
     pub(super) fn confirm_reads(&mut self, responses: &[ReadState]) {
         for response in responses {
-            let number = response.request_ctx.strip_prefix(&self.start);
-            let Some(number) = number.and_then(|bytes| bytes.first_chunk()) else {
+            // Ignore the response to a request from another start of the node (invariant 3).
+            let Some(suffix) = response.request_ctx.strip_prefix(&self.start) else {
                 continue;
             };
+            let Some(number_bytes) = suffix.first_chunk() else {
+                continue;
+            };
+            let read_index_number = u64::from_be_bytes(*number_bytes);
 
-            let number = u64::from_be_bytes(*number);
-            for read in self
-                .reads
-                .iter_mut()
-                .take_while(|read| read.request.id.number < number)
-            {
+            for read in &mut self.reads {
+                if read.request.id.number >= read_index_number {
+                    break;
+                }
                 read.index.get_or_insert(response.index);
             }
         }
     }
 
+    /// Ends the confirmed reads whose index is at most `applied`, and returns all new outcomes.
     pub(super) fn take_ended(&mut self, applied: u64) -> Vec<(RequestId, Outcome<T>)> {
         while let Some(read) = self.reads.front()
             && read.index.is_some_and(|index| index <= applied)
@@ -282,6 +323,7 @@ impl<T> Requests<T> {
             self.ended.push((read.request.id, Outcome::Readable));
             self.reads.pop_front();
         }
+
         std::mem::take(&mut self.ended)
     }
 }

@@ -1,12 +1,20 @@
-//! The rule for the length of the log. Pure.
+//! The rule for the length of the log. This module does no I/O.
 //!
-//! The log is halved when it exceeds twice the larger of the state and a floor. A snapshot thus
-//! follows as many bytes of entries as the previous one has, whatever the size of the state (Raft
+//! A compaction keeps a certain size of applied entries, and is due when they have grown to twice
+//! that size. The size is at least the *floor*, which is `NodeConfig::kept_bytes`. If each
+//! compaction needs a snapshot, the size is also at least that of the last snapshot. The cost of
+//! snapshots thus stays proportional to the bytes of new entries, however large the state is (Raft
 //! dissertation, 5.1.2).
+//!
+//! `NodeConfig::kept_entries` limits the number of entries in the same way. A leader postpones a
+//! compaction, up to a limit, while a follower still needs the entries.
+//!
+//! To save memory, the rule records the sizes of *runs* of consecutive entries, not of each entry.
 
 use std::collections::VecDeque;
 
-/// The multiple of the state or floor to which the log may grow while a follower needs it.
+/// While a follower needs its entries, the log may grow to this multiple of the floor or of the
+/// state's size, whichever is larger.
 const CATCH_UP_FACTOR: u64 = 8;
 
 /// The number of runs in a log of the floor's size. It sets the precision of a compaction.
@@ -14,6 +22,7 @@ pub(super) const RUNS_PER_FLOOR: u64 = 64;
 
 /// Consecutive entries, which begin at the end of the previous run.
 struct Run {
+    /// The index after the last entry of the run.
     end: u64,
     bytes: u64,
 }
@@ -24,31 +33,32 @@ pub(super) struct StateSize {
     /// The size of the last snapshot.
     pub bytes: u64,
     /// Whether each compaction needs a new snapshot.
-    pub is_rewritten: bool,
+    pub compaction_needs_snapshot: bool,
 }
 
 /// The sizes of the applied entries in the log, and their limits.
 ///
 /// Invariant: the runs cover the entries from `first` to the applied index, and sum up to `bytes`.
-pub(super) struct Retention {
+pub(super) struct LogRetention {
     floor_bytes: u64,
     kept_entries: u64,
+    /// The first index of the log.
     first: u64,
     runs: VecDeque<Run>,
     bytes: u64,
     /// The end of the applied entries at the last compaction.
-    compacted_at: u64,
+    end_at_compaction: u64,
 }
 
-impl Retention {
+impl LogRetention {
     pub(super) fn new(floor_bytes: u64, kept_entries: Option<u64>, first: u64) -> Self {
-        Retention {
+        LogRetention {
             floor_bytes,
             kept_entries: kept_entries.unwrap_or(u64::MAX),
             first,
             runs: VecDeque::new(),
             bytes: 0,
-            compacted_at: first,
+            end_at_compaction: first,
         }
     }
 
@@ -56,17 +66,19 @@ impl Retention {
         self.bytes
     }
 
+    /// Returns the index after the last applied entry.
     fn end(&self) -> u64 {
         self.runs.back().map_or(self.first, |run| run.end)
     }
 
-    /// Adds the next applied entries, which precede `end`.
+    /// Records newly applied entries, which have `bytes` in total and end before the index `end`.
     pub(super) fn add(&mut self, end: u64, bytes: u64) {
         self.bytes += bytes;
+
+        // Extend the last run as long as it stays small, relative to both the floor and the log.
+        let run_bytes_max = self.floor_bytes.min(self.bytes) / RUNS_PER_FLOOR;
         match self.runs.back_mut() {
-            Some(last)
-                if last.bytes + bytes <= self.floor_bytes.min(self.bytes) / RUNS_PER_FLOOR =>
-            {
+            Some(last) if last.bytes + bytes <= run_bytes_max => {
                 last.end = end;
                 last.bytes += bytes;
             }
@@ -76,59 +88,74 @@ impl Retention {
 
     /// Records that the log begins at `first` after a compaction or a received snapshot. A run
     /// counts in full until its last entry is deleted.
-    pub(super) fn compacted(&mut self, first: u64) {
+    pub(super) fn record_compaction(&mut self, first: u64) {
         while let Some(run) = self.runs.front()
             && run.end <= first
         {
             self.bytes -= run.bytes;
             self.runs.pop_front();
         }
+
         self.first = first;
-        self.compacted_at = self.end();
+        self.end_at_compaction = self.end();
     }
 
-    /// Returns the first index of a log with at most `bytes` of applied entries.
-    pub(super) fn first_within(&self, bytes: u64) -> u64 {
+    /// Returns the index at which the log has to begin to keep at most `bytes` of applied entries.
+    pub(super) fn first_index_within(&self, bytes: u64) -> u64 {
         let mut first = self.first;
-        let mut left = self.bytes;
+        let mut remaining_bytes = self.bytes;
         for run in &self.runs {
-            if left <= bytes {
+            if remaining_bytes <= bytes {
                 break;
             }
             first = run.end;
-            left -= run.bytes;
+            remaining_bytes -= run.bytes;
         }
         first
     }
 
-    /// Returns the new first index if a compaction is due. `needed` returns the first entry that a
-    /// follower needs.
-    pub(super) fn due(
+    /// Returns the new first index of the log if a compaction is due.
+    ///
+    /// `first_needed` returns the index of the first entry that a follower still needs.
+    pub(super) fn due_compaction(
         &self,
         state: StateSize,
-        needed: impl FnOnce() -> Option<u64>,
+        first_needed: impl FnOnce() -> Option<u64>,
     ) -> Option<u64> {
-        let larger = self.floor_bytes.max(state.bytes);
-        let kept_bytes = if state.is_rewritten {
-            larger
+        let floor_or_state_bytes = self.floor_bytes.max(state.bytes);
+        let kept_bytes = if state.compaction_needs_snapshot {
+            floor_or_state_bytes
         } else {
             self.floor_bytes
         };
+
         let entries_max = self.kept_entries.saturating_mul(2);
-        if self.bytes <= kept_bytes.saturating_mul(2) && self.end() - self.first <= entries_max {
+        let has_too_many_bytes = self.bytes > kept_bytes.saturating_mul(2);
+        let has_too_many_entries = self.end() - self.first > entries_max;
+        if !has_too_many_bytes && !has_too_many_entries {
             return None;
         }
 
-        let by_entries = self.end().saturating_sub(self.kept_entries);
-        let first = self.first_within(kept_bytes).max(by_entries);
-        match needed() {
-            Some(needed)
-                if needed < first && self.bytes <= larger.saturating_mul(CATCH_UP_FACTOR) =>
-            {
-                // The limit of entries bounds the time of a restart, so its snapshots cannot wait.
-                (self.end() - self.compacted_at > entries_max).then_some(needed)
-            }
-            _ => Some(first),
+        let first_by_bytes = self.first_index_within(kept_bytes);
+        let first_by_entries = self.end().saturating_sub(self.kept_entries);
+        let first = first_by_bytes.max(first_by_entries);
+
+        let Some(needed_index) = first_needed() else {
+            return Some(first);
+        };
+        let catch_up_bytes_max = floor_or_state_bytes.saturating_mul(CATCH_UP_FACTOR);
+        if needed_index >= first || self.bytes > catch_up_bytes_max {
+            return Some(first);
+        }
+
+        // A follower still needs some of the entries, so the compaction should wait. But the limit
+        // of entries bounds how many commands a restart replays. At that limit, compact anyway,
+        // which stores the state, and keep the entries that the follower needs.
+        let entries_since_compaction = self.end() - self.end_at_compaction;
+        if entries_since_compaction > entries_max {
+            Some(needed_index)
+        } else {
+            None
         }
     }
 }
@@ -139,53 +166,68 @@ mod tests {
 
     /// Adds entries of 10 bytes to an empty log with a floor of 100 bytes, until a compaction is
     /// due. Returns the numbers of entries before and after it.
-    fn first_compaction(state: StateSize, entries: Option<u64>, needed: Option<u64>) -> (u64, u64) {
-        let mut retention = Retention::new(100, entries, 1);
-        let compaction = (2..10_000).find_map(|end| {
+    fn first_compaction(
+        state: StateSize,
+        kept_entries: Option<u64>,
+        needed_index: Option<u64>,
+    ) -> (u64, u64) {
+        let mut retention = LogRetention::new(100, kept_entries, 1);
+        for end in 2..10_000 {
             retention.add(end, 10);
-            let first = retention.due(state, || needed)?;
-            Some((end - 1, end - first))
-        });
-        compaction.unwrap()
+            if let Some(first) = retention.due_compaction(state, || needed_index) {
+                return (end - 1, end - first);
+            }
+        }
+        panic!("no compaction became due");
     }
 
     fn in_memory(bytes: u64) -> StateSize {
         StateSize {
             bytes,
-            is_rewritten: true,
+            compaction_needs_snapshot: true,
         }
     }
 
+    /// A state of 5 bytes is below the floor, so 100 bytes remain. With a state of 500, 500 remain.
     #[test]
     fn log_is_halved_at_twice_the_larger_of_state_and_floor() {
         assert_eq!(first_compaction(in_memory(5), None, None), (21, 10));
         assert_eq!(first_compaction(in_memory(500), None, None), (101, 50));
     }
 
+    /// A durable state needs no snapshot, so the floor alone limits the log. While a follower needs
+    /// entry 3, the log may grow to eight times the state, which is 400 entries.
     #[test]
     fn durable_state_counts_only_for_a_follower() {
         let state = StateSize {
             bytes: 500,
-            is_rewritten: false,
+            compaction_needs_snapshot: false,
         };
+
         assert_eq!(first_compaction(state, None, None), (21, 10));
         assert_eq!(first_compaction(state, None, Some(3)), (401, 10));
     }
 
+    /// With 4 kept entries, the ninth entry causes a compaction. A follower that needs entry 3 does
+    /// not delay the compaction, but the entries 3 to 9 remain.
     #[test]
     fn limit_of_entries_is_on_time_but_spares_a_follower() {
         assert_eq!(first_compaction(in_memory(5), Some(4), None), (9, 4));
         assert_eq!(first_compaction(in_memory(5), Some(4), Some(3)), (9, 7));
     }
 
+    /// The log has one entry of 150 bytes and then 98 entries of 1 byte. Deleting only the first
+    /// entry brings it below the floor.
     #[test]
     fn half_of_a_mixed_log_is_counted_in_bytes() {
-        let mut retention = Retention::new(100, None, 1);
+        let mut retention = LogRetention::new(100, None, 1);
         retention.add(2, 150);
-        (3..=100).for_each(|end| retention.add(end, 1));
+        for end in 3..=100 {
+            retention.add(end, 1);
+        }
 
-        assert_eq!(retention.due(in_memory(0), || None), Some(2));
-        retention.compacted(2);
+        assert_eq!(retention.due_compaction(in_memory(0), || None), Some(2));
+        retention.record_compaction(2);
         assert_eq!(retention.bytes(), 98);
     }
 }

@@ -3,30 +3,36 @@
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftStore;
 
-/// The most election timeouts between two attempts.
+/// The first pause between two attempts, in election timeouts.
+const PAUSE_MIN: usize = 4;
+/// The longest pause between two attempts, in election timeouts.
 const PAUSE_MAX: usize = 64;
+/// The factor by which each further refusal lengthens the pause.
+const PAUSE_GROWTH: usize = 4;
 
-/// The disk space that a snapshot has lacked.
+/// A lack of disk space for a snapshot, and the pause before the next attempt.
 ///
-/// An attempt to create or receive a snapshot blocks a leader, so it is not repeated at once. It is
-/// due when the space has returned, or else after a pause that grows, because the state may have
-/// shrunk.
+/// Creating or sending a snapshot blocks the leader, so a refused snapshot is not tried again at
+/// once. The pause ends when enough space is free. It also ends after a time that grows with each
+/// refusal, because the state may have shrunk enough to fit.
 #[derive(Default)]
 pub(super) struct Shortage {
-    /// `None` if no space is lacking.
-    bytes: Option<u64>,
+    /// The space that the refused snapshot needs, or `None` if there is no shortage.
+    required_bytes: Option<u64>,
     /// The election timeouts from the last refusal to the next attempt.
-    pause: usize,
+    pause_elections: usize,
     /// The ticks since the last refusal.
     ticks: usize,
     is_paused: bool,
 }
 
 impl Shortage {
+    /// Returns whether the space for the refused snapshot was still missing at the last check.
     pub(super) fn exists(&self) -> bool {
-        self.bytes.is_some()
+        self.required_bytes.is_some()
     }
 
+    /// Returns whether the next attempt has to wait. A shortage can outlast its pause.
     pub(super) fn is_paused(&self) -> bool {
         self.is_paused
     }
@@ -34,23 +40,25 @@ impl Shortage {
     /// Records the refusal of a snapshot that needs at least `bytes`.
     pub(super) fn record(&mut self, bytes: u64) {
         *self = Shortage {
-            bytes: Some(bytes),
-            pause: (4 * self.pause).clamp(4, PAUSE_MAX),
+            required_bytes: Some(bytes),
+            pause_elections: (PAUSE_GROWTH * self.pause_elections).clamp(PAUSE_MIN, PAUSE_MAX),
             ticks: 0,
             is_paused: true,
         };
     }
 
-    /// Looks at the free space once per election timeout.
+    /// Counts a tick, and checks once per election timeout whether the shortage or its pause is
+    /// over.
     pub(super) fn tick(&mut self, store: &RaftStore, election_ticks: usize) {
         self.ticks += 1;
-        if let Some(bytes) = self.bytes
+
+        if let Some(bytes) = self.required_bytes
             && self.ticks.is_multiple_of(election_ticks)
         {
             if store.check_space(BulkWrite::Snapshot, bytes).is_ok() {
-                self.bytes = None;
+                self.required_bytes = None;
             }
-            self.is_paused = self.exists() && self.ticks < self.pause * election_ticks;
+            self.is_paused = self.exists() && self.ticks < self.pause_elections * election_ticks;
         }
     }
 }

@@ -1,8 +1,12 @@
-//! The conduct of a node whose disk is full.
+//! The behaviour of a node whose disk is full.
 //!
-//! raft-rs cannot continue without the write of a Ready, so the node asks for disk space before
-//! entries or a snapshot reach it. The node also measures its space at each tick, and reports the
-//! result in its messages.
+//! raft-rs cannot continue if the write of a Ready is refused. The node therefore checks the disk
+//! space before it passes entries or a snapshot to raft-rs, and compacts its log if they do not
+//! fit. If that frees too little, it refuses the proposal or drops the message.
+//!
+//! The node also measures its space once per tick, and reports the result as a [`SpaceFor`] in each
+//! message. With these reports, a leader sends less to full followers, and finds a successor if its
+//! own disk stays full.
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, StateRole};
@@ -10,49 +14,55 @@ use raft::{Raft, StateRole};
 use super::envelope::SpaceFor;
 use super::machine::StateMachine;
 use super::shortage::Shortage;
-use super::state::{AppliedState, is_full};
+use super::state::{AppliedState, is_storage_full};
 use crate::error::Result;
 use crate::log::batch::{are_bulk, entries_len};
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftMachineStorage;
 
-/// The most that an entry takes in a write besides its data.
+/// The most bytes that an entry takes in a write, in addition to its data.
 const ENTRY_OVERHEAD_BYTES: usize = 80;
 
 /// The bytes of proposals for which a node needs space in order to lead.
 const LEAD_BYTES_MIN: u64 = 1 << 20;
-/// The same after a refusal. A command that fits on no disk must not disqualify every node.
+/// After refusing a larger proposal, a node needs space for that proposal in order to lead, but at
+/// most this much. Otherwise a command that fits on no disk would disqualify every node.
 const LEAD_BYTES_MAX: u64 = 16 << 20;
 
-/// The copies of a received snapshot with data in the store: its file, the restored data, and
-/// RocksDB's compaction of that data.
+/// The multiple of its size that a received snapshot needs if the machine's data is in the store:
+/// once each for the snapshot file, the restored data, and RocksDB's compaction of that data.
 const RESTORE_COPIES: u64 = 3;
 
 /// The free disk space of this node.
 ///
-/// Invariant: after a refusal, the node reports space only once a write of that size fits. The lead
-/// therefore does not return to it, and its leader does not send the same entries over and over.
+/// Invariant: after refusing a write, the node reports space again only once a write of that size
+/// fits. The leadership therefore does not return to a node that is still full, and a leader does
+/// not send it the same entries over and over.
 #[derive(Default)]
-pub(super) struct Space {
+pub(super) struct NodeSpace {
+    /// The writes for which this node has space, as it reports them in its messages.
     free: SpaceFor,
-    /// The report in the last heartbeat.
-    pub of_leader: SpaceFor,
+    /// The space that the leader has reported in its last heartbeat.
+    pub leader_space: SpaceFor,
+    /// The size of the last refused proposal, or 0 once the node can lead again.
     refused_proposal_bytes: u64,
+    /// The size of the largest dropped append, or 0 once such an append fits.
     refused_entry_bytes: u64,
-    /// The space that the last received snapshot has lacked.
+    /// The shortage, if any, for which the node has dropped a received snapshot.
     shortage: Shortage,
+    /// Whether `measure` has run since the last tick.
     is_measured: bool,
     /// The ticks in a row without space for proposals.
     short_ticks: usize,
 }
 
-impl Space {
+impl NodeSpace {
     pub(super) fn free(&self) -> SpaceFor {
         self.free
     }
 
-    /// Returns whether compactions have made no space for proposals within an election timeout.
-    pub(super) fn stays_short(&self, raft: &Raft<RaftMachineStorage>) -> bool {
+    /// Returns whether the node has lacked the space for proposals for a whole election timeout.
+    pub(super) fn has_lasting_shortage(&self, raft: &Raft<RaftMachineStorage>) -> bool {
         self.short_ticks >= raft.election_timeout()
     }
 
@@ -71,23 +81,14 @@ impl Space {
         raft: &Raft<RaftMachineStorage>,
         state: &mut AppliedState<impl StateMachine>,
     ) -> Result<()> {
-        if std::mem::replace(&mut self.is_measured, true) {
+        if self.is_measured {
             return Ok(());
         }
+        self.is_measured = true;
 
-        let refused = self
-            .refused_proposal_bytes
-            .clamp(LEAD_BYTES_MIN, LEAD_BYTES_MAX);
-        let bytes = refused.max(self.refused_entry_bytes);
-        let to_lead = if raft.state == StateRole::Leader || self.of_leader < SpaceFor::Proposals {
-            state.make_space(BulkWrite::Proposal, bytes)
-        } else {
-            raft.store().store().check_space(BulkWrite::Proposal, bytes)
-        };
-
-        // A leader also has to create the snapshots for its followers.
-        let can_lead = fits(to_lead)? && !state.shortage.exists();
+        let can_lead = self.has_space_to_lead(raft, state)?;
         if self.shortage.is_paused() {
+            // The node has dropped a snapshot. This report keeps the leader from sending it again.
             self.free = SpaceFor::Votes;
         } else if can_lead {
             self.free = SpaceFor::Proposals;
@@ -103,7 +104,32 @@ impl Space {
         Ok(())
     }
 
-    /// Makes space for `bytes` after the unwritten log.
+    /// Returns whether the node has the space for the work of a leader. May compact the log.
+    fn has_space_to_lead(
+        &self,
+        raft: &Raft<RaftMachineStorage>,
+        state: &mut AppliedState<impl StateMachine>,
+    ) -> Result<bool> {
+        let proposal_bytes = self
+            .refused_proposal_bytes
+            .clamp(LEAD_BYTES_MIN, LEAD_BYTES_MAX);
+        let bytes = proposal_bytes.max(self.refused_entry_bytes);
+
+        // Compact for proposals only if this node leads, or may have to succeed a full leader.
+        let should_compact =
+            raft.state == StateRole::Leader || self.leader_space < SpaceFor::Proposals;
+        let space_check = if should_compact {
+            state.make_space(BulkWrite::Proposal, bytes)
+        } else {
+            raft.store().store().check_space(BulkWrite::Proposal, bytes)
+        };
+
+        // A leader also has to create snapshots for its followers, so its own snapshot must fit.
+        Ok(fits(space_check)? && !state.shortage.exists())
+    }
+
+    /// Makes space for a write of `bytes`, in addition to the data that raft-rs has accepted and
+    /// the node has yet to write. Records the size of a refused write, for the invariant.
     ///
     /// # Errors
     /// As [`AppliedState::make_space`].
@@ -114,8 +140,8 @@ impl Space {
         write: BulkWrite,
         bytes: u64,
     ) -> Result<()> {
-        let made = state.make_space(write, bytes + unwritten_bytes(raft));
-        if let Err(error) = &made {
+        let result = state.make_space(write, bytes + unwritten_bytes(raft));
+        if let Err(error) = &result {
             match write {
                 BulkWrite::Proposal => self.refused_proposal_bytes = bytes,
                 BulkWrite::Entries => {
@@ -128,10 +154,11 @@ impl Space {
                 }
             }
         }
-        made
+        result
     }
 
-    /// Returns whether the store has space for the contents of a message.
+    /// Tries to make space for the entries or the snapshot in a message, and returns whether they
+    /// fit.
     pub(super) fn admit_message(
         &mut self,
         raft: &Raft<RaftMachineStorage>,
@@ -139,41 +166,43 @@ impl Space {
         message: &Message,
     ) -> Result<bool> {
         let entries = &message.entries;
-        let (write, bytes) = match message.get_msg_type() {
+        let admission = match message.get_msg_type() {
             MessageType::MsgAppend if are_bulk(entries) => {
-                (BulkWrite::Entries, entries_len(entries) as u64)
+                self.admit(raft, state, BulkWrite::Entries, entries_len(entries) as u64)
             }
             MessageType::MsgPropose if are_bulk(entries) => {
-                (BulkWrite::Proposal, entries_len(entries) as u64)
+                let bytes = entries_len(entries) as u64;
+                self.admit(raft, state, BulkWrite::Proposal, bytes)
             }
-            // raft-rs ignores a further copy of a snapshot.
-            MessageType::MsgSnapshot
-                if message.get_snapshot().get_metadata().index > raft.raft_log.committed =>
-            {
-                let copies = if state.applier.is_in_store() {
-                    RESTORE_COPIES
-                } else {
-                    1
-                };
-                (
-                    BulkWrite::Snapshot,
-                    copies * message.get_snapshot().data.len() as u64,
-                )
+            MessageType::MsgSnapshot => {
+                // A snapshot at or below the commit index needs no space, since raft-rs ignores it.
+                let snapshot = message.get_snapshot();
+                if snapshot.get_metadata().index <= raft.raft_log.committed {
+                    return Ok(true);
+                }
+
+                let mut bytes = snapshot.data.len() as u64;
+                if state.applier.is_in_store() {
+                    bytes *= RESTORE_COPIES;
+                }
+                self.admit(raft, state, BulkWrite::Snapshot, bytes)
             }
             _ => return Ok(true),
         };
-        fits(self.admit(raft, state, write, bytes))
+
+        fits(admission)
     }
 }
 
-/// Returns false after a refusal for lack of space, which has changed nothing.
+/// Converts the result of a check for space to whether the write fits. Other errors stay errors.
 fn fits(result: Result<()>) -> Result<bool> {
-    if is_full(&result) {
+    if is_storage_full(&result) {
         return Ok(false);
     }
     result.map(|()| true)
 }
 
+/// Returns the size of the entries and the snapshot that raft-rs holds for the next Ready.
 fn unwritten_bytes(raft: &Raft<RaftMachineStorage>) -> u64 {
     let unwritten = &raft.raft_log.unstable;
     let entries = unwritten.entries_size + ENTRY_OVERHEAD_BYTES * unwritten.entries.len();

@@ -1,16 +1,22 @@
 //! The starts of a node.
 //!
+//! Each start checks that the store has the expected contents, brings the machine to the stored
+//! applied index, writes the node's [`Identity`], and applies the remaining committed entries.
+//! `bootstrap` also stores the initial snapshot. `recover` also commits the whole log, and replaces
+//! the members.
+//!
 //! Invariants:
 //! 1. A store gets its identity atomically with, or after, all else that a restart needs. An
 //!    interrupted first start can therefore be repeated.
-//! 2. A first start refuses a store with an identity, so it cannot become part of each start.
+//! 2. A first start refuses a store with an identity. An application thus cannot simply call
+//!    `bootstrap` at every start, which would hide the loss of a store.
 //! 3. All arguments are checked before the first write.
 
 use raft::RawNode;
 use raft::eraftpb::{ConfState, Entry, HardState};
 
 use super::DurableNode;
-use super::applier::{Applier, is_change};
+use super::applier::{Applier, is_conf_change};
 use super::changes::Departure;
 use super::flow::Window;
 use super::followers::Followers;
@@ -20,14 +26,18 @@ use super::logger::raft_logger;
 use super::machine::StateMachine;
 use super::options::{APPLY_BYTES_MAX, NodeConfig, invalid_config};
 use super::requests::Requests;
-use super::space::Space;
+use super::space::NodeSpace;
 use super::state::AppliedState;
+use super::votes::BOOTSTRAP_INDEX;
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::reference_of;
 use crate::rocks::format_record::random_id;
 use crate::storage::RaftMachineStorage;
 #[cfg(doc)]
 use crate::{config::SnapshotPayload, error::ErrorKind};
+
+/// The term of the snapshot with which each initial member begins.
+const BOOTSTRAP_TERM: u64 = 1;
 
 impl<M: StateMachine> DurableNode<M> {
     /// Starts an initial member of a new group on an empty store. All initial members pass the same
@@ -50,7 +60,7 @@ impl<M: StateMachine> DurableNode<M> {
         machine: M,
         voters: &[u64],
     ) -> Result<Self> {
-        let mut identity = check(&storage, &config, Found::Nothing)?;
+        let mut identity = check_start(&storage, &config, StoreContents::Nothing)?;
         if !voters.contains(&identity.node) {
             let reason = format!("{voters:?} lacks this node; start it with DurableNode::join");
             return Err(Error::invalid("voters", reason));
@@ -59,11 +69,16 @@ impl<M: StateMachine> DurableNode<M> {
         let mut members = ConfState::from((voters.to_vec(), []));
         members.voters.sort_unstable();
         let mut applier = Applier::new(machine, &storage)?;
-        let snapshot = applier.stage_snapshot(&storage, 1, 1, &members)?;
+        let snapshot =
+            applier.stage_snapshot(&storage, BOOTSTRAP_INDEX, BOOTSTRAP_TERM, &members)?;
 
-        let state_crc = reference_of(&snapshot.record).data_crc;
-        let add_voter = |crc, id: &u64| crc32c::crc32c_append(crc, &id.to_be_bytes());
-        identity.origin = members.voters.iter().fold(state_crc, add_voter).max(1);
+        // Initial members get the same origin if their states and voters are the same. The origin
+        // must not be 0, which means "unknown".
+        let mut checksum = reference_of(&snapshot.record).data_crc;
+        for id in &members.voters {
+            checksum = crc32c::crc32c_append(checksum, &id.to_be_bytes());
+        }
+        identity.origin = checksum.max(1);
 
         identity.batch(&storage).bootstrap_from(snapshot).write()?;
         DurableNode::start(storage, config, applier.machine, identity)
@@ -76,7 +91,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// As [`restart`](Self::restart). [`ErrorKind::AlreadyExists`]: the store has a node or a log;
     /// nothing was written.
     pub fn join(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
-        let identity = check(&storage, &config, Found::Nothing)?;
+        let identity = check_start(&storage, &config, StoreContents::Nothing)?;
         DurableNode::start(storage, config, machine, identity)
     }
 
@@ -97,7 +112,7 @@ impl<M: StateMachine> DurableNode<M> {
     ///
     /// [`ErrorKind::Failed`] if the machine cannot restore the snapshot; the call can be repeated.
     pub fn adopt(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
-        let identity = check(&storage, &config, Found::Log)?;
+        let identity = check_start(&storage, &config, StoreContents::Log)?;
         DurableNode::start(storage, config, machine, identity)
     }
 
@@ -111,7 +126,7 @@ impl<M: StateMachine> DurableNode<M> {
     ///   cluster, to the multi-group driver or to openraft, is a restored copy, does not match the
     ///   machine's data, or uses [`SnapshotPayload::Reference`].
     pub fn restart(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
-        let identity = check(&storage, &config, Found::Node)?;
+        let identity = check_start(&storage, &config, StoreContents::Node)?;
         DurableNode::start(storage, config, machine, identity)
     }
 
@@ -134,18 +149,21 @@ impl<M: StateMachine> DurableNode<M> {
     ///   the store or the machine's data is invalid, as in [`restart`](Self::restart).
     pub fn recover(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let mut identity = new_identity(&storage, &config)?;
-        let mut former = check_recoverable(&storage, &config)?;
-        let mut state = resume(&storage, &config, machine, &mut former)?;
+        let mut former_identity = check_recoverable(&storage, &config)?;
+        let mut state = resume_machine(&storage, &config, machine, &mut former_identity)?;
 
-        // From this write on, the log contradicts that of the former cluster.
-        former.is_recovering = true;
-        let end = commit_all(&storage, &former)?;
+        // Commit the whole log. It then contradicts the log of the former cluster, so the same
+        // write marks the store, which from now on refuses every start except `recover`.
+        former_identity.is_recovering = true;
+        let end = commit_all(&storage, &former_identity)?;
         log::debug!("node {} recovers the entries before {end}", identity.node);
 
+        // Apply the commands with this node as the only member. The configuration changes in the
+        // log have no effect.
         state.members = ConfState::from(([identity.node], []));
         while state.index() + 1 < end {
             let entries = storage.read_entries(state.index() + 1..end, APPLY_BYTES_MAX)?;
-            for run in entries.split_inclusive(is_change) {
+            for run in entries.split_inclusive(is_conf_change) {
                 state.apply(run, |_, _| {})?;
             }
         }
@@ -156,27 +174,30 @@ impl<M: StateMachine> DurableNode<M> {
             identity.cluster
         );
 
-        // A joining node must get neither the former changes nor a snapshot with former members.
+        // Store the new identity, and delete the whole log in the same write. A joining node must
+        // get neither the former configuration changes nor a snapshot with the former members.
         identity.origin = crc32c::crc32c(&random_id()?).max(1);
-        identity.has_data = former.has_data;
+        identity.has_data_in_store = former_identity.has_data_in_store;
         identity.batch(&storage).compact(end).write()?;
 
         let state = AppliedState::new(&storage, &config, state.applier)?;
-        DurableNode::run(storage, &config, state, identity)
+        DurableNode::start_raft(storage, &config, state, identity)
     }
 
+    /// Brings the machine to the stored applied index, stores the identity, and starts the node.
     fn start(
         storage: RaftMachineStorage,
         config: NodeConfig,
         machine: M,
         mut identity: Identity,
     ) -> Result<Self> {
-        let state = resume(&storage, &config, machine, &mut identity)?;
+        let state = resume_machine(&storage, &config, machine, &mut identity)?;
         identity.batch(&storage).write()?;
-        DurableNode::run(storage, &config, state, identity)
+        DurableNode::start_raft(storage, &config, state, identity)
     }
 
-    fn run(
+    /// Creates the node, applies the entries that are already committed, and elects a sole voter.
+    fn start_raft(
         storage: RaftMachineStorage,
         config: &NodeConfig,
         state: AppliedState<M>,
@@ -188,24 +209,28 @@ impl<M: StateMachine> DurableNode<M> {
             bytes: config.in_flight_bytes,
             messages: raft_config.max_inflight_msgs,
         };
+
         let mut node = DurableNode {
             raw: RawNode::new(&raft_config, storage, &logger).map_err(invalid_config)?,
             identity,
             state,
             requests: Requests::new(random_id()?, raft_config.election_tick),
             followers: Followers::new(window),
-            space: Space::default(),
+            space: NodeSpace::default(),
             departure: Departure::default(),
-            committed: Vec::new(),
-            campaign_order: None,
+            unapplied_entries: Vec::new(),
+            pending_campaign: None,
             fuse: Fuse::default(),
             election_timeouts: raft_config.min_election_tick()..raft_config.max_election_tick(),
             fixed_election_timeout: None,
         };
 
-        // A campaign would read all unapplied entries at once. Without inputs there is no message.
+        // Apply the committed entries in batches now, because a campaign would read them all at
+        // once. The node has had no input yet, so there are no messages to send.
         node.drain_readies(&mut drop)?;
-        if node.raw.raft.promotable() && node.raw.raft.prs().is_singleton() {
+
+        let is_sole_voter = node.raw.raft.promotable() && node.raw.raft.prs().is_singleton();
+        if is_sole_voter {
             node.raw.campaign().map_err(invalid_config)?;
             node.followers.update_role(&mut node.raw.raft);
         }
@@ -213,29 +238,31 @@ impl<M: StateMachine> DurableNode<M> {
     }
 }
 
-/// Brings a machine to the stored applied index, and notes the location of its data.
-fn resume<M: StateMachine>(
+/// Brings a machine to the stored applied index, and notes the location of its data in `identity`.
+fn resume_machine<M: StateMachine>(
     storage: &RaftMachineStorage,
     config: &NodeConfig,
     machine: M,
     identity: &mut Identity,
 ) -> Result<AppliedState<M>> {
     let mut applier = Applier::new(machine, storage)?;
-    applier.resume(storage, identity.has_data)?;
+    applier.resume(storage, identity.has_data_in_store)?;
 
-    identity.has_data = applier.is_in_store();
+    identity.has_data_in_store = applier.is_in_store();
     AppliedState::new(storage, config, applier)
 }
 
-/// Commits the log by an empty entry of a new term, atomically with `identity`. Returns the index
-/// after this entry, which is later than any stored snapshot.
+/// Commits the whole log by appending an empty entry of a new term, atomically with `identity`.
+///
+/// Returns the end of the log, which is the index after the new entry. That entry is later than any
+/// stored snapshot.
 fn commit_all(storage: &RaftMachineStorage, identity: &Identity) -> Result<u64> {
+    let end = storage.log_range().end;
+    let last_term = storage.term_at(end - 1)?;
+
     let mut entry = Entry::default();
-    entry.index = storage.log_range().end;
-    entry.term = storage
-        .term_at(entry.index - 1)?
-        .max(storage.hard_state().term)
-        + 1;
+    entry.index = end;
+    entry.term = last_term.max(storage.hard_state().term) + 1;
 
     let mut hard_state = HardState::default();
     hard_state.term = entry.term;
@@ -250,7 +277,9 @@ fn commit_all(storage: &RaftMachineStorage, identity: &Identity) -> Result<u64> 
     Ok(hard_state.commit + 1)
 }
 
-/// Returns the identity from before a recovery. The store of a plain `RawNode` has an empty one.
+/// Checks that the store can form the new cluster of `config`, and returns its former identity.
+///
+/// The store of a plain `RawNode` has no identity, and yields the default one.
 fn check_recoverable(storage: &RaftMachineStorage, config: &NodeConfig) -> Result<Identity> {
     let stored = stored_identity(storage)?;
     if storage.conf_state().voters.is_empty() {
@@ -261,22 +290,25 @@ fn check_recoverable(storage: &RaftMachineStorage, config: &NodeConfig) -> Resul
         }));
     }
 
-    if stored
-        .as_ref()
-        .is_some_and(|stored| stored.cluster == config.cluster)
+    if let Some(identity) = &stored
+        && identity.cluster == config.cluster
     {
         let reason = "the store has this name already; choose a new one, or use \
                       DurableNode::restart if the recovery is complete";
         return Err(Error::invalid("cluster", reason));
     }
+
     Ok(stored.unwrap_or_default())
 }
 
-/// The contents of a store, which decide how its node starts.
+/// The contents of a store, in ascending order. They decide how its node has to start.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
-enum Found {
+enum StoreContents {
+    /// The store is empty, as `bootstrap` and `join` expect.
     Nothing,
+    /// The store has Raft state but no identity, as `adopt` expects.
     Log,
+    /// The store has an identity, as `restart` expects.
     Node,
 }
 
@@ -293,6 +325,7 @@ fn new_identity(storage: &RaftMachineStorage, config: &NodeConfig) -> Result<Ide
     })
 }
 
+/// Returns the identity in the store, if any. Refuses a store that belongs to another driver.
 fn stored_identity(storage: &RaftMachineStorage) -> Result<Option<Identity>> {
     let stored = Identity::load(storage)?;
     if stored.is_none() {
@@ -301,37 +334,45 @@ fn stored_identity(storage: &RaftMachineStorage) -> Result<Option<Identity>> {
     Ok(stored)
 }
 
-/// Returns the stored identity, or a new one.
-fn check(storage: &RaftMachineStorage, config: &NodeConfig, expected: Found) -> Result<Identity> {
-    let new = new_identity(storage, config)?;
+/// Checks that the store has the `expected` contents, and belongs to no other node.
+///
+/// Returns the stored identity, or at a first start the identity that `config` describes.
+fn check_start(
+    storage: &RaftMachineStorage,
+    config: &NodeConfig,
+    expected: StoreContents,
+) -> Result<Identity> {
+    let requested_identity = new_identity(storage, config)?;
     let stored = stored_identity(storage)?;
     if let Some(stored) = &stored {
-        stored.check(&new)?;
+        stored.check(&requested_identity)?;
     }
 
     let has_raft_state = storage.hard_state().term > 0
         || storage.log_range().end > 1
         || !storage.conf_state().voters.is_empty();
-    let (found, advice) = match stored {
+    let (contents, advice) = match stored {
         Some(_) => (
-            Found::Node,
+            StoreContents::Node,
             "has this node already; use DurableNode::restart",
         ),
         None if has_raft_state => (
-            Found::Log,
+            StoreContents::Log,
             "has a log but no node id; use DurableNode::adopt if this node has written the log",
         ),
         None => (
-            Found::Nothing,
+            StoreContents::Nothing,
             "is empty; use DurableNode::bootstrap for a new group, or DurableNode::join with a new \
              id for an existing one",
         ),
     };
-    if found != expected {
-        let exists = found > expected;
+
+    if contents != expected {
+        // The error is `AlreadyExists` if the store has more than expected, and else `NotFound`.
+        let exists = contents > expected;
         return Err(Error(Reason::WrongStart { advice, exists }));
     }
-    Ok(stored.unwrap_or(new))
+    Ok(stored.unwrap_or(requested_identity))
 }
 
 /// Refuses the group of another crate of this project. Its entries and snapshots have an encoding

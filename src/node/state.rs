@@ -1,5 +1,11 @@
-//! The applied state of a node: its machine and members, their snapshots, and the compactions that
-//! these allow. A lack of disk space postpones a snapshot, and never stops the node.
+//! The applied state of a node: its machine and members, their snapshots, and log compaction.
+//!
+//! The log can be compacted only up to the stored applied index, so a compaction first raises that
+//! index, which may take a snapshot. The node compacts when the log exceeds the limits of
+//! [`LogRetention`], when a later snapshot might not fit on the disk, and when a write lacks space.
+//!
+//! A snapshot that does not fit never stops the node. The node postpones it (see [`Shortage`]), and
+//! meanwhile deletes only the entries up to the applied index that is already stored.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,40 +15,41 @@ use raft::eraftpb::{ConfState, Entry};
 use super::applier::Applier;
 use super::machine::StateMachine;
 use super::options::NodeConfig;
-use super::retention::{RUNS_PER_FLOOR, Retention};
+use super::retention::{LogRetention, RUNS_PER_FLOOR};
 use super::shortage::Shortage;
 use crate::error::{ErrorKind, Result};
 use crate::log::batch::entries_len;
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::{RaftMachineStorage, SnapshotRequest};
 
-/// The bytes of applied entries between two looks at the free disk space.
-const CHECK_BYTES: u64 = 1 << 20;
+/// The bytes of applied entries between two checks of the free disk space.
+const SPACE_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 
-/// The result of the entries up to `index`.
+/// The machine and the configuration that result from the entries up to `index`.
 ///
 /// Invariant: the stored configuration is the one at the stored applied index, and a restart can
 /// bring the machine to that index.
 pub(super) struct AppliedState<M> {
     storage: RaftMachineStorage,
     pub applier: Applier<M>,
-    /// The stored configuration can be older.
+    /// The configuration after the applied entries. The stored configuration can be older.
     pub members: ConfState,
+    /// The index of the last applied entry. The stored applied index can be lower.
     index: u64,
-    retention: Retention,
+    retention: LogRetention,
     /// Set by the store when a follower needs a newer snapshot, as each new node does.
     needs_snapshot: Arc<AtomicBool>,
     election_ticks: usize,
-    /// The space that the last snapshot of this node has lacked.
+    /// The shortage of disk space, if any, that has prevented this node's last snapshot.
     pub shortage: Shortage,
     /// The bytes of the entries that were applied since the last compaction.
-    new_bytes: u64,
-    /// The value of `new_bytes` at the last look at the free disk space.
-    checked_bytes: u64,
+    bytes_since_compaction: u64,
+    /// The value of `bytes_since_compaction` at the last check of the free disk space.
+    bytes_at_space_check: u64,
 }
 
 impl<M: StateMachine> AppliedState<M> {
-    /// Begins at the stored applied index, which the machine has reached.
+    /// Creates the state at the stored applied index, which the machine must have reached.
     pub(super) fn new(
         storage: &RaftMachineStorage,
         config: &NodeConfig,
@@ -52,6 +59,9 @@ impl<M: StateMachine> AppliedState<M> {
         let flag = Arc::clone(&needs_snapshot);
         let producer = move |_: SnapshotRequest| flag.store(true, Ordering::Relaxed);
         storage.set_snapshot_producer(Some(Arc::new(producer)));
+
+        // The node tracks the configuration exactly. Turn off the store's warning about members
+        // that stay the same across a change, which a refused change would trigger.
         storage.trust_conf_states();
 
         Ok(AppliedState {
@@ -63,8 +73,8 @@ impl<M: StateMachine> AppliedState<M> {
             needs_snapshot,
             election_ticks: config.raft.election_tick,
             shortage: Shortage::default(),
-            new_bytes: 0,
-            checked_bytes: 0,
+            bytes_since_compaction: 0,
+            bytes_at_space_check: 0,
         })
     }
 
@@ -77,7 +87,8 @@ impl<M: StateMachine> AppliedState<M> {
             .tick(self.storage.store(), self.election_ticks);
     }
 
-    /// Applies the next entries. Only the last may be a change, which `members` already includes.
+    /// Applies the next entries. Only the last one may be a configuration change, and the caller
+    /// must have updated `members` for it.
     pub(super) fn apply(
         &mut self,
         entries: &[Entry],
@@ -89,7 +100,7 @@ impl<M: StateMachine> AppliedState<M> {
         for entry in entries {
             let bytes = entries_len(std::slice::from_ref(entry)) as u64;
             self.retention.add(entry.index + 1, bytes);
-            self.new_bytes += bytes;
+            self.bytes_since_compaction += bytes;
             self.index = entry.index;
         }
         Ok(())
@@ -100,59 +111,78 @@ impl<M: StateMachine> AppliedState<M> {
         self.applier.restore(&self.storage)?;
         self.members = self.storage.conf_state();
         self.index = self.storage.applied_index();
-        self.retention.compacted(self.index + 1);
+        self.retention.record_compaction(self.index + 1);
         Ok(())
     }
 
-    /// Creates a snapshot and compacts the log, as far as these are due. `needed` returns the first
-    /// entry that a follower needs.
-    pub(super) fn maintain(&mut self, needed: impl Fn() -> Option<u64>) -> Result<()> {
-        // raft-rs asks again as long as a follower needs one.
+    /// Creates a snapshot if a follower needs one, and compacts the log if that is due.
+    ///
+    /// `first_needed` returns the index of the first entry that a follower still needs.
+    pub(super) fn snapshot_and_compact(
+        &mut self,
+        first_needed: impl Fn() -> Option<u64>,
+    ) -> Result<()> {
+        // The flag can be cleared even if no snapshot is possible now, because raft-rs repeats its
+        // request for as long as a follower needs a snapshot.
         if self.needs_snapshot.swap(false, Ordering::Relaxed) && self.may_snapshot() {
-            let created = self.applier.create_snapshot(&self.storage, &self.members);
-            self.pause_if_full(created)?;
+            let result = self.applier.create_snapshot(&self.storage, &self.members);
+            self.pause_if_full(result)?;
         }
 
-        if let Some(first) = self.retention.due(self.applier.size, &needed) {
-            self.compact(first)?;
+        let state_size = self.applier.size;
+        if let Some(first_index) = self.retention.due_compaction(state_size, &first_needed) {
+            self.compact(first_index)?;
         } else if self.may_outgrow_disk() {
-            // A follower that lost its entries would need the snapshot that hardly fits.
-            let half = self.retention.first_within(self.retention.bytes() / 2);
-            self.compact(half.min(needed().unwrap_or(half)))?;
+            // Halve the log early, but keep the entries that a follower needs. Without them, the
+            // follower would need a snapshot, for which the disk has hardly enough space.
+            let kept_bytes = self.retention.bytes() / 2;
+            let mut first_index = self.retention.first_index_within(kept_bytes);
+            if let Some(needed_index) = first_needed() {
+                first_index = first_index.min(needed_index);
+            }
+            self.compact(first_index)?;
         } else if self.storage.log_range().start == 1 {
-            // An imported log can begin at index 1. A joining node would then get entries in place
-            // of the snapshot that names the members.
+            // An imported log can begin at index 1. Delete that entry, or a joining node would get
+            // the whole log instead of a snapshot, from which it has to learn the members.
             self.compact(2)?;
         }
         Ok(())
     }
 
-    /// Compacts the log until a write fits. Followers may still need the applied entries, so these
-    /// go in several steps.
+    /// Compacts the log until a write of `bytes` fits on the disk.
+    ///
+    /// Followers may still need the applied entries, so the compaction proceeds in steps. It keeps
+    /// half of their bytes, then a quarter of the rest, and finally none.
     ///
     /// # Errors
     /// [`ErrorKind::StorageFull`] if the write does not fit, and the errors of a compaction.
     pub(super) fn make_space(&mut self, write: BulkWrite, bytes: u64) -> Result<()> {
-        let mut checked = self.storage.store().check_space(write, bytes);
+        let mut space_check = self.storage.store().check_space(write, bytes);
         for kept_quarters in [2, 1, 0] {
-            if !is_full(&checked) {
+            if !is_storage_full(&space_check) {
                 break;
             }
 
             let kept_bytes = self.retention.bytes() * kept_quarters / 4;
-            if self.compact(self.retention.first_within(kept_bytes))? {
-                checked = self.storage.store().wait_for_space(write, bytes);
+            if self.compact(self.retention.first_index_within(kept_bytes))? {
+                space_check = self.storage.store().wait_for_space(write, bytes);
             }
         }
-        checked
+        space_check
     }
 
+    /// Returns whether the state may soon be too large for a snapshot to fit on the disk.
+    ///
+    /// Asks the store only once per [`SPACE_CHECK_INTERVAL_BYTES`], and returns `false` in between.
     fn may_outgrow_disk(&mut self) -> bool {
-        if self.new_bytes < self.checked_bytes + CHECK_BYTES {
+        if self.bytes_since_compaction < self.bytes_at_space_check + SPACE_CHECK_INTERVAL_BYTES {
             return false;
         }
-        self.checked_bytes = self.new_bytes;
-        self.storage.store().may_outgrow_disk(self.new_bytes)
+
+        self.bytes_at_space_check = self.bytes_since_compaction;
+        self.storage
+            .store()
+            .may_outgrow_disk(self.bytes_since_compaction)
     }
 
     /// Returns whether the node can create a snapshot now. It cannot while the machine's data is
@@ -161,7 +191,8 @@ impl<M: StateMachine> AppliedState<M> {
         self.index > 0 && self.applier.index <= self.index && !self.shortage.is_paused()
     }
 
-    /// Records the result of an attempt to store the state.
+    /// Handles the result of an attempt to store the state. A full disk is not an error here, but
+    /// pauses further attempts. A success ends the shortage.
     fn pause_if_full(&mut self, result: Result<()>) -> Result<()> {
         match result {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
@@ -169,8 +200,11 @@ impl<M: StateMachine> AppliedState<M> {
                     "the state at index {} cannot be stored: {error}",
                     self.index
                 );
-                // The rest of the state has an unknown size.
-                self.shortage.record(self.applier.encoded_bytes / 8 * 9);
+
+                // The attempt may have ended before the machine had written its whole state, whose
+                // size is unknown. Wait for an eighth more space than the attempt has used.
+                let required_bytes = self.applier.encoded_bytes / 8 * 9;
+                self.shortage.record(required_bytes);
                 Ok(())
             }
             Err(error) => Err(error),
@@ -181,14 +215,18 @@ impl<M: StateMachine> AppliedState<M> {
         }
     }
 
-    /// Deletes the entries before `first`, or those that the last snapshot covers if no new one
-    /// fits. Returns whether the log is shorter.
+    /// Deletes the entries before the index `first`, and returns whether the log has become
+    /// shorter.
+    ///
+    /// A restart needs all entries after the stored applied index, so the call first tries to raise
+    /// that index. If that is impossible now, it deletes only the entries up to that index.
     fn compact(&mut self, first: u64) -> Result<bool> {
-        self.new_bytes = 0;
-        self.checked_bytes = 0;
+        self.bytes_since_compaction = 0;
+        self.bytes_at_space_check = 0;
+
         if self.may_snapshot() && self.storage.applied_index() < self.index {
-            let recorded = self.applier.record_applied(&self.storage, &self.members);
-            self.pause_if_full(recorded)?;
+            let result = self.applier.record_applied(&self.storage, &self.members);
+            self.pause_if_full(result)?;
         }
 
         let first = first.min(self.storage.applied_index() + 1);
@@ -197,32 +235,36 @@ impl<M: StateMachine> AppliedState<M> {
             log::debug!("the log is compacted to index {first}");
             self.storage.compact(first)?;
 
-            // Durable data needs no snapshot, and no follower can continue from one before the log.
-            if let Some(stored) = self.storage.snapshot_metadata()
-                && stored.index + 1 < first
+            // Discard a snapshot that the log no longer continues, because no follower can catch up
+            // from it. This happens only with durable data, which a restart need not restore.
+            if let Some(snapshot) = self.storage.snapshot_metadata()
+                && snapshot.index + 1 < first
             {
-                self.storage.discard_snapshot(stored.index)?;
+                self.storage.discard_snapshot(snapshot.index)?;
             }
         }
-        self.retention.compacted(self.storage.log_range().start);
+
+        self.retention
+            .record_compaction(self.storage.log_range().start);
         Ok(is_shorter)
     }
 }
 
 /// Returns whether a call was refused for lack of space, and has changed nothing.
-pub(super) fn is_full(result: &Result<()>) -> bool {
+pub(super) fn is_storage_full(result: &Result<()>) -> bool {
     result
         .as_ref()
         .is_err_and(|error| error.kind() == ErrorKind::StorageFull)
 }
 
-/// Counts the entries that earlier starts have applied, by the store's estimates of their sizes.
-fn measure_log(storage: &RaftMachineStorage, config: &NodeConfig) -> Result<Retention> {
+/// Returns a [`LogRetention`] that knows the entries which were applied before this start. It uses
+/// the store's estimates of their sizes.
+fn measure_log(storage: &RaftMachineStorage, config: &NodeConfig) -> Result<LogRetention> {
     let mut first = storage.log_range().start;
     let end = storage.applied_index() + 1;
     let run_len = end.saturating_sub(first).div_ceil(RUNS_PER_FLOOR);
 
-    let mut retention = Retention::new(config.kept_bytes, config.kept_entries, first);
+    let mut retention = LogRetention::new(config.kept_bytes, config.kept_entries, first);
     while first < end {
         let run_end = end.min(first + run_len);
         let bytes = storage

@@ -6,9 +6,9 @@
 pub struct Status {
     /// The id of the node.
     pub id: u64,
-    /// Its role.
+    /// The current role of the node.
     pub role: Role,
-    /// Its term.
+    /// The current term of the node.
     pub term: u64,
     /// The leader, as [`DurableNode::leader`](super::DurableNode::leader) returns it.
     pub leader: Option<u64>,
@@ -18,9 +18,9 @@ pub struct Status {
     pub last_index: u64,
     /// The last index that the node knows to be committed.
     pub commit_index: u64,
-    /// The last index that it has applied.
+    /// The last index that the node has applied.
     pub applied_index: u64,
-    /// Whether its disk was too full for proposals or for a snapshot at the last tick.
+    /// Whether the node's disk was too full for proposals or for a snapshot at the last tick.
     pub is_disk_full: bool,
     /// The other members, by ascending id. Only a leader has them.
     pub followers: Vec<FollowerStatus>,
@@ -50,17 +50,17 @@ pub enum Role {
 pub struct FollowerStatus {
     /// The id of the member.
     pub id: u64,
-    /// The last index that it has acknowledged in this term, or 0.
+    /// The last index that the member has acknowledged in this term, or 0.
     pub matched_index: u64,
-    /// The number of the leader's entries after that index.
+    /// The number of the leader's entries after `matched_index`.
     pub lag: u64,
-    /// Whether it has responded within an election timeout.
+    /// Whether the member has responded within an election timeout.
     pub is_live: bool,
-    /// Whether it is live, and has all entries that were committed half an election timeout ago.
-    /// Only such a member can become a voter, or take the lead in a handover.
+    /// Whether the member is live, and has all entries that were committed half an election timeout
+    /// ago. Only such a member can become a voter, or take the lead in a handover.
     pub is_caught_up: bool,
-    /// Whether it was sent a snapshot, and has not acknowledged it.
+    /// Whether the member was sent a snapshot, and has not acknowledged it.
     pub awaits_snapshot: bool,
-    /// Whether its disk is too full for proposals or for a snapshot.
+    /// Whether the member's disk is too full for proposals or for a snapshot.
     pub is_disk_full: bool,
 }

@@ -14,29 +14,31 @@ use crate::files::snapshot::writer::SnapshotWriter;
 use crate::log::batch::IncomingSnapshot;
 use crate::storage::RaftMachineStorage;
 
-/// Stages the data of `encode`: small data for the snapshot's record, and other data in a file.
-/// `written` counts the bytes, also after a failure.
+/// Stages the data that `encode` writes as a snapshot, which the caller then has to store.
+///
+/// Small data stays in memory for the snapshot's record, and larger data goes to a file.
+/// `written_bytes` grows by the size of the data, even if the call fails.
 pub(super) fn write_snapshot(
     storage: &RaftMachineStorage,
     metadata: &SnapshotMetadata,
-    written: &mut u64,
+    written_bytes: &mut u64,
     encode: impl FnOnce(&mut dyn Write) -> Result<()>,
 ) -> Result<IncomingSnapshot> {
-    let sink = Sink {
+    let sink = SnapshotSink {
         storage,
         metadata,
-        written,
+        written_bytes,
         inline: Vec::new(),
         file: None,
     };
-    let mut out = BufWriter::new(Watched::new(sink));
-    let encoded = encode(&mut out);
+    let mut out = BufWriter::new(WatchedStream::new(sink));
+    let encode_result = encode(&mut out);
 
-    // The stream keeps this error too.
+    // If the flush fails, the stream keeps the error, and `into_result` returns it below.
     let _ = out.flush();
-    let (watched, _) = out.into_parts();
-    let sink = watched.into_result()?;
-    encoded?;
+    let (stream, _) = out.into_parts();
+    let sink = stream.into_result()?;
+    encode_result?;
 
     match sink.file {
         Some(file) => Ok(IncomingSnapshot::staged(file.finish()?)),
@@ -49,37 +51,39 @@ pub(super) fn read_snapshot(
     snapshot: SnapshotReader,
     decode: impl FnOnce(&mut dyn Read) -> Result<()>,
 ) -> Result<()> {
-    let mut input = BufReader::new(Watched::new(snapshot));
-    let decoded = decode(&mut input);
+    let mut input = BufReader::new(WatchedStream::new(snapshot));
+    let decode_result = decode(&mut input);
 
     input.into_inner().into_result()?;
-    decoded
+    decode_result
 }
 
-struct Sink<'a> {
+/// Collects a snapshot in memory, and moves it to a file once it exceeds
+/// `snapshot_inline_bytes_max`.
+struct SnapshotSink<'a> {
     storage: &'a RaftMachineStorage,
     metadata: &'a SnapshotMetadata,
-    written: &'a mut u64,
+    written_bytes: &'a mut u64,
     /// The data, until it needs a file.
     inline: Vec<u8>,
     file: Option<SnapshotWriter>,
 }
 
-impl Sink<'_> {
+impl SnapshotSink<'_> {
     fn add(&mut self, data: &[u8]) -> Result<()> {
-        *self.written += data.len() as u64;
+        *self.written_bytes += data.len() as u64;
         if let Some(file) = &mut self.file {
             return file.add(data);
         }
 
-        let Sink {
-            storage, metadata, ..
-        } = self;
-        if self.inline.len() + data.len() <= storage.store().options().snapshot_inline_bytes_max {
+        let storage = self.storage;
+        let inline_bytes_max = storage.store().options().snapshot_inline_bytes_max;
+        if self.inline.len() + data.len() <= inline_bytes_max {
             self.inline.extend(data);
             return Ok(());
         }
 
+        let metadata = self.metadata;
         let mut file =
             storage.stage_snapshot(metadata.index, metadata.term, metadata.get_conf_state())?;
         file.add(&self.inline)?;
@@ -88,29 +92,41 @@ impl Sink<'_> {
 }
 
 /// A stream that is not used again after its first error.
-struct Watched<T>(Result<T>);
+struct WatchedStream<T> {
+    stream_or_error: Result<T>,
+}
 
-impl<T> Watched<T> {
+impl<T> WatchedStream<T> {
     fn new(stream: T) -> Self {
-        Watched(Ok(stream))
+        WatchedStream {
+            stream_or_error: Ok(stream),
+        }
     }
 
     fn into_result(self) -> Result<T> {
-        self.0
+        self.stream_or_error
     }
 
+    /// Runs `call` on the stream, unless an earlier call has failed. The original error stays here,
+    /// and the machine gets an `io::Error` with the same text.
     fn call(&mut self, call: impl FnOnce(&mut T) -> Result<usize>) -> io::Result<usize> {
-        let copy = |error: &Error| io::Error::other(error.to_string());
-        let stream = self.0.as_mut().map_err(|error| copy(error))?;
-        call(stream).map_err(|error| {
-            let copied = copy(&error);
-            self.0 = Err(error);
-            copied
-        })
+        let stream = match &mut self.stream_or_error {
+            Ok(stream) => stream,
+            Err(error) => return Err(io::Error::other(error.to_string())),
+        };
+
+        match call(stream) {
+            Ok(len) => Ok(len),
+            Err(error) => {
+                let io_error = io::Error::other(error.to_string());
+                self.stream_or_error = Err(error);
+                Err(io_error)
+            }
+        }
     }
 }
 
-impl Write for Watched<Sink<'_>> {
+impl Write for WatchedStream<SnapshotSink<'_>> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         self.call(|sink| sink.add(data).map(|()| data.len()))
     }
@@ -120,10 +136,11 @@ impl Write for Watched<Sink<'_>> {
     }
 }
 
-impl Read for Watched<SnapshotReader> {
+impl Read for WatchedStream<SnapshotReader> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        // The reader wraps an error of the store, which names the file.
-        let unwrap = |error| Error::io("read", Path::new("the snapshot"), error);
-        self.call(|reader| reader.read(out).map_err(unwrap))
+        // The reader's `io::Error` wraps an error of the store, which names the file. `Error::io`
+        // extracts that error, so the path here is only a fallback.
+        let to_store_error = |error| Error::io("read", Path::new("the snapshot"), error);
+        self.call(|reader| reader.read(out).map_err(to_store_error))
     }
 }

@@ -1,6 +1,6 @@
 //! Unit tests of an application's state machine.
 
-use super::context::{Context, Writes};
+use super::context::{Context, WriteMode};
 use super::machine::{self, DataLocation, StateMachine};
 use crate::error::Result;
 use crate::storage::RaftMachineStorage;
@@ -42,6 +42,7 @@ use crate::storage::RaftMachineStorage;
 pub struct MachineTester<M> {
     machine: M,
     storage: Option<RaftMachineStorage>,
+    /// The index of the last command or restore.
     index: u64,
 }
 
@@ -74,7 +75,7 @@ impl<M: StateMachine> MachineTester<M> {
     /// The errors of the machine and of the store, with which a node would stop.
     pub fn apply(&mut self, command: impl AsRef<[u8]>) -> Result<M::Output> {
         self.index += 1;
-        self.call(Writes::ByCommand, |machine, context| {
+        self.call(WriteMode::ByCommand, |machine, context| {
             machine::apply(machine, command.as_ref(), context)
         })
     }
@@ -85,7 +86,7 @@ impl<M: StateMachine> MachineTester<M> {
     /// As [`apply`](Self::apply).
     pub fn snapshot(&mut self) -> Result<Vec<u8>> {
         let mut out = Vec::new();
-        self.call(Writes::Refused, |machine, context| {
+        self.call(WriteMode::Refused, |machine, context| {
             machine::snapshot(machine, &mut out, context)
         })?;
         Ok(out)
@@ -97,25 +98,26 @@ impl<M: StateMachine> MachineTester<M> {
     /// As [`apply`](Self::apply).
     pub fn restore(&mut self, mut snapshot: &[u8]) -> Result<()> {
         self.index += 1;
-        self.call(Writes::InParts, |machine, context| {
+        self.call(WriteMode::InParts, |machine, context| {
             machine::restore(machine, &mut snapshot, context)
         })
     }
 
+    /// Runs `call` with a context like that of a node, and then writes the machine's changes.
     fn call<T>(
         &mut self,
-        mut writes: Writes,
+        mut write_mode: WriteMode,
         call: impl FnOnce(&mut M, &mut Context<'_>) -> Result<T>,
     ) -> Result<T> {
         let Some(storage) = &self.storage else {
             return call(&mut self.machine, &mut Context::without_store(self.index));
         };
         if self.machine.location() != DataLocation::Store {
-            writes = Writes::Refused;
+            write_mode = WriteMode::Refused;
         }
 
         let reader = storage.store().database().pinned();
-        let mut context = Context::new(storage, &reader, writes, self.index);
+        let mut context = Context::new(storage, &reader, write_mode, self.index);
         let result = call(&mut self.machine, &mut context)?;
         context.finish(storage.batch())?;
         Ok(result)

@@ -1,18 +1,20 @@
 //! The votes of a node that may have lost its store.
 //!
-//! A new store under the id of a lost one lacks the entries that this member has acknowledged. Its
-//! vote could elect a candidate that lacks them too. A node cannot know whether it had an earlier
-//! store, so it does not vote while its own looks new in a group that is not.
+//! If a member loses its store and starts on a new one under the same id, it lacks entries that it
+//! has acknowledged. Its vote could then elect a candidate that lacks them too. A node cannot know
+//! whether it had an earlier store. A node without entries therefore votes only if the group is new
+//! as well, which means that the candidate has committed no entry.
 
 use raft::eraftpb::Message;
 use raft::{Raft, Storage};
 
 /// The index of the snapshot with which each initial member begins.
-const BOOTSTRAP_INDEX: u64 = 1;
+pub(super) const BOOTSTRAP_INDEX: u64 = 1;
 
 /// Returns whether this node may respond to a request for a vote or a pre-vote.
 pub(super) fn may_vote<S: Storage>(raft: &Raft<S>, request: &Message) -> bool {
-    // A joining node knows no members before its first snapshot, and is not promoted before.
+    // A joining node learns the members from its first snapshot. The leader does not promote it
+    // before that, so no election needs its vote yet.
     let knows_members = raft.prs().iter().next().is_some();
     let has_entries = raft.raft_log.last_index() > BOOTSTRAP_INDEX;
     let is_new_group = request.commit <= BOOTSTRAP_INDEX;
@@ -29,8 +31,8 @@ pub(super) fn may_vote<S: Storage>(raft: &Raft<S>, request: &Message) -> bool {
     false
 }
 
-/// Returns whether a leader knows that [`may_vote`] holds on a follower. The next election needs a
-/// majority of such voters.
+/// Returns whether a follower has acknowledged an entry, which proves to the leader that the
+/// follower passes [`may_vote`]. The next election needs a majority of such voters.
 pub(super) fn will_vote<S: Storage>(leader: &Raft<S>, follower: u64) -> bool {
     let progress = leader.prs().get(follower);
     progress.is_some_and(|progress| progress.matched > BOOTSTRAP_INDEX)
