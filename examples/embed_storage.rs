@@ -47,7 +47,8 @@ impl Node {
         let storage = RaftMachineStorage::open(dir, StoreOptions::default())?;
 
         let config = Config {
-            // Obligation 5, applied index: only snapshots record it for a state in memory.
+            // Obligation 5, applied index: a state in memory continues from its last snapshot,
+            // which has recorded this index.
             applied: storage.applied_index(),
             // Without these two, a removed node could keep forcing elections.
             pre_vote: true,
@@ -117,17 +118,19 @@ impl Node {
 
     fn reconfigure(&mut self, entry: &Entry) -> Result<()> {
         let data = &entry.data;
-        let changed = if entry.get_entry_type() == EntryType::EntryConfChange {
+        let change_result = if entry.get_entry_type() == EntryType::EntryConfChange {
             self.raw.apply_conf_change(&ConfChange::from_bytes(data)?)
         } else {
             self.raw.apply_conf_change(&ConfChangeV2::from_bytes(data)?)
         };
-        // Every node refuses the same changes, such as the removal of the last voter.
-        if changed.is_err() {
+
+        // Skip a change that raft-rs refuses, such as the removal of the last voter. Every node
+        // refuses the same changes.
+        if change_result.is_err() {
             return Ok(());
         }
 
-        // raft-rs 0.7 does not end the term of a removed leader.
+        // Step down if this node has lost its vote. raft-rs 0.7 would let a removed leader go on.
         let raft = &mut self.raw.raft;
         if raft.state != StateRole::Follower && !raft.promotable() {
             raft.become_follower(raft.term, INVALID_ID);
@@ -158,7 +161,8 @@ impl Node {
         let storage = self.raw.store();
         let applied = self.raw.raft.raft_log.applied;
         if applied >= storage.log_range().start + 2 * KEPT_ENTRIES {
-            // Obligation 6, snapshots: restarts and slow followers need it in place of the entries.
+            // Obligation 6, snapshots: store a snapshot first, because restarts and slow followers
+            // need it in place of the deleted entries.
             self.create_snapshot(applied)?;
             storage.compact(applied + 1 - KEPT_ENTRIES)?;
         }
@@ -168,6 +172,7 @@ impl Node {
 
 /// Nodes that take turns in one thread, and exchange their messages over channels.
 struct Cluster {
+    /// The running nodes by id, each with its inbox.
     nodes: BTreeMap<u64, (Node, Receiver<Message>)>,
     senders: BTreeMap<u64, Sender<Message>>,
     root: TempDir,
@@ -218,6 +223,7 @@ impl Cluster {
         Ok(())
     }
 
+    /// Runs rounds until `condition` holds on every running node.
     fn run_until_all(&mut self, condition: impl Fn(&Node) -> bool) -> Result<()> {
         for _ in 0..10_000 {
             self.run_round()?;
@@ -250,6 +256,7 @@ impl Cluster {
         self.run_until_all(|node| node.text.ends_with(words.as_bytes()))
     }
 
+    /// Proposes a configuration change, and waits until all running nodes have applied it.
     fn change_members(&mut self, change_type: ConfChangeType, id: u64) -> Result<()> {
         let mut change = ConfChange::default();
         change.set_change_type(change_type);
@@ -301,6 +308,7 @@ fn main() -> Result<()> {
     cluster.expect("one two three four, five", &[1, 2, 3, 4])
 }
 
+/// A sole voter restarts after each write, and must neither lose nor repeat a command.
 #[test]
 fn each_start_applies_its_value() -> Result<()> {
     let mut cluster = Cluster::bootstrap(&[1])?;
@@ -317,6 +325,7 @@ fn cluster_grows_and_restarts() -> Result<()> {
     main()
 }
 
+/// Node 3 is down while the others compact their logs, so it needs a snapshot when it returns.
 #[test]
 fn follower_catches_up_after_a_compaction_and_a_lost_snapshot() -> Result<()> {
     let mut cluster = Cluster::bootstrap(&[1, 2, 3])?;
@@ -371,6 +380,7 @@ fn vote_is_stored_before_it_is_sent() -> Result<()> {
     request.index = 9;
     node.raw.step(request)?;
 
+    // Record the vote that the store has at the moment when the response is sent.
     let mut stored_votes = Vec::new();
     node.handle_readies(|_| stored_votes.push(storage.hard_state().vote))?;
     assert_eq!(stored_votes, [2]);

@@ -82,7 +82,9 @@ enum Input {
 
 struct Server {
     node: DurableNode<Map>,
+    /// The queue of outgoing messages for each peer.
     links: HashMap<u64, SyncSender<Envelope>>,
+    /// The input line of each request that has no outcome yet.
     waiting: HashMap<RequestId, String>,
     backups: Vec<JoinHandle<()>>,
     is_stopping: bool,
@@ -99,26 +101,29 @@ fn run(node: DurableNode<Map>, inputs: &Receiver<Input>) -> Result<()> {
 
     let mut next_tick = Instant::now();
     while !server.is_stopping || !server.waiting.is_empty() {
+        // Wait for an input until the next tick is due, and then take the other queued inputs too.
         let first = inputs.recv_timeout(next_tick.saturating_duration_since(Instant::now()));
         let mut lines = Vec::new();
         for input in first.into_iter().chain(inputs.try_iter().take(QUEUE_LEN)) {
             match input {
                 Input::Line(line) => lines.push(line),
                 Input::Message(envelope) => {
-                    // After a fatal error, `handle_readies` fails too.
+                    // Printing is enough: after a fatal error, `handle_readies` below fails too.
                     if let Err(error) = server.node.step(*envelope) {
                         eprintln!("{error}");
                     }
                 }
             }
         }
+
         if Instant::now() >= next_tick {
             next_tick = Instant::now() + TICK;
             server.node.tick();
         }
         server.handle_readies()?;
 
-        // The new requests share one sync, for which the outcomes above have not waited.
+        // Start the new requests only now, so that the responses above need not wait for their
+        // write. All new requests share one sync.
         for line in lines {
             if let Err(error) = server.request(&line) {
                 println!("{line}: refused {error}");
@@ -137,6 +142,8 @@ impl Server {
     fn handle_readies(&mut self) -> Result<()> {
         let outcomes = self.node.handle_readies(|envelope| {
             let queue = self.links.entry(envelope.to()).or_insert_with_key(link);
+            // Drop the message if the queue is full. Raft tolerates that, and the node must not
+            // block.
             drop(queue.try_send(envelope));
         })?;
 
@@ -147,6 +154,7 @@ impl Server {
         Ok(())
     }
 
+    /// Starts the request in an input line. `respond` prints its outcome later.
     fn request(&mut self, line: &str) -> Result<()> {
         let node = &mut self.node;
         let id = match line.split_once(' ').unwrap_or((line, "")) {
@@ -172,6 +180,7 @@ impl Server {
                 return Err("use append, get, learner, voter, remove, backup, status, stop".into());
             }
         };
+
         self.waiting.insert(id, line.to_owned());
         Ok(())
     }
@@ -209,10 +218,10 @@ impl Server {
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time without progress after which a connection ends.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
-/// A snapshot is one message, so this also limits the state.
+/// The size of the largest message. A snapshot is one message, so this also limits the state.
 const MESSAGE_LEN_MAX: u32 = 1 << 30;
 
-/// Returns the variable `NODE_1` for node 1, or else port 7001 on this machine.
+/// Returns a node's address. For node 1, that is the variable `NODE_1`, or else local port 7001.
 fn address(id: u64) -> String {
     env::var(format!("NODE_{id}")).unwrap_or_else(|_| format!("127.0.0.1:7{id:03}"))
 }
@@ -223,7 +232,7 @@ fn link(&id: &u64) -> SyncSender<Envelope> {
     thread::spawn(move || {
         while let Ok(first) = envelopes.recv() {
             if send(id, first, &envelopes).is_err() {
-                // The waiting messages are outdated by now.
+                // Discard the messages that queued up during the failure, as they are outdated.
                 envelopes.try_iter().for_each(drop);
             }
         }
@@ -231,7 +240,7 @@ fn link(&id: &u64) -> SyncSender<Envelope> {
     queue
 }
 
-/// Sends messages on a new connection, and closes it before the peer could take it for dead.
+/// Sends messages on a new connection. Closes an idle connection before the peer's read times out.
 fn send(id: u64, first: Envelope, later: &Receiver<Envelope>) -> Result<()> {
     let address = address(id).to_socket_addrs()?.next().ok_or("no address")?;
     let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
@@ -249,6 +258,7 @@ fn send(id: u64, first: Envelope, later: &Receiver<Envelope>) -> Result<()> {
     Ok(())
 }
 
+/// Reads the messages of one connection, each prefixed with its length, and queues them as inputs.
 fn receive(mut stream: TcpStream, inputs: &SyncSender<Input>) -> Result<()> {
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     let mut prefix = [0; 4];
