@@ -10,6 +10,7 @@ mod applier;
 mod changes;
 mod context;
 mod envelope;
+mod events;
 mod flow;
 mod followers;
 mod fuse;
@@ -300,6 +301,7 @@ impl<M: StateMachine> DurableNode<M> {
         };
 
         self.raw.transfer_leader(successor);
+        events::began_handover(&self.raw.raft, successor);
         Ok(self.requests.add_handover())
     }
 

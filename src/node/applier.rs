@@ -130,6 +130,12 @@ impl<M: StateMachine> Applier<M> {
 
         context.finish(mark_restored(storage, applied))?;
         self.index = applied;
+
+        log::debug!(
+            "group {}: restored the machine from the snapshot at index {applied} ({} bytes)",
+            storage.group_id(),
+            self.size.bytes
+        );
         Ok(())
     }
 
@@ -220,6 +226,13 @@ impl<M: StateMachine> Applier<M> {
         }
         storage.store_own(snapshot)?;
         self.size.bytes = storage.snapshot_bytes();
+
+        log::debug!(
+            "group {}: took a snapshot of the machine at index {} ({} bytes)",
+            storage.group_id(),
+            self.index,
+            self.size.bytes
+        );
         Ok(())
     }
 

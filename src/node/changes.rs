@@ -6,10 +6,12 @@ use raft::eraftpb::{
 use raft::{Changer, INVALID_ID, Raft, StateRole, Storage};
 
 use super::envelope::SpaceFor;
+use super::events;
 use super::followers::{Followers, matched_index};
 use super::votes::will_vote;
 use crate::error::{Error, Result};
 use crate::format::messages::RaftMessage;
+use crate::storage::RaftMachineStorage;
 
 /// The longest wait of a removed leader for the remaining voters, in election timeouts.
 const DEPARTURE_ELECTIONS: usize = 2;
@@ -124,9 +126,9 @@ impl Departure {
     ///
     /// After `false`, the caller must apply the entry at once, because this call may have told a
     /// successor to campaign.
-    pub(super) fn delays<S: Storage>(
+    pub(super) fn delays(
         &mut self,
-        raft: &mut Raft<S>,
+        raft: &mut Raft<RaftMachineStorage>,
         followers: &Followers,
         entry: &Entry,
     ) -> bool {
@@ -148,6 +150,7 @@ impl Departure {
 
         if let Some(successor) = successor {
             raft.send_timeout_now(successor);
+            events::began_handover(raft, successor);
         }
         false
     }

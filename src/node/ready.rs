@@ -16,6 +16,7 @@ use super::DurableNode;
 use super::applier::is_conf_change;
 use super::changes::{self, Departure};
 use super::envelope::{Envelope, SpaceFor};
+use super::events;
 use super::guards;
 use super::machine::StateMachine;
 use super::requests::Outcome;
@@ -30,11 +31,14 @@ impl<M: StateMachine> DurableNode<M> {
     ) -> Result<()> {
         self.space.measure(&self.raw.raft, &mut self.state)?;
 
+        let group = self.storage().group_id();
         let cluster = self.identity.cluster_id();
         let space = self.space.free();
         self.drain_readies(&mut |mut message| {
-            if message.get_msg_type() == MessageType::MsgReadIndexResp {
-                guards::untag_read_response(&mut message);
+            match message.get_msg_type() {
+                MessageType::MsgReadIndexResp => guards::untag_read_response(&mut message),
+                MessageType::MsgSnapshot => events::sent_snapshot(group, &message),
+                _ => {}
             }
             transport(Envelope {
                 cluster,
@@ -253,8 +257,10 @@ impl<M: StateMachine> DurableNode<M> {
             // raft-rs has aborted the transfer. The outcome is unknown, because a `MsgTimeoutNow`
             // may still reach the successor and make it campaign.
             self.requests.end_handovers(|| Outcome::Unknown);
+            events::aborted_handover(raft);
         } else if self.known_leader().is_some() && raft.apply_to_current_term() {
             self.requests.end_handovers(|| Outcome::HandedOver);
+            events::completed_handover(raft);
         }
     }
 }

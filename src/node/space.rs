@@ -61,6 +61,28 @@ impl NodeSpace {
         self.free
     }
 
+    /// Sets the space that the node reports, and logs the beginning and the end of a shortage.
+    fn set_free(&mut self, raft: &Raft<RaftMachineStorage>, free: SpaceFor) {
+        if self.free == free {
+            return;
+        }
+
+        let event = match free {
+            SpaceFor::Votes => "ran out of disk space for entries or a snapshot",
+            SpaceFor::Entries if self.free == SpaceFor::Votes => {
+                "regained the disk space to follow"
+            }
+            SpaceFor::Entries => "ran out of disk space to lead",
+            SpaceFor::Proposals => "regained the disk space to lead",
+        };
+        self.free = free;
+        log::debug!(
+            "group {}: node {} {event}",
+            raft.store().group_id(),
+            raft.id
+        );
+    }
+
     /// Returns whether the node has lacked the space for proposals for a whole election timeout.
     pub(super) fn has_lasting_shortage(&self, raft: &Raft<RaftMachineStorage>) -> bool {
         self.short_ticks >= raft.election_timeout()
@@ -89,17 +111,17 @@ impl NodeSpace {
         let can_lead = self.has_space_to_lead(raft, state)?;
         if self.shortage.is_paused() {
             // The node has dropped a snapshot. This report keeps the leader from sending it again.
-            self.free = SpaceFor::Votes;
+            self.set_free(raft, SpaceFor::Votes);
         } else if can_lead {
-            self.free = SpaceFor::Proposals;
+            self.set_free(raft, SpaceFor::Proposals);
             self.refused_proposal_bytes = 0;
             self.refused_entry_bytes = 0;
             self.short_ticks = 0;
         } else if fits(state.make_space(BulkWrite::Entries, self.refused_entry_bytes))? {
-            self.free = SpaceFor::Entries;
+            self.set_free(raft, SpaceFor::Entries);
             self.refused_entry_bytes = 0;
         } else {
-            self.free = SpaceFor::Votes;
+            self.set_free(raft, SpaceFor::Votes);
         }
         Ok(())
     }
@@ -146,7 +168,7 @@ impl NodeSpace {
                 BulkWrite::Proposal => self.refused_proposal_bytes = bytes,
                 BulkWrite::Entries => {
                     self.refused_entry_bytes = self.refused_entry_bytes.max(bytes);
-                    self.free = SpaceFor::Votes;
+                    self.set_free(raft, SpaceFor::Votes);
                 }
                 BulkWrite::Snapshot => {
                     log::warn!("node {} drops a snapshot: {error}", raft.id);

@@ -18,6 +18,7 @@ use raft::eraftpb::{ConfState, Entry, HardState};
 use super::DurableNode;
 use super::applier::{Applier, is_conf_change};
 use super::changes::Departure;
+use super::events;
 use super::flow::Window;
 use super::followers::Followers;
 use super::fuse::Fuse;
@@ -81,7 +82,7 @@ impl<M: StateMachine> DurableNode<M> {
         identity.origin = checksum.max(1);
 
         identity.batch(&storage).bootstrap_from(snapshot).write()?;
-        DurableNode::start(storage, config, applier.machine, identity)
+        DurableNode::start(storage, config, applier.machine, identity, "bootstrap")
     }
 
     /// Starts a further member on an empty store, under an id that the group has never had. It gets
@@ -92,7 +93,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// nothing was written.
     pub fn join(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let identity = check_start(&storage, &config, StoreContents::Nothing)?;
-        DurableNode::start(storage, config, machine, identity)
+        DurableNode::start(storage, config, machine, identity, "join")
     }
 
     /// Starts an existing member under its id, on a store that an import or a plain `RawNode` has
@@ -113,7 +114,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// [`ErrorKind::Failed`] if the machine cannot restore the snapshot; the call can be repeated.
     pub fn adopt(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let identity = check_start(&storage, &config, StoreContents::Log)?;
-        DurableNode::start(storage, config, machine, identity)
+        DurableNode::start(storage, config, machine, identity, "adopt")
     }
 
     /// Starts a node that has run on this store before. The call restores the machine if necessary,
@@ -127,7 +128,7 @@ impl<M: StateMachine> DurableNode<M> {
     ///   machine's data, or uses [`SnapshotPayload::Reference`].
     pub fn restart(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let identity = check_start(&storage, &config, StoreContents::Node)?;
-        DurableNode::start(storage, config, machine, identity)
+        DurableNode::start(storage, config, machine, identity, "restart")
     }
 
     /// Forms a new cluster after the loss of a majority, with this node as its only member. The
@@ -181,7 +182,7 @@ impl<M: StateMachine> DurableNode<M> {
         identity.batch(&storage).compact(end).write()?;
 
         let state = AppliedState::new(&storage, &config, state.applier)?;
-        DurableNode::start_raft(storage, &config, state, identity)
+        DurableNode::start_raft(storage, &config, state, identity, "recover")
     }
 
     /// Brings the machine to the stored applied index, stores the identity, and starts the node.
@@ -190,18 +191,21 @@ impl<M: StateMachine> DurableNode<M> {
         config: NodeConfig,
         machine: M,
         mut identity: Identity,
+        kind: &str,
     ) -> Result<Self> {
         let state = resume_machine(&storage, &config, machine, &mut identity)?;
         identity.batch(&storage).write()?;
-        DurableNode::start_raft(storage, &config, state, identity)
+        DurableNode::start_raft(storage, &config, state, identity, kind)
     }
 
     /// Creates the node, applies the entries that are already committed, and elects a sole voter.
+    /// `kind` names the start in the debug message.
     fn start_raft(
         storage: RaftMachineStorage,
         config: &NodeConfig,
         state: AppliedState<M>,
         identity: Identity,
+        kind: &str,
     ) -> Result<Self> {
         let raft_config = config.raft_config(state.index());
         let logger = raft_logger(storage.group_id());
@@ -234,6 +238,8 @@ impl<M: StateMachine> DurableNode<M> {
             node.raw.campaign().map_err(invalid_config)?;
             node.followers.update_role(&mut node.raw.raft);
         }
+
+        events::started(&node.raw.raft, kind);
         Ok(node)
     }
 }

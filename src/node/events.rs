@@ -1,0 +1,64 @@
+//! The debug messages about the starts, sent snapshots and handovers of a node.
+//!
+//! The tests in `tests/node` simulate a crash at each message of the modules `start`, `ready` and
+//! `state`. The messages here mark no step between two writes, so they have a module of their own.
+
+use raft::Raft;
+use raft::eraftpb::Message;
+
+use crate::storage::RaftMachineStorage;
+
+/// Logs a successful start. `kind` is the name of the public function, such as `restart`.
+pub(super) fn started(raft: &Raft<RaftMachineStorage>, kind: &str) {
+    log::debug!(
+        "group {}: started node {} ({kind}) in term {}, with first index {}, last index {}, \
+         commit index {} and applied index {}",
+        raft.store().group_id(),
+        raft.id,
+        raft.term,
+        raft.raft_log.first_index(),
+        raft.raft_log.last_index(),
+        raft.raft_log.committed,
+        raft.raft_log.applied
+    );
+}
+
+/// Logs a `MsgSnapshot` that the node passes to the transport.
+pub(super) fn sent_snapshot(group: u64, message: &Message) {
+    let snapshot = message.get_snapshot();
+    log::debug!(
+        "group {group}: node {} sent the snapshot at index {} to node {} ({} bytes)",
+        message.from,
+        snapshot.get_metadata().index,
+        message.to,
+        snapshot.data.len()
+    );
+}
+
+pub(super) fn began_handover(raft: &Raft<RaftMachineStorage>, successor: u64) {
+    log::debug!(
+        "group {}: node {} began a handover to node {successor} in term {}",
+        raft.store().group_id(),
+        raft.id,
+        raft.term
+    );
+}
+
+pub(super) fn completed_handover(raft: &Raft<RaftMachineStorage>) {
+    log::debug!(
+        "group {}: node {} handed over to node {} in term {}",
+        raft.store().group_id(),
+        raft.id,
+        raft.leader_id,
+        raft.term
+    );
+}
+
+pub(super) fn aborted_handover(raft: &Raft<RaftMachineStorage>) {
+    log::debug!(
+        "group {}: node {} aborted its handover in term {}",
+        raft.store().group_id(),
+        raft.id,
+        raft.term
+    );
+}
