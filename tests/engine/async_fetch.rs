@@ -34,9 +34,11 @@ fn read_async(storage: &RaftMachineStorage, low: u64, high: u64) -> Option<Vec<E
 fn cold_read_is_served_after_its_fetch() {
     let dir = tempfile::tempdir().unwrap();
     let (storage, fetched) = cold(dir.path(), 20);
+
     assert_eq!(read_async(&storage, 3, 10), None);
     assert!(fetched.recv().unwrap().can_async());
     assert_eq!(read_async(&storage, 3, 10), Some(entries(3..10, 1)));
+
     assert_eq!(
         read_async(&storage, 3, 10),
         None,
@@ -50,7 +52,10 @@ fn cold_read_is_served_after_its_fetch() {
     );
 }
 
-/// Equal shares left 3 KiB to each of 10,000 groups.
+/// 500 groups share a cache of 256 KiB. One group appends 300 entries of 1,000 bytes, and must keep
+/// its newest 150 in the cache at the cost of the idle groups.
+///
+/// Regression: equal shares left only 3 KiB to each of 10,000 groups.
 #[test]
 fn busy_group_gets_the_cache_of_idle_groups() {
     let dir = tempfile::tempdir().unwrap();
@@ -60,13 +65,16 @@ fn busy_group_gets_the_cache_of_idle_groups() {
         .map(|index| common::entry(index, 1, vec![7; 1000]))
         .collect();
     let groups: Vec<_> = (0..500).map(|id| store.group(id).unwrap()).collect();
+
     for group in &groups {
         group.set_async_fetch(Some(Arc::new(drop))).unwrap();
         group.append(&log[..1]).unwrap();
     }
     let (busy, idle) = (&groups[0], &groups[499]);
     assert!(read_async(idle, 1, 2).is_some());
+
     log[1..].chunks(1).for_each(|run| busy.append(run).unwrap());
+
     assert_eq!(read_async(busy, 151, 301).unwrap(), log[150..]);
     assert_eq!(read_async(busy, 2, 301), None, "beyond the budget");
     assert_eq!(read_async(idle, 1, 2), None);
@@ -76,6 +84,7 @@ fn busy_group_gets_the_cache_of_idle_groups() {
 fn cached_or_blocking_read_returns_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let (storage, fetched) = cold(dir.path(), 20);
+
     let context = GetEntriesContext::empty(false);
     let read = Storage::entries(&storage, 3, 10, None, context).unwrap();
     assert_eq!(read, entries(3..10, 1));
@@ -86,6 +95,7 @@ fn cached_or_blocking_read_returns_at_once() {
     let notify = Arc::new(move |context| sender.send(context).unwrap_or_default());
     storage.set_async_fetch(Some(notify)).unwrap();
     storage.append(&entries(21..25, 1)).unwrap();
+
     assert_eq!(read_async(&storage, 21, 25), Some(entries(21..25, 1)));
     assert_eq!(
         read_async(&storage, 20, 25),
@@ -93,6 +103,7 @@ fn cached_or_blocking_read_returns_at_once() {
         "the first entry is not cached"
     );
     fetched.recv().unwrap();
+
     storage.set_async_fetch(None).unwrap();
     assert_eq!(read_async(&storage, 20, 25), Some(entries(20..25, 1)));
 }
@@ -103,7 +114,9 @@ fn entries_replaced_after_a_fetch_are_read_again() {
     let (storage, fetched) = cold(dir.path(), 20);
     assert_eq!(read_async(&storage, 3, 10), None);
     fetched.recv().unwrap();
+
     storage.append(&entries(5..12, 2)).unwrap();
+
     let read = read_async(&storage, 3, 10).unwrap();
     assert_eq!(read, [entries(3..5, 1), entries(5..10, 2)].concat());
 }
@@ -114,10 +127,12 @@ fn read_fails_for_entries_compacted_after_their_fetch() {
     let (storage, fetched) = cold(dir.path(), 20);
     assert_eq!(read_async(&storage, 3, 10), None);
     fetched.recv().unwrap();
+
     storage
         .create_snapshot(15, &common::conf_state(&[1]), b"")
         .unwrap();
     storage.compact(12).unwrap();
+
     let context = GetEntriesContext::empty(true);
     let refused = Storage::entries(&storage, 3, 10, None, context).unwrap_err();
     assert!(matches!(refused, Error::Store(StorageError::Compacted)));
@@ -131,8 +146,10 @@ fn failed_fetch_is_reported_and_the_read_returns_its_error() {
     raft_rocks_testkit::Records(storage.store().raw_database())
         .delete(corrupt)
         .unwrap();
+
     assert_eq!(read_async(&storage, 3, 10), None);
     fetched.recv().unwrap();
+
     let context = GetEntriesContext::empty(true);
     let error = Storage::entries(&storage, 3, 10, None, context).unwrap_err();
     let Error::Store(StorageError::Other(cause)) = &error else {
@@ -150,23 +167,29 @@ fn failed_fetch_is_reported_and_the_read_returns_its_error() {
 fn panic_in_a_notifier_leaves_other_groups_running() {
     let dir = tempfile::tempdir().unwrap();
     let (storage, _) = cold(dir.path(), 20);
+
     let other = storage.store().group(1).unwrap();
     other.append(&entries(1..9, 1)).unwrap();
     let (sender, fetched) = mpsc::channel();
     let notify = Arc::new(move |context| sender.send(context).unwrap_or_default());
     other.set_async_fetch(Some(notify)).unwrap();
+
     let panics = Arc::new(|_| panic!("on purpose"));
     storage.set_async_fetch(Some(panics)).unwrap();
+
     assert_eq!(read_async(&storage, 3, 10), None);
     assert_eq!(read_async(&other, 2, 5), None);
     fetched.recv().unwrap();
     assert_eq!(read_async(&other, 2, 5), Some(entries(2..5, 1)));
 }
 
+/// The fetching thread is stuck in the notifier. The next 16 cold reads are queued as fetches, and
+/// the read after them returns its entries synchronously.
 #[test]
 fn read_blocks_when_too_many_fetches_are_pending() {
     let dir = tempfile::tempdir().unwrap();
     let (storage, _) = cold(dir.path(), 100);
+
     let (entered, inside) = mpsc::channel();
     let (release, released) = mpsc::channel::<()>();
     let released = Mutex::new(released);
@@ -175,8 +198,10 @@ fn read_blocks_when_too_many_fetches_are_pending() {
         let _ = released.lock().unwrap().recv();
     };
     storage.set_async_fetch(Some(Arc::new(notify))).unwrap();
+
     assert_eq!(read_async(&storage, 1, 3), None);
     inside.recv().unwrap();
+
     // The notifier blocks the fetching thread, so the next fetches stay pending.
     let (mut later, mut low) = (0, 2);
     let read = loop {
@@ -186,8 +211,10 @@ fn read_blocks_when_too_many_fetches_are_pending() {
         }
         low += 1;
     };
+
     assert_eq!(later, 16, "the first fetch is complete");
     assert_eq!(read, entries(low..low + 2, 1));
+
     drop(release);
     for _ in 0..later {
         inside.recv().unwrap();
@@ -202,6 +229,7 @@ fn store_closes_with_pending_fetches() {
     for low in 1..17 {
         assert_eq!(read_async(&storage, low, 90), None);
     }
+
     drop((storage, fetched));
     RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
 }
@@ -211,10 +239,12 @@ fn only_entries_since_the_open_are_cached() {
     let dir = tempfile::tempdir().unwrap();
     let open = || RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     assert!(open().is_cached_from(0));
+
     open().append(&entries(1..4, 1)).unwrap();
     let storage = open();
     let cached = || [0, 3, 4, 9].map(|index| storage.is_cached_from(index));
     assert_eq!(cached(), [false, false, true, true]);
+
     storage.append(&entries(3..6, 2)).unwrap();
     assert_eq!(cached(), [false, true, true, true]);
 }

@@ -1,4 +1,4 @@
-//! The limit of the write queue: who waits for room, and what may happen meanwhile.
+//! The limit of the write queue: which writers wait for capacity, and what may happen meanwhile.
 
 use std::sync::mpsc;
 use std::thread;
@@ -10,6 +10,8 @@ use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions};
 use raft_rocks_testkit::until_blocking;
 
+/// A thread submits eight writes of 16 KiB to a blocked queue of 64 KiB. The thread must stall
+/// before the queue exceeds its limit, and finish once the queue moves again.
 #[test]
 fn submitters_block_while_the_queue_is_full() {
     let dir = tempfile::tempdir().unwrap();
@@ -17,6 +19,7 @@ fn submitters_block_while_the_queue_is_full() {
     options.write_queue_bytes = 64 << 10;
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let release = hold_up(&store.group(0).unwrap());
+
     let submitter = thread::spawn({
         let storage = store.group(1).unwrap();
         move || {
@@ -27,6 +30,7 @@ fn submitters_block_while_the_queue_is_full() {
             }
         }
     });
+
     while store.stats().stalls == 0 {
         thread::yield_now();
     }
@@ -34,9 +38,11 @@ fn submitters_block_while_the_queue_is_full() {
     assert!(backlog.queued_bytes <= 64 << 10, "{backlog:?}");
     assert!((2..8).contains(&backlog.queued_writes), "{backlog:?}");
     assert!(!submitter.is_finished());
+
     drop(release);
     submitter.join().unwrap();
     store.sync().unwrap();
+
     assert_eq!(queued(&store), (0, 0));
     assert_eq!(store.group(1).unwrap().last_index().unwrap(), 8);
 }
@@ -47,6 +53,7 @@ fn small_queue() -> StoreOptions {
     options
 }
 
+/// Waits until writers have blocked on a full queue `stalls` times in total.
 fn until_stalls(store: &RaftStore, stalls: u64) {
     until_blocking("a stall", || (store.stats().stalls == stalls).then_some(()));
 }
@@ -60,23 +67,30 @@ fn write_in_full_queue(
     let (store, conf_state) = (storage.store(), (vec![1], vec![]).into());
     storage.append(&entries(1..4, 1)).unwrap();
     storage.create_snapshot(1, &conf_state, b"").unwrap();
+
     thread::scope(|scope| {
         let release = hold_up(storage);
         let large = storage.batch().put("data", "large", vec![7; 100 << 10]);
         large.submit(drop).unwrap();
         let full = queued(store);
+
         let writer = scope.spawn(|| write(storage));
         until_stalls(store, 1);
         assert_eq!(queued(store), full);
+
         let other = scope.spawn(meanwhile);
         until_blocking("the other write", || other.is_finished().then_some(()));
         assert!(!writer.is_finished());
+
         drop(release);
         writer.join().unwrap()
     })
 }
 
-/// Each of these writers locked its group while it waited for the disk, and so blocked the thread of raft.
+/// Each kind of write in turn waits in a full queue. An unbounded append to the same group must
+/// return meanwhile.
+///
+/// Regression: the waiting writer held the lock of its group, and so blocked the Raft thread.
 #[test]
 fn unbounded_submission_passes_the_writers_that_wait_in_a_full_queue() {
     let writers: [fn(&RaftMachineStorage) -> Result<()>; 10] = [
@@ -95,13 +109,17 @@ fn unbounded_submission_passes_the_writers_that_wait_in_a_full_queue() {
         |storage| storage.create_snapshot(2, &storage.conf_state(), &vec![7; 2 << 20]),
         |storage| storage.compact(2),
     ];
+
     for write in writers {
         let dir = tempfile::tempdir().unwrap();
         let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
+
         let log = entries(2..5, 1);
         let append = storage.batch().append(&log[2..]);
         write_in_full_queue(&storage, write, || append.submit_unbounded(drop).unwrap()).unwrap();
+
         assert_eq!(storage.last_index().unwrap(), 4);
+
         drop(storage);
         let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
         assert_eq!(storage.read_entries(2..5, None).unwrap(), log);
@@ -115,16 +133,20 @@ fn blocking_write_waits_for_room() {
     write_in_full_queue(&storage, |storage| storage.append(&entries(4..5, 1)), || ()).unwrap();
 }
 
+/// A write of applied index 2 waits in a full queue, and a write of index 3 overtakes it. The first
+/// write is then refused, and must release the queue capacity that it has reserved.
 #[test]
 fn write_that_is_refused_after_its_wait_returns_its_room() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
+
     let newer = storage.batch().set_applied(3);
     let refused = write_in_full_queue(
         &storage,
         |storage| storage.batch().set_applied(2).write_unsynced(),
         || newer.submit_unbounded(drop).unwrap(),
     );
+
     assert!(matches!(
         refused,
         Err(Error(Reason::AppliedOutOfDate { .. }))
@@ -133,10 +155,13 @@ fn write_that_is_refused_after_its_wait_returns_its_room() {
     assert_eq!(storage.store().stats().queued_bytes, 0);
 }
 
+/// A write of entry 4 in term 2 waits in a full queue, while entries 4 to 59 of term 1 overtake it.
+/// The waiting write now has a tail to replace, and must delete all of it.
 #[test]
 fn write_that_grows_during_its_wait_deletes_the_new_tail() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
+
     let tail = entries(4..60, 1);
     let append = storage.batch().append(&tail);
     let written = write_in_full_queue(
@@ -145,7 +170,9 @@ fn write_that_grows_during_its_wait_deletes_the_new_tail() {
         || append.submit_unbounded(drop).unwrap(),
     );
     written.and_then(|()| storage.sync()).unwrap();
+
     assert_eq!(storage.store().stats().queued_bytes, 0);
+
     drop(storage);
     let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     assert_eq!((storage.last_index(), storage.term(4)), (Ok(4), Ok(2)));
@@ -155,37 +182,47 @@ fn write_that_grows_during_its_wait_deletes_the_new_tail() {
 fn write_does_not_revive_a_group_that_is_destroyed_during_its_wait() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), small_queue()).unwrap();
+
     let refused = thread::scope(|scope| {
         let storage = store.group(1).unwrap();
         storage.append(&entries(1..4, 1)).unwrap();
         let release = hold_up(&storage);
         let large = storage.batch().put("data", "large", vec![7; 100 << 10]);
         large.submit(drop).unwrap();
+
         scope.spawn(|| store.destroy_group(1).unwrap());
         until_stalls(&store, 1);
-        // It is too large to enter the queue together with the destruction.
+
+        // This append is too large to enter the queue together with the destruction.
         let append = [entry(4, 1, vec![7; 100 << 10])];
         let writer = scope.spawn(move || storage.batch().append(&append).submit(drop));
         until_stalls(&store, 2);
+
         drop(release);
         writer.join().unwrap()
     });
+
     assert!(matches!(refused, Err(Error(Reason::GroupDestroyed { .. }))));
     assert_eq!(store.stats().queued_bytes, 0);
+
     drop(store);
     let store = RaftStore::open_or_create(dir.path(), small_queue()).unwrap();
     assert_eq!(store.group(1).unwrap().last_index(), Ok(0));
 }
 
+/// An unbounded submission never waits, but its bytes count toward the limit, so the next ordinary
+/// submission stalls.
 #[test]
 fn unbounded_submissions_take_room_from_other_writers() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     let large = || storage.batch().put("data", "key", vec![7; 100 << 10]);
+
     thread::scope(|scope| {
         let _release = hold_up(&storage);
         large().submit_unbounded(drop).unwrap();
         let (store, full) = (storage.store(), queued(storage.store()));
+
         scope.spawn(|| large().submit(drop).unwrap());
         until_stalls(store, 1);
         assert_eq!(queued(store), full);
@@ -198,38 +235,48 @@ fn write_larger_than_the_queue_is_accepted() {
     let mut options = StoreOptions::default();
     options.write_queue_bytes = 64 << 10;
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
+
     let (callback, reports) = report();
     let append = [entry(1, 1, vec![7; 1 << 20])];
     storage.batch().append(&append).submit(callback).unwrap();
     reports.recv().unwrap().unwrap();
 }
 
-/// The Readies of a busy host never let the queue become empty, so a large write of a state machine starved.
+/// A large write waits for capacity, and an unbounded submission enters the queue after it began to
+/// wait. The write must proceed as soon as the earlier writes are done.
+///
+/// Regression: the Readies of a busy host never let the queue become empty, so the write starved.
 #[test]
 fn large_write_does_not_wait_for_later_unbounded_submissions() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     // Too large to be merged, so each has its own acknowledgement.
     let large = || storage.batch().put("data", "key", vec![7; 2 << 20]);
+
     thread::scope(|scope| {
         let release = hold_up(&storage);
         let (_release_later, released) = mpsc::channel::<()>();
         let hold_up_later = move |_| released.recv().unwrap_or_default();
         large().submit(hold_up_later).unwrap();
+
         let writer = scope.spawn(|| large().submit(drop).unwrap());
         until_stalls(storage.store(), 1);
         large().submit_unbounded(drop).unwrap();
+
         drop(release);
         until_blocking("room", || writer.is_finished().then_some(()));
         assert_eq!(storage.store().stats().queued_writes, 2);
     });
 }
 
+/// A write of 100,000 bytes waits for capacity. A later write of 2 bytes would fit, but must wait
+/// its turn.
 #[test]
 fn small_write_leaves_the_room_that_a_large_one_waits_for() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
     let (sender, acknowledged) = mpsc::channel();
+
     let submit = |bytes: usize| {
         let (batch, sender) = (
             storage.batch().put("data", "key", vec![7; bytes]),
@@ -237,6 +284,7 @@ fn small_write_leaves_the_room_that_a_large_one_waits_for() {
         );
         batch.submit(move |_| sender.send(bytes).unwrap()).unwrap();
     };
+
     thread::scope(|scope| {
         let _release = hold_up(&storage);
         submit(1);
@@ -245,10 +293,12 @@ fn small_write_leaves_the_room_that_a_large_one_waits_for() {
         scope.spawn(|| submit(2));
         until_stalls(storage.store(), 2);
     });
+
     assert_eq!(Vec::from_iter(acknowledged.iter().take(3)), [1, 100_000, 2]);
 }
 
-/// If these writers locked the group before their wait, the first write could not use its capacity.
+/// A large write waits for capacity, and an append to the same group waits behind it. Both must
+/// finish. If the append locked the group before its wait, the large write could never proceed.
 #[test]
 fn waiting_writes_of_one_group_do_not_deadlock() {
     let writers: [fn(&RaftMachineStorage) -> Result<()>; 2] = [
@@ -259,11 +309,13 @@ fn waiting_writes_of_one_group_do_not_deadlock() {
             batch.submit(drop)
         },
     ];
+
     for write in writers {
         let dir = tempfile::tempdir().unwrap();
         let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
         let release = hold_up(&storage);
         storage.batch().submit(drop).unwrap();
+
         // A scope would turn a deadlock into a test that never ends.
         let (first, second) = (storage.clone(), storage.clone());
         let large = thread::spawn(move || {
@@ -275,6 +327,7 @@ fn waiting_writes_of_one_group_do_not_deadlock() {
         until_stalls(storage.store(), 1);
         let locking = thread::spawn(move || write(&second));
         until_stalls(storage.store(), 2);
+
         drop(release);
         until_blocking("both writes", || large.is_finished().then_some(()));
         locking.join().unwrap().unwrap();
@@ -282,13 +335,17 @@ fn waiting_writes_of_one_group_do_not_deadlock() {
     }
 }
 
+/// The large entry 1 waits for capacity. The append of the small entry 2 must wait behind it, or it
+/// would be refused for leaving a gap.
 #[test]
 fn large_write_precedes_later_writers_of_its_group() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
+
     thread::scope(|scope| {
         let _release = hold_up(&storage);
         storage.batch().submit(drop).unwrap();
+
         scope.spawn(|| {
             storage
                 .batch()
@@ -297,9 +354,11 @@ fn large_write_precedes_later_writers_of_its_group() {
                 .unwrap()
         });
         until_stalls(storage.store(), 1);
+
         scope.spawn(|| storage.append(&entries(2..3, 1)).unwrap());
         until_stalls(storage.store(), 2);
     });
+
     assert_eq!(storage.store().stats().stalls, 2);
 }
 
@@ -313,23 +372,29 @@ fn until_queued(store: &RaftStore, writes: usize) {
 fn sync_enters_a_full_queue() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
+
     thread::scope(|scope| {
         let _release = hold_up(&storage);
         let large = storage.batch().put("data", "key", vec![7; 100 << 10]);
         large.submit_unbounded(drop).unwrap();
+
         scope.spawn(|| storage.sync().unwrap());
         until_queued(storage.store(), 2);
     });
 }
 
+/// A blocking write of application keys is stuck in the queue, for a group without any record. An
+/// append to this group must still reach the queue.
 #[test]
 fn write_of_keys_does_not_lock_a_group_that_does_not_exist_yet() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
+
     thread::scope(|scope| {
         let _release = hold_up(&storage);
         scope.spawn(|| storage.batch().put("data", "key", "").write().unwrap());
         until_queued(storage.store(), 1);
+
         scope.spawn(|| storage.append(&entries(1..2, 1)).unwrap());
         until_queued(storage.store(), 2);
     });

@@ -51,6 +51,7 @@ impl Writer {
                 .set_applied(index);
             batch.write().unwrap();
             self.second.append(&entries).unwrap();
+
             if index % 3 == 0 {
                 let data = vec![index as u8; 3000];
                 self.first
@@ -58,6 +59,7 @@ impl Writer {
                     .unwrap();
                 self.first.compact(index - 1).unwrap();
             }
+
             self.acknowledged.store(index, Ordering::SeqCst);
         }
     }
@@ -69,6 +71,7 @@ struct Bounds {
     after: Vec<u64>,
 }
 
+/// Takes eight backups while a thread writes to each pair of groups, and then checks each backup.
 fn backups_under_load(recycle_wal: bool) {
     let (live, backups) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let store = RaftStore::open_or_create(live.path(), options(recycle_wal)).unwrap();
@@ -78,17 +81,20 @@ fn backups_under_load(recycle_wal: bool) {
         all.map(|writer| writer.acknowledged.load(Ordering::SeqCst))
             .collect()
     };
+
     let stop = AtomicBool::new(false);
     let taken: Vec<Bounds> = thread::scope(|scope| {
         writers.iter().for_each(|writer| {
             scope.spawn(|| writer.run(&stop));
         });
+
         let take = |number: u64| {
             // Some writes between two backups.
             let goal = number * 20;
             while acknowledged().iter().any(|done| *done < goal) {
                 thread::yield_now();
             }
+
             let before = acknowledged();
             let taken = store.backup(backups.path().join(number.to_string()));
             if taken.is_err() {
@@ -98,10 +104,12 @@ fn backups_under_load(recycle_wal: bool) {
             let after = acknowledged();
             Bounds { before, after }
         };
+
         let taken = (0..8).map(take).collect();
         stop.store(true, Ordering::Relaxed);
         taken
     });
+
     // The snapshot files kept for the backups are deleted.
     assert_eq!(snapshot_files(live.path()).len() as u64, PAIRS);
     for (number, bounds) in taken.iter().enumerate() {
@@ -113,9 +121,11 @@ fn backups_under_load(recycle_wal: bool) {
     }
 }
 
+/// Restores a backup, and checks that it shows each pair of groups at one moment within `bounds`.
 fn check_backup(dir: &Path, recycle_wal: bool, bounds: &Bounds) {
     let files = snapshot_files(dir).len();
     let store = RaftStore::open_or_create(common::restored(dir), options(recycle_wal)).unwrap();
+
     let mut snapshots = 0;
     for (pair, (before, after)) in bounds.before.iter().zip(&bounds.after).enumerate() {
         let [first, second] = [0, 1].map(|n| store.group(2 * pair as u64 + n).unwrap());
@@ -128,6 +138,7 @@ fn check_backup(dir: &Path, recycle_wal: bool, bounds: &Bounds) {
             *before <= behind && behind <= after + 1,
             "{before} <= {behind} <= {after} + 1"
         );
+
         assert_eq!(first.applied_index(), ahead);
         let key = first.group_id().to_be_bytes();
         let applied = store.database().get("machine", key).unwrap();
@@ -136,6 +147,7 @@ fn check_backup(dir: &Path, recycle_wal: bool, bounds: &Bounds) {
             ahead.to_be_bytes(),
             "application data"
         );
+
         let from = first.log_range().start;
         for entry in first.read_entries(from..ahead + 1, None).unwrap() {
             assert_eq!(
@@ -143,8 +155,10 @@ fn check_backup(dir: &Path, recycle_wal: bool, bounds: &Bounds) {
                 (entry.index, &[entry.index as u8; 2000][..])
             );
         }
+
         snapshots += usize::from(first.snapshot_metadata().is_some());
     }
+
     assert_eq!(files, snapshots, "unreferenced files");
 }
 
@@ -158,8 +172,8 @@ fn backup_under_load_is_consistent_with_recycled_logs() {
     backups_under_load(true);
 }
 
-/// A backup links to the store's tables, but copies its logs: a change to one must not show in the
-/// other.
+/// A backup links to the store's SST files, but copies its WALs. A write to the store must not
+/// appear in the backup, or the reverse.
 #[test]
 fn backup_and_store_share_no_logs() {
     use std::os::unix::fs::MetadataExt;
@@ -169,6 +183,7 @@ fn backup_and_store_share_no_logs() {
     for index in 1..200 {
         storage.append(&[entry(index, 1, vec![1; 2000])]).unwrap();
     }
+
     // One family is not flushed, so the log before the newest one is still needed.
     let machine = [0_u8; 8];
     let batch = storage.batch().put("machine", machine, machine);
@@ -177,7 +192,9 @@ fn backup_and_store_share_no_logs() {
     db.flush_cf(&db.cf_handle(raft_rocks_testkit::GROUP_ZERO_FAMILY).unwrap())
         .unwrap();
     storage.store().sync().unwrap();
+
     storage.store().backup(&backup).unwrap();
+
     // With rocksdb 0.24 the backup flushes all families.
     assert!(wal_files(&backup).len() > 1 || cfg!(rocksdb_10));
     for log in wal_files(&backup) {
@@ -188,6 +205,7 @@ fn backup_and_store_share_no_logs() {
             log.display()
         );
     }
+
     // A repair writes to the backup in place, as this open does.
     std::fs::remove_file(backup.join("unrestored-backup")).unwrap();
     let copy = RaftMachineStorage::open_or_create(&backup, options(false)).unwrap();
@@ -195,9 +213,11 @@ fn backup_and_store_share_no_logs() {
         copy.store().store_id().unwrap(),
         storage.store().store_id().unwrap()
     );
+
     copy.append(&[entry(200, 2, "copy")]).unwrap();
     storage.append(&[entry(200, 1, "store")]).unwrap();
     drop((storage, copy));
+
     let data = |dir: &Path| {
         let storage = RaftMachineStorage::open_or_create(dir, options(false)).unwrap();
         storage.read_entries(200..201, None).unwrap()[0]
@@ -210,7 +230,8 @@ fn backup_and_store_share_no_logs() {
     );
 }
 
-/// The marker detects a truncated backup under every fsync policy.
+/// A store that never syncs is backed up, and the backup's WAL loses its last byte. The restore
+/// must report lost writes.
 #[test]
 #[cfg_attr(rocksdb_10, ignore = "the backup flushes, so its log is empty")]
 fn sync_marker_covers_the_whole_backup() {
@@ -221,10 +242,12 @@ fn sync_marker_covers_the_whole_backup() {
         .append(&[entry(1, 1, "first"), entry(2, 1, "second")])
         .unwrap();
     storage.store().backup(&backup).unwrap();
+
     let log = wal_files(&backup).pop().unwrap();
     let len = std::fs::metadata(&log).unwrap().len();
     let file = std::fs::File::options().write(true).open(&log).unwrap();
     file.set_len(len - 1).unwrap();
+
     let error = RaftStore::restore(&backup, backups.path().join("restored")).unwrap_err();
     assert!(
         matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
@@ -236,6 +259,7 @@ fn sync_marker_covers_the_whole_backup() {
 fn failed_backup_overwrites_and_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path().join("store"), options(false)).unwrap();
+
     let taken = dir.path().join("taken");
     std::fs::create_dir_all(taken.join("other")).unwrap();
     let error = store.backup(&taken).unwrap_err();
@@ -249,10 +273,12 @@ fn failed_backup_overwrites_and_leaves_nothing() {
         ),
         "{error}"
     );
+
     // A file in place of a directory.
     let file = dir.path().join("file");
     std::fs::write(&file, b"").unwrap();
     assert!(store.backup(file.join("below")).is_err());
+
     let names = std::fs::read_dir(dir.path()).unwrap().count();
     assert_eq!(names, 3, "files were left");
     store
@@ -267,6 +293,7 @@ fn backup_refuses_a_database_of_the_application() {
     let dir = tempfile::tempdir().unwrap();
     let db = common::application_database(&dir.path().join("db"), &[]);
     let store = RaftStore::create_with_db(db, "default", common::unsynced()).unwrap();
+
     let error = store.backup(dir.path().join("backup")).unwrap_err();
     assert!(
         matches!(

@@ -30,6 +30,7 @@ fn filled(dir: &Path, groups: u64) -> RaftStore {
     store
 }
 
+/// Waits until the SST files hold at most `percent` of `LOG_MIB`.
 fn wait_for_tables(database: &Path, percent: u64) {
     let bytes_max = (LOG_MIB << 20) * percent / 100;
     until_blocking("the space returns", || {
@@ -37,10 +38,12 @@ fn wait_for_tables(database: &Path, percent: u64) {
     });
 }
 
-/// Checks that the tables shrink after `delete`, and that a kill then loses nothing.
+/// Checks that the SST files shrink to `percent` of the log after `delete`, and that a kill then
+/// loses nothing.
 fn check_space_returns(groups: u64, percent: u64, delete: impl Fn(&RaftStore)) {
     let (dir, killed) = (scratch().unwrap(), scratch().unwrap());
     let store = filled(dir.path(), groups);
+
     delete(&store);
     let logs = |store: &RaftStore| -> Vec<_> {
         let groups = (0..groups).map(|id| store.group(id).unwrap());
@@ -48,7 +51,9 @@ fn check_space_returns(groups: u64, percent: u64, delete: impl Fn(&RaftStore)) {
         logs.collect()
     };
     let before = logs(&store);
+
     wait_for_tables(&database_dir(dir.path()), percent);
+
     store.group(99).unwrap().append(&entries(1..3, 1)).unwrap();
     copy_live(&store, dir.path(), killed.path());
     let store = RaftStore::open_or_create(&killed, options()).unwrap();
@@ -56,7 +61,7 @@ fn check_space_returns(groups: u64, percent: u64, delete: impl Fn(&RaftStore)) {
     assert_eq!(store.group(99).unwrap().log_range(), 1..3);
 }
 
-/// The tables of a compacted log of 2 GiB stayed until another 64 MiB were written.
+/// Regression: the SST files of a compacted log of 2 GiB stayed until another 64 MiB were written.
 #[test]
 fn space_returns_after_compaction() {
     check_space_returns(1, 5, |store| compact_keeping(&store.group(0).unwrap(), 10));
@@ -94,6 +99,7 @@ fn space_returns_after_truncation() {
     });
 }
 
+/// Half of 16 interleaved groups are compacted or destroyed, so the SST files must shrink to 60 %.
 #[test]
 fn space_returns_from_tables_that_groups_share() {
     check_space_returns(16, 60, |store| {
@@ -108,9 +114,11 @@ fn space_returns_from_tables_that_groups_share() {
 fn space_returns_after_restart_without_opening_a_group() {
     let dir = scratch().unwrap();
     let store = filled(dir.path(), 2);
+
     compact_keeping(&store.group(0).unwrap(), 10);
     store.destroy_group(1).unwrap();
     store.close().unwrap();
+
     let _store = RaftStore::open_or_create(&dir, options()).unwrap();
     wait_for_tables(&database_dir(dir.path()), 5);
 }
@@ -121,36 +129,47 @@ fn space_returns_after_pinned_reader_is_dropped() {
     let store = filled(dir.path(), 1);
     let database = database_dir(dir.path());
     let (reader, old) = (store.database().pinned(), tables(&database));
+
     store.destroy_group(0).unwrap();
     until_blocking("a compaction", || {
         old.iter().any(|(path, _)| !path.exists()).then_some(())
     });
+
     drop(reader);
     wait_for_tables(&database, 5);
 }
 
-/// Each backup linked the SST files of the one before, so no entry ever moved out of them.
+/// One group keeps a few entries in every SST file, another compacts its large log, and each backup
+/// replaces the previous one. The store must still shrink.
+///
+/// Regression: a backup always linked the SST files, so no entry ever moved out of them.
 #[test]
 fn rolling_backups_leave_the_store_bounded() {
     let (dir, backups) = (scratch().unwrap(), scratch().unwrap());
     let store = RaftStore::create(&dir, options().with_memtable_bytes(2 << 20)).unwrap();
     let [slow, sliding] = [1, 2].map(|id| store.group(id).unwrap());
     let backup = |round: u64| backups.path().join(round.to_string());
+
     for round in 1..=8 {
         for _ in 0..4 {
             let next = slow.log_range().end;
             slow.append(&entries(next..next + 1, 1)).unwrap();
             append_mib(&sliding, 1);
         }
+
         settle(&store);
         store.backup(backup(round)).unwrap();
         let _ = std::fs::remove_dir_all(backup(round - 1));
         compact_keeping(&sliding, 2 * 64);
     }
+
     wait_for_tables(&database_dir(dir.path()), 25);
 }
 
-/// A rest after the compaction of a quarter of the log copied the other three quarters.
+/// An SST file has 16 MiB of group 0. The file stays while 9 MiB are live, and is rewritten when
+/// 7 MiB are.
+///
+/// Regression: an idle store copied three quarters of the log to free one quarter.
 #[test]
 fn group_zero_is_copied_only_if_half_of_the_input_is_deleted() {
     let dir = scratch().unwrap();
@@ -158,10 +177,11 @@ fn group_zero_is_copied_only_if_half_of_the_input_is_deleted() {
     let (database, log) = (database_dir(dir.path()), store.group(0).unwrap());
     append_mib(&log, 16);
     store.seal_segment().unwrap();
+
     for (kept_mib, left_mib) in [(9, 16), (7, 7)] {
         compact_keeping(&log, kept_mib * 64);
         until_blocking("the expected size", || {
-            // This lets the store do all that it can.
+            // A request that can never be met makes the store reclaim all that it can.
             store
                 .wait_for_space(BulkWrite::Entries, u64::MAX)
                 .unwrap_err();
@@ -170,6 +190,7 @@ fn group_zero_is_copied_only_if_half_of_the_input_is_deleted() {
     }
 }
 
+/// Reopens one store with different options, and checks the size of its reserve in MiB.
 #[test]
 fn reserve_follows_the_memtable_unless_it_is_set() {
     let dir = scratch().unwrap();
@@ -178,18 +199,23 @@ fn reserve_follows_the_memtable_unless_it_is_set() {
         store.disk_usage().unwrap().reserve_bytes >> 20
     };
     let sized = |mib: usize| StoreOptions::default().with_memtable_bytes(mib << 20);
+
     assert_eq!([1, 24, 4].map(|mib| reserve_mib(sized(mib))), [4, 51, 10]);
-    // A file with holes gets its space.
+
+    // The reserve is replaced by a sparse file, whose space the next open must allocate.
     std::fs::File::create(dir.path().join("reserve"))
         .unwrap()
         .set_len(10 << 20)
         .unwrap();
+
     // A smaller reserve stays until the larger one fits.
     let set =
         [10, 3, 1 << 40, 0].map(|mib: u64| reserve_mib(sized(1).with_reserve_bytes(mib << 20)));
     assert_eq!(set, [10, 3, 3, 0]);
 }
 
+/// A snapshot file of 6 MiB is replaced while a reader has it open. The reader must get all data.
+/// Afterwards, a descriptor that the test holds must see the file shrink.
 #[test]
 fn deleted_snapshots_are_freed_in_parts() {
     use std::io::Read;
@@ -197,6 +223,7 @@ fn deleted_snapshots_are_freed_in_parts() {
     let log = RaftMachineStorage::create(&dir, options()).unwrap();
     log.append(&entries(1..9, 1)).unwrap();
     let (voters, data) = (conf_state(&[1]), vec![7; 6 << 20]);
+
     // The second file needs a new thread.
     for index in [1, 3] {
         log.create_snapshot(index, &voters, &data).unwrap();
@@ -206,9 +233,11 @@ fn deleted_snapshots_are_freed_in_parts() {
             .join(snapshot_files(dir.path()).remove(0));
         let file = std::fs::File::open(path).unwrap();
         let (mut reader, mut read) = (log.open_snapshot().unwrap().unwrap(), Vec::new());
+
         log.create_snapshot(index + 1, &voters, b"").unwrap();
         reader.read_to_end(&mut read).unwrap();
         assert!(read == data);
+
         drop(reader);
         until_blocking("the last part", || {
             (file.metadata().unwrap().len() < 1 << 20).then_some(())
@@ -216,7 +245,12 @@ fn deleted_snapshots_are_freed_in_parts() {
     }
 }
 
-/// One SST file of the log left level 0 for each compaction of the application's family.
+/// A log of at most 4 MiB slides through memtables of 2 MiB, while the application's writes keep
+/// RocksDB compacting. In 101 of 120 rounds, the log may use at most twice its size plus eight
+/// memtables.
+///
+/// Regression: only one SST file of the log left level 0 per compaction of the application's
+/// family.
 #[test]
 fn compactions_of_the_application_do_not_delay_drops() {
     let mut sizes = log_mib_next_to_application_writes();
@@ -230,6 +264,7 @@ fn log_mib_next_to_application_writes() -> Vec<u64> {
     let store = RaftStore::create(&dir, options().with_memtable_bytes(2 << 20)).unwrap();
     let (log, mut sizes) = (store.group(1).unwrap(), Vec::new());
     let mut random = fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed());
+
     for round in 0..120 {
         append_mib(&log, 1);
         let put = |batch, _| {
@@ -239,6 +274,7 @@ fn log_mib_next_to_application_writes() -> Vec<u64> {
         compact_keeping(&log, 64 * round.min(3));
         sizes.push(store.disk_usage().unwrap().log_bytes >> 20);
     }
+
     sizes
 }
 
@@ -247,7 +283,7 @@ fn space_returns_in_database_of_the_application() {
     space_returns_with_db(false);
 }
 
-/// With 19 tables or more, the store waited for compactions that never came.
+/// Regression: with 19 SST files or more, the store waited for compactions that never came.
 #[test]
 fn space_returns_in_database_without_automatic_compactions() {
     space_returns_with_db(true);
@@ -263,15 +299,19 @@ fn space_returns_with_db(disable_auto_compactions: bool) {
     rocks.create_if_missing(true);
     rocks.create_missing_column_families(true);
     rocks.set_compression_type(rocksdb::DBCompressionType::None);
+
     let db = Arc::new(DB::open_cf_with_opts(&rocks, &path, [("raft", rocks.clone())]).unwrap());
     let flush = || db.flush_cf(&db.cf_handle("raft").unwrap()).unwrap();
     let store = RaftStore::open_or_create_with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
+
     for _ in 0..LOG_MIB {
         append_mib(&store.group(3).unwrap(), 1);
         flush();
     }
+
     compact_keeping(&store.group(3).unwrap(), 10);
     wait_for_tables(&path, 5);
+
     append_mib(&store.group(3).unwrap(), 1);
     store.close().unwrap();
     // The store leaves the background work of this database running.
@@ -279,7 +319,9 @@ fn space_returns_with_db(disable_auto_compactions: bool) {
     assert_eq!(Arc::strong_count(&db), 1);
 }
 
-/// RocksDB refuses all writes once a compaction has met a corrupt block.
+/// An SST file is corrupted among entries that are then compacted. The store must find the
+/// corruption before it rewrites the file, because RocksDB refuses all writes once a compaction has
+/// met a corrupt block.
 #[test]
 fn corruption_in_deleted_entries_does_not_stop_writes() {
     use std::os::unix::fs::FileExt;
@@ -287,29 +329,36 @@ fn corruption_in_deleted_entries_does_not_stop_writes() {
     let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(16 << 20)).unwrap();
     append_mib(&store.group(0).unwrap(), 8);
     store.seal_segment().unwrap();
+
     let tables = tables(&database_dir(dir.path())).into_iter();
     let (path, len) = tables.max_by_key(|(_, len)| *len).unwrap();
     let file = std::fs::File::options().write(true).open(path).unwrap();
     file.write_all_at(b"corrupt!", len / 2).unwrap();
+
     let group = store.group(0).unwrap();
     compact_keeping(&group, 10);
     until_blocking("the corruption is found", || store.sst_corruption().pop());
     append_mib(&group, LOG_MIB);
 }
 
-/// Each flush left a table and a descriptor: RocksDB merges only tables that overlap.
+/// Each of 400 writes fills the memtable and adds a higher application key. RocksDB merges only SST
+/// files that overlap, so the store must merge these.
+///
+/// Regression: each flush left a file and a descriptor.
 #[test]
 fn rising_keys_leave_few_tables_and_a_short_manifest() {
     let dir = scratch().unwrap();
     let options = options().with_memtable_bytes(64 << 10);
     let store = RaftStore::open_or_create(&dir, options.clone()).unwrap();
     let group = store.group(0).unwrap();
+
     for index in 1..=400u64 {
         let entries = [entry(index, 1, vec![7; 64 << 10])];
         let batch = group.batch().append(&entries);
         batch.put(FAMILY, index.to_be_bytes(), "v").write().unwrap();
         compact_keeping(&group, 0);
     }
+
     let database = database_dir(dir.path());
     until_blocking("few tables", || {
         (tables(&database).len() < 50).then_some(())
@@ -320,15 +369,18 @@ fn rising_keys_leave_few_tables_and_a_short_manifest() {
         let open = open.filter_map(|file| file.path().read_link().ok());
         (open.filter(|file| file.starts_with(&dir)).count() < 50).then_some(())
     });
+
     drop((group, store));
     let manifest = std::fs::read_to_string(database.join("CURRENT")).unwrap();
     let len = database.join(manifest.trim()).metadata().unwrap().len();
     assert!(len < 150 << 10, "a MANIFEST of {len} bytes");
+
     let store = RaftStore::open_or_create(&dir, options).unwrap();
     assert_eq!(store.database().scan(FAMILY, ..).unwrap().count(), 400);
 }
 
-/// Each open writes tables, a MANIFEST, a log, an info log and an OPTIONS file.
+/// Each open writes SST files, a MANIFEST, a WAL, an info log and an OPTIONS file. After 60 opens,
+/// less than one file per open may remain.
 #[test]
 fn restarts_leave_few_files() {
     let dir = scratch().unwrap();
@@ -339,11 +391,15 @@ fn restarts_leave_few_files() {
         batch.put(FAMILY, id.to_be_bytes(), "v").write().unwrap();
         settle(&store);
     }
+
     let files = std::fs::read_dir(database_dir(dir.path())).unwrap().count();
     assert!(files < 60, "{files} files");
 }
 
-/// Opening 4,000 groups took 52 s: each listed the snapshot files of all.
+/// While 20 groups are opened or destroyed, inotify must see only one listing of the snapshot
+/// directory.
+///
+/// Regression: opening 4,000 groups took 52 s: each listed the snapshot files of all.
 #[cfg(target_os = "linux")]
 #[test]
 fn groups_are_opened_and_destroyed_without_listing_snapshot_files() {
@@ -359,9 +415,11 @@ fn groups_are_opened_and_destroyed_without_listing_snapshot_files() {
             .unwrap();
     }
     store.close().unwrap();
+
     let watch = Inotify::init(InitFlags::IN_NONBLOCK).unwrap();
     let path = dir.path().join("snapshots");
     watch.add_watch(&path, AddWatchFlags::IN_ACCESS).unwrap();
+
     let store = open();
     for id in 0..20 {
         if id % 2 == 0 {
@@ -369,17 +427,19 @@ fn groups_are_opened_and_destroyed_without_listing_snapshot_files() {
         }
         store.destroy_group(id).unwrap();
     }
+
     let events = std::iter::from_fn(|| watch.read_events().ok()).flatten();
     assert_eq!(events.filter(|event| event.name.is_none()).count(), 1);
     assert!(snapshot_files(dir.path()).is_empty());
 }
 
-/// One read is the store's check, the other is RocksDB's recovery.
+/// The open of a store with a WAL of 8 MiB reads about 16 MiB: once for the store's check, and once
+/// for RocksDB's recovery.
 #[cfg(target_os = "linux")]
 #[test]
 fn open_after_a_crash_reads_the_log_twice() {
     let dir = scratch().unwrap();
-    // The first log also has the format record.
+    // Two rounds, because the first WAL differs: it also has the format record.
     (0..2).for_each(|_| crash_and_count_reads(dir.path()));
 }
 
@@ -393,14 +453,18 @@ fn crash_and_count_reads(dir: &std::path::Path) {
     append_mib(&storage, 8);
     let log = storage.log_range();
     crate::common::stop_without_flush(storage);
+
     let before = crate::common::bytes_read();
     let store = RaftStore::open_or_create(dir, options).unwrap();
     let mib = (crate::common::bytes_read() - before) >> 20;
+
     assert!((16..20).contains(&mib), "{mib} MiB were read");
     assert_eq!(store.group(0).unwrap().log_range(), log);
 }
 
-/// Opening 20,000 groups read 10 GiB of 6 MiB of tables: each scan read 256 KiB ahead.
+/// Opening and reading 2,000 small groups must read less than 20 times the size of the SST files.
+///
+/// Regression: opening 20,000 groups read 10 GiB of 6 MiB of tables: each scan read 256 KiB ahead.
 #[cfg(target_os = "linux")]
 #[test]
 fn opening_all_groups_reads_the_tables_a_few_times() {
@@ -410,11 +474,13 @@ fn opening_all_groups_reads_the_tables_a_few_times() {
         store.group(id).unwrap().append(&entries(1..4, 1)).unwrap();
     }
     store.close().unwrap();
+
     let before = crate::common::bytes_read();
     let store = RaftStore::open_or_create(&dir, unsynced()).unwrap();
     for id in store.groups().unwrap() {
         store.group(id).unwrap().read_entries(1..4, None).unwrap();
     }
+
     let times = (crate::common::bytes_read() - before) / table_bytes(&database_dir(dir.path()));
     assert!(times < 20, "the tables were read {times} times");
 }
@@ -429,6 +495,7 @@ fn space_of_2_gib_returns_with_default_sizes() {
             append_mib(&store.group(id).unwrap(), 1);
         }
         settle(&store);
+
         for id in 0..groups {
             if is_destroyed {
                 store.destroy_group(id).unwrap();
@@ -436,6 +503,7 @@ fn space_of_2_gib_returns_with_default_sizes() {
                 compact_keeping(&store.group(id).unwrap(), 10);
             }
         }
+
         let start = std::time::Instant::now();
         let left = until_blocking("the space returns", || {
             Some(table_bytes(&database_dir(dir.path())) >> 20).filter(|mib| *mib <= 4 + groups / 6)
@@ -445,7 +513,8 @@ fn space_of_2_gib_returns_with_default_sizes() {
     }
 }
 
-/// The deleter has few descriptors, and the system would free the further files at once.
+/// One compaction frees 32 SST files, more than the deleter has descriptors for. Each file must
+/// still be truncated in steps, because a plain deletion would free all its space at once.
 #[test]
 fn large_compaction_frees_each_sst_file_part_by_part() {
     let dir = scratch().unwrap();
@@ -455,17 +524,20 @@ fn large_compaction_frees_each_sst_file_part_by_part() {
         group.store().seal_segment().unwrap();
     }
     settle(group.store());
+
     let large = tables(&database_dir(dir.path()))
         .into_iter()
         .filter(|(_, len)| *len > 2 << 20);
     let files = Vec::from_iter(large.map(|(path, _)| std::fs::File::open(path).unwrap()));
     assert_eq!(files.len(), 32);
+
     // The locks hold the deleter back, as a slow disk would.
     files.iter().for_each(|file| file.lock_shared().unwrap());
     compact_keeping(&group, 0);
     until_blocking("drops", || {
         (group.store().stats().segments_dropped >= 9).then_some(())
     });
+
     files.iter().for_each(|file| file.unlock().unwrap());
     until_blocking("each file shrinks", || {
         files
@@ -475,13 +547,15 @@ fn large_compaction_frees_each_sst_file_part_by_part() {
     });
 }
 
-/// Tools open each store with the default size. RocksDB would have to merge the parts of a segment.
+/// A WAL of 3 MiB is recovered with memtables of 256 KiB, as can happen when a tool opens a store
+/// with default options. The result must be one SST file, or RocksDB would have to merge the parts.
 #[test]
 fn recovery_with_smaller_memtables_keeps_a_segment_in_one_sst_file() {
     let dir = scratch().unwrap();
     let store = RaftStore::create(&dir, unsynced()).unwrap();
     (1..=3).for_each(|id| append_mib(&store.group(id).unwrap(), 1));
     drop(store);
+
     let _store = RaftStore::open(&dir, unsynced().with_memtable_bytes(256 << 10)).unwrap();
     assert!(
         tables(&database_dir(dir.path()))

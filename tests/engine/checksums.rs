@@ -93,7 +93,9 @@ fn intact_log_opens_without_a_scan_if_its_files_have_checksums() {
     }
 }
 
-/// The larger files are verified by several threads.
+/// Flips a bit in each SST file and the snapshot file in turn. The default open must name the same
+/// group and index as a full scan. Entries of 120,000 bytes make the files large enough to be
+/// verified by several threads.
 #[test]
 fn each_altered_file_is_refused_with_the_location_of_a_full_scan() {
     for (group, entry_len) in [(0, 1000), (1, 1000), (1, 120_000)] {
@@ -117,6 +119,8 @@ fn each_altered_file_is_refused_with_the_location_of_a_full_scan() {
     }
 }
 
+/// A bit flips near entry 50, after a compaction to index 90. The open falls back to a scan of the
+/// 211 live entries, and succeeds.
 #[test]
 fn corruption_of_compacted_entries_is_harmless() {
     let dir = scratch().unwrap();
@@ -130,11 +134,14 @@ fn corruption_of_compacted_entries_is_harmless() {
     assert!(lines.contains("and 211 entries"), "{lines}");
 }
 
+/// The middle SST file or its extent record is deleted through RocksDB, so all checksums stay
+/// valid. Both the default and the full open must report the missing entries.
 #[test]
 fn file_or_extent_that_was_deleted_through_rocksdb_is_missed_by_no_open() {
     for (group, drops_file) in [(0, true), (1, true), (1, false)] {
         let dir = scratch().unwrap();
         let (store, files) = create(dir.path(), group, 1000);
+
         let paused = store.pause_reclaiming();
         let rocks = store.raw_database();
         if drops_file {
@@ -149,6 +156,7 @@ fn file_or_extent_that_was_deleted_through_rocksdb_is_missed_by_no_open() {
                 .delete_cf(&states, keys::extent(group, ENTRIES_PER_FILE + 1))
                 .unwrap();
         }
+
         drop(paused);
         store.close().unwrap();
 
@@ -156,7 +164,8 @@ fn file_or_extent_that_was_deleted_through_rocksdb_is_missed_by_no_open() {
     }
 }
 
-/// This is the price of the checksums: RocksDB's files are valid after such a change.
+/// Entry 150 is overwritten through RocksDB. The checksums of the SST files stay valid, so the
+/// default open may miss the change. A full open and a read must report it.
 #[test]
 fn applied_entry_that_was_changed_through_rocksdb_is_found_by_a_read_or_a_full_open() {
     let dir = scratch().unwrap();

@@ -6,6 +6,8 @@ use crate::common::{database_dir, entry, unsynced};
 use raft_rocks::rocksdb::{DB, Options};
 use raft_rocks::{RaftMachineStorage, keys, record};
 
+/// Of three entries, one is below the threshold of 100 bytes, one is repetitive, and one is random.
+/// Only the second is stored compressed, and all read back unchanged.
 #[test]
 fn entries_are_compressed_if_that_makes_them_shorter() {
     let dir = tempfile::tempdir().unwrap();
@@ -22,6 +24,7 @@ fn entries_are_compressed_if_that_makes_them_shorter() {
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     storage.append(&entries).unwrap();
     assert_eq!(storage.read_entries(1..4, None).unwrap(), entries);
+
     let (backup, restored) = (dir.path().join("backup"), dir.path().join("restored"));
     storage.store().backup(&backup).unwrap();
     drop(storage);
@@ -43,6 +46,7 @@ fn entries_are_compressed_if_that_makes_them_shorter() {
         );
         db
     };
+
     open_raw(&restored);
     let db = open_raw(dir.path());
     let lens = [1, 2, 3].map(|index| {

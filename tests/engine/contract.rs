@@ -29,21 +29,27 @@ pub fn member() -> (TempDir, RaftMachineStorage) {
     (dir, storage)
 }
 
-/// The new node replayed the log from index 1, and took itself for the only voter.
+/// Node 4 joins a group of three whose leader has never compacted its log, and must end up with all
+/// four voters.
+///
+/// Regression: the new node replayed the log from index 1, and took itself for the only voter.
 #[test]
 fn joiner_learns_the_initial_members_from_an_uncompacted_log() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.increment(2);
     cluster.change(ConfChangeType::AddNode, 4);
+
     let leader = &cluster.leader().storage;
     let (index, data) = (leader.applied_index(), count(leader).to_le_bytes());
     leader
         .create_snapshot(index, &leader.conf_state(), &data)
         .unwrap();
+
     cluster.start(4, &[]).unwrap();
     cluster.until("the new node catches up", |c| {
         c.nodes[&4].storage.applied_index() >= index
     });
+
     let mut voters = cluster.nodes[&4].storage.conf_state().voters;
     voters.sort_unstable();
     assert_eq!(voters, [1, 2, 3, 4]);
@@ -59,12 +65,15 @@ fn bootstrap_refuses_invalid_members_and_used_groups() {
             "{error}"
         );
     }
+
     let error = storage
         .apply_snapshot(&snapshot(0, 0, &[1], ""))
         .unwrap_err();
     assert!(error.to_string().contains("bootstrap"), "{error}");
+
     storage.bootstrap(([1], []), b"initial").unwrap();
     assert_eq!(storage.snapshot(0, 1), Ok(snapshot(1, 1, &[1], "initial")));
+
     let error = storage.bootstrap(([2], []), b"").unwrap_err();
     assert!(
         matches!(error, Error(Reason::AlreadyInitialized { .. })),
@@ -72,6 +81,8 @@ fn bootstrap_refuses_invalid_members_and_used_groups() {
     );
 }
 
+/// Node 4 became a member after the stored snapshot. A request for node 4 must therefore go to the
+/// producer. The new snapshot then serves a voter, a learner and an outgoing voter.
 #[test]
 fn snapshot_without_its_receiver_is_requested_from_the_producer() {
     let (_dir, storage) = member();
@@ -79,41 +90,52 @@ fn snapshot_without_its_receiver_is_requested_from_the_producer() {
     let producer =
         move |request: SnapshotRequest| sender.send((request.to(), request.index())).unwrap();
     storage.set_snapshot_producer(Some(Arc::new(producer)));
+
     let mut joint = ConfState::from(([1, 2], [4]));
     joint.voters_outgoing = vec![1, 5];
     storage.set_applied_and_conf_state(7, &joint).unwrap();
+
     storage.snapshot(0, 0).unwrap();
     storage.snapshot(0, 4).unwrap_err();
     assert_eq!(Vec::from_iter(requests.try_iter()), [(4, 7)]);
+
     storage.create_snapshot(7, &joint, b"").unwrap();
     for to in [2, 4, 5] {
         assert_eq!(storage.snapshot(0, to).unwrap().get_metadata().index, 7);
     }
 }
 
+/// The caller takes the entries out of a follower's Ready before `write_ready`. The write must be
+/// refused, and succeed once the entries are added to the batch.
 #[test]
 fn ready_without_its_taken_entries_is_refused() {
-    // In term 3, the new term explains the sync. In term 2, the response is taken too.
+    // The store must notice from either clue alone. In term 3, the Ready needs a sync anyway, so
+    // only its response shows the loss. In term 2, the response is taken too, which leaves only
+    // `must_sync`.
     for term in [2, 3] {
         let (_dir, storage) = member();
         let mut node = start_node(2, &storage).unwrap();
+
         let mut append = Message::default();
         append.set_msg_type(MessageType::MsgAppend);
         (append.from, append.to, append.term) = (1, 2, term);
         (append.index, append.log_term) = (10, 2);
         append.set_entries(entries(11..13, term).into());
         node.step(append).unwrap();
+
         let mut ready = node.ready();
         let taken = ready.take_entries();
         if term == 2 {
             ready.take_persisted_messages();
         }
+
         let error = storage.write_ready(&ready).unwrap_err();
         assert!(
             matches!(error, Error(Reason::IncompleteReady { last: 10, .. })),
             "{error}"
         );
         assert_eq!(storage.hard_state().term, 2);
+
         storage
             .batch()
             .ready(&ready)
@@ -130,6 +152,7 @@ fn ready_of_a_new_leader_without_its_entry_is_refused() {
     storage.bootstrap(([1], []), b"").unwrap();
     let mut node = start_node(1, &storage).unwrap();
     node.campaign().unwrap();
+
     let mut ready = node.ready();
     ready.take_entries();
     let error = storage.write_ready(&ready).unwrap_err();
@@ -139,6 +162,8 @@ fn ready_of_a_new_leader_without_its_entry_is_refused() {
     );
 }
 
+/// A snapshot at the applied index sets the stored configuration. A received snapshot of term 1 is
+/// refused, because entries of term 2 are committed.
 #[test]
 fn snapshots_agree_with_configuration_and_committed_terms() {
     let (_dir, storage) = member();
@@ -146,6 +171,7 @@ fn snapshots_agree_with_configuration_and_committed_terms() {
     let four = conf_state(&[1, 2, 3, 4]);
     storage.create_snapshot(8, &four, b"").unwrap();
     assert_eq!(storage.conf_state(), four);
+
     let error = storage
         .apply_snapshot(&snapshot(20, 1, &[1], ""))
         .unwrap_err();
@@ -181,8 +207,11 @@ fn addition(index: u64, id: u64) -> (ConfChange, Entry) {
     (change, entry)
 }
 
-/// Data outside the store had reached entry 11 before a crash. The start recorded that index, and the
-/// voters stayed 1, 2 and 3.
+/// Entry 11 adds a voter. Setting the applied index to 11 or beyond without a configuration is
+/// refused, also after each kind of open.
+///
+/// Regression: an application with external data recorded index 11 at its start, and never learned
+/// of the new voter.
 #[test]
 fn applied_index_does_not_skip_a_configuration_change() {
     let (dir, mut storage) = member();
@@ -190,6 +219,7 @@ fn applied_index_does_not_skip_a_configuration_change() {
     let (change, added) = addition(11, 4);
     storage.append(&[added.clone(), entry(12, 2, "")]).unwrap();
     storage.set_commit(11).unwrap();
+
     let mut quick = unsynced();
     quick.verify = VerifyOnOpen::Quick;
     for options in [unsynced(), quick, unsynced()] {
@@ -218,8 +248,10 @@ fn applied_index_does_not_skip_a_configuration_change() {
     assert_eq!(storage.conf_state().voters.len(), 4);
 }
 
-/// A leader with its data in memory learned each commit from a `LightReady`, and stored none. After a restart it
-/// was the only voter again.
+/// A leader proposes configuration changes at indexes 3 and 4, and never stores the commit index of
+/// a `LightReady`. Writing the second change must store commit index 3.
+///
+/// Regression: after a restart, such a leader was the only voter again.
 #[test]
 fn ready_with_a_configuration_change_commits_the_previous_one() {
     let (_dir, storage) = empty();
@@ -231,12 +263,15 @@ fn ready_with_a_configuration_change_commits_the_previous_one() {
         node.advance(ready);
         node.advance_apply();
     };
+
     node.campaign().unwrap();
     persist(&mut node);
+
     let (first, second) = (addition(3, 2).0, addition(4, 3).0);
     node.propose_conf_change(vec![], first.clone()).unwrap();
     persist(&mut node);
     assert_eq!(storage.hard_state().commit, 1);
+
     node.apply_conf_change(&first).unwrap();
     node.propose_conf_change(vec![], second).unwrap();
     persist(&mut node);

@@ -16,7 +16,8 @@ use crate::common::{
     append_mib, assert_refused, conf_state, copy_live, entries, entry, hard_state, snapshot,
 };
 
-/// After the loss of its directory, a node started on a new store and had forgotten its vote.
+/// Regression: after the loss of its directory, a node started on a new store and had forgotten its
+/// vote.
 #[test]
 fn open_never_creates_a_store() {
     let root = scratch().unwrap();
@@ -42,6 +43,7 @@ fn create_can_be_repeated_until_a_group_has_raft_state() {
     ];
     let state =
         |group: RaftMachineStorage| (group.hard_state(), group.conf_state(), group.log_range());
+
     for (id, write) in (0..).zip(writes) {
         let dir = scratch().unwrap();
         let create = || RaftMachineStorage::create(&dir, small_files());
@@ -52,6 +54,7 @@ fn create_can_be_repeated_until_a_group_has_raft_state() {
             .put_metadata("node", "1")
             .write()
             .unwrap();
+
         let group = create().unwrap().store().group(id).unwrap();
         write(&group).unwrap();
         let before = state(group);
@@ -74,11 +77,14 @@ fn constructors_for_a_borrowed_database_name_each_other() {
     let db = Arc::new(DB::open_cf(&options, dir.path().join("db"), ["default"]).unwrap());
     let open = || RaftStore::open_with_db(Arc::clone(&db), "default", small_files());
     let create = || RaftStore::create_with_db(Arc::clone(&db), "default", small_files());
+
     assert_refused(open(), ErrorKind::NotFound, "`create_with_db`");
     assert_eq!(db.latest_sequence_number(), 0);
+
     db.put("key", "value").unwrap();
     assert_refused(create(), ErrorKind::InvalidInput, "empty column family");
     db.delete("key").unwrap();
+
     create().unwrap();
     let vote = hard_state(3, 2, 0);
     create()
@@ -87,11 +93,14 @@ fn constructors_for_a_borrowed_database_name_each_other() {
         .unwrap()
         .set_hard_state(&vote)
         .unwrap();
+
     assert_refused(create(), ErrorKind::AlreadyExists, "`open_with_db`");
     assert_eq!(open().unwrap().group(4).unwrap().hard_state(), vote);
 }
 
-/// The follower stored the reference as its state, and acknowledged the snapshot.
+/// The leader sends snapshots as references, but the follower expects their data inline.
+///
+/// Regression: the follower stored the reference as its state, and acknowledged the snapshot.
 #[test]
 fn inline_store_refuses_a_snapshot_reference() {
     let dir = scratch().unwrap();
@@ -99,12 +108,14 @@ fn inline_store_refuses_a_snapshot_reference() {
     let leader = RaftMachineStorage::create(dir.path().join("1"), options).unwrap();
     leader.bootstrap(([1, 2], []), b"state").unwrap();
     let follower = RaftMachineStorage::create(dir.path().join("2"), small_files()).unwrap();
+
     let applied = follower.apply_snapshot(&leader.snapshot(0, 2).unwrap());
     assert_refused(applied, ErrorKind::InvalidInput, "snapshot_payload");
     assert_eq!(follower.creation_id(), None);
 }
 
-/// The record named a file in the other store's directory, so the next open reported corruption.
+/// Regression: the record named a file in the other store's directory, so the next open reported
+/// corruption.
 #[test]
 fn store_refuses_a_snapshot_that_another_store_has_staged() {
     let dir = scratch().unwrap();
@@ -112,11 +123,13 @@ fn store_refuses_a_snapshot_that_another_store_has_staged() {
     let create = |name| RaftMachineStorage::create(dir.path().join(name), options()).unwrap();
     let [own, other] = ["1", "2"].map(create);
     own.append(&entries(1..4, 1)).unwrap();
+
     let stage = || {
         let mut writer = other.stage_snapshot(3, 1, &conf_state(&[1])).unwrap();
         writer.write_all(b"state").unwrap();
         writer.finish().unwrap()
     };
+
     let received = snapshot(3, 1, &[1], stage().reference().to_bytes());
     let batch = own
         .batch()
@@ -137,6 +150,7 @@ fn new_data_directories_are_private_and_others_keep_their_mode() {
         fs::create_dir(at(name)).unwrap();
     }
     let by_umask = mode("existing");
+
     let options = small_files()
         .with_wal_dir(at("wals"))
         .with_snapshot_dir(at("snapshots"));
@@ -157,7 +171,11 @@ fn new_data_directories_are_private_and_others_keep_their_mode() {
     }
 }
 
-/// A voter promoted a learner, stored its former members in a snapshot, restarted, and committed alone.
+/// Entries 3 to 5 are configuration changes. The caller passes the old members at 3 and 4, and gets
+/// a warning for each.
+///
+/// Regression: a voter promoted a learner, stored its former members in a snapshot, restarted, and
+/// committed alone.
 #[test]
 fn unchanged_members_after_a_configuration_change_cause_a_warning() {
     let dir = scratch().unwrap();
@@ -169,6 +187,7 @@ fn unchanged_members_after_a_configuration_change_cause_a_warning() {
     }
     storage.append(&log).unwrap();
     let stored = storage.conf_state();
+
     let lines = warnings(|| {
         storage.create_snapshot(2, &stored, b"").unwrap();
         storage.create_snapshot(3, &stored, b"").unwrap();
@@ -177,10 +196,13 @@ fn unchanged_members_after_a_configuration_change_cause_a_warning() {
             .create_snapshot(5, &conf_state(&[1, 2]), b"")
             .unwrap();
     });
+
     assert_eq!(lines.len(), 2, "{lines:?}");
     assert!(lines[0].contains("change at 3") && lines[1].contains("change at 4"));
 }
 
+/// With default options, 18 MiB of entries fill a memtable only in the store without application
+/// families. The reserve grows with the memtable.
 #[test]
 fn only_a_store_with_application_families_has_large_memtables() {
     for (families, reserve_mib, segments) in [(vec![], 34, 1), (vec!["rows"], 136, 0)] {
@@ -198,6 +220,7 @@ fn only_a_store_with_application_families_has_large_memtables() {
     }
 }
 
+/// One append has 64 MiB, either as a single entry or as 4,096 entries.
 #[test]
 fn write_of_four_memtables_succeeds_and_survives_a_kill() {
     for (id, count) in [(0, 1), (1, 4096)] {
@@ -205,8 +228,10 @@ fn write_of_four_memtables_succeeds_and_survives_a_kill() {
         let store = RaftStore::create(&dir, StoreOptions::default()).unwrap();
         let large = (1..=count).map(|index| entry(index, 1, vec![7; (64 << 20) / count as usize]));
         let large = Vec::from_iter(large);
+
         store.group(id).unwrap().append(&large).unwrap();
         copy_live(&store, dir.path(), killed.path());
+
         for store in [
             store,
             RaftStore::open(&killed, StoreOptions::default()).unwrap(),

@@ -125,7 +125,11 @@ fn assert_has_vote(dir: &Path, options: StoreOptions) {
     assert_eq!(storage.hard_state().vote, 3);
 }
 
-/// A node that had changed its library started with term 0, and a database in `db` was rewritten.
+/// A foreign RocksDB lies in the directory or one level below it, with various column families,
+/// flushed or not, open or closed.
+///
+/// Regression: a node that had changed its library started with term 0, and a database in `db` was
+/// rewritten.
 #[test]
 fn another_rocksdb_is_refused_without_changes() {
     let families = [None, Some("default"), Some("kv"), Some(STATE_COLUMN_FAMILY)];
@@ -138,11 +142,14 @@ fn another_rocksdb_is_refused_without_changes() {
             let dir = root.path().join("data");
             let db = foreign_database(&dir.join(place), family, is_flushed);
             let _db = is_open.then_some(db);
+
             assert_foreign(root.path(), &dir, ForeignKind::RocksDb);
         }
     }
 }
 
+/// Each database is harder to tell from a store: it has the store's column family, a `/format` key,
+/// a custom comparator, only WALs, or a store that borrows it.
 #[test]
 fn unusual_databases_are_refused_without_changes() {
     let makers: [fn(&Path); 5] = [
@@ -169,15 +176,19 @@ fn unusual_databases_are_refused_without_changes() {
             fill(&store.unwrap().group(0).unwrap());
         },
     ];
+
     for (make, place) in makers.map(|make| [(make, ""), (make, "db")]).concat() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("data");
         make(&dir.join(place));
+
         assert_foreign(root.path(), &dir, ForeignKind::RocksDb);
     }
 }
 
-/// The tests of `raft-rocks-ctl` use real directories of raft-engine. These files have only the names.
+/// A directory has one file that belongs to another Raft log, or has a name that the store needs.
+/// Only the names are realistic here; the tests of `raft-rocks-ctl` use real directories of
+/// raft-engine.
 #[test]
 fn other_logs_and_taken_names_are_refused_without_changes() {
     use ForeignKind::{OtherLog, RaftEngine, TakenName};
@@ -202,8 +213,10 @@ fn other_logs_and_taken_names_are_refused_without_changes() {
         );
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(&file, "of the application").unwrap();
+
         assert_foreign(root.path(), &dir, kind);
-        // The remedies.
+
+        // The remedies work: another directory, or another name for the file.
         RaftStore::open_or_create(root.path().join("new"), unsynced()).unwrap();
         if kind == TakenName {
             let name = file.strip_prefix(&dir).unwrap().iter().next().unwrap();
@@ -230,8 +243,10 @@ fn files_of_the_application_are_accepted() {
         fs::write(dir.path().join(file), "of the application").unwrap();
     }
     let machine = foreign_database(&dir.path().join("state"), Some("kv"), true);
+
     assert_eq!(tools::classify(dir.path()).unwrap(), Contents::Nothing);
     make_store(dir.path(), unsynced());
+
     // Anything may be added next to a store.
     drop(foreign_database(&dir.path().join("raft"), None, false));
     assert_has_vote(dir.path(), unsynced());
@@ -243,6 +258,7 @@ fn files_of_the_application_are_accepted() {
 fn database_of_the_application_can_be_shared_as_the_error_says() {
     let dir = tempfile::tempdir().unwrap();
     drop(foreign_database(dir.path(), Some("kv"), false));
+
     let text = RaftStore::open_or_create(&dir, unsynced())
         .unwrap_err()
         .to_string();
@@ -250,11 +266,13 @@ fn database_of_the_application_can_be_shared_as_the_error_says() {
         text.contains("raft-rocks-ctl import") && text.contains("with_db"),
         "{text}"
     );
+
     let db = database(dir.path(), &["kv", "raft"]);
     let snapshots = tempfile::tempdir().unwrap();
     let options = unsynced().with_snapshot_dir(snapshots.path());
     let store = RaftStore::open_or_create_with_db(db, "raft", options).unwrap();
     fill(&store.group(0).unwrap());
+
     assert!(
         store
             .database()
@@ -264,12 +282,15 @@ fn database_of_the_application_can_be_shared_as_the_error_says() {
     );
 }
 
+/// The caller passes the parent or a subdirectory of a store. The error must contain the path at
+/// which the store does open.
 #[test]
 fn parent_and_parts_of_a_store_are_refused_and_name_it() {
     let root = tempfile::tempdir().unwrap();
     let (parent, store) = (root.path().join("node"), root.path().join("node/store"));
     make_store(&store, unsynced());
     symlink(store.join("db"), root.path().join("link")).unwrap();
+
     for (dir, kind) in [
         (parent, ForeignKind::InnerStore),
         (store.join("db"), ForeignKind::EnclosingStore),
@@ -286,33 +307,42 @@ fn parent_and_parts_of_a_store_are_refused_and_name_it() {
     }
 }
 
+/// The `db` directory of a store is replaced by a foreign database. The open must report corruption
+/// and change no file.
 #[test]
 fn database_in_the_place_of_that_of_a_store_is_not_written() {
     for is_flushed in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         make_store(dir.path(), unsynced());
         fs::remove_dir_all(dir.path().join("db")).unwrap();
+
         let db = foreign_database(&dir.path().join("db"), Some("default"), false);
         (0..100).for_each(|key| db.put([key], "value").unwrap());
         if is_flushed {
             db.flush().unwrap();
         }
         drop(db);
+
         let error = refusal(dir.path(), || RaftStore::open_or_create(&dir, unsynced()));
         assert!(error.is_corruption(), "{error}");
     }
 }
 
+/// Only the snapshot files show that the directory once held a store. `open_or_create` must report
+/// corruption.
 #[test]
 fn store_without_database_and_marker_is_not_created_again() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path(), with_snapshot_files());
     fs::remove_dir_all(dir.path().join("db")).unwrap();
     fs::remove_file(sync_marker_file(dir.path())).unwrap();
+
     let error = refusal(dir.path(), || RaftStore::open_or_create(&dir, unsynced()));
     assert!(error.is_corruption(), "{error}");
 }
 
+/// The disk of a store is not mounted yet, so its path is missing or empty. `open` must fail
+/// without creating anything, and succeed after the mount.
 #[test]
 fn open_creates_nothing() {
     let root = tempfile::tempdir().unwrap();
@@ -320,6 +350,7 @@ fn open_creates_nothing() {
     make_store(&disk.join("raft"), unsynced());
     let options = unsynced().with_wal_dir(root.path().join("wal"));
     let options = options.with_snapshot_dir(root.path().join("snapshots"));
+
     for _ in ["missing", "empty"] {
         let error = refusal(root.path(), || RaftStore::open(&dir, options.clone()));
         assert!(
@@ -328,6 +359,7 @@ fn open_creates_nothing() {
         );
         fs::create_dir_all(&dir).unwrap();
     }
+
     // The disk is mounted.
     fs::remove_dir_all(root.path().join("mount")).unwrap();
     fs::rename(disk, root.path().join("mount")).unwrap();
@@ -339,15 +371,19 @@ fn with_existing_db_creates_nothing() {
     let root = tempfile::tempdir().unwrap();
     let db = database(&root.path().join("application"), &["raft"]);
     let open = || RaftStore::open_with_db(Arc::clone(&db), "raft", unsynced());
+
     let error = refusal(root.path(), open);
     assert!(
         matches!(error, Error(Reason::StoreMissing { .. })),
         "{error}"
     );
+
     RaftStore::open_or_create_with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
     open().unwrap();
 }
 
+/// `wal_dir`, `snapshot_dir` and the destination of a restore each point at a foreign database or
+/// into another store.
 #[test]
 fn options_and_destinations_that_name_other_data_are_refused_without_changes() {
     let root = tempfile::tempdir().unwrap();
@@ -355,6 +391,7 @@ fn options_and_destinations_that_name_other_data_are_refused_without_changes() {
     drop(foreign_database(&path("old"), Some("kv"), false));
     make_store(&path("other"), with_snapshot_files());
     make_store(&path("own"), unsynced());
+
     for named in ["old", "other/db", "other/snapshots"].map(path) {
         for dir in ["new", "own"].map(path) {
             let open = |options| refusal(root.path(), || RaftStore::open_or_create(&dir, options));
@@ -364,10 +401,13 @@ fn options_and_destinations_that_name_other_data_are_refused_without_changes() {
         let restored = refusal(root.path(), || RaftStore::restore(path("own"), &named));
         assert_invalid(&restored, "dir");
     }
+
     assert_has_vote(&path("own"), unsynced().with_wal_dir(path("wal")));
 }
 
-/// The open deleted the files as unreferenced, which corrupt the other store.
+/// A second store may use a snapshot directory only once the files of the first are gone.
+///
+/// Regression: its open deleted these files as unreferenced.
 #[test]
 fn snapshot_directory_of_another_store_is_refused() {
     let root = tempfile::tempdir().unwrap();
@@ -375,19 +415,23 @@ fn snapshot_directory_of_another_store_is_refused() {
     let options = || with_snapshot_files().with_snapshot_dir(path("snapshots"));
     make_store(&path("first"), options());
     let before = fingerprint(&path("snapshots"));
+
     for _ in ["new", "existing"] {
         let error = RaftStore::open_or_create(path("second"), options()).unwrap_err();
         assert_invalid(&error, "snapshot_dir");
     }
     assert!(fingerprint(&path("snapshots")) == before);
+
     // As after a change of the store's id.
     fs::write(path("snapshots/store-id"), "").unwrap();
     assert_has_vote(&path("first"), options());
+
     fs::remove_file(snapshot_files(root.path()).pop().unwrap()).unwrap();
     RaftStore::open_or_create(path("second"), options()).unwrap();
 }
 
-/// The snapshot directory was `s.raft-snapshots-raft` for one spelling, and in `s/` for another.
+/// Regression: the snapshot directory was `s.raft-snapshots-raft` for one spelling, and in `s/` for
+/// another.
 #[test]
 fn with_db_finds_its_snapshots_under_every_spelling_of_the_path() {
     let root = tempfile::tempdir().unwrap();
@@ -398,6 +442,7 @@ fn with_db_finds_its_snapshots_under_every_spelling_of_the_path() {
     };
     fill(&group("s"));
     symlink(root.path().join("s"), root.path().join("link")).unwrap();
+
     let check = |path| assert!(group(path).open_snapshot().unwrap().is_some(), "{path}");
     ["s/", "s/.", "./s//", "link", "link/", "s/../s"]
         .into_iter()
@@ -415,6 +460,9 @@ fn run_child(test: &str, variables: &[(&str, &str)], dir: &Path) {
     assert!(output.status.success(), "{output:?}");
 }
 
+/// A child process opens one store through a symbolic link and one by a relative path. It then
+/// points the link and the working directory at `two`, and writes enough to create new files. No
+/// file may appear in `two`.
 #[test]
 fn store_keeps_its_files_after_changes_of_the_working_directory_and_of_links() {
     let options = with_snapshot_files().with_memtable_bytes(64 << 10);
@@ -427,6 +475,7 @@ fn store_keeps_its_files_after_changes_of_the_working_directory_and_of_links() {
         assert_eq!(fs::read_dir(root.path().join("two")).unwrap().count(), 0);
         return;
     }
+
     ["one", "two"]
         .into_iter()
         .for_each(|dir| fs::create_dir(dir).unwrap());
@@ -436,9 +485,11 @@ fn store_keeps_its_files_after_changes_of_the_working_directory_and_of_links() {
         RaftMachineStorage::open_or_create(linked, options.clone()).unwrap(),
         RaftMachineStorage::open_or_create("relative", options.with_snapshot_dir("files")).unwrap(),
     ];
+
     fs::remove_file("link").unwrap();
     symlink("two", "link").unwrap();
     std::env::set_current_dir("two").unwrap();
+
     for storage in stores {
         fill(&storage);
         storage.append(&entries(6..4000, 2)).unwrap();
@@ -447,7 +498,8 @@ fn store_keeps_its_files_after_changes_of_the_working_directory_and_of_links() {
     }
 }
 
-/// The system cannot give a thread a stack of this size.
+/// A child process asks for thread stacks of 2^60 bytes, so its open cannot start a thread. The
+/// directory must stay usable, whether or not it held a store before.
 #[test]
 fn open_can_be_repeated_after_a_thread_did_not_start() {
     if std::env::var_os(CHILD).is_some() {
@@ -455,22 +507,28 @@ fn open_can_be_repeated_after_a_thread_did_not_start() {
         assert!(matches!(error, Error(Reason::Thread { .. })), "{error}");
         return;
     }
+
     let (root, stack) = (tempfile::tempdir().unwrap(), (1_u64 << 60).to_string());
     for _ in ["new", "interrupted"] {
         run_child(test_name!(), &[("RUST_MIN_STACK", &stack)], root.path());
     }
+
     make_store(&root.path().join("raft"), unsynced());
     run_child(test_name!(), &[("RUST_MIN_STACK", &stack)], root.path());
     assert_has_vote(&root.path().join("raft"), unsynced());
 }
 
+/// The path leads through a dangling symbolic link, whose target is created after the first
+/// attempt.
 #[test]
 fn open_can_be_repeated_after_its_path_was_unusable() {
     let root = tempfile::tempdir().unwrap();
     let (link, dir) = (root.path().join("link"), root.path().join("link/raft"));
     symlink(root.path().join("disk"), &link).unwrap();
+
     let error = refusal(root.path(), || RaftStore::open_or_create(&dir, unsynced()));
     assert!(matches!(error, Error(Reason::Io { .. })), "{error}");
+
     fs::create_dir(root.path().join("disk")).unwrap();
     make_store(&dir, unsynced());
 }
@@ -480,6 +538,7 @@ fn open_refuses_a_path_that_cannot_be_a_directory() {
     let root = tempfile::tempdir().unwrap();
     let file = root.path().join("file");
     fs::write(&file, "data").unwrap();
+
     for dir in [PathBuf::new(), file.join("raft"), file] {
         assert_invalid(
             &refusal(root.path(), || RaftStore::open_or_create(dir, unsynced())),
@@ -492,46 +551,58 @@ fn open_refuses_a_path_that_cannot_be_a_directory() {
 fn delete_refuses_an_open_store_and_a_directory_without_one() {
     let (dir, documents) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     fs::write(documents.path().join("notes.txt"), "kept").unwrap();
+
     let error = refusal(documents.path(), || tools::delete(documents.path()));
     assert!(
         matches!(error, Error(Reason::StoreMissing { .. })),
         "{error}"
     );
+
     make_store(dir.path(), unsynced());
     let store = RaftStore::open(&dir, unsynced()).unwrap();
     let error = tools::delete(dir.path()).unwrap_err();
     assert!(matches!(error, Error(Reason::Locked { .. })), "{error}");
+
     store.close().unwrap();
     assert_has_vote(dir.path(), unsynced());
+
     tools::delete(dir.path()).unwrap();
     assert!(!dir.path().exists());
 }
 
+/// Tries a backup to an empty path, restores from a missing, open or incomplete source and into the
+/// source itself, and a snapshot directory that is the store's own directory.
 #[test]
 fn copies_refuse_wrong_sources_and_destinations() {
     let root = tempfile::tempdir().unwrap();
     let [live, backup, new] = ["live", "backup", "new"].map(|name| root.path().join(name));
     make_store(&live, with_snapshot_files());
     let store = RaftStore::open(&live, unsynced()).unwrap();
+
     assert_invalid(&store.backup("").unwrap_err(), "backup");
     assert_invalid(&RaftStore::restore(&backup, &new).unwrap_err(), "backup");
+
     let error = RaftStore::restore(&live, &new).unwrap_err();
     assert!(matches!(error, Error(Reason::Locked { .. })), "{error}");
+
     store.backup(&backup).unwrap();
     let inside = refusal(&backup, || RaftStore::restore(&backup, backup.join("a/b")));
     assert_invalid(&inside, "dir");
+
     fs::remove_dir_all(backup.join("snapshots")).unwrap();
     let error = RaftStore::restore(&backup, &new).unwrap_err().to_string();
     assert!(error.contains("/backup/snapshots/"), "{error}");
+
     let same = RaftStore::open_or_create(&new, unsynced().with_snapshot_dir(&new));
     assert_invalid(&same.unwrap_err(), "snapshot_dir");
     assert!(!new.exists());
+
     symlink(&live, &new).unwrap();
     let linked = RaftStore::open_or_create(&live, unsynced().with_snapshot_dir(&new));
     assert_invalid(&linked.unwrap_err(), "snapshot_dir");
 }
 
-/// A node on the backup had the id of its store, and voted a second time in a term.
+/// Regression: a node on the backup had the id of its store, and voted a second time in a term.
 #[test]
 fn backup_opens_only_after_a_restore() {
     let root = tempfile::tempdir().unwrap();
@@ -543,6 +614,7 @@ fn backup_opens_only_after_a_restore() {
     store.backup(&backup).unwrap();
     store.close().unwrap();
     Locked::take(&backup).unwrap().copy_to(&copy).unwrap();
+
     for error in [
         refusal(root, || RaftStore::open_or_create(&backup, options())),
         refusal(root, || RaftMachineStorage::open(&backup, options())),
@@ -558,6 +630,7 @@ fn backup_opens_only_after_a_restore() {
             "{error}"
         );
     }
+
     let restored = crate::common::restored(&backup);
     assert_has_vote(&restored, options());
     let store = RaftStore::open(&restored, options()).unwrap();
@@ -581,7 +654,9 @@ fn assert_poisoned(storage: RaftMachineStorage) {
     ));
 }
 
-/// Every vote was acknowledged, although no restart would have found it.
+/// Files of nine open stores are deleted, moved or replaced, each in another way.
+///
+/// Regression: such a store kept acknowledging votes that no restart would have found.
 #[test]
 fn store_is_poisoned_when_its_files_disappear() {
     let losses: [fn(&Path); 9] = [
@@ -602,6 +677,7 @@ fn store_is_poisoned_when_its_files_disappear() {
         },
         |dir| fs::remove_dir_all(dir.join("snapshots")).unwrap(),
     ];
+
     let root = tempfile::tempdir().unwrap();
     let dir = |case: usize| root.path().join(case.to_string());
     let mut stores = Vec::new();
@@ -614,8 +690,11 @@ fn store_is_poisoned_when_its_files_disappear() {
         lose(&dir(case));
         stores.push(storage);
     }
+
     stores.into_iter().for_each(assert_poisoned);
-    // The remedy of the error creates no empty store, and finds a moved one that has returned.
+
+    // `open`, which the error recommends, creates no empty store, and finds a store that was moved
+    // back.
     let reopened = RaftStore::open(dir(0), unsynced());
     assert!(matches!(reopened, Err(Error(Reason::StoreMissing { .. }))));
     fs::rename(dir(4).with_extension("moved"), dir(4)).unwrap();
@@ -642,11 +721,15 @@ fn store_in_a_moved_database_is_poisoned_until_the_database_is_opened_again() {
     let store = RaftStore::open_or_create_with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
     let storage = store.group(0).unwrap();
     drop(store);
+
     fill(&storage);
+
     fs::rename(&path, &moved).unwrap();
     copy_store(&moved, &path);
+
     assert_poisoned(storage);
     assert_invalid(&open(&db).unwrap_err(), "db");
+
     drop(db);
     let storage = open(&database(&moved, &["raft"]))
         .unwrap()

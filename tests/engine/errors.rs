@@ -110,6 +110,7 @@ fn error_table_matches_the_errors() {
     let mut table = HEAD.to_owned();
     let examples = examples();
     let mut names: Vec<_> = Vec::new();
+
     for (error, written) in &examples {
         let class = match (
             error.is_retryable(),
@@ -125,6 +126,7 @@ fn error_table_matches_the_errors() {
         names.push(std::mem::discriminant(&error.0));
         assert!(error.source().is_none(), "a report would repeat the cause");
         assert!(format!("{error:?}").contains(&error.to_string()));
+
         // RocksDB's text contains the path of a temporary directory.
         let text = match error {
             Error(Reason::Rocks { op, source }) => {
@@ -138,11 +140,13 @@ fn error_table_matches_the_errors() {
         let kind = error.kind();
         writeln!(table, "| `{kind:?}` | {class} | {written} | {text} |").unwrap();
     }
+
     names.dedup();
     let variants = include_str!("../../src/error.rs")
         .matches("#[error(")
         .count();
     assert_eq!(names.len(), variants, "a variant has no example");
+
     expect_file!["../../docs/reference/errors.md"].assert_eq(&table);
 }
 
@@ -168,6 +172,7 @@ fn refused_batch_has_the_group_kind_and_system_error_of_its_part() {
     let (op, path, source) = ("create", "file".into(), full());
     let source = Box::new(Error(Reason::Io { op, path, source }));
     assert_eq!(source.group(), None);
+
     let error = Error(Reason::BatchRefused { group: 7, source });
     assert_eq!(
         (error.group(), error.kind()),

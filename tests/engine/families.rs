@@ -56,7 +56,9 @@ fn destruction_deletes_the_records_of_both_families() {
     let dir = scratch().unwrap();
     let store = make_store(dir.path());
     assert_eq!(FAMILIES.map(|of| keys_in(&store, of).len()), [2, 11, 0, 3]);
+
     store.destroy_group(1).unwrap();
+
     assert_eq!(keys_in(&store, "default"), ["/format"]);
     assert!(keys_in(&store, raft_rocks_testkit::SEGMENT_FAMILY).is_empty());
     let states = keys_in(&store, STATE_COLUMN_FAMILY);
@@ -65,16 +67,19 @@ fn destruction_deletes_the_records_of_both_families() {
     assert_eq!(store.group(1).unwrap().log_range(), 1..1);
 }
 
+/// One column family in turn is flushed alone, and the store is killed after a further write.
 #[test]
 fn crash_between_the_flushes_of_the_families_loses_nothing() {
     for family in FAMILIES {
         let (dir, killed) = (scratch().unwrap(), scratch().unwrap());
         let store = make_store(dir.path());
         store.sync().unwrap();
+
         let db = store.raw_database();
         db.flush_cf(&db.cf_handle(family).unwrap()).unwrap();
         store.group(1).unwrap().append(&entries(3..6, 2)).unwrap();
         copy_live(&store, dir.path(), killed.path());
+
         let store = RaftStore::open_or_create(&killed, unsynced()).unwrap();
         let read = store.group(1).unwrap().read_entries(1..6, None).unwrap();
         assert_eq!(read, [entries(1..3, 1), entries(3..6, 2)].concat());
@@ -82,16 +87,20 @@ fn crash_between_the_flushes_of_the_families_loses_nothing() {
     }
 }
 
-/// Each read of their memtable would copy and sort it.
+/// The state records of group 2 are deleted behind the back of an open store, which must still
+/// answer from its copy in memory. A read from RocksDB would copy and sort the unsorted memtable of
+/// the states.
 #[test]
 fn open_store_reads_no_state_from_rocksdb() {
     let dir = scratch().unwrap();
     drop(make_store(dir.path()));
     let store = RaftStore::open_or_create(&dir, unsynced()).unwrap();
+
     let records = Records(store.raw_database());
     for meta in Meta::STATES {
         records.delete(keys::meta(2, meta)).unwrap();
     }
+
     assert_eq!(store.group(2).unwrap().hard_state(), hard_state(7, 3, 0));
     store.group(3).unwrap().append(&entries(1..9, 1)).unwrap();
     assert_eq!(store.groups().unwrap(), [1, 2, 3]);
@@ -99,11 +108,14 @@ fn open_store_reads_no_state_from_rocksdb() {
     assert!(sizes.iter().any(|of| (of.group, of.entries) == (3, 8)));
 }
 
+/// The scrub reads the column family of the states while its memtable is small. After about 4,200
+/// votes the next pass skips this family, because a read would sort the memtable.
 #[test]
 fn scrub_does_not_sort_many_states_in_each_pass() {
     let dir = scratch().unwrap();
     make_store(dir.path()).close().unwrap();
     let store = RaftStore::open_or_create(&dir, unsynced()).unwrap();
+
     let from = ScrubPosition {
         family: STATE_COLUMN_FAMILY.to_owned(),
         key: Vec::new(),
@@ -111,6 +123,7 @@ fn scrub_does_not_sort_many_states_in_each_pass() {
     let scrub = || assert_eq!(store.scrub(&from, 1).unwrap(), None);
     let reads_states = || counted(PerfMetric::BlockReadCount, scrub) > 0;
     assert!(reads_states() && reads_states());
+
     let two = store.group(2).unwrap();
     for term in 8..4200 {
         two.set_hard_state(&hard_state(term, 3, 0)).unwrap();
@@ -118,16 +131,19 @@ fn scrub_does_not_sort_many_states_in_each_pass() {
     assert!(!reads_states());
 }
 
-/// Group 2 would vote again.
+/// Each column family but the default one is dropped in turn. An open that recreated the family of
+/// the states would let group 2 vote twice in a term.
 #[test]
 fn open_refuses_a_database_without_the_family_of_the_states() {
     for family in &FAMILIES[1..] {
         let dir = scratch().unwrap();
         make_store(dir.path()).close().unwrap();
+
         #[allow(unused_mut, reason = "not needed with `multi-threaded-cf`")]
         let mut db = DB::open_cf(&Options::default(), database_dir(dir.path()), FAMILIES).unwrap();
         db.drop_cf(family).unwrap();
         drop(db);
+
         let error = RaftStore::open_or_create(&dir, unsynced()).unwrap_err();
         assert!(error.is_corruption(), "{error}");
     }
@@ -137,6 +153,7 @@ fn open_refuses_a_database_without_the_family_of_the_states() {
 fn corrupt_table_of_the_states_is_refused_by_open_and_view() {
     let (dir, copies) = (scratch().unwrap(), scratch().unwrap());
     make_store(dir.path()).close().unwrap();
+
     let tables = tamper(dir.path(), |db| db.live_files().unwrap());
     let table = tables
         .iter()
@@ -145,6 +162,7 @@ fn corrupt_table_of_the_states_is_refused_by_open_and_view() {
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[100] ^= 1;
     std::fs::write(path, bytes).unwrap();
+
     assert!(
         RaftStore::open_or_create(&dir, unsynced())
             .unwrap_err()
@@ -158,20 +176,24 @@ fn corrupt_table_of_the_states_is_refused_by_open_and_view() {
 fn group_without_any_state_is_refused_and_keeps_its_snapshot_file() {
     let (dir, copies) = (scratch().unwrap(), scratch().unwrap());
     drop(make_store(dir.path()));
+
     let states = Meta::STATES.map(|meta| keys::meta(1, meta));
     tamper(dir.path(), |db| {
         states.iter().try_for_each(|key| db.delete(key))
     })
     .unwrap();
+
     let store = RaftStore::open_or_create(&dir, unsynced()).unwrap();
     assert!(store.group(1).unwrap_err().is_corruption());
     assert_eq!(snapshot_files(dir.path()).len(), 1);
     drop(store);
+
     let view = View::open(dir.path(), None, copies.path()).unwrap();
     assert_eq!(view.groups().unwrap(), [1, 2]);
 }
 
-/// Its writes would pass the sync marker, and a store without the states would vote again.
+/// Writes through a borrowed handle would bypass the sync marker. The borrowing store would also
+/// miss the family of the states, and could vote twice.
 #[test]
 fn own_database_of_a_store_cannot_be_borrowed() {
     let dir = scratch().unwrap();
@@ -179,6 +201,7 @@ fn own_database_of_a_store_cannot_be_borrowed() {
     let (options, path) = (Options::default(), database_dir(dir.path()));
     let part = DB::open_cf_for_read_only(&options, &path, ["default"], false).unwrap();
     let whole = crate::common::application_database(&path, &[&FAMILIES[1..], &["kv"]].concat());
+
     for (db, family) in [
         (Arc::new(part), "default"),
         (Arc::clone(&whole), "default"),
@@ -203,15 +226,19 @@ fn application_cannot_write_states() {
     assert!(matches!(error, Err(Error(Reason::ColumnFamily { .. }))));
 }
 
+/// One range deletion spans entries and state records, which are in different column families. A
+/// scan must list the remaining keys in order, wherever its visitor stops.
 #[test]
 fn tools_read_and_delete_ranges_of_both_families() {
     let (dir, copies) = (scratch().unwrap(), scratch().unwrap());
     drop(make_store(dir.path()));
+
     let low = keys::entry(1, 3);
     let range = Change::DeleteRange(low, keys::meta(2, Meta::LastIndex));
     let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
     editor.write(&[range]).unwrap();
     drop(editor);
+
     let view = View::open(dir.path(), None, copies.path()).unwrap();
     let expected = [
         "/group/1/raft/conf_state",
@@ -234,15 +261,18 @@ fn tools_read_and_delete_ranges_of_both_families() {
     }
 }
 
-/// Unflushed states would keep the write-ahead log with the deleted entries.
+/// After the store has reclaimed the space of a compacted log, the memtable of the states must be
+/// empty. Unflushed states would keep the WAL with the deleted entries alive.
 #[test]
 fn rewrite_flushes_the_states() {
     let dir = scratch().unwrap();
     let store = RaftStore::open_or_create(&dir, unsynced().with_memtable_bytes(16 << 20)).unwrap();
     append_mib(&store.group(0).unwrap(), 8);
     store.close().unwrap();
+
     let store = RaftStore::open_or_create(&dir, unsynced()).unwrap();
     compact_keeping(&store.group(0).unwrap(), 1);
+
     until_blocking("the space returns", || {
         (store.disk_usage().unwrap().log_bytes < 1 << 20).then_some(())
     });
@@ -250,10 +280,13 @@ fn rewrite_flushes_the_states() {
     assert_eq!(property(&store, STATE_COLUMN_FAMILY, unflushed), 0);
 }
 
+/// Three groups share 30 SST files, and nothing is cached. Reads must return the latest version of
+/// each entry, and a short read may load only a few blocks instead of one per file.
 #[test]
 fn reads_skip_the_segments_without_their_entries() {
     const TABLES: u64 = 30;
     const PER_TABLE: u64 = 200;
+
     let dir = scratch().unwrap();
     let options = || {
         unsynced()
@@ -262,6 +295,7 @@ fn reads_skip_the_segments_without_their_entries() {
     };
     let store = RaftStore::open_or_create(&dir, options().with_entry_cache_bytes(0)).unwrap();
     let groups = [0, 1, 2].map(|id| store.group(id).unwrap());
+
     // Deleted entries, and in each table a tail that the next one replaces.
     groups[1].append(&entries(1..900, 1)).unwrap();
     store.seal_segment().unwrap();
@@ -269,12 +303,14 @@ fn reads_skip_the_segments_without_their_entries() {
     for group in [&groups[0], &groups[2]] {
         group.append(&entries(1..2, 2)).unwrap();
     }
+
     let term_at = |index: u64| 2 + (index - 2) / PER_TABLE;
     for first in (2..).step_by(PER_TABLE as usize).take(TABLES as usize) {
         let run = entries(first..first + PER_TABLE + 9, term_at(first));
         groups.iter().for_each(|group| group.append(&run).unwrap());
         store.seal_segment().unwrap();
     }
+
     let end = 2 + TABLES * PER_TABLE;
     for group in &groups {
         for range in [2..end, 255..257, 256..257, 3000..3100] {
@@ -283,9 +319,11 @@ fn reads_skip_the_segments_without_their_entries() {
             assert!(group.read_entries(range, None).unwrap() == expected);
         }
     }
+
     let read = || drop(groups[1].read_entries(3000..3010, None).unwrap());
     let blocks = counted(PerfMetric::BlockReadCount, read);
     assert!((1..=6).contains(&blocks), "{blocks}");
+
     let read = || assert!(groups[1].metadata_with_prefix("").unwrap().is_empty());
     assert!(counted(PerfMetric::BlockReadCount, read) <= 2);
 }

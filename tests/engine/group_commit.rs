@@ -39,9 +39,11 @@ pub fn hold_up(storage: &RaftMachineStorage) -> Sender<()> {
 fn single_caller_writes_and_syncs_inline() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
+
     for index in 1..11 {
         storage.append(&[entry(index, 1, "x")]).unwrap();
     }
+
     let stats = storage.store().stats();
     assert_eq!(
         (
@@ -54,10 +56,13 @@ fn single_caller_writes_and_syncs_inline() {
     );
 }
 
+/// Sixteen threads append to a group each, in rounds of 20 entries, until there have been fewer
+/// batches and syncs than writes. Each entry must be durable when its append returns.
 #[test]
 fn blocking_writes_of_many_groups_share_batches_and_syncs() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
+
     let (threads, mut next) = (16, 1);
     // One round is enough in practice; the scheduler decides which calls overlap.
     while store.stats().batches == store.stats().writes
@@ -82,6 +87,7 @@ fn blocking_writes_of_many_groups_share_batches_and_syncs() {
         });
         next += 20;
     }
+
     drop(store);
     let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     for group in 0..threads as u64 {
@@ -93,28 +99,35 @@ fn blocking_writes_of_many_groups_share_batches_and_syncs() {
 fn blocking_and_submitted_writes_keep_their_order() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
+
     let release = hold_up(&storage);
     let (callback, submitted) = report();
     let first = entries(1..4, 1);
     storage.batch().append(&first).submit(callback).unwrap();
     assert_eq!(storage.last_index().unwrap(), 3);
+
     let blocking = thread::spawn({
         let storage = storage.clone();
         move || storage.append(&entries(3..6, 2))
     });
+
     drop(release);
     submitted.recv().unwrap().unwrap();
     blocking.join().unwrap().unwrap();
+
     let terms = |storage: &RaftMachineStorage| {
         let read = storage.read_entries(1..6, None).unwrap();
         read.iter().map(|entry| entry.term).collect::<Vec<_>>()
     };
     assert_eq!(terms(&storage), [1, 1, 2, 2, 2]);
+
     drop(storage);
     let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     assert_eq!(terms(&storage), [1, 1, 2, 2, 2]);
 }
 
+/// One thread submits an append to each of 100 groups, until there have been fewer batches and
+/// syncs than writes. The callbacks must run in the order of submission.
 #[test]
 fn queued_writes_share_a_batch_and_a_sync() {
     let dir = tempfile::tempdir().unwrap();
@@ -129,9 +142,11 @@ fn queued_writes_share_a_batch_and_a_sync() {
             storage.batch().append(&append).submit(callback).unwrap();
         }
     };
+
     submit(1);
     assert_eq!(store.stats().queued_writes, 100, "behind the blocked write");
     drop(release);
+
     let mut index = 1;
     loop {
         for expected in 1..101 {
@@ -139,12 +154,14 @@ fn queued_writes_share_a_batch_and_a_sync() {
             result.unwrap();
             assert_eq!(group, expected, "in the order of submission");
         }
+
         // One round is enough in practice; the scheduler decides which writes share a batch.
         let stats = store.stats();
         assert_eq!(stats.writes, 1 + 100 * index);
         if stats.batches < stats.writes && stats.syncs < stats.writes {
             break;
         }
+
         index += 1;
         submit(index);
     }
@@ -155,12 +172,14 @@ fn submitted_write_is_synced_before_its_callback() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let storage = store.group(3).unwrap();
+
     for index in 1..50 {
         let syncs = store.stats().wal_syncs;
         let (callback, reports) = report();
         let append = [entry(index, 1, "x")];
         storage.batch().append(&append).submit(callback).unwrap();
         reports.recv().unwrap().unwrap();
+
         assert!(store.stats().wal_syncs > syncs, "entry {index}");
         assert_eq!(storage.persisted_index(), index);
     }
@@ -174,12 +193,14 @@ fn submitted_write_is_readable_before_it_is_persisted() {
     options.entry_cache_bytes = Some(0);
     let storage = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap();
     storage.append(&entries(1..6, 1)).unwrap();
+
     let release = hold_up(&storage);
     let (callback, reports) = report();
     let tail = entries(4..9, 2);
     let state = hard_state(2, 1, 3);
     let batch = storage.batch().append(&tail).set_hard_state(&state);
     batch.submit(callback).unwrap();
+
     assert_eq!(
         (storage.last_index().unwrap(), storage.persisted_index()),
         (8, 3)
@@ -189,6 +210,7 @@ fn submitted_write_is_readable_before_it_is_persisted() {
     let read = storage.read_entries(1..9, None).unwrap();
     assert_eq!(read[..3], entries(1..4, 1)[..]);
     assert_eq!(read[3..], tail[..]);
+
     drop(release);
     reports.recv().unwrap().unwrap();
     assert_eq!(
@@ -205,6 +227,7 @@ fn submitted_truncation_is_effective_before_it_is_persisted() {
     options.entry_cache_bytes = Some(0);
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     storage.append(&entries(1..6, 1)).unwrap();
+
     let release = hold_up(&storage);
     let (callback, reports) = report();
     storage.batch().truncate(3).submit(callback).unwrap();
@@ -212,11 +235,13 @@ fn submitted_truncation_is_effective_before_it_is_persisted() {
         (storage.last_index().unwrap(), storage.persisted_index()),
         (2, 2)
     );
-    // Of the same term as the removed entry, which is still on disk.
+
+    // The new entry has the same term as the removed one, which is still on disk.
     let new = [entry(3, 1, "new")];
     let (callback, later) = report();
     storage.batch().append(&new).submit(callback).unwrap();
     assert_eq!(storage.read_entries(3..4, None).unwrap(), new);
+
     drop(release);
     reports.recv().unwrap().unwrap();
     later.recv().unwrap().unwrap();
@@ -224,12 +249,15 @@ fn submitted_truncation_is_effective_before_it_is_persisted() {
     assert_eq!(storage.read_entries(3..4, None).unwrap(), new, "from disk");
 }
 
+/// A commit index and an empty write are submitted after an append. They need no sync of their own,
+/// but their callbacks must follow that of the append.
 #[test]
 fn write_without_sync_is_acknowledged_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     let storage = store.group(0).unwrap();
     storage.append(&entries(1..6, 1)).unwrap();
+
     let release = hold_up(&storage);
     let syncs = store.stats().syncs;
     let (sender, reports) = mpsc::channel();
@@ -237,6 +265,7 @@ fn write_without_sync_is_acknowledged_in_order() {
         let sender = sender.clone();
         move |result: Result<()>| sender.send((name, result)).unwrap()
     };
+
     let append = entries(6..7, 1);
     let synced = storage.batch().append(&append);
     synced.submit(callback("entries")).unwrap();
@@ -246,10 +275,12 @@ fn write_without_sync_is_acknowledged_in_order() {
         .submit(callback("commit"))
         .unwrap();
     storage.batch().submit(callback("nothing")).unwrap();
+
     drop(release);
     let order: Vec<_> = (0..3).map(|_| reports.recv().unwrap().0).collect();
     assert_eq!(order, ["entries", "commit", "nothing"]);
     assert_eq!(store.stats().syncs - syncs, 1);
+
     storage
         .batch()
         .set_commit(4)
@@ -266,12 +297,14 @@ fn unsynced_write_returns_before_earlier_syncs() {
     options.column_families = vec!["application".to_owned()];
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let storage = store.group(0).unwrap();
+
     // From here on the committer is blocked and acknowledges nothing.
     let release = hold_up(&storage);
     let (callback, reports) = report();
     let append = entries(1..6, 1);
     let submitted = storage.batch().append(&append);
     submitted.submit(callback).unwrap();
+
     let (wrote, written) = mpsc::channel();
     let (other, own) = (store.group(1).unwrap(), storage.clone());
     let writer = thread::spawn(move || {
@@ -281,6 +314,7 @@ fn unsynced_write_returns_before_earlier_syncs() {
         applied.write_unsynced().unwrap();
         wrote.send(()).unwrap();
     });
+
     let waited = written.recv_timeout(Duration::from_secs(60));
     waited.expect("the write waits for the committer");
     assert_eq!(storage.applied_index(), 5);
@@ -291,6 +325,7 @@ fn unsynced_write_returns_before_earlier_syncs() {
     );
     let read = |key: &str| store.database().get("application", key).unwrap().unwrap();
     assert_eq!((read("k"), read("key")), (b"v".to_vec(), b"value".to_vec()));
+
     drop(release);
     reports.recv().unwrap().unwrap();
     assert_eq!(storage.persisted_index(), 5);
@@ -305,6 +340,7 @@ fn unsynced_write_refuses_raft_state() {
     let mut snapshot = Snapshot::default();
     snapshot.mut_metadata().index = 5;
     snapshot.mut_metadata().term = 1;
+
     let refused = [
         storage.batch().apply_snapshot(&snapshot).write_unsynced(),
         storage.batch().truncate(1).write_unsynced(),
@@ -312,6 +348,7 @@ fn unsynced_write_refuses_raft_state() {
         storage.batch().set_hard_state(&vote).write_unsynced(),
         storage.batch().set_applied(0).must_sync().write_unsynced(),
     ];
+
     for result in refused {
         assert!(matches!(result.unwrap_err(), Error(Reason::SyncRequired)));
     }
@@ -327,8 +364,10 @@ fn failed_unsynced_write_poisons_the_store() {
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     drop(storage);
+
     let store = with_failing_wal(dir.path(), unsynced());
     let storage = store.group(0).unwrap();
+
     let failed = storage.batch().set_applied(2).write_unsynced().unwrap_err();
     assert!(
         matches!(
@@ -340,6 +379,7 @@ fn failed_unsynced_write_poisons_the_store() {
         ),
         "{failed}"
     );
+
     let refused = storage.batch().set_applied(3).write_unsynced().unwrap_err();
     assert!(
         matches!(refused, Error(Reason::Poisoned { .. })),
@@ -353,6 +393,7 @@ fn failed_unsynced_write_poisons_the_store() {
 fn repeated_vote_waits_for_the_sync_of_the_first() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
+
     let release = hold_up(&storage);
     let (callback, reports) = report();
     let vote = hard_state(5, 2, 0);
@@ -361,6 +402,7 @@ fn repeated_vote_waits_for_the_sync_of_the_first() {
         .set_hard_state(&vote)
         .submit(callback)
         .unwrap();
+
     let again = thread::spawn({
         let storage = storage.clone();
         move || storage.set_hard_state(&hard_state(5, 2, 0))
@@ -370,6 +412,7 @@ fn repeated_vote_waits_for_the_sync_of_the_first() {
         assert!(!again.is_finished(), "acknowledged from memory");
         thread::yield_now();
     }
+
     drop(release);
     reports.recv().unwrap().unwrap();
     again.join().unwrap().unwrap();
@@ -382,6 +425,7 @@ fn empty_synced_write_waits_for_submitted_writes() {
     let append = entries(1..4, 1);
     let batch = storage.batch().append(&append);
     batch.submit(|result| result.unwrap()).unwrap();
+
     storage.batch().must_sync().write().unwrap();
     assert_eq!(storage.persisted_index(), 3);
 }
@@ -392,7 +436,9 @@ fn refused_submission_changes_nothing_and_drops_its_callback() {
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     let (callback, reports) = report();
     let gap = entries(5..6, 1);
+
     let refused = storage.batch().append(&gap).submit(callback).unwrap_err();
+
     assert!(
         matches!(refused, Error(Reason::Gap { last: 0, first: 5 })),
         "{refused}"
@@ -401,6 +447,8 @@ fn refused_submission_changes_nothing_and_drops_its_callback() {
     assert_eq!(storage.last_index().unwrap(), 0);
 }
 
+/// Up to 19 groups submit appends to a store whose WAL fails. The first callback gets RocksDB's
+/// error, and all later ones get `Poisoned`.
 #[test]
 fn pending_writes_fail_in_order_after_a_write_error() {
     let dir = tempfile::tempdir().unwrap();
@@ -428,8 +476,10 @@ fn pending_writes_fail_in_order_after_a_write_error() {
             ),
         }
     }
+
     drop((release, sender));
     let results: Vec<_> = reports.iter().collect();
+
     assert_eq!(results.len(), accepted, "one callback per write");
     let groups: Vec<u64> = results.iter().map(|(group, _)| *group).collect();
     assert!(groups.is_sorted(), "{groups:?}");
@@ -445,8 +495,10 @@ fn pending_writes_fail_in_order_after_a_write_error() {
         let refusal = matches!(error, Error(Reason::Poisoned { .. }));
         assert!(if at == 0 { cause } else { refusal }, "{at}: {error}");
     }
+
     let late = store.group(1).unwrap().append(&entries(2..3, 1));
     assert!(matches!(late.unwrap_err(), Error(Reason::Poisoned { .. })));
+
     let one = store.group(1).unwrap();
     assert_eq!((one.last_index().unwrap(), one.persisted_index()), (1, 0));
     let read = one.read_entries(1..2, None).unwrap();
@@ -457,6 +509,7 @@ fn pending_writes_fail_in_order_after_a_write_error() {
 fn callback_cannot_write_or_open_groups() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
+
     let (sender, reports) = mpsc::channel();
     let inside = storage.clone();
     let callback = move |_: Result<()>| {
@@ -471,7 +524,9 @@ fn callback_cannot_write_or_open_groups() {
         let refused = [blocking, submitted, unsynced, sync, opened, destroyed];
         sender.send(refused).unwrap();
     };
+
     storage.batch().submit(callback).unwrap();
+
     for error in reports.recv().unwrap() {
         assert!(
             matches!(error, Error(Reason::CalledFromCallback)),
@@ -486,8 +541,10 @@ fn callback_cannot_write_or_open_groups() {
 fn panic_in_a_callback_leaves_other_writes_running() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
+
     let callback = |_: Result<()>| panic!("on purpose");
     storage.batch().submit(callback).unwrap();
+
     storage.append(&entries(1..2, 1)).unwrap();
     let (callback, reports) = report();
     storage.batch().submit(callback).unwrap();
@@ -501,6 +558,7 @@ fn drop_of_the_last_handle_completes_writes_and_unlocks() {
         let mut options = StoreOptions::default();
         options.fsync = policy;
         let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
+
         let (sender, reports) = mpsc::channel();
         let from = storage.log_range().end;
         for index in from..from + 50 {
@@ -509,7 +567,9 @@ fn drop_of_the_last_handle_completes_writes_and_unlocks() {
             let append = [entry(index, 1, "x")];
             storage.batch().append(&append).submit(callback).unwrap();
         }
+
         drop((storage, sender));
+
         let results: Vec<_> = reports.try_iter().collect();
         assert_eq!(
             results.len(),
@@ -522,8 +582,8 @@ fn drop_of_the_last_handle_completes_writes_and_unlocks() {
     }
 }
 
-/// Regression: under `Interval` the sync timer waited for the committer, and the committer, in the
-/// callback, for the end of the timer thread.
+/// Regression: under `Interval` this deadlocked. The sync timer waited for the committer, whose
+/// callback waited for the timer thread to end.
 #[test]
 fn callback_can_drop_the_last_handle() {
     for policy in [
@@ -541,6 +601,7 @@ fn drop_in_callback(policy: FsyncPolicy) {
     options.fsync = policy;
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     storage.append(&entries(1..3, 1)).unwrap();
+
     let (release, released) = mpsc::channel::<()>();
     let (callback, reports) = report();
     let inside = storage.clone();
@@ -550,9 +611,11 @@ fn drop_in_callback(policy: FsyncPolicy) {
         callback(result);
     };
     storage.batch().must_sync().submit(hold).unwrap();
+
     drop(storage);
     drop(release);
     reports.recv().unwrap().unwrap();
+
     // The committer closes the store after the callback.
     let reopened = loop {
         match RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()) {
@@ -573,12 +636,14 @@ fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
     storage
         .create_snapshot(2, &common::conf_state(&[1]), b"old")
         .unwrap();
+
     let files = || {
         let listing = std::fs::read_dir(dir.path().join("snapshots")).unwrap();
         let names = listing.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name != "lock").count()
     };
     let one = files();
+
     let release = hold_up(&storage);
     let (callback, reports) = report();
     let (sender, seen) = mpsc::channel();
@@ -589,6 +654,7 @@ fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
         .append(&entries(4..5, 1))
         .submit(count)
         .unwrap();
+
     let newer = common::snapshot(9, 2, &[1, 2], "new");
     storage
         .batch()
@@ -597,13 +663,15 @@ fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
         .unwrap();
     assert_eq!(storage.log_range(), 10..10);
     assert_eq!(files(), one + 1, "old and new");
+
     drop(release);
     assert_eq!(seen.recv().unwrap(), 2, "after the earlier write");
     reports.recv().unwrap().unwrap();
     assert_eq!(files(), one);
 }
 
-/// Each of these writes differs in one respect from those that take the short path.
+/// Each refused write would qualify for the fast path of appends but for one fault: its commit
+/// index, vote or term, a gap, or the index or term of its middle entry.
 #[test]
 fn append_with_one_invalid_part_is_refused() {
     let dir = tempfile::tempdir().unwrap();
@@ -611,6 +679,7 @@ fn append_with_one_invalid_part_is_refused() {
     let (log, next, voted) = (entries(1..3, 2), entries(3..6, 2), hard_state(2, 1, 0));
     let first = storage.batch().append(&log).set_hard_state(&voted);
     first.write().unwrap();
+
     let append = || storage.batch().append(&next);
     let with_middle =
         |index, term| storage.append(&[next[0].clone(), entry(index, term, ""), next[2].clone()]);
@@ -624,6 +693,7 @@ fn append_with_one_invalid_part_is_refused() {
         with_middle(4, 1),
     ];
     assert!(refusals.iter().all(Result::is_err), "{refusals:?}");
+
     append().set_commit(5).write().unwrap();
     assert_eq!(
         (storage.log_range(), storage.hard_state().commit),

@@ -31,16 +31,19 @@ fn make_store_with(dir: &Path, options: StoreOptions, entries: &[Entry], commit:
     storage
         .initialize_with_conf_state((vec![1, 2, 3], vec![]))
         .unwrap();
+
     storage.append(entries).unwrap();
     let term = entries.last().unwrap().term;
     storage
         .set_hard_state(&hard_state(term, 2, commit))
         .unwrap();
+
     storage.set_applied(5).unwrap();
     storage
         .create_snapshot(4, &conf_state(&[1, 2, 3]), b"state at 4")
         .unwrap();
     storage.compact(4).unwrap();
+
     let other = store.group(0).unwrap();
     other.initialize_with_conf_state((vec![1], vec![])).unwrap();
     store
@@ -63,6 +66,8 @@ fn log() -> Vec<Entry> {
     [entries(1..5, 1), entries(5..9, 2), entries(9..13, 4)].concat()
 }
 
+/// Returns entries as another node would supply them. `anchor` is an index and its term in that
+/// node's log; a match with the local log proves that both agree up to there.
 fn supplied(first: u64, entries: &[Entry], anchor: (u64, u64), commit: u64) -> SuppliedEntries {
     let encode = |entry: &Entry| {
         let mut bytes = Vec::new();
@@ -83,11 +88,14 @@ fn heal(corrupt: &[u64], supplied: &[SuppliedEntries]) -> Result<(), HealError> 
     let dir = tempfile::tempdir().unwrap();
     drop(make_store(dir.path(), &log(), 6));
     let original = records(dir.path());
+
     tamper(dir.path(), |db| corrupt.iter().for_each(|at| flip(db, *at)));
     let before = records(dir.path());
+
     let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
     let healed = editor.heal(GROUP, supplied);
     drop(editor);
+
     let now = records(dir.path());
     assert!(now == if healed.is_ok() { original } else { before });
     let opened = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
@@ -96,6 +104,8 @@ fn heal(corrupt: &[u64], supplied: &[SuppliedEntries]) -> Result<(), HealError> 
     healed
 }
 
+/// Entries 8 and 12 are corrupt. The supplied entries end before a corrupt one, and an unreadable
+/// anchor has term 0. The term of entry 12 is still known from the record of the last index.
 #[test]
 fn closed_store_supplies_only_intact_entries_and_anchors() {
     let dir = tempfile::tempdir().unwrap();
@@ -103,9 +113,11 @@ fn closed_store_supplies_only_intact_entries_and_anchors() {
     tamper(dir.path(), |db| {
         [8, 12].into_iter().for_each(|at| flip(db, at))
     });
+
     let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
     assert_eq!(editor.groups().unwrap(), [0, GROUP]);
     assert!(editor.has_log(GROUP).unwrap() && !editor.has_log(0).unwrap());
+
     let supply =
         |indexes, anchor, bytes_max| editor.supply(GROUP, indexes, anchor, bytes_max).unwrap();
     assert_eq!(
@@ -120,7 +132,9 @@ fn closed_store_supplies_only_intact_entries_and_anchors() {
     assert_eq!(supply(3..5, 13, u64::MAX), supplied(3, &[], (13, 0), 6));
 }
 
-/// `RAFT_ROCKS_SEED` replays a run.
+/// About a third of a random log is corrupted or deleted, and healed from a node whose uncommitted
+/// tail may differ. Healing must restore every record exactly, and may fail only if the logs differ
+/// at an anchor. `RAFT_ROCKS_SEED` replays a run.
 #[test]
 fn healed_log_equals_original() {
     let seed = std::env::var("RAFT_ROCKS_SEED").map_or(1, |seed| seed.parse().unwrap());
@@ -133,6 +147,7 @@ fn healed_log_equals_original() {
         };
         let log: Vec<Entry> = (1..60).map(&mut next).collect();
         let (more, last) = (random.u64(..20), log.last().unwrap().clone());
+
         // The other node has more entries, or another tail after the committed ones.
         let commit = random.u64(10..59);
         let mut others = log.clone();
@@ -148,6 +163,7 @@ fn healed_log_equals_original() {
         let original = records(&own);
         let other = make_store(&other, &others, random.u64(commit..others.len() as u64 + 1));
         let supplier = other.group(GROUP).unwrap().entry_supplier();
+
         let corrupt: Vec<u64> = (4..60).filter(|_| random.u8(..3) == 0).collect();
         tamper(&own, |db| {
             for index in &corrupt {
@@ -160,6 +176,7 @@ fn healed_log_equals_original() {
         if corrupt.is_empty() {
             continue;
         }
+
         let editor = Locked::take(&own).unwrap().edit(None).unwrap();
         let (mut healing, mut found) = (Vec::new(), Vec::new());
         let mut is_other_branch = false;
@@ -185,9 +202,11 @@ fn healed_log_equals_original() {
             }
         }
         assert_eq!(found, corrupt, "seed {seed}");
+
         let healed = editor.heal(GROUP, &healing);
         assert_eq!(healed.is_ok(), !is_other_branch, "seed {seed}: {healed:?}");
         drop(editor);
+
         if !is_other_branch {
             assert!(records(&own) == original, "seed {seed}");
             let opened = RaftStore::open_or_create(&own, unsynced()).unwrap();
@@ -203,6 +222,8 @@ fn healed_log_equals_original() {
     }
 }
 
+/// Entry 8 is corrupt, so its anchor is the intact entry 9 of term 4. After one correct repair,
+/// each case supplies a wrong anchor, too few or too many entries, or an invalid entry.
 #[test]
 fn heal_refuses_entries_that_are_not_proven() {
     let log = log();
@@ -217,6 +238,7 @@ fn heal_refuses_entries_that_are_not_proven() {
         matches!(refused, HealError::Anchor { expected: e, found: f } if e == expected && f == found),
         "{refused}"
     );
+
     // The right term at another index proves nothing, nor does the commit of only one node.
     for (anchor, commit) in [((10, 4), 12), ((9, 0), 12), ((9, 0), 5)] {
         let refused = heal(&[8], &[supplied(8, &log[7..8], anchor, commit)]).unwrap_err();
@@ -227,6 +249,7 @@ fn heal_refuses_entries_that_are_not_proven() {
     assert!(matches!(refused, HealError::Empty), "{refused}");
     let refused = heal(&[8], &[supplied(8, &[], (9, 4), 12)]).unwrap_err();
     assert!(matches!(refused, HealError::Empty), "{refused}");
+
     let refused = heal(&[8, 10], std::slice::from_ref(&right)).unwrap_err();
     assert!(
         matches!(refused, HealError::Missing { index: 10 }),
@@ -237,6 +260,7 @@ fn heal_refuses_entries_that_are_not_proven() {
         matches!(refused, HealError::Missing { index: 7 }),
         "{refused}"
     );
+
     let refused = heal(&[8], &[supplied(8, &log[7..9], (9, 4), 12)]).unwrap_err();
     assert!(
         matches!(refused, HealError::NotCorrupt { index: 9 }),
@@ -261,6 +285,7 @@ fn heal_refuses_entries_that_are_not_proven() {
             "{refused}"
         );
     }
+
     // An entry under another index has a wrong checksum.
     let refused = heal(&[8], &[supplied(8, &log[6..7], (9, 4), 12)]).unwrap_err();
     assert!(
@@ -269,7 +294,9 @@ fn heal_refuses_entries_that_are_not_proven() {
     );
 }
 
-/// No other node has the end of this log, which a failed leader had sent to this node alone.
+/// The supplier has another term at the anchor 7, as happens when a failed leader sent its tail to
+/// one node only. Its entry 6 is accepted only if its commit index is at least 6, like the local
+/// one.
 #[test]
 fn entry_that_both_nodes_committed_needs_no_anchor() {
     heal(&[6], &[supplied(6, &log()[5..6], (7, 3), 6)]).unwrap();
@@ -277,9 +304,12 @@ fn entry_that_both_nodes_committed_needs_no_anchor() {
     assert!(matches!(refused, HealError::Anchor { .. }), "{refused}");
 }
 
+/// The last two entries are corrupt, so no later entry can be the anchor. The term in the record of
+/// the last index takes that role.
 #[test]
 fn record_of_last_index_proves_last_entry() {
     heal(&[11, 12], &[supplied(11, &log()[10..], (12, 4), 12)]).unwrap();
+
     let others = [entries(11..12, 4), entries(12..13, 5)].concat();
     let refused = heal(&[11, 12], &[supplied(11, &others, (12, 4), 12)]).unwrap_err();
     assert!(
@@ -288,7 +318,7 @@ fn record_of_last_index_proves_last_entry() {
     );
 }
 
-/// The snapshot is at index 4 and of term 1.
+/// The snapshot has index 4 and term 1, so a replacement of entry 4 with term 2 is refused.
 #[test]
 fn entry_at_index_of_snapshot_has_its_term() {
     heal(&[4], &[supplied(4, &log()[3..4], (5, 2), 12)]).unwrap();
@@ -300,11 +330,13 @@ fn entry_at_index_of_snapshot_has_its_term() {
     );
 }
 
-/// The commit index is 6, the applied one 5 and that of the snapshot 4.
+/// `discard_unneeded` may delete a corrupt snapshot or corrupt applied entries if the state machine
+/// has its data in the store. A refusal must change nothing. The commit index is 6, the applied one
+/// 5 and that of the snapshot 4.
 #[test]
 fn corruption_is_deleted_if_machine_does_not_need_it() {
-    // Corrupt entries, whether the snapshot is corrupt and the machine in the store; the new first
-    // index or a refusal.
+    // Each case has the corrupt entries, whether the snapshot is corrupt, whether the machine's
+    // data is in the store, and the expected first index (`None` for a refusal).
     let cases = [
         (vec![4], false, true, Some(6)),
         (vec![], true, true, Some(4)),
@@ -316,27 +348,32 @@ fn corruption_is_deleted_if_machine_does_not_need_it() {
         (vec![4], false, false, None),
         (vec![], false, true, Some(4)),
     ];
+
     for (corrupt, snapshot, is_machine_in_store, first) in cases {
         let dir = tempfile::tempdir().unwrap();
         let mut options = unsynced();
         options.snapshot_inline_bytes_max = 0;
         let store = make_store_with(dir.path(), options, &log(), 6);
         drop(store);
+
         tamper(dir.path(), |db| corrupt.iter().for_each(|at| flip(db, *at)));
         if snapshot {
             let file = &snapshot_files(dir.path())[0];
             std::fs::write(file, "corrupt").unwrap();
         }
         let before = records(dir.path());
+
         let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
         let deleted = editor.discard_unneeded(GROUP, is_machine_in_store);
         drop(editor);
+
         let case = format!("{corrupt:?}, {snapshot}, {is_machine_in_store}: {deleted:?}");
         let Some(first) = first else {
             assert!(deleted.is_err_and(|e| e.is_corruption()), "{case}");
             assert!(records(dir.path()) == before, "{case}");
             continue;
         };
+
         assert_eq!(deleted.unwrap(), snapshot || !corrupt.is_empty(), "{case}");
         let storage = RaftStore::open_or_create(dir.path(), unsynced())
             .unwrap()
@@ -349,6 +386,8 @@ fn corruption_is_deleted_if_machine_does_not_need_it() {
     }
 }
 
+/// In addition to a corrupt entry 8, a state record is missing or the last index is too low.
+/// Healing must be refused.
 #[test]
 fn other_corruption_cannot_be_healed_with_entries() {
     type Corruption = fn(&Records);
@@ -363,6 +402,7 @@ fn other_corruption_cannot_be_healed_with_entries() {
         |db| db.delete(keys::meta(GROUP, Meta::LastIndex)).unwrap(),
         |db| db.delete(keys::meta(GROUP, Meta::ConfState)).unwrap(),
     ];
+
     let refused = |corruption: &dyn Fn(&Records)| {
         let dir = tempfile::tempdir().unwrap();
         drop(make_store(dir.path(), &log(), 6));
@@ -370,6 +410,7 @@ fn other_corruption_cannot_be_healed_with_entries() {
             flip(db, 8);
             corruption(db);
         });
+
         let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
         let refused = editor.corrupt_entries(GROUP).unwrap_err();
         assert!(refused.is_corruption(), "{refused}");
@@ -379,6 +420,7 @@ fn other_corruption_cannot_be_healed_with_entries() {
             Err(HealError::Store(_))
         ));
     };
+
     corruptions
         .iter()
         .for_each(|corruption| refused(corruption));
@@ -389,8 +431,8 @@ fn other_corruption_cannot_be_healed_with_entries() {
     });
 }
 
-/// The log is replaced while it is read. Entries of one branch with the anchor of another would
-/// corrupt the receiver.
+/// One thread keeps replacing entries 6 to 12 with a higher term, while another supplies them.
+/// Entries and anchor must always have the same term: a mix would corrupt the receiver.
 #[test]
 fn supplied_entries_and_anchor_are_of_one_state() {
     let dir = tempfile::tempdir().unwrap();
@@ -398,6 +440,7 @@ fn supplied_entries_and_anchor_are_of_one_state() {
     let storage = store.group(GROUP).unwrap();
     let supplier = storage.entry_supplier();
     let done = AtomicBool::new(false);
+
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for term in 2..3000 {
@@ -405,6 +448,7 @@ fn supplied_entries_and_anchor_are_of_one_state() {
             }
             done.store(true, Ordering::Relaxed);
         });
+
         let mut terms = std::collections::BTreeSet::new();
         while !done.load(Ordering::Relaxed) {
             let read = supplier.read(6..12, 12, u64::MAX).unwrap().unwrap();
@@ -416,24 +460,29 @@ fn supplied_entries_and_anchor_are_of_one_state() {
         }
         assert!(terms.len() > 10, "{} states", terms.len());
     });
+
     drop((storage, store));
     assert!(supplier.read(6..12, 12, 1).unwrap().is_none());
 }
 
-/// Another node may have the corrupt entry.
+/// The supplier's own entry 8 is corrupt. It still returns the entries around it, because a third
+/// node may have the missing one.
 #[test]
 fn supplier_returns_entries_before_its_own_corruption() {
     let dir = tempfile::tempdir().unwrap();
     drop(make_store(dir.path(), &log(), 6));
+
     // Reads the entries from the disk.
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let supplier = store.group(GROUP).unwrap().entry_supplier();
     flip(&Records(store.raw_database()), 8);
+
     let read = |indexes| supplier.read(indexes, 12, u64::MAX);
     let before = read(6..13).unwrap().unwrap().records.len();
     assert!((1..=2).contains(&before), "{before}");
     assert!(read(8..13).unwrap_err().is_corruption());
     assert_eq!(read(9..99).unwrap().unwrap().records.len(), 4);
+
     for beyond in [13, u64::MAX] {
         let missing = read(beyond..u64::MAX).unwrap_err();
         assert!(
@@ -455,10 +504,12 @@ fn make_tables(dir: &Path, options: &StoreOptions) {
                     .initialize_with_conf_state((vec![1], vec![]))
                     .unwrap();
             }
+
             let first = 1 + 80 * round;
             let long = |index| entry(index, round + 1, vec![index as u8; 1000]);
             let entries: Vec<Entry> = (first..first + 200).map(long).collect();
             storage.append(&entries).unwrap();
+
             let (applied, row) = (first + 50, [group as u8, round as u8]);
             let batch = storage.batch().set_applied(applied).put_metadata(row, row);
             batch.put("rows", row, row).write().unwrap();
@@ -473,8 +524,8 @@ fn make_tables(dir: &Path, options: &StoreOptions) {
     drop(RaftStore::open_or_create(dir, options.clone()).unwrap());
 }
 
-/// Replaces all corrupt entries by those of the same groups in `others`, and then corrupt tables after
-/// an interruption. Returns `None` if something else is corrupt.
+/// Replaces all corrupt entries by those in `others`, reopens the store, and replaces its corrupt
+/// SST files. Returns whether there was such a file, or `None` if something else is corrupt.
 fn heal_from(others: &RaftStore, dir: &Path) -> Option<bool> {
     let open = || Locked::take(dir).unwrap().edit(None).ok();
     let editor = open()?;
@@ -493,6 +544,7 @@ fn heal_from(others: &RaftStore, dir: &Path) -> Option<bool> {
             editor.heal(group, &supplied).unwrap();
         }
     }
+
     drop(editor);
     let editor = open()?;
     for group in [0, GROUP] {
@@ -502,6 +554,9 @@ fn heal_from(others: &RaftStore, dir: &Path) -> Option<bool> {
     editor.replace_corrupt_sst_files().ok()
 }
 
+/// Overwrites 50 bytes at about eight places in each SST file of the log, one place at a time, and
+/// heals the store from a twin. Each successful repair must restore all records, and at least ten
+/// must succeed.
 #[test]
 fn corrupt_table_of_log_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
@@ -511,26 +566,31 @@ fn corrupt_table_of_log_is_replaced() {
     make_tables(&sound, &options);
     make_tables(&other, &options);
     let others = RaftStore::open_or_create(&other, options.clone()).unwrap();
+
     // Returns `None` if something cannot be read.
     let rows = |dir: &Path| {
         let store = RaftStore::open_or_create(dir, options.clone()).ok()?;
         for group in store.groups().unwrap() {
             store.group(group).ok()?;
         }
+
         raft_rocks_testkit::settle(&store);
         let rocks = store.raw_database();
         let family = rocks.cf_handle("rows").unwrap();
         let log = Records(rocks).all().ok()?.into_iter().map(Ok);
         let rows = log.chain(rocks.iterator_cf(&family, IteratorMode::Start));
         let rows: Vec<_> = rows.collect::<Result<_, _>>().ok()?;
+
         let files = rocks.live_files().unwrap().into_iter();
         let of_log = files
             .filter(|file| raft_rocks::COLUMN_FAMILIES[2..].contains(&&*file.column_family_name));
         let tables: Vec<_> = of_log.map(|file| (file.name, file.size)).collect();
         Some((rows, tables))
     };
+
     let (original, tables) = rows(&sound).unwrap();
     assert!(tables.len() >= 3, "{tables:?}");
+
     let (mut healed, mut refused) = (0, 0);
     for (name, size) in &tables {
         for place in (1000..size - 3000).step_by(size / 8) {
@@ -540,6 +600,7 @@ fn corrupt_table_of_log_is_replaced() {
                 .write(true)
                 .open(store.join(format!("db{name}")));
             table.unwrap().write_all_at(&[7; 50], place as u64).unwrap();
+
             // Only compactions read deleted entries.
             let is_corrupt = rows(&store).is_none();
             match heal_from(&others, &store) {
@@ -555,11 +616,14 @@ fn corrupt_table_of_log_is_replaced() {
             std::fs::remove_dir_all(store).unwrap();
         }
     }
+
     assert!(healed >= 10, "{healed} healed, {refused} refused");
 }
 
-/// The corruption was found by each compaction, but neither by a check of the store nor by its repair, so that a
-/// node started again and again.
+/// A bit flips among compacted entries in an SST file. The scrub must find it, and the repair must
+/// replace the file.
+///
+/// Regression: only RocksDB's compactions met the corruption, so a node restarted endlessly.
 #[test]
 fn corrupt_record_that_was_deleted_is_found_and_replaced() {
     let dir = tempfile::tempdir().unwrap();
@@ -567,6 +631,7 @@ fn corrupt_record_that_was_deleted_is_found_and_replaced() {
     let storage = store.group(0).unwrap();
     let members = (vec![1], vec![]);
     storage.initialize_with_conf_state(members).unwrap();
+
     let mut rng = fastrand::Rng::with_seed(7);
     let mut random = || {
         std::iter::repeat_with(|| rng.u8(..))
@@ -577,6 +642,7 @@ fn corrupt_record_that_was_deleted_is_found_and_replaced() {
     storage.append(&entries).unwrap();
     drop(storage);
     store.close().unwrap();
+
     // The open writes a table, and the next one another with the deletion.
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let storage = store.group(0).unwrap();
@@ -585,6 +651,7 @@ fn corrupt_record_that_was_deleted_is_found_and_replaced() {
     storage.compact(90).unwrap();
     drop(storage);
     store.close().unwrap();
+
     let open = || RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let store = open();
     let tables = store.raw_database().live_files().unwrap();
@@ -594,6 +661,7 @@ fn corrupt_record_that_was_deleted_is_found_and_replaced() {
         .join("db")
         .join(largest.name.trim_start_matches('/'));
     store.close().unwrap();
+
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[50_000] ^= 1;
     std::fs::write(&path, bytes).unwrap();
@@ -604,9 +672,11 @@ fn corrupt_record_that_was_deleted_is_found_and_replaced() {
         .unwrap_err();
     assert!(found.is_corruption(), "{found}");
     store.close().unwrap();
+
     let editor = || Locked::take(dir.path()).unwrap().edit(None).unwrap();
     assert_eq!(editor().corrupt_entries(0).unwrap(), []);
     assert!(editor().replace_corrupt_sst_files().unwrap());
+
     let store = open();
     assert_eq!(
         store.scrub(&ScrubPosition::default(), u64::MAX).unwrap(),

@@ -132,6 +132,7 @@ impl Runner for Log {
         for entry in storage.read_entries(range, None)? {
             write!(output, " {}@{}", entry.index, entry.term)?;
         }
+
         let state = storage.hard_state();
         let applied = storage.applied_index();
         writeln!(

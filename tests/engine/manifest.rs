@@ -1,4 +1,4 @@
-//! Truncated MANIFESTs, which no longer name the newest tables and deleted logs. Truncated at any
+//! Truncated MANIFESTs, which no longer name the newest tables and deleted WALs. Truncated at any
 //! record, a store must keep its data or refuse to open.
 
 use std::collections::BTreeSet;
@@ -37,12 +37,13 @@ fn state(storage: &RaftMachineStorage, options: &StoreOptions) -> State {
     (range, storage.hard_state().term, keys)
 }
 
-/// Writes entries, then votes until `logs` new logs have been started. Missing votes leave no gap
-/// between entries.
+/// Writes entries, and then votes until `WALs` new WALs have begun. The loss of votes is the hard
+/// case to detect, because it leaves no gap in the log.
 fn write(storage: &RaftMachineStorage, dir: &Path, logs: usize, options: &StoreOptions) {
     let newest = || common::wal_files(dir).pop().unwrap();
     let next = storage.log_range().end;
     storage.append(&entries(next..next + 3, 1)).unwrap();
+
     let mut seen = BTreeSet::from([newest()]);
     loop {
         let term = storage.hard_state().term + 1;
@@ -57,6 +58,7 @@ fn write(storage: &RaftMachineStorage, dir: &Path, logs: usize, options: &StoreO
             break;
         }
     }
+
     storage.sync().unwrap();
 }
 
@@ -89,6 +91,7 @@ fn truncate_everywhere(dir: &Path, options: &StoreOptions, held: &State) -> usiz
             let copied = raft_rocks_testkit::scratch().unwrap();
             copy_store(dir, copied.path());
             std::fs::write(manifest_of(copied.path()), &manifest[..cut]).unwrap();
+
             let found = RaftMachineStorage::open_or_create(copied.path(), options.clone());
             let what = format!("truncated to {cut} of {} bytes", manifest.len());
             match found {
@@ -106,6 +109,7 @@ fn truncate_everywhere(dir: &Path, options: &StoreOptions, held: &State) -> usiz
             }
         }
     }
+
     assert!(lost.is_empty(), "\n{}", lost.join("\n"));
     refused
 }
@@ -133,21 +137,26 @@ fn truncate_in_every_round(recycle_wal: bool, families: &[&str]) {
         if let Some(held) = held {
             assert_eq!(state(&storage, &options), held);
         }
+
         write(&storage, live.path(), logs, &options);
         let now = state(&storage, &options);
+
         let killed = tempfile::tempdir().unwrap();
         copy_live(storage.store(), live.path(), killed.path());
         drop(storage);
-        // Opening these directories would flush their logs.
+
+        // Opening these directories would flush their WALs.
         for dir in [killed.path(), live.path()] {
             refused += truncate_everywhere(dir, &options, &now);
         }
         held = Some(now);
     }
+
     assert!(refused > 20, "{refused}");
 }
 
-/// Recovered writes have been read, so they must not be lost later, even if they were never synced.
+/// An open recovers an unsynced vote, and the MANIFEST is truncated after a second kill. Recovered
+/// writes have been read, so they must not be lost later, even if they were never synced.
 #[test]
 fn recovered_writes_survive_a_truncated_manifest() {
     for recycle_wal in [false, true] {
@@ -156,6 +165,7 @@ fn recovered_writes_survive_a_truncated_manifest() {
         let storage = open(live.path(), &options).unwrap();
         write(&storage, live.path(), 1, &options);
         drop(storage);
+
         // The new MANIFEST starts with all synced data in tables.
         drop(open(live.path(), &options).unwrap());
         let storage = open(live.path(), &options).unwrap();
@@ -171,8 +181,10 @@ fn recovered_writes_survive_a_truncated_manifest() {
     }
 }
 
-/// The first table ends with the last write, and no later write shows the gap. RocksDB misses a log only if the
-/// MANIFEST lists it, and a sync of another thread can write that edit after the one for the table.
+/// The column families are flushed one by one, and the MANIFEST is cut between their edits. The
+/// first SST file has the newest write, so the last sequence number does not reveal the loss. The
+/// test also removes the edits that list WALs, because a sync on another thread can write them too
+/// late for RocksDB to notice a missing WAL.
 #[test]
 fn manifest_without_the_flush_of_one_family_is_refused() {
     for recycle_wal in [false, true] {
@@ -181,20 +193,24 @@ fn manifest_without_the_flush_of_one_family_is_refused() {
         let storage = open(live.path(), &options).unwrap();
         storage.append(&entries(1..4, 1)).unwrap();
         storage.close().unwrap();
+
         let storage = open(live.path(), &options).unwrap();
         storage.set_hard_state(&hard_state(9, 3, 0)).unwrap();
         storage.batch().put_metadata("name", "").write().unwrap();
         storage.sync().unwrap();
+
         let db = storage.store().raw_database();
         for family in raft_rocks::COLUMN_FAMILIES {
             db.flush_cf(&db.cf_handle(family).unwrap()).unwrap();
         }
         copy_live(storage.store(), live.path(), killed.path());
-        // As if RocksDB had not kept it for reuse.
+
+        // Deletes the older WALs, which RocksDB may have kept for reuse.
         let logs = common::wal_files(killed.path());
         let (_newest, older) = logs.split_last().unwrap();
         older.iter().try_for_each(std::fs::remove_file).unwrap();
         remove_listed_logs(killed.path());
+
         let held = state(&storage, &options);
         assert!(truncate_everywhere(killed.path(), &options, &held) > 0);
     }
@@ -227,7 +243,8 @@ fn truncated_manifest_keeps_application_data_or_is_refused() {
     truncate_in_every_round(true, &[FAMILY]);
 }
 
-/// The open compares the last record of a log with the tables; it may be a deletion.
+/// The open compares the last record of a WAL with the SST files. If that record deletes a key or a
+/// group, the open must not report a loss.
 #[test]
 fn log_that_ends_with_a_deletion_opens() {
     let options = options(true, &[FAMILY]);
@@ -244,15 +261,18 @@ fn log_that_ends_with_a_deletion_opens() {
                 drop(group);
                 storage.store().destroy_group(round).unwrap();
             }
+
             storage.sync().unwrap();
             drop(storage);
-            // First from the logs, then from tables alone.
+            // First from the WALs, then from tables alone.
             drop(open(dir.path(), &options).unwrap());
             drop(open(dir.path(), &options).unwrap());
         }
     }
 }
 
+/// The MANIFEST is replaced by a version from before the first flush. The refused open must not
+/// delete the unlisted SST files, so the store opens once the whole MANIFEST is back.
 #[test]
 fn refused_open_keeps_the_tables_that_the_manifest_has_lost() {
     let (dir, options) = (tempfile::tempdir().unwrap(), options(true, &[]));
@@ -260,6 +280,7 @@ fn refused_open_keeps_the_tables_that_the_manifest_has_lost() {
     let storage = open().unwrap();
     let manifest = manifest_of(dir.path());
     let without_tables = std::fs::read(&manifest).unwrap();
+
     storage.append(&entries(1..4, 1)).unwrap();
     storage.close().unwrap();
     let whole = std::fs::read(&manifest).unwrap();
@@ -270,8 +291,11 @@ fn refused_open_keeps_the_tables_that_the_manifest_has_lost() {
     assert_eq!(open().unwrap().log_range(), 1..4);
 }
 
-/// After a failed sync of the MANIFEST and a change of options, RocksDB deleted a table that the last edit names. The
-/// store no longer opened, although it had all data.
+/// The last edit of the MANIFEST records a flush or compaction whose output file is missing. The
+/// open must undo the edit if its WAL or input files exist, and refuse otherwise.
+///
+/// Regression: RocksDB left this state after a failed sync of the MANIFEST and a change of options,
+/// and the store no longer opened.
 #[test]
 fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
     for is_compaction in [false, true] {
@@ -282,6 +306,7 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
         let storage = RaftMachineStorage::open_or_create(&live, options.clone()).unwrap();
         let (store, all) = (storage.store(), None::<&[u8]>);
         let family = store.raw_database().cf_handle(FAMILY).unwrap();
+
         for term in 1..=3 {
             store.seal_segment().unwrap();
             raft_rocks_testkit::settle(store);
@@ -289,10 +314,12 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
             batch.put(FAMILY, term.to_string(), "").write().unwrap();
             storage.set_hard_state(&hard_state(term, 1, 0)).unwrap();
         }
+
         if is_compaction {
             store.seal_segment().unwrap();
         }
         copy_live(store, &live, &failed);
+
         if is_compaction {
             store.raw_database().compact_range_cf(&family, all, all);
         } else {
@@ -337,19 +364,24 @@ fn assert_refused_for_a_table(dir: &Path, options: &StoreOptions) {
     );
 }
 
-/// One log that waited to be recycled made an open undo several flushes. If the process died before the refusal had
-/// restored their edits, the store stayed unusable after its tables had returned.
+/// The two newest SST files are moved away. The open must refuse without writing to the MANIFEST,
+/// and succeed once they are back.
+///
+/// Regression: one WAL that awaited recycling made the open undo several flushes, and a crash
+/// during the refusal made that permanent.
 #[test]
 fn flushes_are_not_undone_if_only_the_last_log_exists() {
     let root = tempfile::tempdir().unwrap();
     let [live, killed] = ["live", "killed"].map(|name| root.path().join(name));
     let storage = RaftMachineStorage::open_or_create(&live, StoreOptions::default()).unwrap();
+
     for term in 1..=3 {
         storage.set_hard_state(&hard_state(term, 1, 0)).unwrap();
         storage.store().seal_segment().unwrap();
         raft_rocks_testkit::settle(storage.store());
     }
     copy_live(storage.store(), &live, &killed);
+
     let mut tables = storage.store().raw_database().live_files().unwrap();
     tables.sort_by(|a, b| b.name.cmp(&a.name));
     let move_newest = |from: &Path, to: &Path| {
@@ -358,8 +390,10 @@ fn flushes_are_not_undone_if_only_the_last_log_exists() {
             std::fs::rename(from.join(name), to.join(name)).unwrap();
         }
     };
+
     move_newest(&database_dir(&killed), root.path());
     assert_refused_for_a_table(&killed, &StoreOptions::default());
+
     move_newest(root.path(), &database_dir(&killed));
     let opened = RaftMachineStorage::open_or_create(&killed, StoreOptions::default()).unwrap();
     assert_eq!(opened.hard_state().term, 3);

@@ -9,11 +9,14 @@ fn put(group: &RaftMachineStorage, name: &[u8]) {
     group.batch().put_metadata(name, "value").write().unwrap();
 }
 
+/// Groups with ids at the boundaries of the key encoding are destroyed one by one. The metadata and
+/// creation id of each must survive reopening, a snapshot and the destruction of the others.
 #[test]
 fn metadata_and_creation_id_end_with_their_group_only() {
     let dir = tempfile::tempdir().unwrap();
     let open = || RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let (all, store) = ([0, 1, 255, 256, u64::MAX], open());
+
     let created = all.map(|id| {
         let group = store.group(id).unwrap();
         group.batch().delete_metadata("vote").write().unwrap();
@@ -22,6 +25,7 @@ fn metadata_and_creation_id_end_with_their_group_only() {
         group.creation_id().unwrap()
     });
     store.close().unwrap();
+
     for (at, id) in all.into_iter().enumerate() {
         let store = open();
         assert_eq!(store.groups().unwrap(), all[at..]);
@@ -47,9 +51,11 @@ fn prefix_selects_metadata_and_refused_write_changes_none() {
     let group = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     let all: [&[u8]; 5] = [b"", b"a\xff", b"a\xff\xff", b"b", b"\xff"];
     all.iter().for_each(|name| put(&group, name));
+
     let gap = entries(5..6, 1);
     let refused = group.batch().delete_metadata("b").append(&gap).write();
     assert!(matches!(refused, Err(Error(Reason::Gap { .. }))));
+
     for (prefix, expected) in [
         (all[0], &all[..]),
         (all[1], &all[1..3]),
@@ -61,17 +67,22 @@ fn prefix_selects_metadata_and_refused_write_changes_none() {
     }
 }
 
+/// A valid metadata record is copied from the key of "a" to that of "b", where its checksum must
+/// not match.
 #[test]
 fn read_and_open_refuse_metadata_under_another_name() {
     let dir = tempfile::tempdir().unwrap();
     let group = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     put(&group, b"a");
+
     let db = group.store().raw_database();
     let record = db.get(keys::metadata(0, b"a")).unwrap().unwrap();
     db.put(keys::metadata(0, b"b"), record).unwrap();
+
     let read = group.metadata("b").unwrap_err();
     group.close().unwrap();
     let open = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap_err();
+
     for error in [read, open] {
         let Error(Reason::Corruption { kind, .. }) = error else {
             panic!("{error}");

@@ -65,7 +65,8 @@ fn histogram(recorded: &BTreeMap<String, DebugValue>, name: &str) -> Vec<f64> {
 
 const CHILD: &str = "RAFT_ROCKS_METRICS_CHILD";
 
-/// A process has a single recorder, which other tests would also use.
+/// Triggers every metric in `METRICS`, and checks its values. Runs in a child process, because
+/// other tests would write to the same global recorder.
 #[test]
 fn recorded_metrics_match_the_table() {
     if std::env::var_os(CHILD).is_none() {
@@ -73,6 +74,7 @@ fn recorded_metrics_match_the_table() {
         assert!(child.env(CHILD, "1").status().unwrap().success());
         return;
     }
+
     let recorder = DebuggingRecorder::new();
     let recorded = Recorded(recorder.snapshotter());
     recorder.install().unwrap();
@@ -94,9 +96,11 @@ fn appends_batches_and_syncs(recorded: &Recorded) {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
     recorded.take();
+
     storage.append(&entries(1..8, 1)).unwrap();
     storage.append(&[entry(8, 1, vec![7; 1000])]).unwrap();
     storage.set_commit(3).unwrap();
+
     let taken = recorded.take();
     assert_eq!(counter(&taken, "raft_rocks_appended_entries_total"), 8);
     let bytes = counter(&taken, "raft_rocks_appended_bytes_total");
@@ -108,6 +112,7 @@ fn appends_batches_and_syncs(recorded: &Recorded) {
     let syncs = histogram(&taken, "raft_rocks_sync_seconds");
     assert_eq!(syncs.len(), 2, "no sync for a commit index");
     assert!(syncs.iter().all(|seconds| (0.0..60.0).contains(seconds)));
+
     let stats = storage.store().stats();
     assert_eq!((stats.writes, stats.batches, stats.syncs), (3, 3, 2));
 }
@@ -117,6 +122,7 @@ fn queue(recorded: &Recorded) {
     let mut options = unsynced();
     options.write_queue_bytes = 64 << 10;
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
+
     let (release, released) = mpsc::channel::<()>();
     let (reached, at_it) = mpsc::channel();
     let held = move |_: Result<()>| {
@@ -127,6 +133,7 @@ fn queue(recorded: &Recorded) {
     storage.batch().submit(held).unwrap();
     at_it.recv().unwrap();
     recorded.take();
+
     let submitter = thread::spawn({
         let storage = storage.clone();
         move || {
@@ -139,6 +146,7 @@ fn queue(recorded: &Recorded) {
     while storage.store().stats().stalls == 0 {
         thread::yield_now();
     }
+
     let taken = recorded.take();
     let backlog = storage.store().stats();
     assert_eq!(
@@ -151,9 +159,11 @@ fn queue(recorded: &Recorded) {
     );
     assert!(backlog.queued_writes > 1, "{backlog:?}");
     let stalls = counter(&taken, "raft_rocks_queue_stalls_total");
+
     drop(release);
     submitter.join().unwrap();
     storage.sync().unwrap();
+
     let taken = recorded.take();
     let later = counter(&taken, "raft_rocks_queue_stalls_total");
     assert_eq!(stalls + later, storage.store().stats().stalls);
@@ -166,6 +176,7 @@ fn reads(recorded: &Recorded) {
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..20, 1)).unwrap();
     recorded.take();
+
     let read = |storage: &RaftMachineStorage| storage.read_entries(3..10, None).unwrap();
     read(&storage);
     read(&storage);
@@ -184,6 +195,7 @@ fn reads(recorded: &Recorded) {
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     read(&storage);
     assert_eq!(counts(), [0, 1, 0], "the cache is empty after open");
+
     let (sender, fetched) = mpsc::channel();
     let notify = Arc::new(move |_| sender.send(()).unwrap_or_default());
     storage.set_async_fetch(Some(notify)).unwrap();
@@ -199,9 +211,11 @@ fn poisoning(recorded: &Recorded) {
     let store = crate::common::with_failing_wal(dir.path(), unsynced());
     let storage = store.group(0).unwrap();
     recorded.take();
+
     for _ in 0..3 {
         storage.append(&entries(1..4, 1)).unwrap_err();
     }
+
     let taken = recorded.take();
     assert_eq!(counter(&taken, "raft_rocks_poisonings_total"), 1);
     assert_eq!(counter(&taken, "raft_rocks_appended_entries_total"), 0);
@@ -221,20 +235,24 @@ fn memory(recorded: &Recorded) {
     };
     let newest_log = || crate::common::wal_files(dir.path()).pop();
     let first = newest_log();
+
     write(1..300);
     assert_eq!(newest_log(), first);
     let used = gauge(&recorded.take(), "raft_rocks_memtable_bytes");
     assert!(used > 200_000.0 && used <= f64::from(1 << 20), "{used}");
+
     // A second store halves the share.
     let second = RaftMachineStorage::open_or_create(other.path(), options).unwrap();
     assert_eq!(budget.usage().stores, 2);
     write(300..301);
     let next = newest_log();
     assert!(next > first);
+
     drop(second);
     assert_eq!(budget.usage().stores, 1);
     write(301..600);
     assert_eq!(newest_log(), next);
+
     drop(storage);
     assert_eq!(gauge(&recorded.take(), "raft_rocks_memtable_bytes"), 0.0);
 }
@@ -310,6 +328,7 @@ impl metrics::Recorder for Panics {
 fn panic_in_the_recorder_leaves_writes_running() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
+
     metrics::with_local_recorder(&Panics, || {
         storage.append(&entries(1..4, 1)).unwrap();
         storage.batch().set_applied(3).write_unsynced().unwrap();
@@ -322,5 +341,6 @@ fn panic_in_the_recorder_leaves_writes_running() {
         durable.recv().unwrap().unwrap();
         assert_eq!(storage.read_entries(1..6, None).unwrap().len(), 5);
     });
+
     assert_eq!(storage.persisted_index(), 5);
 }

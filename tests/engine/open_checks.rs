@@ -80,6 +80,7 @@ fn open_refuses_any_record_with_a_flipped_bit() {
     let all = metas
         .into_iter()
         .chain((3..10).map(|index| keys::entry(0, index)));
+
     for key in all {
         refused(&key, |db| {
             let mut value = db.get(&key).unwrap().unwrap();
@@ -149,6 +150,7 @@ fn open_refuses_bounds_that_contradict_the_log() {
             },
         )
     };
+
     refused(&keys::entry(0, 10), |db| {
         db.put(keys::meta(0, Meta::LastIndex), last(10, 3)).unwrap();
     });
@@ -161,6 +163,7 @@ fn open_refuses_bounds_that_contradict_the_log() {
     refused(&keys::meta(0, Meta::LastIndex), |db| {
         db.put(keys::meta(0, Meta::LastIndex), last(1, 1)).unwrap();
     });
+
     let first = FirstIndex {
         first_index: 3,
         truncated_index: 1,
@@ -206,7 +209,7 @@ fn put_commit(db: &Records, commit: u64) {
     .unwrap();
 }
 
-/// raft-rs panics at start if the commit index is outside the log (rule 12).
+/// raft-rs would panic at its start with such a commit index. The log has entries 3 to 9.
 #[test]
 fn open_refuses_a_commit_index_outside_the_log() {
     for commit in [0, 1, 10, u64::MAX - 1] {
@@ -251,12 +254,15 @@ fn open_refuses_contradicting_commit_records() {
     });
 }
 
+/// The last entry, 9, is missing, or a stray entry lies directly or far behind it.
 #[test]
 fn quick_open_detects_corruption_at_the_end_of_the_log() {
     let at_the_end = |db: &Records| db.delete(keys::entry(0, 9)).unwrap();
     assert!(corrupt(VerifyOnOpen::Quick, at_the_end).is_err());
+
     let past_the_end = |db: &Records| db.put(keys::entry(0, 10), encoded(10, 3)).unwrap();
     assert!(corrupt(VerifyOnOpen::Quick, past_the_end).is_err());
+
     let far_past = |db: &Records| db.put(keys::entry(0, 400), encoded(400, 3)).unwrap();
     assert!(corrupt(VerifyOnOpen::Quick, far_past).is_err());
 }
@@ -268,13 +274,16 @@ fn read_detects_corruption_that_the_quick_open_skips() {
     storage.append(&entries(1..1001, 1)).unwrap();
     storage.set_applied(1000).unwrap();
     drop(storage);
+
     tamper(dir.path(), |db| db.delete(keys::entry(0, 77)).unwrap());
+
     let storage = open(dir.path(), VerifyOnOpen::Quick).unwrap();
     assert!(matches!(
         storage.read_entries(70..80, None),
         Err(Error(Reason::Corruption { .. }))
     ));
     assert_eq!(storage.read_entries(78..1001, None).unwrap().len(), 923);
+
     drop(storage);
     assert!(open(dir.path(), VerifyOnOpen::Full).is_err());
 }
@@ -291,6 +300,7 @@ fn open_refuses_a_newer_format_record() {
         };
         db.put(keys::FORMAT, record::encode_format(&newer)).unwrap();
     });
+
     let error = open(dir.path(), VerifyOnOpen::Full).unwrap_err();
     assert!(
         matches!(
@@ -313,17 +323,20 @@ fn open_refuses_records_without_a_format() {
 fn open_refuses_a_locked_directory() {
     let dir = tempfile::tempdir().unwrap();
     let first = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
+
     let error = RaftStore::open_or_create(dir.path(), unsynced()).unwrap_err();
     assert!(
         matches!(error, Error(Reason::Locked { .. })) && error.is_retryable(),
         "{error}"
     );
+
     let clone = first.clone();
     drop(first);
     assert!(
         RaftStore::open_or_create(dir.path(), unsynced()).is_err(),
         "locked by a clone"
     );
+
     drop(clone);
     RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
 }
@@ -334,6 +347,7 @@ fn invalid_options_create_no_directory() {
     let path = dir.path().join("store");
     let mut options = StoreOptions::default();
     options.memtable_bytes = Some(0);
+
     assert!(RaftStore::open_or_create(&path, options).is_err());
     assert!(!path.exists());
 }
@@ -346,10 +360,13 @@ fn corrupt_group_leaves_other_groups_usable() {
         store.group(id).unwrap().append(&entries(1..4, 1)).unwrap();
     }
     drop(store);
+
     tamper(dir.path(), |db| db.delete(keys::entry(1, 2)).unwrap());
+
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     assert!(store.group(1).is_err());
     assert_eq!(store.group(2).unwrap().last_index().unwrap(), 3);
+
     store.destroy_group(1).unwrap();
     assert_eq!(
         store.group(1).unwrap().last_index().unwrap(),
@@ -375,6 +392,7 @@ fn open_refuses_a_snapshot_that_contradicts_the_log() {
         )
         .unwrap();
     });
+
     let error = open(dir.path(), VerifyOnOpen::Full).unwrap_err();
     assert!(
         matches!(
@@ -396,10 +414,12 @@ fn open_refuses_a_corrupt_snapshot_file() {
         .apply_snapshot(&snapshot(5, 2, &[1, 2], vec![7; 300_000]))
         .unwrap();
     drop(storage);
+
     let path = common::snapshot_files(dir.path()).pop().unwrap();
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[200_000] ^= 1;
     std::fs::write(&path, &bytes).unwrap();
+
     let error = open(dir.path(), VerifyOnOpen::Full).unwrap_err();
     assert!(
         matches!(
@@ -411,6 +431,7 @@ fn open_refuses_a_corrupt_snapshot_file() {
         ),
         "{error}"
     );
+
     std::fs::remove_file(&path).unwrap();
     assert!(
         open(dir.path(), VerifyOnOpen::Quick).is_err(),
@@ -430,6 +451,7 @@ fn open_refuses_a_database_without_current() {
                 std::fs::remove_file(log).unwrap();
             }
         }
+
         let error = open(dir.path(), VerifyOnOpen::Full).unwrap_err();
         let kind = CorruptionKind::CurrentMissing;
         assert!(
@@ -439,7 +461,7 @@ fn open_refuses_a_database_without_current() {
     }
 }
 
-/// Files of a store that was killed during its first open.
+/// The directory has the files that a kill during the first open leaves behind.
 #[test]
 fn open_completes_an_interrupted_creation() {
     let dir = tempfile::tempdir().unwrap();
@@ -448,6 +470,7 @@ fn open_completes_an_interrupted_creation() {
     for name in ["MANIFEST-000001", "IDENTITY", "000001.dbtmp", "LOCK", "LOG"] {
         std::fs::write(database.join(name), "").unwrap();
     }
+
     RaftMachineStorage::open_or_create(dir.path(), unsynced())
         .unwrap()
         .append(&entries(1..3, 1))
@@ -473,6 +496,7 @@ fn open_keeps_the_snapshot_files_of_a_corrupt_group() {
                 .unwrap();
         }
         drop(store);
+
         tamper(dir.path(), |db| {
             db.delete(&corruption).unwrap();
             // Regression: an unknown key hid the groups after it.
@@ -482,6 +506,7 @@ fn open_keeps_the_snapshot_files_of_a_corrupt_group() {
             )
             .unwrap();
         });
+
         let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
         assert_eq!(store.groups().unwrap(), [0, 3, 4]);
         let corrupt = if corruption.starts_with(b"/raft") {
@@ -494,12 +519,15 @@ fn open_keeps_the_snapshot_files_of_a_corrupt_group() {
     }
 }
 
-/// Regression: RocksDB 11.8 hangs on a header of the recycled format in a file that started without
-/// it. `tests/faults/corruption.rs` found it in a MANIFEST; only logs were checked until then.
+/// RocksDB 11.8 hangs on a record header of the recycled format in a file that began in the
+/// ordinary format.
+///
+/// Regression: the open looked for such headers in WALs, but not in the MANIFEST.
 #[test]
 fn open_refuses_a_manifest_that_hangs_rocksdb() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
+
     let database = database_dir(dir.path());
     let current = std::fs::read_to_string(database.join("CURRENT")).unwrap();
     let manifest = database.join(current.trim_end());
@@ -512,6 +540,7 @@ fn open_refuses_a_manifest_that_hangs_rocksdb() {
     let path = dir.path().to_owned();
     std::thread::spawn(move || opened.send(open(&path, VerifyOnOpen::Full).map(|_| ())));
     let outcome = outcome.recv_timeout(std::time::Duration::from_secs(60));
+
     let error = outcome.expect("the open hangs").unwrap_err();
     assert!(
         matches!(&error, Error(Reason::Corruption { key, .. }) if key.contains("MANIFEST")),
@@ -519,11 +548,12 @@ fn open_refuses_a_manifest_that_hangs_rocksdb() {
     );
 }
 
-/// RocksDB's error is "no such file", without a name.
+/// The error must name the file `CURRENT`. RocksDB itself would only say "no such file".
 #[test]
 fn open_refuses_current_without_a_manifest_name() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
+
     for named in ["MANIFEST-000099\n", "", "/dev/zero\n"] {
         std::fs::write(database_dir(dir.path()).join("CURRENT"), named).unwrap();
         let error = open(dir.path(), VerifyOnOpen::Full).map(drop).unwrap_err();
@@ -550,14 +580,14 @@ fn tear_manifest(dir: &Path) -> (std::path::PathBuf, Vec<u8>) {
     (manifest, bytes)
 }
 
-/// Regression: a power cut during a MANIFEST write left its new length, but one of its two pages.
-/// RocksDB 11.8 refused the store, although nothing was lost (`tests/faults/power_cut.rs`, 1 of 501
-/// cuts).
+/// Regression: a power cut during a write to the MANIFEST left the new length, but only one of two
+/// pages. RocksDB 11.8 refused the store, although nothing was lost.
 #[test]
 fn open_truncates_a_torn_write_at_the_end_of_the_manifest() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     tear_manifest(dir.path());
+
     let storage = open(dir.path(), VerifyOnOpen::Full).unwrap();
     assert_eq!(storage.log_range(), 3..10);
 }
@@ -573,6 +603,7 @@ fn refused_open_leaves_a_torn_manifest_unchanged() {
             std::fs::write(path, b"").unwrap();
         }
     }
+
     let error = open(dir.path(), VerifyOnOpen::Full).map(drop).unwrap_err();
     assert!(
         matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
@@ -589,6 +620,7 @@ fn open_refuses_corruption_in_the_middle_of_the_manifest() {
     let mut bytes = std::fs::read(&manifest).unwrap();
     bytes[9] ^= 1;
     std::fs::write(&manifest, &bytes).unwrap();
+
     let error = open(dir.path(), VerifyOnOpen::Full).map(drop).unwrap_err();
     assert!(
         matches!(

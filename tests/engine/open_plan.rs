@@ -39,6 +39,7 @@ fn make_crashed(dir: &Path, options: StoreOptions) {
     log.append(&entries(5..9, 1)).unwrap();
     store.sync().unwrap();
     drop((log, store));
+
     change(&newest_wal(dir), |bytes| bytes.extend([0; 30]));
     fs::write(dir.join("db/000999.sst"), "orphan").unwrap();
 }
@@ -48,6 +49,9 @@ fn without_reserve() -> StoreOptions {
     unsynced().with_reserve_bytes(0)
 }
 
+/// A successful open of this store would cut torn writes, delete an orphan and the reserve, and
+/// move the WAL. With each of nine faults, the open must do none of that, and return the error that
+/// `View` predicts.
 #[test]
 fn refusal_changes_no_file_and_equals_that_of_the_tools() {
     let faults: [fn(&Path); 9] = [
@@ -66,12 +70,14 @@ fn refusal_changes_no_file_and_equals_that_of_the_tools() {
             })
         },
     ];
+
     for fault in faults {
         let (root, copies) = (scratch().unwrap(), scratch().unwrap());
         let dir = root.path().canonicalize().unwrap().join("store");
         make_crashed(&dir, unsynced());
         change(&manifest(&dir), |bytes| bytes.extend([7, 7, 7]));
         fault(&dir);
+
         let options = without_reserve().with_wal_dir(root.path().join("wal"));
         refusal(root.path(), || {
             let view = View::open(&dir, None, copies.path()).unwrap();
@@ -82,14 +88,18 @@ fn refusal_changes_no_file_and_equals_that_of_the_tools() {
     }
 }
 
+/// A store with an emptied WAL is moved, as is its WAL directory. The open at the new paths must
+/// fail without changing a file.
 #[test]
 fn refusal_does_not_record_new_paths_of_store_and_wal() {
     let root = scratch().unwrap();
     let path = |name: &str| root.path().join(name);
     make_crashed(&path("store"), unsynced().with_wal_dir(path("wal")));
     change(&newest_wal(&path("store")), Vec::clear);
+
     fs::rename(path("store"), path("moved")).unwrap();
     fs::rename(path("wal"), path("mounted")).unwrap();
+
     let options = without_reserve().with_wal_dir(path("mounted"));
     assert!(refusal(root.path(), || RaftStore::open(path("moved"), options)).is_corruption());
 }
@@ -98,16 +108,20 @@ fn refusal_does_not_record_new_paths_of_store_and_wal() {
 fn create_changes_no_file_of_an_existing_store() {
     let dir = scratch().unwrap();
     make_crashed(dir.path(), unsynced());
+
     for _ in ["crashed", "closed"] {
         let error = refusal(dir.path(), || RaftStore::create(&dir, without_reserve()));
         assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
         RaftStore::open(&dir, unsynced()).unwrap().close().unwrap();
     }
+
     change(&manifest(dir.path()), |bytes| bytes.extend([7, 7, 7]));
     let error = RaftStore::create(&dir, unsynced()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
 }
 
+/// The plan of a crashed store cuts 3 bytes from the MANIFEST and 30 from the WAL, deletes the
+/// orphan, and replays the WAL. After an open and a close, the plan is empty.
 #[test]
 fn tools_show_the_plan_that_the_open_carries_out() {
     let dir = scratch().unwrap();
@@ -118,27 +132,33 @@ fn tools_show_the_plan_that_the_open_carries_out() {
         let view = View::open(dir.path(), None, copies.path()).unwrap();
         view.open_plan().to_vec()
     };
+
     let (steps, parts) = (plan(), ["last 3 of", "last 30 of", "000999.sst", "replay"]);
     assert_eq!(steps.len(), parts.len(), "{steps:?}");
     assert!(steps.iter().zip(parts).all(|(step, of)| step.contains(of)));
+
     let store = RaftStore::open(&dir, unsynced()).unwrap();
     assert_eq!(store.group(1).unwrap().log_range(), 1..9);
     store.close().unwrap();
     assert_eq!(plan(), [""; 0]);
 }
 
-/// An edit that crosses a block has two fragments. The open refused a MANIFEST that had only the
-/// first one after a power cut.
+/// A MANIFEST edit that crosses a block has two fragments, and a power cut can leave only the first
+/// (record type 2).
+///
+/// Regression: the open refused such a store.
 #[test]
 fn edit_without_its_last_fragment_is_a_torn_write() {
     let dir = scratch().unwrap();
     make_crashed(dir.path(), unsynced());
     let first = crate::rocksdb_version::record(2, b"the start of an edit");
     change(&manifest(dir.path()), |bytes| bytes.extend(first));
+
     let store = RaftStore::open(&dir, unsynced()).unwrap();
     assert_eq!(store.group(1).unwrap().log_range(), 1..9);
 }
 
+/// A restored store has a new id, so the sync marker of the original does not belong to it.
 #[test]
 fn marker_of_the_original_is_refused_by_the_plan_of_a_restored_store() {
     let root = scratch().unwrap();
@@ -149,6 +169,7 @@ fn marker_of_the_original_is_refused_by_the_plan_of_a_restored_store() {
         .unwrap();
     let copy = restored(&backup);
     fs::copy(sync_marker_file(&dir), sync_marker_file(&copy)).unwrap();
+
     assert!(refusal(&copy, || RaftStore::open(&copy, unsynced())).is_corruption());
 }
 
@@ -163,6 +184,7 @@ fn make_many_tables(dir: &Path) -> Vec<PathBuf> {
         store.seal_segment().unwrap();
         settle(&store);
     }
+
     let mut files = store.raw_database().live_files().unwrap();
     files.retain(|of| of.column_family_name == SEGMENT_FAMILY);
     copy_store(live.path(), dir);
@@ -172,6 +194,8 @@ fn make_many_tables(dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
+/// Each of 24 SST files in turn is deleted, resized, altered in its metadata, or swapped for
+/// another intact file. The open must name that file and change nothing.
 #[test]
 fn plan_checks_every_sst_file() {
     let roots = [(); 2].map(|()| scratch().unwrap());
@@ -179,6 +203,7 @@ fn plan_checks_every_sst_file() {
     let dir = roots[0].path();
     let read = |file: &PathBuf| fs::read(file).unwrap();
     assert!(files.len() >= 24);
+
     let mut swaps = [0; 2];
     for file in &files {
         let (whole, name) = (read(file), file.file_name().unwrap().to_str().unwrap());
@@ -189,8 +214,10 @@ fn plan_checks_every_sst_file() {
                 "{error}"
             );
         };
+
         fs::remove_file(file).unwrap();
         assert_refused();
+
         let mut variants = vec![
             whole[..whole.len() - 1].to_vec(),
             [&whole[..], &[0]].concat(),
@@ -203,6 +230,7 @@ fn plan_checks_every_sst_file() {
             variants.push(whole.clone());
             variants.last_mut().unwrap()[at] ^= 1;
         }
+
         // Intact files of equal size: one of this store, and that of this name in another store.
         let fits = |other: &&PathBuf| *other != file && read(other).len() == len;
         let twin = twins.iter().filter(fits).find(|of| of.ends_with(name));
@@ -210,12 +238,14 @@ fn plan_checks_every_sst_file() {
             variants.extend(other.map(read));
             *count += usize::from(other.is_some());
         }
+
         for bytes in variants {
             fs::write(file, bytes).unwrap();
             assert_refused();
         }
         fs::write(file, whole).unwrap();
     }
+
     assert!(swaps[0] > 0 && swaps[1] > 0, "{swaps:?}");
     let store = RaftStore::open(dir, without_reserve()).unwrap();
     assert_eq!(store.group(1).unwrap().log_range(), 1..25);
@@ -227,12 +257,14 @@ fn store_opens_after_a_tool_of_an_older_rocksdb() {
     use raft_rocks::rocksdb::{BlockBasedOptions, DB, Options};
     let dir = scratch().unwrap();
     make_crashed(dir.path(), unsynced());
+
     let (mut options, mut table) = (Options::default(), BlockBasedOptions::default());
     table.set_format_version(5);
     options.set_block_based_table_factory(&table);
     options.set_write_dbid_to_manifest(false);
     let families = raft_rocks::COLUMN_FAMILIES.map(|name| (name, options.clone()));
     drop(DB::open_cf_with_opts(&options, database_dir(dir.path()), families).unwrap());
+
     let store = RaftStore::open(&dir, unsynced()).unwrap();
     assert_eq!(store.group(1).unwrap().log_range(), 1..9);
 }
@@ -249,6 +281,7 @@ fn store_of_an_earlier_build_is_refused_unchanged() {
         &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/format-6"),
         dir,
     );
+
     assert_outdated(&refusal(dir, || RaftStore::open(dir, unsynced())));
     assert_outdated(&refusal(dir, || RaftStore::create(dir, unsynced())));
     assert_outdated(&refusal(dir, || View::open(dir, None, copies)));
@@ -256,7 +289,9 @@ fn store_of_an_earlier_build_is_refused_unchanged() {
     assert_outdated(&refusal(dir, || {
         RaftStore::restore(dir, copies.join("new"))
     }));
-    // A repair would give it the present version.
+
+    // The store is refused even without its old sync marker, because a repair would otherwise give
+    // it the present version.
     fs::remove_file(dir.join("witness")).unwrap();
     assert_outdated(View::open(dir, None, copies).unwrap().refusal().unwrap());
 }
@@ -271,6 +306,7 @@ fn borrowed_store_of_an_earlier_build_is_refused_unchanged() {
     };
     db.put(keys::FORMAT, record::encode_format(&format))
         .unwrap();
+
     assert_outdated(&refusal(dir.path(), || {
         RaftStore::open_with_db(db.clone(), "default", unsynced())
     }));

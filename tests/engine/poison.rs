@@ -52,6 +52,7 @@ fn failed_write_poisons_the_store_until_it_is_reopened() {
     );
     assert!(poisoned(store.sync().unwrap_err()), "a sync");
     assert!(poisoned(store.destroy_group(2).unwrap_err()));
+
     let Err(Error(Reason::Poisoned { cause })) = one.set_commit(2) else {
         panic!("the store is not poisoned");
     };

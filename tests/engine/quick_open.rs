@@ -89,6 +89,7 @@ fn quick_open_verifies_only_unapplied_entries() {
         let dir = tempfile::tempdir().unwrap();
         create(dir.path(), 0..1);
         lose_entry(dir.path(), 0, lost);
+
         assert_eq!(refusal(dir.path(), 0, watched(unsynced()).0), quick);
         let full = unsynced().with_verify(raft_rocks::VerifyOnOpen::Full);
         assert_eq!(refusal(dir.path(), 0, full), refused);
@@ -99,20 +100,26 @@ fn quick_open_verifies_only_unapplied_entries() {
 fn quick_open_finds_all_terms() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..1);
+
     let storage = RaftMachineStorage::open_or_create(dir.path(), watched(unsynced()).0).unwrap();
     assert!((1..END).all(|index| storage.term_at(index).unwrap() == term_of(index)));
 }
 
+/// Groups 1 and 2 lack the applied entry 77, which a quick open does not read. A read of group 1
+/// finds the gap. Later quick opens must refuse group 1 until it is destroyed, but still accept
+/// group 2.
 #[test]
 fn corruption_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 1..3);
     (1..3).for_each(|group| lose_entry(dir.path(), group, 77));
+
     let (options, reports) = watched(unsynced());
     let store = RaftStore::open_or_create(dir.path(), options.clone()).unwrap();
     let group = store.group(1).unwrap();
     assert_eq!(group.read_entries(78..END, None).unwrap().len(), 923);
     assert_eq!(group.corruption_episode(), None);
+
     let read = |can_async| group.entries(70, 80, None, GetEntriesContext::empty(can_async));
     let Err(raft::Error::Store(StorageError::Other(_))) = read(false) else {
         panic!("the corruption is hidden from a read that cannot wait");
@@ -121,24 +128,28 @@ fn corruption_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() 
     assert_eq!(report.group, Some(1));
     assert_eq!(report.cause, store.health().corruption[0].cause);
     assert_eq!(group.corruption_episode(), Some(1));
+
     let later = raft::Error::Store(StorageError::LogTemporarilyUnavailable);
     assert_eq!(read(true), Err(later));
+
     let confirmed = || store.health().confirmed_corruption;
     until_blocking("the scrub confirms the corruption", confirmed);
     assert!(reports.try_recv().is_err());
     drop((group, store));
 
-    // A refused open must not end the record.
+    // The second round shows that a refused open keeps the corruption mark.
     for _ in 0..2 {
         assert!(refusal(dir.path(), 1, options.clone()).is_some());
     }
     assert_eq!(refusal(dir.path(), 2, options.clone()), None);
+
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     store.destroy_group(1).unwrap();
     assert!(!corruption_mark(dir.path(), 1).exists());
 }
 
-/// The follower would wait forever, and no callback could tell the application.
+/// Without a corruption callback, a read for a follower must fail instead of returning "temporarily
+/// unavailable". The follower would otherwise wait forever, unnoticed by the application.
 #[test]
 fn corruption_is_an_error_without_a_callback() {
     let dir = tempfile::tempdir().unwrap();
@@ -146,6 +157,7 @@ fn corruption_is_an_error_without_a_callback() {
     lose_entry(dir.path(), 0, 77);
     let options = unsynced().with_verify(raft_rocks::VerifyOnOpen::Quick);
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
+
     let read = storage.entries(70, 80, None, GetEntriesContext::empty(true));
     assert!(matches!(
         read,
@@ -154,6 +166,8 @@ fn corruption_is_an_error_without_a_callback() {
     assert!(!storage.store().request_scrub());
 }
 
+/// Group 0 lacks an entry, and group 2 has an entry of group 1. The scrub must report both. Once
+/// both logs are compacted past these entries, the store is healthy and its opens are quick again.
 #[test]
 fn scrub_finds_corruption_in_each_group_and_clears_it_after_a_compaction() {
     let dir = tempfile::tempdir().unwrap();
@@ -164,13 +178,16 @@ fn scrub_finds_corruption_in_each_group_and_clears_it_after_a_compaction() {
         db.put(keys::entry(2, 851), other).unwrap();
     };
     tamper(dir.path(), moved);
+
     let (options, reports) = watched(unsynced());
     let options = options.with_scrub_bytes_per_second(Some(64 << 20));
     let store = RaftStore::open_or_create(dir.path(), options.clone()).unwrap();
     let groups = [0, 1, 2].map(|id| store.group(id).unwrap());
+
     let mut found = [(); 2].map(|()| reports.recv_timeout(DEADLINE).unwrap().group);
     found.sort_unstable();
     assert_eq!(found, [Some(0), Some(2)]);
+
     for group in [&groups[0], &groups[2]] {
         assert!(scrub(&store).confirmed_corruption.is_some());
         common::compact_keeping(group, 10);
@@ -181,12 +198,15 @@ fn scrub_finds_corruption_in_each_group_and_clears_it_after_a_compaction() {
             .iter()
             .all(|group| group.corruption_episode().is_none())
     );
+
     drop(groups);
     store.close().unwrap();
     lose_entry(dir.path(), 0, END - 5);
     assert_eq!(refusal(dir.path(), 0, options), None, "quick again");
 }
 
+/// A scrub finds a corrupt SST file. The next quick open must verify all entries and refuse the
+/// group, even without the group's own corruption mark.
 #[test]
 fn corrupt_table_makes_the_next_open_full() {
     let dir = tempfile::tempdir().unwrap();
@@ -195,6 +215,7 @@ fn corrupt_table_makes_the_next_open_full() {
     let (table, _) = tables.max_by_key(|(_, len)| *len).unwrap();
     // Entry 90 or so, which the search for terms does not read.
     flip_bit(&table, |len| len / 11);
+
     let (options, reports) = watched(unsynced());
     let storage = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap();
     assert!(
@@ -210,7 +231,9 @@ fn corrupt_table_makes_the_next_open_full() {
             .unwrap()
             .contains("checksum")
     );
-    // Dropping the cached pages opened and closed the file, which released RocksDB's lock.
+
+    // Regression: to drop cached pages, the scrub opened and closed RocksDB's lock file, which
+    // released the lock.
     if Path::new("/proc/locks").exists() {
         let inode = dir.path().join("db/LOCK").metadata().unwrap().ino();
         // A read can skip lines while other locks are released.
@@ -221,12 +244,15 @@ fn corrupt_table_makes_the_next_open_full() {
                 .then_some(())
         });
     }
+
     drop(storage);
     std::fs::remove_file(corruption_mark(dir.path(), 0)).unwrap();
     let kind = refusal(dir.path(), 0, options);
     assert_eq!(kind, Some(CorruptionKind::Database));
 }
 
+/// A quick open refuses a corrupt snapshot at the applied index, from which the state machine may
+/// have to be restored. An older snapshot is refused only after the scrub has found its corruption.
 #[test]
 fn snapshot_file_is_verified_at_open_if_it_is_needed_and_otherwise_by_the_scrub() {
     for index in [APPLIED, APPLIED - 1] {
@@ -237,17 +263,21 @@ fn snapshot_file_is_verified_at_open_if_it_is_needed_and_otherwise_by_the_scrub(
         storage.create_snapshot(index, &voters, &data).unwrap();
         drop(storage);
         flip_bit(&snapshot_files(dir.path())[0], |len| len - 100);
+
         let (options, reports) = watched(unsynced());
         if index != APPLIED {
             let storage = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap();
             assert!(scrub(storage.store()).confirmed_corruption.is_some());
             assert_eq!(reports.try_recv().unwrap().group, Some(0));
         }
+
         let kind = refusal(dir.path(), 0, options);
         assert_eq!(kind, Some(CorruptionKind::SnapshotFile));
     }
 }
 
+/// A directory in place of the snapshot file causes an I/O error, which marks the group but is not
+/// reported as corruption. A flipped bit in the file is reported.
 #[test]
 fn reader_of_a_snapshot_reports_corruption_and_records_io_errors() {
     let dir = tempfile::tempdir().unwrap();
@@ -256,12 +286,14 @@ fn reader_of_a_snapshot_reports_corruption_and_records_io_errors() {
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let (group, voters) = (store.group(1).unwrap(), conf_state(&[1]));
     group.create_snapshot(5, &voters, &[7; 1 << 20]).unwrap();
+
     let (file, aside) = (
         snapshot_files(dir.path()).remove(0),
         dir.path().join("aside"),
     );
     std::fs::rename(&file, &aside).unwrap();
     std::fs::create_dir(&file).unwrap();
+
     assert!(matches!(
         group.open_snapshot(),
         Err(Error(Reason::Io { .. }))
@@ -271,6 +303,7 @@ fn reader_of_a_snapshot_reports_corruption_and_records_io_errors() {
     std::fs::remove_dir(&file).unwrap();
     std::fs::rename(&aside, &file).unwrap();
     flip_bit(&file, |len| len - 100);
+
     let mut reader = group.open_snapshot().unwrap().unwrap();
     let error = std::io::copy(&mut reader, &mut std::io::sink()).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
@@ -278,15 +311,18 @@ fn reader_of_a_snapshot_reports_corruption_and_records_io_errors() {
     assert_eq!(reports.try_recv().unwrap().group, Some(1));
 }
 
-/// The position stayed among the newest entries of the busy group.
+/// Regression: the scrub kept following the newest entries of a busy group, and never ended its
+/// pass.
 #[test]
 fn pass_ends_while_appends_are_faster_than_the_scrub() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     common::append_mib(&storage, 1);
     storage.close().unwrap();
+
     let options = unsynced().with_scrub_bytes_per_second(Some(4 << 20));
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
+
     while storage.store().health().scrub_passes == 0 {
         assert!(storage.log_range().end < 100_000, "the pass does not end");
         common::append_mib(&storage, 1);
@@ -294,7 +330,8 @@ fn pass_ends_while_appends_are_faster_than_the_scrub() {
     }
 }
 
-/// At this rate, a read of the cached entries would take longer than the deadline.
+/// The cache holds 25 MiB of entries. At 256 KiB/s, a pass that read them would take 100 s and miss
+/// the deadline.
 #[test]
 fn scrub_skips_cached_entries() {
     let dir = tempfile::tempdir().unwrap();
@@ -304,6 +341,7 @@ fn scrub_skips_cached_entries() {
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     let log = (1..=100).map(|index| entry(index, 1, vec![7; 256 << 10]));
     storage.append(&log.collect::<Vec<_>>()).unwrap();
+
     let passes = || storage.store().health().scrub_passes;
     let before = passes();
     until_blocking("a whole pass", || (passes() >= before + 2).then_some(()));
@@ -318,16 +356,20 @@ fn scrub_finds_corruption_before_cached_entries() {
     storage
         .append(&entries(END..END + 10, term_of(END)))
         .unwrap();
+
     assert!(scrub(storage.store()).confirmed_corruption.is_some());
 }
 
+/// Entry 851 is missing, and the stored position of the scrub is 852. A scrub that resumes there
+/// completes one pass before it finds the gap.
 #[test]
 fn scrub_continues_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..1);
     lose_entry(dir.path(), 0, 851);
     let (options, reports) = watched(unsynced());
-    // { group: 0, index: 852 }
+
+    // The bytes encode the position `{ group: 0, index: 852 }`.
     let position = dir.path().join("snapshots/scrub-position");
     std::fs::write(&position, [0x18, 0, 0x20, 0xd4, 0x06]).unwrap();
     // The pass waits for its group, and the close stores the position again.
@@ -346,14 +388,18 @@ fn scrub_continues_after_a_restart() {
         let status = store.lock().unwrap().take().map(|s| s.health());
         sender.send(status.unwrap().scrub_passes).unwrap();
     });
+
     let mut opening = slot.lock().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     *opening = Some(storage.store().clone());
     drop(opening);
+
     assert_ne!(passes.recv_timeout(DEADLINE).unwrap(), 0);
     assert!(reports.try_recv().is_err());
 }
 
+/// The scrub runs at full speed while two groups are appended to, truncated, compacted and
+/// destroyed, for at least 200 rounds and 200 passes.
 #[test]
 fn scrub_reports_nothing_while_groups_change() {
     let dir = tempfile::tempdir().unwrap();
@@ -361,6 +407,7 @@ fn scrub_reports_nothing_while_groups_change() {
     let options = options.with_scrub_bytes_per_second(Some(u64::MAX));
     let store =
         RaftStore::open_or_create(dir.path(), crate::common::with_snapshot_files(options)).unwrap();
+
     let mut term = 0;
     while term < 200 || store.health().scrub_passes < 200 {
         term += 1;
@@ -373,11 +420,14 @@ fn scrub_reports_nothing_while_groups_change() {
             store.destroy_group(term % 2).unwrap();
         }
     }
+
     store.close().unwrap();
     assert_eq!(reports.try_recv().ok(), None);
 }
 
-/// Without the callback, raft-rs panics when the follower asks for the corrupt entry.
+/// The leader has lost entry 7, which the lagging node 3 needs. The leader must report this once
+/// and keep committing, and node 3 catches up after node 2 takes over. Without the corruption
+/// callback, raft-rs would panic.
 #[test]
 fn leader_with_a_corrupt_entry_survives_a_lagging_follower_and_hands_over() {
     for is_async in [false, true] {
@@ -387,19 +437,23 @@ fn leader_with_a_corrupt_entry_survives_a_lagging_follower_and_hands_over() {
         cluster.until("both have applied", |c| {
             c.nodes.values().all(|node| count(&node.storage) == 50)
         });
+
         [1, 2].into_iter().for_each(|id| cluster.stop(id));
         let lose = |db: &raft_rocks_testkit::Records| db.delete(keys::entry(0, 7)).unwrap();
         common::tamper(&cluster.dir(1), lose);
         let (options, reports) = watched(cluster::options());
         let node = Node::open(1, &cluster.dir(1), &[], options).unwrap();
+
         let (sender, fetched) = mpsc::channel();
         let notify = move |context| sender.send(context).unwrap();
         let notify = is_async.then(|| Arc::new(notify) as _);
         node.storage.set_async_fetch(notify).unwrap();
+
         cluster.nodes.insert(1, node);
         cluster.start(2, &[]).unwrap();
         cluster.nodes.get_mut(&1).unwrap().campaign();
         cluster.increment(1);
+
         cluster.start(3, &[]).unwrap();
         let mut replicate = || {
             let leader = cluster.leader();
@@ -412,10 +466,12 @@ fn leader_with_a_corrupt_entry_survives_a_lagging_follower_and_hands_over() {
         };
         assert_eq!(until_blocking("the report", &mut replicate).group, Some(0));
         assert!((0..20).all(|_| replicate().is_none()));
+
         cluster.increment(5);
         assert!(cluster.nodes[&1].is_leader());
         assert_eq!(count(&cluster.nodes[&1].storage), 56);
         assert!(cluster.nodes[&3].storage.log_range().end <= 7);
+
         cluster.leader().raft.transfer_leader(2);
         cluster.until("the follower has caught up", |c| {
             count(&c.nodes[&3].storage) == 56
@@ -423,7 +479,7 @@ fn leader_with_a_corrupt_entry_survives_a_lagging_follower_and_hands_over() {
     }
 }
 
-/// The callback used to make the open quick, and to start the scrub.
+/// Regression: setting the callback made the open quick, and started the scrub.
 #[test]
 fn corruption_callback_does_not_weaken_the_open() {
     let dir = tempfile::tempdir().unwrap();
@@ -451,10 +507,12 @@ fn health_names_the_corrupt_groups_without_a_callback() {
     [0, 2]
         .into_iter()
         .for_each(|group| lose_entry(dir.path(), group, 7));
+
     let options = StoreOptions::default().with_corruption_policy(CorruptionPolicy::Continue);
     let store = RaftStore::open_or_create(&dir, options).unwrap();
     assert!(store.health().is_ok());
     let _groups = [0, 1, 2, u64::MAX].map(|id| store.group(id).unwrap());
+
     let health = scrub(&store);
     let groups: Vec<_> = health
         .corruption
@@ -465,6 +523,8 @@ fn health_names_the_corrupt_groups_without_a_callback() {
     assert!(!health.is_ok() && health.failure.is_none());
 }
 
+/// Group 1 lacks entry 77, group 2 has an invalid entry 78, group 3 a corrupt snapshot, and group 4
+/// an invalid hard state.
 #[test]
 fn corruption_error_has_group_and_index() {
     let dir = tempfile::tempdir().unwrap();
@@ -474,11 +534,13 @@ fn corruption_error_has_group_and_index() {
         .create_snapshot(APPLIED, &conf_state(&[1]), &vec![7; 100_000])
         .unwrap();
     group.close().unwrap();
+
     lose_entry(dir.path(), 1, 77);
     for key in [keys::entry(2, 78), keys::meta(4, keys::Meta::HardState)] {
         tamper(dir.path(), |db| db.put(key, b"no record").unwrap());
     }
     flip_bit(&snapshot_files(dir.path())[0], |len| len / 2);
+
     // The open finds the entries under the first options, and the read under the second.
     for options in [unsynced(), watched(unsynced()).0] {
         let store = RaftStore::open(&dir, options).unwrap();

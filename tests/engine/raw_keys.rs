@@ -52,6 +52,7 @@ fn assert_keys(db: &DB, log: &RaftMachineStorage) {
     let first: FirstIndex = read(db, "/raft/first_index");
     let last: LastIndex = read(db, "/raft/last_index");
     assert_eq!(first.first_index..last.last_index + 1, range);
+
     let uncommit: UncommitIndex = read(db, "/raft/uncommit_index");
     assert_eq!(
         [uncommit.uncommit_index - 1, last.commit],
@@ -60,13 +61,16 @@ fn assert_keys(db: &DB, log: &RaftMachineStorage) {
     let hard: HardState = read(db, "/raft/hard_state");
     assert_eq!((hard.term, hard.vote), (state.term, state.vote));
     assert_eq!(hard.commit, state.commit);
+
     let conf: AppliedConfState = read(db, "/raft/conf_state");
     assert_eq!(conf.conf_state, (&log.conf_state()).into());
     assert_eq!(conf.applied, log.applied_index());
+
     if let Some(newest) = log.snapshot_metadata() {
         let stored: SnapshotRecord = read(db, "/raft/snapshot");
         assert_eq!((stored.index, stored.term), (newest.index, newest.term));
     }
+
     for entry in log.read_entries(range, None).unwrap() {
         let key = [&b"/raft/entry/"[..], &entry.index.to_be_bytes()].concat();
         let mut expected = Vec::new();
@@ -89,9 +93,11 @@ fn read_only(store: &Path) -> DB {
 fn keys_hold_the_state_after_each_write_and_after_a_kill() {
     let dir = scratch().unwrap();
     let log = RaftMachineStorage::create(&dir, unsynced()).unwrap();
+
     for write in WRITES {
         write(&log).unwrap();
         assert_keys(log.store().raw_database(), &log);
+
         let killed = scratch().unwrap();
         copy_live(log.store(), dir.path(), killed.path());
         assert_keys(&read_only(killed.path()), &log);
@@ -104,18 +110,21 @@ fn keys_hold_the_state_in_a_borrowed_database() {
     let db = application_database(&database_dir(dir.path()), &[]);
     let store = RaftStore::create_with_db(db, "default", unsynced()).unwrap();
     let log = store.group(0).unwrap();
+
     for write in WRITES {
         write(&log).unwrap();
         assert_keys(store.raw_database(), &log);
     }
 }
 
-/// The figures of `docs/internals/format.md`.
+/// An append that raises the commit index writes 68 more bytes in group 0, and 98 more in other
+/// groups, whose keys are longer. `docs/internals/format.md` cites these figures.
 #[test]
 fn new_commit_index_costs_two_records_in_the_wal() {
     let dir = scratch().unwrap();
     let store = RaftStore::create(&dir, unsynced()).unwrap();
     let wal = wal_files(dir.path()).pop().unwrap();
+
     for (group, cost) in [(0, 68), (1, 98)] {
         let log = store.group(group).unwrap();
         let [_, unchanged, raised] = [1, 1, 2].map(|commit| {

@@ -37,7 +37,8 @@ fn append(group: &RaftMachineStorage, bytes: usize, entry_len: usize) {
     group.append(&Vec::from_iter(entries)).unwrap();
 }
 
-/// Reads a whole log as a leader does for a follower.
+/// Reads a whole log as a leader does for a follower, and checks the ratio of bytes read from files
+/// to bytes returned.
 #[track_caller]
 fn check_catch_up(group: &RaftMachineStorage, max_size: u64, read_per_byte_max: f64) {
     let (mut lacking, mut sent, before) = (group.log_range(), 0, bytes_read());
@@ -50,6 +51,7 @@ fn check_catch_up(group: &RaftMachineStorage, max_size: u64, read_per_byte_max: 
         lacking.start += entries.len() as u64;
         sent += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
     }
+
     let per_byte = (bytes_read() - before) as f64 / sent as f64;
     assert!(
         (0.5..=read_per_byte_max).contains(&per_byte),
@@ -57,7 +59,10 @@ fn check_catch_up(group: &RaftMachineStorage, max_size: u64, read_per_byte_max: 
     );
 }
 
-/// With the default `Config` of raft-rs, each entry took 256 KiB of readahead.
+/// Sending a log from SST files may read at most 1.7 times its bytes, whatever the size of a
+/// message.
+///
+/// Regression: with the default `Config` of raft-rs, each entry took 256 KiB of readahead.
 #[test]
 fn follower_costs_about_its_entries_at_every_max_size() {
     for (entry_len, segments) in [(256, 1), (4096, 7), (1024, 14)] {
@@ -68,6 +73,7 @@ fn follower_costs_about_its_entries_at_every_max_size() {
                 .zip(MAX_SIZES)
                 .map(|(id, max)| (store.group(id).unwrap(), max)),
         );
+
         for _ in 0..segments {
             groups
                 .iter()
@@ -75,6 +81,7 @@ fn follower_costs_about_its_entries_at_every_max_size() {
             store.seal_segment().unwrap();
         }
         settle(&store);
+
         for (group, max_size) in groups {
             check_catch_up(&group, max_size, if max_size == 0 { 1.3 } else { 1.7 });
         }
@@ -95,12 +102,14 @@ fn follower_costs_about_its_entries_in_the_database_of_the_caller() {
         .iter()
         .for_each(|(group, _)| append(group, LOG_BYTES, 1024));
     db.flush_cf(&db.cf_handle("raft").unwrap()).unwrap();
+
     for (group, max_size) in groups {
         check_catch_up(&group, max_size, 1.7);
     }
 }
 
-/// These entries are too large for the block cache.
+/// Entries of 1 MiB are too large for the block cache. If each read also loaded the next entry, the
+/// log would be read twice.
 #[test]
 fn full_message_ends_the_read_before_the_next_entry() {
     let dir = scratch().unwrap();
@@ -108,16 +117,21 @@ fn full_message_ends_the_read_before_the_next_entry() {
     append(&group, 8 << 20, 1 << 20);
     group.store().seal_segment().unwrap();
     settle(group.store());
+
     for max_size in MAX_SIZES {
         check_catch_up(&group, max_size, 1.3);
     }
 }
 
-/// A large entry shared its block with the small ones before it, and was read again for each of them.
+/// Runs of 80 small entries alternate with entries of 1 MiB.
+///
+/// Regression: a large entry shared its block with the small ones before it, and was read again for
+/// each of them.
 #[test]
 fn small_entries_are_read_without_the_large_one_after_them() {
     let dir = scratch().unwrap();
     let store = RaftStore::create(&dir, options()).unwrap();
+
     for id in [0, 1] {
         let group = store.group(id).unwrap();
         for _ in 0..4 {
@@ -126,8 +140,10 @@ fn small_entries_are_read_without_the_large_one_after_them() {
         }
         store.seal_segment().unwrap();
         settle(&store);
+
         for max_size in MAX_SIZES {
-            // Only the read of an entry shows that it does not fit.
+            // A large entry may be read twice, because only reading it shows that it does not fit
+            // the message.
             check_catch_up(&group, max_size, 2.1);
         }
     }

@@ -25,10 +25,12 @@ fn refused_entries_are_written_after_their_remedies() {
     let (_dir, storage) = member();
     refused!(Error(Reason::Gap { last, first }) = storage.append(&entries(13..15, 2)));
     storage.append(&entries(last + 1..first + 2, 2)).unwrap();
+
     refused!(Error(Reason::Gap { first, .. }) = storage.append(&entries(21..25, 2)));
     storage
         .apply_snapshot(&snapshot(first - 1, 2, &[1], ""))
         .unwrap();
+
     let later = entries(first..25, 2);
     refused!(Error(Reason::SyncRequired) = storage.batch().append(&later).write_unsynced());
     storage
@@ -49,12 +51,15 @@ fn refused_entries_are_written_after_their_remedies() {
         .truncate(index + 1)
         .write()
         .unwrap();
+
     refused!(Error(Reason::Inconsistent { .. }) = storage.batch().truncate(21).write());
     storage.batch().truncate(22).write().unwrap();
     assert_eq!(storage.log_range(), 21..22);
 }
 
-/// The errors advised to keep the stored state, but did not say that the node must not send its vote.
+/// Two `RawNode`s share one storage. The first votes in term 4, so the store refuses the vote of
+/// the second for another candidate. A node that starts again from the store, as the error advises,
+/// rejects that candidate.
 #[test]
 fn node_with_a_refused_vote_starts_again_from_the_store() {
     for term in [3, 4] {
@@ -70,11 +75,13 @@ fn node_with_a_refused_vote_starts_again_from_the_store() {
             let is_granted = ready.persisted_messages().iter().any(|m| !m.reject);
             storage.write_ready(&ready).map(|()| is_granted)
         };
+
         assert!(grants(&mut nodes[0], 1, 4).unwrap());
         refused!(
             Error(Reason::AlreadyVoted { .. } | Reason::HardStateOutOfDate { .. }) =
                 grants(&mut nodes[1], 3, term)
         );
+
         drop(nodes);
         assert!(!grants(&mut start_node(2, &storage).unwrap(), 3, term).unwrap());
     }
@@ -97,7 +104,7 @@ fn refused_snapshots_and_compactions_succeed_after_their_remedies() {
         entries(4..6, 2)
     );
 
-    // The text once offered the producer alone.
+    // A producer alone does not allow the compaction: the entries must also be applied.
     storage.set_snapshot_producer(Some(Arc::new(|_: SnapshotRequest| {})));
     refused!(Error(Reason::CompactUnsafe { to, .. }) = storage.compact(8));
     storage.set_applied(to - 1).unwrap();
@@ -108,12 +115,14 @@ fn refused_snapshots_and_compactions_succeed_after_their_remedies() {
             storage.apply_snapshot(&snapshot(10, 1, &[1], ""))
     );
     storage.create_snapshot(index, &members, b"").unwrap();
+
     storage.append(&entries(11..14, 2)).unwrap();
     refused!(
         Error(Reason::AlreadyInLog { index, .. }) =
             storage.apply_snapshot(&snapshot(11, 2, &[1], ""))
     );
     storage.create_snapshot(index, &members, b"").unwrap();
+
     refused!(
         Error(Reason::SnapshotOutOfDate { current, .. }) =
             storage.create_snapshot(9, &members, b"")
@@ -133,6 +142,7 @@ fn referenced_snapshot_is_installed_after_its_remedies() {
     let follower = open("follower", SnapshotPayload::Reference);
     let leader = open("leader", SnapshotPayload::Inline);
     leader.bootstrap(members.clone(), b"state").unwrap();
+
     refused!(
         Error(Reason::SnapshotPayloadMismatch) =
             follower.apply_snapshot(&leader.snapshot(0, 2).unwrap())
@@ -141,6 +151,7 @@ fn referenced_snapshot_is_installed_after_its_remedies() {
     let sent = open("leader", SnapshotPayload::Reference)
         .snapshot(0, 2)
         .unwrap();
+
     refused!(Error(Reason::SnapshotNotStaged { index, term }) = follower.apply_snapshot(&sent));
     let receive = |data: &[u8]| {
         let mut file = follower.stage_snapshot(index, term, &members)?;
@@ -151,12 +162,14 @@ fn referenced_snapshot_is_installed_after_its_remedies() {
             .staged_snapshot(file.finish()?)
             .write()
     };
+
     refused!(Error(Reason::StagedSnapshotMismatch { .. }) = receive(b"sta"));
     receive(b"state").unwrap();
     assert_eq!(follower.conf_state(), members);
 }
 
-/// The text for a destroyed group advised to open it again, where a node with the old id would vote a second time.
+/// A bootstrapped group restarts without a second bootstrap, and a destroyed group restarts under a
+/// new node id. With its old id, the node could vote twice in a term.
 #[test]
 fn used_and_destroyed_groups_start_as_their_errors_say() {
     let (_dir, storage) = member();
@@ -180,6 +193,7 @@ fn call_from_a_callback_succeeds_on_another_thread() {
     let (inner, (sender, notified)) = (storage.clone(), mpsc::channel());
     let callback = move |_| sender.send((inner.set_applied(5), inner)).unwrap();
     storage.batch().must_sync().submit(callback).unwrap();
+
     refused!(Error(Reason::CalledFromCallback) = notified.recv().unwrap().0);
     storage.set_applied(5).unwrap();
 }
@@ -191,6 +205,7 @@ fn refused_column_family_is_renamed_and_listed_or_created() {
     for family in raft_rocks::COLUMN_FAMILIES.into_iter().chain(["data"]) {
         refused!(Error(Reason::ColumnFamily { .. }) = put(&storage, family));
     }
+
     storage.close().unwrap();
     let listed = unsynced().with_column_families(["data"]);
     put(
@@ -209,17 +224,22 @@ fn refused_column_family_is_renamed_and_listed_or_created() {
             "data",
         )
     };
+
     refused!(Error(Reason::ColumnFamily { .. }) = borrowed(&["raft"]));
     borrowed(&["raft", "data"]).unwrap();
 }
 
-/// In a group that was imported or began like `MemStorage`, the new node took itself for the only voter.
+/// The group begins like `MemStorage`, so its log does not name the initial members. A joining node
+/// must refuse that log, and learn the members from a snapshot.
+///
+/// Regression: the node took itself for the only voter.
 #[test]
 fn joiner_is_refused_until_the_first_entry_is_compacted() {
     let [(_first_dir, first), (_second_dir, second)] = [empty(), empty()];
     first.initialize_with_conf_state(([1], [2])).unwrap();
     let mut leader = start_node(1, &first).unwrap();
     leader.campaign().unwrap();
+
     let mut join = || {
         let (mut joiner, mut messages) = (start_node(2, &second).unwrap(), Vec::new());
         for _ in 0..10 {
@@ -234,13 +254,17 @@ fn joiner_is_refused_until_the_first_entry_is_compacted() {
         }
         Ok(second.conf_state())
     };
+
     refused!(Error(Reason::ConfStateMissing { .. }) = join());
+
     first.create_snapshot(1, &first.conf_state(), b"").unwrap();
     first.compact(2).unwrap();
     assert_eq!(join().unwrap(), first.conf_state());
 }
 
-/// An import had made region 7 group 7. The node opened an empty group 0, and voted a second time.
+/// A store has only group 7, as after an import. The constructors for group 0 must refuse it.
+///
+/// Regression: the node opened an empty group 0, and voted a second time.
 #[test]
 fn store_without_group_zero_names_its_group() {
     let (dir, zero) = empty();
@@ -250,10 +274,12 @@ fn store_without_group_zero_names_its_group() {
         .append(&entries(1..3, 2))
         .unwrap();
     zero.close().unwrap();
+
     for open in [RaftMachineStorage::open_or_create, RaftMachineStorage::open] {
         refused!(Error(Reason::InvalidArgument { reason, .. }) = open(dir.path(), unsynced()));
         assert!(reason.ends_with("group(7)"), "{reason}");
     }
+
     let store = RaftStore::open(dir.path(), unsynced()).unwrap();
     assert_eq!(store.group(7).unwrap().log_range(), 1..3);
 }

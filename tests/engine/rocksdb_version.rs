@@ -17,6 +17,7 @@ fn make_store(dir: &Path) {
     let storage = open(live.path()).unwrap();
     storage.append(&entries(1..6, 1)).unwrap();
     drop(storage);
+
     let storage = open(live.path()).unwrap();
     storage.append(&entries(6..9, 1)).unwrap();
     storage.sync().unwrap();
@@ -97,7 +98,9 @@ fn delete_current(dir: &Path) {
     std::fs::remove_file(database_dir(dir).join("CURRENT")).unwrap();
 }
 
-/// An interrupted first open by a newer version leaves `OPTIONS` of the old one.
+/// The MANIFEST, the WAL or an SST file has content that this RocksDB does not know. The open must
+/// report an unsupported version even if `OPTIONS` names the old one, as after an interrupted first
+/// open by the newer version.
 #[test]
 fn open_reports_content_of_newer_version_without_corruption() {
     let newer: [fn(&Path); 4] = [
@@ -114,6 +117,7 @@ fn open_reports_content_of_newer_version_without_corruption() {
             if is_last_version {
                 set_newer_version(dir.path());
             }
+
             let logs: Vec<_> = wal_files(dir.path()).iter().map(std::fs::read).collect();
             let error = open(dir.path()).map(drop).unwrap_err();
             let expected = if is_last_version { "99.1.2" } else { "unknown" };
@@ -122,22 +126,25 @@ fn open_reports_content_of_newer_version_without_corruption() {
                 "{number}: {error:?}"
             );
             assert!(error.is_fatal() && !error.is_corruption(), "{number}");
+
             let after: Vec<_> = wal_files(dir.path()).iter().map(std::fs::read).collect();
             assert_eq!(format!("{logs:?}"), format!("{after:?}"), "{number}");
         }
     }
 }
 
-/// A format of the newer version may look like corruption. The same corruption is reported if no newer
-/// version is involved.
+/// A truncated WAL or a missing file is reported as corruption. Once `OPTIONS` names a newer
+/// RocksDB, it is reported as an unsupported version, because a newer format may look the same.
 #[test]
 fn open_reports_no_corruption_after_newer_version() {
     for corruption in [truncate_log, delete_table, delete_current] {
         let dir = tempfile::tempdir().unwrap();
         make_store(dir.path());
         corruption(dir.path());
+
         let error = open(dir.path()).map(drop).unwrap_err();
         assert!(error.is_corruption(), "{error:?}");
+
         set_newer_version(dir.path());
         let error = open(dir.path()).map(drop).unwrap_err();
         assert!(
@@ -152,6 +159,7 @@ fn sound_store_of_newer_version_opens() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     set_newer_version(dir.path());
+
     assert_eq!(open(dir.path()).unwrap().log_range(), 1..9);
 }
 
@@ -161,9 +169,11 @@ fn empty_current_is_treated_like_missing_one() {
     for content in ["", "\n"] {
         let dir = tempfile::tempdir().unwrap();
         make_store(dir.path());
+
         let current = database_dir(dir.path()).join("CURRENT");
         std::fs::write(&current, content).unwrap();
         let empty = open(dir.path()).map(drop).unwrap_err();
+
         std::fs::remove_file(&current).unwrap();
         let missing = open(dir.path()).map(drop).unwrap_err();
         assert_eq!(empty.to_string(), missing.to_string());
@@ -185,14 +195,15 @@ fn unreadable_file_is_no_corruption() {
         std::fs::remove_file(&path).unwrap();
         // Every access fails, also for root: too many levels of symbolic links.
         std::os::unix::fs::symlink(&path, &path).unwrap();
+
         let error = open(dir.path()).map(drop).unwrap_err();
         assert!(matches!(&error, Error(Reason::Io { .. })), "{error:?}");
         assert!(!error.is_corruption());
     }
 }
 
-/// The store recycles its WALs, which RocksDB 11.8.1 mishandles together with this option. Its header
-/// plans to enable the option for good, and this test fails with such a version.
+/// RocksDB 11.8.1 mishandles recycled WALs under `optimize_manifest_for_recovery`, and plans to
+/// enable that behaviour permanently. This test fails on an upgrade to such a version.
 #[test]
 #[cfg(not(rocksdb_10))]
 fn optimized_recovery_is_still_an_option_and_off() {

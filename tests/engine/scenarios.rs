@@ -13,14 +13,14 @@ use raft::eraftpb::ConfChangeType;
 use raft_rocks::internal::Reason;
 use raft_rocks::{Error, FsyncPolicy, RaftMachineStorage, RaftStore, keys};
 
-/// With its newest log lost, a follower may have forgotten entries and votes. raft-rs would also
-/// panic at every start on a commit index after the last entry. The open is refused, and a new node
-/// replaces the follower.
+/// A follower loses its newest WAL, and with it acknowledged entries and votes. Its open is
+/// refused, and a new node replaces it.
 #[test]
 fn scenario_1_follower_without_acknowledged_entries_is_replaced() {
     let mut cluster = Cluster::new(&[1, 2, 3]);
     cluster.leader();
     cluster.increment(20);
+
     let follower = *cluster
         .nodes
         .iter()
@@ -30,6 +30,7 @@ fn scenario_1_follower_without_acknowledged_entries_is_replaced() {
     cluster.stop(follower);
     let newest = wal_files(&cluster.dir(follower)).pop().unwrap();
     std::fs::remove_file(newest).unwrap();
+
     let refused = cluster.start(follower, &[]).unwrap_err();
     assert!(
         matches!(refused, Error(Reason::AcknowledgedWritesLost { .. })),
@@ -45,6 +46,7 @@ fn scenario_1_follower_without_acknowledged_entries_is_replaced() {
     cluster.until("the new node catches up", |c| {
         count(&c.nodes[&4].storage) == 20
     });
+
     cluster.change(ConfChangeType::AddNode, 4);
     cluster.increment(5);
     cluster.until("all nodes have the same count", |c| {
@@ -59,10 +61,12 @@ fn scenario_2_open_refuses_a_hole_in_the_log() {
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..31, 1)).unwrap();
     storage.close().unwrap();
+
     tamper(dir.path(), |rocks| {
         rocks.delete(keys::entry(0, 17)).unwrap();
         rocks.flush_wal(true).unwrap();
     });
+
     let refused = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap_err();
     assert!(
         matches!(&refused, Error(Reason::Corruption { key, .. }) if key == "/raft/entry/17"),
@@ -74,7 +78,8 @@ fn group(store: &RaftStore) -> RaftMachineStorage {
     store.group(0).unwrap()
 }
 
-/// Log, states and snapshot change together; unreferenced files are deleted.
+/// One write replaces entries 1 to 140 by a snapshot at 100 and four new entries. After a crash at
+/// any point, the log, states and snapshot files must be either all old or all new.
 #[test]
 fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
     let (old, new) = (Cell::new(0), Cell::new(0));
@@ -91,6 +96,7 @@ fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
             .create_snapshot(10, &common::conf_state(&[1, 2, 3]), b"old")
             .unwrap();
     };
+
     let installed = snapshot(100, 7, &[1, 2, 3], vec![5; 200_000]);
     let install = |store: &RaftStore| {
         let storage = group(store);
@@ -98,6 +104,7 @@ fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
         let batch = storage.batch().apply_snapshot(&installed);
         batch.append(&entries(101..105, 7)).write().unwrap();
     };
+
     crash_states::each(&unsynced(), before, install, |dir| {
         let storage = RaftMachineStorage::open_or_create(dir, unsynced()).unwrap();
         let range = storage.log_range();
@@ -107,6 +114,7 @@ fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
             first <= applied + 1 && applied <= last,
             "{first} {applied} {last}"
         );
+
         let files = common::snapshot_files(dir).len();
         let metadata = storage.snapshot_metadata().unwrap();
         if metadata.index == 10 {
@@ -119,13 +127,16 @@ fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
             assert_eq!(storage.term_at(100).unwrap(), 7);
             new.set(new.get() + 1);
         }
+
         let read = storage.read_entries(range, None).unwrap();
         assert_eq!(read.len() as u64, last + 1 - first, "missing entries");
     });
+
     assert!(old.get() > 10 && new.get() > 0, "{old:?} {new:?}");
 }
 
-/// Old entries after the new end would look accepted.
+/// One write replaces entries 10 to 140 by three entries of term 2. After a crash at any point, the
+/// log must end at 140 or at 12, without old entries after the new ones.
 #[test]
 fn scenario_6_crash_during_conflict_truncation_restores_no_old_entries() {
     let (old, new) = (Cell::new(0), Cell::new(0));
@@ -134,12 +145,14 @@ fn scenario_6_crash_during_conflict_truncation_restores_no_old_entries() {
         let batch = batch.batch().set_hard_state(&hard_state(1, 1, 5));
         batch.append(&entries(1..141, 1)).write().unwrap();
     };
+
     // Enough entries for a range deletion.
     let conflict = |store: &RaftStore| {
         let storage = group(store);
         let batch = storage.batch().set_hard_state(&hard_state(2, 2, 5));
         batch.append(&entries(10..13, 2)).write().unwrap();
     };
+
     crash_states::each(&unsynced(), before, conflict, |dir| {
         let storage = RaftMachineStorage::open_or_create(dir, unsynced()).unwrap();
         let last = storage.last_index().unwrap();
@@ -154,17 +167,21 @@ fn scenario_6_crash_during_conflict_truncation_restores_no_old_entries() {
         assert_eq!(storage.hard_state(), expected);
         let read = storage.read_entries(10..last + 1, None).unwrap();
         assert_eq!(read.iter().map(|e| e.term).collect::<Vec<_>>(), terms);
+
         // Appending must not reveal old entries either.
         storage.append(&[entry(last + 1, 3, "next")]).unwrap();
         assert_eq!(storage.last_index().unwrap(), last + 1);
         assert!(storage.read_entries(last + 2..last + 3, None).is_err());
+
         let seen = if last == 140 { &old } else { &new };
         seen.set(seen.get() + 1);
     });
+
     assert!(old.get() > 5 && new.get() > 0, "{old:?} {new:?}");
 }
 
-/// Count and applied index share one write, so the restarted node applies the rest of the log once.
+/// A single node applies 12 increments, each in one write with its applied index. After a crash at
+/// any point and a restart, each increment in the log must be counted exactly once.
 #[test]
 fn scenario_7_crash_while_applying_repeats_no_entry() {
     const INCREMENTS: u64 = 12;
@@ -173,6 +190,7 @@ fn scenario_7_crash_while_applying_repeats_no_entry() {
             .initialize_with_conf_state((vec![1], vec![]))
             .unwrap();
     };
+
     let live = |store: &RaftStore| {
         let mut node = Node::on(1, group(store));
         node.campaign();
@@ -183,9 +201,11 @@ fn scenario_7_crash_while_applying_repeats_no_entry() {
         }
         assert_eq!(count(&node.storage), INCREMENTS);
     };
+
     let (states, partly) = (Cell::new(0), Cell::new(0));
     let mut options = cluster::options();
     options.fsync = FsyncPolicy::Never;
+
     crash_states::each(&options, before, live, |dir| {
         let mut node = Node::open(1, dir, &[], options.clone()).unwrap();
         let applied = node.storage.applied_index();
@@ -195,14 +215,17 @@ fn scenario_7_crash_while_applying_repeats_no_entry() {
             applied.saturating_sub(1),
             "the leader's first entry is empty"
         );
+
         let accepted = node.storage.last_index().unwrap();
         node.campaign();
         node.handle_readies();
         // The new leader commits all entries of the log, each applied once.
         assert_eq!(count(&node.storage), accepted.saturating_sub(1));
+
         states.set(states.get() + 1);
         partly.set(partly.get() + u64::from(counted + 1 < accepted));
     });
+
     assert!(
         states.get() > 20 && partly.get() > 5,
         "{states:?} {partly:?}"

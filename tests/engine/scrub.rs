@@ -26,6 +26,7 @@ fn make_store(dir: &Path) {
     storage
         .initialize_with_conf_state((vec![1], vec![]))
         .unwrap();
+
     let mut batch = storage.batch();
     for row in 0..ROWS {
         // Incompressible, so that the table has many blocks.
@@ -34,6 +35,7 @@ fn make_store(dir: &Path) {
     }
     batch.write().unwrap();
     storage.close().unwrap();
+
     // Recovery writes the tables.
     RaftMachineStorage::open_or_create(dir, options()).unwrap();
 }
@@ -55,11 +57,14 @@ fn flip_bit(table: &Path) {
     std::fs::write(table, bytes).unwrap();
 }
 
+/// Scrubs 1,000 rows in steps of 10,000 bytes. The position must advance in each of about ten
+/// steps.
 #[test]
 fn scrub_reads_everything_once() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
+
     let mut position = Some(ScrubPosition::default());
     let mut keys = Vec::new();
     while let Some(from) = position {
@@ -67,6 +72,7 @@ fn scrub_reads_everything_once() {
         let found = position.iter().filter(|next| next.family == FAMILY);
         keys.extend(found.map(|next| next.key.clone()));
     }
+
     // 108 bytes per row.
     assert!((9..=12).contains(&keys.len()), "{}", keys.len());
     assert!(keys.is_sorted_by(|a, b| a < b));
@@ -77,6 +83,7 @@ fn scrub_finds_corruption_that_an_open_does_not_read() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     corrupt_largest_table(dir.path());
+
     let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
     let found = storage.store().scrub(&ScrubPosition::default(), u64::MAX);
     assert!(
@@ -85,23 +92,28 @@ fn scrub_finds_corruption_that_an_open_does_not_read() {
     );
 }
 
-/// The error of the write was no corruption, so that the node did not replace its store.
+/// A RocksDB compaction meets a corrupt SST file. The next write must fail as corruption, which
+/// tells the node to replace its store. After a reopen, writes succeed and the corruption is
+/// remembered.
 #[test]
 fn write_after_failed_compaction_reports_corruption() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     corrupt_largest_table(dir.path());
     let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
+
     let database = storage.store().raw_database();
     let family = || database.cf_handle(FAMILY).unwrap();
     let mut rewrite = CompactOptions::default();
     rewrite.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
     database.compact_range_cf_opt(&family(), None::<&[u8]>, None::<&[u8]>, &rewrite);
+
     let failed = storage.append(&entries(1..2, 1));
     assert!(
         failed.as_ref().is_err_and(raft_rocks::Error::is_corruption),
         "{failed:?}"
     );
+
     drop(storage);
     let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
     fill_memtables(&storage, 6);
@@ -139,7 +151,11 @@ fn scrub_fails(store: &RaftStore) -> bool {
     store.scrub(&ScrubPosition::default(), u64::MAX).is_err()
 }
 
-/// The fourth flush started a compaction, which met the corruption and poisoned the store.
+/// A scrub, a lookup or a scan finds a corrupt SST file. Only its column family must stop
+/// compacting, also after a reopen and in a restored backup.
+///
+/// Regression: the fourth flush started a compaction, which met the corruption and poisoned the
+/// store.
 #[test]
 fn known_corruption_does_not_stop_writes() {
     let reads: [fn(&RaftStore) -> bool; 3] = [
@@ -153,20 +169,24 @@ fn known_corruption_does_not_stop_writes() {
                 .any(|row| row.is_err())
         },
     ];
+
     for finds_corruption in reads {
         let dir = tempfile::tempdir().unwrap();
         let (store, backup) = (dir.path().join("store"), dir.path().join("backup"));
         make_store(&store);
         corrupt_largest_table(&store);
+
         let storage = RaftMachineStorage::open_or_create(&store, options()).unwrap();
         assert!(finds_corruption(storage.store()));
+
         fill_memtables(&storage, 31);
-        // Each flush was the store's own, also beyond the number of tables that delays writes.
+        // The SST files pile up beyond the number at which RocksDB would normally delay writes.
         assert!(tables(&storage, FAMILY) > 30);
         assert!(tables(&storage, "default") < 10);
         let database = storage.store().raw_database();
         let delay = database.property_int_value("rocksdb.actual-delayed-write-rate");
         assert_eq!(delay.unwrap(), Some(0));
+
         storage.store().backup(&backup).unwrap();
         drop(storage);
         for dir in [store, crate::common::restored(&backup)] {
@@ -184,13 +204,17 @@ fn corrupt_table_of_the_log_does_not_stop_writes() {
     let open = || RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
     open().append(&entries(1..3_000, 1)).unwrap();
     let storage = open();
+
     corrupt_largest_table(dir.path());
     assert!(storage.read_entries(1..3_000, None).is_err());
+
     fill_memtables(&storage, 31);
     assert_eq!(corrupt(&storage), [raft_rocks_testkit::GROUP_ZERO_FAMILY]);
     assert!(tables(&storage, FAMILY) < 10);
 }
 
+/// A scrub of only the rows after the corruption must not resume compactions. After the file is
+/// repaired, a reopen or a whole pass does.
 #[test]
 fn compactions_resume_once_the_whole_family_is_intact() {
     for reopens in [false, true] {
@@ -199,12 +223,14 @@ fn compactions_resume_once_the_whole_family_is_intact() {
         let table = corrupt_largest_table(dir.path());
         let mut storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
         assert!(scrub_fails(storage.store()));
+
         let after_corruption = ScrubPosition {
             family: FAMILY.to_owned(),
             key: (ROWS - 1).to_be_bytes().to_vec(),
         };
         storage.store().scrub(&after_corruption, u64::MAX).unwrap();
         fill_memtables(&storage, 11);
+
         flip_bit(&table);
         if reopens {
             drop(storage);
@@ -215,6 +241,7 @@ fn compactions_resume_once_the_whole_family_is_intact() {
                 position = storage.store().scrub(&from, 10_000).unwrap();
             }
         }
+
         fill_memtables(&storage, 1);
         assert!(corrupt(&storage).is_empty());
         assert!(tables(&storage, FAMILY) < 10);
@@ -234,9 +261,11 @@ fn known_corruption_does_not_stop_writes_to_a_callers_database() {
     }
     database.flush_cf(&family).unwrap();
     corrupt_largest_table(dir.path());
+
     let store =
         RaftStore::open_or_create_with_db(Arc::clone(&database), "default", unsynced()).unwrap();
     assert!(scrub_fails(&store));
+
     // By default, RocksDB stops writes at 36 tables.
     for _ in 0..40 {
         fill_memtables(&store.group(0).unwrap(), 1);
@@ -246,22 +275,26 @@ fn known_corruption_does_not_stop_writes_to_a_callers_database() {
     }
 }
 
-/// A driver asks on the thread of its heartbeats, which waited for the syncs of a failing disk.
+/// The scrub is stuck while it records a corruption on disk, and `health` must still answer. A
+/// driver calls it on the thread that sends heartbeats.
 #[test]
 fn query_of_corruption_does_not_wait_for_its_record() {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     corrupt_largest_table(dir.path());
     let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
+
     // The creation of this file blocks until the pipe has a reader.
     let record = dir.path().join("corrupt");
     nix::unistd::mkfifo(&record, nix::sys::stat::Mode::S_IRWXU).unwrap();
+
     let latest_options = || {
         let files = std::fs::read_dir(database_dir(dir.path())).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name.starts_with("OPTIONS")).max()
     };
     let (before, (sender, answer)) = (latest_options(), std::sync::mpsc::channel());
+
     std::thread::scope(|scope| {
         scope.spawn(|| assert!(scrub_fails(storage.store())));
         until_blocking("the suspension", || {

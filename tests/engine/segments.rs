@@ -63,10 +63,13 @@ fn reclaim_all(dir: &Path) {
         .unwrap();
 }
 
+/// Two groups append 16 MiB each, and keep the last 4 MiB. The store must seal 15 times and drop 24
+/// SST files, without a move or a RocksDB compaction.
 #[test]
 fn sliding_logs_return_their_space_without_a_copy() {
     let dir = scratch().unwrap();
     let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(2500 << 10)).unwrap();
+
     for round in 0..16 {
         for group in [0, 1].map(|id| store.group(id).unwrap()) {
             append_mib(&group, 1);
@@ -75,6 +78,7 @@ fn sliding_logs_return_their_space_without_a_copy() {
         // The release of a snapshot used to make RocksDB rewrite the last level.
         drop(store.database().pinned());
     }
+
     until_blocking("the drops", || {
         (churn::counts(&store) == [15, 0, 24]).then_some(())
     });
@@ -88,15 +92,18 @@ fn sliding_logs_return_their_space_without_a_copy() {
     );
 }
 
+/// Entries that are compacted while they are still in the memtable are not flushed.
 #[test]
 fn short_logs_reach_no_table() {
     let dir = scratch().unwrap();
     let store = RaftStore::open_or_create(&dir, options()).unwrap();
+
     for group in [0, 1].map(|id| store.group(id).unwrap()) {
         append_mib(&group, 1);
         compact_keeping(&group, 1);
     }
     seal(&store);
+
     assert!(table_bytes(&database_dir(dir.path())) < 64 << 10);
 }
 
@@ -106,6 +113,7 @@ fn store_with_a_wrong_last_index(dir: &Path, id: u64) -> String {
     store.group(id).unwrap().append(&entries(1..10, 1)).unwrap();
     append_mib(&store.group(2).unwrap(), 6);
     store.close().unwrap();
+
     let key = keys::entry(id, 10);
     tamper(dir, |db| {
         let mut value = Vec::new();
@@ -115,12 +123,14 @@ fn store_with_a_wrong_last_index(dir: &Path, id: u64) -> String {
     keys::display(&key)
 }
 
-/// A group is verified when it is opened, but its entries can be dropped or moved before.
+/// A group has an entry after its recorded last index. Reclaiming space while the group is not open
+/// must keep this entry, so that the group's open still reports the corruption.
 #[test]
 fn entries_after_a_wrong_last_index_are_kept_and_reported() {
     for id in [0, 1] {
         let dir = scratch().unwrap();
         let key = store_with_a_wrong_last_index(dir.path(), id);
+
         let store = RaftStore::open_or_create(&dir, options()).unwrap();
         compact_keeping(&store.group(2).unwrap(), 0);
         settle(&store);
@@ -133,6 +143,8 @@ fn entries_after_a_wrong_last_index_are_kept_and_reported() {
     }
 }
 
+/// The SST file with the surplus entry is unreadable while the store opens, and intact afterwards.
+/// The open of the group must repeat the read, and find the entry.
 #[test]
 fn wrong_last_index_is_reported_after_a_failed_read_at_the_open_of_the_store() {
     let dir = scratch().unwrap();
@@ -146,11 +158,13 @@ fn wrong_last_index_is_reported_after_a_failed_read_at_the_open_of_the_store() {
     let store = RaftStore::open_or_create(&dir, options()).unwrap();
     settle(&store);
     flip(&table, 10);
+
     let error = store.group(1).expect_err("the read was not repeated");
     assert!(error.to_string().contains(&key), "{error}");
 }
 
-/// The terms are equal, so that only the segment map tells the entries apart.
+/// Entries from index 5 on are replaced after their segment was sealed. Old and new entries have
+/// the same term, so only the segment map tells them apart.
 #[test]
 fn replaced_entries_are_not_read_from_an_older_segment() {
     for id in [0, 1] {
@@ -159,10 +173,12 @@ fn replaced_entries_are_not_read_from_an_older_segment() {
         let group = store.group(id).unwrap();
         group.append(&entries(1..20, 1)).unwrap();
         seal(&store);
+
         let new: Vec<_> = (5..9).map(|index| entry(index, 1, "new")).collect();
         group.batch().truncate(5).append(&new[..2]).write().unwrap();
         group.append(&new[2..]).unwrap();
         copy_live(&store, dir.path(), killed.path());
+
         for group in [
             group,
             RaftStore::open_or_create(&killed, options())
@@ -181,6 +197,7 @@ fn reads_find_entries_while_they_move() {
     let dir = scratch().unwrap();
     let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(64 << 10)).unwrap();
     let kept = store.group(churn::KEPT).unwrap();
+
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             until_blocking("many moves", || {
@@ -192,15 +209,19 @@ fn reads_find_entries_while_they_move() {
             kept.read_entries(kept.log_range(), None).unwrap();
         }
     });
+
     drop((kept, store));
     assert!(churn::is_intact(&RaftStore::open_or_create(&dir, options()).unwrap()).unwrap());
 }
 
+/// An idle group shares its first segment with a group that is filled and destroyed three times.
+/// Its entries must move out once, and then stay where they are.
 #[test]
 fn idle_log_moves_once() {
     let dir = scratch().unwrap();
     let store = RaftStore::open_or_create(&dir, options()).unwrap();
     append_mib(&store.group(1).unwrap(), 1);
+
     for turn in 1..=3 {
         append_mib(&store.group(2).unwrap(), 2);
         seal(&store);
@@ -209,6 +230,7 @@ fn idle_log_moves_once() {
             (churn::counts(&store)[2] == turn).then_some(())
         });
     }
+
     assert_eq!(churn::counts(&store)[1], 1);
     assert_eq!(
         store
@@ -221,7 +243,10 @@ fn idle_log_moves_once() {
     );
 }
 
-/// Estimates of ranges counted the blocks between groups as dead, and the store rewrote itself after each start.
+/// All data of 1,500 small groups is live, so reclaiming must keep every SST file.
+///
+/// Regression: estimates of ranges counted the blocks between groups as dead, and the store rewrote
+/// itself after each start.
 #[test]
 fn store_of_many_idle_groups_is_not_rewritten() {
     let dir = scratch().unwrap();
@@ -237,11 +262,14 @@ fn store_of_many_idle_groups_is_not_rewritten() {
     }
     seal(&store);
     store.close().unwrap();
+
     let before = common::tables(&database_dir(dir.path()));
     reclaim_all(dir.path());
     assert!(before.iter().all(|(path, _)| path.exists()));
 }
 
+/// The compacted and the live entries differ widely in size, so an average would mislead. The
+/// reported size must be within 100,000 bytes of the live data.
 #[test]
 fn size_of_a_compacted_log_with_mixed_entries_is_known() {
     let dir = scratch().unwrap();
@@ -261,9 +289,11 @@ fn size_of_a_compacted_log_with_mixed_entries_is_known() {
                 .zip(sizes)
                 .map(|(index, size)| entry(index, 1, vec![7; size]))
                 .collect();
+
             log.chunks(per_write)
                 .for_each(|write| group.append(write).unwrap());
             compact_keeping(&group, kept.0 as u64);
+
             let found = store.largest_groups(1).unwrap()[0].sst_bytes;
             assert!(
                 found.abs_diff((kept.0 * kept.1) as u64) < 100_000,
@@ -286,11 +316,15 @@ fn size_of_a_log_with_one_large_entry_is_known() {
                 .unwrap();
             compact_keeping(&group, 1);
         }
+
         assert_eq!(store.largest_groups(1).unwrap()[0].sst_bytes >> 10, 3 << 10);
     }
 }
 
-/// No group opened again, although the store had all states in memory.
+/// A scrub finds a corrupt SST file of the states. The store must replace it from its copy in
+/// memory, at the latest in its next clean close.
+///
+/// Regression: no group opened after a restart.
 #[test]
 fn running_store_replaces_a_corrupt_table_of_the_states() {
     for is_closed in [true, false] {
@@ -303,18 +337,22 @@ fn running_store_replaces_a_corrupt_table_of_the_states() {
             .set_hard_state(&hard_state(7, 3, 0))
             .unwrap();
         seal(&store);
+
         let table = tables_of(&store, STATE_COLUMN_FAMILY).remove(0);
         flip(&table, 100);
         assert!(store.scrub(&ScrubPosition::default(), u64::MAX).is_err());
+
         churn::step(&store).unwrap();
         if is_closed {
             store.close().unwrap();
         } else {
             drop(store);
         }
+
         let store = RaftStore::open_or_create(&dir, options()).unwrap();
         assert_eq!(store.sst_corruption().is_empty(), is_closed);
         store.close().unwrap();
+
         let store = RaftStore::open_or_create(&dir, options()).unwrap();
         assert!(
             churn::is_intact(&store).unwrap()
@@ -337,11 +375,14 @@ fn make_hundred_groups(dir: &Path) -> PathBuf {
     tables_of(&store, SEGMENT_FAMILY).remove(1)
 }
 
+/// The corrupt segment has only entries of group 100. The other 99 groups must open, and destroying
+/// group 100 must remove the file and the report of its corruption.
 #[test]
 fn corrupt_segment_refuses_only_its_groups_and_ends_with_them() {
     let dir = scratch().unwrap();
     let table = make_hundred_groups(dir.path());
     flip(&table, 100);
+
     let store = RaftStore::open_or_create(&dir, options()).unwrap();
     let error = store.group(100).unwrap_err();
     assert!(
@@ -349,6 +390,7 @@ fn corrupt_segment_refuses_only_its_groups_and_ends_with_them() {
         "{error}"
     );
     (1..100).for_each(|id| assert_eq!(store.group(id).unwrap().log_range(), 1..9));
+
     store.destroy_group(100).unwrap();
     until_blocking("the corruption ends", || {
         (!table.exists() && store.sst_corruption().is_empty()).then_some(())
@@ -361,9 +403,11 @@ fn lost_segment_is_reported_with_its_groups_and_indexes() {
         |table| std::fs::remove_file(table).unwrap(),
         |table| flip(table, -3),
     ];
+
     for lose in losses {
         let dir = scratch().unwrap();
         lose(&make_hundred_groups(dir.path()));
+
         let error = RaftStore::open_or_create(&dir, options()).unwrap_err();
         assert!(
             error.is_corruption() && error.to_string().contains("1..9 of group 100"),
@@ -381,6 +425,7 @@ fn corrupt_record_of_the_map_is_refused() {
         let other = db.get_cf(&states, keys::extent(99, 1)).unwrap().unwrap();
         db.put_cf(&states, keys::extent(100, 1), other).unwrap();
     });
+
     let error = RaftStore::open_or_create(&dir, options()).unwrap_err();
     assert!(
         error.is_corruption() && error.to_string().contains("/extent/100/1") && table.exists(),
@@ -388,6 +433,8 @@ fn corrupt_record_of_the_map_is_refused() {
     );
 }
 
+/// Two segments become mostly dead. The first is corrupt in a live entry and must stay. The second
+/// is corrupt only in dead entries, and must be moved and dropped.
 #[test]
 fn corrupt_live_entry_keeps_only_its_own_segment() {
     let dir = scratch().unwrap();
@@ -397,14 +444,17 @@ fn corrupt_live_entry_keeps_only_its_own_segment() {
         append_mib(&store.group(3).unwrap(), 2);
         seal(&store);
     }
+
     let tables = tables_of(&store, SEGMENT_FAMILY);
     flip(&tables[0], 100);
     // Only dead entries are corrupt here.
     flip(&tables[1], 1 << 20);
+
     store.destroy_group(3).unwrap();
     until_blocking("the other moves", || {
         (!tables[1].exists() && !store.sst_corruption().is_empty()).then_some(())
     });
+
     assert!(tables[0].exists());
     assert_eq!(
         store.group(2).unwrap().read_entries(1..9, None).unwrap(),
@@ -413,7 +463,10 @@ fn corrupt_live_entry_keeps_only_its_own_segment() {
     append_mib(&store.group(3).unwrap(), 1);
 }
 
-/// The memtable of the application grew to 96 MiB while its compactions lagged.
+/// The application writes 47 MiB under a memtable budget of 1 MiB, of which the store may use twice
+/// as much.
+///
+/// Regression: the memtable of the application grew to 96 MiB while its compactions lagged.
 #[test]
 fn writes_wait_for_compactions_within_a_memory_budget() {
     let (dir, budget) = (scratch().unwrap(), MemoryBudget::new(MIB, 1 << 20));
@@ -429,6 +482,7 @@ fn writes_wait_for_compactions_within_a_memory_budget() {
         &[("level0_file_num_compaction_trigger", "19")],
     )
     .unwrap();
+
     for number in 0..3_000u64 {
         let (group, entries) = (
             store.group(number % 16).unwrap(),
@@ -445,7 +499,10 @@ fn writes_wait_for_compactions_within_a_memory_budget() {
     }
 }
 
-/// Each open of a group read a block of every table.
+/// Opening 600 interleaved groups in random order may read at most three times the size of the SST
+/// files.
+///
+/// Regression: the open of each group read a block of every file.
 #[cfg(target_os = "linux")]
 #[test]
 fn quick_open_of_many_groups_reads_little() {
@@ -463,6 +520,7 @@ fn quick_open_of_many_groups_reads_little() {
         }
     }
     store.close().unwrap();
+
     fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed()).shuffle(&mut ids);
     let before = common::bytes_read();
     // Small groups share blocks. This is the cache of the default memtables.
@@ -470,6 +528,7 @@ fn quick_open_of_many_groups_reads_little() {
     let store = RaftStore::open_or_create(&dir, cached.with_verify(VerifyOnOpen::Quick)).unwrap();
     ids.iter()
         .for_each(|id| assert_eq!(store.group(*id).unwrap().log_range(), 1..13));
+
     let (read, size) = (
         common::bytes_read() - before,
         table_bytes(&database_dir(dir.path())),
@@ -477,13 +536,16 @@ fn quick_open_of_many_groups_reads_little() {
     assert!(read <= 3 * size, "{read} of {size} bytes");
 }
 
-/// The tombstones of all installations overlapped, and their fragments took memory that grew with the square of their
-/// number. A reader's snapshot keeps all fragments in the table.
+/// 100 rounds of installing a snapshot and compacting may leave two tombstones each; pinned readers
+/// keep them all countable.
+///
+/// Regression: the tombstones overlapped, so the memory for their fragments grew quadratically.
 #[test]
 fn installations_between_compactions_leave_few_tombstones() {
     let dir = scratch().unwrap();
     let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(64 << 20)).unwrap();
     let (group, mut readers) = (store.group(1).unwrap(), Vec::new());
+
     for index in (1..=100).map(|round| round * 100) {
         group.apply_snapshot(&snapshot(index, 1, &[1], "")).unwrap();
         group.append(&entries(index + 1..index + 30, 1)).unwrap();
@@ -491,6 +553,7 @@ fn installations_between_compactions_leave_few_tombstones() {
         readers.push(store.database().pinned());
     }
     seal(&store);
+
     let tables = store.raw_database().live_files().unwrap();
     let of_log = tables
         .iter()
@@ -499,7 +562,9 @@ fn installations_between_compactions_leave_few_tombstones() {
     assert!((100..=200).contains(&tombstones), "{tombstones}");
 }
 
-/// These segments counted as small, so their merge wrote each entry a third time.
+/// Under a memory budget of 2 MiB, even full segments are small files.
+///
+/// Regression: the store merged them, which wrote each entry a third time.
 #[test]
 fn full_segments_of_a_small_budget_are_not_merged() {
     let dir = scratch().unwrap();

@@ -22,6 +22,7 @@ fn disk_usage_equals_the_lengths_of_the_files() {
     let (group, voters) = (store.group(1).unwrap(), conf_state(&[1]));
     group.create_snapshot(9, &voters, &[7; 100_000]).unwrap();
     append_mib(&group, 1);
+
     let usage = store.disk_usage().unwrap();
     let tables = common::table_bytes(&common::database_dir(dir.path()));
     assert_eq!(usage.log_bytes + usage.application_bytes, tables);
@@ -42,6 +43,7 @@ fn largest_groups_are_those_with_the_most_live_bytes() {
     compact_keeping(&store.group(6).unwrap(), 0);
     store.destroy_group(7).unwrap();
     drop(store);
+
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let largest = |count| {
         let sizes = store.largest_groups(count).unwrap().into_iter();

@@ -74,16 +74,19 @@ fn newer_snapshot_replaces_the_older_and_its_file() {
         .create_snapshot(3, &conf_state(&[1]), &data(LARGE))
         .unwrap();
     let first = snapshot_files(dir.path());
+
     storage
         .create_snapshot(5, &conf_state(&[1]), &data(LARGE + 1))
         .unwrap();
     let second = snapshot_files(dir.path());
     assert_eq!((first.len(), second.len()), (1, 1));
     assert_ne!(first, second);
+
     storage
         .create_snapshot(5, &conf_state(&[1]), b"small")
         .unwrap();
     assert!(snapshot_files(dir.path()).is_empty());
+
     let older = storage
         .create_snapshot(4, &conf_state(&[1]), b"")
         .unwrap_err();
@@ -105,6 +108,7 @@ fn refused_snapshot_leaves_no_file() {
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..10, 1)).unwrap();
     storage.set_hard_state(&hard_state(1, 1, 8)).unwrap();
+
     let old = storage
         .apply_snapshot(&snapshot(5, 1, &[1], data(LARGE)))
         .unwrap_err();
@@ -118,6 +122,7 @@ fn refused_snapshot_leaves_no_file() {
         ),
         "{old}"
     );
+
     let ahead = storage
         .create_snapshot(10, &conf_state(&[1]), &data(LARGE))
         .unwrap_err();
@@ -125,6 +130,7 @@ fn refused_snapshot_leaves_no_file() {
         matches!(ahead, Error(Reason::Unavailable { index: 10, last: 9 })),
         "{ahead}"
     );
+
     let mut staged = storage.stage_snapshot(6, 9, &conf_state(&[1])).unwrap();
     staged.write_all(b"of another term").unwrap();
     assert!(
@@ -132,6 +138,7 @@ fn refused_snapshot_leaves_no_file() {
             .create_snapshot_from(staged.finish().unwrap())
             .is_err()
     );
+
     assert!(snapshot_files(dir.path()).is_empty());
     assert!(storage.snapshot_metadata().is_none());
 }
@@ -145,6 +152,7 @@ fn open_deletes_unreferenced_snapshot_files() {
         .create_snapshot(6, &conf_state(&[1]), &data(LARGE))
         .unwrap();
     drop(storage);
+
     // Leftovers of crashes: before the rename, before the record, and after the destruction of a
     // group.
     for name in [(0, 7, ".snap.tmp"), (0, 8, ".snap"), (77, 1, ".snap")] {
@@ -166,6 +174,8 @@ fn open_deletes_unreferenced_snapshot_files() {
     assert_eq!(read_data(&storage), data(LARGE));
 }
 
+/// The leader's snapshot message has only a small reference. The follower refuses it without a
+/// staged file and with a wrong one, and installs it once the data has been copied.
 #[test]
 fn reference_payload_carries_a_descriptor_only() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -176,6 +186,7 @@ fn reference_payload_carries_a_descriptor_only() {
     leader
         .create_snapshot_from(writer.finish().unwrap())
         .unwrap();
+
     let message = leader.snapshot(0, 2).unwrap();
     assert!(message.data.len() < 100);
     let reference = SnapshotReference::from_bytes(&message.data).unwrap();
@@ -197,6 +208,7 @@ fn reference_payload_carries_a_descriptor_only() {
         writer.write_all(bytes).unwrap();
         writer.finish().unwrap()
     };
+
     let wrong = receive(&data(LARGE - 1));
     assert!(
         follower
@@ -226,6 +238,7 @@ fn reference_payload_carries_a_descriptor_only() {
         .staged_snapshot(staged)
         .write()
         .unwrap();
+
     assert_eq!(follower.log_range(), 8..8);
     assert_eq!(read_data(&follower), data(LARGE));
 }
@@ -243,6 +256,7 @@ fn staged_file_of_another_group_is_refused() {
         .unwrap()
         .finish()
         .unwrap();
+
     let error = two.create_snapshot_from(staged).unwrap_err();
     assert!(
         matches!(
@@ -253,13 +267,15 @@ fn staged_file_of_another_group_is_refused() {
     );
 }
 
-/// Rule 15: until the snapshot exists, raft gets "temporarily unavailable" only.
+/// raft-rs asks twice for a snapshot that does not exist yet, and gets "temporarily unavailable".
+/// The producer must get only one request until it has answered.
 #[test]
 fn producer_gets_one_request_at_a_time() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..10, 1)).unwrap();
     storage.set_applied(8).unwrap();
+
     assert_unavailable(&storage, 0);
     assert!(matches!(
         storage.compact(6),
@@ -273,6 +289,7 @@ fn producer_gets_one_request_at_a_time() {
     let (sender, requests) = mpsc::channel();
     storage.set_snapshot_producer(Some(Arc::new(move |request| sender.send(request).unwrap())));
     storage.compact(6).unwrap();
+
     assert_unavailable(&storage, 0);
     assert_unavailable(&storage, 0);
     let request = requests.try_recv().unwrap();
@@ -289,8 +306,10 @@ fn producer_gets_one_request_at_a_time() {
         .unwrap();
     drop(request);
     assert_eq!(storage.snapshot(8, 2).unwrap().get_metadata().index, 8);
+
     assert_unavailable(&storage, 9);
     assert_eq!(requests.try_recv().unwrap().index(), 9);
+
     drop(storage);
     assert!(
         RaftStore::open_or_create(dir.path(), unsynced()).is_ok(),
@@ -318,11 +337,15 @@ fn snapshot_older_than_the_log_is_not_sent() {
     storage.set_applied(8).unwrap();
     let (sender, _requests) = mpsc::channel();
     storage.set_snapshot_producer(Some(Arc::new(move |request| sender.send(request).unwrap())));
+
     storage.compact(7).unwrap();
     assert_unavailable(&storage, 0);
 }
 
-/// Regression: the old file was deleted while memory still named it, and the read reported corruption.
+/// One thread keeps replacing the snapshot file while another reads it.
+///
+/// Regression: the old file was deleted while the state in memory still named it, and the read
+/// reported corruption.
 #[test]
 fn read_finds_a_snapshot_during_its_replacement() {
     let dir = tempfile::tempdir().unwrap();
@@ -333,6 +356,7 @@ fn read_finds_a_snapshot_during_its_replacement() {
     storage
         .create_snapshot(1, &conf_state(&[1]), b"state")
         .unwrap();
+
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             for index in 2..600 {
@@ -347,6 +371,8 @@ fn read_finds_a_snapshot_during_its_replacement() {
     });
 }
 
+/// A snapshot is staged, and its group is then destroyed and created again.
+///
 /// Regression: the file was deleted with the group, and a record that named it prevented the next
 /// open.
 #[test]
@@ -362,9 +388,11 @@ fn staged_file_of_a_destroyed_group_is_refused() {
             .unwrap()
     };
     let staged = stage().finish().unwrap();
+
     store.destroy_group(5).unwrap();
     let recreated = store.group(5).unwrap();
     recreated.append(&entries(1..10, 1)).unwrap();
+
     let error = recreated.create_snapshot_from(staged).unwrap_err();
     assert!(
         matches!(error, Error(Reason::GroupDestroyed { group: 5 })),
@@ -373,7 +401,7 @@ fn staged_file_of_a_destroyed_group_is_refused() {
     assert!(recreated.snapshot_metadata().is_none());
 }
 
-/// Open deletes unreferenced files, among them staged ones.
+/// A second open would delete the staged file as unreferenced, so it must be refused.
 #[test]
 fn staged_file_keeps_the_store_locked() {
     let dir = tempfile::tempdir().unwrap();
@@ -383,11 +411,13 @@ fn staged_file_keeps_the_store_locked() {
         .unwrap()
         .finish()
         .unwrap();
+
     drop(storage);
     assert!(matches!(
         RaftStore::open_or_create(dir.path(), unsynced()),
         Err(Error(Reason::Locked { .. }))
     ));
+
     drop(staged);
     RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
 }
@@ -409,6 +439,7 @@ impl Drop for CompactsOnDrop {
 fn producer_can_use_the_storage_in_its_drop() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
+
     storage.set_snapshot_producer(Some(Arc::new(CompactsOnDrop(storage.clone()))));
     storage.set_snapshot_producer(None);
 }
@@ -424,12 +455,16 @@ fn follower_with_tail(dir: &std::path::Path) -> RaftMachineStorage {
     storage
 }
 
-/// `apply_snapshot` with a snapshot of the node's own state deleted the acknowledged entries after it.
+/// Outside a Ready, a snapshot or append that matches the log must be refused if it would cut off
+/// later entries.
+///
+/// Regression: `apply_snapshot` with the node's own state deleted acknowledged entries.
 #[test]
 fn stand_alone_writes_keep_entries_without_a_conflict() {
     let dir = tempfile::tempdir().unwrap();
     let storage = follower_with_tail(dir.path());
     let own = |index| snapshot(index, 1, &[1, 2], data(LARGE));
+
     for result in [
         storage.apply_snapshot(&own(7)),
         storage.apply_snapshot(&own(9)),
@@ -457,7 +492,8 @@ fn stand_alone_writes_keep_entries_without_a_conflict() {
         );
         assert!(error.to_string().contains("create_snapshot"), "{error}");
     }
-    // A later term of the node instead of that of the entry.
+
+    // The caller passes a later term instead of the term of entry 7.
     let error = storage
         .apply_snapshot(&snapshot(7, 2, &[1, 2], ""))
         .unwrap_err();
@@ -465,6 +501,7 @@ fn stand_alone_writes_keep_entries_without_a_conflict() {
         matches!(error, Error(Reason::InvalidSnapshot { .. })),
         "{error}"
     );
+
     assert_eq!(
         storage.read_entries(1..11, None).unwrap(),
         entries(1..11, 1)
@@ -487,11 +524,13 @@ fn snapshot_of_a_ready_replaces_a_matching_log() {
     let mut node = raft::RawNode::new(&raft::Config::new(1), storage.clone(), &logger).unwrap();
     node.raft.become_follower(1, 2);
     node.request_snapshot().unwrap();
+
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgSnapshot);
     (message.from, message.to, message.term) = (2, 1, 1);
     message.set_snapshot(snapshot(7, 1, &[1, 2], "state"));
     node.step(message).unwrap();
+
     storage.write_ready(&node.ready()).unwrap();
     assert_eq!(storage.log_range(), 8..8);
 }

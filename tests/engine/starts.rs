@@ -26,7 +26,9 @@ fn receive_entry(node: &mut RawNode<RaftMachineStorage>) {
     node.step(message).unwrap();
 }
 
-/// The new node found the entry in memory, and acknowledged it without another write.
+/// The submitted write of an entry fails, so the entry exists only in memory.
+///
+/// Regression: the new node found the entry in memory, and acknowledged it without another write.
 #[test]
 fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
     let dir = tempfile::tempdir().unwrap();
@@ -35,6 +37,7 @@ fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
     storage.initialize_with_conf_state(([1, 2], [])).unwrap();
     let mut node = start_node(2, &storage).unwrap();
     receive_entry(&mut node);
+
     fail_wal_writes(&store).unwrap();
     let (callback, result) = report();
     storage.submit_ready(&node.ready(), callback).unwrap();
@@ -63,10 +66,12 @@ fn start_waits_for_the_submitted_writes_of_its_group_only() {
     let dir = scratch().unwrap();
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let (storage, other) = (store.group(1).unwrap(), store.group(2).unwrap());
+
     let release = hold_up(&storage);
     let submitted = entries(1..4, 1);
     storage.batch().append(&submitted).submit(drop).unwrap();
     let writes = store.stats().writes;
+
     std::thread::scope(|scope| {
         let start = scope.spawn(|| start_node(2, &storage).map(|_| storage.persisted_index()));
         until_blocking("the start waits or has ended", || {
@@ -84,6 +89,7 @@ fn start_syncs_unsynced_writes_once() {
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     let syncs = storage.store().stats().syncs;
+
     for _ in 0..2 {
         start_node(2, &storage).unwrap();
         assert_eq!(storage.persisted_index(), 3);
@@ -96,6 +102,7 @@ fn node_does_not_start_on_a_destroyed_group() {
     let dir = scratch().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
+
     storage.store().destroy_group(0).unwrap();
     assert!(matches!(
         refusal(&storage),
@@ -103,7 +110,11 @@ fn node_does_not_start_on_a_destroyed_group() {
     ));
 }
 
-/// After a snapshot with an empty configuration, the restarted node was no member of its group.
+/// Each invalid configuration has no voter, id 0, a repeated id, or inconsistent fields for joint
+/// consensus.
+///
+/// Regression: after a snapshot with an empty configuration, the restarted node was no member of
+/// its group.
 #[test]
 fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
     use raft::eraftpb::ConfState;
@@ -116,6 +127,7 @@ fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
     storage.bootstrap(members.clone(), b"").unwrap();
     storage.append(&entries(2..4, 1)).unwrap();
     storage.set_applied(2).unwrap();
+
     let [mut joint, mut demoting, mut leaving] = [(); 3].map(|()| members.clone());
     (demoting.learners_next, leaving.auto_leave) = (vec![3], true);
     joint.voters_outgoing = vec![1, 2];
@@ -129,6 +141,7 @@ fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
         demoting,
         leaving,
     ];
+
     for conf in &invalid {
         for result in [
             storage.set_applied_and_conf_state(3, conf),
@@ -142,6 +155,7 @@ fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
         let result = empty.initialize_with_conf_state(conf.clone());
         assert_eq!(result.map_err(|e| e.kind()), Err(InvalidInput), "{conf:?}");
     }
+
     assert_eq!(
         (storage.conf_state(), storage.applied_index()),
         (members, 2)
@@ -149,7 +163,10 @@ fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
     assert_eq!(store.groups().unwrap(), [1]);
 }
 
-/// A port from `MemStorage` kept `append`. Its joining node applied its own addition, and led alone.
+/// A joining node has no configuration, and appends a log whose entry 2 adds it. The store must
+/// refuse the resulting configuration until the initial members are stored.
+///
+/// Regression: the node took itself for the only voter, and led alone.
 #[test]
 fn first_configuration_cannot_follow_from_a_log_without_the_initial_members() {
     let dir = scratch().unwrap();

@@ -21,12 +21,14 @@ fn groups_are_independent_and_listed() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(store.groups().unwrap(), [0_u64; 0]);
+
     for (nth, id) in GROUPS.into_iter().enumerate() {
         let group = store.group(id).unwrap();
         assert_eq!(group.last_index().unwrap(), 0, "group {id} is not empty");
         group.append(&entries(1..3 + nth as u64, 1)).unwrap();
         group.set_hard_state(&hard_state(1, id.max(1), 1)).unwrap();
     }
+
     drop(store);
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(store.groups().unwrap(), GROUPS);
@@ -46,11 +48,13 @@ fn rows_of_the_application_take_little_memory_beside_their_bytes() {
     const ROW_BYTES: u64 = 40;
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), with_family("rows")).unwrap();
+
     let mut batch = storage.batch();
     for number in 0..ROWS {
         batch = batch.put("rows", format!("{number:05}{:035}", 0), "");
     }
     batch.write().unwrap();
+
     let database = storage.store().raw_database();
     let family = database.cf_handle("rows").unwrap();
     let used = database.property_int_value_cf(&family, "rocksdb.cur-size-active-mem-table");
@@ -71,6 +75,7 @@ fn handles_of_a_group_share_its_state() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let (one, other) = (store.group(3).unwrap(), store.group(3).unwrap());
+
     one.append(&entries(1..5, 1)).unwrap();
     assert_eq!(other.last_index().unwrap(), 4);
 }
@@ -86,6 +91,7 @@ fn destroyed_group_is_deleted_and_its_handles_fail() {
             .create_snapshot(50, &conf_state(&[1]), &[1; 100_000])
             .unwrap();
     }
+
     for id in [0, 1 << 40, u64::MAX] {
         let held = store.group(id).unwrap();
         store.destroy_group(id).unwrap();
@@ -98,6 +104,7 @@ fn destroyed_group_is_deleted_and_its_handles_fail() {
             Err(Error(Reason::GroupDestroyed { .. }))
         ));
     }
+
     assert_eq!(store.groups().unwrap(), [1, 2]);
     assert_eq!(snapshot_files(dir.path()).len(), 2);
     store.destroy_group(77).unwrap();
@@ -112,6 +119,7 @@ fn destroyed_group_is_deleted_and_its_handles_fail() {
         (1, 0, 0)
     );
     recreated.append(&entries(1..3, 1)).unwrap();
+
     drop((recreated, store));
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(store.groups().unwrap(), [0, 1, 2]);
@@ -123,6 +131,7 @@ fn application_data_and_applied_index_are_one_write() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), with_family("kv")).unwrap();
     storage.append(&entries(1..5, 1)).unwrap();
+
     storage
         .batch()
         .put("kv", "x", "1")
@@ -136,6 +145,7 @@ fn application_data_and_applied_index_are_one_write() {
         .set_applied(3)
         .write()
         .unwrap();
+
     let refused = storage
         .batch()
         .put("kv", "x", "lost")
@@ -162,6 +172,7 @@ fn application_data_and_applied_index_are_one_write() {
 fn application_cannot_write_to_the_raft_family() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
+
     let raft_family = storage
         .batch()
         .put("default", "/raft/hard_state", "x")
@@ -171,6 +182,7 @@ fn application_cannot_write_to_the_raft_family() {
         matches!(&raft_family, Error(Reason::ColumnFamily { family }) if family == "default"),
         "{raft_family}"
     );
+
     let missing = storage.batch().put("kv", "k", "v").write().unwrap_err();
     assert!(
         matches!(&missing, Error(Reason::ColumnFamily { family }) if family == "kv"),
@@ -194,6 +206,7 @@ fn store_works_in_a_family_of_the_application() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("application");
     let db = foreign_database(&path);
+
     let missing =
         RaftStore::open_or_create_with_db(Arc::clone(&db), "nope", unsynced()).unwrap_err();
     assert!(
@@ -206,6 +219,7 @@ fn store_works_in_a_family_of_the_application() {
         ),
         "{missing}"
     );
+
     let store = RaftStore::open_or_create_with_db(Arc::clone(&db), "raft", unsynced()).unwrap();
     for id in GROUPS {
         let group = store.group(id).unwrap();
@@ -249,6 +263,9 @@ fn store_works_in_a_family_of_the_application() {
 /// An option of the application's database, and how to set it.
 type Case = (&'static str, fn(&mut rocksdb::Options));
 
+/// The application's column family has an option under which RocksDB would reorder, hide or delete
+/// records. The error must name the option, although the family's name needs escaping in the
+/// `OPTIONS` file.
 #[test]
 fn open_refuses_options_that_lose_records() {
     const FAMILY: &str = "raft:1#\\";
@@ -276,6 +293,7 @@ fn open_refuses_options_that_lose_records() {
             options.set_compaction_filter(c"drops", |_, _, _| rocksdb::CompactionDecision::Remove);
         }),
     ];
+
     for (name, set) in cases {
         let dir = tempfile::tempdir().unwrap();
         let mut options = rocksdb::Options::default();
@@ -287,6 +305,7 @@ fn open_refuses_options_that_lose_records() {
             DB::open_cf_with_opts(&options, dir.path(), families).unwrap()
         };
         let db = Arc::new(open());
+
         let error =
             RaftStore::open_or_create_with_db(Arc::clone(&db), FAMILY, unsynced()).unwrap_err();
         let Error(Reason::InvalidArgument {
@@ -297,6 +316,7 @@ fn open_refuses_options_that_lose_records() {
             panic!("{name}: {error}");
         };
         assert!(reason.contains(name), "{error}");
+
         // Nothing was written, and the database can still be opened.
         assert_eq!(db.latest_sequence_number(), 0, "{name}");
         drop(db);
@@ -310,6 +330,7 @@ fn open_refuses_a_family_with_other_data() {
     let db = foreign_database(dir.path());
     db.put_cf(&db.cf_handle("mine").unwrap(), "foreign key", "value")
         .unwrap();
+
     let error = RaftStore::open_or_create_with_db(Arc::clone(&db), "mine", unsynced()).unwrap_err();
     let Error(Reason::Corruption { found, .. }) = &error else {
         panic!("{error}");
@@ -331,6 +352,7 @@ fn reads_are_independent_of_the_cache_budget() {
                 .append(&entries(1..200, 1))
                 .unwrap();
         }
+
         for id in 0..4 {
             let group = store.group(id).unwrap();
             group.append(&entries(150..180, 2)).unwrap();
@@ -346,7 +368,8 @@ fn reads_are_independent_of_the_cache_budget() {
     }
 }
 
-/// Readers see the log before or after a write, never a mixture.
+/// One thread replaces tails, compacts and installs snapshots. A concurrent reader must see the log
+/// before or after each write, never a mixture.
 #[test]
 fn readers_see_whole_states_during_writes() {
     let dir = tempfile::tempdir().unwrap();
@@ -354,6 +377,7 @@ fn readers_see_whole_states_during_writes() {
     options.entry_cache_bytes = Some(0);
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     storage.append(&entries(1..50, 1)).unwrap();
+
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| replace_tails(&storage));
         while !writer.is_finished() {
@@ -414,12 +438,15 @@ fn families_of_a_database_are_separate_stores() {
     let mut options = unsynced();
     options.snapshot_inline_bytes_max = 0;
     let open = |family| RaftStore::open_or_create_with_db(Arc::clone(&db), family, options.clone());
+
     let one = open("raft").unwrap().group(0).unwrap();
     one.append(&entries(1..10, 1)).unwrap();
     one.create_snapshot(5, &conf_state(&[1]), b"state").unwrap();
+
     let two = open("mine").unwrap().group(0).unwrap();
     assert_eq!(two.last_index().unwrap(), 0);
     assert!(one.open_snapshot().unwrap().is_some());
+
     let mut with_other_dir = options.clone();
     with_other_dir.snapshot_dir = Some(dir.path().join("other"));
     let other_dir =
@@ -428,6 +455,7 @@ fn families_of_a_database_are_separate_stores() {
         matches!(other_dir, Error(Reason::Locked { .. })),
         "another snapshot directory: {other_dir}"
     );
+
     let again = open("raft").unwrap_err();
     assert!(
         matches!(again, Error(Reason::Locked { .. })),
@@ -435,6 +463,8 @@ fn families_of_a_database_are_separate_stores() {
     );
 }
 
+/// Appends of other groups evict the entries of group 0 from the cache while they are read.
+///
 /// Regression: a read reported corruption if the cache shrank between its steps.
 #[test]
 fn readers_see_the_whole_log_while_the_cache_shrinks() {
@@ -447,6 +477,7 @@ fn readers_see_the_whole_log_while_the_cache_shrinks() {
         .map(|index| common::entry(index, 1, vec![1; 100]))
         .collect();
     log.chunks(20).for_each(|run| group.append(run).unwrap());
+
     let displace = |id| store.group(id).unwrap().append(&log[..20]).unwrap();
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| (1..300).for_each(displace));
@@ -464,6 +495,7 @@ fn destroy_group_ignores_files_it_cannot_delete() {
     held.append(&entries(1..10, 1)).unwrap();
     // A directory of that name cannot be deleted as a file.
     std::fs::create_dir(dir.path().join("snapshots/0000000000000005-1-1-9.snap")).unwrap();
+
     store.destroy_group(5).unwrap();
     assert!(matches!(
         held.append(&entries(10..11, 1)),
@@ -486,6 +518,7 @@ fn store_reopens_right_after_close() {
         let next = storage.log_range().end;
         assert_eq!(next, 1 + round);
         let append = entries(next..next + 1, 1);
+
         // Neither the callback nor the fetching thread keeps the store open.
         let batch = storage.batch().append(&append);
         batch.submit(|result| result.unwrap()).unwrap();
@@ -506,14 +539,17 @@ fn close_names_open_handles_and_staged_snapshots() {
         }) => (stores, groups, snapshots),
         other => panic!("{other}"),
     };
+
     let store = open().unwrap();
     let (one, two) = (store.group(1).unwrap(), store.group(2).unwrap());
     let staged = one.stage_snapshot(1, 1, &conf_state(&[1])).unwrap();
+
     assert_eq!(left(store.clone().close()), (1, 2, 1));
     assert_eq!(left(two.close()), (1, 1, 1));
     drop(one);
     assert_eq!(left(store.close()), (0, 0, 1));
     assert!(matches!(open(), Err(Error(Reason::Locked { .. }))));
+
     drop(staged);
     open().unwrap().close().unwrap();
 }
@@ -524,6 +560,7 @@ fn pinned_reader_sees_one_moment() {
     let storage = RaftMachineStorage::open_or_create(dir.path(), with_family("kv")).unwrap();
     let put = |key: &str| storage.batch().put("kv", key, key).write().unwrap();
     ["a1", "a2", "b1"].into_iter().for_each(put);
+
     let (now, pinned) = (
         storage.store().database(),
         storage.store().database().pinned(),
@@ -533,6 +570,7 @@ fn pinned_reader_sees_one_moment() {
         let keys = rows.map(|row| String::from_utf8(row.unwrap().0.into()).unwrap());
         keys.collect::<Vec<_>>()
     };
+
     assert_eq!(
         keys(&mut now.scan("kv", PrefixRange("a")).unwrap()),
         ["a1", "a2", "a3"]
@@ -551,6 +589,7 @@ fn read_names_a_range_that_ends_before_its_start() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(&dir, unsynced()).unwrap();
     storage.append(&entries(1..12, 1)).unwrap();
+
     let read = storage.read_entries(std::ops::Range { start: 8, end: 6 }, None);
     assert!(
         matches!(

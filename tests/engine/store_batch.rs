@@ -32,12 +32,14 @@ fn batches_of_threads_are_merged_into_one_write_and_one_sync() {
         batch = batch.push(group.batch().append(&entries(3..6, 2)).set_applied(4));
         batch
     };
+
     let filling = groups::<8>(&store).map(|group| thread::spawn(move || fill(group)));
     let mut merged = store.batch();
     for thread in filling {
         merged = merged.merge(thread.join().unwrap());
     }
     assert_eq!((merged.len(), store.groups().unwrap()), (16, vec![]));
+
     merged.write().unwrap();
     let stats = store.stats();
     assert_eq!((stats.writes, stats.batches, stats.syncs), (1, 1, 1));
@@ -51,12 +53,15 @@ fn batches_of_threads_are_merged_into_one_write_and_one_sync() {
     }
 }
 
+/// An applied index is written alone, after an append, and before an append. Only the two batches
+/// with an append add a sync.
 #[test]
 fn batch_is_synced_if_any_part_needs_it() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
     let [a, b] = groups(&store);
     a.append(&entries(1..9, 1)).unwrap();
+
     for (applied, syncs) in [(1, 1), (2, 2), (3, 3)] {
         let mut batch = store.batch();
         if applied == 2 {
@@ -66,17 +71,21 @@ fn batch_is_synced_if_any_part_needs_it() {
         if applied == 3 {
             batch = push_next(batch, &b);
         }
+
         batch.write().unwrap();
         assert_eq!(store.stats().syncs, syncs);
     }
 }
 
+/// A batch has a snapshot for group 0, the destruction of group 2, and an append with a gap for
+/// group 1. None of them may take effect, and the snapshot file must be removed.
 #[test]
 fn invalid_part_refuses_the_batch_and_names_its_group() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let [a, b, c] = groups(&store);
     c.append(&entries(1..3, 1)).unwrap();
+
     let mut batch = store.batch();
     batch = batch.push(
         a.batch()
@@ -85,26 +94,32 @@ fn invalid_part_refuses_the_batch_and_names_its_group() {
     batch = batch.destroy_group(2);
     batch = batch.push(b.batch().append(&entries(2..3, 1)));
     assert_eq!(snapshot_files(dir.path()).len(), 1);
+
     let error = batch.submit(|_| panic!("called")).unwrap_err();
     let Error(Reason::BatchRefused { group: 1, source }) = &error else {
         panic!("{error}");
     };
     assert!(matches!(**source, Error(Reason::Gap { last: 0, first: 2 })) && !error.is_fatal());
+
     assert_eq!((a.log_range(), store.groups().unwrap()), (1..1, vec![2]));
     assert!(snapshot_files(dir.path()).is_empty());
     c.append(&entries(3..4, 1)).unwrap();
     assert_eq!(store.group(2).unwrap().log_range(), 1..4);
 }
 
+/// A batch has parts from two handles of group 3, one from before its destruction and one from
+/// after. The stale handle makes the whole batch fail.
 #[test]
 fn batch_does_not_restore_a_group_that_was_destroyed_meanwhile() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let mut batch = store.batch();
     let old = store.group(3).unwrap();
+
     store.destroy_group(3).unwrap();
     batch = push_next(batch, &store.group(3).unwrap());
     batch = push_next(batch, &old);
+
     let Err(Error(Reason::BatchRefused { group: 3, source })) = batch.write() else {
         panic!("not refused");
     };
@@ -119,14 +134,17 @@ fn batch_does_not_restore_a_group_that_was_destroyed_meanwhile() {
 fn parts_of_another_store_refuse_the_batch() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [own, other] = [0, 1].map(|at| RaftStore::open_or_create(&dirs[at], unsynced()).unwrap());
+
     let (mut pushed, mut merged, mut theirs) = (own.batch(), own.batch(), other.batch());
     pushed = push_next(pushed, &other.group(4).unwrap());
     theirs = theirs.destroy_group(4);
     merged = merged.merge(theirs);
     assert!(!pushed.is_empty() && !merged.is_empty());
+
     let mut outer = own.batch();
     outer = push_next(outer, &own.group(1).unwrap());
     outer = outer.merge(pushed);
+
     let error = outer.write().unwrap_err();
     assert!(matches!(
         error,
@@ -145,6 +163,7 @@ fn submitted_batch_is_readable_before_it_is_persisted() {
     let options = small_files().with_entry_cache_bytes(0);
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let [a, b] = groups(&store);
+
     let release = hold_up(&a);
     let mut batch = store.batch();
     batch = batch.push(a.batch().append(&entries(1..3, 1)));
@@ -152,6 +171,7 @@ fn submitted_batch_is_readable_before_it_is_persisted() {
     batch = batch.push(a.batch().append(&entries(3..5, 1)));
     let (callback, reports) = report();
     batch.submit(callback).unwrap();
+
     let check = |persisted| {
         for group in [&a, &b] {
             assert_eq!(group.read_entries(1..5, None).unwrap(), entries(1..5, 1));
@@ -159,12 +179,14 @@ fn submitted_batch_is_readable_before_it_is_persisted() {
         }
     };
     check(0);
+
     drop(release);
     reports.recv().unwrap().unwrap();
     check(4);
 }
 
-/// An open in between would find the old records, or delete a snapshot file that they still name.
+/// A thread opens a group whose destruction is still queued. The open must wait, or it would find
+/// the old records, or delete a snapshot file that they still name.
 #[test]
 fn group_is_opened_again_only_after_its_destruction_is_durable() {
     let dir = tempfile::tempdir().unwrap();
@@ -173,16 +195,19 @@ fn group_is_opened_again_only_after_its_destruction_is_durable() {
     b.append(&entries(1..4, 1)).unwrap();
     let data = vec![7; 100_000];
     b.create_snapshot(2, &conf_state(&[1]), &data).unwrap();
+
     let release = hold_up(&a);
     let mut batch = store.batch();
     batch = batch.destroy_group(1);
     let (callback, reports) = report();
     batch.submit(callback).unwrap();
+
     let refused = b.append(&entries(4..5, 1));
     assert!(matches!(
         refused,
         Err(Error(Reason::GroupDestroyed { group: 1 }))
     ));
+
     thread::scope(|scope| {
         let opening = scope.spawn(|| store.group(1).unwrap());
         // Other groups open meanwhile, which also gives that thread time.
@@ -191,6 +216,7 @@ fn group_is_opened_again_only_after_its_destruction_is_durable() {
         drop(release);
         assert_eq!(opening.join().unwrap().log_range(), 1..1);
     });
+
     reports.recv().unwrap().unwrap();
     assert!(snapshot_files(dir.path()).is_empty());
 }
@@ -203,6 +229,7 @@ fn failed_batch_changes_no_group() {
     let storage = open(application_database(&path, &[])).group(0).unwrap();
     storage.append(&entries(1..4, 1)).unwrap();
     drop(storage);
+
     // Unlike a failing WAL, this database refuses a write before its memtable has it.
     let read_only = DB::open_cf_for_read_only(&Options::default(), path, ["default"], false);
     let store = open(read_only.unwrap().into());
@@ -213,6 +240,7 @@ fn failed_batch_changes_no_group() {
         batch = batch.destroy_group(0);
         batch
     };
+
     let (error, op) = (fill().write().unwrap_err(), RocksOp::Write);
     assert!(matches!(error, Error(Reason::Rocks { op: found, .. }) if found == op));
     assert_eq!(a.read_entries(1..4, None).unwrap(), entries(1..4, 1));
@@ -223,12 +251,15 @@ fn failed_batch_changes_no_group() {
     ));
 }
 
+/// Four threads write and destroy six groups in batches of random order. A wrong order of locks
+/// would deadlock them.
 #[test]
 fn batches_with_any_order_of_groups_do_not_block_each_other() {
     let dir = tempfile::tempdir().unwrap();
     let options = unsynced().with_entry_cache_bytes(2_000);
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let seed = raft_rocks_testkit::environment::seed();
+
     let run = |store: RaftStore, seed| {
         let mut random = fastrand::Rng::with_seed(seed);
         for round in 1..300 {
@@ -242,6 +273,7 @@ fn batches_with_any_order_of_groups_do_not_block_each_other() {
                     }
                 }
             }
+
             let result = match random.bool() {
                 true => batch.write(),
                 false => batch.submit(Result::unwrap),
@@ -252,10 +284,12 @@ fn batches_with_any_order_of_groups_do_not_block_each_other() {
             ));
         }
     };
+
     let threads = [1, 2, 3, 4].map(|number| {
         let store = store.clone();
         thread::spawn(move || run(store, seed.wrapping_add(number)))
     });
+
     let have_ended = || threads.iter().all(|thread| thread.is_finished());
     raft_rocks_testkit::until_blocking("the writers end", || have_ended().then_some(()));
     threads.into_iter().for_each(|end| end.join().unwrap());

@@ -1,4 +1,4 @@
-//! The sync marker records how far the log was synced. A log that ends earlier has lost
+//! The sync marker records how far the WAL was synced. A WAL that ends earlier has lost
 //! acknowledged writes and is refused; corruption after it hits unacknowledged writes, which are
 //! truncated.
 
@@ -29,14 +29,14 @@ fn options(recycle_wal: bool) -> StoreOptions {
     options
 }
 
-/// A crashed store. Some writes of its newest log were synced; each fills several pages and
+/// A crashed store. Some writes of its newest WAL were synced; each fills several pages and
 /// increments the term.
 struct Crashed {
     dir: tempfile::TempDir,
     recycle_wal: bool,
     log: PathBuf,
     bytes: Vec<u8>,
-    /// The end of each write in the log, and its term.
+    /// The end of each write in the WAL, and its term.
     ends: Vec<(usize, u64)>,
     /// The number of synced writes.
     synced: usize,
@@ -56,7 +56,8 @@ impl Crashed {
             let log = wal_files(live.path()).pop().unwrap();
             (used(&log), index, log)
         };
-        // Enough logs for a recycled one.
+
+        // Enough WALs for a recycled one.
         let (mut newest, mut logs, mut ends) = (PathBuf::new(), 0, Vec::new());
         while logs < 5 || ends.len() < synced + unsynced {
             let (end, term, log) = write();
@@ -69,6 +70,7 @@ impl Crashed {
                 storage.store().sync().unwrap();
             }
         }
+
         copy_live(storage.store(), live.path(), dir.path());
         let log = database_dir(dir.path()).join(newest.file_name().unwrap());
         Crashed {
@@ -101,6 +103,7 @@ impl Crashed {
         let copied = raft_rocks_testkit::scratch().unwrap();
         copy_store(self.dir.path(), copied.path());
         let open = || RaftMachineStorage::open_or_create(copied.path(), options(self.recycle_wal));
+
         let storage = open()?;
         let term = storage.hard_state().term;
         assert_eq!(
@@ -108,9 +111,11 @@ impl Crashed {
             term,
             "a partial write"
         );
+
         // Truncated writes must not reappear after further writes.
         let next = storage.log_range().end;
         storage.append(&entries(next..next + 3, term)).unwrap();
+
         drop(storage);
         let storage = open()?;
         assert_eq!(
@@ -120,6 +125,8 @@ impl Crashed {
         Ok(term)
     }
 
+    /// Checks that an open with these bytes as the newest WAL reports lost writes, and changes no
+    /// file.
     fn assert_lost(&self, log: &[u8]) {
         let before = files(self.dir.path(), &self.log);
         let error = self.open_with(log).unwrap_err();
@@ -140,7 +147,7 @@ impl Crashed {
     }
 }
 
-/// Returns the end of the log's records, without those of an older log in a recycled file.
+/// Returns the end of the WAL's records, without those of an older WAL in a recycled file.
 fn used(log: &Path) -> usize {
     let bytes = fs::read(log).unwrap();
     let number: u32 = log.file_stem().unwrap().to_str().unwrap().parse().unwrap();
@@ -150,12 +157,14 @@ fn used(log: &Path) -> usize {
         let Some(header) = bytes.get(at..at + 11) else {
             return at;
         };
+
         let recyclable = (5..=8).contains(&header[6]);
         let header_len = if recyclable { 11 } else { 7 };
         if block_left < header_len {
             at += block_left;
             continue;
         }
+
         let is_own = if recyclable {
             header[7..11] == number.to_le_bytes()
         } else {
@@ -190,6 +199,7 @@ fn open_refuses_a_log_without_its_synced_end() {
     for recycle_wal in BOTH {
         let crashed = Crashed::new(recycle_wal, 6, 0);
         assert_eq!(crashed.term_with(&crashed.bytes).unwrap(), crashed.last().1);
+
         // Truncated or zeroed from the end of a record on.
         for (end, _) in [(0, 0), crashed.ends[0], crashed.ends[4]] {
             crashed.assert_lost(&crashed.bytes[..end]);
@@ -198,6 +208,7 @@ fn open_refuses_a_log_without_its_synced_end() {
             crashed.assert_lost(&zeroed);
         }
         crashed.assert_lost(&crashed.bytes[..crashed.last().0 - 9]);
+
         fs::remove_file(&crashed.log).unwrap();
         let error = RaftMachineStorage::open_or_create(crashed.dir.path(), options(recycle_wal));
         let error = error.unwrap_err();
@@ -214,6 +225,7 @@ fn corrupt_last_write_is_refused_if_it_was_synced() {
         let crashed = Crashed::new(true, synced, unsynced);
         let mut corrupt = crashed.bytes.clone();
         corrupt[crashed.last().0 - 100] ^= 1;
+
         if unsynced == 0 {
             crashed.assert_lost(&corrupt);
         } else {
@@ -232,12 +244,14 @@ fn pages_missing_after_the_marker_truncate_the_log() {
     for recycle_wal in BOTH {
         let crashed = Crashed::new(recycle_wal, 3, 7);
         let (synced, end) = (crashed.synced().0, crashed.last().0);
+
         for missing in some_of(synced.div_ceil(PAGE)..end / PAGE) {
             let whole = crashed.ends.iter().rfind(|(end, _)| *end <= missing * PAGE);
             for pages in [1, 2, 5] {
                 let mut torn = crashed.bytes.clone();
                 let hole = missing * PAGE..((missing + pages) * PAGE).min(torn.len());
                 torn[hole].fill(0);
+
                 let found = crashed.term_with(&torn).unwrap();
                 assert_eq!(
                     found,
@@ -254,9 +268,11 @@ fn pages_missing_before_the_marker_are_refused_without_changes() {
     for recycle_wal in BOTH {
         let crashed = Crashed::new(recycle_wal, 6, 2);
         let others = files(crashed.dir.path(), &crashed.log);
+
         for missing in 0..crashed.synced().0 / PAGE {
             let mut corrupt = crashed.bytes.clone();
             corrupt[missing * PAGE..(missing + 1) * PAGE].fill(0);
+
             let error = crashed.open_with(&corrupt).unwrap_err();
             assert!(is_log_corruption(&error), "page {missing}: {error}");
             assert_eq!(fs::read(&crashed.log).unwrap(), corrupt);
@@ -270,7 +286,9 @@ fn is_log_corruption(error: &Error) -> bool {
     matches!(error, Error(Reason::Corruption { kind, .. }) if *kind == log)
 }
 
-/// With the newest log unreadable, only the MANIFEST shows how far the older ones reached.
+/// The first page of the newest WAL is zeroed, so only the MANIFEST shows how far the older WALs
+/// reached. The open must drop this WAL if none of its five writes was synced, and refuse if three
+/// were.
 #[test]
 fn newest_log_corrupt_at_its_start_is_truncated_or_refused() {
     for (recycle_wal, synced) in [(false, 0), (false, 3), (true, 0), (true, 3)] {
@@ -279,7 +297,8 @@ fn newest_log_corrupt_at_its_start_is_truncated_or_refused() {
         let storage = open(live.path()).unwrap();
         storage.append(&entries(1..50, 1)).unwrap();
         drop(storage);
-        // The open flushes the recovered entries and starts a new log.
+
+        // The open flushes the recovered entries and starts a new WAL.
         let storage = open(live.path()).unwrap();
         for index in 50..55 {
             let large = [entry(index, 2, vec![7; 5 * PAGE])];
@@ -289,11 +308,13 @@ fn newest_log_corrupt_at_its_start_is_truncated_or_refused() {
             }
         }
         copy_live(storage.store(), live.path(), dir.path());
+
         let log = wal_files(dir.path()).pop().unwrap();
         let mut bytes = fs::read(&log).unwrap();
         bytes[..PAGE].fill(0);
         fs::write(&log, &bytes).unwrap();
         let before = files(dir.path(), Path::new("none"));
+
         if synced == 0 {
             assert_eq!(open(dir.path()).unwrap().last_index().unwrap(), 49);
         } else {
@@ -304,7 +325,7 @@ fn newest_log_corrupt_at_its_start_is_truncated_or_refused() {
     }
 }
 
-/// A second crash between truncation and open.
+/// The WAL is already cut to its synced end, as if an earlier open had crashed right after the cut.
 #[test]
 fn truncated_log_opens_after_a_second_crash() {
     for recycle_wal in BOTH {
@@ -365,8 +386,10 @@ fn open_uses_the_other_slot_if_one_is_torn() {
             .for_each(|slot| bytes[slot * PAGE + 30..slot * PAGE + 35].fill(0xee));
         fs::write(sync_marker_file(dir.path()), bytes).unwrap();
     };
+
     torn(&[0, 1]);
     assert_marker_refused(dir.path(), CorruptionKind::SyncMarker);
+
     for slot in [0, 1] {
         torn(&[slot]);
         let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
@@ -374,7 +397,8 @@ fn open_uses_the_other_slot_if_one_is_torn() {
     }
 }
 
-/// A power cut can lose the last second of the marker.
+/// A power cut can undo the last second of updates to the sync marker. An emptied WAL is refused
+/// under the current marker, but accepted under the marker from before its writes.
 #[test]
 fn open_accepts_an_older_marker() {
     let dir = closed_store();
@@ -382,11 +406,13 @@ fn open_accepts_an_older_marker() {
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     storage.append(&entries(11..13, 1)).unwrap();
     drop(storage);
+
     fs::write(wal_files(dir.path()).pop().unwrap(), "").unwrap();
     assert!(matches!(
         open_error(dir.path()),
         Error(Reason::AcknowledgedWritesLost { .. })
     ));
+
     fs::write(sync_marker_file(dir.path()), older).unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(storage.last_index().unwrap(), 10);
@@ -396,6 +422,7 @@ fn open_accepts_an_older_marker() {
 fn open_refuses_a_marker_without_its_database() {
     let dir = closed_store();
     fs::remove_dir_all(database_dir(dir.path())).unwrap();
+
     let error = open_error(dir.path());
     assert!(
         matches!(
@@ -416,6 +443,9 @@ fn write_marker_of_creation(dir: &Path) {
     fs::write(sync_marker_file(dir), slot).unwrap();
 }
 
+/// A creation is interrupted after its first sync marker, with or without a database. `open` finds
+/// no store, and `open_or_create` completes it. Next to a store with entries, such a marker is
+/// refused.
 #[test]
 fn creation_continues_before_and_after_its_format_record() {
     for has_record in BOTH {
@@ -425,13 +455,16 @@ fn creation_continues_before_and_after_its_format_record() {
             fs::remove_dir_all(dir.path().join("snapshots")).unwrap();
         }
         write_marker_of_creation(dir.path());
+
         let error = RaftStore::open(&dir, unsynced()).unwrap_err();
         assert!(matches!(error.0, Reason::StoreMissing { .. }), "{error}");
+
         for last in [0, 1, 2] {
             let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
             assert_eq!(storage.last_index().unwrap(), last);
             storage.append(&entries(last + 1..last + 2, 1)).unwrap();
         }
+
         write_marker_of_creation(dir.path());
         assert_marker_refused(dir.path(), CorruptionKind::SyncMarkerForeign);
     }
@@ -447,23 +480,27 @@ fn strict_policy_syncs_the_marker_with_each_write() {
         let counted = storage.store().stats();
         (counted.wal_syncs, counted.sync_marker_syncs)
     };
+
     for index in 1..20 {
         let before = syncs();
         storage.append(&entries(index..index + 1, 1)).unwrap();
         assert_eq!(syncs(), (before.0 + 1, before.1 + 1), "append {index}");
     }
+
     let before = syncs();
     storage.set_commit(5).unwrap();
     assert_eq!(syncs(), before, "a write without a sync");
 }
 
-/// A copy without the last byte of its log is refused, so the marker covered the last write.
+/// Each synced vote must change the sync marker. A copy that lacks the last byte of its WAL is
+/// refused, which proves that the marker covers the last write.
 #[test]
 fn marker_covers_every_acknowledged_write() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = StoreOptions::default();
     options.fsync = FsyncPolicy::Always;
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
+
     for term in 1..20 {
         let marker = fs::read(sync_marker_file(dir.path())).unwrap();
         storage.set_hard_state(&hard_state(term, 1, 0)).unwrap();
@@ -473,6 +510,7 @@ fn marker_covers_every_acknowledged_write() {
             "term {term}"
         );
     }
+
     let copied = tempfile::tempdir().unwrap();
     copy_live(storage.store(), dir.path(), copied.path());
     let log = wal_files(copied.path()).pop().unwrap();
@@ -483,6 +521,7 @@ fn marker_covers_every_acknowledged_write() {
         .unwrap()
         .set_len(len - 1)
         .unwrap();
+
     assert!(matches!(
         open_error(copied.path()),
         Error(Reason::AcknowledgedWritesLost { .. })
@@ -495,9 +534,11 @@ fn database_of_the_application_has_no_marker() {
     let mut options = rocksdb::Options::default();
     options.create_if_missing(true);
     let db = Arc::new(DB::open_cf(&options, dir.path().join("application"), ["default"]).unwrap());
+
     let store = RaftStore::open_or_create_with_db(db, "default", unsynced()).unwrap();
     store.group(0).unwrap().append(&entries(1..3, 1)).unwrap();
     store.close().unwrap();
+
     let names: Vec<_> = fs::read_dir(dir.path())
         .unwrap()
         .map(|file| file.unwrap().file_name())

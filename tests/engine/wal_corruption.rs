@@ -1,4 +1,4 @@
-//! Corruption of plain write-ahead logs; `wal_recycling` covers recycled ones. A hole can swallow hard
+//! Corruption of plain WALs; `wal_recycling` covers recycled ones. A hole can swallow hard
 //! states, which neither the entries nor the last sequence number would show.
 
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ fn unsynced() -> StoreOptions {
     options
 }
 
-/// Creates a synced store. Its log holds entries, several blocks of hard states, and entries again.
+/// Creates a synced store. Its WAL holds entries, several blocks of hard states, and entries again.
 fn store_with_blocks_of_hard_states(dir: &Path) -> PathBuf {
     let storage = fill(dir);
     common::stop_without_flush(storage);
@@ -49,9 +49,11 @@ fn fill(dir: &Path) -> RaftMachineStorage {
             .write()
             .unwrap()
     };
+
     let before = len();
     pad(200);
     let overhead = len() - before - 200;
+
     for term in 2..TERMS {
         // The fourth block ends with a whole record.
         if (4 * BLOCK - 1000..4 * BLOCK - 500).contains(&len()) {
@@ -64,6 +66,7 @@ fn fill(dir: &Path) -> RaftMachineStorage {
     for index in 101..1000 {
         storage.append(&entries(index..index + 1, TERMS)).unwrap();
     }
+
     assert!(len() > 4 * BLOCK, "the log is too short");
     storage
 }
@@ -96,6 +99,7 @@ fn assert_log_refused(dir: &Path) {
 fn open_recovers_an_intact_log() {
     let dir = tempfile::tempdir().unwrap();
     store_with_blocks_of_hard_states(dir.path());
+
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(
         (storage.last_index().unwrap(), storage.hard_state().term),
@@ -103,12 +107,14 @@ fn open_recovers_an_intact_log() {
     );
 }
 
-/// RocksDB takes zeros for the unused end of a block. If the next block starts with a whole record,
-/// it opens silently without the lost hard states, and entries and sequence numbers still match.
+/// The second half of a WAL block with hard states is zeroed. RocksDB takes zeros for the unused
+/// end of a block. If the next block starts with a whole record, it opens silently without the lost
+/// hard states, and entries and sequence numbers still match.
 #[test]
 fn open_refuses_a_hole_among_hard_states() {
     let dir = tempfile::tempdir().unwrap();
     let wal = store_with_blocks_of_hard_states(dir.path());
+
     let mut bytes = std::fs::read(&wal).unwrap();
     let block = (2..15)
         .map(|n| n * BLOCK)
@@ -126,9 +132,11 @@ fn open_refuses_a_flipped_bit_in_the_middle() {
     for at in [BLOCK + 77, 2 * BLOCK + 1003, 3 * BLOCK + 6] {
         let dir = tempfile::tempdir().unwrap();
         let wal = store_with_blocks_of_hard_states(dir.path());
+
         let mut bytes = std::fs::read(&wal).unwrap();
         bytes[at] ^= 4;
         std::fs::write(&wal, bytes).unwrap();
+
         let error = open_error(dir.path());
         assert!(error.is_fatal(), "at {at}: {error}");
     }
@@ -140,6 +148,7 @@ fn torn_last_record_is_truncated_unless_it_was_synced() {
     let wal = store_with_blocks_of_hard_states(dir.path());
     let bytes = std::fs::read(&wal).unwrap();
     std::fs::write(&wal, &bytes[..bytes.len() - 3]).unwrap();
+
     let error = open_error(dir.path());
     assert!(
         matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
@@ -149,20 +158,23 @@ fn torn_last_record_is_truncated_unless_it_was_synced() {
     let (dir, wal) = unsynced_store_with_blocks_of_hard_states();
     let bytes = std::fs::read(&wal).unwrap();
     std::fs::write(&wal, &bytes[..bytes.len() - 3]).unwrap();
+
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(storage.last_index().unwrap(), 998);
     let log = storage.read_entries(1..999, None).unwrap();
     assert_eq!(log.len(), 998);
 }
 
-/// Regression: RocksDB deletes obsolete logs from the newest on, and a power cut can restore any of
-/// them. The gap between a restored and a current log was taken for corruption.
+/// The first of four WALs reappears, intact or corrupt, as a power cut can undo any of RocksDB's
+/// deletions.
+///
+/// Regression: the gap between this WAL and the current one was taken for corruption.
 #[test]
 fn open_ignores_obsolete_logs() {
     let dir = tempfile::tempdir().unwrap();
     let mut old = Vec::new();
     for round in 0..4 {
-        // Each open flushes the recovered writes and starts a new log.
+        // Each open flushes the recovered writes and starts a new WAL.
         let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         let next = storage.log_range().end;
         storage.append(&entries(next..next + 10, 1)).unwrap();
@@ -171,11 +183,13 @@ fn open_ignores_obsolete_logs() {
         old.push((log.clone(), std::fs::read(&log).unwrap()));
         assert_eq!(wal_files(dir.path()).len(), 1, "round {round}");
     }
+
     let (path, bytes) = &old[0];
     assert!(!path.exists());
     // Restored files may also be corrupt.
     let mut corrupt = bytes.clone();
     corrupt[20] ^= 1;
+
     for bytes in [bytes, &corrupt] {
         std::fs::write(path, bytes).unwrap();
         let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
@@ -189,16 +203,18 @@ fn open_ignores_obsolete_logs() {
 fn open_refuses_a_log_with_a_hole_at_its_start() {
     let dir = tempfile::tempdir().unwrap();
     let wal = store_with_blocks_of_hard_states(dir.path());
+
     let mut bytes = std::fs::read(&wal).unwrap();
     let block = (2..15)
         .map(|n| n * BLOCK)
         .find(|at| STARTS.contains(&bytes[at + 6]));
     bytes[..block.unwrap()].fill(0);
     std::fs::write(&wal, bytes).unwrap();
+
     assert_log_refused(dir.path());
 }
 
-/// A new log without a whole record holds no acknowledged write.
+/// A new WAL is cut within its first, unsynced record, so no acknowledged write is lost.
 #[test]
 fn log_torn_in_its_first_record_opens_without_it() {
     for cut in [1, 7, 20] {
@@ -207,16 +223,19 @@ fn log_torn_in_its_first_record_opens_without_it() {
         let storage = RaftMachineStorage::open_or_create(live.path(), unsynced()).unwrap();
         storage.append(&entries(1000..1001, TERMS)).unwrap();
         copy_live(storage.store(), live.path(), dir.path());
+
         let wal = wal_files(dir.path()).pop().unwrap();
         let bytes = std::fs::read(&wal).unwrap();
         std::fs::write(&wal, &bytes[..cut]).unwrap();
+
         let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         assert_eq!(storage.last_index().unwrap(), 999, "cut at {cut}");
     }
 }
 
-/// RocksDB's checksum does not cover the length, and a recycled type is unexpected here. Alone it
-/// drops the following records in one case of six, and hangs in a few.
+/// RocksDB's checksum does not cover the length of a record, and its reader does not expect a
+/// recycled type in a plain WAL. Without the store's check, one flip in six silently drops the
+/// later records, and a few hang the open.
 #[test]
 fn open_refuses_every_flipped_bit_of_a_record_header() {
     let dir = tempfile::tempdir().unwrap();
@@ -226,6 +245,7 @@ fn open_refuses_every_flipped_bit_of_a_record_header() {
         storage.set_hard_state(&hard_state(from + 1, 2, 0)).unwrap();
         storage.set_hard_state(&hard_state(from + 2, 3, 0)).unwrap();
     }
+
     let log = wal_files(dir.path()).pop().unwrap();
     let whole = std::fs::read(&log).unwrap();
     let mut header = 0;
@@ -239,6 +259,7 @@ fn open_refuses_every_flipped_bit_of_a_record_header() {
         }
         header += 7 + usize::from(u16::from_le_bytes([whole[header + 4], whole[header + 5]]));
     }
+
     std::fs::write(&log, &whole).unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(
@@ -247,15 +268,16 @@ fn open_refuses_every_flipped_bit_of_a_record_header() {
     );
 }
 
-/// The end of a log is truncated at a record or zeroed, and another log follows. RocksDB checks the
-/// length of synced logs; the zeros show only in the sequence numbers. The marker does not cover
-/// these writes, which bypass the store.
+/// The end of a WAL is truncated or zeroed, and another WAL follows. The writes bypass the store,
+/// so the sync marker cannot reveal the loss. The recorded length of the WAL reveals the
+/// truncation, and only the sequence numbers reveal the zeros.
 #[test]
 fn open_refuses_a_short_log_before_another() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = unsynced();
     options.column_families = vec!["kv".to_owned()];
     drop(RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap());
+
     let mut rocks_options = rocksdb::Options::default();
     rocks_options.set_track_and_verify_wals_in_manifest(true);
     let database = database_dir(dir.path());
@@ -265,7 +287,8 @@ fn open_refuses_a_short_log_before_another() {
         raft_rocks::COLUMN_FAMILIES.into_iter().chain(["kv"]),
     )
     .unwrap();
-    // This family is never flushed, so the logs are still needed.
+
+    // This family is never flushed, so the WALs are still needed.
     let family = || db.cf_handle("kv").unwrap();
     db.put_cf(&family(), "key", "value").unwrap();
     for _ in 0..3 {
@@ -279,6 +302,7 @@ fn open_refuses_a_short_log_before_another() {
     db.put_cf(&family(), "last", "value").unwrap();
     db.delete("key").unwrap();
     drop(db);
+
     let logs = wal_files(dir.path());
     assert!(logs.len() >= 3, "{logs:?}");
     let log = &logs[1];
@@ -297,6 +321,7 @@ fn open_refuses_a_short_log_before_another() {
             "{error}"
         );
     }
+
     std::fs::write(log, whole).unwrap();
     assert!(RaftMachineStorage::open_or_create(dir.path(), options).is_ok());
 }

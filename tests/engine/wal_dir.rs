@@ -1,4 +1,4 @@
-//! Write-ahead logs in a directory of their own.
+//! WALs in a directory of their own.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -10,7 +10,7 @@ use raft_rocks::internal::Reason;
 use raft_rocks::tools::{Locked, View};
 use raft_rocks::{Error, RaftMachineStorage, StoreOptions};
 
-/// Two devices, one with a store, whose logs begin on the other.
+/// Directories that stand for two devices: `store` has a store, and `wal` initially has its WALs.
 struct Devices {
     dir: tempfile::TempDir,
 }
@@ -75,7 +75,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// Returns the only write-ahead log of a closed store.
+/// Returns the only WAL of a closed store.
 fn log_file(dir: &Path) -> PathBuf {
     let files = std::fs::read_dir(dir).unwrap();
     let files = files.map(|file| file.unwrap().path());
@@ -95,13 +95,15 @@ fn logs_move_to_the_named_directory_and_back() {
     let devices = Devices::new();
     let itself = devices.log_dirs("wal")[0].clone();
     check(&devices.open(itself.to_str()));
+
     for wal_dir in ["wal", "wal", "other", "wal"] {
         check(&devices.open(Some(wal_dir)));
         log_file(&devices.log_dirs(wal_dir)[0]);
         assert_eq!(wal_files(&devices.path("store")), [] as [PathBuf; 0]);
     }
     assert_eq!(devices.log_dirs("other"), [] as [PathBuf; 0]);
-    // Without the option, the logs would not be found.
+
+    // Without the option, the WALs would not be found.
     let error = devices.refusal(None);
     assert!(
         matches!(
@@ -113,6 +115,7 @@ fn logs_move_to_the_named_directory_and_back() {
         ),
         "{error}"
     );
+
     check(&devices.open(Some("store/db")));
     assert_eq!(devices.log_dirs("wal"), [] as [PathBuf; 0]);
     check(&devices.open(None));
@@ -132,17 +135,22 @@ fn missing_empty_and_foreign_devices_are_refused() {
         assert!(path.starts_with(&wal), "{error}");
         assert!(error.is_retryable() && !error.is_corruption());
     };
+
     is_refused();
     assert!(!wal.exists());
+
     std::fs::create_dir(&wal).unwrap();
     is_refused();
-    // The logs of another store.
+
+    // The WALs of another store.
     let mut options = unsynced();
     options.wal_dir = Some(wal.clone());
     let other = RaftMachineStorage::open_or_create(devices.path("another"), options).unwrap();
     is_refused();
+
     // Mounted elsewhere, the device is found.
     check(&devices.open(Some("unmounted")));
+
     // Both stores can use one device.
     let storage = devices.open(Some("wal"));
     check(&storage);
@@ -150,32 +158,39 @@ fn missing_empty_and_foreign_devices_are_refused() {
     assert_eq!(devices.log_dirs("wal").len(), 2);
 }
 
-/// It would take the last writes from the original.
+/// A copied store still names the WAL directory of the original. Opening or deleting the copy must
+/// leave these WALs alone, because they hold the original's last writes.
 #[test]
 fn copy_of_the_store_cannot_use_its_logs() {
     let devices = Devices::new();
     copy_store(&devices.path("store"), &devices.path("copy"));
+
     for wal_dir in ["wal", "other"] {
         let error = devices.refusal_of("copy", Some(wal_dir));
         assert!(error.to_string().contains("this is a copy"), "{error}");
     }
     assert!(!devices.path("other").exists());
+
     raft_rocks::tools::delete(&devices.path("copy")).unwrap();
     check(&devices.open(Some("wal")));
+
     // A renamed store is the same.
     std::fs::rename(devices.path("store"), devices.path("renamed")).unwrap();
     let renamed =
         RaftMachineStorage::open_or_create(devices.path("renamed"), devices.options(Some("wal")));
     check(&renamed.unwrap());
+
     raft_rocks::tools::delete(&devices.path("renamed")).unwrap();
     assert_eq!(devices.log_dirs("wal"), [] as [PathBuf; 0]);
 }
 
+/// Deleting the file `owner` lets a copy take over the WAL directory. The original is then refused.
 #[test]
 fn operator_can_give_the_logs_to_a_copy() {
     let devices = Devices::new();
     copy_store(&devices.path("store"), &devices.path("copy"));
     std::fs::remove_file(devices.log_dirs("wal")[0].join("owner")).unwrap();
+
     let copy =
         RaftMachineStorage::open_or_create(devices.path("copy"), devices.options(Some("wal")));
     check(&copy.unwrap());
@@ -183,6 +198,7 @@ fn operator_can_give_the_logs_to_a_copy() {
     assert!(error.to_string().contains("this is a copy"), "{error}");
 }
 
+/// The store's file `wal-dir`, which names its WAL directory, has invalid contents.
 #[test]
 fn corrupt_name_of_the_directory_is_refused() {
     let devices = Devices::new();
@@ -190,11 +206,13 @@ fn corrupt_name_of_the_directory_is_refused() {
         std::fs::write(devices.path("store/wal-dir"), text).unwrap();
         assert!(devices.refusal(Some("wal")).is_corruption(), "{text:?}");
     }
-    // Otherwise a server could not replace the store.
+
+    // The store can still be deleted, so that a server can replace it.
     raft_rocks::tools::delete(&devices.path("store")).unwrap();
     assert!(!devices.path("store").exists());
 }
 
+/// The file `owner` in the WAL directory, which names the store, is empty.
 #[test]
 fn corrupt_name_of_the_store_is_refused() {
     let devices = Devices::new();
@@ -202,6 +220,8 @@ fn corrupt_name_of_the_store_is_refused() {
     assert!(devices.refusal(Some("wal")).is_corruption());
 }
 
+/// A bit flips in the files that link a store and its WAL directory, or the database is deleted.
+///
 /// Regression: the errors named a missing device or a copy, so a server did not replace its store.
 #[test]
 fn changed_bit_and_lost_database_are_corruption() {
@@ -222,6 +242,7 @@ fn changed_bit_and_lost_database_are_corruption() {
         }
         std::fs::write(&file, intact).unwrap();
     }
+
     std::fs::remove_dir_all(devices.path("store/db")).unwrap();
     assert!(devices.refusal(Some("wal")).is_corruption());
 }
@@ -231,9 +252,11 @@ fn logs_in_use_are_private_and_locked() {
     let devices = Devices::new();
     let logs = &devices.log_dirs("wal")[0];
     assert_eq!(logs.metadata().unwrap().mode() & 0o077, 0);
+
     copy_store(&devices.path("store"), &devices.path("copy"));
     let original = devices.open(Some("wal"));
     std::fs::remove_file(logs.join("owner")).unwrap();
+
     let copy =
         RaftMachineStorage::open_or_create(devices.path("copy"), devices.options(Some("wal")));
     assert!(matches!(copy, Err(Error(Reason::Locked { path })) if path == *logs));
@@ -241,18 +264,23 @@ fn logs_in_use_are_private_and_locked() {
         Locked::take(&devices.path("copy")),
         Err(Error(Reason::Locked { .. }))
     ));
+
     raft_rocks::tools::delete(&devices.path("copy")).unwrap();
     drop(original);
     check(&devices.open(Some("wal")));
 }
 
-/// Regression: the logs moved into a subdirectory of their own, which was deleted with them.
+/// The WAL directory is moved, and a symbolic link takes its place.
+///
+/// Regression: the open moved the WALs into a subdirectory of their own directory, and then deleted
+/// both.
 #[test]
 fn logs_stay_when_their_path_becomes_a_link() {
     let devices = Devices::new();
     let logs = devices.log_dirs("wal");
     std::fs::rename(devices.path("wal"), devices.path("moved")).unwrap();
     std::os::unix::fs::symlink("moved", devices.path("wal")).unwrap();
+
     check(&devices.open(logs[0].to_str()));
     assert_eq!(devices.log_dirs("wal"), logs);
 }
@@ -261,6 +289,7 @@ fn logs_stay_when_their_path_becomes_a_link() {
 fn lost_log_is_noticed() {
     let devices = Devices::new();
     std::fs::remove_file(log_file(&devices.log_dirs("wal")[0])).unwrap();
+
     let error = devices.refusal(Some("wal"));
     assert!(
         matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
@@ -268,6 +297,7 @@ fn lost_log_is_noticed() {
     );
 }
 
+/// A view, a copy and a backup each include the writes in the separate WAL directory.
 #[test]
 fn copies_contain_the_logs() {
     let devices = Devices::new();
@@ -275,38 +305,46 @@ fn copies_contain_the_logs() {
         std::fs::create_dir(devices.path(name)).unwrap();
         devices.path(name)
     };
+
     let view = View::open(&devices.path("store"), None, &scratch("scratch")).unwrap();
     assert!(view.refusal().is_none(), "{:?}", view.refusal());
     view.check_group(0).unwrap();
     drop(view);
+
     let locked = Locked::take(&devices.path("store")).unwrap();
     locked.copy_to(&devices.path("copy")).unwrap();
     drop(locked);
+
     let storage = devices.open(Some("wal"));
     storage.store().backup(devices.path("backup")).unwrap();
     raft_rocks::RaftStore::restore(devices.path("backup"), devices.path("restored")).unwrap();
+
     for name in ["copy", "restored"] {
         check(&RaftMachineStorage::open_or_create(devices.path(name), unsynced()).unwrap());
     }
 }
 
-/// `raft-rocks-ctl repair --accept-loss`
+/// The last write in a separate WAL directory is corrupt. `accept_loss`, as used by `raft-rocks-ctl
+/// repair --accept-loss`, must cut the WAL in that directory.
 #[test]
 fn corrupt_log_is_cut_where_it_is() {
     let devices = Devices::new();
     let storage = devices.open(Some("wal"));
     storage.append(&entries(6..9, 1)).unwrap();
     crate::common::stop_without_flush(storage);
+
     let log = log_file(&devices.log_dirs("wal")[0]);
     let mut bytes = std::fs::read(&log).unwrap();
     let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();
     bytes[used] ^= 1;
     std::fs::write(&log, bytes).unwrap();
     assert!(devices.refusal(Some("wal")).is_corruption());
+
     let scratch = tempfile::tempdir().unwrap();
     let locked = Locked::take(&devices.path("store")).unwrap();
     let view = locked.view(None, scratch.path()).unwrap();
     locked.accept_loss(&view).unwrap();
     drop((view, locked));
+
     check(&devices.open(Some("wal")));
 }

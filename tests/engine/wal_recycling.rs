@@ -1,4 +1,4 @@
-//! Recycled write-ahead logs, whose ends hold remains of older logs. A torn last write is
+//! Recycled WALs, whose ends hold remains of older WALs. A torn last write is
 //! truncated; corruption before it is refused.
 
 use std::os::unix::fs::FileExt;
@@ -15,7 +15,7 @@ use raft_rocks_testkit::environment::some_of;
 use raft_rocks_testkit::settle;
 
 const HEADER_LEN: usize = 11;
-/// Hard states in the recycled log, each in its own write.
+/// Hard states in the recycled WAL, each in its own write.
 const STATES: u64 = 5;
 
 fn options() -> StoreOptions {
@@ -30,8 +30,8 @@ fn open(dir: &Path) -> Result<RaftMachineStorage> {
     RaftMachineStorage::open_or_create(dir, options())
 }
 
-/// A crashed store. Its newest log is recycled, with a few records before the remains of an older
-/// log.
+/// A crashed store. Its newest WAL is recycled, with a few records before the remains of an older
+/// WAL.
 struct Crashed {
     dir: tempfile::TempDir,
     log: PathBuf,
@@ -49,16 +49,18 @@ impl Crashed {
         let dir = tempfile::tempdir().unwrap();
         let live = tempfile::tempdir().unwrap();
         let storage = open(live.path()).unwrap();
+
         let newest = || wal_files(live.path()).pop().unwrap();
         let mut logs = std::collections::BTreeSet::from([newest()]);
-        // The third log is the first to reuse a file.
+        // The third WAL is the first to reuse a file.
         while logs.len() < 6 {
             let next = storage.log_range().end;
             storage.append(&entries(next..next + 20, 1)).unwrap();
-            // A log is reused only after the flushes of both families.
+            // A WAL is reused only after the flushes of both families.
             settle(storage.store());
             logs.insert(newest());
         }
+
         let last_index = storage.last_index().unwrap();
         for term in 2..2 + STATES {
             if term == 1 + STATES && !last_is_synced {
@@ -69,6 +71,7 @@ impl Crashed {
         if last_is_synced {
             storage.store().sync().unwrap();
         }
+
         copy_live(storage.store(), live.path(), dir.path());
         let log = database_dir(dir.path()).join(newest().file_name().unwrap());
         let bytes = std::fs::read(&log).unwrap();
@@ -85,13 +88,13 @@ impl Crashed {
         }
     }
 
-    /// Replaces the log and opens the store. A refused open changes no file.
+    /// Replaces the WAL and opens the store. A refused open changes no file.
     fn open_with(&self, log: &[u8]) -> Result<RaftMachineStorage> {
         std::fs::write(&self.log, log).unwrap();
         open(self.dir.path())
     }
 
-    /// Opens a copy with this log, and returns its last index and term.
+    /// Opens a copy with this WAL, and returns its last index and term.
     fn state_with(&self, log: &[u8]) -> (u64, u64) {
         let copied = tempfile::tempdir().unwrap();
         copy_store(self.dir.path(), copied.path());
@@ -102,8 +105,8 @@ impl Crashed {
     }
 }
 
-/// Returns the offsets of the log's own record headers, and the end of its records. A record has a
-/// checksum (4 bytes), a length (2), a type (1), the log's number (4) and the payload.
+/// Returns the offsets of the WAL's own record headers, and the end of its records. A record has a
+/// checksum (4 bytes), a length (2), a type (1), the WAL's number (4) and the payload.
 fn own_records(log: &Path, bytes: &[u8]) -> (Vec<usize>, usize) {
     let number: u32 = log.file_stem().unwrap().to_str().unwrap().parse().unwrap();
     let mut headers = Vec::new();
@@ -120,6 +123,7 @@ fn own_records(log: &Path, bytes: &[u8]) -> (Vec<usize>, usize) {
 #[test]
 fn open_recovers_a_recycled_log() {
     let crashed = Crashed::new(true);
+
     let storage = crashed.open_with(&crashed.bytes).unwrap();
     assert_eq!(storage.last_index().unwrap(), crashed.last_index);
     assert_eq!(storage.hard_state().term, crashed.term);
@@ -137,14 +141,18 @@ fn open_refuses_flipped_bits_of_recycled_record_headers() {
         for bit in some_of(header * 8..(header + HEADER_LEN) * 8) {
             let mut corrupt = crashed.bytes.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
+
             let error = crashed.open_with(&corrupt).err();
             let error = error.unwrap_or_else(|| panic!("header at {header}, bit {bit}"));
             assert!(error.is_fatal(), "header at {header}, bit {bit}: {error}");
         }
     }
+
     assert!(crashed.open_with(&crashed.bytes).is_ok());
 }
 
+/// The last, unsynced write to a recycled WAL is torn at various offsets, with bytes of an older
+/// WAL after the tear. The store must open without that write.
 #[test]
 fn torn_write_over_stale_bytes_is_truncated() {
     let crashed = Crashed::new(false);
@@ -152,13 +160,15 @@ fn torn_write_over_stale_bytes_is_truncated() {
     let cuts = (last..crashed.end)
         .step_by(3)
         .chain([last + 10, crashed.end - 1]);
+
     for cut in cuts {
-        // Other stale bytes than before the write.
+        // The bytes that the write replaced are gone, so other stale bytes stand in for them.
         let mut torn = crashed.bytes.clone();
         torn.copy_within(
             crashed.end + 1000..crashed.end + 1000 + (crashed.end - cut),
             cut,
         );
+
         let found = crashed.state_with(&torn);
         assert_eq!(
             found,
@@ -172,6 +182,7 @@ fn torn_write_over_stale_bytes_is_truncated() {
 fn open_refuses_a_corrupt_payload_before_the_last_write() {
     let crashed = Crashed::new(false);
     let before_last = &crashed.headers[..crashed.headers.len() - 1];
+
     for header in before_last {
         let mut corrupt = crashed.bytes.clone();
         corrupt[header + HEADER_LEN + 14] ^= 4;
@@ -180,13 +191,14 @@ fn open_refuses_a_corrupt_payload_before_the_last_write() {
     }
 }
 
-/// A power cut can undo the renaming of a log but keep its new contents. An obsolete log then holds
-/// records of a later one.
+/// A power cut can undo the renaming of a recycled WAL, but keep its new contents. A file with an
+/// obsolete number then holds records of a later WAL, and the open must ignore it.
 #[test]
 fn open_ignores_an_overwritten_log_with_its_old_name() {
     let crashed = Crashed::new(true);
     let first = wal_files(crashed.dir.path()).swap_remove(0);
     let old = first.with_file_name("000002.log");
+
     for from in [0, 500] {
         let mut torn = crashed.bytes.clone();
         torn[..from].fill(7);
@@ -198,8 +210,8 @@ fn open_ignores_an_overwritten_log_with_its_old_name() {
     }
 }
 
-/// The old log must be synced before the new one gets a record, so that corruption before the newest log is
-/// never a torn write.
+/// The old WAL must be synced before the new one gets a record. Only then can an open rule out a
+/// torn write in any WAL but the newest.
 #[test]
 fn new_log_follows_a_sync_of_the_old_one() {
     for recycle_wal in [false, true] {
@@ -208,7 +220,8 @@ fn new_log_follows_a_sync_of_the_old_one() {
     }
 }
 
-/// The store then requests no flush, and RocksDB switches by itself.
+/// While compactions lag, the store requests no flush, so RocksDB switches the WAL by itself. The
+/// old WAL must be synced even then.
 #[test]
 fn new_log_follows_a_sync_of_the_old_one_while_compactions_lag() {
     for recycle_wal in [false, true] {
@@ -217,12 +230,14 @@ fn new_log_follows_a_sync_of_the_old_one_while_compactions_lag() {
             db.set_options_cf(&db.cf_handle("kv").unwrap(), &lag)
                 .unwrap();
         });
+
         let own = r#""flush_reason": "Write Buffer Full""#;
         assert!(events.matches(own).count() > 5);
     }
 }
 
-/// A switch may then lie between two shared batches, while further writes wait.
+/// Four threads submit writes, so the WAL can switch between two shared batches. In each callback,
+/// the sync marker must cover everything before the newest WAL.
 #[test]
 fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
     for recycle_wal in [false, true] {
@@ -232,6 +247,7 @@ fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
         options.write_queue_bytes = 64 << 10;
         options.column_families = vec!["kv".to_owned()];
         let store = RaftStore::open_or_create(dir.path(), options).unwrap();
+
         let (sender, observed) = std::sync::mpsc::channel();
         let submit = |group| {
             let storage = store.group(group).unwrap();
@@ -247,12 +263,14 @@ fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
                 batch.submit(observe).unwrap();
             }
         };
+
         std::thread::scope(|threads| {
             for group in 1..=4 {
                 threads.spawn(move || submit(group));
             }
         });
         drop(sender);
+
         let mut logs = std::collections::BTreeSet::new();
         for (is_written, first, synced) in observed {
             assert!(is_written);
@@ -262,14 +280,15 @@ fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
                 logs.insert(first);
             }
         }
+
         assert!(logs.len() > 10, "{} logs", logs.len());
     }
 }
 
-/// Returns the sequence number of the first batch in the newest log, unless that is just being written.
+/// Returns the sequence number of the first batch in the newest WAL, unless that is just being written.
 fn first_sequence(store: &Path, is_recycled: bool) -> Option<u64> {
     let log = std::fs::File::open(wal_files(store).pop()?).ok()?;
-    // The header of a plain log lacks the log's number.
+    // The header of a plain WAL lacks the WAL's number.
     let header_len = HEADER_LEN - if is_recycled { 0 } else { 4 };
     let read = || {
         let mut bytes = [0; 8];
@@ -297,6 +316,7 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
     // A merge of small SST files syncs too, at any moment.
     let _paused = store.pause_reclaiming();
     let groups = [1, 2, 3, 4].map(|group| store.group(group).unwrap());
+
     let (mut newest, mut switches) = (wal_files(dir.path()).pop(), 0);
     for (count, storage) in groups.iter().cycle().take(2000).enumerate() {
         let index = storage.log_range().end;
@@ -309,13 +329,16 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
             .append(&entries)
             .put("kv", "key", vec![7; len]);
         batch.write().unwrap();
+
         let log = wal_files(dir.path()).pop();
         if std::mem::replace(&mut newest, log) != newest {
             switches += 1;
             assert_eq!(synced_sequence(dir.path()), earlier, "write {count}");
         }
     }
+
     assert!(switches > 30, "{switches} switches");
+
     // RocksDB may have just begun a new file for its events.
     let files = database_dir(dir.path()).read_dir().unwrap().flatten();
     let events = files.filter(|file| file.file_name().to_string_lossy().starts_with("LOG"));
@@ -324,14 +347,15 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
         .collect()
 }
 
-/// One family still needs the older log, which ends in stale bytes. The other was flushed, and the
-/// newer log is empty.
+/// Only the column family of the entries is flushed before a kill. The other families still need
+/// the older WAL, which ends in stale bytes, and the newer WAL is empty.
 #[test]
 fn crash_between_flushes_of_two_families_loses_nothing() {
     let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut options = options();
     options.column_families = vec!["kv".to_owned()];
     let storage = RaftMachineStorage::open_or_create(live.path(), options.clone()).unwrap();
+
     for _ in 0..200 {
         let next = storage.log_range().end;
         let entries = entries(next..next + 20, 1);
@@ -339,11 +363,13 @@ fn crash_between_flushes_of_two_families_loses_nothing() {
         batch.write().unwrap();
     }
     storage.sync().unwrap();
+
     // A manual flush of the raft family alone.
     let db = storage.store().raw_database();
     db.flush_cf(&db.cf_handle(raft_rocks_testkit::GROUP_ZERO_FAMILY).unwrap())
         .unwrap();
     copy_live(storage.store(), live.path(), dir.path());
+
     let found = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     assert_eq!(found.last_index().unwrap(), storage.last_index().unwrap());
 }
@@ -355,6 +381,7 @@ fn recycling_can_change_between_opens() {
         let mut options = options();
         options.recycle_wal = round % 2 == 0;
         let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
+
         for _ in 0..100 {
             let next = storage.log_range().end;
             storage.append(&entries(next..next + 20, 1)).unwrap();
@@ -363,7 +390,7 @@ fn recycling_can_change_between_opens() {
     }
 }
 
-/// An ingested file takes a sequence number that no log holds. Recovery of recycled logs would stop
+/// An ingested file takes a sequence number that no WAL holds. Recovery of recycled WALs would stop
 /// there and drop the synced writes after it. The store never ingests files.
 #[test]
 #[expect(
@@ -377,18 +404,21 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
     options.column_families = vec![FAMILY.to_owned()];
     let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let storage = RaftMachineStorage::open_or_create(live.path(), options.clone()).unwrap();
+
     let put = |index: u64| {
         let entries = entries(index..index + 1, 1);
         let batch = storage.batch().append(&entries);
         batch.put(FAMILY, "key", "old").write().unwrap();
     };
     put(1);
+
     let file = live.path().join("file.sst");
     let rocks_options = rocksdb::Options::default();
     let mut writer = rocksdb::SstFileWriter::create(&rocks_options);
     writer.open(&file).unwrap();
     writer.put("key", "new").unwrap();
     writer.finish().unwrap();
+
     let database = storage.store().raw_database();
     let before = database.latest_sequence_number();
     let family = database.cf_handle(FAMILY).unwrap();
@@ -399,6 +429,7 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
         database.latest_sequence_number() > before,
         "no sequence number was used"
     );
+
     // The open would refuse the ingested file itself.
     let mut rewrite = rocksdb::CompactOptions::default();
     rewrite.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::Force);
@@ -415,7 +446,8 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
     );
 }
 
-/// An open read all recycled logs and replayed the newest, up to three memtables.
+/// Regression: an open after a clean close read all recycled WALs and replayed the newest, up to
+/// three memtables of data.
 #[test]
 fn close_leaves_one_empty_log() {
     for families in [&[][..], &["rows", "unused"]] {
@@ -432,12 +464,15 @@ fn close_leaves_one_empty_log() {
                 }
                 batch.write().unwrap();
             }
+
             settle(storage.store());
             storage.close().unwrap();
+
             let logs = wal_files(dir.path()).into_iter();
             let lens: Vec<u64> = logs.map(|log| log.metadata().unwrap().len()).collect();
             assert_eq!(lens, [0]);
         }
+
         let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
         assert_eq!(storage.log_range(), 1..8001);
     }

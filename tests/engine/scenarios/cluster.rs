@@ -82,6 +82,7 @@ impl Node {
             self.persist(&ready);
             messages.extend(ready.take_persisted_messages());
             self.apply(&ready.take_committed_entries());
+
             let mut light = self.raft.advance(ready);
             if let Some(commit) = light.commit_index() {
                 self.storage.set_commit(commit).unwrap();
@@ -114,6 +115,7 @@ impl Node {
             };
             conf_state = Some(self.raft.apply_conf_change(&change).unwrap());
         }
+
         let batch = match &conf_state {
             Some(conf_state) => self
                 .storage
@@ -215,6 +217,7 @@ impl Cluster {
             .nodes
             .get_mut(&to)
             .is_some_and(|node| node.raft.step(message).is_ok());
+
         let Some(sender) = self.nodes.get_mut(&from) else {
             return;
         };
@@ -264,6 +267,7 @@ impl Cluster {
         let mut change = ConfChange::default();
         change.set_change_type(kind);
         change.node_id = id;
+
         let leader = self.leader();
         let before = leader.storage.conf_state();
         leader.raft.propose_conf_change(vec![], change).unwrap();

@@ -1,4 +1,4 @@
-//! Stores as a crash during a few writes can leave them, with every length of the log.
+//! Stores as a crash during a few writes can leave them, with every length of the WAL.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use crate::common::{copy_live, copy_store, wal_files};
 use raft_rocks_testkit::environment::var;
 use raft_rocks_testkit::scratch;
 
-/// Longer logs are sampled evenly. `RAFT_ROCKS_CRASH_STATES` replaces this number.
+/// Longer WALs are sampled evenly. `RAFT_ROCKS_CRASH_STATES` replaces this number.
 const STATES_MAX: usize = 40;
 
 /// Runs `before`, syncs it, and runs `writes` without syncs. Calls `check` with a copy of the store
@@ -24,20 +24,24 @@ pub fn each(
     let (live, old, new) = (new_dir(), new_dir(), new_dir());
     let mut options = options.clone();
     options.fsync = FsyncPolicy::Never;
-    // Stale bytes after the end would change the length of the log.
+    // Stale bytes after the end would change the length of the WAL.
     options.recycle_wal = false;
+
     let store = RaftStore::open_or_create(live.path(), options).unwrap();
     before(&store);
     store.sync().unwrap();
     copy_live(&store, live.path(), old.path());
+
     writes(&store);
     copy_live(&store, live.path(), new.path());
+
     let (from, log) = written(old.path(), new.path());
     let bytes = std::fs::read(new.path().join(&log)).unwrap();
     assert!(from < bytes.len(), "nothing was written");
     let step = (bytes.len() - from).div_ceil(var("RAFT_ROCKS_CRASH_STATES").unwrap_or(STATES_MAX));
     let mut ends: Vec<usize> = (from..bytes.len()).step_by(step).collect();
     ends.push(bytes.len());
+
     for end in ends {
         for with_files in [false, true] {
             // A complete record implies its file.
@@ -50,13 +54,14 @@ pub fn each(
                 let (from, to) = (new.path().join("snapshots"), state.path().join("snapshots"));
                 copy_store(&from, &to);
             }
+
             std::fs::write(state.path().join(&log), &bytes[..end]).unwrap();
             check(state.path());
         }
     }
 }
 
-/// Returns the offset of the unsynced writes, and their log.
+/// Returns the offset of the unsynced writes, and their WAL.
 fn written(old: &Path, new: &Path) -> (usize, PathBuf) {
     let (before, after) = (wal_files(old).pop().unwrap(), wal_files(new).pop().unwrap());
     let log = after.strip_prefix(new).unwrap().to_owned();
@@ -65,6 +70,7 @@ fn written(old: &Path, new: &Path) -> (usize, PathBuf) {
         log,
         "the log was switched"
     );
+
     let (before, after) = (
         std::fs::read(before).unwrap(),
         std::fs::read(after).unwrap(),
