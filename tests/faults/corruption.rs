@@ -126,6 +126,7 @@ fn victim(
             }
         }
     }
+
     kinds.retain(|kind, _| only_kind.is_none_or(|only| only == kind));
     let kind = random.choice(kinds.keys()).unwrap().clone();
     let mut files = kinds.remove(&kind).unwrap();
@@ -197,6 +198,7 @@ fn corruption_case(base: &Base, number: u64, seen: &Mutex<Seen>) {
     let (file_kind, file, others) = victim(dir.path(), base.only_kind, &mut random);
     let corruption = *random.choice(&Corruption::ALL).unwrap();
     let name = file.strip_prefix(dir.path()).unwrap().display().to_string();
+
     let struck = corruption.strike(&file, &others, &mut random).unwrap();
     let (end, why) = match &struck {
         Some(_) => open(dir.path(), base),
@@ -209,6 +211,7 @@ fn corruption_case(base: &Base, number: u64, seen: &Mutex<Seen>) {
             base.story
         );
     }
+
     let mut seen = seen.lock().unwrap();
     if end == End::Silent {
         seen.failures.push(format!(
@@ -229,8 +232,10 @@ fn torn_case(base: &Base, number: u64, seen: &Mutex<Seen>) {
     let log = dir
         .path()
         .join(unsynced.log.strip_prefix(base.dir.path()).unwrap());
+
     let how = torn::tear(&log, &unsynced.synced, unsynced.from, &mut random);
     let (end, why) = open(dir.path(), base);
+
     let mut seen = seen.lock().unwrap();
     seen.torn += 1;
     if end != End::Same {
@@ -275,6 +280,7 @@ fn run(
     let (seen, under_way) = (Mutex::new(Seen::default()), UnderWay::default());
     let next = AtomicU64::new(0);
     let bases = cases.div_ceil(per_base);
+
     let work = |thread: usize, _done: Sender<()>| {
         loop {
             let number = next.fetch_add(1, Ordering::Relaxed);
@@ -295,6 +301,7 @@ fn run(
             report::progress((number + 1) * per_base, cases);
         }
     };
+
     let (working, done) = mpsc::channel();
     std::thread::scope(|scope| {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -309,12 +316,16 @@ fn run(
     seen.into_inner().unwrap()
 }
 
+/// Each case corrupts one random file in a copy of a random store, which must then open with its
+/// data or name the corruption. Further cases tear an unsynced write, after which the store must
+/// open.
 #[test]
 fn corruption_is_refused_or_harmless() {
     let seed = seed();
     let cases = var("RAFT_ROCKS_CORRUPTION_CASES").unwrap_or(300);
     let only = var::<u64>("RAFT_ROCKS_CORRUPTION_CASE");
     let wanted = |number: u64| only.is_none_or(|only| only == number);
+
     let any = |number: u64| match number {
         1 => Base::with_snapshot_file(seed),
         _ if number % 5 == 2 => Base::with_long_logs(seed.wrapping_add(number)),
@@ -325,6 +336,7 @@ fn corruption_is_refused_or_harmless() {
             corruption_case(base, number, seen);
         }
     });
+
     let torn = |number: u64| Base::torn(seed.wrapping_add(number * 1_000));
     let torn = run(
         seed,
@@ -336,6 +348,7 @@ fn corruption_is_refused_or_harmless() {
             }
         },
     );
+
     let failures: Vec<String> = corrupt
         .failures
         .iter()
@@ -350,6 +363,7 @@ fn corruption_is_refused_or_harmless() {
     };
     eprintln!("{}{:?}", all.table(), all.figures());
     report::figures(&all.figures());
+
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
     if only.is_none() && cases >= 1_000 {
         check_variety(&all);

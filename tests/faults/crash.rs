@@ -31,6 +31,7 @@ fn child(dir: &Path) {
     let number = |name| std::env::var(name).unwrap().parse::<u64>().unwrap();
     let mut done = number(CHILD_DONE);
     let mut workload = Workload::after(number(CHILD_SEED), true, done);
+
     let storage = open(dir);
     let mut out = std::io::stdout().lock();
     loop {
@@ -52,6 +53,7 @@ fn run_and_kill(test: &str, dir: &Path, seed: u64, done: u64, random: &mut fastr
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
+
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut acknowledged = done;
     let until = done + random.u64(1..40);
@@ -59,10 +61,12 @@ fn run_and_kill(test: &str, dir: &Path, seed: u64, done: u64, random: &mut fastr
         let line = lines.next().expect("the child exited").unwrap();
         acknowledged = number_in(&line).unwrap_or(acknowledged);
     }
+
     // A random moment within the next two writes.
     (0..random.u32(..100_000)).for_each(|_| std::hint::spin_loop());
     child.kill().unwrap();
     child.wait().unwrap();
+
     lines
         .filter_map(|line| number_in(&line.ok()?))
         .fold(acknowledged, u64::max)
@@ -77,21 +81,26 @@ fn acknowledged_writes_survive_a_kill() {
     if let Some(dir) = std::env::var_os(CHILD_DIR) {
         return child(Path::new(&dir));
     }
+
     let rounds = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(10);
     let mut random = fastrand::Rng::with_seed(seed());
     let (mut total, mut under_way) = (0, 0);
+
     for store in 0..u64::div_ceil(rounds, ROUNDS_PER_STORE) {
         let dir = tempfile::tempdir().unwrap();
         let workload_seed = random.u64(..);
         let mut workload = Workload::new(workload_seed, true);
         let mut done = 0;
+
         for round in 0..ROUNDS_PER_STORE.min(rounds - store * ROUNDS_PER_STORE) {
             let acknowledged =
                 run_and_kill(test_name!(), dir.path(), workload_seed, done, &mut random);
             let found = Expected::found_in(&open(dir.path()));
+
             workload.skip(acknowledged - done);
             total += acknowledged - done;
             done = acknowledged;
+
             if found != workload.expected {
                 workload.next();
                 assert_eq!(
@@ -103,6 +112,7 @@ fn acknowledged_writes_survive_a_kill() {
             }
         }
     }
+
     report::figures(&[("kills", rounds)]);
     eprintln!(
         "{rounds} kills, {total} writes acknowledged, none lost; {under_way} kills left one more write"

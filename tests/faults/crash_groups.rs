@@ -42,6 +42,7 @@ fn child(dir: &Path) {
         .split(' ')
         .map(|n| n.parse().unwrap())
         .collect();
+
     let store = open(dir);
     let (acknowledged, acknowledgements) = mpsc::channel();
     let mut groups: Vec<_> = (0..GROUPS)
@@ -51,6 +52,7 @@ fn child(dir: &Path) {
             (store.group(group).unwrap(), workload, done)
         })
         .collect();
+
     let mut submit = |group: u64| {
         let (storage, workload, done) = &mut groups[group as usize];
         *done += 1;
@@ -65,6 +67,7 @@ fn child(dir: &Path) {
     for _ in 0..UNDER_WAY_MAX {
         (0..GROUPS).for_each(&mut submit);
     }
+
     let mut out = std::io::stdout().lock();
     for (group, done) in acknowledgements {
         // A single write, so that a line is complete or missing.
@@ -96,6 +99,7 @@ fn run_and_kill(
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
+
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut acknowledged = done.to_vec();
     let mut take = |line: &str| {
@@ -106,6 +110,7 @@ fn run_and_kill(
     for _ in 0..random.u64(1..400) {
         take(&lines.next().expect("the child exited").unwrap());
     }
+
     child.kill().unwrap();
     child.wait().unwrap();
     lines.map_while(Result::ok).for_each(|line| take(&line));
@@ -117,9 +122,11 @@ fn acknowledged_writes_of_all_groups_survive_a_kill() {
     if let Some(dir) = std::env::var_os(CHILD_DIR) {
         return child(Path::new(&dir));
     }
+
     let rounds = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(8);
     let mut random = fastrand::Rng::with_seed(seed());
     let (mut total, mut under_way) = (0, 0);
+
     for number in 0..u64::div_ceil(rounds, ROUNDS_PER_STORE) {
         let dir = tempfile::tempdir().unwrap();
         let workload_seed = random.u64(..);
@@ -127,15 +134,18 @@ fn acknowledged_writes_of_all_groups_survive_a_kill() {
             .map(|group| Workload::new(seed_of(workload_seed, group), true))
             .collect();
         let mut done = vec![0; GROUPS as usize];
+
         for round in 0..ROUNDS_PER_STORE.min(rounds - number * ROUNDS_PER_STORE) {
             let acknowledged =
                 run_and_kill(test_name!(), dir.path(), workload_seed, &done, &mut random);
             total += acknowledged.iter().sum::<u64>() - done.iter().sum::<u64>();
+
             let store = open(dir.path());
             for (group, acknowledged) in (0..).zip(acknowledged) {
                 let found = Expected::found_in(&store.group(group).unwrap());
                 let (workload, done) = (&mut workloads[group as usize], &mut done[group as usize]);
                 workload.skip(acknowledged - *done);
+
                 let mut beyond = 0;
                 while found != workload.expected {
                     assert!(
@@ -151,6 +161,7 @@ fn acknowledged_writes_of_all_groups_survive_a_kill() {
             }
         }
     }
+
     report::figures(&[("kills", rounds)]);
     eprintln!(
         "{rounds} kills, {total} writes acknowledged in {GROUPS} groups, none lost; {under_way} \

@@ -138,6 +138,7 @@ impl Disk {
         let mut disk = Disk::unmounted()?;
         disk.system = system;
         disk.host = host;
+
         let image = File::create(disk.image()).map_err(|e| e.to_string())?;
         image.set_len(bytes).map_err(|e| e.to_string())?;
         system.format(&disk.image())?;
@@ -248,6 +249,7 @@ impl Disk {
         let mut options = File::options();
         let options = options.create(true).truncate(false).write(true);
         let file = options.open(self.filling()).unwrap();
+
         let (mut len, mut synced) = (file.metadata().unwrap().len(), None);
         // A sync frees the space of deleted files.
         while synced != Some(len) {
@@ -281,6 +283,7 @@ impl Disk {
                     created => break created.unwrap(),
                 }
             };
+
             let piece = vec![7; 1 << 20];
             for at in (0..left).step_by(piece.len()) {
                 let len = (left - at).min(piece.len() as u64) as usize;
@@ -288,6 +291,7 @@ impl Disk {
             }
             return file.sync_all().unwrap();
         }
+
         let file = File::options().write(true).open(self.filling()).unwrap();
         file.set_len(left).unwrap();
         file.sync_all().unwrap();

@@ -71,6 +71,7 @@ fn write_until_full(store: &RaftStore, sizes: Sizes, seed: u64) -> Vec<u64> {
     let mut groups = groups(seed);
     let mut acknowledged = vec![0; groups.len()];
     let mut is_refused = false;
+
     for round in 0u64.. {
         let (bulk, value) = (
             store.group(GROUPS).unwrap(),
@@ -80,6 +81,7 @@ fn write_until_full(store: &RaftStore, sizes: Sizes, seed: u64) -> Vec<u64> {
             assert!(e.is_fatal() && e.is_storage_full(), "{e}");
             break;
         }
+
         for (group, count) in groups.iter_mut().zip(&mut acknowledged) {
             if is_refused {
                 break;
@@ -100,6 +102,7 @@ fn write_until_full(store: &RaftStore, sizes: Sizes, seed: u64) -> Vec<u64> {
             }
         }
     }
+
     check_poisoned(store);
     acknowledged
 }
@@ -120,6 +123,7 @@ fn vote_and_compact(storage: &RaftMachineStorage) {
     vote.term += 1;
     vote.vote = 2;
     storage.set_hard_state(&vote).unwrap();
+
     let commit = vote.commit;
     let of_snapshot = storage
         .snapshot_metadata()
@@ -200,6 +204,7 @@ fn live(disk: &Disk, sizes: Sizes, seed: u64) {
         "the reserve was not restored"
     );
     assert_eq!(contents(&store), before);
+
     for group in 0..GROUPS {
         let storage = store.group(group).unwrap();
         let (next, term) = (storage.log_range().end, storage.hard_state().term);
@@ -257,13 +262,17 @@ fn store_recovers_from_a_full_quota() {
     on_quota(live);
 }
 
-/// The reserve was allocated at twice its size and then truncated, which frees nothing on btrfs.
+/// A reserve of 16 MiB may reduce the free quota by less than 24 MiB.
+///
+/// Regression: the reserve was allocated at twice its size and then truncated, which frees nothing
+/// on btrfs.
 #[test]
 fn reserve_takes_only_its_size_of_a_quota() {
     const RESERVE_BYTES: u64 = 16 << 20;
     if !FileSystem::Btrfs.is_in_kernel() {
         return skip("quotas need btrfs", "the kernel lacks it");
     }
+
     let check = |disk: &Disk, _| {
         let [without, with] = [0, RESERVE_BYTES].map(|bytes| {
             let options = Sizes::Small.options(64 << 10).with_reserve_bytes(bytes);
@@ -275,10 +284,12 @@ fn reserve_takes_only_its_size_of_a_quota() {
         });
         assert!(without < with + RESERVE_BYTES * 3 / 2, "{without}, {with}");
     };
+
     run_rounds("reserve", || Disk::with_quota(64 << 20), check);
 }
 
-/// Without a reserve the store may open only after space is freed.
+/// Without a reserve, the store refuses to open on a full disk. Once space is freed, it must have
+/// all acknowledged writes.
 #[test]
 fn full_disk_without_a_reserve_loses_nothing() {
     let check = |disk: &Disk, sizes: Sizes, seed| {
@@ -286,10 +297,12 @@ fn full_disk_without_a_reserve_loses_nothing() {
         options.reserve_bytes = Some(0);
         let store = RaftStore::open_or_create(disk.store(), options.clone()).unwrap();
         assert_eq!(reserved(disk), 0);
+
         let filled = disk.fill();
         disk.make_room(filled - (1 << 20));
         let acknowledged = write_until_full(&store, sizes, seed);
         drop(store);
+
         if disk.has_quota() {
             fill_until_open_is_refused(disk, &options);
         } else {
@@ -297,6 +310,7 @@ fn full_disk_without_a_reserve_loses_nothing() {
             let error = RaftStore::open_or_create(disk.store(), options.clone()).unwrap_err();
             assert!(matches!(error, Error(Reason::NoSpace { .. })), "{error:?}");
         }
+
         disk.make_room(0);
         let store = RaftStore::open_or_create(disk.store(), options).unwrap();
         for (mut group, acknowledged) in groups(seed).into_iter().zip(acknowledged) {
@@ -304,6 +318,7 @@ fn full_disk_without_a_reserve_loses_nothing() {
             assert!(place.done >= acknowledged, "group {}: lost", group.id);
         }
     };
+
     on(
         "ext4",
         |sizes| Disk::new(FileSystem::Ext4, sizes.disk_bytes()),
@@ -312,7 +327,8 @@ fn full_disk_without_a_reserve_loses_nothing() {
     on_quota(check);
 }
 
-/// A running store restores its reserve, too.
+/// An open on a full disk deletes the reserve. After space is freed and the log compacted, the
+/// reserve must return without another open.
 #[test]
 fn compaction_restores_the_reserve() {
     let check = |disk: &Disk, sizes: Sizes, _| {
@@ -321,6 +337,7 @@ fn compaction_restores_the_reserve() {
         disk.fill();
         let store = open();
         assert_eq!(reserved(disk), 0);
+
         let storage = store.group(0).unwrap();
         storage
             .append(&[entry(1, 1, "one"), entry(2, 1, "two")])
@@ -329,12 +346,14 @@ fn compaction_restores_the_reserve() {
         storage.set_hard_state(&hard_state(1, 1, 2)).unwrap();
         storage.create_snapshot(1, &voters, b"state").unwrap();
         assert_eq!(reserved(disk), 0, "restored on a full disk");
+
         disk.make_room(0);
         storage.compact(2).unwrap();
         until_blocking("the reserve returns", || {
             (reserved(disk) >= sizes.reserve_bytes()).then_some(())
         });
     };
+
     on(
         "ext4",
         |sizes| Disk::new(FileSystem::Ext4, sizes.disk_bytes()),
@@ -342,12 +361,13 @@ fn compaction_restores_the_reserve() {
     );
 }
 
-/// The reserve must not take the last free space.
+/// A new store finds just enough free space for its reserve, and must leave that space for writes.
 #[test]
 fn nearly_full_disk_gets_no_reserve() {
     let check = |disk: &Disk, sizes: Sizes, _| {
         let filled = disk.fill();
         disk.make_room(filled - sizes.reserve_bytes());
+
         let store = RaftStore::open_or_create(disk.store(), sizes.options(64 << 10)).unwrap();
         assert_eq!(reserved(disk), 0);
         store
@@ -356,10 +376,13 @@ fn nearly_full_disk_gets_no_reserve() {
             .append(&[entry(1, 1, "one")])
             .unwrap();
     };
+
     on("tmpfs", |sizes| Disk::tmpfs(sizes.disk_bytes()), check);
     on_quota(check);
 }
 
+/// Only the separate disk of the WALs fills up. The open must use the reserve on that disk, and
+/// keep the one next to the database.
 #[test]
 fn store_recovers_from_a_full_disk_of_its_logs() {
     let check = |disk: &Disk, sizes: Sizes, seed| {
@@ -370,6 +393,7 @@ fn store_recovers_from_a_full_disk_of_its_logs() {
         let reserve = raft_rocks::tools::wal_dir(dir.path())
             .unwrap()
             .join("reserve");
+
         disk.fill();
         let acknowledged = write_until_full(&store, sizes, seed);
         drop(store);
@@ -386,6 +410,7 @@ fn store_recovers_from_a_full_disk_of_its_logs() {
         assert_eq!(contents(&open()), before);
         assert!(reserve.exists(), "the reserve was not restored");
     };
+
     on(
         "logs",
         |sizes| Disk::new(FileSystem::Ext4, sizes.disk_bytes()),
@@ -419,18 +444,23 @@ fn has_space_returned(disk: &Disk) -> bool {
     table_bytes(&database_dir(&disk.store())) < 10 << 20
 }
 
-/// The new log preallocated the space of the deleted reserve, and the compaction freed nothing. With
-/// 250 MiB, the open writes the fourth table, after which RocksDB would copy the whole log.
+/// A store opens on a full disk, and then compacts and appends 300 times. With a log of 250 MiB,
+/// the open writes an SST file that could make RocksDB copy the whole log.
+///
+/// Regression: the new WAL preallocated the space of the deleted reserve, and the compaction freed
+/// nothing.
 #[test]
 fn full_disk_is_left_by_compacting() {
     for mib in [270, 250] {
         on_long_log(mib, |disk, store| {
             let store = reopen_full(disk, store);
             let storage = store.group(0).unwrap();
+
             for _ in 0..300 {
                 compact_keeping(&storage, 0);
                 append_mib(&storage, 1);
             }
+
             until_blocking("space and reserve return", || {
                 (has_space_returned(disk) && reserved(disk) > 0).then_some(())
             });
@@ -471,29 +501,39 @@ fn append_until_refused(store: &RaftStore, append: Append) -> u64 {
     }
 }
 
-/// A node that only restarted after each error filled the space of the reserve with entries, and then did not open.
+/// A store on a full disk appends until it is refused and reopens, ten times.
+///
+/// Regression: a node that only restarted after each error filled the space of the reserve with
+/// entries, and then did not open.
 #[test]
 fn entries_leave_the_space_that_the_next_open_needs() {
     for append in APPENDS {
         on_long_log(200, |disk, store| {
             let mut store = reopen_full(disk, store);
+
             for _ in 0..10 {
                 let end = append_until_refused(&store, append);
                 drop(store);
                 store = open_default(disk);
                 assert_eq!(store.group(0).unwrap().log_range(), 1..end);
             }
+
             append_until_refused(&store, append);
             let storage = store.group(0).unwrap();
             storage.set_hard_state(&hard_state(1, 2, 0)).unwrap();
             compact_keeping(&storage, 64);
+
             until_blocking("the reserve", || (reserved(disk) > 0).then_some(()));
             append_mib(&storage, 70);
         });
     }
 }
 
-/// Restarts left too little space to move the entries of an idle group, so the compaction of another freed nothing.
+/// Groups 1 and 2 share their SST files, and group 0 takes all the space it can get over ten
+/// restarts. Compacting group 2 must still free 100 MiB.
+///
+/// Regression: restarts left too little space to move the entries of an idle group, so the
+/// compaction of another freed nothing.
 #[test]
 fn entries_leave_the_space_that_a_move_needs() {
     let disk = || Disk::new(FileSystem::Ext4, 1 << 30);
@@ -503,12 +543,14 @@ fn entries_leave_the_space_that_a_move_needs() {
             append_mib(&store.group(1).unwrap(), 2);
             append_mib(&store.group(2).unwrap(), 3);
         }
+
         store = reopen_full(disk, store);
         for _ in 0..10 {
             append_until_refused(&store, APPENDS[0]);
             drop(store);
             store = open_default(disk);
         }
+
         let tables = || table_bytes(&database_dir(&disk.store()));
         let before = tables();
         compact_keeping(&store.group(2).unwrap(), 0);
@@ -519,12 +561,14 @@ fn entries_leave_the_space_that_a_move_needs() {
     });
 }
 
-/// No table exists that could be dropped, and no further entry fills the memtable.
+/// All entries are still in the memtable when the disk is full. A compaction must free space,
+/// although no SST file can be dropped and no further entry triggers a flush.
 #[test]
 fn compaction_of_unflushed_entries_ends_the_refusal() {
     on_long_log(0, |disk, store| {
         let store = reopen_full(disk, store);
         let storage = store.group(0).unwrap();
+
         for _ in 0..5 {
             append_until_refused(&store, APPENDS[0]);
             compact_keeping(&storage, 0);
@@ -533,7 +577,10 @@ fn compaction_of_unflushed_entries_ends_the_refusal() {
     });
 }
 
-/// Other files have left less space than the memtables take. The store counted their deleted entries, and never flushed.
+/// The memtable has 12 MiB of entries, and only 8 MiB are free. After a compaction to 1 MiB,
+/// appends must resume.
+///
+/// Regression: the store counted the deleted entries toward the flush, and never flushed.
 #[test]
 fn deleted_entries_need_no_space_for_their_flush() {
     for group in [0, 1] {
@@ -541,9 +588,11 @@ fn deleted_entries_need_no_space_for_their_flush() {
             let store = reopen_full(disk, store);
             // Enough for the entries, but not for the reserve.
             disk.make_room(disk.fill() - (70 << 20));
+
             let storage = store.group(group).unwrap();
             append_mib(&storage, 12);
             disk.make_room(disk.fill() - (8 << 20));
+
             append_until_refused(&store, APPENDS[0]);
             compact_keeping(&storage, 64);
             until_blocking("an append", || APPENDS[0](&store, &next_mib(&store)).ok());
@@ -551,7 +600,7 @@ fn deleted_entries_need_no_space_for_their_flush() {
     }
 }
 
-/// A recycled write-ahead log kept its space, so the refusal lasted until the next open.
+/// Regression: a recycled WAL kept its space, so the refusal lasted until the next open.
 #[test]
 fn compaction_ends_the_refusal_on_a_disk_too_small_for_the_reserve() {
     let disk = || Disk::new(FileSystem::Ext4, 72 << 20);
@@ -559,6 +608,7 @@ fn compaction_ends_the_refusal_on_a_disk_too_small_for_the_reserve() {
         let store = open_default(disk);
         assert_eq!(reserved(disk), 0);
         let storage = store.group(0).unwrap();
+
         for _ in 0..2 {
             append_until_refused(&store, APPENDS[0]);
             compact_keeping(&storage, 0);
@@ -569,6 +619,8 @@ fn compaction_ends_the_refusal_on_a_disk_too_small_for_the_reserve() {
     });
 }
 
+/// With 14 MiB free on the separate disk of the WALs, 50 MiB of appends succeed. With 3 MiB free,
+/// they are refused, and the store still reopens.
 #[test]
 fn entries_leave_space_on_the_disk_of_the_logs() {
     let disk = || Disk::new(FileSystem::Ext4, 512 << 20);
@@ -579,13 +631,16 @@ fn entries_leave_space_on_the_disk_of_the_logs() {
         drop(open());
         disk.fill();
         let store = open();
+
         // Less than a memtable suffices, because the store flushes early to delete its WAL.
         disk.make_room(disk.fill() - (14 << 20));
         append_mib(&store.group(0).unwrap(), 50);
         store.seal_segment().unwrap();
         settle(&store);
+
         disk.make_room(disk.fill() - (3 << 20));
         let end = append_until_refused(&store, APPENDS[0]);
+
         drop(store);
         assert_eq!(open().group(0).unwrap().log_range(), 1..end);
     });
@@ -595,14 +650,17 @@ fn entries_leave_space_on_the_disk_of_the_logs() {
 fn full_disk_is_left_by_destroying_a_group_before_the_close() {
     on_long_log(200, |disk, store| {
         let store = reopen_full(disk, store);
+
         store.destroy_group(0).unwrap();
         store.close().unwrap();
+
         assert!(has_space_returned(disk));
         assert!(reserved(disk) > 0);
     });
 }
 
-/// Each killed open left a table, and two of them took the space of the reserve.
+/// An orphaned SST file has taken the space of the reserve on a full disk, as can happen after
+/// killed opens. The next open must delete the file before it recovers.
 #[test]
 fn open_frees_the_tables_of_killed_opens_before_it_needs_their_space() {
     on_long_log(10, |disk, store| {
@@ -610,13 +668,15 @@ fn open_frees_the_tables_of_killed_opens_before_it_needs_their_space() {
         let orphan = database_dir(&disk.store()).join("000900.sst");
         std::fs::rename(disk.store().join("reserve"), orphan).unwrap();
         disk.fill();
+
         let storage = open_default(disk).group(0).unwrap();
         assert_eq!(storage.log_range(), 1..641);
         vote_and_compact(&storage);
     });
 }
 
-/// Follows the advice of docs/guide/sizing.md. The open has to turn the whole WAL into tables.
+/// The reserve is enlarged for a write of 64 MiB, as docs/guide/sizing.md advises. An open on a
+/// full disk must then be able to flush the whole WAL.
 #[test]
 fn enlarged_reserve_covers_a_write_larger_than_a_memtable() {
     const WRITE_MIB: u64 = 64;
@@ -624,21 +684,27 @@ fn enlarged_reserve_covers_a_write_larger_than_a_memtable() {
     run_rounds("large write", disk, |disk, _| {
         let options = StoreOptions::default().with_reserve_bytes(136 << 20);
         let open = || RaftMachineStorage::open_or_create(disk.store(), options.clone()).unwrap();
+
         let storage = open();
         append_mib(&storage, 15);
         let next = storage.log_range().end;
         let entries = (next..next + WRITE_MIB).map(|index| entry(index, 1, vec![7; 1 << 20]));
         storage.append(&entries.collect::<Vec<_>>()).unwrap();
+
         drop(storage);
         disk.fill();
         let storage = open();
         assert_eq!(storage.log_range(), 1..next + WRITE_MIB);
+
         compact_keeping(&storage, 0);
         until_blocking("space returns", || has_space_returned(disk).then_some(()));
     });
 }
 
-/// Both WALs exceeded the memtable by a write, and their SST files did not fit into the reserve.
+/// After writes of up to a memtable (16 MiB), each SST file must fit twice into the reserve,
+/// because an open may have to flush two WALs.
+///
+/// Regression: each WAL exceeded the memtable by a write.
 #[test]
 fn default_reserve_covers_two_wals_of_writes_up_to_a_memtable() {
     let disk = || Disk::new(FileSystem::Ext4, 512 << 20);
@@ -650,36 +716,44 @@ fn default_reserve_covers_two_wals_of_writes_up_to_a_memtable() {
                 .unwrap();
         }
         storage.store().seal_segment().unwrap();
+
         for (_, len) in crate::common::tables(&database_dir(&disk.store())) {
             assert!(2 * len + (1 << 20) <= reserved(disk), "{len}");
         }
     });
 }
 
-/// A recycled log accepts the compaction although the disk is full.
+/// A recycled WAL has its space already, so the compaction can be written although the disk is
+/// full.
 #[test]
 fn full_disk_is_left_without_a_restart() {
     on_long_log(200, |disk, store| {
         let storage = store.group(0).unwrap();
+
         compact_keeping(&storage, 0);
         until_blocking("space and reserve return", || {
             (has_space_returned(disk) && reserved(disk) > 0).then_some(())
         });
+
         append_mib(&storage, 70);
     });
 }
 
-/// The reserve was created only at the end of the rewrite, when the space may not be free yet.
+/// The test keeps the SST files open, so their space returns only some time after their deletion.
+///
+/// Regression: the store tried to restore the reserve only once, when the space was not free yet.
 #[test]
 fn reserve_returns_when_deleted_tables_are_closed_later() {
     on_long_log(200, |disk, store| {
         let files = std::fs::read_dir(database_dir(&disk.store())).unwrap();
         let open = files.map(|file| std::fs::File::open(file.unwrap().path()).unwrap());
         let open: Vec<_> = open.collect();
+
         compact_keeping(&store.group(0).unwrap(), 0);
         until_blocking("space returns", || has_space_returned(disk).then_some(()));
         append_mib(&store.group(0).unwrap(), 1);
         assert_eq!(reserved(disk), 0);
+
         drop(open);
         until_blocking("the reserve", || (reserved(disk) > 0).then_some(()));
     });
@@ -690,12 +764,14 @@ fn reserve_returns_when_other_files_are_deleted() {
     on_long_log(200, |disk, store| {
         let _store = reopen_full(disk, store);
         assert_eq!(reserved(disk), 0);
+
         std::fs::remove_file(disk.filling()).unwrap();
         until_blocking("the reserve", || (reserved(disk) > 0).then_some(()));
     });
 }
 
-/// The copy of the remaining entries would fill the disk.
+/// An SST file of 24 MiB has 11 MiB of live entries, whose copy does not fit on the full disk. The
+/// rewrite must wait until space is freed.
 #[test]
 fn tables_are_not_compacted_until_the_disk_has_room() {
     let disk = || Disk::new(FileSystem::Ext4, 192 << 20);
@@ -709,10 +785,12 @@ fn tables_are_not_compacted_until_the_disk_has_room() {
         large.seal_segment().unwrap();
         settle(&large);
         large.close().unwrap();
+
         disk.fill();
         let storage = open().group(0).unwrap();
         compact_keeping(&storage, 11 * 64);
         storage.close().unwrap();
+
         let database = database_dir(&disk.store());
         let events = || std::fs::read_to_string(database.join("LOG")).unwrap();
         assert!(!events().contains("compaction_started"));
@@ -726,7 +804,10 @@ fn tables_are_not_compacted_until_the_disk_has_room() {
     });
 }
 
-/// `statvfs` does not show a quota. A larger reserve cost the old one, and a rewrite poisoned the store.
+/// Only 4 MiB of a quota are free, which `statvfs` does not show.
+///
+/// Regression: the attempt to enlarge the reserve lost the old one, and a rewrite poisoned the
+/// store.
 #[test]
 fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
     run_rounds(
@@ -742,6 +823,7 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
                     .group(0)
                     .unwrap()
             };
+
             let storage = open(2 << 20);
             append_mib(&storage, 20);
             // RocksDB then has no compaction of its own to do, in either family.
@@ -751,11 +833,14 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
                 db.compact_range_cf(&db.cf_handle(family).unwrap(), all, all);
             }
             storage.close().unwrap();
+
             disk.make_room(disk.fill() - (4 << 20));
             let storage = open(8 << 20);
             assert!(reserved(disk) >= 2 << 20);
+
             compact_keeping(&storage, 9 * 64);
             storage.close().unwrap();
+
             let events = std::fs::read_to_string(database_dir(&disk.store()).join("LOG"));
             let events = events.unwrap();
             let compaction = events
@@ -790,26 +875,32 @@ fn compact_without_room(disk: &Disk, log_mib: u64) -> RaftMachineStorage {
     storage
 }
 
-/// Rewrites used to delete the reserve. Later writes took its space, which the next open needed.
+/// A rewrite that fits only into the space of the reserve must wait.
+///
+/// Regression: it deleted the reserve, and later writes took the space that the next open needed.
 #[test]
 fn rewrite_never_uses_the_reserve() {
     let check = |disk: &Disk, _| {
         let storage = compact_without_room(disk, 28);
-        // This lets the store do all that it can.
+
+        // A request that can never be met makes the store reclaim all that it can.
         storage
             .store()
             .wait_for_space(BulkWrite::Entries, u64::MAX)
             .unwrap_err();
         assert!(reserved(disk) >= REWRITE_RESERVE_BYTES && !has_space_returned(disk));
+
         disk.make_room(0);
         until_blocking("the rewrite", || has_space_returned(disk).then_some(()));
         storage.close().unwrap();
     };
+
     run_rounds("tmpfs", || Disk::tmpfs(192 << 20), check);
     run_rounds("quota", || Disk::with_quota(128 << 20), check);
 }
 
-/// Lets 16 logs of `live_mib` in all slide on a disk of `disk_mib`, by twice the size of the disk.
+/// Appends twice the size of the disk to 16 logs, and keeps compacting them to `live_mib` in total.
+/// No append may be refused.
 fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
     run_rounds(
         "sliding",
@@ -838,7 +929,9 @@ fn sliding_logs_fit_the_documented_disk() {
     slide(&Sizes::Small.options(2 << 20), 20, 2 * 20 + 8 * 2 + 4);
 }
 
-/// Logs that took 37 % of a disk filled it.
+/// The disk has twice the size of the logs, plus 162 MiB for eight memtables and the reserve.
+///
+/// Regression: logs that took 37 % of a disk filled it.
 #[test]
 #[ignore = "writes 9 GiB"]
 fn sliding_logs_fit_the_documented_disk_with_default_sizes() {
@@ -846,12 +939,15 @@ fn sliding_logs_fit_the_documented_disk_with_default_sizes() {
     slide(&options, 1100, 2 * 1100 + 162);
 }
 
-/// The fixed part of the rule matters most for these.
+/// With logs of only 10 MiB, this checks the fixed part of the rule: 162 MiB for eight memtables
+/// and the reserve.
 #[test]
 fn short_sliding_logs_fit_the_documented_disk_with_default_sizes() {
     slide(&StoreOptions::default(), 10, 2 * 10 + 162);
 }
 
+/// The store extends a new WAL ahead of its records, so 50 appends may see at most six different
+/// file lengths.
 #[test]
 fn new_log_is_longer_than_its_records() {
     run_rounds(
@@ -863,12 +959,14 @@ fn new_log_is_longer_than_its_records() {
                     .unwrap()
             };
             let (storage, mut lengths) = (open(), std::collections::BTreeSet::new());
+
             for index in 1..=50 {
                 storage
                     .append(&[entry(index, 1, vec![7; 16 << 10])])
                     .unwrap();
                 lengths.insert(storage.store().disk_usage().unwrap().wal_bytes);
             }
+
             assert!(lengths.len() <= 6, "{lengths:?}");
             drop(storage);
             assert_eq!(open().log_range(), 1..51);

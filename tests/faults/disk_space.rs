@@ -55,6 +55,7 @@ fn append_kib(log: &RaftMachineStorage, kib: usize) -> bool {
     is_written
 }
 
+/// Appends entries until the store refuses one, and returns the MiB that it has accepted.
 fn fill(log: &RaftMachineStorage) -> u64 {
     (0..).take_while(|_| append_kib(log, 256)).count() as u64 / 4
 }
@@ -63,23 +64,28 @@ fn fill(log: &RaftMachineStorage) -> u64 {
 fn own_entries_are_refused_until_a_compaction() {
     on_disks(64, |disk| {
         let store = RaftStore::create(disk.store(), options()).unwrap();
+
         for round in 0..4 {
             let log = store.group(round % 2).unwrap();
             let mib = fill(&log);
             assert!(mib >= 28, "only {mib} MiB fit");
+
             let health = store.health();
             assert!(!health.is_ok() && health.failure.is_none() && health.storage_full.is_some());
             assert!(!fits(store.check_space(BulkWrite::Proposal, 1)));
+
             log.set_hard_state(&hard_state(round + 2, 1, log.hard_state().commit))
                 .unwrap();
             compact_keeping(&log, 0);
             until_blocking("health", || store.health().is_ok().then_some(()));
         }
+
         assert!(reserved(disk) >= 10 * MIB);
     });
 }
 
-/// Other groups can take the space between the check of a driver and its Ready.
+/// Another group fills the disk after `check_space` has accepted 2 MiB, as can happen before a
+/// driver writes its Ready. A plain append is refused, but `submit_checked` must succeed.
 #[test]
 fn checked_entries_are_accepted_after_others_have_taken_their_space() {
     on_disks(64, |disk| {
@@ -87,21 +93,27 @@ fn checked_entries_are_accepted_after_others_have_taken_their_space() {
         store.check_space(BulkWrite::Entries, 2 * MIB).unwrap();
         let (log, other) = (store.group(1).unwrap(), store.group(2).unwrap());
         fill(&other);
+
         let (entries, (sender, outcome)) =
             ([entry(1, 1, vec![7; 2 << 20])], std::sync::mpsc::channel());
         assert!(!fits(log.append(&entries)));
+
         log.batch()
             .append(&entries)
             .submit_checked(move |result| sender.send(result).unwrap())
             .unwrap();
         outcome.recv().unwrap().unwrap();
+
         compact_keeping(&other, 0);
         until_blocking("space", || append_kib(&log, 256).then_some(()));
     });
 }
 
-/// RocksDB did not count all of such a write, its SST file raised the margin so that no snapshot
-/// fitted, and its recycled WAL kept the space.
+/// Writes of 8 to 15 memtables each fill a small disk. A snapshot and a compaction must still
+/// succeed, and make space for the next such write.
+///
+/// Regression: the write was undercounted, its SST file raised the safety margin, and its recycled
+/// WAL kept the space.
 #[test]
 fn writes_of_many_memtables_leave_a_way_out() {
     for (disk_mib, write_mib) in [(100, 24), (110, 16), (128, 30)] {
@@ -118,6 +130,7 @@ fn writes_of_many_memtables_leave_a_way_out() {
                         indexes.map(|index| entry(index, 1, vec![7; 16 << 10])),
                     )))
                 };
+
                 for _ in 0..2 {
                     until_blocking("a large write", || append().then_some(()));
                     // The flush of that write is still to come.
@@ -126,6 +139,7 @@ fn writes_of_many_memtables_leave_a_way_out() {
                         BulkWrite::Entries,
                         (free - write_mib as u64 * MIB) / 3
                     )));
+
                     while append() {}
                     let end = log.log_range().end;
                     log.create_snapshot(end - 1, &conf_state(&[1]), &[7; 1 << 20])
@@ -137,7 +151,10 @@ fn writes_of_many_memtables_leave_a_way_out() {
     }
 }
 
-/// The replaced records took the space for the next snapshots, and were too few for a rewrite.
+/// 199 groups with inline snapshots of 60,000 bytes each take a new one after the disk has filled.
+///
+/// Regression: the replaced records took the space for the next snapshots, and were too few for a
+/// rewrite.
 #[test]
 fn many_groups_replace_their_inline_snapshots_on_a_full_disk() {
     run_rounds(
@@ -154,27 +171,33 @@ fn many_groups_replace_their_inline_snapshots_on_a_full_disk() {
                     });
                 }
             };
+
             assert!(
                 logs.iter()
                     .all(|log| append_kib(log, 1) && append_kib(log, 1))
             );
             create_snapshots(1);
             fill(&store.group(200).unwrap());
+
             create_snapshots(2);
         },
     );
 }
 
+/// With 2 MiB free, ordinary entries are refused, but a leader's empty entry and a configuration
+/// change are accepted. The exemption covers neither 50,000 empty entries nor a snapshot of 60 KiB.
 #[test]
 fn small_writes_of_elections_are_exempt() {
     on_disks(64, |disk| {
         let log = RaftMachineStorage::create(disk.store(), options()).unwrap();
         log.initialize_with_conf_state(([1], [])).unwrap();
         disk.make_room(disk.fill() - 2 * MIB);
+
         assert!(!append_kib(&log, 1));
         let mut change = entry(2, 1, "change");
         change.set_entry_type(raft::eraftpb::EntryType::EntryConfChangeV2);
         log.append(&[entry(1, 1, ""), change]).unwrap();
+
         assert!(!fits(log.append(&Vec::from_iter(
             (3..50_000).map(|index| entry(index, 1, ""))
         ))));
@@ -193,7 +216,9 @@ fn snapshot_that_does_not_fit_fails_while_appends_continue() {
         let log = RaftMachineStorage::create(disk.store(), options()).unwrap();
         append_mib(&log, 3);
         let voters = conf_state(&[1]);
+
         assert!(!fits(log.create_snapshot(1, &voters, &vec![7; 70 << 20])));
+
         let mut writer = log.stage_snapshot(1, 1, &voters).unwrap();
         let error = loop {
             assert!(append_kib(&log, 64));
@@ -201,6 +226,7 @@ fn snapshot_that_does_not_fit_fails_while_appends_continue() {
                 break error;
             }
         };
+
         assert_eq!(error.kind(), std::io::ErrorKind::StorageFull, "{error}");
         append_mib(&log, 8);
         assert!(!fits(writer.finish()));
@@ -208,6 +234,8 @@ fn snapshot_that_does_not_fit_fails_while_appends_continue() {
     });
 }
 
+/// After a first snapshot of 20 MiB, entries fill the disk until they are refused. A slightly
+/// larger snapshot must still fit each time.
 #[test]
 fn entries_leave_space_for_the_next_snapshot() {
     on_disks(96, |disk| {
@@ -218,6 +246,7 @@ fn entries_leave_space_for_the_next_snapshot() {
             } else {
                 fill(&log) > 0
             });
+
             let end = log.log_range().end;
             log.create_snapshot(end - 1, &conf_state(&[1]), &vec![7; mib << 20])
                 .unwrap();
@@ -232,9 +261,11 @@ fn backup_that_does_not_fit_is_refused() {
         let store = RaftStore::create(disk.store(), options()).unwrap();
         fill(&store.group(1).unwrap());
         let small = Disk::tmpfs(16 * MIB).unwrap();
+
         for backup in [disk, &small].map(|disk| disk.mount_point().join("backup")) {
             assert!(!fits(store.backup(&backup)) && !backup.exists());
         }
+
         compact_keeping(&store.group(1).unwrap(), 0);
         until_blocking("the backup", || {
             let is_made = fits(store.backup(disk.mount_point().join("backup")));
@@ -245,13 +276,16 @@ fn backup_that_does_not_fit_is_refused() {
     });
 }
 
-/// On a busy machine the moves fell behind, and the disk filled.
+/// Reclaiming is paused until the first append is refused, as if the moves had fallen behind on a
+/// busy machine. Appends must then resume. The disk has twice the 20 MiB of live entries, eight
+/// memtables and the reserve.
 #[test]
 fn writes_continue_when_the_moves_have_caught_up() {
     on_disks(2 * 20 + 8 * 4 + 10, |disk| {
         let store = RaftStore::create(disk.store(), options()).unwrap();
         let [slow, fast] = [1, 2].map(|id| store.group(id).unwrap());
         let mut paused = Some(store.pause_reclaiming());
+
         for round in 0..400 {
             for (log, kib, kept) in [(&slow, 64, 240), (&fast, 320, 16)] {
                 until_blocking("an append", || {
@@ -262,10 +296,13 @@ fn writes_continue_when_the_moves_have_caught_up() {
                 compact_keeping(log, round.min(kept));
             }
         }
+
         assert!(paused.is_none(), "the disk never filled");
     });
 }
 
+/// Two stores hold 14 MiB each in their memtables while a third fills the same disk. The third must
+/// leave the space for their flushes.
 #[test]
 fn stores_of_a_process_share_the_promises_of_their_disk() {
     on_disks(128, |disk| {
@@ -273,12 +310,14 @@ fn stores_of_a_process_share_the_promises_of_their_disk() {
             let options = options().with_memtable_bytes(memtable_mib << 20);
             RaftStore::create(disk.store().join(name), options.with_reserve_bytes(0)).unwrap()
         });
+
         // Each store flushes when it is refused, so it is the last one that has to leave the space.
         let [others @ .., last] = &stores;
         for store in others {
             append_mib(&store.group(1).unwrap(), 14);
         }
         fill(&last.group(1).unwrap());
+
         assert!(free_mib(disk) > 2 * 14, "the other memtables have no space");
         for store in &stores {
             store.seal_segment().unwrap();
@@ -291,7 +330,9 @@ fn stores_of_a_process_share_the_promises_of_their_disk() {
     });
 }
 
-/// The reserves of parallel tests took all space for a moment.
+/// Eight threads create three stores each, whose reserves together exceed the disk of 1 GiB.
+///
+/// Regression: the concurrent reserves took all free space for a moment.
 #[test]
 fn concurrent_opens_leave_each_other_space() {
     run_rounds(
@@ -309,10 +350,12 @@ fn concurrent_opens_leave_each_other_space() {
                     log
                 })
             };
+
             std::thread::scope(|scope| {
                 let threads =
                     [0, 1, 2, 3, 4, 5, 6, 7].map(|thread| scope.spawn(move || open_three(thread)));
-                // An open fails only if it writes in that moment, so this looks for the moment itself.
+                // An open would fail only if it wrote while the disk is full, so watch the free
+                // space directly.
                 while !threads.iter().all(|thread| thread.is_finished()) {
                     let free_mib = free_mib(disk);
                     assert!(free_mib >= 64, "{free_mib} MiB are free");
@@ -324,7 +367,7 @@ fn concurrent_opens_leave_each_other_space() {
     );
 }
 
-/// The store measured the space only at the next write, and so reported a broken disk.
+/// Regression: the store measured the space only at the next write, and so reported a broken disk.
 #[test]
 fn flush_that_failed_on_a_full_disk_is_reported_as_such_after_space_has_returned() {
     on_disks(64, |disk| {
@@ -343,7 +386,9 @@ fn flush_that_failed_on_a_full_disk_is_reported_as_such_after_space_has_returned
     });
 }
 
-/// Each start adds an SST file, and a store with little space merged none.
+/// Each start adds an SST file.
+///
+/// Regression: a store with little free space never merged them.
 #[test]
 fn restarts_on_a_small_volume_leave_few_files() {
     run_rounds(

@@ -103,6 +103,7 @@ fn try_all<T: Sync>(cases: &[T], check: impl Fn(&T) -> Result<bool, String> + Sy
             progress(seen.runs as u64, cases.len() as u64);
         }
     };
+
     std::thread::scope(|scope| {
         (0..threads).for_each(|_| drop(scope.spawn(work)));
     });
@@ -121,6 +122,7 @@ fn report(what: &str, points: usize, seen: &Seen) {
         ("io_point_runs", seen.runs as u64),
         ("io_point_violations", seen.violations.len() as u64),
     ]);
+
     assert_eq!(seen.violations, [] as [String; 0]);
     assert!(
         seen.missed * 100 <= seen.runs * MISSED_MAX_PERCENT,
@@ -143,6 +145,7 @@ fn try_case(shim: &Shim, setup: &Setup, case: &Case) -> Result<bool, String> {
             .into_iter()
             .try_for_each(|left| ran.check_store(setup, left))
     });
+
     let replay = format!(
         "RAFT_ROCKS_SEED={} RAFT_ROCKS_IO_CASE={case} ({setup:?})",
         setup.seed
@@ -168,19 +171,23 @@ fn every_point(recycle_wal: bool, strict: bool, has_wal_dir: bool) {
         strict,
         has_wal_dir,
     };
+
     if let Some(case) = var::<Case>("RAFT_ROCKS_IO_CASE") {
         assert_eq!(try_case(&shim, &setup, &case), Ok(true));
         return;
     }
+
     let counted = run(&shim, &setup, Task::Write, None, None);
     counted.check_end(None).unwrap();
     for left in Left::ALL {
         counted.check_store(&setup, left).unwrap();
     }
+
     let points = points_of(&counted.places);
     let wanted = points_wanted(points.len());
     let mut random = fastrand::Rng::with_seed(setup.seed);
     let chosen = sample(points, wanted, &mut random);
+
     let seen = try_all(&cases(&chosen), |case| try_case(&shim, &setup, case));
     report("writes", chosen.len(), &seen);
 }
@@ -200,13 +207,15 @@ fn failure_at_any_io_point_loses_no_acknowledged_write_with_wal_dir() {
     every_point(true, false, true);
 }
 
-/// The next open must not take the remains for foreign data or for corruption.
+/// The process dies during the creation of a store. The next open must not take the remains for
+/// foreign data or for corruption.
 #[test]
 fn creation_that_stops_at_any_io_point_is_completed() {
     every_point_of("creation", Task::Open, |case| case.fault.ends());
 }
 
-/// The run without a fault seals, moves and drops at least two segments.
+/// Injects faults into a workload that, when undisturbed, seals, moves and drops at least two
+/// segments.
 #[test]
 fn failure_at_any_io_point_of_moves_and_drops_loses_no_entry() {
     every_point_of("segments", Task::Reclaim, |_| true);
@@ -220,13 +229,16 @@ fn every_point_of(name: &str, task: Task, is_wanted: impl Fn(&Case) -> bool) {
         strict: false,
         has_wal_dir: false,
     };
+
     let counted = run(&shim, &setup, task, None, None);
     counted.check_end(None).unwrap();
+
     let points = points_of(&counted.places);
     let wanted = points_wanted(points.len());
     let chosen = sample(points, wanted, &mut fastrand::Rng::with_seed(setup.seed));
     let mut stops = cases(&chosen);
     stops.retain(is_wanted);
+
     let seen = try_all(&stops, |case| {
         let ran = run(&shim, &setup, task, None, Some(case));
         let check = |left| ran.check_store(&setup, left);
@@ -238,7 +250,8 @@ fn every_point_of(name: &str, task: Task, is_wanted: impl Fn(&Case) -> bool) {
     report(name, chosen.len(), &seen);
 }
 
-/// A function that bypasses the shim would weaken all tests above.
+/// Compares the imports of this program with the functions of the shim. A call that bypassed the
+/// shim would never get a fault in the tests above.
 #[test]
 fn shim_covers_every_function_that_changes_files() {
     let Some(shim) = shim() else { return };

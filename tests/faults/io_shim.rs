@@ -173,6 +173,7 @@ impl Shim {
         }
         let source = dir.path().join("shim.c");
         let shim = Shim { dir };
+
         let mut cc = Command::new("cc");
         cc.args(["-std=gnu11", "-O1", "-Wall", "-Werror", "-shared", "-fPIC"]);
         cc.arg("-o").arg(shim.library()).arg(source);

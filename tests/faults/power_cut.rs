@@ -174,6 +174,7 @@ impl Setup {
         if !self.wal_dir.as_os_str().is_empty() {
             options.wal_dir = Some(self.wal_dir.clone());
         }
+
         RaftStore::open_or_create(&self.store, options)
     }
 
@@ -206,6 +207,7 @@ fn child(setup: &Setup) {
         // The child must not write without the parent's knowledge.
         std::thread::park();
     }
+
     let report = File::options()
         .write(true)
         .open(&setup.acknowledged)
@@ -218,6 +220,7 @@ fn child(setup: &Setup) {
     if setup.rewrites {
         delete_a_long_log(&store, setup.groups).unwrap();
     }
+
     std::thread::scope(|threads| {
         if setup.memtable_bytes == 0 {
             // The cut then comes near the end of the first or second WAL, or of a recycled one.
@@ -290,6 +293,7 @@ fn write_batch(setup: &Setup, store: &RaftStore, to: &Reports) -> Result<()> {
             .apply_snapshot(&snapshot),
     );
     batch = batch.push(store.group(TWINS[1])?.batch().append(&entries));
+
     if setup.syncs == Syncs::Submitted {
         let (ended, end) = mpsc::channel();
         batch.submit(move |result| drop(ended.send(result)))?;
@@ -297,6 +301,7 @@ fn write_batch(setup: &Setup, store: &RaftStore, to: &Reports) -> Result<()> {
     } else {
         batch.write()?;
     }
+
     to.record(setup.groups, number);
     Ok(())
 }
@@ -349,6 +354,7 @@ fn write_group(setup: &Setup, store: &RaftStore, group: u64, mut done: u64, to: 
     let mut workload = setup.workload(group, done);
     let (ended, ends) = mpsc::channel();
     let mut under_way = 0;
+
     loop {
         // Further writes of the control would lead to a WAL switch, which syncs under every policy.
         // So would the close that follows a return.
@@ -366,6 +372,7 @@ fn write_group(setup: &Setup, store: &RaftStore, group: u64, mut done: u64, to: 
                 return;
             }
         }
+
         let (to, ended) = (Arc::clone(to), ended.clone());
         let on_durable = move |result: Result<()>| {
             if result.is_ok() {
@@ -379,6 +386,7 @@ fn write_group(setup: &Setup, store: &RaftStore, group: u64, mut done: u64, to: 
             on_durable(op.perform(&storage));
             Ok(())
         };
+
         under_way += 1;
         let has_to_wait = setup.syncs != Syncs::Submitted || under_way == UNDER_WAY_MAX;
         let result = submitted.and_then(|()| {
@@ -388,6 +396,7 @@ fn write_group(setup: &Setup, store: &RaftStore, group: u64, mut done: u64, to: 
             }
             Ok(())
         });
+
         if let Err(e) = result {
             // The expected error of a power cut; the parent detects any other end.
             eprintln!("group {group}, write {done}: {e}");
@@ -414,6 +423,7 @@ impl Child {
         Child { process, stderr }
     }
 
+    /// Waits until the child asks for the power cut.
     fn wait_for_its_word(&mut self) {
         let mut lines = BufReader::new(self.process.stdout.take().unwrap()).lines();
         let said = lines.any(|line| line.is_ok_and(|line| line.contains("cut me")));
@@ -427,6 +437,7 @@ impl Child {
             .args(["-c", "kill -s STOP $0", &pid])
             .status();
         assert!(paused.unwrap().success());
+
         // Linux gives the signal to one thread, and the others keep running while that one waits for a disk. After the
         // first thread has stopped, the others only complete their system calls.
         let has_stopped = |thread: std::fs::DirEntry| {
@@ -635,6 +646,7 @@ impl Run {
             batches: !self.syncs.may_lose() && self.random.bool(),
             cut_after: 0,
         };
+
         let mut groups: Vec<Group> = (0..setup.groups)
             .map(|id| Group::new(id, setup.workload(id, 0)))
             .collect();
@@ -643,12 +655,14 @@ impl Run {
             // A control needs so many dirty pages that `write_back_some` cannot draw them all.
             let at_least = if self.syncs.may_lose() { 100 } else { 1 };
             setup.cut_after = at_least + self.random.u64(..40 * (1 + setup.groups / 2));
+
             let (acknowledged, reported) = self.cut(&mut disks, &setup);
             if self.random.u8(..4) == 0 {
                 setup.cut_after = 0;
                 self.seen.cuts_in_recovery += 1;
                 self.cut(&mut disks, &setup);
             }
+
             let checked = setup.open().and_then(|store| {
                 self.check(&store, &mut groups, &acknowledged, &reported)?;
                 store.close()
@@ -671,6 +685,7 @@ impl Run {
         let mut child = Child::start(setup, self.test);
         child.wait_for_its_word();
         (0..self.random.u32(..1_000_000)).for_each(|_| std::hint::spin_loop());
+
         // Half of the cuts hit a paused process, whose unsynced writes are not synced by later
         // ones.
         let is_paused = self.random.bool();
@@ -681,6 +696,7 @@ impl Run {
             let whole_files = !self.syncs.may_lose();
             disks.write_back_some(&mut self.random, whole_files);
         }
+
         let acknowledged = setup.read_acknowledged();
         let cut = disks.cut(&mut self.random, is_paused);
         drop(child);
@@ -702,10 +718,12 @@ impl Run {
         {
             self.seen.acknowledged += acknowledged - group.done;
             let found = Expected::read_from(&store.group(group.id)?)?;
+
             let synced = group.synced_hard_state(*acknowledged);
             let regressed = !self.syncs.may_lose() && is_older(&found.hard_state, &synced);
             self.seen.regressed += u64::from(regressed);
             self.seen.holes += u64::from(has_hole(&found));
+
             let Some(Place {
                 done,
                 synced: needed,
@@ -721,6 +739,7 @@ impl Run {
                 );
                 return Ok(());
             };
+
             self.seen.under_way += u64::from(done > *acknowledged);
             if done < needed {
                 lost = true;
@@ -729,6 +748,7 @@ impl Run {
                 }
             }
         }
+
         for (sum, count) in self
             .seen
             .segments
@@ -737,9 +757,11 @@ impl Run {
         {
             *sum += count;
         }
+
         // The open of a group verifies all its entries.
         store.group(BULK)?;
         self.seen.wrong += u64::from(!churn::is_intact(store)?);
+
         match whole_batches(store)? {
             Some(found) => {
                 self.seen.batches += u64::from(found > 0);
@@ -750,6 +772,7 @@ impl Run {
                 self.seen.wrong += 1;
             }
         }
+
         self.seen.lost += u64::from(lost);
         Ok(())
     }
@@ -762,6 +785,7 @@ fn run(test: &'static str, syncs: Syncs, recycle_wal: bool, has_wal_disk: bool) 
         child(&Setup::from_text(&setup));
         return None;
     }
+
     let mut run = Run::new(test, syncs, recycle_wal, has_wal_disk);
     let cuts = var("RAFT_ROCKS_CUT_ROUNDS").unwrap_or(5);
     let ran = if syncs.may_lose() {
@@ -821,7 +845,8 @@ nothing_is_lost!(
     true
 );
 
-/// The control: if it loses nothing, the power cuts prove nothing.
+/// The control experiment: without syncs, power cuts must lose writes. Otherwise the simulated cuts
+/// are too weak for the tests above to prove anything.
 #[test]
 fn unsynced_writes_are_lost() {
     if let Some(seen) = run(test_name!(), Syncs::Never, false, false) {

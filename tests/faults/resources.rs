@@ -37,6 +37,7 @@ fn isolated(name: &str, test: impl FnOnce(&Path)) {
                 .success()
         );
     };
+
     std::panic::set_hook(Box::new(|panic| {
         eprintln!("{panic}");
         unsafe { libc::_exit(1) }
@@ -66,6 +67,8 @@ fn scrub(store: &RaftStore) {
     });
 }
 
+/// Three stores with more than 120 SST files each share a limit of 120 descriptors.
+///
 /// Regression: a store with more SST files than descriptors was poisoned, and did not open again.
 #[test]
 fn stores_and_tools_work_with_more_files_than_descriptors() {
@@ -76,6 +79,7 @@ fn stores_and_tools_work_with_more_files_than_descriptors() {
         let open =
             |dir| RaftStore::open_or_create(dir, options().with_memtable_bytes(64 << 10)).unwrap();
         let stores = dirs.each_ref().map(open);
+
         for (id, store) in (0..).zip(&stores) {
             // The store would merge smaller SST files.
             for _ in 0..LIMIT + 5 {
@@ -84,12 +88,14 @@ fn stores_and_tools_work_with_more_files_than_descriptors() {
             }
             assert!(common::tables(store.database().path()).len() as u64 > LIMIT);
         }
+
         for group in (10..10 + LIMIT).map(|id| stores[0].group(id).unwrap()) {
             append(&group, 1).unwrap();
             group
                 .create_snapshot(1, &conf_state(&[1]), b"state")
                 .unwrap();
         }
+
         drop(stores);
         let stores = dirs.each_ref().map(open);
         for store in &stores {
@@ -100,6 +106,7 @@ fn stores_and_tools_work_with_more_files_than_descriptors() {
             scrub(store);
             assert!(store.health().is_ok(), "{:?}", store.health());
         }
+
         stores[0].backup(root.join("backup")).unwrap();
         let restored = common::restored(&root.join("backup"));
         fs::create_dir(root.join("view")).unwrap();
@@ -111,13 +118,17 @@ fn stores_and_tools_work_with_more_files_than_descriptors() {
     });
 }
 
-/// Regression: the error advised to check the disk.
+/// An open, a snapshot, a backup and a seal each run out of descriptors. Every error must name the
+/// limit of open files, and synced entries must survive.
+///
+/// Regression: the error advised checking the disk.
 #[test]
 fn lack_of_descriptors_names_the_limit_and_loses_nothing() {
     isolated(test_name!(), |root| {
         limit_open_files(100);
         let open = || RaftMachineStorage::open_or_create(root.join("store"), options());
         let mut end = 1;
+
         // Each step runs with ever more free descriptors, until it succeeds.
         for step in 0..4 {
             for free in 0.. {
@@ -127,10 +138,12 @@ fn lack_of_descriptors_names_the_limit_and_loses_nothing() {
                 group.sync().unwrap();
                 end = group.log_range().end;
                 settle(group.store());
+
                 let group = (step > 0).then_some(group);
                 let mut taken: Vec<_> =
                     std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
                 taken.truncate(taken.len() - free);
+
                 let result = match (step, &group) {
                     (_, None) => open().map(drop),
                     (1, Some(group)) => group
@@ -152,6 +165,9 @@ fn lack_of_descriptors_names_the_limit_and_loses_nothing() {
     });
 }
 
+/// A scan of one column family must fill the cache of all families, whose capacity is half a
+/// memtable unless it is set.
+///
 /// Regression: each family had a block cache of 32 MiB.
 #[test]
 fn families_share_a_block_cache_that_follows_the_memtables() {
@@ -166,13 +182,16 @@ fn families_share_a_block_cache_that_follows_the_memtables() {
         let dir = scratch().unwrap();
         let group = RaftMachineStorage::create(&dir, options).unwrap();
         let (store, db) = (group.store(), group.store().raw_database());
+
         for key in 0..200 {
             group.batch().put("a", [key], [key; 4096]).write().unwrap();
         }
         store.seal_segment().unwrap();
+
         // The scrub empties the cache by a change of its capacity.
         store.scrub(&Default::default(), u64::MAX).unwrap();
         assert_eq!(store.database().scan("a", ..).unwrap().count(), 200);
+
         for family in families.iter().chain(&raft_rocks::COLUMN_FAMILIES) {
             let usage = db
                 .property_int_value_cf(&db.cf_handle(family).unwrap(), "rocksdb.block-cache-usage");
@@ -185,6 +204,9 @@ fn families_share_a_block_cache_that_follows_the_memtables() {
     }
 }
 
+/// In each of six stores, a flush and a compaction block forever on named pipes in place of their
+/// output files.
+///
 /// Regression: all stores of a process shared one thread for flushes and one for compactions.
 #[test]
 fn stalled_flushes_and_compactions_stop_no_other_store() {
@@ -200,8 +222,10 @@ fn stalled_flushes_and_compactions_stop_no_other_store() {
             let group = RaftMachineStorage::create(root.join(number.to_string()), options).unwrap();
             let group: &RaftMachineStorage = Box::leak(Box::new(group));
             let db = group.store().raw_database();
+
             let writer = thread::spawn(move || (0..2).for_each(|_| flush(group, FAMILY)));
             until_blocking("two flushes", || writer.is_finished().then_some(()));
+
             // The open of a pipe waits for a reader.
             for file in 0..200 {
                 let _ = nix::unistd::mkfifo(
@@ -216,6 +240,7 @@ fn stalled_flushes_and_compactions_stop_no_other_store() {
                         .filter(|count| *count > 0)
                 })
             };
+
             thread::spawn(move || {
                 db.compact_range_cf(&db.cf_handle(FAMILY).unwrap(), None::<&[u8]>, None::<&[u8]>)
             });
@@ -226,6 +251,9 @@ fn stalled_flushes_and_compactions_stop_no_other_store() {
     });
 }
 
+/// A backup is paused after it has listed the WALs, while the store switches its WAL five times.
+/// The backup must still have exactly the entries from before the pause.
+///
 /// Regression: RocksDB's checkpoint failed when the close of a WAL shortened the file.
 #[test]
 #[cfg_attr(rocksdb_10, ignore = "these versions repeat RocksDB's checkpoint")]
@@ -240,6 +268,7 @@ fn backup_that_outlasts_its_wal_needs_one_attempt() {
             own.wal_dir = has_wal_dir.then(|| root.path().join("wal"));
             let group = RaftMachineStorage::create(root.path().join("store"), own).unwrap();
             let (store, backup) = (group.store(), backups.join(has_wal_dir.to_string()));
+
             let fill_wals = || {
                 for _ in 0..5 {
                     store.seal_segment().unwrap();
@@ -247,6 +276,7 @@ fn backup_that_outlasts_its_wal_needs_one_attempt() {
                 }
             };
             fill_wals();
+
             // A lease holds the backup up when it opens this file, after it has listed the WALs.
             let files = fs::read_dir(store.database().path())
                 .unwrap()
@@ -263,6 +293,7 @@ fn backup_that_outlasts_its_wal_needs_one_attempt() {
                     std::io::Error::last_os_error().to_string(),
                 );
             }
+
             thread::scope(|scope| {
                 scope.spawn(|| store.backup(&backup).unwrap());
                 until_blocking("the backup", || {
@@ -271,6 +302,7 @@ fn backup_that_outlasts_its_wal_needs_one_attempt() {
                 fill_wals();
                 lease(libc::F_SETLEASE, libc::F_UNLCK);
             });
+
             // A second attempt would have the later entries.
             let restored = RaftMachineStorage::open(common::restored(&backup), options()).unwrap();
             assert_eq!(restored.log_range(), 1..6);
@@ -278,7 +310,10 @@ fn backup_that_outlasts_its_wal_needs_one_attempt() {
     });
 }
 
-/// Regression: the scrub verified the page cache and the block cache.
+/// Data is corrupted directly in the disk image, while the page cache and the block cache still
+/// have intact copies.
+///
+/// Regression: the scrub verified only these copies.
 #[test]
 fn one_pass_of_the_scrub_finds_corruption_behind_the_caches() {
     let disk = match Disk::new(FileSystem::Ext4, 32 << 20) {
@@ -291,11 +326,13 @@ fn one_pass_of_the_scrub_finds_corruption_behind_the_caches() {
         .unwrap();
     let places = ["group 0", "group 1", "row", "snapshot"];
     let mut missed = Vec::new();
+
     for (place, mark) in places.into_iter().zip(0xa1_u8..) {
         let store = RaftStore::create(disk.store(), options()).unwrap();
         let data =
             |of: &str, is_last: bool| vec![if of == place && is_last { mark } else { 1 }; 8192];
         let [zero, one] = [0, 1].map(|id| store.group(id).unwrap());
+
         // The corruption is in the second SST file of its family.
         for index in [1, 2] {
             zero.append(&[entry(index, 1, data("group 0", index == 2))])
@@ -311,14 +348,17 @@ fn one_pass_of_the_scrub_finds_corruption_behind_the_caches() {
         one.create_snapshot(2, &conf_state(&[1]), &data("snapshot", true))
             .unwrap();
         settle(&store);
+
         scrub(&store);
         store.database().get(FAMILY, [2]).unwrap();
         assert!(store.health().is_ok());
+
         for (number, sector) in (0..).zip(fs::read(disk.outside("image")).unwrap().chunks(512)) {
             if sector == [mark; 512] {
                 image.write_all_at(&[0], number * 512).unwrap();
             }
         }
+
         scrub(&store);
         missed.extend(
             store
@@ -327,8 +367,10 @@ fn one_pass_of_the_scrub_finds_corruption_behind_the_caches() {
                 .is_none()
                 .then_some(place),
         );
+
         drop((zero, one, store));
         fs::remove_dir_all(disk.store()).unwrap();
     }
+
     assert!(missed.is_empty(), "{missed:?}");
 }

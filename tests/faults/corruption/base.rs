@@ -74,6 +74,7 @@ impl Base {
         };
         let end = if open { "crashed" } else { "closed" };
         let story = format!("base {seed}, {end}, {options:?}");
+
         let live = scratch();
         let mut groups = Groups::open(live.path(), options, &mut random);
         (0..random.u64(60..200)).for_each(|_| groups.write(&mut random));
@@ -82,6 +83,7 @@ impl Base {
             // show a loss before the next block.
             (0..VOTES).for_each(|_| groups.vote());
         }
+
         let dir = scratch();
         let (states, unsynced) = if open {
             crash(groups, live.path(), dir.path(), options, &mut random)
@@ -95,6 +97,7 @@ impl Base {
             copy_store(live.path(), dir.path());
             (states, None)
         };
+
         Base {
             dir,
             options,
@@ -191,6 +194,7 @@ fn crash(
     };
     groups.reopen(live, unsynced);
     (0..random.u64(1..20)).for_each(|_| groups.write(random));
+
     // A drop or a move would sync the writes that this takes for unsynced.
     let store = groups.store().clone();
     let _paused = store.pause_reclaiming();
@@ -198,16 +202,19 @@ fn crash(
         raft_rocks_testkit::settle(&store);
         copy_store(live, to);
     };
+
     store.sync().unwrap();
     groups.synced_by_files = 0;
     let before = scratch();
     copy_to(before.path());
+
     let mut states = vec![groups.state()];
     for _ in 0..random.u64(1..12) {
         groups.write(random);
         states.push(groups.state());
     }
     copy_to(dir);
+
     let logs = [before.path(), dir].map(|root| {
         mount_logs(root);
         wal_files_in(&tools::wal_dir(&root.join("store")).unwrap())
@@ -215,6 +222,7 @@ fn crash(
     let (Some(old), Some(new)) = (logs[0].last(), logs[1].last()) else {
         return (states, None);
     };
+
     // A snapshot file or a log switch has synced some of the writes, so the log has no purely
     // unsynced end.
     let same = old.file_name() == new.file_name() && groups.synced_by_files == 0;
@@ -230,6 +238,7 @@ fn crash(
         synced,
         from,
     });
+
     if unsynced.is_none() {
         // The synced part is unknown: sync everything.
         states = states.split_off(states.len() - 1);

@@ -28,12 +28,14 @@ pub fn tear(log: &Path, synced: &[u8], from: usize, random: &mut Rng) -> String 
             lost.push(page);
         }
     }
+
     // The length may lack unsynced bytes only.
     let mut len = torn.len();
     if random.bool() {
         len = random.usize(from.max(synced.len().min(torn.len()))..=torn.len());
         torn.truncate(len);
     }
+
     let file = File::options().write(true).open(log).unwrap();
     file.set_len(len as u64).unwrap();
     file.write_all_at(&torn, 0).unwrap();

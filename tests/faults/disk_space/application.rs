@@ -50,9 +50,11 @@ fn outgrow_disk(log: &RaftMachineStorage) {
     }
 }
 
-/// A family whose compactions lacked space was left out of each flush, and kept all WALs. The store
-/// then began further WALs without end, in order to get rid of these. Such a compaction
-/// could also take the space of the WAL.
+/// The application's data has filled the disk. The idle store must then stop sealing segments, and
+/// no RocksDB compaction may fail.
+///
+/// Regression: an unflushed family kept all WALs alive, and the store began new WALs endlessly to
+/// get rid of them.
 #[test]
 fn full_store_without_writes_creates_no_files() {
     for mib in [760, 1024] {
@@ -85,7 +87,8 @@ fn full_store_without_writes_creates_no_files() {
     }
 }
 
-/// The store refuses no write of the application, so these can take the space of their copy.
+/// The application's writes, which the store never refuses, fill about 70 % of the disk. RocksDB
+/// must not start a compaction that runs out of space.
 #[test]
 fn compactions_of_a_family_wait_while_its_copy_does_not_fit() {
     on_disks(scaled(1024), |disk| {
@@ -118,6 +121,7 @@ fn compaction_of_a_family_returns_the_space_of_its_deleted_keys() {
             outgrow_disk(&log);
             let store = log.store();
             let before = store.disk_usage().unwrap().application_bytes;
+
             let (kept, deleted): (Vec<_>, Vec<_>) =
                 (1..log.log_range().end).partition(|index| index % 100 < kept_percent);
             for index in deleted {
@@ -140,7 +144,8 @@ fn compaction_of_a_family_returns_the_space_of_its_deleted_keys() {
     }
 }
 
-/// RocksDB's own compaction would need further flushes.
+/// All rows on a full disk are deleted. The store must rewrite their family, because RocksDB would
+/// compact it only after further flushes.
 #[test]
 fn full_store_reclaims_flushed_deletions_by_itself() {
     on_disks(scaled(1024), |disk| {
@@ -162,8 +167,10 @@ fn full_store_reclaims_flushed_deletions_by_itself() {
     });
 }
 
-/// The state takes up to a third of the disk. Its replaced values took the space for their own
-/// compaction, and the disk stayed full.
+/// A state of up to a third of the disk is overwritten several times.
+///
+/// Regression: the old values took the space that their own compaction needed, and the disk stayed
+/// full.
 #[test]
 fn replaced_values_do_not_fill_a_tight_disk() {
     on_disks(scaled(1024), |disk| {

@@ -29,6 +29,7 @@ fn on_cluster(check: impl Fn(&mut Cluster, [&Disk; 3])) {
     let new_disk = || Disk::tmpfs(if is_full_size() { 256 * MIB } else { 56 * MIB });
     run_rounds("nodes", new_disk, |first, _| {
         let disks = [first, &new_disk().unwrap(), &new_disk().unwrap()];
+
         let mut cluster = Cluster::empty(setup.clone(), None);
         for (id, disk) in (1..).zip(disks) {
             cluster.member(id).dir = disk.store();
@@ -74,6 +75,8 @@ fn fill(cluster: &mut Cluster, disks: [&Disk; 3], ids: &[u64]) {
     }
 }
 
+/// Three nodes apply 100 MiB of commands on small disks, and must compact their logs in time to
+/// accept them all.
 #[test]
 fn nodes_compact_when_their_kept_entries_do_not_fit() {
     on_cluster(|cluster, _| {
@@ -88,12 +91,13 @@ fn full_nodes_refuse_proposals_but_elect_read_and_change_members() {
         write(cluster, 1);
         fill(cluster, disks, &[1, 2, 3]);
 
-        // The lead does not go round in a circle.
+        // The full nodes do not keep handing leadership to each other.
         assert_eq!(cluster.run(5, Load::writes(20, 100)).storage_full, 100);
         assert_eq!(cluster.node(1).status().term, 2);
 
         cluster.change(AddLearnerNode, 4);
         cluster.change(RemoveNode, 4);
+
         cluster.node(1).hand_over_to(2).unwrap();
         cluster.settle();
         let read = cluster.node(3).read();
@@ -107,7 +111,9 @@ fn full_nodes_refuse_proposals_but_elect_read_and_change_members() {
     });
 }
 
-/// The leader kept its role, and refused all writes.
+/// Only the leader's disk is full. After one handover, at least 360 of 400 writes must be applied.
+///
+/// Regression: the leader kept its role, and refused all writes.
 #[test]
 fn full_leader_hands_over_once() {
     on_cluster(|cluster, disks| {
@@ -123,6 +129,8 @@ fn full_leader_hands_over_once() {
     });
 }
 
+/// Nodes 1 and 2 are full, so node 3 must take over. It refuses proposals, because no majority can
+/// store them.
 #[test]
 fn full_leader_does_not_hand_over_to_a_full_voter() {
     on_cluster(|cluster, disks| {
@@ -136,7 +144,8 @@ fn full_leader_does_not_hand_over_to_a_full_voter() {
     });
 }
 
-/// Each heartbeat response released another message of entries, which the follower dropped.
+/// Regression: each heartbeat response released another message of entries, which the follower
+/// dropped.
 #[test]
 fn full_follower_gets_few_entries_and_snapshots_but_answers_heartbeats() {
     on_cluster(|cluster, disks| {
@@ -152,6 +161,7 @@ fn full_follower_gets_few_entries_and_snapshots_but_answers_heartbeats() {
             println!("{traffic:?}");
             assert!(traffic.with_entries <= 10 && traffic.snapshots <= 1);
         }
+
         let follower = &cluster.node(1).status().followers[1];
         assert!(follower.is_live && follower.is_disk_full);
         wait_for_counts(cluster, [200, 200, 0]);
@@ -161,7 +171,11 @@ fn full_follower_gets_few_entries_and_snapshots_but_answers_heartbeats() {
     });
 }
 
-/// The store refused these Readies, and their nodes ignored all messages until space returned.
+/// Two disks fill after their nodes have accepted entries, but before they have written their
+/// Readies.
+///
+/// Regression: the store refused these Readies, and their nodes ignored all messages until space
+/// returned.
 #[test]
 fn accepted_entries_are_written_although_the_disk_has_filled_since() {
     on_cluster(|cluster, disks| {
@@ -174,6 +188,7 @@ fn accepted_entries_are_written_although_the_disk_has_filled_since() {
 
         assert_eq!(cluster.outcome(request), Some(Outcome::Applied((3, 1))));
         assert_refused(cluster.node(1).propose("x"), NotLeader, "node 3");
+
         disks[..2].iter().for_each(|disk| disk.make_room(0));
         wait_for_counts(cluster, [2; 3]);
     });
@@ -198,7 +213,10 @@ fn on_joining_node(disk_bytes: u64, check: impl Fn(&mut Cluster, &Disk)) {
     );
 }
 
-/// The file fitted, but the restore poisoned the store, which then did not open.
+/// A node joins a state of 400 MiB (at full scale). It must drop the snapshot on a disk of
+/// 1,024 MiB, and restore it on one of 1,500 MiB.
+///
+/// Regression: the file fitted, but the restore poisoned the store, which then did not open.
 #[test]
 fn snapshot_is_dropped_unless_its_restore_fits() {
     for (disk_bytes, count) in [(1024 * MIB, 0), (1500 * MIB, 1)] {
@@ -212,6 +230,8 @@ fn snapshot_is_dropped_unless_its_restore_fits() {
     }
 }
 
+/// Another program takes disk space after a joining node has accepted a snapshot. The node must
+/// stop and refuse to restart until the space is back.
 #[test]
 fn restore_that_loses_its_space_stops_the_node_and_is_repeated() {
     on_joining_node(2048 * MIB, |cluster, disk| {
@@ -233,7 +253,10 @@ fn restore_that_loses_its_space_stops_the_node_and_is_repeated() {
     });
 }
 
-/// The follower reported free space, so it got the snapshot again and again.
+/// A follower has space for entries, but not for the snapshot that it needs. It may get only three
+/// snapshots in 40 seconds.
+///
+/// Regression: the follower reported free space, so it got the snapshot again and again.
 #[test]
 fn follower_that_drops_a_snapshot_is_full_until_that_fits() {
     on_joining_node(2048 * MIB, |cluster, disk| {
@@ -243,13 +266,17 @@ fn follower_that_drops_a_snapshot_is_full_until_that_fits() {
 
         assert_eq!(cluster.take_traffic(2).snapshots, 3);
         assert!(cluster.node(1).status().followers[0].is_disk_full);
+
         disk.make_room(0);
         cluster.wait(2);
         assert_eq!(cluster.count(2), 1);
     });
 }
 
-/// The leader tried again each second, and the attempts blocked it.
+/// A learner needs a snapshot as large as the leader's disk. A single voter tries three times in 30
+/// seconds; with a second voter, the leader hands over after one attempt.
+///
+/// Regression: an attempt each second blocked the leader.
 #[test]
 fn leader_without_space_for_a_snapshot_pauses_or_hands_over() {
     for voters in [1, 2] {
@@ -263,6 +290,7 @@ fn leader_without_space_for_a_snapshot_pauses_or_hands_over() {
                 cluster.member(1).dir = disk.store();
                 cluster.bootstrap(voters);
                 cluster.propose(1);
+
                 cluster.start(3, Node::join).unwrap();
                 cluster
                     .node(1)
@@ -285,7 +313,10 @@ fn leader_without_space_for_a_snapshot_pauses_or_hands_over() {
     }
 }
 
-/// Only the bytes of the commands were checked, so their changes took the space for the next open.
+/// Sixty short commands write more data than the free 40 MiB.
+///
+/// Regression: only the bytes of the commands were checked, so their changes took the space for the
+/// next open.
 #[test]
 fn changes_that_outgrow_the_disk_leave_a_store_that_opens() {
     run_rounds(

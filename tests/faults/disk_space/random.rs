@@ -52,6 +52,7 @@ impl Group {
             1 => batch.submit(Result::unwrap),
             _ => log.store().batch().push(batch).write(),
         });
+
         if is_written {
             self.log.split_off(&first);
             self.log.extend(new);
@@ -136,12 +137,14 @@ fn recover(store: &RaftStore, groups: &mut [Group], backups: &mut Vec<PathBuf>) 
     backups
         .drain(..)
         .for_each(|backup| std::fs::remove_dir_all(backup).unwrap());
+
     if groups[0].rows.is_some() {
         groups.iter_mut().for_each(|group| group.delete_rows(store));
         until_blocking("a compaction of the rows", || {
             fits(store.compact_family(FAMILY)).then_some(())
         });
     }
+
     for group in &mut *groups {
         group.check(store);
         let log = store.group(group.id).unwrap();
@@ -149,6 +152,7 @@ fn recover(store: &RaftStore, groups: &mut [Group], backups: &mut Vec<PathBuf>) 
             group.compact(&log, log.log_range().end).then_some(())
         });
     }
+
     for group in groups {
         let log = store.group(group.id).unwrap();
         until_blocking("an append", || {
@@ -174,6 +178,7 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
         random: random.fork(),
         refusals: [0; 2],
     }));
+
     let snapshots: usize = groups.iter().map(|group| 2 * group.snapshot_len).sum();
     // The fixed part is eight memtables and the reserve.
     let bytes = (10 * segment + snapshots) as u64 + 2 * MIB;
@@ -184,6 +189,7 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
         disk.make_room(disk.fill() - bytes);
         disk
     };
+
     let options = StoreOptions::default()
         .with_memtable_bytes(segment)
         .with_column_families(has_family.then_some(FAMILY));
@@ -199,6 +205,7 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
             .apply_snapshot(&first)
             .unwrap();
     }
+
     let mut add = |name, count| *counts.entry(name).or_default() += count;
     for step in 1..=30 {
         std::thread::scope(|scope| {
@@ -219,9 +226,11 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
                 backups.extend(is_made.then_some(backup));
             }
         });
+
         store.sync().unwrap();
         let files = database_dir(&disk.store()).read_dir().unwrap().count();
         assert!(files <= FILES_MAX, "{files} files");
+
         if backups.len() > random.usize(..8) {
             std::fs::remove_dir_all(backups.remove(0)).unwrap();
         }
@@ -238,6 +247,7 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
             recover(&store, &mut groups, &mut backups);
         }
     }
+
     store.close().unwrap();
     for group in groups {
         add("refused appends", group.refusals[0]);

@@ -144,11 +144,13 @@ impl Job {
                 .open(&self.report)
                 .unwrap(),
         };
+
         let mut options = self.setup.options(&self.root);
         if self.task == Task::Open && self.setup.has_wal_dir {
             // Moves the logs of an earlier task.
             options.wal_dir = Some(self.root.join("moved-logs"));
         }
+
         match RaftStore::open_or_create(self.root.join("store"), options) {
             Err(e) => report.line(&format!("open-failed {} {e}", variant(&e))),
             Ok(store) => {
@@ -268,11 +270,13 @@ impl<'a> Writer<'a> {
         let done = group.done;
         let op = group.workload.next();
         let storage = storage.clone();
+
         // Application data, which is not acknowledged.
         if n == 0 && round % 4 == 1 {
             let put = storage.batch().put("kv", "key", vec![7; 500]).write();
             self.take(n, done, put)?;
         }
+
         loop {
             let before = self.happened_before(&op);
             let result = op.perform(&storage);
@@ -308,6 +312,7 @@ impl<'a> Writer<'a> {
                 break;
             }
         }
+
         drop(send);
         let mut silent = false;
         for (n, done, before, result) in results {
@@ -320,6 +325,7 @@ impl<'a> Writer<'a> {
                 }
             }
         }
+
         match failed {
             None => Ok(()),
             Some((n, done, result)) => self.take(n, done, result),
@@ -345,6 +351,7 @@ impl<'a> Writer<'a> {
         if !poisoned && !matches!(e, Error(Reason::Io { .. })) {
             self.report.line(&format!("wrong not poisoned after {e}"));
         }
+
         if poisoned {
             for (_, storage) in &self.groups {
                 let vote = hard_state(FAR_TERM, 1, 0);

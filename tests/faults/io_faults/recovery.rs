@@ -75,6 +75,7 @@ impl Base {
         let counted = run(shim, setup, Task::Open, Some(&root), None);
         let checked = counted.check_end(None);
         checked.unwrap_or_else(|wrong| panic!("{name}: {wrong}"));
+
         let clean = scratch().unwrap();
         copy_store(&root, clean.path());
         let contents = contents(setup, clean.path());
@@ -100,6 +101,7 @@ impl Base {
             }
             Ok(())
         });
+
         let replay = format!(
             "RAFT_ROCKS_SEED={} RAFT_ROCKS_IO_STATE={} RAFT_ROCKS_IO_CASE={case}",
             setup.seed, self.name
@@ -121,6 +123,7 @@ fn every_point_of_recovery(recycle_wal: bool, has_wal_dir: bool) {
         has_wal_dir,
     };
     let mut random = fastrand::Rng::with_seed(setup.seed);
+
     let crashes = match var::<String>("RAFT_ROCKS_IO_STATE") {
         Some(name) => vec![Crash::from_name(&name)],
         None => {
@@ -128,6 +131,7 @@ fn every_point_of_recovery(recycle_wal: bool, has_wal_dir: bool) {
             crashes(points_of(&counted.places), &mut random)
         }
     };
+
     let states = scratch().unwrap();
     let root = |n: usize| states.path().join(n.to_string());
     let numbered = crashes.into_iter().enumerate();
@@ -136,6 +140,7 @@ fn every_point_of_recovery(recycle_wal: bool, has_wal_dir: bool) {
         Base::new(&shim, &setup, crash.name(), root(n))
     });
     let bases: Vec<Base> = bases.collect();
+
     let (mut points, mut tries) = (0, Vec::new());
     for base in &bases {
         let wanted = points_wanted(usize::MAX).div_ceil(crashes_wanted());
@@ -149,6 +154,7 @@ fn every_point_of_recovery(recycle_wal: bool, has_wal_dir: bool) {
         };
         tries.extend(chosen.into_iter().map(|case| (base, case)));
     }
+
     let seen = try_all(&tries, |(base, case)| base.try_case(&shim, &setup, case));
     report("recovery", points, &seen);
 }

@@ -67,6 +67,7 @@ pub fn run(
                 case.map(Case::to_string)
             );
         }
+
         // Thread schedules differ between runs, so the next one may reach the point.
         let missed = case.is_some() && !ran.places.happened();
         if tries == TRIES_MAX || !(hung || missed) {
@@ -89,6 +90,7 @@ fn run_once(
         mount_logs(&places.root);
     }
     let durable = Durable::new(&places.root, places.durable());
+
     let job = Job {
         setup: setup.clone(),
         task,
@@ -106,6 +108,7 @@ fn run_once(
             case,
         },
     );
+
     let output = command.output().unwrap();
     let report = std::fs::read_to_string(&job.report).unwrap_or_default();
     let name = case.map(Case::to_string).unwrap_or_default();
@@ -172,9 +175,11 @@ impl Ran {
         if self.status.code() != Some(expected) {
             return Err(format!("exited with {}: {}", self.status, self.stderr));
         }
+
         if let Some(wrong) = self.report.iter().find(|line| line.starts_with("wrong")) {
             return Err(wrong.clone());
         }
+
         // An I/O error must not look like corruption, which would require a new node.
         for word in ["open-failed", "read-failed"] {
             if let Some(words) = self.lines(word).next()
@@ -191,6 +196,7 @@ impl Ran {
         if !must_poison(case) {
             return Ok(());
         }
+
         let thread = Thread::from_mark(&self.places.mark());
         let is_sync = case.point.function.ends_with("sync");
         // Such a failure can fall between the end of a write and the caller's look at the mark, so only the trace
@@ -200,9 +206,11 @@ impl Ran {
         // (docs/internals/integrity.md, "Recycled logs"). RocksDB refuses writes as soon as it notices the
         // failure.
         let of_closed_log = is_sync && case.point.kind == "wal" && thread == Some(Thread::RocksDb);
+
         if !of_closed_log && (is_sync || case.point.kind == "marker") {
             self.check_no_sync_ends_after(&case.point)?;
         }
+
         for words in self.lines("ack") {
             let (before, after) = (words[3] == "1", words[4] == "1");
             if !of_closed_log && (before || (after && !is_beside)) {
@@ -212,6 +220,7 @@ impl Ran {
                 ));
             }
         }
+
         for words in self.lines("err") {
             if words[3] == "0" {
                 return Err(format!("not poisoned: {}", words.join(" ")));
@@ -267,6 +276,7 @@ fn check_group(
 ) -> Result<(), String> {
     let checked = group.check(store, acknowledged, UNDER_WAY_MAX);
     let place = checked.map_err(|e| format!("refused: {e}"))??;
+
     let needed = match left {
         Left::Kill => acknowledged,
         Left::PowerCut | Left::PowerCutInPart => place.synced,
@@ -277,6 +287,7 @@ fn check_group(
             group.id, place.done
         ));
     }
+
     let storage = store.group(group.id).map_err(|e| e.to_string())?;
     let next = group.workload.next().perform(&storage);
     next.map_err(|e| format!("group {} refuses the next write: {e}", group.id))

@@ -56,6 +56,7 @@ fn initialized(store: &RaftStore) -> Result<RaftMachineStorage> {
 pub fn vote_waiting(storage: &RaftMachineStorage, candidate: u64) -> Result<usize> {
     let mut node = node(storage)?;
     ask(&mut node, candidate);
+
     let mut ready = node.ready();
     let mut left = grants(&ready.take_messages());
     storage.write_ready(&ready)?;
@@ -71,9 +72,11 @@ pub fn vote_waiting(storage: &RaftMachineStorage, candidate: u64) -> Result<usiz
 fn vote_submitting(storage: &RaftMachineStorage, candidate: u64) -> Result<usize> {
     let mut node = node(storage)?;
     ask(&mut node, candidate);
+
     let mut ready = node.ready();
     let mut left = grants(&ready.take_messages());
     let persisted = ready.take_persisted_messages();
+
     let (tell, told) = mpsc::channel();
     storage.submit_ready(&ready, move |result| tell.send(result).unwrap())?;
     node.advance_append_async(ready);
@@ -93,11 +96,13 @@ pub fn vote(store: &RaftStore, is_submitted: bool) -> Result<Vec<String>> {
     } else {
         vote_waiting(&storage, FIRST)
     };
+
     let poisoned = u8::from(store.sync().is_err());
     let mut report = vec![match voted {
         Ok(sent) => format!("voted {sent}"),
         Err(e) => format!("vote-failed {poisoned} {e}"),
     }];
+
     // Later votes must fail even if the driver continues.
     for candidate in [FIRST, SECOND] {
         if let Ok(sent) = vote_waiting(&storage, candidate) {

@@ -21,6 +21,7 @@ fn vote_is_neither_sent_nor_repeated_after_a_failed_sync() {
         };
         let clean = run(&shim, &setup, task, None, None);
         assert_eq!(clean.lines("voted").next().unwrap()[1], "1", "{task:?}");
+
         let syncs = |point: &Point| point.kind == "wal" && point.function.ends_with("sync");
         let mut of_votes = 0;
         for point in clean.places.points().into_iter().filter(syncs) {
@@ -29,6 +30,7 @@ fn vote_is_neither_sent_nor_repeated_after_a_failed_sync() {
                 of_votes += usize::from(try_vote(&shim, &setup, task, Case { point, fault }));
             }
         }
+
         assert!(of_votes >= 2, "no fault hit the sync of the vote");
     }
 }
@@ -37,6 +39,7 @@ fn vote_is_neither_sent_nor_repeated_after_a_failed_sync() {
 fn try_vote(shim: &Shim, setup: &Setup, task: Task, case: Case) -> bool {
     let ran = run(shim, setup, task, None, Some(&case));
     ran.check_end(Some(&case)).unwrap();
+
     let failed: Vec<_> = ran
         .lines("vote-failed")
         .map(|words| words[1] == "1")
@@ -51,6 +54,7 @@ fn try_vote(shim: &Shim, setup: &Setup, task: Task, case: Case) -> bool {
         .map(|words| words[1].parse::<usize>().unwrap())
         .sum();
     assert!(failed.is_empty() || left == 0, "{case}: {:?}", ran.report);
+
     let syncs = ran.places.points().into_iter();
     // Without free space RocksDB flushes, which syncs the log. The unacknowledged vote may then be
     // present.
@@ -62,6 +66,7 @@ fn try_vote(shim: &Shim, setup: &Setup, task: Task, case: Case) -> bool {
         by_rocksdb || last == case.point,
         "{case}: the log was synced again"
     );
+
     for at in Left::ALL {
         let root = ran.left(at);
         let store = RaftStore::open_or_create(root.join("store"), setup.options(&root)).unwrap();

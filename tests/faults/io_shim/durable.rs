@@ -37,6 +37,7 @@ impl Durable {
                 fs::copy(&path, self.records.join(info.ino().to_string())).unwrap();
             }
         }
+
         let inode = fs::metadata(dir).unwrap().ino();
         fs::write(self.records.join(format!("{inode}.dir")), names).unwrap();
     }
@@ -66,6 +67,7 @@ impl Durable {
                 self.restore_dir(inode, &path, written_back);
                 continue;
             }
+
             let synced = self.records.join(inode.to_string());
             let bytes = match written_back.get(&inode) {
                 Some(now) => fs::read(now).unwrap(),

@@ -71,6 +71,7 @@ const UNUSED_FOR_FILES: [&str; 4] = ["LZ4_", "ZSTD_", "ofstream", "fputs"];
 pub fn unknown_to(shim: &Path, program: &Path) -> Result<Vec<String>, String> {
     let known = symbols(shim, "--defined-only")?;
     let mut imported = symbols(program, "--undefined-only")?;
+
     // A prebuilt RocksDB has imports of its own.
     let maps = std::fs::read_to_string("/proc/self/maps").map_err(|e| e.to_string())?;
     let mut paths = maps.lines().filter_map(|line| line.get(line.find('/')?..));
@@ -80,6 +81,7 @@ pub fn unknown_to(shim: &Path, program: &Path) -> Result<Vec<String>, String> {
         imported.extend(own);
         imported.retain(|name| !name.starts_with("rocksdb_"));
     }
+
     if !imported.iter().any(|name| name == "fdatasync") {
         return Err(format!("{}: not linked with libc", program.display()));
     }
