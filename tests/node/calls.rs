@@ -46,16 +46,21 @@ impl Cluster {
     }
 }
 
+/// Node 1 has run before, node 2 has an empty store, and node 3 has the store of a plain `RawNode`.
+/// Each unsuitable constructor must fail with an error that names the suitable one.
 #[test]
 fn wrong_start_names_the_right_one() {
     let mut cluster = Cluster::new(1, Place::Memory);
     let bootstrap = |s, c, m| Node::bootstrap(s, c, m, &[1, 3]);
+
     assert_refused(cluster.start(1, bootstrap), AlreadyExists, "::restart");
     assert_refused(cluster.start(1, Node::join), AlreadyExists, "::restart");
     assert_refused(cluster.start(1, Node::adopt), AlreadyExists, "::restart");
+
     assert_refused(cluster.start(2, Node::restart), NotFound, "::join");
     assert_refused(cluster.start(2, Node::adopt), NotFound, "::bootstrap");
     assert_refused(cluster.start(2, bootstrap), InvalidInput, "::join");
+
     cluster
         .storage(3)
         .set_hard_state(&hard_state(2, 1, 0))
@@ -68,6 +73,7 @@ fn wrong_start_names_the_right_one() {
 #[test]
 fn node_starts_only_on_its_own_store() {
     let mut cluster = Cluster::new(1, Place::Memory);
+
     let as_other = |s, _, m| Node::restart(s, config(2), m);
     assert_refused(
         cluster.start(1, as_other),
@@ -76,6 +82,7 @@ fn node_starts_only_on_its_own_store() {
     );
     let of_other = |s, _, m| Node::restart(s, NodeConfig::new("other", 1), m);
     assert_refused(cluster.start(1, of_other), InvalidInput, "cluster \"test\"");
+
     let root = cluster.root.path();
     RaftStore::restore(root.join("1"), root.join("2")).unwrap();
     let restart = |s, _, m| Node::restart(s, config(1), m);
@@ -93,6 +100,7 @@ fn start_refuses_invalid_and_unsafe_options() {
         configs[3].raft.read_only_option,
         configs[3].raft.check_quorum,
     ) = (ReadOnlyOption::LeaseBased, true);
+
     for (config, name) in configs
         .into_iter()
         .zip(["node id", "priority", "batch", "read_only"])
@@ -103,17 +111,21 @@ fn start_refuses_invalid_and_unsafe_options() {
             name,
         );
     }
+
     let options = small_files().with_snapshot_payload(SnapshotPayload::Reference);
     let storage = RaftMachineStorage::create(cluster.root.path().join("2"), options).unwrap();
     let started = cluster.start(1, |_, c, m| Node::join(storage, c, m));
     assert_refused(started, InvalidInput, "snapshot_payload");
 }
 
+/// The log is compacted, and the machine's data file moves from node 1 to the new node 2. Node 1
+/// cannot rebuild its state, and node 2 has data ahead of its log.
 #[test]
 fn start_refuses_external_data_that_is_lost_or_belongs_to_another_log() {
     let mut cluster = Cluster::new(1, Place::File);
     cluster.keep_entries(0);
     cluster.propose(1);
+
     let root = cluster.root.path();
     fs::rename(root.join("data-1"), root.join("data-2")).unwrap();
     assert_refused(cluster.start(1, Node::restart), InvalidInput, "no snapshot");
@@ -122,10 +134,13 @@ fn start_refuses_external_data_that_is_lost_or_belongs_to_another_log() {
         InvalidInput,
         "the log ends at 0",
     );
+
     cluster.setup.place = Place::Store;
     assert_refused(cluster.start(1, Node::restart), InvalidInput, "no snapshot");
 }
 
+/// A `DurableNode` takes over a store with 12 entries. If some are already applied, it needs a
+/// snapshot that its machine can restore.
 #[test]
 fn adopted_store_keeps_its_data_and_can_add_a_node() {
     for (place, applied) in PLACES
@@ -146,6 +161,7 @@ fn adopted_store_keeps_its_data_and_can_add_a_node() {
             .write()
             .unwrap();
         drop(imported);
+
         if applied > 0 {
             assert_refused(
                 cluster.start(1, Node::adopt),
@@ -163,16 +179,19 @@ fn adopted_store_keeps_its_data_and_can_add_a_node() {
                 .create_snapshot(11, &members, br#"{"x":11}"#)
                 .unwrap();
         }
+
         cluster.start(1, Node::adopt).unwrap();
         cluster.start(1, Node::restart).unwrap();
         cluster.start(2, Node::join).unwrap();
         cluster.settle();
         cluster.change(AddLearnerNode, 2);
+
         assert_eq!([1, 2].map(|id| cluster.count(id)), [12; 2], "{place:?}");
     }
 }
 
-/// A plain node that passed the stored configuration to its snapshot committed alone after a restart.
+/// Node 1 promotes node 2, and restarts while cut off from it. Node 1 must have its three commands,
+/// and must not lead alone, as it would if its snapshot had the old configuration.
 #[test]
 fn restart_keeps_data_and_promotion_with_and_without_a_compaction() {
     for (place, kept) in PLACES
@@ -182,6 +201,7 @@ fn restart_keeps_data_and_promotion_with_and_without_a_compaction() {
         let mut cluster = Cluster::new(1, place);
         cluster.keep_entries(kept);
         cluster.start(2, Node::join).unwrap();
+
         let lines = warnings(|| {
             // The last change leaves the members as they are.
             for action in [AddLearnerNode, AddNode, AddNode] {
@@ -191,9 +211,11 @@ fn restart_keeps_data_and_promotion_with_and_without_a_compaction() {
         });
         assert_eq!(lines, [""; 0]);
         assert_eq!(cluster.node(1).storage().log_range().is_empty(), kept == 0);
+
         cluster.cut_off(&[1]);
         cluster.start(1, Node::restart).unwrap();
         cluster.tick(&[1], 100);
+
         assert_refused(cluster.node(1).propose("x"), NotLeader, "election");
         assert_eq!(cluster.count(1), 3, "{place:?}");
     }
@@ -203,10 +225,12 @@ fn restart_keeps_data_and_promotion_with_and_without_a_compaction() {
 fn limit_of_entries_compacts_a_small_log() {
     let mut cluster = Cluster::new(1, Place::Memory);
     cluster.keep_entries(10_000);
+
     for _ in 0..20_000 {
         cluster.node(1).propose("x").unwrap();
     }
     cluster.settle();
+
     cluster.start(1, Node::restart).unwrap();
     assert_eq!(cluster.node(1).storage().log_range().count(), 10_000);
     assert_eq!(cluster.count(1), 20_000);
@@ -216,10 +240,12 @@ fn limit_of_entries_compacts_a_small_log() {
 fn invalid_requests_are_refused_before_they_reach_the_log() {
     let mut cluster = Cluster::new(2, Place::Memory);
     cluster.change(AddLearnerNode, 3);
+
     assert_refused(cluster.node(2).propose("x"), NotLeader, "node 1");
     let leader = cluster.node(1);
     assert_refused(leader.propose(""), InvalidInput, "empty");
     assert_refused(leader.set_election_timeout(40), InvalidInput, "20..40");
+
     for (changes, kind, advice) in [
         (&[][..], InvalidInput, "empty"),
         (&[(AddLearnerNode, 0)], InvalidInput, "id 0"),
@@ -235,6 +261,7 @@ fn invalid_requests_are_refused_before_they_reach_the_log() {
         assert_refused(leader.change_members(changes), kind, advice);
     }
     assert!(!leader.raw().has_ready());
+
     leader.change_members(&[(RemoveNode, 3)]).unwrap();
     assert_refused(leader.change_members(&[(RemoveNode, 2)]), Busy, "earlier");
 }
@@ -251,20 +278,25 @@ fn change_that_exceeds_the_uncommitted_size_does_not_block_the_next() {
         .start(1, |s, _, m| Node::restart(s, config, m))
         .unwrap();
     cluster.settle();
+
     cluster.node(1).propose("x").unwrap();
     assert_refused(
         cluster.node(1).change_members(&[(AddLearnerNode, 2)]),
         Busy,
         "uncommitted",
     );
+
     cluster.settle();
     cluster.change(AddLearnerNode, 2);
 }
 
+/// A leader that is cut off keeps accepting proposals. The one that times out during the partition
+/// is `Unknown`. Later ones are `Dropped` once the new leader's entries arrive.
 #[test]
 fn proposals_of_a_deposed_leader_are_dropped_or_unknown() {
     let mut cluster = Cluster::new(3, Place::Memory);
     let leader = cluster.replace_leader();
+
     let early = cluster.propose(1);
     cluster.tick(&[1], 10);
     let late = [1, 1].map(|id| cluster.propose(id));
@@ -278,11 +310,14 @@ fn proposals_of_a_deposed_leader_are_dropped_or_unknown() {
     }
 }
 
+/// A proposal reaches the followers just before its leader is cut off, and later returns to that
+/// node inside a snapshot. It was applied, so its outcome must be `Unknown` and not `Dropped`.
 #[test]
 fn proposal_that_a_snapshot_contains_is_not_dropped() {
     let mut cluster = Cluster::new(0, Place::Memory);
     cluster.setup.config.kept_entries = Some(0);
     cluster.bootstrap(3);
+
     let request = cluster.node(1).propose("x").unwrap();
     cluster.exchange();
     let leader = cluster.replace_leader();
@@ -295,31 +330,38 @@ fn proposal_that_a_snapshot_contains_is_not_dropped() {
     assert_eq!(cluster.outcome(request), Some(Outcome::Unknown));
 }
 
-/// raft-rs takes the responses for a follower's question as those for a later copy of it, and then
-/// confirms all reads that have begun in between.
+/// The messages of a completed read are replayed while two new reads are pending and the network is
+/// down. Neither read may succeed. raft-rs alone would take the old responses as answers to the
+/// repeated `ReadIndex` request, and confirm all reads before it.
 #[test]
 fn repeated_messages_confirm_no_later_read() {
     let mut cluster = Cluster::new(3, Place::Memory);
     let (copy, sent) = channel();
     cluster.lose(move |envelope| copy.send(envelope.clone()).is_err());
+
     let first = cluster.node(2).read();
     cluster.settle();
     assert_eq!(cluster.outcome(first), Some(Outcome::Readable));
     let copies = Vec::from_iter(sent.try_iter());
-    // The answer also reaches a later start of the follower, whose numbers begin again.
+
+    // The restart makes the follower number its requests from the beginning again.
     cluster.lose(|_| true);
     cluster.start(2, Node::restart).unwrap();
     let reads = [1, 2].map(|id| cluster.node(id).read());
     cluster.settle();
+
     for copy in copies {
         cluster.node(copy.to()).step(copy).unwrap();
     }
     cluster.tick(&[1, 2], 80);
+
     for read in reads {
         assert_eq!(cluster.outcome(read), Some(Outcome::Dropped));
     }
 }
 
+/// Node 2 acknowledges an entry, loses its store, and joins again under the same id. It must not
+/// elect node 3, which lacks the entry, and must stop when a heartbeat reveals the loss.
 #[test]
 fn empty_store_under_an_old_id_does_not_vote_and_stops_at_a_heartbeat() {
     let mut cluster = Cluster::new(3, Place::Memory);
@@ -327,6 +369,7 @@ fn empty_store_under_an_old_id_does_not_vote_and_stops_at_a_heartbeat() {
     cluster.propose(1);
     cluster.lose_store(2);
     cluster.start(2, Node::join).unwrap();
+
     cluster.cut_off(&[1]);
     cluster.tick(&[2, 3], 100);
     assert_eq!(cluster.node(3).leader(), None);
@@ -342,25 +385,30 @@ fn sole_voter_sends_nothing_if_its_term_is_not_durable() {
     cluster.change(AddLearnerNode, 2);
     cluster.start(1, Node::restart).unwrap();
     let node = cluster.node(1);
+
     fail_wal_writes(node.storage().store()).unwrap();
     assert_refused(node.handle_readies(|m| panic!("sent {m:?}")), Failed, "");
 }
 
+/// The command `0xff` is not UTF-8, so the machine fails to apply it.
 #[test]
 fn node_stays_stopped_after_a_failure_of_its_machine() {
     let mut cluster = Cluster::new(1, Place::Store);
     let node = cluster.node(1);
     node.propose([0xff]).unwrap();
+
     assert_refused(node.handle_readies(drop), Failed, "at index 3");
     assert_refused(node.propose("x"), Failed, "has stopped");
     assert_refused(node.handle_readies(drop), Failed, "has stopped");
     assert_eq!(node.storage().applied_index(), 2);
 }
 
-/// raft-rs panics if a node wins an election before its log is durable, as only a sole voter can.
+/// A sole voter receives an entry, and then `MsgTimeoutNow` and 40 ticks before its next Ready. It
+/// must delay its campaign, because raft-rs panics if a node wins while its log is not durable.
 #[test]
 fn sole_voter_does_not_campaign_before_it_has_written_received_entries() {
     let mut cluster = Cluster::new(1, Place::Memory);
+
     let mut message = Message::default();
     (message.from, message.to, message.term) = (2, 1, 3);
     (message.index, message.log_term) = (2, 2);
@@ -372,12 +420,16 @@ fn sole_voter_does_not_campaign_before_it_has_written_received_entries() {
             .step(Envelope::from_plain(CLUSTER, message.clone()).unwrap())
             .unwrap();
     }
+
     (0..40).for_each(|_| cluster.node(1).tick());
     cluster.tick(&[1], 41);
     assert_eq!((cluster.node(1).leader(), cluster.count(1)), (Some(1), 1));
 }
 
-/// A node with another past took the leader's log as the continuation of its own, and diverged.
+/// Node 3 was bootstrapped on its own, or belongs to a cluster of another name, and gets a
+/// heartbeat.
+///
+/// Regression: it took the leader's log as the continuation of its own, and diverged.
 #[test]
 fn messages_of_another_cluster_or_bootstrap_are_refused() {
     let mut cluster = Cluster::new(1, Place::Memory);
@@ -390,10 +442,12 @@ fn messages_of_another_cluster_or_bootstrap_are_refused() {
     ] {
         cluster.change(action, id);
     }
+
     // The new leader knows the origin of the group only from its first snapshot.
     cluster.start(2, Node::restart).unwrap();
     cluster.tick(&[2], 50);
     let heartbeat = cluster.heartbeat(2, 3);
+
     cluster
         .start(3, |s, c, m| Node::bootstrap(s, c, m, &[3]))
         .unwrap();
@@ -402,6 +456,7 @@ fn messages_of_another_cluster_or_bootstrap_are_refused() {
         InvalidInput,
         "other voters",
     );
+
     cluster.lose_store(3);
     cluster
         .start(3, |s, _, m| Node::join(s, NodeConfig::new("other", 3), m))
@@ -419,6 +474,7 @@ fn change_that_would_lose_the_majority_is_refused() {
     let mut cluster = Cluster::new(3, Place::Memory);
     cluster.cut_off(&[3]);
     cluster.tick(&[1], 20);
+
     assert_refused(
         cluster.node(1).change_members(&[(RemoveNode, 2)]),
         Busy,
@@ -427,8 +483,10 @@ fn change_that_would_lose_the_majority_is_refused() {
     cluster.change(RemoveNode, 3);
 }
 
-/// The caller went on after the panic, as after one in a tokio task. The follower then skipped the
-/// rest of its committed entries, and served reads without them.
+/// A follower's machine panics at index 5, and the caller catches the panic, as tokio does for a
+/// task.
+///
+/// Regression: the follower skipped its remaining committed entries, and served reads without them.
 #[test]
 fn panic_of_the_machine_stops_the_node_until_a_restart() {
     for place in PLACES {
@@ -472,7 +530,9 @@ fn panic_of_the_transport_stops_the_node() {
     assert_refused(leader.handle_readies(drop), Failed, "panic");
 }
 
-/// A machine had forgotten `location`, so each restart applied its commands to their own results.
+/// A machine writes to the store, but its `location` names another place.
+///
+/// Regression: each restart applied its commands again, on top of their own results.
 #[test]
 fn change_of_the_store_is_refused_unless_the_data_is_located_there() {
     for location in [
@@ -509,8 +569,8 @@ fn change_of_the_store_is_refused_unless_the_data_is_located_there() {
     }
 }
 
-/// Node 2 lost its volume while the leader was down, and its command line said `bootstrap`. It
-/// elected node 3, which lacked all ten acknowledged commands.
+/// Node 2 loses its store while the leader is down, and is started with `bootstrap` again. It must
+/// not vote for node 3, which lacks all ten acknowledged commands.
 #[test]
 fn repeated_bootstrap_elects_no_lagging_member() {
     let mut cluster = Cluster::new(3, Place::Memory);
@@ -534,7 +594,8 @@ fn repeated_bootstrap_elects_no_lagging_member() {
     assert_eq!([1, 2, 3].map(|id| cluster.count(id)), [10; 3]);
 }
 
-/// Node 3 would not vote, so the two remaining voters could never replace or re-elect their leader.
+/// Node 3 is live but has no entries, so it would not vote. The removal of node 2 must be refused
+/// until node 3 has caught up, or the remaining voters could never elect a leader.
 #[test]
 fn change_does_not_count_on_a_voter_without_entries() {
     let mut cluster = Cluster::new(0, Place::Memory);

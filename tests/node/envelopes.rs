@@ -78,6 +78,7 @@ fn message_that_no_node_sends_is_refused() {
         |message| message.set_msg_type(MessageType::MsgHup),
         |message| message.set_msg_type(MessageType::MsgSnapshot),
     ];
+
     for fault in faults {
         let mut message = append();
         fault(&mut message);

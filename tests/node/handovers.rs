@@ -80,8 +80,11 @@ fn handover_without_a_successor_is_refused_or_ends() {
     assert_writes_at_once(&mut cluster);
 }
 
-/// The request succeeded while the configuration was still joint, and needed the stopped voters.
-/// A removed leader also left its group to an election timeout.
+/// The removed or demoted voters stop the moment the change is reported, and the rest must accept a
+/// write without an election timeout.
+///
+/// Regression: the change was reported while the configuration was still joint, and a removed
+/// leader did not hand over.
 #[test]
 fn nodes_can_be_stopped_as_soon_as_they_have_lost_their_votes() {
     let cases: [(u64, &[(ConfChangeType, u64)]); 5] = [
@@ -142,6 +145,8 @@ fn removal_that_the_others_do_not_confirm_is_unknown() {
     assert_eq!(cluster.outcome(change), Some(Outcome::Unknown));
 }
 
+/// Three exchanges bring the commit of the leader's removal, at index 3, to node 2. Its response
+/// must follow a sync, because the leader may be gone for good afterwards.
 #[test]
 fn follower_syncs_the_commit_of_a_change_before_it_reports_it() {
     let mut cluster = Cluster::new(2, Place::Memory);

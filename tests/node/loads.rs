@@ -34,8 +34,10 @@ fn add_learner_on_slow_link(place: Place, has_snapshot_links: bool) -> Cluster {
     cluster
 }
 
-/// The log was compacted during each transfer, so the learner got one snapshot after another. It
-/// could be promoted all the same.
+/// A learner's snapshot takes eight seconds under constant writes. The learner must need no second
+/// snapshot, and can be promoted only after it has caught up.
+///
+/// Regression: the log was compacted during each transfer.
 #[test]
 fn learner_catches_up_under_load_with_one_snapshot() {
     for (place, command_bytes) in [(Place::Memory, 100), (Place::Store, 900)] {
@@ -66,8 +68,8 @@ fn learner_catches_up_under_load_with_one_snapshot() {
     }
 }
 
-/// The transfer takes longer than the leader waits for a silent follower, and several compactions
-/// would be due meanwhile.
+/// A snapshot takes 25 seconds to send, longer than the leader waits for a silent follower. The
+/// leader must postpone its compactions until the learner has caught up, and then resume them.
 #[test]
 fn log_is_kept_during_a_long_transfer() {
     let mut cluster = Cluster::with(1, Setup::scaled(Place::Store, |_| scaled(100 * MIB)));
@@ -82,13 +84,15 @@ fn log_is_kept_during_a_long_transfer() {
     assert!(status.followers[0].is_caught_up, "{status:?}");
     assert!(status.last_index - status.first_index <= 512, "{status:?}");
 
-    // The snapshot is of no use any more, and would keep twice its size of the disk.
+    // The snapshot is no longer needed, and keeping it would tie up twice its size in disk space.
     for id in [1, 2] {
         assert_eq!(cluster.node(id).storage().snapshot_metadata(), None);
         cluster.start(id, Node::restart).unwrap();
     }
 }
 
+/// A snapshot takes eight seconds on a link of its own, while the learner keeps answering
+/// heartbeats. The leader may take it for lost, but repeat it at most twice.
 #[test]
 fn snapshot_that_heartbeats_overtake_has_at_most_three_copies() {
     let mut cluster = add_learner_on_slow_link(Place::Memory, true);
@@ -101,7 +105,9 @@ fn snapshot_that_heartbeats_overtake_has_at_most_three_copies() {
     assert!(cluster.node(1).status().followers[2].is_caught_up);
 }
 
-/// The leader sent it again with each round of heartbeats, and each read begins one.
+/// The network loses all snapshots. The pauses between attempts must double from 2 to 16 seconds.
+///
+/// Regression: the leader sent the snapshot again with each round of heartbeats.
 #[test]
 fn lost_snapshot_is_repeated_after_growing_pauses() {
     let mut cluster = Cluster::new(1, Place::Memory);
@@ -123,7 +129,8 @@ fn lost_snapshot_is_repeated_after_growing_pauses() {
     assert_eq!(cluster.node(2).members().learners, [2]);
 }
 
-/// The limit counted entries, so 1,000 MiB of commands stayed in the log of a tiny state.
+/// Regression: the limit counted entries, so 1,000 MiB of commands stayed in the log of a tiny
+/// state.
 #[test]
 fn log_is_bounded_in_bytes_across_restarts() {
     for place in PLACES {
@@ -144,7 +151,8 @@ fn log_is_bounded_in_bytes_across_restarts() {
     }
 }
 
-/// A start read all unapplied entries at once, for its campaign and again for its first Ready.
+/// Regression: a start read all unapplied entries at once, for its campaign and again for its first
+/// Ready.
 #[test]
 fn restart_on_a_long_log_needs_little_memory() {
     let mut setup = Setup::scaled(Place::Memory, |_| 0);
@@ -170,7 +178,10 @@ fn restart_on_a_long_log_needs_little_memory() {
     }
 }
 
-/// A snapshot followed each 10,000 commands, whatever its size.
+/// A command of 100 bytes may cause at most 600 bytes of writes, with a small, a large or a growing
+/// state.
+///
+/// Regression: a snapshot of any size followed every 10,000 commands.
 #[test]
 fn snapshots_add_a_bounded_number_of_bytes_to_each_command() {
     let sizes: [fn(u64) -> u64; 3] = [
@@ -215,7 +226,11 @@ fn snapshot_and_restart_hold_no_copy_of_the_state() {
     assert!(peak < 8 * MIB);
 }
 
-/// Each read begins a round of heartbeats, and each response released another message of entries.
+/// A follower lacks 5 MB of entries, and may receive only 10 % more, even under 1,000 reads per
+/// second.
+///
+/// Regression: each read began a round of heartbeats, and each response released another message of
+/// entries.
 #[test]
 fn reads_do_not_multiply_the_entries_for_a_lagging_follower() {
     let [without, with] = [0, 1000].map(|reads_per_second| {
@@ -242,7 +257,10 @@ fn reads_do_not_multiply_the_entries_for_a_lagging_follower() {
     assert!(without.max(with) < 5_500_000);
 }
 
-/// The leader accepted all commands, until each waited for longer than its timeout.
+/// Clients offer 160 % or 2,000 % of the bandwidth. The leader must refuse the excess as busy, and
+/// still use 80 % of the bandwidth.
+///
+/// Regression: the leader accepted all commands, until each waited for longer than its timeout.
 #[test]
 fn overload_is_refused_and_the_rest_is_applied() {
     for (mbit, percent) in [(100, 160), (10, 160), (10, 2000)] {
@@ -263,6 +281,8 @@ fn overload_is_refused_and_the_rest_is_applied() {
     }
 }
 
+/// A follower catches up on 300 MiB (at full scale) over a slow link. The link's queue must stay
+/// below 9 MiB plus one command.
 #[test]
 fn bytes_in_flight_are_bounded_for_commands_of_any_size() {
     for command_bytes in [64 * KIB, 5 * MIB] {
@@ -285,6 +305,8 @@ fn bytes_in_flight_are_bounded_for_commands_of_any_size() {
     }
 }
 
+/// The link drops messages once 1 MiB is queued (at full scale), which is less than the leader
+/// keeps in flight.
 #[test]
 fn follower_catches_up_through_a_queue_that_is_smaller_than_the_window() {
     let mut cluster = small_cluster(3);
@@ -301,6 +323,8 @@ fn follower_catches_up_through_a_queue_that_is_smaller_than_the_window() {
     assert_eq!(cluster.count(3), 400);
 }
 
+/// 64 proposals before one Ready cost two messages to each follower, and three writes on the
+/// leader.
 #[test]
 fn burst_shares_its_messages_and_writes() {
     let mut cluster = Cluster::new(3, Place::Store);
@@ -321,8 +345,9 @@ fn burst_shares_its_messages_and_writes() {
     assert_eq!(writes, 3);
 }
 
-/// Only the leader's sync takes time, and a command arrives in the middle of each. The guide's loop
-/// calls `handle_readies` between the messages and the proposals.
+/// A leader that calls `handle_readies` between incoming messages and new proposals, as the guide's
+/// loop does, reports an outcome after one sync instead of two. The latencies assume 10 ms per
+/// sync, and a command that arrives halfway through an earlier one.
 #[test]
 fn outcomes_need_not_wait_for_the_sync_of_later_proposals() {
     const SYNC: Duration = Duration::from_millis(10);

@@ -104,6 +104,8 @@ fn small_commands_with_large_changes_are_written_in_parts() {
     assert!(peak < 24 * MIB, "{peak}");
 }
 
+/// A restore of ten rows of 1 MiB is written in several parts. `Rows::restore` asserts that its
+/// scans see none of them.
 #[test]
 fn restore_scans_the_data_from_before_its_parts() {
     let mut cluster = Cluster::new(0, Place::Store);
@@ -179,7 +181,7 @@ fn stored_bytes(node: &Node) -> u64 {
     database.scan(BALLAST_FAMILY, ..).unwrap().count() as u64 * ROW_BYTES
 }
 
-/// The restore was one write, and each start of an idle node repeated it.
+/// Regression: the restore was one write, and each start of an idle node repeated it.
 #[test]
 fn snapshot_is_restored_to_the_store_in_parts_and_once() {
     let mut cluster = receive_large_snapshot(false);
@@ -204,6 +206,8 @@ fn snapshot_is_restored_to_the_store_in_parts_and_once() {
     }
 }
 
+/// The machine panics after three quarters of a restore. Both a restart and a recovery from a
+/// backup of that moment must end with the whole state.
 #[test]
 fn interrupted_restore_is_repeated_by_each_start_also_from_a_backup() {
     let mut cluster = receive_large_snapshot(true);

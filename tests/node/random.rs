@@ -163,6 +163,7 @@ impl Run {
                 self.create(id, None);
             }
         }
+
         if let Some(leader) = self.any_leader() {
             leader.input(|node| node.change_members(&changes));
         }
@@ -226,6 +227,7 @@ impl Run {
         } else {
             usize::MAX
         };
+
         let member = self.cluster.members.get_mut(&id).unwrap();
         if has_snapshot {
             self.cluster.shared.count("snapshots");
@@ -233,6 +235,7 @@ impl Run {
         if stops {
             member.stops_after = Some(self.rng.u32(..10));
         }
+
         let before = member.configuration();
         if !received.is_empty() {
             member.input(|node| received.into_iter().for_each(|m| node.step(m)));
@@ -253,6 +256,7 @@ impl Run {
             }
             member.tick();
         }
+
         let mut turns = self.ids().repeat(2);
         self.rng.shuffle(&mut turns);
         for id in &turns {
@@ -270,6 +274,7 @@ impl Run {
             .members
             .values_mut()
             .for_each(Member::end_faults);
+
         for ticks in 1..=RECOVERY_TICKS {
             self.tick();
             let history = self.cluster.shared.history();
@@ -280,6 +285,7 @@ impl Run {
                 self.propose(LAST_COMMAND.to_vec());
                 continue;
             };
+
             let members = self.configuration();
             let has_applied = |id| {
                 let node = self.cluster.members[id].running.as_ref().unwrap();
@@ -295,6 +301,7 @@ impl Run {
                 return ticks;
             }
         }
+
         for node in self
             .cluster
             .members
@@ -344,6 +351,7 @@ fn nodes_survive_random_faults() {
     let count = seeds.len();
     let (mut totals, mut failed) = (BTreeMap::<_, u64>::new(), Vec::new());
     let mut longest = 0;
+
     for seed in seeds {
         let Ok((events, ticks)) = std::panic::catch_unwind(|| run(seed)) else {
             eprintln!("to repeat: RAFT_ROCKS_SEED={seed} RAFT_ROCKS_CLUSTER_SEEDS=1");
@@ -355,6 +363,7 @@ fn nodes_survive_random_faults() {
             *totals.entry(event).or_default() += number;
         }
     }
+
     println!(
         "{count} seeds from {first}, {} violations, recovery within {longest} ticks: {totals:?}",
         failed.len()

@@ -50,6 +50,8 @@ fn survivor_forms_a_cluster_with_every_command_and_can_grow() {
     }
 }
 
+/// Nodes 2 and 3 each recover a new cluster of the same name from one backup. Node 2 must refuse
+/// messages from both the old leader and node 3.
 #[test]
 fn recovered_backup_refuses_former_members_and_other_recoveries() {
     for place in [Place::Memory, Place::Store] {
@@ -94,7 +96,9 @@ fn recovery_refuses_the_stored_name_and_a_store_without_state() {
     assert_refused(cluster.start(1, Node::recover), InvalidInput, "::restart");
 }
 
-/// Each attempt stops one step later than the previous one: at a log line, or within a command.
+/// A recovery is interrupted by a panic, each time one step later: at a log line, or within a
+/// command. After each interruption `restart` must be refused, and the final recovery must have all
+/// five commands.
 #[test]
 fn interrupted_recovery_can_only_be_repeated() {
     for place in PLACES {

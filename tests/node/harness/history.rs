@@ -91,6 +91,7 @@ impl History {
             assert!(known == *entry, "two entries at index {}", entry.index);
             return;
         }
+
         let (changer, data) = (&mut self.changer, &entry.data);
         let changed = match entry.get_entry_type() {
             EntryType::EntryNormal => return,
@@ -118,12 +119,14 @@ impl History {
             MessageType::MsgAppendResponse if !message.reject => index = message.index,
             _ => {}
         }
+
         // A later snapshot or the entries of a later term may have replaced the acknowledged ones.
         let is_replaced = term < storage.hard_state().term || index < storage.log_range().start;
         assert!(
             index <= storage.persisted_index() || is_replaced,
             "node {id} acknowledges entry {index}, which is not durable"
         );
+
         let promise = self.promises.entry(id).or_default();
         *promise = (term, index).max(*promise);
     }
@@ -135,11 +138,13 @@ impl History {
             Some(&stored) >= promise,
             "node {id} has term and index {stored:?}, but has sent {promise:?}"
         );
+
         let change = self.applied_changes.get(&id);
         assert!(
             Some(&state.commit) >= change,
             "node {id} has forgotten the commit of {change:?}"
         );
+
         let uncommitted = storage.read_entries(state.commit + 1..end, None).unwrap();
         let changes = uncommitted.iter().filter(|entry| is_change(entry)).count();
         assert!(changes <= 1, "node {id} has {changes} uncommitted changes");
@@ -164,6 +169,7 @@ impl History {
         let (id, applied) = (raft.id, raft.raft_log.applied);
         let (change, _) = self.configurations.range(..=applied).next_back().unwrap();
         self.applied_changes.insert(id, *change);
+
         let in_force = (applied, raft.prs().conf().to_conf_state());
         let stored = (storage.applied_index(), storage.conf_state());
         for (index, members) in [in_force, stored].into_iter().filter(|at| at.0 > 0) {

@@ -139,10 +139,12 @@ impl Member {
         config.raft.max_committed_size_per_ready = self.rng.choice([1, u64::MAX]).unwrap();
         config.in_flight_bytes = self.rng.choice([0, 500, config.in_flight_bytes]).unwrap();
         self.is_plain &= self.rng.u8(..8) != 0;
+
         let mut points = self.stops_after;
         let started = probe.stoppable(&mut points, || self.start_on(&probe, config));
         self.stops_after = points;
         drop(probe);
+
         match started {
             Some(Ok(running)) => {
                 self.shared.history().check_start(id, running.raw().store());
@@ -164,6 +166,7 @@ impl Member {
             let node = embed_async::Node::start(config.raft, storage, sender)?;
             return Ok(Running::Plain(node.into(), written, [].into()));
         }
+
         let mut machine = self.machine();
         let probe = Rc::clone(probe);
         machine.on_change = Box::new(move |index| probe.stop_point(index));
@@ -211,6 +214,7 @@ impl Member {
             }
             shared.network.borrow_mut().send(self.id, envelope);
         };
+
         let kept_entries = self.setup.config.kept_entries.unwrap_or(10_000);
         let handle = || running.handle_readies(probe, writes, kept_entries, send);
         match probe.stoppable(&mut self.stops_after, handle) {
@@ -288,6 +292,7 @@ impl Member {
         let dir = self.dir.clone();
         let image = dir.with_extension("image");
         copy_live(probe.storage.store(), &dir, &image);
+
         let ((synced_wal, synced), wal) = (probe.synced(), wal_files(&image).pop().unwrap());
         let len = wal.metadata().unwrap().len();
         if synced_wal.file_name() == wal.file_name() && synced < len && self.rng.u8(..4) != 0 {
@@ -297,6 +302,7 @@ impl Member {
         } else {
             self.shared.count("kills");
         }
+
         drop(probe);
         self.close();
         fs::remove_dir_all(&dir).unwrap();

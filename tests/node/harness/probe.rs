@@ -55,6 +55,7 @@ impl Probe {
                 probe.upgrade().unwrap().stop_point(0);
             }
         });
+
         self.points_left.set(*points);
         let result = catch_unwind(AssertUnwindSafe(calls));
         *points = self.points_left.take();
@@ -80,6 +81,7 @@ impl Probe {
             }
             self.reported.set(last);
         }
+
         if let Some(left) = self.points_left.take() {
             let left = left.checked_sub(1);
             self.points_left
