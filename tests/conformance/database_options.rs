@@ -135,11 +135,13 @@ fn table_classifies_each_option_of_rocksdb_once() {
     let dir = scratch().unwrap();
     let _db = open_database(dir.path(), "").unwrap();
     let mut options: BTreeSet<String> = recorded(dir.path()).into_keys().collect();
+
     // RocksDB omits empty values.
     let empty = "compression_per_level daily_offpeak_time_utc db_log_dir listeners \
                  table_properties_collectors wal_dir";
     options.extend(empty.split(' ').map(str::to_owned));
     assert!(classes(table::OTHER_FAMILY).all(|(name, _)| options.contains(name)));
+
     for (name, _) in classified() {
         assert!(
             options.remove(name),
@@ -158,9 +160,11 @@ fn run_model(options: &str, random: &mut fastrand::Rng) -> BTreeMap<String, Stri
     bytes[4] = 1;
     bytes.extend(LIFE_CYCLE.as_flattened());
     bytes.extend((0..20 * STEP_BYTES).map(|_| random.u8(..)));
+
     let mut script = Script::from_bytes(&bytes);
     assert!(format!("{:?}", script.settings).contains("fsync: Always"));
     script.settings.database = Some(options.to_owned());
+
     // Before Linux 6.6, a file system in memory has no direct I/O.
     let dir = if options.contains("use_direct") {
         tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
@@ -177,7 +181,9 @@ fn has_zstd() -> bool {
     open_database(dir.path(), "compression=kZSTD").is_ok()
 }
 
-/// An earlier test only appended, and passed with in-place updates, which lose replaced entries.
+/// Runs the model under each accepted set of RocksDB options, and checks that these runs cover
+/// every value that the table calls tested. Appends alone would not do: in-place updates, for
+/// example, lose only replaced entries.
 #[test]
 fn tested_values_match_the_model() {
     let mut random = fastrand::Rng::with_seed(seed());
@@ -189,6 +195,7 @@ fn tested_values_match_the_model() {
                 .map(|options| run_model(options, &mut random)),
         );
     }
+
     for (name, class) in classified() {
         let values = runs
             .iter()
@@ -208,7 +215,8 @@ fn tested_values_match_the_model() {
     }
 }
 
-/// RocksDB's own crash tests exclude recycled logs, and they failed together with `allow_2pc`.
+/// Repeats the model with recycled WALs, which RocksDB's own crash tests exclude, and which have
+/// failed in combination with `allow_2pc`.
 #[test]
 fn tested_values_match_the_model_with_recycled_logs() {
     let mut random = fastrand::Rng::with_seed(seed());
@@ -217,8 +225,8 @@ fn tested_values_match_the_model_with_recycled_logs() {
     }
 }
 
-/// A compressed WAL begins with a record that has no WAL number, for which older versions of RocksDB refused
-/// recycled ones.
+/// Repeats the model with compressed WALs. These begin with a record that has no WAL number, which
+/// made older versions of RocksDB refuse recycled ones.
 #[test]
 fn tested_values_match_the_model_with_wal_compression() {
     let mut random = fastrand::Rng::with_seed(seed());
@@ -245,10 +253,12 @@ fn defaults_and_presets_of_rocksdb_are_accepted() {
             options.set_merge_operator_associative("first", |_, old, _| old.map(<[u8]>::to_vec));
         },
     ];
+
     for set in presets {
         let dir = tempfile::tempdir().unwrap();
         open(&database(&dir.path().join("db"), LOG_FAMILY, set), &[]).unwrap();
     }
+
     let dir = tempfile::tempdir().unwrap();
     #[allow(unused_mut, reason = "not needed with `multi-threaded-cf`")]
     let mut db = DB::open_default(dir.path().join("db")).unwrap();
@@ -256,8 +266,10 @@ fn defaults_and_presets_of_rocksdb_are_accepted() {
     open(&Arc::new(db), &[]).unwrap();
 }
 
-/// `best_efforts_recovery` lost term, vote and log at each open, `inplace_update_support` the entries after
-/// a long truncation, and `enable_blob_direct_write` acknowledged entries without a sync.
+/// `accepted_db_options` cannot override an option that is known to lose data. For example,
+/// `best_efforts_recovery` lost term, vote and log at each open, `inplace_update_support` lost the
+/// entries after a long truncation, and `enable_blob_direct_write` acknowledged entries without a
+/// sync.
 #[test]
 fn unsafe_values_are_refused_even_if_accepted() {
     for options in UNSAFE.iter().filter(exists) {
@@ -268,14 +280,16 @@ fn unsafe_values_are_refused_even_if_accepted() {
     }
 }
 
-/// The reason why `allow_2pc` is unsafe. An empty recycled log begins with a stale record, at which recovery stops.
-/// The first open records that all families have left this log, but the second one reads it again.
+/// Shows with RocksDB alone why `allow_2pc` is unsafe. An empty recycled WAL begins with a stale
+/// record, at which recovery stops. The first reopen records that all families have left this WAL,
+/// but the second reads it again and reports corruption.
 #[test]
 fn two_phase_commit_makes_rocksdb_refuse_a_recycled_log() {
     for has_2pc in [false, true] {
         let dir = scratch().unwrap();
         let options = format!("allow_2pc={has_2pc};recycle_log_file_num=2");
         let open = || open_database(&dir.path().join("db"), &options);
+
         let db = open().unwrap();
         for _ in 0..2 {
             let family = db.cf_handle(LOG_FAMILY).unwrap();
@@ -283,6 +297,7 @@ fn two_phase_commit_makes_rocksdb_refuse_a_recycled_log() {
             db.flush_cf(&family).unwrap();
         }
         drop(db);
+
         drop(open().unwrap());
         let kind = |e: io::Error| e.downcast::<rocksdb::Error>().unwrap().kind();
         let expected = has_2pc.then_some(ErrorKind::Corruption);
@@ -290,7 +305,8 @@ fn two_phase_commit_makes_rocksdb_refuse_a_recycled_log() {
     }
 }
 
-/// Only the file is edited: RocksDB runs with its defaults.
+/// Each option is switched on in the `OPTIONS` file only, which the store reads. RocksDB itself
+/// runs with its defaults.
 #[test]
 fn untested_values_are_refused() {
     let check = |name: &str, assert: fn(&Arc<DB>, &str)| {
@@ -301,6 +317,7 @@ fn untested_values_are_refused() {
         });
         assert(&db, name);
     };
+
     check("allow_mmap_writes", assert_doubtful);
     check("two_write_queues", assert_doubtful);
     check("unordered_write", assert_doubtful);
@@ -317,6 +334,7 @@ fn existing_store_is_synced_at_open() {
         statistics = options.clone();
     });
     open(&db, &[]).unwrap();
+
     let before = statistics.get_ticker_count(Ticker::WalFileSynced);
     let store = open(&db, &[]).unwrap();
     assert_eq!(
@@ -334,12 +352,14 @@ fn existing_store_is_synced_at_open() {
     assert_eq!((store.stats().wal_syncs, counted), (2, 2));
 }
 
-/// The store sets this option after corruption.
+/// The store itself sets `disable_auto_compactions` after it finds corruption, so an open must
+/// accept this option.
 #[test]
 fn suspended_compactions_are_accepted() {
     let dir = scratch().unwrap();
     let db = open_database(&dir.path().join("db"), "").unwrap();
     let family = db.cf_handle(LOG_FAMILY).unwrap();
+
     db.set_options_cf(&family, &[("disable_auto_compactions", "true")])
         .unwrap();
     open(&db, &[]).unwrap();
@@ -354,6 +374,8 @@ fn doubtful_values_are_refused_unless_accepted() {
     }
 }
 
+/// A database with an existing store is reopened with an unsafe option. The store must notice,
+/// although earlier changes have left an `OPTIONS` file with a high number.
 #[test]
 fn options_are_checked_at_each_open() {
     for options in [
@@ -368,11 +390,13 @@ fn options_are_checked_at_each_open() {
         let path = dir.path().join("db");
         let db = open_database(&path, "").unwrap();
         open(&db, &[]).unwrap();
+
         // Each change raises the number of the file, without a record in the MANIFEST.
         for _ in 0..20 {
             db.set_options(&[("max_write_buffer_number", "3")]).unwrap();
         }
         drop(db);
+
         assert_unsafe(&open_database(&path, options).unwrap(), first_name(options));
     }
 }
@@ -389,16 +413,21 @@ fn unknown_options_are_refused_unless_accepted() {
     }
 }
 
+/// The store cannot verify an option: its line is missing, the `OPTIONS` file is empty, deleted or
+/// only in memory, or a compaction filter has no name.
 #[test]
 fn unrecorded_options_are_refused_unless_accepted() {
     let dir = scratch().unwrap();
     let db = open_database(&dir.path().join("db"), "").unwrap();
+
     edit_options(db.path(), |text| {
         text.replace("best_efforts_recovery=false", "")
     });
     assert_doubtful(&db, "best_efforts_recovery");
+
     edit_options(db.path(), |_| String::new());
     assert_doubtful(&db, "OPTIONS");
+
     options_files(db.path())
         .iter()
         .try_for_each(fs::remove_file)
@@ -423,6 +452,7 @@ fn other_families_are_refused_only_if_they_affect_the_store() {
         let options = format!("allow_concurrent_memtable_write=false;other.{text}");
         open_database(&dir.path().join(first_name(text)), &options).unwrap()
     };
+
     open(&with("compaction_style=kCompactionStyleFIFO"), &[]).unwrap();
     assert_doubtful(
         &with("inplace_update_support=true"),
@@ -435,7 +465,8 @@ fn other_families_are_refused_only_if_they_affect_the_store() {
     }
 }
 
-/// An acknowledged put read as absent: RocksDB 11.8.1 skips a memtable that cannot validate its keys.
+/// With these checks on, RocksDB 11.8.1 skips a memtable that cannot validate its keys, so an
+/// acknowledged write reads as absent.
 #[test]
 fn memory_checks_are_refused_without_a_skip_list() {
     let checks = [
@@ -456,9 +487,11 @@ fn memory_checks_are_refused_without_a_skip_list() {
                 );
                 open_database(&dir.path().join("db"), &options).unwrap()
             };
+
             refusal(&open_with(true), check, &[check, "memtable_factory"]);
             open(&open_with(false), &["memtable_factory"]).unwrap();
         }
+
         let dir = scratch().unwrap();
         let db = open_database(&dir.path().join("db"), &format!("other.{check}=true"));
         open(&db.unwrap(), &[]).unwrap();

@@ -80,6 +80,7 @@ fn write(dir: &Path) {
         .set_applied(7)
         .write()
         .unwrap();
+
     let seven = store.group(7).unwrap();
     let received = snapshot(100, 9, &[7, 8], vec![0x5a; LARGE]);
     seven
@@ -89,6 +90,7 @@ fn write(dir: &Path) {
         .append(&entries(101..103, 9))
         .write()
         .unwrap();
+
     drop((zero, seven));
     // Unlike a close, this leaves records in the write-ahead log.
     store.sync().unwrap();
@@ -173,12 +175,14 @@ fn records(dir: &Path) -> BTreeMap<String, Vec<u8>> {
         .map(|(key, value)| (keys::display(&key), value.into_vec()))
         .collect();
     assert!(all.remove("/format").is_some());
+
     for (group, key) in [(0, "/raft/conf_state"), (7, "/group/7/raft/conf_state")] {
         let bytes = all.get_mut(key).unwrap();
         let mut decoded: AppliedConfState = record::decode_meta(group, bytes).unwrap();
         assert!(decoded.creation_id.take().is_some());
         *bytes = record::encode_meta(group, &decoded);
     }
+
     let named = all.get_mut("/group/7/raft/snapshot").unwrap();
     let mut decoded: SnapshotRecord = record::decode_meta(7, named).unwrap();
     decoded.file.as_mut().unwrap().name.clear();
@@ -193,6 +197,7 @@ fn fixtures_open_with_their_contents() {
     if let Some(dir) = std::env::var_os("RAFT_ROCKS_WRITE_FIXTURE") {
         return write(Path::new(&dir));
     }
+
     for name in ["format-7", "rocksdb-10.4"] {
         let dir = tempfile::tempdir().unwrap();
         copy_store(&fixture(name), dir.path());
@@ -207,8 +212,10 @@ fn operations_write_the_records_of_the_fixture() {
     write(new.path());
     check(new.path());
     copy_store(&fixture("format-7"), old.path());
+
     let extents = |dir: &Path| Records(&open_for_reading(dir)).extents().unwrap();
     assert_eq!(extents(new.path()), extents(old.path()));
+
     let (new, old) = (records(new.path()), records(old.path()));
     assert!(old.len() >= 18, "{:?}", old.keys());
     assert_eq!(new, old);

@@ -163,6 +163,7 @@ fn random_scripts_match_the_model() {
     if let Ok(script) = std::env::var("RAFT_ROCKS_SCRIPT") {
         return ScriptBytes::from_hex(&script).check(counts).unwrap();
     }
+
     let seed = seed();
     let scripts = var("RAFT_ROCKS_SCRIPTS")
         .unwrap_or(SCRIPTS)
@@ -173,6 +174,7 @@ fn random_scripts_match_the_model() {
         }
     });
     println!("{counts:?}");
+
     // About a quarter is expected for each. The margin keeps short runs from failing by chance.
     let complete_min = (scripts * WORKERS / 7).saturating_sub(10);
     for complete in [&counts.complete_own, &counts.complete_with_db] {
