@@ -67,6 +67,7 @@ impl Modules {
             parent,
             children: Vec::new(),
         });
+
         for (name, path) in files {
             let by_name = children.join(format!("{name}.rs"));
             let by_directory = children.join(&name).join("mod.rs");
@@ -102,6 +103,7 @@ impl Modules {
                 }
             }
         }
+
         for lines in imports.values_mut() {
             lines.sort_unstable();
             lines.dedup();
@@ -138,6 +140,7 @@ impl Modules {
             return None;
         }
         seen.push(question);
+
         let Module {
             source, children, ..
         } = &self.0[module];
@@ -147,11 +150,13 @@ impl Modules {
         if source.items.contains(name) {
             return Some(Found::Item(module));
         }
+
         let named = source.imports.iter();
         let mut named = named.filter(|import| import.name.as_deref() == Some(name));
         if let Some(import) = named.next() {
             return self.resolve(module, &import.target.path, seen);
         }
+
         let mut globs = source.imports.iter().filter(|import| import.name.is_none());
         globs.find_map(
             |import| match self.resolve(module, &import.target.path, seen)? {

@@ -182,6 +182,7 @@ fn upward_imports(modules: &Modules, root: &Path, levels: &[&str]) -> Vec<String
             found.push(format!("{from}:{line}: imports {to}, which lies above it"));
         }
     }
+
     for module in modules.iter().filter(|module| module.file != root) {
         let file = module.file.strip_prefix(source).unwrap();
         if level(levels, file).is_none() {
@@ -213,6 +214,7 @@ fn breaches(root: &Path, text_of: &dyn Fn(&Path) -> String) -> Vec<String> {
                 ));
             }
         }
+
         for name in &module.source.traits {
             if name.path.ends_with(&["Storage".to_owned()]) && file != Path::new("storage/reads.rs")
             {
@@ -261,6 +263,7 @@ fn crates_have_no_forbidden_dependencies() {
             }
         }
     }
+
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
@@ -293,8 +296,8 @@ fn only_the_tool_and_the_guide_depend_on_the_cluster_stack() {
     );
 }
 
-/// The engine's errors promise what was written, which no other crate can know. Only the stores of
-/// the tests, which stand in for the engine, imitate them.
+/// An error of the engine states what was written, which no other crate can know. Only test doubles
+/// of the store may construct one.
 #[test]
 fn shipped_crates_construct_no_errors_of_the_engine() {
     let is_shipped = |target: &Target| {
@@ -320,6 +323,7 @@ fn no_files_import_each_other_in_a_circle() {
         let circles = describe_circles(&imports).into_iter();
         found.extend(circles.map(|circle| format!("{}: {circle}", target.package)));
     }
+
     let found: Vec<String> = found.into_iter().collect();
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
@@ -333,6 +337,7 @@ fn in_memory(files: &'static [(&str, &str)]) -> impl Fn(&Path) -> String {
     }
 }
 
+/// Tests the checker itself, on two made-up crates with an import cycle each.
 #[test]
 fn circles_of_several_crates_are_named() {
     // The circles use re-exports, and a path within a macro call.
@@ -359,6 +364,7 @@ fn circles_of_several_crates_are_named() {
         ),
         ("b/lone.rs", "use crate::parent;\nfn f() { parent::up() }"),
     ]);
+
     let named = |root: &str, text_of: &dyn Fn(&Path) -> String| {
         describe_circles(&Modules::read(Path::new(root), text_of).imports())
     };
@@ -384,10 +390,12 @@ fn unit_tests_and_declarations_are_no_imports() {
             "pub struct Low;\n#[cfg(test)]\nmod tests { use crate::high::High; }",
         ),
     ]);
+
     let imports = Modules::read(Path::new("lib.rs"), &files).imports();
     assert_eq!(circles(&imports), [[""; 0]; 0]);
 }
 
+/// Tests the checker itself, on a made-up crate that breaks five rules.
 #[test]
 fn each_kind_of_breach_is_found() {
     let files = in_memory(&[
@@ -404,6 +412,7 @@ fn each_kind_of_breach_is_found() {
             "pub struct Batch;\nimpl raft::Storage for Batch {}\nuse rocksdb::DB;",
         ),
     ]);
+
     assert_eq!(
         breaches(Path::new("lib.rs"), &files),
         [

@@ -23,6 +23,7 @@ pub fn step(store: &RaftStore) -> Result<()> {
     batch = batch.push(kept.batch().append(&[entry_of(KEPT, index)]));
     batch = batch.push(sliding.batch().append(&[entry_of(SLIDING, index)]));
     batch.write()?;
+
     if index.is_multiple_of(4) {
         sliding.create_snapshot(index, &conf_state(&[1]), b"")?;
         sliding.compact(index - 3)?;

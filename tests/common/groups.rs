@@ -37,6 +37,7 @@ impl Group {
         let mut at = None;
         let mut workload = self.workload.clone();
         let mut done = self.done;
+
         loop {
             if workload.expected == *found {
                 at = Some(done);
@@ -51,6 +52,7 @@ impl Group {
                 synced = done;
             }
         }
+
         self.done = at?;
         Some(Place {
             done: self.done,

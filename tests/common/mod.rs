@@ -196,7 +196,7 @@ pub fn table_bytes(database: &Path) -> u64 {
     tables(database).iter().map(|(_, len)| len).sum()
 }
 
-/// Appends entries of term 1 and 16 KiB.
+/// Appends `mib` MiB in term 1, as 64 entries of 16 KiB per MiB.
 pub fn append_mib(storage: &RaftMachineStorage, mib: u64) {
     for _ in 0..mib {
         let next = storage.log_range().end;

@@ -193,6 +193,7 @@ impl Workload {
             term += 1;
             from = self.random.u64(commit + 1..=last + 1);
         }
+
         let count = self.random.u64(1..8);
         let entries: Vec<Entry> = (from..from + count)
             .map(|index| {
@@ -201,6 +202,7 @@ impl Workload {
                 entry(index, term, data)
             })
             .collect();
+
         let commit = self.random.u64(commit..from + count);
         Op::Ready(entries, in_term(term, commit))
     }

@@ -74,7 +74,9 @@ impl Journal for Arc<Memory> {
         let mut disk = self.state.lock();
         assert!(!std::mem::replace(&mut disk.writing, true), "two writers");
         drop(disk);
+
         thread::yield_now();
+
         let mut disk = self.state.lock();
         disk.writing = false;
         self.begin(&mut disk)?;
@@ -87,7 +89,9 @@ impl Journal for Arc<Memory> {
         assert!(!std::mem::replace(&mut disk.syncing, true), "two syncers");
         let covered = disk.written.len();
         drop(disk);
+
         thread::yield_now();
+
         let mut disk = self.state.lock();
         disk.syncing = false;
         self.begin(&mut disk)?;
@@ -225,6 +229,7 @@ fn run(scripts: &Scripts, fails_at: usize) {
             .collect(),
         tickets: sync::Mutex::new(Vec::new()),
     });
+
     let overlap = thread::spawn({
         let queue = Arc::clone(&queue);
         move || queue.run_overlap()
@@ -233,6 +238,7 @@ fn run(scripts: &Scripts, fails_at: usize) {
         let queue = Arc::clone(&queue);
         move || queue.run_committer()
     });
+
     let submitters: Vec<_> = (0..scripts.len())
         .map(|at| {
             let (queue, memory) = (Arc::clone(&queue), Arc::clone(&memory));
@@ -244,10 +250,12 @@ fn run(scripts: &Scripts, fails_at: usize) {
             })
         })
         .collect();
+
     submitters.into_iter().for_each(|t| t.join().unwrap());
     queue.close();
     overlap.join().unwrap();
     let closed = committer.join().unwrap();
+
     check_end(scripts, &memory, &answers, closed);
     assert_eq!(
         queue.backlog(),
@@ -281,17 +289,20 @@ fn play(
             result
         }
     };
+
     let own = sync::Mutex::new(());
     let group = if write.shares_group {
         &memory.group
     } else {
         &own
     };
+
     // The order of `RaftLog::begin`.
     if let Err(refused) = queue.reserve(size) {
         return drop(answered(Err(refused)));
     }
     let locked = group.lock();
+
     match write.way {
         Way::Commit => {
             let result = queue.commit(request).map(|_| ());
@@ -332,6 +343,7 @@ fn check_end(scripts: &Scripts, memory: &Memory, answers: &Answers, closed: Resu
         let of_thread = disk.written.iter().filter(|id| id.0 == at).map(|id| id.1);
         assert!(of_thread.is_sorted(), "written in the order of submission");
     }
+
     let callbacks = answers.callbacks.lock();
     let tickets = answers.tickets.lock();
     let tickets: HashMap<Id, u64> = tickets.iter().map(|(of, id)| (*id, *of)).collect();
@@ -339,6 +351,7 @@ fn check_end(scripts: &Scripts, memory: &Memory, answers: &Answers, closed: Resu
         assert!(tickets[&before.0] < tickets[&after.0], "callbacks in order");
         assert!(before.1.is_ok() || after.1.is_err(), "Ok after a failure");
     }
+
     let failed = memory.fails_at != 0 && disk.operations >= memory.fails_at;
     let all = answers.threads.iter().flat_map(|t| t.lock().clone());
     let causes = all.filter(|a| a.1 == Err(Failure::Cause)).count();
@@ -361,11 +374,13 @@ fn explore(scripts: Vec<Vec<Write>>) {
     let schedules = var("RAFT_ROCKS_SHUTTLE_SCHEDULES").unwrap_or(3_000);
     let seed = var("RAFT_ROCKS_SEED").unwrap_or(20_261_121);
     println!("RAFT_ROCKS_SEED={seed}, {schedules} schedules");
+
     for fails_at in 0..=6 {
         let share = schedules / 7;
         let random = RandomScheduler::new_from_seed(seed, share / 2 + 1);
         let theirs = Arc::clone(&scripts);
         Runner::new(random, Config::new()).run(move || run(&theirs, fails_at));
+
         let chosen = PctScheduler::new_from_seed(seed, 4, share / 2 + 1);
         let theirs = Arc::clone(&scripts);
         Runner::new(chosen, Config::new()).run(move || run(&theirs, fails_at));
@@ -422,6 +437,8 @@ fn unsynced_and_synced_writes_keep_the_invariants() {
     ]);
 }
 
+/// Unbounded submissions push the queue beyond its 100 bytes, while other writers wait for
+/// capacity.
 #[test]
 fn writes_beyond_the_limit_keep_the_invariants() {
     explore(vec![
@@ -431,6 +448,8 @@ fn writes_beyond_the_limit_keep_the_invariants() {
     ]);
 }
 
+/// Any two of these writes exceed the queue's 100 bytes. Some writers also reserve capacity and
+/// release it unused.
 #[test]
 fn writers_of_every_kind_keep_the_limit() {
     explore(vec![
