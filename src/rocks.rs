@@ -1,4 +1,40 @@
 //! RocksDB: the database handle, and the checks of the database's files before they are written.
+//!
+//! A store either has its *own* database, or uses one column family of a *borrowed* database that
+//! the application has opened. Only an own database has segments, a sync marker and checks of its
+//! files at the open.
+//!
+//! # The open database
+//!
+//! Start with [`db`]. Its `Db` consists of five parts, each of which uses only those above it:
+//!
+//! - [`families`] holds RocksDB's handle, and measures the column families.
+//! - [`health`] finds corrupt SST files, and keeps RocksDB from compacting them.
+//! - [`wal`] writes, syncs and switches the WAL, and poisons the store after a failure.
+//! - [`records`] reads raft records, and encodes them for a write.
+//! - [`space`] refuses writes that could fill the disk, and reclaims the space of deleted data.
+//!
+//! # Layout of the records
+//!
+//! - [`segments`] arranges entries so that whole SST files can be deleted.
+//! - [`states`] keeps a copy of the groups' state records in memory.
+//! - [`format_record`] stores the format version and the id of a store.
+//! - [`group_map`] is a fast hash map by group id.
+//!
+//! # Opening
+//!
+//! - [`open`] checks the files of an own database, and then lets RocksDB recover.
+//! - [`options`] chooses RocksDB's options for an own database.
+//! - [`foreign`] checks the options of a borrowed database.
+//! - [`resources`] divides file descriptors and threads among the stores of a process.
+//! - [`compatibility`] hides the differences between the supported versions of RocksDB.
+//! - [`build_warnings`] warns if the linked RocksDB has slow checksums or weak syncs.
+//!
+//! # Closed stores
+//!
+//! - [`offline`] opens a store without its threads, and gives a store a new identity.
+//! - [`fifo`] deletes replaced SST files without reading them, since they may be corrupt.
+//! - `tools` reads and repairs a database that an open refuses (feature `tools`).
 
 pub(crate) mod build_warnings;
 mod compatibility;

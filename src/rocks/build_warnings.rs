@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Once;
 
-/// More than RocksDB writes to its info log before it describes its build.
+/// RocksDB describes its build within this many bytes at the start of its info log.
 const HEADER_BYTES_MAX: u64 = 64 << 10;
 
 /// Logs the warnings once per process. `database` is the directory of an open database.
@@ -18,6 +18,7 @@ pub(crate) fn log_once(database: &Path) {
                  every append; see \"Sizing and tuning\" in the guide of raft-rocks"
             );
         }
+
         if cfg!(target_os = "macos") && !has_full_fsync(option_env!("CXXFLAGS")) {
             log::warn!(
                 "RocksDB's syncs may not reach the disk on macOS, so a power cut can lose acknowledged \
@@ -27,19 +28,24 @@ pub(crate) fn log_once(database: &Path) {
     });
 }
 
-/// Returns what the linked RocksDB states in its info log (`DumpSupportInfo`); it has no call for
-/// this. `None` if the application has moved or disabled the log.
+/// Returns whether RocksDB uses the CPU's CRC instructions. It has no call for this, but states it
+/// in its info log (`DumpSupportInfo`). Returns `None` if the application has moved or disabled
+/// that file.
 fn has_fast_crc(database: &Path) -> Option<bool> {
     let mut header = Vec::new();
-    let log = File::open(database.join("LOG")).ok()?;
-    log.take(HEADER_BYTES_MAX).read_to_end(&mut header).ok()?;
+    let info_log = File::open(database.join("LOG")).ok()?;
+    info_log
+        .take(HEADER_BYTES_MAX)
+        .read_to_end(&mut header)
+        .ok()?;
+
     let header = String::from_utf8_lossy(&header);
     let (_, statement) = header.split_once("Fast CRC32 supported: ")?;
     Some(statement.starts_with("Supported"))
 }
 
-/// Returns whether these flags make RocksDB sync with `F_FULLFSYNC` (`env/io_posix.cc`), which
-/// librocksdb-sys does not ask for.
+/// Returns whether these compiler flags make RocksDB sync with `F_FULLFSYNC` (`env/io_posix.cc`).
+/// The build script of librocksdb-sys does not set the flag by itself.
 fn has_full_fsync(flags: Option<&str>) -> bool {
     let mut flags = flags.unwrap_or_default().split_whitespace();
     flags.any(|flag| flag.split('=').next() == Some("-DHAVE_FULLFSYNC"))
@@ -53,8 +59,10 @@ mod tests {
     fn linked_rocksdb_states_its_checksums() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(has_fast_crc(dir.path()), None);
+
         drop(rocksdb::DB::open_default(&dir).unwrap());
         assert!(has_fast_crc(dir.path()).is_some());
+
         for (statement, is_fast) in [("Supported on x86", true), ("Not supported on x86", false)] {
             let line = format!("12:00:00 7 Fast CRC32 supported: {statement}\n");
             std::fs::write(dir.path().join("LOG"), line).unwrap();

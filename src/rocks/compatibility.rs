@@ -20,13 +20,14 @@ pub(super) const CHECKPOINT_FLUSHES: bool = cfg!(rocksdb_10);
 /// (`ComputeBottommostFilesMarkedForCompaction`).
 const KEEP_SSTS: (&str, &str) = ("bottommost_file_compaction_delay", "4294967295");
 
-/// Ends a block before an entry that does not fit, unless 99 % of it is empty
-/// (`FlushBlockBySizePolicy`; 100 would disable the rule). Otherwise each read of a small entry can
-/// include a large one, in a block too large for the cache.
+/// The option that starts a new block for an entry that does not fit into the current block, unless
+/// that block is 99 % empty (`FlushBlockBySizePolicy`; 100 would disable the rule). Otherwise a
+/// small entry can share its block with a huge one. Such a block is too large for the cache, so
+/// each read of the small entry would load both from the disk.
 const SEPARATE_LARGE_ENTRIES: (&str, &str) =
     ("block_based_table_factory", "{block_size_deviation=99}");
 
-/// The options of segments that have no setter.
+/// The options of segments for which the crate `rocksdb` has no setter.
 const SEGMENT_OPTIONS: [(&str, &str); 2] = [KEEP_SSTS, SEPARATE_LARGE_ENTRIES];
 
 #[cfg(not(rocksdb_10))]
@@ -39,13 +40,13 @@ mod calls {
 
     /// Returns RocksDB's default options, with the changes for a writable open that have no setter.
     ///
-    /// RocksDB's preallocation keeps the length of a file, so it takes space and makes no sync
-    /// faster. With the strict option, each part of an SST file waits until the disk has the
-    /// previous one (`PosixWritableFile::RangeSync`). An error of that wait fails the flush or
-    /// compaction, as one of its final sync does.
-    ///
-    /// With the factory, RocksDB records a CRC-32C of each new SST file in the MANIFEST. It does not
-    /// verify that checksum at an open, and its import and repair drop it.
+    /// - `allow_fallocate` is off. RocksDB preallocates without extending the length of a file,
+    ///   which takes disk space and makes no sync faster.
+    /// - `strict_bytes_per_sync` makes each part of an SST file wait until the disk has the
+    ///   previous part (`PosixWritableFile::RangeSync`). An error during that wait fails the flush
+    ///   or compaction, just as an error of the final sync does.
+    /// - `file_checksum_gen_factory` records a CRC-32C of each new SST file in the MANIFEST.
+    ///   RocksDB does not verify that checksum at an open, and its import and repair drop it.
     pub(in crate::rocks) fn writable_defaults(_store: &Path) -> Result<Options> {
         let changed = Options::default().get_options_from_string(
             "allow_fallocate=false;strict_bytes_per_sync=true;\
@@ -54,8 +55,9 @@ mod calls {
         changed.map_err(Error::rocks(RocksOp::Open))
     }
 
-    /// Returns the options for a family of segments, with an insertion hint for each prefix of this
-    /// length.
+    /// Returns `options` with the additions for a family of segments, or `None` if RocksDB refuses
+    /// them. With `hint`, the memtable remembers its last insert position for each key prefix of
+    /// that length.
     pub(in crate::rocks) fn for_segments(
         options: &mut Options,
         hint: Option<usize>,
@@ -66,15 +68,17 @@ mod calls {
         let hint = hint.map(|len| {
             format!("memtable_insert_with_hint_prefix_extractor={{id=rocksdb.FixedPrefix.{len}}}")
         });
+
         options
             .get_options_from_string(text + &hint.unwrap_or_default())
             .ok()
     }
 
-    /// Sets the options that [`for_segments`] cannot set.
+    /// Does nothing in this version, because [`for_segments`] has set all options before the open.
     pub(in crate::rocks) fn complete_segment_options(_: &DB, _family: &str) {}
 
-    /// RocksDB refuses FIFO compaction with both a time to live and a bound on the open files.
+    /// Prepares the options for FIFO compaction by disabling the time to live. RocksDB refuses FIFO
+    /// compaction with both a time to live and a limit of open files.
     pub(in crate::rocks) fn allow_fifo(_database: &mut Options, family: &mut Options) {
         family.set_ttl(0);
     }
@@ -88,7 +92,9 @@ mod calls {
         rocks
             .disable_file_deletions()
             .map_err(Error::rocks(RocksOp::Checkpoint))?;
+
         let copied = copy_files();
+
         let enabled = rocks.enable_file_deletions();
         copied.and(enabled.map_err(Error::rocks(RocksOp::Checkpoint)))
     }
@@ -107,40 +113,53 @@ mod calls {
     const WITHOUT_PREALLOCATION: &str = "[Version]\nrocksdb_version=10.4.2\noptions_file_version=1.1\n\
         [DBOptions]\nallow_fallocate=false\n[CFOptions \"default\"]\n";
 
-    /// Switches preallocation off, because it would take space that nothing has promised. Only a
-    /// file can set this option. The open has freed space for it in the store's directory.
+    /// Returns RocksDB's default options without preallocation, which would take disk space that
+    /// the store does not account for.
+    ///
+    /// This version can only load that option from a file, so a temporary one is written to the
+    /// store's directory. The open has already freed enough space for it.
     pub(in crate::rocks) fn writable_defaults(store: &Path) -> Result<Options> {
         let dir = store.join("options.tmp");
         let file = dir.join("OPTIONS-000001");
         make_dir(&dir)?;
         std::fs::write(&file, WITHOUT_PREALLOCATION).map_err(|e| Error::io("write", &file, e))?;
+
         let cache = Cache::new_lru_cache(0);
         let loaded = Env::new().and_then(|env| Options::load_latest(&dir, env, false, cache));
         remove_dir(&dir)?;
-        Ok(loaded.map_err(Error::rocks(RocksOp::Open))?.0)
+
+        let (options, _families) = loaded.map_err(Error::rocks(RocksOp::Open))?;
+        Ok(options)
     }
 
-    /// Appends are correct without the hint, but slower.
+    /// Returns `None`, because this version accepts no options as text.
+    /// [`complete_segment_options`] sets them later, except for the insertion hint, which only
+    /// makes appends faster.
     pub(in crate::rocks) fn for_segments(_: &mut Options, _hint: Option<usize>) -> Option<Options> {
         None
     }
 
+    /// Sets the options of a family of segments in the open database.
     pub(in crate::rocks) fn complete_segment_options(rocks: &DB, family: &str) {
-        let set = rocks
-            .cf_handle(family)
-            .map(|handle| rocks.set_options_cf(&handle, &super::SEGMENT_OPTIONS));
+        let Some(handle) = rocks.cf_handle(family) else {
+            return;
+        };
+
         // The options take effect even if RocksDB cannot write its OPTIONS file.
-        if let Some(Err(e)) = set {
+        if let Err(e) = rocks.set_options_cf(&handle, &super::SEGMENT_OPTIONS) {
             log::warn!("cannot store the options of column family {family:?}: {e}");
         }
     }
 
-    /// The time to live has no setter, so this open needs a descriptor for each SST file.
+    /// Prepares the options for FIFO compaction by lifting the limit of open files. RocksDB refuses
+    /// FIFO compaction with both such a limit and a time to live, which this version cannot
+    /// disable.
     pub(in crate::rocks) fn allow_fifo(database: &mut Options, _family: &mut Options) {
         database.set_max_open_files(-1);
     }
 
-    /// Only RocksDB's own checkpoint can suspend deletions. It fails if a WAL is closed meanwhile.
+    /// Copies the database with RocksDB's own checkpoint, because this version has no other way to
+    /// suspend deletions. The checkpoint fails if a WAL is closed meanwhile, so it is retried.
     pub(in crate::rocks) fn checkpoint(
         rocks: &DB,
         path: &Path,
@@ -148,6 +167,7 @@ mod calls {
     ) -> Result<()> {
         const ATTEMPTS: usize = 5;
         let create = || Checkpoint::new(rocks)?.create_checkpoint(path);
+
         let mut created = create();
         for _ in 1..ATTEMPTS {
             created = created.or_else(|_| create());

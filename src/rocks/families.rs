@@ -20,7 +20,8 @@ use crate::rocks::resources::Resources;
 /// The readahead of long scans; RocksDB's default starts at 8 KiB after two blocks.
 const READAHEAD_LEN: usize = 256 << 10;
 
-/// The records of a long scan. The readahead of a shorter one would mostly read other groups.
+/// The number of records from which a scan counts as long. A shorter scan gets no extra readahead,
+/// which would mostly fetch the records of other groups.
 const LONG_SCAN_RECORDS_MIN: u64 = 512;
 
 /// The relation between a store and its database.
@@ -37,7 +38,7 @@ pub(super) enum Ownership {
     ReadOnly,
 }
 
-/// The open database. None of these methods reads or changes a record.
+/// The open database with its column families. This type measures them, and changes no record.
 pub(crate) struct Families {
     pub(super) rocks: Arc<DB>,
     /// The family of the snapshots, the metadata and the entries outside the segments.
@@ -47,25 +48,25 @@ pub(crate) struct Families {
     pub(super) last_write_bytes: AtomicU64,
 }
 
-/// The state of the raft column family at one moment.
+/// The state of the SST files and of RocksDB's background work at one moment.
 #[derive(Clone, Copy)]
 pub(crate) struct SstStats {
-    /// The size of all SST files.
+    /// The size of all SST files of [`Families::raft_family`].
     pub bytes: u64,
-    /// The most SST files that no compaction has read yet, in any family.
+    /// The highest number of SST files that any family has in level 0, where flushes put them.
     pub new_ssts: u64,
-    /// Changes with each flush and compaction.
+    /// A number that changes with each flush and compaction of the raft family.
     pub version: u64,
+    /// Whether any family has a memtable whose flush is pending or running.
     pub is_flushing: bool,
     pub is_compacting: bool,
 }
 
 impl Families {
-    pub(super) fn new(rocks: Arc<DB>, log: &str, ownership: Ownership) -> Arc<Self> {
-        let log = log.to_owned();
+    pub(super) fn new(rocks: Arc<DB>, raft_family: &str, ownership: Ownership) -> Arc<Self> {
         Arc::new(Families {
             rocks,
-            log,
+            log: raft_family.to_owned(),
             ownership,
             last_write_bytes: AtomicU64::new(0),
         })
@@ -136,100 +137,111 @@ impl Families {
         database_error(op, self.rocks.path())
     }
 
+    /// Returns a numeric property of a family, or `None` if RocksDB cannot report it.
     pub(super) fn property(&self, family: &str, name: &PropName) -> Option<u64> {
         let handle = self.rocks.cf_handle(family)?;
         self.rocks.property_int_value_cf(&handle, name).ok()?
     }
 
     pub(crate) fn sst_stats(&self) -> SstStats {
-        let get = |name: &PropName| self.property(&self.log, name).unwrap_or(0);
+        let raft_property = |name: &PropName| self.property(&self.log, name).unwrap_or(0);
         let new_ssts = |family: &String| self.property(family, &properties::num_files_at_level(0));
+        let is_flushing =
+            |family: &String| self.property(family, properties::NUM_IMMUTABLE_MEM_TABLE) > Some(0);
+
         SstStats {
-            bytes: get(properties::LIVE_SST_FILES_SIZE),
+            bytes: raft_property(properties::LIVE_SST_FILES_SIZE),
             new_ssts: self.names().iter().filter_map(new_ssts).max().unwrap_or(0),
-            version: get(properties::CURRENT_SUPER_VERSION_NUMBER),
-            is_flushing: self
-                .names()
-                .iter()
-                .any(|family| self.property(family, properties::NUM_IMMUTABLE_MEM_TABLE) > Some(0)),
-            is_compacting: get(properties::NUM_RUNNING_COMPACTIONS) > 0,
+            version: raft_property(properties::CURRENT_SUPER_VERSION_NUMBER),
+            is_flushing: self.names().iter().any(is_flushing),
+            is_compacting: raft_property(properties::NUM_RUNNING_COMPACTIONS) > 0,
         }
     }
 
-    /// Returns the most that [`Families::memtable_bytes`] misses. RocksDB 11.8 stops counting
-    /// within a write once a memtable is full (`MemTable::UpdateFlushState`), until that becomes
-    /// immutable. The store begins each write at least half a memtable below that limit.
+    /// Returns an upper bound of the bytes that are missing from [`Families::memtable_bytes`].
+    ///
+    /// Once a write has filled a memtable, RocksDB 11.8 does not count the rest of that write until
+    /// the memtable becomes immutable (`MemTable::UpdateFlushState`). Each write of the store
+    /// begins at least half a memtable below RocksDB's limit, so that much of it is always counted.
     pub(super) fn uncounted_bytes(&self) -> u64 {
-        let last = self.last_write_bytes.load(Ordering::SeqCst);
-        last.saturating_sub(self.memtable_bytes_max() / 2)
+        let last_write_bytes = self.last_write_bytes.load(Ordering::SeqCst);
+        last_write_bytes.saturating_sub(self.memtable_bytes_max() / 2)
     }
 
     /// Returns the size of all memtables, also of those that are being flushed.
     pub(super) fn memtable_bytes(&self) -> u64 {
-        let handles = self
-            .names()
+        self.names()
             .iter()
-            .filter_map(|family| self.rocks.cf_handle(family));
-        let sizes = handles.map(|handle| {
-            let size = properties::CUR_SIZE_ALL_MEM_TABLES;
-            let size = self.rocks.property_int_value_cf(&handle, size);
-            size.ok().flatten().unwrap_or(0)
-        });
-        sizes.sum()
+            .filter_map(|family| self.property(family, properties::CUR_SIZE_ALL_MEM_TABLES))
+            .sum()
     }
 
-    /// Returns the most that a flush of all memtables writes. It reads the unflushed entries,
-    /// because a flush leaves out the deleted ones.
+    /// Returns an upper bound of the bytes that a flush of all memtables would write. A flush omits
+    /// deleted entries, so this scans the memtables to find out how many bytes are still live.
     pub(super) fn measure_flush(&self) -> u64 {
         let sizes = self.names().iter().map(|family| {
-            let all = self.property(family, properties::CUR_SIZE_ALL_MEM_TABLES);
-            let live = self.live_memtable_bytes(family);
-            all.unwrap_or(0).min(live.unwrap_or(u64::MAX))
+            let total_bytes = self
+                .property(family, properties::CUR_SIZE_ALL_MEM_TABLES)
+                .unwrap_or(0);
+            match self.live_memtable_bytes(family) {
+                Some(live_bytes) => live_bytes.min(total_bytes),
+                None => total_bytes,
+            }
         });
         sizes.sum()
     }
 
-    /// Returns `None` for a family without segments, and if a reader or a running flush may keep
-    /// deleted entries.
+    /// Returns the size that the live entries and the tombstones of a family's memtable would have
+    /// in an SST file.
+    ///
+    /// Returns `None` for a family without segments. Also returns `None` if deleted entries might
+    /// be flushed too, because a RocksDB snapshot needs them or their flush has already begun.
     fn live_memtable_bytes(&self, family: &str) -> Option<u64> {
-        /// Covers the key of a record or a deletion, and its part of the index.
+        /// The space of a record or tombstone apart from its value: its key and its index entry.
         const RECORD_BYTES: u64 = 128;
+
         if !has_segments(family) {
             return None;
         }
+
         let mut options = scan_options(0);
         options.set_read_tier(ReadTier::Memtable);
-        let mut rows = self
+        let mut iterator = self
             .rocks
             .raw_iterator_cf_opt(&self.rocks.cf_handle(family)?, options);
-        // A reader that begins after the iterator keeps no entry that the iterator skips.
-        let keepers = [
-            properties::NUM_SNAPSHOTS,
-            properties::NUM_IMMUTABLE_MEM_TABLE,
-        ];
-        if keepers.map(|count| self.property(family, count)) != [Some(0); 2] {
+
+        // Count the snapshots only after creating the iterator. A snapshot that is taken later
+        // cannot see, and so cannot preserve, an entry that the iterator skips as deleted.
+        let snapshots = self.property(family, properties::NUM_SNAPSHOTS);
+        let immutable_memtables = self.property(family, properties::NUM_IMMUTABLE_MEM_TABLE);
+        if snapshots != Some(0) || immutable_memtables != Some(0) {
             return None;
         }
-        let mut bytes =
-            RECORD_BYTES * self.property(family, properties::NUM_DELETES_ACTIVE_MEM_TABLE)?;
-        rows.seek_to_first();
-        while let Some(value) = rows.value() {
+
+        let tombstones = self.property(family, properties::NUM_DELETES_ACTIVE_MEM_TABLE)?;
+        let mut bytes = RECORD_BYTES * tombstones;
+        iterator.seek_to_first();
+        while let Some(value) = iterator.value() {
             bytes += RECORD_BYTES + value.len() as u64;
-            rows.next();
+            iterator.next();
         }
-        rows.status().ok().map(|()| bytes)
+
+        iterator.status().ok()?;
+        Some(bytes)
     }
 
-    /// Returns the size of the raft families' SST files and that of the application's, with
-    /// replaced ones that a reader still holds.
+    /// Returns the total size of the SST files of the raft families, and of the application's
+    /// families. Both include obsolete files that a reader still uses.
     pub(crate) fn table_file_bytes(&self) -> (u64, u64) {
         let size = |family: &String| self.property(family, properties::TOTAL_SST_FILES_SIZE);
-        let sum = |is_raft: bool| {
-            let families = self.names().iter();
-            let families = families.filter(|family| self.has_records(family) == is_raft);
-            families.filter_map(size).sum()
-        };
-        (sum(true), sum(false))
+
+        let raft_families = self
+            .names()
+            .iter()
+            .filter(|family| self.has_records(family));
+        let raft_bytes = raft_families.filter_map(size).sum();
+        let application_bytes = self.of_application().filter_map(size).sum();
+        (raft_bytes, application_bytes)
     }
 
     /// Returns the size of the SST files that RocksDB merges, which are all but those of the
@@ -243,47 +255,50 @@ impl Families {
             .sum()
     }
 
-    /// Returns whether RocksDB would have to merge some SST files of a family to move them all to
-    /// one level.
+    /// Returns whether the key ranges of a family's SST files overlap, or cannot be listed. RocksDB
+    /// has to merge overlapping files to bring them into one level; others it just moves.
     pub(super) fn do_ssts_overlap(&self, family: &str) -> bool {
-        let Ok(mut tables) = self.live_ssts() else {
+        let Ok(mut ssts) = self.live_ssts() else {
             return true;
         };
-        tables.retain(|table| table.column_family_name == family);
-        tables.sort_by(|a, b| a.start_key.cmp(&b.start_key));
-        !tables.is_sorted_by(|a, b| a.end_key < b.start_key)
+
+        ssts.retain(|sst| sst.column_family_name == family);
+        ssts.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+        let are_disjoint = ssts.is_sorted_by(|a, b| a.end_key < b.start_key);
+        !are_disjoint
     }
 
     /// Returns whether an SST file of this family is missing.
     pub(super) fn lacks_sst(&self, family: &str) -> bool {
-        let is_missing = |table: &LiveFile| matches!(self.path_of(table).try_exists(), Ok(false));
+        let is_missing = |sst: &LiveFile| matches!(self.path_of(sst).try_exists(), Ok(false));
         self.live_ssts()
             .iter()
             .flatten()
-            .any(|table| table.column_family_name == family && is_missing(table))
+            .any(|sst| sst.column_family_name == family && is_missing(sst))
     }
 
-    /// Makes later reads of these SST files return what the device holds. The block cache comes
-    /// last, because a read could fill it from an old page.
-    pub(super) fn forget_ssts(&self, tables: &[LiveFile]) {
-        tables
-            .iter()
-            .map(|table| self.path_of(table))
-            .for_each(forget_file);
+    /// Evicts these SST files from the page cache and clears the block cache, so that later reads
+    /// come from the device. In the opposite order, a concurrent read could refill the block cache
+    /// from the page cache.
+    pub(super) fn forget_ssts(&self, ssts: &[LiveFile]) {
+        for sst in ssts {
+            forget_file(self.path_of(sst));
+        }
+
         if let Ownership::Owned { resources, .. } = &self.ownership
-            && !tables.is_empty()
+            && !ssts.is_empty()
         {
             resources.block_cache.clear();
         }
     }
 
-    pub(super) fn path_of(&self, table: &LiveFile) -> PathBuf {
-        self.path().join(table.name.trim_start_matches('/'))
+    pub(super) fn path_of(&self, sst: &LiveFile) -> PathBuf {
+        self.path().join(sst.name.trim_start_matches('/'))
     }
 
     /// Returns whether a backup on the same disk keeps an SST file by a hard link.
-    pub(super) fn is_linked(&self, table: &LiveFile) -> bool {
-        self.path_of(table)
+    pub(super) fn is_linked(&self, sst: &LiveFile) -> bool {
+        self.path_of(sst)
             .metadata()
             .is_ok_and(|file| file.nlink() > 1)
     }
@@ -300,8 +315,10 @@ impl Families {
     }
 }
 
-/// Returns the options of a scan of `count` records. It reads each block once, and the scrub would
-/// not read a cached one from the disk.
+/// Returns the options for a scan of about `count` records.
+///
+/// A scan does not fill the block cache: it needs each block only once, and a cached block would
+/// keep the scrub from verifying the copy on the disk.
 pub(super) fn scan_options(count: u64) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
@@ -324,12 +341,17 @@ mod tests {
         let rocks = &db.families.rocks;
         let family = rocks.cf_handle(SEGMENT_COLUMN_FAMILY).unwrap();
         let put = |key| rocks.put_cf(&family, [key; 32], vec![0; 1 << 20]).unwrap();
+
+        // A record that is already flushed must not count.
         put(9);
         rocks.flush_cf(&family).unwrap();
+
+        // Write 5 MiB, and delete 3 MiB that a reader can still see.
         (0..5).for_each(put);
         let reader = rocks.snapshot();
         rocks.delete_range_cf(&family, [0; 32], [3; 32]).unwrap();
         assert_eq!(db.families.measure_flush() >> 20, 5);
+
         drop(reader);
         assert_eq!(db.families.measure_flush() >> 20, 2);
     }

@@ -25,21 +25,19 @@ pub(crate) struct OldSsts {
 }
 
 impl OldSsts {
+    /// Lists the SST files that a family has now.
     pub(super) fn of(rocks: &DB, family: &'static str) -> Result<Self> {
-        let mut old = OldSsts {
-            family,
-            names: BTreeSet::new(),
-        };
-        old.names = old
-            .sizes(rocks, false)?
+        let ssts = rocks.live_files().map_err(Error::rocks(RocksOp::Read))?;
+        let names = ssts
             .into_iter()
-            .map(|(name, _)| name)
+            .filter(|sst| sst.column_family_name == family)
+            .map(|sst| sst.name)
             .collect();
-        Ok(old)
+        Ok(OldSsts { family, names })
     }
 
-    /// Returns names and sizes of the old SST files that are left, or of the family's other SST
-    /// files.
+    /// Returns the names and sizes of the family's SST files: the remaining old ones if `are_old`,
+    /// and otherwise the new ones.
     pub(super) fn sizes(&self, rocks: &DB, are_old: bool) -> Result<Vec<(String, usize)>> {
         let mut files = rocks.live_files().map_err(Error::rocks(RocksOp::Read))?;
         files.retain(|file| {
@@ -55,54 +53,69 @@ impl OldSsts {
     /// SST files.
     ///
     /// # Errors
-    /// [`Reason::Corruption`], [`Reason::Rocks`]: some of them may be left. The store is sound
-    /// except for the corrupt one.
-    pub(super) fn delete(&self, path: &Path, logs: &Path) -> Result<()> {
-        let rocks = open_fifo(path, logs, self.family)?;
-        let new = self.sizes(&rocks, false)?;
-        delete_oldest(&rocks, self.family, new.iter().map(|(_, size)| size).sum())?;
+    /// [`Reason::Corruption`], [`Reason::Rocks`]: some old files may be left, including the corrupt
+    /// one. The rest of the store is intact.
+    pub(super) fn delete(&self, path: &Path, wal_dir: &Path) -> Result<()> {
+        let rocks = open_fifo(path, wal_dir, self.family)?;
+
+        // Limiting the family to the size of its new files makes RocksDB delete all old ones.
+        let new_ssts = self.sizes(&rocks, false)?;
+        let new_bytes = new_ssts.iter().map(|(_, size)| size).sum();
+        delete_oldest(&rocks, self.family, new_bytes)?;
+
+        // Verify that no old file is left.
         let Some((name, _)) = self.sizes(&rocks, true)?.pop() else {
             return Ok(());
         };
-        let (kind, key) = (CorruptionKind::Database, path.display().to_string());
+        let key = path.display().to_string();
         let found = format!("{name}, which may be corrupt");
-        Err(Error::corruption(kind, key, "new SST files only", found))
+        Err(Error::corruption(
+            CorruptionKind::Database,
+            key,
+            "new SST files only",
+            found,
+        ))
     }
 }
 
-/// Deletes old SST files once their database is closed, if it was armed after the last flush.
+/// A guard that deletes old SST files when it is dropped, after RocksDB has closed.
 #[derive(Default)]
 pub(super) struct ReplacedSsts {
+    /// The files to delete. Set once their records have been written again.
     pub tables: OnceLock<OldSsts>,
     /// The directories of the database and of its WALs.
     dirs: OnceLock<(PathBuf, PathBuf)>,
 }
 
 impl ReplacedSsts {
-    pub(super) fn arm(&self, path: &Path, logs: &Path) {
-        self.dirs.get_or_init(|| (path.to_owned(), logs.to_owned()));
+    /// Enables the deletion. Call this only after the new copies of the records are flushed.
+    pub(super) fn arm(&self, path: &Path, wal_dir: &Path) {
+        self.dirs
+            .get_or_init(|| (path.to_owned(), wal_dir.to_owned()));
     }
 }
 
 impl Drop for ReplacedSsts {
     fn drop(&mut self) {
-        if let Some((tables, (path, logs))) = self.tables.get().zip(self.dirs.get())
-            && let Err(e) = tables.delete(path, logs)
+        if let Some(old_ssts) = self.tables.get()
+            && let Some((path, wal_dir)) = self.dirs.get()
+            && let Err(e) = old_ssts.delete(path, wal_dir)
         {
             log::warn!("a corrupt SST file remains, although its records are in newer ones: {e}");
         }
     }
 }
 
-/// Opens the database at `path`, with its WALs in `logs`, so that [`delete_oldest`] can delete SST
-/// files.
-pub(super) fn open_fifo(path: &Path, logs: &Path, family: &str) -> Result<DB> {
+/// Opens the database at `path` with FIFO compaction for `family`, as [`delete_oldest`] needs it.
+pub(super) fn open_fifo(path: &Path, wal_dir: &Path, family: &str) -> Result<DB> {
     let options = StoreOptions::default();
     let families = Manifest::current(path)?.state.family_names();
-    let mut database = database_options(&options, logs);
+
+    let mut database = database_options(&options, wal_dir);
     let mut fifo = rocks_options(&options);
     compatibility::allow_fifo(&mut database, &mut fifo);
     fifo.set_compaction_style(DBCompactionStyle::Fifo);
+
     let descriptors = families.into_iter().map(|name| {
         let rocks = if name == family {
             fifo.clone()
@@ -111,7 +124,8 @@ pub(super) fn open_fifo(path: &Path, logs: &Path, family: &str) -> Result<DB> {
         };
         ColumnFamilyDescriptor::new(name, rocks)
     });
-    // Otherwise a corrupt index or footer of an SST file prevents the open.
+
+    // With paranoid checks, a corrupt index or footer of an SST file would prevent the open.
     database.set_paranoid_checks(false);
     DB::open_cf_descriptors(&database, path, descriptors)
         .map_err(database_error(RocksOp::Open, path))
@@ -122,15 +136,17 @@ pub(super) fn delete_oldest(rocks: &DB, family: &str, bytes_max: usize) -> Resul
     let Some(family) = rocks.cf_handle(family) else {
         return Ok(());
     };
+
     let limit = format!("{{max_table_files_size={bytes_max}}}");
-    let limit = [
+    let options = [
         ("compaction_options_fifo", &*limit),
         // By default, FIFO compaction also deletes SST files after 30 days.
         ("ttl", "0"),
         ("disable_auto_compactions", "false"),
     ];
+
     rocks
-        .set_options_cf(&family, &limit)
+        .set_options_cf(&family, &options)
         .and_then(|()| rocks.wait_for_compact(&WaitForCompactOptions::default()))
         .map_err(database_error(RocksOp::Write, rocks.path()))
 }

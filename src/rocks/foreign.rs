@@ -2,6 +2,10 @@
 //!
 //! RocksDB's C interface cannot read the options of an open database. But at each open and each
 //! change RocksDB writes them to a new `OPTIONS` file.
+//! The check parses the newest of these files, and looks each option up in [`table`]. An unsafe
+//! value fails the open at once. Doubtful values and unknown options are collected, and fail the
+//! open together unless the caller lists them in `StoreOptions::accepted_db_options`.
+//!
 //!
 //! Invariants:
 //! 1. An option passes only if [`table`] allows its value, or if the caller has accepted it by
@@ -19,13 +23,13 @@ use std::path::{Path, PathBuf};
 
 use rocksdb::{DB, ErrorKind, WriteBatch};
 
-use self::table::{Class, Rows, classes};
+use self::table::{Class, OptionClasses, classes};
 use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::fs::list_if_present;
 use crate::rocks::options::database_error;
 
 /// The name with which a caller accepts a database whose options cannot be read.
-const UNRECORDED: &str = "OPTIONS";
+const UNREADABLE_OPTIONS: &str = "OPTIONS";
 
 /// The names and values in a section of the file.
 type Section<'a> = BTreeMap<&'a str, &'a str>;
@@ -43,50 +47,47 @@ pub(super) fn check(path: &Path, family: &str, accepted: &[String]) -> Result<()
     let text = String::from_utf8_lossy(&bytes);
     let mut sections = sections(&text);
     let mut doubts = Doubts::default();
-    let name = escaped(family);
+
+    // Check all options of the database and of the store's family. `field` is the argument of the
+    // open that an error names.
+    let escaped_family = escaped(family);
+    let family_header = format!("CFOptions \"{escaped_family}\"");
+    let sst_header = format!("TableOptions/BlockBasedTable \"{escaped_family}\"");
     for (header, field, rows) in [
         ("DBOptions".to_owned(), "db", table::DATABASE),
-        (
-            format!("CFOptions \"{name}\""),
-            "column_family",
-            table::FAMILY,
-        ),
-        (
-            format!("TableOptions/BlockBasedTable \"{name}\""),
-            "column_family",
-            table::TABLE,
-        ),
+        (family_header, "column_family", table::FAMILY),
+        (sst_header, "column_family", table::TABLE),
     ] {
         let Some(section) = sections.remove(header.as_str()) else {
             let risk = format!("no OPTIONS file in {} has [{header}]", path.display());
-            doubts.add(UNRECORDED, risk);
+            doubts.add(UNREADABLE_OPTIONS, risk);
             continue;
         };
+
         doubts.check_values(field, &header, &section, rows)?;
-        check_requirement(field, &header, &section)?;
+        check_partitioned_filters(field, &header, &section)?;
         check_memtable(field, &header, &section)?;
         check_recovery(field, &header, &section)?;
-        let known: BTreeMap<_, _> = classes(rows).collect();
-        for (name, value) in section {
-            if !known.contains_key(name) {
-                doubts.add(
-                    name,
-                    format!("[{header}] has the unknown option {name}={value}"),
-                );
-            }
-        }
+        doubts.add_unknown_options(&header, section, rows);
     }
+
+    // Of the application's families, check only the few options that affect the store.
     for (header, section) in sections {
         if header.starts_with("CFOptions ") {
             doubts.check_values("db", header, &section, table::OTHER_FAMILY)?;
             check_memtable("db", header, &section)?;
         }
     }
+
     doubts.refuse_unless(accepted)
 }
 
 /// Checks the requirement that RocksDB's `table.h` documents for partitioned filters.
-fn check_requirement(field: &'static str, header: &str, section: &Section<'_>) -> Result<()> {
+fn check_partitioned_filters(
+    field: &'static str,
+    header: &str,
+    section: &Section<'_>,
+) -> Result<()> {
     let required = "kTwoLevelIndexSearch";
     if section.get("partition_filters") == Some(&"true")
         && section.get("index_type") != Some(&required)
@@ -99,8 +100,9 @@ fn check_requirement(field: &'static str, header: &str, section: &Section<'_>) -
     Ok(())
 }
 
-/// Refuses the checks that only the skip list implements. With any other memtable, RocksDB 11.8
-/// discards the status "not supported" and treats the memtable as empty (`MemTable::GetFromTable`).
+/// Refuses RocksDB's memory checks unless the memtable is a skip list, the only kind that
+/// implements them. With any other kind, RocksDB 11.8 discards the status "not supported" and
+/// treats the memtable as empty (`MemTable::GetFromTable`).
 fn check_memtable(field: &'static str, header: &str, section: &Section<'_>) -> Result<()> {
     let checks = [
         "paranoid_memory_checks",
@@ -109,6 +111,7 @@ fn check_memtable(field: &'static str, header: &str, section: &Section<'_>) -> R
     let check = checks
         .into_iter()
         .find(|name| section.get(name) == Some(&"true"));
+
     match (check, section.get("memtable_factory")) {
         (Some(check), Some(memtable)) if !memtable.contains("SkipListFactory") => {
             let reason = format!(
@@ -121,14 +124,15 @@ fn check_memtable(field: &'static str, header: &str, section: &Section<'_>) -> R
     }
 }
 
-/// Refuses recycled WALs together with the shorter recovery. RocksDB 11.8.1 can then report an
-/// intact database as corrupt after a clean close.
+/// Refuses recycled WALs together with `optimize_manifest_for_recovery`. With both, RocksDB 11.8.1
+/// can report an intact database as corrupt after a clean close.
 fn check_recovery(field: &'static str, header: &str, section: &Section<'_>) -> Result<()> {
     let option = "optimize_manifest_for_recovery";
-    let recycles = section
+    let recycles_wals = section
         .get("recycle_log_file_num")
         .is_some_and(|count| *count != "0");
-    if recycles && section.get(option) == Some(&"true") {
+
+    if recycles_wals && section.get(option) == Some(&"true") {
         let reason = format!(
             "[{header}] has {option}=true and recycle_log_file_num above 0: RocksDB may then refuse \
              its next open; open the database with {option}=false"
@@ -145,8 +149,20 @@ struct Doubts<'a> {
 }
 
 impl<'a> Doubts<'a> {
+    /// Records the risk of an option, unless one is recorded already.
     fn add(&mut self, name: &'a str, risk: String) {
         self.risks.entry(name).or_insert(risk);
+    }
+
+    /// Adds the options of a section that `rows` does not classify.
+    fn add_unknown_options(&mut self, header: &str, section: Section<'a>, rows: OptionClasses) {
+        let known_options: BTreeMap<_, _> = classes(rows).collect();
+        for (name, value) in section {
+            if !known_options.contains_key(name) {
+                let risk = format!("[{header}] has the unknown option {name}={value}");
+                self.add(name, risk);
+            }
+        }
     }
 
     /// Refuses the unsafe values of a section, and adds the doubtful ones.
@@ -155,23 +171,25 @@ impl<'a> Doubts<'a> {
         field: &'static str,
         header: &str,
         section: &Section<'_>,
-        rows: Rows,
+        rows: OptionClasses,
     ) -> Result<()> {
         for (name, class) in classes(rows) {
-            let (Class::Doubtful(tested, why) | Class::Unsafe(tested, why)) = class else {
+            let (Class::Doubtful(tested_values, why) | Class::Unsafe(tested_values, why)) = class
+            else {
                 continue;
             };
             let Some(value) = section.get(name) else {
                 self.add(name, format!("[{header}] in the OPTIONS file lacks {name}"));
                 continue;
             };
-            if tested.contains(value) {
+            if tested_values.contains(value) {
                 continue;
             }
+
             let risk = format!("[{header}] has {name}={value}: {why}");
             if matches!(class, Class::Unsafe(..)) {
-                let tested = tested.join(" or ");
-                let reason = format!("{risk}; open the database with {name}={tested}");
+                let tested_values = tested_values.join(" or ");
+                let reason = format!("{risk}; open the database with {name}={tested_values}");
                 return Err(Error(Reason::InvalidArgument { field, reason }));
             }
             self.add(name, risk);
@@ -179,7 +197,8 @@ impl<'a> Doubts<'a> {
         Ok(())
     }
 
-    /// Names all remaining options in one error, so that one correction suffices.
+    /// Fails unless the caller has accepted every doubtful option. The error names all missing
+    /// options, so that the caller has to correct its code only once.
     fn refuse_unless(mut self, accepted: &[String]) -> Result<()> {
         for name in accepted {
             self.risks.remove(name.as_str());
@@ -187,6 +206,7 @@ impl<'a> Doubts<'a> {
         if self.risks.is_empty() {
             return Ok(());
         }
+
         let (names, risks): (Vec<_>, Vec<_>) = self.risks.into_iter().unzip();
         Err(Error(Reason::InvalidArgument {
             field: "accepted_db_options",
@@ -199,9 +219,11 @@ impl<'a> Doubts<'a> {
     }
 }
 
-/// Deletes a range without records. The `OPTIONS` file does not show a row cache, with which the
-/// first compaction of a log would fail and poison the store. Returns whether the database is
-/// writable.
+/// Checks that the database can delete ranges, and returns whether it is writable.
+///
+/// RocksDB refuses range deletions if it has a row cache, so the first compaction of a log would
+/// poison the store. The `OPTIONS` file does not show a row cache. This function therefore tries to
+/// delete a range that contains no record.
 ///
 /// # Errors
 /// [`Reason::InvalidArgument`]: RocksDB has refused the batch before writing it. [`Reason::Rocks`].
@@ -212,11 +234,13 @@ pub(super) fn check_range_deletion(rocks: &DB, family: &str) -> Result<bool> {
     }
     #[cfg(rust_rocksdb)]
     let batch = &batch;
+
     let is_unsupported = |e: &rocksdb::Error| e.kind() == ErrorKind::NotSupported;
     match rocks.write(batch) {
         Ok(()) => Ok(true),
         Err(e) if !is_unsupported(&e) => Err(database_error(RocksOp::Write, rocks.path())(e)),
-        // The database is read-only, so the store can be read and acknowledges no write.
+        // A database that supports no sync either is read-only. That is safe: the store can be
+        // read, and will never acknowledge a write.
         Err(_) if rocks.flush_wal(true).is_err_and(|e| is_unsupported(&e)) => Ok(false),
         Err(e) => Err(Error(Reason::InvalidArgument {
             field: "db",
@@ -233,6 +257,7 @@ pub(super) fn newest_options(path: &Path) -> Result<Option<PathBuf>> {
         let name = file.file_name()?.to_str()?;
         name.strip_prefix("OPTIONS-")?.parse().ok()
     };
+
     let files = list_if_present(path)?.into_iter();
     let numbered = files.filter_map(|file| Some((number(&file)?, file)));
     Ok(numbered.max().map(|(_, file)| file))

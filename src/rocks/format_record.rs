@@ -32,19 +32,27 @@ pub(super) fn generate(owns_database: bool) -> Result<Vec<u8>> {
 pub(super) fn decode(bytes: &[u8]) -> Result<StoreFormat> {
     let format = record::decode_format(bytes)
         .map_err(|corruption| corruption.at(CorruptionKind::FormatRecord, "/format"))?;
-    let (found, supported) = (format.version, STORE_VERSION);
-    match found {
+
+    match format.version {
         STORE_VERSION => Ok(format),
         ..STORE_VERSION => Err(Error(Reason::OutdatedFormat)),
-        _ => Err(Error(Reason::UnsupportedFormat { found, supported })),
+        found => Err(Error(Reason::UnsupportedFormat {
+            found,
+            supported: STORE_VERSION,
+        })),
     }
 }
 
-/// Returns the store id in a record, which must exist.
+/// Returns the store id in an encoded format record. A missing record is corruption.
 pub(super) fn store_id(record: Option<Vec<u8>>) -> Result<[u8; 16]> {
-    let id = decode(&record.ok_or_else(|| corrupt("a format record", "none"))?)?.store_id;
-    let wrong = |id: Vec<u8>| corrupt("a store id of 16 bytes", format!("{} bytes", id.len()));
-    id.try_into().map_err(wrong)
+    let Some(record) = record else {
+        return Err(corrupt("a format record", "none"));
+    };
+
+    let id = decode(&record)?.store_id;
+    let wrong_length =
+        |id: Vec<u8>| corrupt("a store id of 16 bytes", format!("{} bytes", id.len()));
+    id.try_into().map_err(wrong_length)
 }
 
 /// Returns the store id in a store's own database.
@@ -53,15 +61,20 @@ pub(super) fn read(rocks: &DB) -> Result<[u8; 16]> {
     store_id(rocks.get(keys::FORMAT).map_err(failed)?)
 }
 
-/// Writes a record with a new id durably to a store's own database, which has no other writer.
+/// Gives a store's own database a new store id, durably. No other thread may write meanwhile.
 pub(super) fn write_new(rocks: &DB) -> Result<()> {
+    let owns_database = true;
+    let record = generate(owns_database)?;
+
     let failed = |op| database_error(op, rocks.path());
-    let written = rocks.put(keys::FORMAT, generate(true)?);
-    written.map_err(failed(RocksOp::Write))?;
+    rocks
+        .put(keys::FORMAT, record)
+        .map_err(failed(RocksOp::Write))?;
     rocks.flush_wal(true).map_err(failed(RocksOp::Sync))
 }
 
-/// Returns the sync marker of a store's own database, all of whose writes are durable.
+/// Returns the first record of a new sync marker for a store's own database. The record covers all
+/// writes so far, so they must be durable.
 pub(super) fn marker_of(rocks: &DB) -> Result<Record> {
     let failed = Error::rocks(RocksOp::Read);
     Ok(Record {
@@ -72,6 +85,7 @@ pub(super) fn marker_of(rocks: &DB) -> Result<Record> {
     })
 }
 
+/// Returns the error for a missing or corrupt format record.
 pub(super) fn corrupt(expected: &str, found: impl Into<String>) -> Error {
     Error::corruption(CorruptionKind::FormatRecord, "/format", expected, found)
 }

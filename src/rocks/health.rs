@@ -1,5 +1,16 @@
-//! Known corruption of SST files. RocksDB refuses all writes once a compaction has met a corrupt
-//! block, so the store does not compact a column family in which a read has found one.
+//! Known corruption of SST files, and the control of RocksDB's compactions.
+//!
+//! RocksDB refuses all writes once a compaction has met a corrupt block. The store therefore tries
+//! to find corruption first, in ordinary reads and in the [`scrub`], and then stops compacting the
+//! affected column family.
+//!
+//! The compactions of a family can be off for three reasons:
+//!
+//! - They are *suspended* after a read has found corruption in the family, and resume when the
+//!   whole family has been read without an error. A file tells the next open of the corruption; see
+//!   [`suspensions`].
+//! - They are *deferred* in all families after an open with scarce disk space.
+//! - They are *paused* in the application's families while their output might not fit on the disk.
 
 pub(crate) mod scrub;
 pub(super) mod suspensions;
@@ -34,11 +45,13 @@ pub(crate) struct SstHealth {
     suspensions: Option<Suspensions>,
     /// Whether RocksDB's own compactions are off since an open with scarce disk space.
     is_deferred: AtomicBool,
-    /// Whether those of the application's families are off, because their output may not fit.
+    /// Whether the compactions of the application's families are off, because their output might
+    /// not fit on the disk.
     is_application_paused: AtomicBool,
     on_corruption: Option<CorruptionCallback>,
     /// The number of reads that have failed for corruption.
     findings: AtomicU64,
+    /// The time at which the scrub last read the column family of the states.
     states_scrubbed_at: Mutex<Option<Instant>>,
 }
 
@@ -60,21 +73,27 @@ impl SstHealth {
         })
     }
 
+    /// Returns whether the database is open only for reading or for a repair.
     pub(super) fn is_for_tools(&self) -> bool {
         self.suspensions.is_none()
     }
 
     /// Makes the next open look for corruption in all families.
     pub(super) fn check_at_next_open(&self) {
-        self.suspensions.iter().for_each(Suspensions::create_file);
+        if let Some(suspensions) = &self.suspensions {
+            suspensions.create_file();
+        }
     }
 
     /// Returns whether the SST files of a family must not be compacted: one is known to be corrupt,
-    /// or a tool has opened the database. RocksDB does not refuse manual compactions by itself.
+    /// or a tool has opened the database. Check this before a manual compaction, which RocksDB runs
+    /// even if automatic compactions are off.
     pub(crate) fn is_compaction_suspended(&self, family: &str) -> bool {
-        let suspensions = self.suspensions.as_ref();
-        suspensions
-            .is_none_or(|suspensions| suspensions.families.upgradable_read().contains_key(family))
+        match &self.suspensions {
+            // Unlike a plain read lock, this lock waits until a change has taken effect in RocksDB.
+            Some(suspensions) => suspensions.families.upgradable_read().contains_key(family),
+            None => true,
+        }
     }
 
     /// Returns the families that are known to be corrupt.
@@ -82,6 +101,7 @@ impl SstHealth {
         let Some(suspensions) = &self.suspensions else {
             return Vec::new();
         };
+
         let families = suspensions.families.read();
         let corruption = families.iter().map(|(family, suspension)| SstCorruption {
             family: family.clone(),
@@ -93,38 +113,41 @@ impl SstHealth {
     /// Converts the error of a read; corruption suspends the compactions of the family.
     pub(super) fn read_failed(&self, family: &str, error: rocksdb::Error) -> Error {
         let cause = error.to_string();
-        // Only tools open a database that lacks an SST file, and RocksDB then reports an I/O error
-        // for its keys.
+
+        // RocksDB reports an I/O error for the keys of a missing SST file, but lost data is
+        // corruption. Only tools can open such a database.
         if self.is_for_tools() && self.families.lacks_sst(family) {
             let key = self.families.path().display().to_string();
             return Error::corruption(CorruptionKind::Database, key, "all SST files", cause);
         }
+
         let error = self.families.failed(RocksOp::Read)(error);
         if error.is_corruption() {
-            self.found_corruption(
-                None,
-                Some(family),
-                self.suspend(family, cause).then_some(&error),
-            );
+            let is_new = self.suspend(family, cause);
+            let new_error = if is_new { Some(&error) } else { None };
+            self.found_corruption(None, Some(family), new_error);
         }
         error
     }
 
-    /// Counts a read that has failed because of corruption in a group or in an SST file, and
-    /// reports the corruption if it is new.
+    /// Counts a read that has failed because of corruption in a group or in an SST file. If the
+    /// corruption was not known before, the caller passes `new_error` for the application's
+    /// callback.
     pub(crate) fn found_corruption(
         &self,
         group: Option<u64>,
         family: Option<&str>,
-        new: Option<&Error>,
+        new_error: Option<&Error>,
     ) {
         self.findings.fetch_add(1, Ordering::Relaxed);
-        if let Some((callback, error)) = self.on_corruption.as_ref().zip(new) {
-            let (family, cause) = (family.map(str::to_owned), error.to_string());
+
+        if let Some(callback) = &self.on_corruption
+            && let Some(error) = new_error
+        {
             callback.call(&CorruptionReport {
                 group,
-                family,
-                cause,
+                family: family.map(str::to_owned),
+                cause: error.to_string(),
             });
         }
     }
@@ -134,24 +157,28 @@ impl SstHealth {
         self.findings.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the family was not suspended before.
+    /// Suspends the compactions of a corrupt family. Returns false if they were suspended already.
     fn suspend(&self, family: &str, cause: String) -> bool {
         let Some(suspensions) = &self.suspensions else {
             return false;
         };
+
         let mut families = suspensions.families.write();
-        if let Some(known) = families.get_mut(family) {
-            known.intact_below.clear();
+        if let Some(suspension) = families.get_mut(family) {
+            // The scrub has to start again to prove that the family is intact.
+            suspension.intact_below.clear();
             return false;
         }
+
         let suspension = Suspension {
             cause: cause.clone(),
             intact_below: Vec::new(),
         };
-        // Publish the corruption before the I/O, which may stall on this disk. Until then, other
-        // nodes count this store as intact.
+        // Let readers see the corruption before the I/O below, which may stall on a failing disk.
+        // Other nodes count this store as intact for as long as it reports no corruption.
         families.insert(family.to_owned(), suspension);
         let _changing = RwLockWriteGuard::downgrade_to_upgradable(families);
+
         self.set_compactions(family, false);
         suspensions.create_file();
         log::error!("compactions of column family {family:?} are suspended: {cause}");
@@ -159,58 +186,74 @@ impl SstHealth {
     }
 
     /// Records that the keys in `[low, high)`, or from `low` on, were read without corruption.
+    /// Ends the suspension of the family once such reads have covered all its keys in order.
     pub(super) fn record_intact(&self, family: &str, low: &[u8], high: Option<&[u8]>) {
-        // The owner of a database may have switched compactions off itself.
-        let Some(suspensions) = self
-            .suspensions
-            .as_ref()
-            .filter(|_| !self.families.is_borrowed())
-        else {
+        let Some(suspensions) = &self.suspensions else {
             return;
         };
-        let mut families = suspensions.families.write();
-        let known = families.get_mut(family);
-        let Some(known) = known.filter(|known| low <= known.intact_below.as_slice()) else {
-            return;
-        };
-        if let Some(high) = high {
-            known.intact_below = high.to_vec();
+        // Never switch compactions on in a borrowed database: its owner may want them off.
+        if self.families.is_borrowed() {
             return;
         }
+
+        let mut families = suspensions.families.write();
+        let Some(suspension) = families.get_mut(family) else {
+            return;
+        };
+        let leaves_gap = low > suspension.intact_below.as_slice();
+        if leaves_gap {
+            return;
+        }
+        if let Some(high) = high {
+            suspension.intact_below = high.to_vec();
+            return;
+        }
+
+        // The reads have reached the end of the family.
         let mut families = RwLockWriteGuard::downgrade_to_upgradable(families);
         self.set_compactions(family, true);
         log::warn!("column family {family:?} is intact again; its compactions continue");
-        if families.len() == 1 {
+
+        let is_last_suspension = families.len() == 1;
+        if is_last_suspension {
             suspensions.remove_file();
         }
         families.with_upgraded(|families| families.remove(family));
     }
 
-    /// Reads the corrupt families of segments again, after a drop. Returns whether none is corrupt
-    /// any more.
+    /// Scrubs the corrupt families of segments again, because a drop may have deleted the corrupt
+    /// SST file. Returns whether all of them are intact now.
     pub(crate) fn recheck_segments(&self) -> bool {
-        let mut corrupt = self.corruption();
-        corrupt.retain(|SstCorruption { family, .. }| {
-            has_segments(family)
-                && self
-                    .scrub_family(family)
-                    .map(|()| self.record_intact(family, b"", None))
-                    .is_err()
-        });
-        corrupt.is_empty()
+        let mut are_intact = true;
+        for SstCorruption { family, .. } in self.corruption() {
+            if !has_segments(&family) {
+                continue;
+            }
+
+            match self.scrub_family(&family) {
+                Ok(()) => self.record_intact(&family, b"", None),
+                Err(_) => are_intact = false,
+            }
+        }
+        are_intact
     }
 
-    /// Starts the compactions of the intact families, in a database that was opened without any.
+    /// Scrubs all families, and starts the compactions of the intact ones. A store with earlier
+    /// corruption opens its database with compactions off, and then calls this.
     pub(super) fn resume_intact(&self) -> Result<()> {
         for family in self.families.names() {
             match self.scrub_family(family) {
                 Ok(()) => self.set_compactions(family, true),
+                // The failed read has suspended the family.
                 Err(e) if e.is_corruption() => {}
                 Err(e) => return Err(e),
             }
         }
-        if self.corruption().is_empty() {
-            self.suspensions.iter().for_each(Suspensions::remove_file);
+
+        if self.corruption().is_empty()
+            && let Some(suspensions) = &self.suspensions
+        {
+            suspensions.remove_file();
         }
         Ok(())
     }
@@ -223,7 +266,8 @@ impl SstHealth {
 
     /// Pauses or continues the compactions of the application's families. Running ones go on.
     pub(super) fn pause_application(&self, is_paused: bool) {
-        if self.is_application_paused.swap(is_paused, Ordering::SeqCst) != is_paused {
+        let was_paused = self.is_application_paused.swap(is_paused, Ordering::SeqCst);
+        if was_paused != is_paused {
             let change = if is_paused {
                 "wait for disk space"
             } else {
@@ -234,26 +278,34 @@ impl SstHealth {
         }
     }
 
+    /// Switches the compactions of these families on or off, according to the current state.
     fn update_compactions<'a>(&self, families: impl Iterator<Item = &'a String>) {
         let Some(suspensions) = &self.suspensions else {
             return;
         };
+
         let suspended = suspensions.families.upgradable_read();
         for family in families {
             self.set_compactions(family, !suspended.contains_key(family));
         }
     }
 
+    /// Switches RocksDB's automatic compactions of a family on or off. They stay off while they
+    /// wait for disk space, and they can stay on where they only move files between levels.
     pub(super) fn set_compactions(&self, family: &str, is_enabled: bool) {
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return;
         };
-        // A move out of level 0 reads and copies nothing, and no SST file can be dropped before it.
-        // A later SST file of group 0 can overlap a corrupt one.
-        let only_moves = (family == SEGMENT_COLUMN_FAMILY || (is_enabled && has_segments(family)))
-            && !self.families.do_ssts_overlap(family);
-        let is_disabled =
-            (!only_moves && (!is_enabled || self.defers_compactions_of(family))).to_string();
+
+        // An SST file of segments can be dropped only after a compaction has moved it out of level
+        // 0. Unless files overlap, that move reads and writes no data, so it is safe despite
+        // corruption or scarce space. A corrupt family of group 0 is an exception: a later SST file
+        // can overlap the corrupt one there, and RocksDB would then merge the two.
+        let allows_moves = family == SEGMENT_COLUMN_FAMILY || (is_enabled && has_segments(family));
+        let only_moves = allows_moves && !self.families.do_ssts_overlap(family);
+        let may_compact = only_moves || (is_enabled && !self.defers_compactions_of(family));
+
+        let is_disabled = (!may_compact).to_string();
         let option = [("disable_auto_compactions", is_disabled.as_str())];
         // The option takes effect even if RocksDB cannot write its OPTIONS file.
         if let Err(e) = self.families.rocks.set_options_cf(&handle, &option) {
@@ -261,6 +313,7 @@ impl SstHealth {
         }
     }
 
+    /// Returns whether compactions are suspended in any family that can hold log entries.
     pub(crate) fn are_logs_suspended(&self) -> bool {
         let families = [
             &self.families.log,
@@ -272,8 +325,9 @@ impl SstHealth {
             .any(|family| self.is_compaction_suspended(family))
     }
 
-    /// Returns whether RocksDB's compactions are off, because they would fill the disk with copies
-    /// of entries before the application can delete them.
+    /// Returns whether RocksDB's compactions are still off after an open with scarce disk space.
+    /// They would fill the disk with copies of entries before the application could compact its
+    /// logs.
     pub(crate) fn defers_compactions(&self) -> bool {
         self.is_deferred.load(Ordering::SeqCst)
     }

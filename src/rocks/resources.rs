@@ -12,42 +12,58 @@ use crate::memory::BlockCache;
 /// The most open files by default. Each open SST file also keeps its index and filter in memory.
 const OPEN_FILES_MAX: usize = 512;
 
-/// The number of values of [`Resources`].
+/// The most families of an application that get compaction threads of their own.
+const FAMILIES_WITH_THREADS_MAX: usize = 8;
+
+/// The number of stores in this process that hold [`Resources`].
 static STORES: AtomicUsize = AtomicUsize::new(0);
 
-/// The compactions that their databases can run at once.
+/// The number of automatic compactions that all these stores together can run at once.
 static COMPACTIONS: AtomicUsize = AtomicUsize::new(0);
 
-/// The numbers of flushes and of compactions for which RocksDB's pools have threads.
-static POOLED: [AtomicUsize; 2] = [const { AtomicUsize::new(0) }; 2];
+/// The size to which [`grow_pools`] has grown RocksDB's thread pool for flushes.
+static FLUSH_THREADS: AtomicUsize = AtomicUsize::new(0);
+
+/// The size to which [`grow_pools`] has grown RocksDB's thread pool for compactions.
+static COMPACTION_THREADS: AtomicUsize = AtomicUsize::new(0);
 
 /// The resources of a writable database. The caller keeps them until the database is closed.
 ///
 /// Invariants:
 /// 1. All column families share one block cache.
 /// 2. The n-th oldest open store has at most the n-th [share](default_open_files) of descriptors,
-///    unless its options set their number. The crate `rocksdb` cannot change it after the open.
+///    unless its options set their number. Shares are not rebalanced, because the crate `rocksdb`
+///    cannot change the limit of an open database.
 /// 3. RocksDB's pools, which serve the whole process, can run the jobs of all stores at once. A
 ///    store on a hanging disk therefore delays no other.
 pub(crate) struct Resources {
     pub block_cache: Arc<BlockCache>,
+    /// This store's part of [`COMPACTIONS`].
     compactions: usize,
 }
 
 impl Resources {
-    /// Sets the limits of a database in `rocks`.
+    /// Claims the resources of one more store, and sets its limits of jobs and open files in
+    /// `rocks`.
     pub(super) fn claim(options: &StoreOptions, rocks: &mut Options) -> Self {
-        // An SST file of the log can be dropped only after a compaction has moved it out of level
-        // 0, so the application's compactions must not occupy all threads. RocksDB runs several
+        // Allow two compactions for each family of the application, and one for the log. An SST
+        // file of the log can be dropped only after a compaction has moved it out of level 0, so
+        // the application must not occupy all threads. RocksDB runs several compactions at once
         // only if a family lags.
-        let compactions = 1 + 2 * options.column_families.len().min(8);
+        let compactions = 1 + 2 * options.column_families.len().min(FAMILIES_WITH_THREADS_MAX);
         let stores = STORES.fetch_add(1, Ordering::Relaxed) + 1;
-        let automatic = COMPACTIONS.fetch_add(compactions, Ordering::Relaxed) + compactions;
-        // Each store can also run a manual compaction, and the application may have its own
-        // database.
-        grow_pools(stores + 1, automatic + stores + 2);
+        let automatic_compactions =
+            COMPACTIONS.fetch_add(compactions, Ordering::Relaxed) + compactions;
+
+        // Each store can also run one flush and one manual compaction. The remaining threads are
+        // for a database that the application may have opened itself.
+        let flush_threads = stores + 1;
+        let compaction_threads = automatic_compactions + stores + 2;
+        grow_pools(flush_threads, compaction_threads);
+
         set_jobs(rocks, 1, compactions);
         rocks.set_max_open_files(open_files(options, stores));
+
         Resources {
             block_cache: options.block_cache(),
             compactions,
@@ -67,6 +83,7 @@ pub(super) fn next_open_files(options: &StoreOptions) -> i32 {
     open_files(options, STORES.load(Ordering::Relaxed) + 1)
 }
 
+/// Returns `max_open_files` for the `nth` open store, counted from 1.
 fn open_files(options: &StoreOptions, nth: usize) -> i32 {
     let files = options
         .open_files_max
@@ -74,22 +91,26 @@ fn open_files(options: &StoreOptions, nth: usize) -> i32 {
     i32::try_from(files).unwrap_or(i32::MAX)
 }
 
-/// Returns the share of the `nth` store, from 1. Above the minimum, 30 shares are half the limit.
+/// Returns the share of file descriptors of the `nth` open store, counted from 1.
+///
+/// The stores get 1/8, 1/16, 1/24 and so on of the process's limit. Thirty stores thus use half of
+/// the limit, unless the minimum raises their shares.
 fn default_open_files(nth: usize) -> usize {
     let limit = open_files_limit().unwrap_or(usize::MAX);
     (limit / 8 / nth).clamp(OPEN_FILES_MIN, OPEN_FILES_MAX)
 }
 
-/// Provides threads for these numbers of jobs.
+/// Grows RocksDB's thread pools until they can run these numbers of jobs at once.
 ///
-/// The setters of `Env` would shrink a pool that the application has enlarged, and there are no
-/// getters. An open only enlarges the pools (`SanitizeOptions`), even if it finds no database.
+/// The setters of `Env` could shrink a pool that the application has enlarged, and `Env` has no
+/// getters. An open, however, only ever enlarges the pools (`SanitizeOptions`), even if it fails.
+/// This function therefore tries to open a database that does not exist.
 fn grow_pools(flushes: usize, compactions: usize) {
-    let pools = POOLED.iter().zip([flushes, compactions]);
-    let too_small = pools.filter(|(pool, jobs)| pool.fetch_max(*jobs, Ordering::Relaxed) < *jobs);
-    if too_small.count() > 0
-        && let Ok(in_memory) = Env::mem_env()
-    {
+    let old_flush_threads = FLUSH_THREADS.fetch_max(flushes, Ordering::Relaxed);
+    let old_compaction_threads = COMPACTION_THREADS.fetch_max(compactions, Ordering::Relaxed);
+    let must_grow = old_flush_threads < flushes || old_compaction_threads < compactions;
+
+    if must_grow && let Ok(in_memory) = Env::mem_env() {
         let mut options = Options::default();
         options.set_env(&in_memory);
         set_jobs(&mut options, flushes, compactions);

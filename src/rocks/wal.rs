@@ -1,4 +1,36 @@
 //! Writes, syncs and switches of RocksDB's write-ahead log (WAL).
+//!
+//! # Writes and syncs
+//!
+//! A thread takes the [`Writer`], and passes its batches to RocksDB as one atomic write. The data
+//! is then in the kernel, and survives the end of the process but not a power cut. [`Wal::sync`]
+//! makes all earlier writes durable, and records RocksDB's sequence number in the sync marker. A
+//! sync does not need the writer, so other writes can continue meanwhile.
+//!
+//! # Switches
+//!
+//! RocksDB starts a new WAL whenever it flushes a memtable, without first syncing the old WAL. A
+//! power cut could then keep later writes and lose earlier ones. The store prevents this by acting
+//! before a memtable is full: it counts the written bytes ([`switch`]), syncs, and requests the
+//! flush itself. This is a *switch* of the WAL, and it also *seals* the current segment.
+//!
+//! In two cases RocksDB may still flush at a moment that the store cannot choose. Each write then
+//! first syncs the earlier ones:
+//!
+//! - A *partial* switch has skipped a column family whose flush would have had to wait.
+//! - A manual compaction or a checkpoint is about to flush. This is the *awaited* flush.
+//!
+//! In a borrowed database, the store only writes and syncs; it has no switches and no sync marker.
+//!
+//! # Failures
+//!
+//! A failed write, sync or switch *poisons* the store, which then refuses all writes and syncs
+//! until it is opened again. So does the loss of its files ([`Wal::check_presence`]).
+//!
+//! # Close
+//!
+//! Dropping a [`Wal`] does not sync it. After a close that has flushed all memtables,
+//! [`files::StaleWals`] empties the WAL files, so that the next open has nothing to read.
 
 pub(super) mod files;
 pub(super) mod length;
@@ -31,8 +63,12 @@ use crate::rocks::wal::files::min_wal_number;
 use crate::rocks::wal::length::WalLength;
 use crate::rocks::wal::switch::WalSwitch;
 
-/// The most memory that is kept for joining batches: twice what the group commit merges.
+/// The largest buffer for joining batches that is kept between writes. It is twice the size up to
+/// which the group commit merges writes.
 const JOIN_CAPACITY_MAX: usize = 2 << 20;
+
+/// After a failure, a disk counts as full unless it can take this many further bytes.
+const FULL_DISK_MARGIN_BYTES: u64 = 1 << 20;
 
 /// Counters since the store was opened.
 pub(crate) struct Counters {
@@ -70,17 +106,20 @@ pub(crate) struct Wal {
     health: Arc<SstHealth>,
     pub(super) compactions: Arc<Compactions>,
     write_options: WriteOptions,
-    /// The buffer in which the writer joins batches. Its lock is that of the [`Writer`].
-    joined: Mutex<Vec<u8>>,
-    /// Held from before a sync until its failure has poisoned the handle. RocksDB 11.8 also runs
-    /// one sync at a time, but the next one would repeat a failed sync of the directory
-    /// (`DBImpl::SyncWalImpl`).
+    /// The buffer in which batches are joined into one write. The [`Writer`] is the holder of this
+    /// lock.
+    join_buffer: Mutex<Vec<u8>>,
+    /// Held during a sync and, if the sync fails, until the handle is poisoned. RocksDB 11.8 also
+    /// runs one sync at a time, but without this lock a waiting sync could retry a failed sync of
+    /// the directory and report success (`DBImpl::SyncWalImpl`).
     syncing: Mutex<()>,
     /// The bytes written since the open.
     written_bytes: AtomicU64,
+    /// The successful syncs since the open.
     syncs: AtomicU64,
     poison: Poison,
     pub(crate) presence: Presence,
+    /// `None` if the database is borrowed or read-only.
     pub(super) own: Option<OwnWal>,
 }
 
@@ -88,11 +127,21 @@ pub(crate) struct Wal {
 pub(super) struct OwnWal {
     pub dir: PathBuf,
     pub switch: WalSwitch,
-    /// Only the writer locks it.
+    /// This lock is never contended, because only the holder of the [`Writer`] takes it.
     pub length: Mutex<WalLength>,
     pub marker: SyncMarker,
 }
 
+/// The reason for a switch of the WAL.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SwitchReason {
+    /// The next write would take the segment to its size limit.
+    SegmentFull,
+    /// A caller of [`Wal::seal`] wants the segment sealed, whatever its size.
+    Requested,
+}
+
+/// The first failure of the store, if there was one (invariant 3 of [`Wal`]).
 #[derive(Default)]
 struct Poison {
     cause: OnceLock<Arc<str>>,
@@ -136,34 +185,40 @@ impl Writer<'_> {
         batches: &[impl Borrow<EncodedBatch>],
         segments: Option<&Segments>,
     ) -> Result<()> {
-        let (wal, batches) = (self.wal, batches.iter().map(Borrow::<EncodedBatch>::borrow));
+        let wal = self.wal;
+        let batches = batches.iter().map(Borrow::<EncodedBatch>::borrow);
         wal.check_poison()?;
+
+        // If this write can be the first of a new WAL, sync the old WAL (invariants 5 and 6).
         if let Some(own) = &wal.own {
             let bytes = batches
                 .clone()
                 .map(|batch| batch.bytes().len() as u64)
                 .sum();
             if own.switch.is_due(bytes) {
-                wal.switch_wal(own, false)?;
+                wal.switch_wal(own, SwitchReason::SegmentFull)?;
             }
         }
         if wal.compactions.is_running() {
             wal.sync_before_awaited_flush()?;
         }
+
+        // Join the batches into one, with their entries in the segment that is now the newest.
         let mut joined = Joined::new(&mut self.buffer);
         match segments {
             Some(segments) => segments
                 .translate(batches.clone(), wal.switches(), &mut joined)
                 .map_err(|e| wal.fail(e))?,
-            None => batches.clone().for_each(|batch| {
-                let all = joined.begin(batch);
-                joined.finish(all);
-            }),
+            None => {
+                for batch in batches.clone() {
+                    let all_records = joined.begin(batch);
+                    joined.finish(all_records);
+                }
+            }
         }
-        let (batch, len) = (
-            WriteBatch::from_data(joined.bytes()),
-            joined.bytes().len() as u64,
-        );
+
+        let batch = WriteBatch::from_data(joined.bytes());
+        let len = joined.bytes().len() as u64;
         let Joined {
             range_deletions,
             deletes_entries,
@@ -173,38 +228,43 @@ impl Writer<'_> {
         if self.buffer.capacity() > JOIN_CAPACITY_MAX {
             *self.buffer = Vec::new();
         }
-        if len == HEADER_LEN as u64 {
+
+        let is_empty = len == HEADER_LEN as u64;
+        if is_empty {
             return Ok(());
         }
-        wal.written_bytes.fetch_add(len, Ordering::Relaxed);
-        wal.families.last_write_bytes.store(len, Ordering::Release);
-        if let Some(memory) = wal
-            .own
-            .as_ref()
-            .and_then(|own| own.switch.add(&batch, range_deletions))
-        {
-            memory.record(wal.families.memtable_bytes());
-        }
+
+        wal.count_write(&batch, len, range_deletions);
+
         #[cfg(rust_rocksdb)]
         let batch = &batch;
-        let written = wal.families.rocks.write_opt(batch, &wal.write_options);
-        if let (Ok(()), Some(segments)) = (&written, segments) {
-            segments.states.update(batches);
+        let mut result = wal.families.rocks.write_opt(batch, &wal.write_options);
+        if result.is_ok() {
+            if let Some(segments) = segments {
+                segments.states.update(batches);
+            }
+            // Pass the write to the kernel, so that it survives the end of the process. With
+            // `manual_wal_flush`, RocksDB has only buffered it. The store's own database has this
+            // option, and a borrowed one may have it.
+            result = wal.families.rocks.flush_wal(false);
         }
-        // `manual_wal_flush` keeps a write in this process, whose end would lose it. The store's
-        // own database has this option, and a caller's may have it.
-        let written = written.and_then(|()| wal.families.rocks.flush_wal(false));
-        if let Some(own) = wal.own.as_ref().filter(|_| written.is_ok()) {
+        if result.is_ok()
+            && let Some(own) = &wal.own
+        {
             own.length.lock().add(&own.dir, wal.switches(), len);
         }
+
+        // Tell the reclaimer that there may be disk space to free.
         if deletes_entries || deletes_records {
             wal.compactions.update_events(|events| {
                 events.deleted_entries |= deletes_entries;
                 events.deleted_records |= deletes_records;
             });
         }
-        // A write fails after a compaction in the background has found a corrupt SST file.
-        written.map_err(|e| wal.fail(wal.families.failed(RocksOp::Write)(e)))
+
+        // The error can also be corruption: RocksDB fails all writes after a background compaction
+        // has met a corrupt SST file.
+        result.map_err(|e| wal.fail(wal.families.failed(RocksOp::Write)(e)))
     }
 }
 
@@ -220,7 +280,7 @@ impl Wal {
             families,
             health,
             write_options: WriteOptions::default(),
-            joined: Mutex::default(),
+            join_buffer: Mutex::default(),
             syncing: Mutex::default(),
             written_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
@@ -228,7 +288,8 @@ impl Wal {
             presence,
             own,
         };
-        // The first call only notes the file of the WAL.
+
+        // Remember the inode of the newest WAL, so that later checks notice its replacement.
         wal.lost_wals();
         wal
     }
@@ -266,30 +327,45 @@ impl Wal {
         Ok(own.marker.last())
     }
 
+    /// Waits for the exclusive right to write.
     pub(super) fn lock(&self) -> Writer<'_> {
         Writer {
             wal: self,
-            buffer: self.joined.lock(),
+            buffer: self.join_buffer.lock(),
         }
     }
 
     /// Returns the writer at a time when no flush is running.
     pub(super) fn lock_after_flush(&self) -> Writer<'_> {
+        // Do most of the waiting without the lock, so that writes can continue. One of these writes
+        // may start another flush, hence the second wait.
         self.wait_for_flush();
         let writer = self.lock();
         self.wait_for_flush();
         writer
     }
 
-    /// Returns about the bytes that the memtables have received since the last seal.
+    /// Adds a batch of `len` bytes to the statistics, to the count that triggers the next switch,
+    /// and to the memory budget.
+    #[inline]
+    fn count_write(&self, batch: &WriteBatch, len: u64, range_deletions: u32) {
+        self.written_bytes.fetch_add(len, Ordering::Relaxed);
+        self.families.last_write_bytes.store(len, Ordering::Release);
+
+        if let Some(own) = &self.own
+            && let Some(memory) = own.switch.add(batch, range_deletions)
+        {
+            memory.record(self.families.memtable_bytes());
+        }
+    }
+
+    /// Estimates the bytes that the memtables have received since the last seal.
     pub(super) fn unsealed_bytes(&self) -> u64 {
-        self.own.as_ref().map_or(0, |own| {
-            let flushed = own.switch.bytes_at_partial_flush.load(Ordering::Relaxed);
-            own.switch
-                .bytes
-                .load(Ordering::Relaxed)
-                .saturating_sub(flushed)
-        })
+        let Some(own) = &self.own else { return 0 };
+
+        let sealed_bytes = own.switch.bytes_at_partial_flush.load(Ordering::Relaxed);
+        let bytes = own.switch.bytes.load(Ordering::Relaxed);
+        bytes.saturating_sub(sealed_bytes)
     }
 
     /// Returns the size at which a segment is sealed, which a memory budget can lower.
@@ -306,9 +382,10 @@ impl Wal {
 
     /// Returns the number of segments that were sealed since the open.
     pub(super) fn switches(&self) -> u64 {
-        self.own
-            .as_ref()
-            .map_or(0, |own| own.switch.count.load(Ordering::Relaxed))
+        match &self.own {
+            Some(own) => own.switch.count.load(Ordering::Relaxed),
+            None => 0,
+        }
     }
 
     /// Makes all earlier writes durable and records the sync in the sync marker.
@@ -319,47 +396,53 @@ impl Wal {
         let syncing = self.syncing.lock();
         self.check_poison()?;
         let _busy = WAL_ACTIVITY.begin_sync();
-        // Read before the sync, which may miss concurrent writes.
-        let covered = self.families.rocks.latest_sequence_number();
-        let synced = self
-            .families
-            .rocks
-            .flush_wal(true)
-            .map_err(self.families.failed(RocksOp::Sync));
-        synced
-            .and_then(|()| match &self.own {
-                Some(own) => own.marker.record(covered),
-                None => Ok(()),
-            })
-            .map_err(|e| self.fail(e))?;
+
+        // Read the sequence number first. The sync may miss writes that arrive while it runs, so
+        // the marker must not cover them.
+        let rocks = &self.families.rocks;
+        let synced_sequence = rocks.latest_sequence_number();
+        if let Err(e) = rocks.flush_wal(true) {
+            return Err(self.fail(self.families.failed(RocksOp::Sync)(e)));
+        }
+
+        if let Some(own) = &self.own {
+            own.marker
+                .record(synced_sequence)
+                .map_err(|e| self.fail(e))?;
+        }
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        // Otherwise a move, which syncs after each step, could pass a waiting append several times.
+
+        // Hand the lock directly to the next waiting thread. A move of entries syncs after each of
+        // its steps, and could otherwise overtake a waiting append several times.
         MutexGuard::unlock_fair(syncing);
         Ok(())
     }
 
     /// Syncs the store's own database if it has unsynced writes.
     pub(super) fn sync_if_needed(&self) -> Result<()> {
-        match &self.own {
-            Some(own)
-                if own.marker.last().sequence < self.families.rocks.latest_sequence_number() =>
-            {
-                self.sync()
-            }
-            _ => Ok(()),
+        let Some(own) = &self.own else { return Ok(()) };
+
+        let synced_sequence = own.marker.last().sequence;
+        if synced_sequence < self.families.rocks.latest_sequence_number() {
+            self.sync()?;
         }
+        Ok(())
     }
 
     /// Seals the newest segment before it is full, and waits until all memtables are in SST files.
     /// Does nothing in a caller's database.
     pub(crate) fn seal(&self) -> Result<()> {
         let Some(own) = &self.own else { return Ok(()) };
-        // The switch waits for an earlier flush and for a sync, and writes would wait with it.
+
+        // The switch has to wait for an earlier flush and for a sync. Do both before taking the
+        // writer, so that other writes are blocked only briefly.
         self.wait_for_flush();
         self.sync_if_needed()?;
+
         let writer = self.lock();
-        self.switch_wal(own, true)?;
+        self.switch_wal(own, SwitchReason::Requested)?;
         drop(writer);
+
         self.wait_for_flush();
         Ok(())
     }
@@ -370,18 +453,20 @@ impl Wal {
         self.wait_while(|| self.families.sst_stats().is_flushing && self.switches() == switches);
     }
 
-    /// Waits until no family has so many new SST files that its flush would wait.
+    /// Waits until every family can be flushed without waiting for compactions.
     pub(super) fn wait_until_flushable(&self) {
         self.wait_while(|| self.would_any_flush_wait());
     }
 
+    /// Returns whether a flush or compaction has failed since the open, or RocksDB cannot tell.
     fn has_background_errors(&self) -> bool {
         self.families
             .property(&self.families.log, properties::BACKGROUND_ERRORS)
             != Some(0)
     }
 
-    /// Waits for background work, unless some has failed: on a full disk it would never end.
+    /// Polls until `is_working` returns false. Gives up when the store closes or anything has
+    /// failed, because RocksDB's background work may never finish then, for example on a full disk.
     fn wait_while(&self, is_working: impl Fn() -> bool) {
         while is_working()
             && self.check_poison().is_ok()
@@ -395,44 +480,62 @@ impl Wal {
     /// Starts a new WAL and a new segment after syncing the old WAL; the caller has the [`Writer`].
     /// Memtables are flushed in the background, so that RocksDB can recycle the old WAL.
     ///
-    /// A family whose compactions have fallen behind is left out, and RocksDB may then switch by
-    /// itself. The switch therefore stays due, so that each write syncs the earlier ones. With a
-    /// memory budget, the write waits instead.
-    fn switch_wal(&self, own: &OwnWal, is_forced: bool) -> Result<()> {
+    /// The switch is *partial* if it skips a family whose compactions have fallen behind. That
+    /// family's memtable keeps growing, so RocksDB may start a new WAL by itself. The byte count is
+    /// therefore not reset, and each later write calls this function, which syncs the earlier
+    /// writes. A store with a memory budget waits for the compactions instead.
+    fn switch_wal(&self, own: &OwnWal, reason: SwitchReason) -> Result<()> {
         let switch = &own.switch;
         self.sync()?;
         self.wait_while(|| switch.has_budget() && self.would_any_flush_wait());
-        let (bytes, is_partial) = (
-            switch.bytes.load(Ordering::Relaxed),
-            self.would_any_flush_wait(),
-        );
-        let unflushed = bytes - switch.bytes_at_partial_flush.load(Ordering::Relaxed);
-        if is_partial && !is_forced && unflushed < switch.limit() {
+
+        // While a family lags, the sync above is enough until another whole segment is written.
+        let bytes = switch.bytes.load(Ordering::Relaxed);
+        let is_partial = self.would_any_flush_wait();
+        let segment_bytes = bytes - switch.bytes_at_partial_flush.load(Ordering::Relaxed);
+        if is_partial && reason == SwitchReason::SegmentFull && segment_bytes < switch.limit() {
             return Ok(());
         }
+
         switch.count.fetch_add(1, Ordering::Relaxed);
-        let mut is_complete = true;
-        for family in self.families.names() {
-            // Only the first flush starts a WAL, as the new one is empty.
-            is_complete &= !self.would_flush_wait(family)
-                && self
-                    .compactions
-                    .with_other_flush(|| self.start_flush(family))?;
-        }
+        let is_complete = self.start_flushes()?;
+
         self.families.last_write_bytes.store(0, Ordering::Release);
-        let left = if is_complete { 0 } else { bytes };
-        switch.bytes.store(left, Ordering::Relaxed);
-        switch.bytes_at_partial_flush.store(left, Ordering::Relaxed);
+        let remaining_bytes = if is_complete { 0 } else { bytes };
+        switch.bytes.store(remaining_bytes, Ordering::Relaxed);
+        switch
+            .bytes_at_partial_flush
+            .store(remaining_bytes, Ordering::Relaxed);
+
         self.compactions
             .update_events(|events| events.flushed = true);
         Ok(())
     }
 
-    /// Returns false if RocksDB cannot begin the flush now.
+    /// Starts a flush of each family that need not wait for it. Returns whether all have started.
+    ///
+    /// This creates only one new WAL, because RocksDB does not replace a WAL that is still empty.
+    fn start_flushes(&self) -> Result<bool> {
+        let mut is_complete = true;
+        for family in self.families.names() {
+            if self.would_flush_wait(family) {
+                is_complete = false;
+            } else {
+                is_complete &= self
+                    .compactions
+                    .with_other_flush(|| self.start_flush(family))?;
+            }
+        }
+        Ok(is_complete)
+    }
+
+    /// Starts a flush of one family in the background. Returns false if RocksDB cannot begin it
+    /// now.
     fn start_flush(&self, family: &str) -> Result<bool> {
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return Ok(true);
         };
+
         let mut flush = FlushOptions::default();
         flush.set_wait(false);
         match self.families.rocks.flush_cf_opt(&handle, &flush) {
@@ -454,22 +557,31 @@ impl Wal {
     /// RocksDB 11.8 repeats compactions that lack space.
     fn would_flush_wait(&self, family: &str) -> bool {
         let count = |property: &PropName| self.families.property(family, property).unwrap_or(0);
-        // A memtable becomes a file: counted in this order, none is missed.
+
+        // Count the memtables first. If a flush turns one into an SST file between the two reads,
+        // it is counted twice instead of being missed.
         let memtables = count(properties::NUM_IMMUTABLE_MEM_TABLE);
-        let files = count(&properties::num_files_at_level(0));
+        let level_zero_ssts = count(&properties::num_files_at_level(0));
+        let ssts_after_flush = memtables + level_zero_ssts + 1;
+
         let is_raft = self.own.is_some() && self.families.has_records(family);
-        memtables + files + 1
-            >= if is_raft {
-                NEW_RAFT_SSTS_MAX
-            } else {
-                NEW_SSTS_MAX
-            }
+        let ssts_max = if is_raft {
+            NEW_RAFT_SSTS_MAX
+        } else {
+            NEW_SSTS_MAX
+        };
+
+        // RocksDB ignores the limit while the family's compactions are off.
+        ssts_after_flush >= ssts_max
             && !self.health.defers_compactions_of(family)
             && !self.health.is_compaction_suspended(family)
     }
 
-    /// Prepares for a flush of `family` at any moment. The sync covers the writes before one that
-    /// is under way, and later writes sync for themselves.
+    /// Announces that RocksDB may flush `family` at any moment from now on (invariant 6). Does not
+    /// wait for that flush.
+    ///
+    /// Later writes see the announcement, and sync the writes before them. A write that is already
+    /// under way may have missed it, so this function syncs on its behalf.
     pub(super) fn await_flush(&self, family: &str) -> Result<()> {
         let mut awaited = self.compactions.awaited_flush.lock();
         let records = self
@@ -477,35 +589,42 @@ impl Wal {
             .property(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
         *awaited = Some((family.to_owned(), records.unwrap_or(0)));
         drop(awaited);
+
         self.sync_if_needed()
     }
 
-    /// Runs a call of RocksDB that flushes at any moment, as in invariant 6. No rewrite may be
-    /// running.
+    /// Runs a call of RocksDB that may flush at any moment (invariant 6). No rewrite of SST files
+    /// may run meanwhile, because only one flush can be awaited at a time.
     pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
         let _running = self.compactions.start();
-        // The record count never falls below this value, so writes keep syncing until the call
-        // ends.
+        // Writes stop syncing when the memtable has fewer records than the number given here. With
+        // 0 that never happens, so they keep syncing until the call ends.
         *self.compactions.awaited_flush.lock() = Some((self.families.log.clone(), 0));
         self.sync_if_needed()?;
+
         let result = call();
         self.sync_if_needed().and(result)
     }
 
-    /// Prepares a write during a manual compaction.
+    /// Syncs the earlier writes if a flush is awaited, because the next write may then go to a new
+    /// WAL (invariant 6).
     #[cold]
     fn sync_before_awaited_flush(&self) -> Result<()> {
         let mut awaited = self.compactions.awaited_flush.lock();
-        let Some((family, before)) = &*awaited else {
+        let Some((family, records_before)) = &*awaited else {
             return Ok(());
         };
+
         let records = self
             .families
             .property(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
-        if records.is_some_and(|records| records < *before) {
+        // Only a flush lowers the number of records. Once it has happened, the sync below is the
+        // last that is needed.
+        if records.is_some_and(|records| records < *records_before) {
             *awaited = None;
         }
         drop(awaited);
+
         self.sync_if_needed()
     }
 
@@ -525,7 +644,7 @@ impl Wal {
         self.poison.error()
     }
 
-    /// Keeps the first failure only: later ones follow from it.
+    /// Poisons the store. Only the first cause is kept, because later failures follow from it.
     fn poison_with(&self, cause: Arc<str>) {
         if self.poison.cause.set(Arc::clone(&cause)).is_ok() {
             metrics::poisoned();
@@ -535,36 +654,48 @@ impl Wal {
         }
     }
 
+    /// Poisons the store after `error`, and returns the error for the caller:
+    /// [`Reason::DiskFilled`] if a full disk has caused the first failure, and otherwise `error`
+    /// itself.
     pub(super) fn fail(&self, error: Error) -> Error {
         self.poison_with(error.to_string().into());
         if error.is_corruption() {
-            // A compaction has found it, in an unknown family.
+            // A background compaction has found the corruption, and the error does not name the
+            // family. The next open therefore has to read all families.
             self.health.check_at_next_open();
         }
         log::error!("the store refuses all further writes: {error}");
 
-        // A write also reports the failure of an earlier flush, after which space may have returned.
-        let was_full = || self.has_background_errors() && error.has_no_space_code();
-        // RocksDB has no code for a full quota, and has deleted the output of a failed flush.
-        let lacks_space = || {
-            probe(
-                self.families.path(),
-                self.families.memtable_bytes() + (1 << 20),
-            )
-            .is_some()
-                || self
-                    .wals_dir()
-                    .is_some_and(|dir| probe(dir, 1 << 20).is_some())
-        };
         let is_disk_full = self
             .poison
             .is_disk_full
-            .get_or_init(|| was_full() || (error.may_be_full_disk() && lacks_space()));
+            .get_or_init(|| self.is_caused_by_full_disk(&error));
         if *is_disk_full {
             self.poisoned()
         } else {
             error
         }
+    }
+
+    /// Returns whether a write, sync or switch has probably failed for lack of disk space.
+    fn is_caused_by_full_disk(&self, error: &Error) -> bool {
+        // The error may be that of an earlier background flush. Trust its code in that case,
+        // because the disk may have free space again by now.
+        if self.has_background_errors() && error.has_no_space_code() {
+            return true;
+        }
+        if !error.may_be_full_disk() {
+            return false;
+        }
+
+        // RocksDB has no error code for an exceeded quota, so probe the disks. Ask for the size of
+        // the memtables too: RocksDB deletes the output of a failed flush, which frees some space.
+        let lacks_space = |dir: &Path, bytes: u64| probe(dir, bytes).is_some();
+        let flush_bytes = self.families.memtable_bytes();
+        lacks_space(self.families.path(), flush_bytes + FULL_DISK_MARGIN_BYTES)
+            || self
+                .wals_dir()
+                .is_some_and(|dir| lacks_space(dir, FULL_DISK_MARGIN_BYTES))
     }
 
     /// Poisons the handle after a panic in a write or sync.
@@ -586,10 +717,12 @@ impl Wal {
     /// [`Reason::Poisoned`], also after any other failure.
     pub(crate) fn check_presence(&self) -> Result<()> {
         self.check_poison()?;
+
         let lost = self.presence.lost().map(|path| path.display().to_string());
         let Some(lost) = lost.or_else(|| self.lost_wals()) else {
             return Ok(());
         };
+
         let cause = format!(
             "{lost} was deleted, moved or replaced while the store was open, and unless the same files \
              return, the node needs a new id"
@@ -600,21 +733,27 @@ impl Wal {
         Err(self.poisoned())
     }
 
-    /// Describes the WAL if all its live files are missing, as after a cleanup of `*.log`, or if a
-    /// copy has replaced the newest since the last call.
+    /// Returns a name for the error message if the WAL is lost: either all its live files are
+    /// missing, as after a cleanup of `*.log`, or a copy has replaced the newest file since the
+    /// last call.
     fn lost_wals(&self) -> Option<String> {
         let dir = self.wals_dir()?;
-        let first = min_wal_number(&self.families.rocks).ok()?;
-        let newest = wal_files::list(dir).ok()?.pop();
-        if let Some((_, wal)) = newest
-            .as_ref()
-            .filter(|(_, wal)| self.presence.is_replaced(wal))
-        {
-            return Some(wal.display().to_string());
+        let first_live_number = min_wal_number(&self.families.rocks).ok()?;
+
+        if let Some((newest_number, newest_path)) = wal_files::list(dir).ok()?.pop() {
+            if self.presence.is_replaced(&newest_path) {
+                return Some(newest_path.display().to_string());
+            }
+            if newest_number >= first_live_number {
+                return None;
+            }
         }
-        let newest = newest.map(|(number, _)| number);
-        // RocksDB deletes or recycles a file only after it has raised this number.
-        let is_lost = newest < Some(first) && min_wal_number(&self.families.rocks).ok()? == first;
-        is_lost.then(|| format!("the WAL in {}", dir.display()))
+
+        // The listing has no live WAL, but it may have raced with RocksDB deleting or recycling
+        // one. RocksDB raises the number of the first live WAL before it does that.
+        if min_wal_number(&self.families.rocks).ok()? != first_live_number {
+            return None;
+        }
+        Some(format!("the WAL in {}", dir.display()))
     }
 }

@@ -1,4 +1,5 @@
-//! The state of callers' databases that outlives a store, within this process.
+//! Keeps a store out of a borrowed database if its column family is in use, or if an earlier store
+//! has failed there. These facts must be known to all stores of the process, so they are static.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -8,21 +9,38 @@ use rocksdb::DB;
 
 use crate::error::{Error, Reason, Result};
 
-static CLAIMED: Mutex<BTreeSet<(usize, String)>> = Mutex::new(BTreeSet::new());
+/// The column families that an open store is using.
+static CLAIMED_FAMILIES: Mutex<BTreeSet<FamilyId>> = Mutex::new(BTreeSet::new());
 
-/// The open databases in which a store was poisoned, with the cause. Their memtables may hold
-/// writes that are not on the disk, and a later sync would not show that.
-static BARRED: Mutex<Vec<(Weak<DB>, Arc<str>)>> = Mutex::new(Vec::new());
+/// The open databases that accept no new store.
+static BARRED_DATABASES: Mutex<Vec<BarredDatabase>> = Mutex::new(Vec::new());
+
+/// Identifies a column family within this process.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct FamilyId {
+    /// The store keeps its database alive, so no other database can get the same address.
+    database_address: usize,
+    name: String,
+}
+
+/// A database in which a store was poisoned. Its memtables may hold writes that never reached the
+/// disk. A new store would take those for durable, because a later sync can still succeed.
+struct BarredDatabase {
+    rocks: Weak<DB>,
+    cause: Arc<str>,
+}
 
 /// Exclusive use of a column family in a caller's database: two stores on it could vote twice.
 pub(in crate::rocks) struct FamilyClaim {
-    family: (usize, String),
+    family: FamilyId,
 }
 
 impl FamilyClaim {
+    /// Claims a family until the result is dropped. Fails if the database is barred, or if another
+    /// store has claimed the family.
     pub(in crate::rocks) fn new(rocks: &Arc<DB>, family: &str) -> Result<Self> {
-        let is_same = |(other, _): &&(Weak<DB>, _)| other.as_ptr() == Arc::as_ptr(rocks);
-        if let Some((_, cause)) = BARRED.lock().iter().find(is_same) {
+        let is_same = |database: &&BarredDatabase| database.rocks.as_ptr() == Arc::as_ptr(rocks);
+        if let Some(BarredDatabase { cause, .. }) = BARRED_DATABASES.lock().iter().find(is_same) {
             let reason = format!(
                 "a store in this database has failed ({cause}); close the database and open it again"
             );
@@ -31,26 +49,34 @@ impl FamilyClaim {
                 reason,
             }));
         }
-        // The store keeps the database alive, so the address stays unique.
-        let family = (Arc::as_ptr(rocks).addr(), family.to_owned());
-        if !CLAIMED.lock().insert(family.clone()) {
+
+        let family = FamilyId {
+            database_address: Arc::as_ptr(rocks).addr(),
+            name: family.to_owned(),
+        };
+        if !CLAIMED_FAMILIES.lock().insert(family.clone()) {
             return Err(Error(Reason::Locked {
-                path: rocks.path().join(family.1),
+                path: rocks.path().join(family.name),
             }));
         }
+
         Ok(FamilyClaim { family })
     }
 }
 
 impl Drop for FamilyClaim {
     fn drop(&mut self) {
-        CLAIMED.lock().remove(&self.family);
+        CLAIMED_FAMILIES.lock().remove(&self.family);
     }
 }
 
 /// Refuses later claims in a database until it is closed.
 pub(in crate::rocks) fn bar(rocks: &Arc<DB>, cause: Arc<str>) {
-    let mut barred = BARRED.lock();
-    barred.retain(|(other, _)| other.strong_count() > 0);
-    barred.push((Arc::downgrade(rocks), cause));
+    let mut databases = BARRED_DATABASES.lock();
+    // Forget the databases that have been closed meanwhile.
+    databases.retain(|database| database.rocks.strong_count() > 0);
+    databases.push(BarredDatabase {
+        rocks: Arc::downgrade(rocks),
+        cause,
+    });
 }

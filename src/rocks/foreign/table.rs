@@ -1,21 +1,23 @@
 //! The class of each database, column family and table option of the linked RocksDB.
 //!
-//! `tests/conformance/database_options.rs` includes this file. It fails if RocksDB records an
-//! option that is missing here, or if the storage model has not run with a value that is called
-//! tested.
+//! `tests/conformance/database_options.rs` includes this file. That test fails if RocksDB records
+//! an option that is missing here, or if the model test of the storage has not run with a value
+//! that this file lists as tested.
 
 use std::collections::BTreeSet;
 
 /// The values of an option that a store accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
-    /// All: the option has no effect on the records that RocksDB returns or recovers.
+    /// Any value is accepted, because the option does not affect the records that RocksDB returns
+    /// or recovers.
     Irrelevant,
-    /// All: the storage model runs with the default and at least one other value.
+    /// Any value is accepted. The model test runs with the default and at least one other value.
     Tested,
-    /// The listed ones, which are tested. The caller can accept others; the text says their risk.
+    /// The listed values are tested and accepted. Others need the caller's consent, and the text
+    /// describes their risk.
     Doubtful(&'static [&'static str], &'static str),
-    /// The listed ones, which are tested. Others are always refused; the text says why.
+    /// The listed values are tested and accepted. Others are always refused, and the text says why.
     Unsafe(&'static [&'static str], &'static str),
 }
 
@@ -34,18 +36,18 @@ const UNSYNCED_BLOBS: &str = "a synced write then refers to a blob file that is 
 const SCANS_DELETE: &str = "a scan can then delete live keys";
 
 /// Names of options, separated by white space, and their class.
-pub(super) type Rows = &'static [(&'static str, Class)];
+pub(super) type OptionClasses = &'static [(&'static str, Class)];
 
 /// The section `DBOptions`.
 #[rustfmt::skip]
-pub(super) const DATABASE: Rows = &[
+pub(super) const DATABASE: OptionClasses = &[
     ("best_efforts_recovery", Unsafe(FALSE,
         "RocksDB then replays no WAL, so an existing store may have lost votes and needs a new node id")),
     ("wal_filter", Unsafe(NULL, "a filter can drop synced writes during recovery")),
     ("avoid_flush_during_recovery", Unsafe(FALSE,
         "RocksDB then does not sync the recovered writes, so a power cut can lose acknowledged votes")),
-    // RocksDB 11.8 does not raise the number of the oldest needed WAL at an open then
-    // (db_impl_open.cc).
+    // With two-phase commit, an open of RocksDB 11.8 does not raise the number of the oldest needed
+    // WAL (db_impl_open.cc).
     ("allow_2pc", Unsafe(FALSE,
         "RocksDB then replays old WALs at later opens, and refuses the database if one is recycled")),
     ("persist_stats_to_disk", Unsafe(FALSE, "the store does not support it")),
@@ -91,7 +93,8 @@ pub(super) const DATABASE: Rows = &[
       is_fd_close_on_exec log_readahead_size lowest_used_cache_tier manifest_preallocation_size
       max_manifest_space_amp_pct max_write_batch_group_size_bytes metadata_write_temperature
       table_cache_numshardbits wal_write_temperature writable_file_max_buffer_size", Irrelevant),
-    // The store stays poisoned when RocksDB resumes, and uses neither single deletes nor followers.
+    // Features without an effect on the store: it stays poisoned when RocksDB resumes after an
+    // error, and uses neither single deletes nor RocksDB's follower instances.
     ("bgerror_resume_retry_interval max_bgerror_resume_count enforce_single_del_contracts
       follower_catchup_retry_count follower_catchup_retry_wait_ms follower_refresh_catchup_period_ms",
         Irrelevant),
@@ -99,7 +102,7 @@ pub(super) const DATABASE: Rows = &[
 
 /// The section `CFOptions` of the store's family.
 #[rustfmt::skip]
-pub(super) const FAMILY: Rows = &[
+pub(super) const FAMILY: OptionClasses = &[
     ("comparator", Unsafe(&["leveldb.BytewiseComparator"], "another order scatters the log's entries")),
     ("table_factory", Unsafe(&["BlockBasedTable"], "other SST formats cannot delete ranges of entries")),
     ("compaction_filter compaction_filter_factory", Unsafe(NULL,
@@ -153,7 +156,7 @@ pub(super) const FAMILY: Rows = &[
 
 /// The section `TableOptions/BlockBasedTable` of the store's family.
 #[rustfmt::skip]
-pub(super) const TABLE: Rows = &[
+pub(super) const TABLE: OptionClasses = &[
     ("index_type", Unsafe(&["kBinarySearch", "kTwoLevelIndexSearch", "kBinarySearchWithFirstKey"],
         "a hash index misses keys that are shorter than its prefix")),
     ("checksum", Doubtful(&["kXXH3", "kCRC32c", "kxxHash", "kxxHash64"], HIDES_CORRUPTION)),
@@ -182,7 +185,7 @@ pub(super) const TABLE: Rows = &[
 /// The section `CFOptions` of the other families, which the store writes and reads for the
 /// application. Their remaining options are not checked.
 #[rustfmt::skip]
-pub(super) const OTHER_FAMILY: Rows = &[
+pub(super) const OTHER_FAMILY: OptionClasses = &[
     ("enable_blob_direct_write", Unsafe(FALSE, UNSYNCED_BLOBS)),
     ("inplace_update_support", Doubtful(FALSE, "it disables consistent reads in the whole database")),
     ("min_tombstones_for_range_conversion", Unsafe(ZERO, SCANS_DELETE)),
@@ -204,7 +207,7 @@ const ABSENT: &str = if cfg!(rocksdb_10) {
 };
 
 /// Returns each option of `rows` that the linked RocksDB has, with its class.
-pub(super) fn classes(rows: Rows) -> impl Iterator<Item = (&'static str, Class)> {
+pub(super) fn classes(rows: OptionClasses) -> impl Iterator<Item = (&'static str, Class)> {
     let absent: BTreeSet<_> = ABSENT.split_whitespace().collect();
     rows.iter()
         .flat_map(|(names, class)| names.split_whitespace().map(|name| (name, *class)))

@@ -1,4 +1,9 @@
 //! Reads all SST files, a part at a time, to find corruption before the data is needed.
+//!
+//! The scrub iterates over all records, so that RocksDB verifies the checksum of each block. A
+//! *pass* visits the column families in the order of their names. It consists of *steps* of a
+//! limited size, each of which returns the position of the next. A failed read suspends the
+//! compactions of its family, and a complete read without a failure resumes them.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,14 +15,15 @@ use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::Result;
 use crate::rocks::families::scan_options;
 
-/// A scrub of fewer bytes is a short scan. It has no upper bound, so it would read ahead in every
-/// SST file of level 0.
+/// The size from which a step reads ahead. A step does not know its last key in advance, so RocksDB
+/// reads ahead in every SST file of level 0, which would be wasted on a small step.
 const LONG_SCRUB_BYTES_MIN: u64 = 16 << 20;
 
-/// The most records in the memtable that the scrub sorts in each of its passes.
+/// The most records in the memtable of the states at which every pass reads their family. That
+/// memtable is unsorted, so each new iterator has to sort it.
 const SORTED_RECORDS_MAX: u64 = 4096;
 
-/// The pause of the scrub between two reads of a larger memtable.
+/// The time between two reads of the states if their memtable exceeds [`SORTED_RECORDS_MAX`].
 const SORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The place where [`RaftStore::scrub`](crate::RaftStore::scrub) continues. The default is the
@@ -30,108 +36,150 @@ pub struct ScrubPosition {
     pub key: Vec<u8>,
 }
 
+/// The progress of one step of the scrub, which can span several families.
+struct ScrubStep {
+    bytes_read: u64,
+    bytes_max: u64,
+}
+
 impl SstHealth {
     /// Reads all SST files of one column family.
     pub(crate) fn scrub_family(&self, name: &str) -> Result<()> {
-        let Some(mut rows) = self.scrub_rows(name, u64::MAX) else {
+        let Some(mut iterator) = self.scrub_rows(name, u64::MAX) else {
             return Ok(());
         };
-        rows.seek_to_first();
-        while rows.valid() {
-            rows.next();
+
+        iterator.seek_to_first();
+        while iterator.valid() {
+            iterator.next();
         }
-        rows.status().map_err(|e| self.read_failed(name, e))
+        iterator.status().map_err(|e| self.read_failed(name, e))
     }
 
-    /// Reads about `bytes_max` bytes, and returns the next position. Each SST file leaves the
-    /// caches when the position reaches its first key, so a pass verifies the contents of the
-    /// device.
+    /// Reads about `bytes_max` bytes, and returns the next position, or `None` at the end of a
+    /// pass.
     pub(crate) fn scrub(
         &self,
         from: &ScrubPosition,
         bytes_max: u64,
     ) -> Result<Option<ScrubPosition>> {
-        let mut files = self.families.live_ssts()?;
-        files.sort_by(|a, b| a.start_key.cmp(&b.start_key));
-        let families = files.iter().map(|file| file.column_family_name.clone());
-        // A corrupt family may have lost all of its SST files since.
-        let corrupt = self
-            .corruption()
-            .into_iter()
-            .map(|corruption| corruption.family);
-        let families: BTreeSet<String> = families.chain(corrupt).collect();
-        let mut bytes = 0;
+        let mut ssts = self.families.live_ssts()?;
+        ssts.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+
+        let mut families: BTreeSet<String> = ssts
+            .iter()
+            .map(|sst| sst.column_family_name.clone())
+            .collect();
+        // Visit a corrupt family even if it has no SST file left, so that its suspension ends.
+        for corruption in self.corruption() {
+            families.insert(corruption.family);
+        }
+
+        let mut step = ScrubStep {
+            bytes_read: 0,
+            bytes_max,
+        };
         for family in families.range(from.family.clone()..) {
-            // Read all states in one step, because each new iterator sorts their memtable.
-            let has_states = family == STATE_COLUMN_FAMILY;
-            if has_states && !self.scrubs_states() {
+            if family == STATE_COLUMN_FAMILY && !self.try_begin_states_scrub() {
                 continue;
             }
-            let count = if bytes_max < LONG_SCRUB_BYTES_MIN {
-                0
-            } else {
-                u64::MAX
-            };
+
             let low: &[u8] = if *family == from.family {
                 &from.key
             } else {
                 &[]
             };
-            // A caller's family may order its keys in another way.
-            let is_one_part =
-                has_states || (self.families.is_borrowed() && !self.families.has_records(family));
-            let is_ahead = |file: &mut LiveFile| {
-                file.column_family_name == *family
-                    && (low.is_empty() || (!is_one_part && first_key(file) >= low))
-            };
-            let ahead: Vec<_> = files.extract_if(.., is_ahead).collect();
-            let (mut ahead, mut next) = (ahead.as_slice(), Some(low));
-            while let Some(start) = next {
-                let reached;
-                (reached, ahead) = ahead.split_at(
-                    ahead.partition_point(|file| is_one_part || first_key(file) <= start),
-                );
-                self.families.forget_ssts(reached);
-                next = ahead.first().map(first_key);
-                let Some(mut rows) = self.scrub_rows_below(family, count, next) else {
-                    // Dropped meanwhile.
-                    break;
-                };
-                if start.is_empty() {
-                    rows.seek_to_first();
-                } else {
-                    rows.seek(start);
-                }
-                while let Some((key, value)) = rows.item() {
-                    if bytes >= bytes_max && !has_states {
-                        self.record_intact(family, low, Some(key));
-                        let (family, key) = (family.clone(), key.to_vec());
-                        return Ok(Some(ScrubPosition { family, key }));
-                    }
-                    bytes += (key.len() + value.len()) as u64;
-                    rows.next();
-                }
-                rows.status().map_err(|e| self.read_failed(family, e))?;
+            let family_ssts = ssts
+                .extract_if(.., |sst| sst.column_family_name == *family)
+                .collect();
+            let next_key = self.scrub_family_from(family, low, family_ssts, &mut step)?;
+            self.record_intact(family, low, next_key.as_deref());
+
+            if let Some(key) = next_key {
+                let family = family.clone();
+                return Ok(Some(ScrubPosition { family, key }));
             }
-            self.record_intact(family, low, None);
         }
         Ok(None)
     }
 
-    /// Returns whether this pass of the scrub reads the states, and counts that read.
-    fn scrubs_states(&self) -> bool {
+    /// Reads a family from the key `low` on, until the step has read enough. Returns the first
+    /// unread key, or `None` at the end of the family. `ssts` are its files, sorted by first key.
+    ///
+    /// The scrub must verify the device and not a cache. It therefore reads in ranges that end at
+    /// the first key of the next SST file, and evicts that file from the caches before it goes on.
+    fn scrub_family_from(
+        &self,
+        family: &str,
+        low: &[u8],
+        mut ssts: Vec<LiveFile>,
+        step: &mut ScrubStep,
+    ) -> Result<Option<Vec<u8>>> {
+        // The states are read in one range and one step, because each iterator sorts their
+        // memtable.
+        let has_states = family == STATE_COLUMN_FAMILY;
+        // Keys with a custom order cannot be compared here, so they form one range too.
+        let may_have_custom_order =
+            self.families.is_borrowed() && !self.families.has_records(family);
+        let is_one_range = has_states || may_have_custom_order;
+
+        // Leave out the files that earlier steps of this pass have evicted.
+        if !low.is_empty() {
+            ssts.retain(|sst| !is_one_range && first_key(sst) >= low);
+        }
+
+        let reads_ahead = step.bytes_max >= LONG_SCRUB_BYTES_MIN;
+        let expected_records = if reads_ahead { u64::MAX } else { 0 };
+
+        let mut ssts_ahead = ssts.as_slice();
+        let mut next_start = Some(low);
+        while let Some(start) = next_start {
+            let reached_count =
+                ssts_ahead.partition_point(|sst| is_one_range || first_key(sst) <= start);
+            let (reached_ssts, later_ssts) = ssts_ahead.split_at(reached_count);
+            self.families.forget_ssts(reached_ssts);
+            ssts_ahead = later_ssts;
+            next_start = ssts_ahead.first().map(first_key);
+
+            let Some(mut iterator) = self.scrub_rows_below(family, expected_records, next_start)
+            else {
+                // The family was dropped meanwhile.
+                break;
+            };
+            if start.is_empty() {
+                iterator.seek_to_first();
+            } else {
+                iterator.seek(start);
+            }
+
+            while let Some((key, value)) = iterator.item() {
+                if step.bytes_read >= step.bytes_max && !has_states {
+                    return Ok(Some(key.to_vec()));
+                }
+                step.bytes_read += (key.len() + value.len()) as u64;
+                iterator.next();
+            }
+            iterator.status().map_err(|e| self.read_failed(family, e))?;
+        }
+        Ok(None)
+    }
+
+    /// Returns whether this pass should read the states, and if so, records the time of that read.
+    fn try_begin_states_scrub(&self) -> bool {
         let records = self.families.property(
             STATE_COLUMN_FAMILY,
             properties::NUM_ENTRIES_ACTIVE_MEM_TABLE,
         );
-        let is_urgent = self.is_compaction_suspended(STATE_COLUMN_FAMILY);
+        let is_cheap = records <= Some(SORTED_RECORDS_MAX);
+        let is_corrupt = self.is_compaction_suspended(STATE_COLUMN_FAMILY);
         let mut scrubbed_at = self.states_scrubbed_at.lock();
-        let is_due = scrubbed_at.is_none_or(|at| at.elapsed() >= SORT_INTERVAL);
-        let reads = is_urgent || is_due || records <= Some(SORTED_RECORDS_MAX);
-        if reads {
+        let is_due = scrubbed_at.is_none_or(|time| time.elapsed() >= SORT_INTERVAL);
+
+        let should_read = is_corrupt || is_due || is_cheap;
+        if should_read {
             *scrubbed_at = Some(Instant::now());
         }
-        reads
+        should_read
     }
 
     /// Returns an iterator for about `count` records, unless the family was dropped. It also reads
@@ -144,6 +192,7 @@ impl SstHealth {
         self.scrub_rows_below(family, count, None)
     }
 
+    /// Returns an iterator like [`SstHealth::scrub_rows`] that stops before the key `end`.
     #[allow(
         deprecated,
         reason = "the crate `rocksdb` has no `VerifyChecksum`, which reads all blocks"
@@ -154,15 +203,18 @@ impl SstHealth {
         count: u64,
         end: Option<&[u8]>,
     ) -> Option<DBRawIterator<'_>> {
-        let (handle, mut options) = (self.families.rocks.cf_handle(family)?, scan_options(count));
+        let handle = self.families.rocks.cf_handle(family)?;
+
+        let mut options = scan_options(count);
         options.set_ignore_range_deletions(true);
         if let Some(end) = end {
             options.set_iterate_upper_bound(end);
         }
+
         Some(self.families.rocks.raw_iterator_cf_opt(&handle, options))
     }
 }
 
-fn first_key(table: &LiveFile) -> &[u8] {
-    table.start_key.as_deref().unwrap_or_default()
+fn first_key(sst: &LiveFile) -> &[u8] {
+    sst.start_key.as_deref().unwrap_or_default()
 }

@@ -9,28 +9,32 @@ use crate::files::fs::{CORRUPTION_FILE, create_empty, remove_file};
 
 /// The column families whose compactions are suspended.
 ///
-/// Invariants, which hold for a new family once the read that found its corruption has returned:
-/// 1. RocksDB starts no compaction in a listed family. It then also ignores the number of the
-///    family's SST files when it decides to delay writes (`GetWriteStallConditionAndCause`).
+/// Invariants, which hold from the return of the read that first found corruption in a family:
+/// 1. RocksDB starts no compaction in a listed family. The SST files that pile up there do not
+///    delay writes, because RocksDB ignores their number while compactions are off
+///    (`GetWriteStallConditionAndCause`).
 /// 2. The corruption file exists while a family is listed, unless the disk refused it. An open that
 ///    finds it reads each family before compacting it. The file is empty, so it needs no free
 ///    block.
 /// 3. A family leaves the list only after it was read from start to end without corruption.
 pub(in crate::rocks) struct Suspensions {
-    /// `None` for a caller's database.
+    /// The path of the corruption file; `None` for a borrowed database.
     file: Option<PathBuf>,
-    /// A change holds the upgradable lock during its I/O, so that readers do not wait for the disk.
+    /// The suspensions by family. A thread that changes them holds only the upgradable lock during
+    /// its I/O, which excludes other changes but does not make readers wait for the disk.
     pub(in crate::rocks) families: RwLock<BTreeMap<String, Suspension>>,
 }
 
+/// The state of one corrupt family.
 pub(in crate::rocks) struct Suspension {
+    /// RocksDB's description of the first corruption that was found.
     pub(in crate::rocks) cause: String,
     /// The scrub has read all keys below this one since corruption was last found.
     pub(in crate::rocks) intact_below: Vec<u8>,
 }
 
 impl Suspensions {
-    /// `dir` is the directory of a store that owns its database.
+    /// Creates an empty list. `dir` is the store's directory, or `None` for a borrowed database.
     pub(in crate::rocks) fn new(dir: Option<&Path>) -> Self {
         Suspensions {
             file: dir.map(|dir| dir.join(CORRUPTION_FILE)),
@@ -46,8 +50,10 @@ impl Suspensions {
         }
     }
 
+    /// Lets the next open skip the search for corruption.
     pub(in crate::rocks) fn remove_file(&self) {
-        if let Some(Err(e)) = self.file.as_deref().map(remove_file) {
+        let Some(path) = &self.file else { return };
+        if let Err(e) = remove_file(path) {
             log::warn!("the next open will read all SST files: {e}");
         }
     }

@@ -23,25 +23,29 @@ pub(in crate::rocks) fn min_wal_number(rocks: &rocksdb::DB) -> Result<u64> {
 pub(in crate::rocks) fn set_lens(path: &Path, lens: &[u64]) -> Result<()> {
     let cut = || {
         let file = File::options().write(true).open(path)?;
-        lens.iter().try_for_each(|len| file.set_len(*len))?;
+        for len in lens {
+            file.set_len(*len)?;
+        }
         file.sync_all()
     };
     cut().map_err(|e| Error::io("cut", path, e))
 }
 
-/// Empties the WALs of a database whose records are all in SST files, once it is closed. A recycled
-/// WAL is full of old records, which the next open would have to read to tell them from new ones.
+/// A guard that deletes the old WALs and empties the newest one when it is dropped, after RocksDB
+/// has closed. This speeds up the next open: a recycled WAL is full of old records, which the open
+/// would have to read to tell them from new ones.
 ///
-/// Invariant: it is armed after the last write, when the MANIFEST durably says that recovery begins
-/// with the newest WAL. That WAL has no record then, and the MANIFEST has no length for it. A crash
-/// may undo any of the changes.
+/// Invariant: the guard is armed only after the last write and flush, when the MANIFEST durably
+/// says that recovery begins with the newest WAL. That WAL has no record then, and the MANIFEST has
+/// no length for it. It is therefore harmless if a crash undoes any part of the cleanup.
 #[derive(Default)]
 pub(crate) struct StaleWals {
-    /// The directory of the WALs, and the number of the newest one.
+    /// The directory of the WALs, and the number of the newest one. Set once the guard is armed.
     newest: OnceLock<(PathBuf, u64)>,
 }
 
 impl StaleWals {
+    /// Enables the cleanup. Without this call, dropping the guard does nothing.
     pub(in crate::rocks) fn arm(&self, dir: &Path, newest: u64) {
         self.newest.get_or_init(|| (dir.to_owned(), newest));
     }
@@ -50,6 +54,7 @@ impl StaleWals {
         let Some((dir, newest)) = self.newest.get() else {
             return Ok(());
         };
+
         for (number, path) in list(dir)? {
             if number < *newest {
                 fs::remove_file(&path)?;

@@ -7,36 +7,50 @@ use crate::config::StoreOptions;
 use crate::files::fs::free_bytes;
 use crate::rocks::wal::files as wal_files;
 
-/// The header of a record in a WAL, and the size of the blocks that each need another one.
+/// The size of a record's header in a recyclable WAL.
 const HEADER_LEN: u64 = 11;
+
+/// The size of a WAL's blocks. A record has one header in each block that it occupies.
 const BLOCK_LEN: u64 = 32 << 10;
 
-/// A sync that changes the length of a file has to write its inode too, and a WAL is recycled only
-/// after two flushes. The newest WAL is therefore lengthened in steps, through a second descriptor.
+/// The most bytes by which a WAL is lengthened at once, however large the memtables are.
+const STEP_BYTES_MAX: u64 = 4 << 20;
+
+/// A WAL is lengthened only while the disk has free space for this many steps.
+const FREE_STEPS_MIN: u64 = 64;
+
+/// Keeps the file of the newest WAL longer than its records.
+///
+/// A sync is slower if the file has grown, because it has to write the inode too. A recycled WAL is
+/// already long, but RocksDB can recycle one only after two flushes. The store therefore lengthens
+/// the newest WAL in large steps, through a file descriptor of its own.
 ///
 /// Invariants:
 /// 1. A step writes no byte and never shortens a file, so it cannot race with RocksDB, and its
 ///    failure is harmless.
-/// 2. Only WALs that may be recycled are lengthened. Their readers expect other bytes after the
-///    last record.
+/// 2. WALs are lengthened only if recycling is on. Only then does recovery expect other bytes after
+///    the last record.
 #[derive(Default)]
 pub(in crate::rocks) struct WalLength {
-    /// 0 if WALs are not lengthened.
+    /// The most bytes that one step adds; 0 if WALs are not lengthened.
     step_max: u64,
-    /// The number of switches before the WAL that the other fields describe.
+    /// The number of switches at the last write. A different number means that a new WAL has begun.
     switches: u64,
-    written: u64,
-    allocated: u64,
+    /// An estimate of the bytes in the newest WAL.
+    written_bytes: u64,
+    /// The length that the last step has asked for or found. The next step is due beyond it.
+    allocated_bytes: u64,
 }
 
 impl WalLength {
     pub(in crate::rocks) fn new(options: &StoreOptions, dir: &Path) -> Self {
         let is_useful = options.recycle_wal && system::is_on_disk(dir);
         let step_max = if is_useful {
-            (options.memtable_capacity() as u64 / 16).min(4 << 20)
+            (options.memtable_capacity() as u64 / 16).min(STEP_BYTES_MAX)
         } else {
             0
         };
+
         WalLength {
             step_max,
             ..WalLength::default()
@@ -47,27 +61,35 @@ impl WalLength {
     #[inline]
     pub(in crate::rocks) fn add(&mut self, dir: &Path, switches: u64, len: u64) {
         if switches != self.switches {
-            (self.switches, self.written, self.allocated) = (switches, 0, 0);
+            self.switches = switches;
+            self.written_bytes = 0;
+            self.allocated_bytes = 0;
         }
-        self.written += len + HEADER_LEN * (1 + len / BLOCK_LEN);
-        if self.written > self.allocated.max(BLOCK_LEN) && self.step_max > 0 {
-            // The step grows with the WAL, because an open after a crash has to read the unused
-            // part.
-            self.allocated = self.written + (4 * self.written).min(self.step_max);
+
+        let headers = 1 + len / BLOCK_LEN;
+        self.written_bytes += len + HEADER_LEN * headers;
+
+        if self.written_bytes > self.allocated_bytes.max(BLOCK_LEN) && self.step_max > 0 {
+            // A short WAL gets a short step, because an open after a crash has to read the unused
+            // part of the file.
+            let step = (4 * self.written_bytes).min(self.step_max);
+            self.allocated_bytes = self.written_bytes + step;
             self.lengthen(dir);
         }
     }
 
+    /// Extends the newest WAL to `allocated_bytes`. Returns `None` after a failure, which is
+    /// harmless.
     #[cold]
     fn lengthen(&mut self, dir: &Path) -> Option<()> {
         let (_, newest) = wal_files::list(dir).ok()?.pop()?;
         let len = newest.metadata().ok()?.len();
-        self.allocated = self.allocated.max(len);
-        if len < self.allocated && free_bytes(dir) >= 64 * self.step_max {
-            system::allocate(
-                &File::options().write(true).open(newest).ok()?,
-                self.allocated,
-            )?;
+        // A recycled file may be longer already.
+        self.allocated_bytes = self.allocated_bytes.max(len);
+
+        if len < self.allocated_bytes && free_bytes(dir) >= FREE_STEPS_MIN * self.step_max {
+            let file = File::options().write(true).open(newest).ok()?;
+            system::allocate(&file, self.allocated_bytes)?;
         }
         Some(())
     }
@@ -85,7 +107,8 @@ mod system {
         statfs(dir).is_ok_and(|system| system.filesystem_type() != TMPFS_MAGIC)
     }
 
-    /// Unlike `posix_fallocate`, this never falls back to writes of zeros.
+    /// Extends a file to `len` bytes. Unlike `posix_fallocate`, this never falls back to writing
+    /// zeros, which could overwrite RocksDB's records.
     pub(in crate::rocks) fn allocate(file: &File, len: u64) -> Option<()> {
         fallocate(file, FallocateFlags::empty(), 0, len.try_into().ok()?).ok()
     }

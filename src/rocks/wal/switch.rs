@@ -9,13 +9,16 @@ use crate::memory::{MemoryBudget, MemoryShare};
 
 /// Decides when to start a new WAL, before RocksDB does.
 pub(in crate::rocks) struct WalSwitch {
+    /// The configured size of the memtables.
     bytes_max: u64,
-    /// An upper bound of the bytes added to memtables since the last switch.
+    /// An upper bound of the bytes added to memtables since the last switch that flushed all
+    /// families.
     pub(in crate::rocks) bytes: AtomicU64,
-    /// Their number at the last flush that left out a family, or 0.
+    /// The value of `bytes` at the last switch if that switch skipped a family, and otherwise 0.
     pub(in crate::rocks) bytes_at_partial_flush: AtomicU64,
     /// The number of segments that were sealed since the open.
     pub(in crate::rocks) count: AtomicU64,
+    /// This store's share of the memory budget, if it has one.
     memory: Option<MemoryShare>,
 }
 
@@ -24,8 +27,8 @@ impl WalSwitch {
     /// list and a sequence number.
     const RECORD_OVERHEAD_BYTES: usize = 64;
 
-    /// The most range deletions between two switches: the first reader after each of them sorts all
-    /// range deletions of the memtable again, which takes about 2 us each.
+    /// The most range deletions between two switches. They are limited because the first read after
+    /// a new one sorts all range deletions of the memtable again, at about 2 us for each.
     pub(in crate::rocks) const RANGE_DELETIONS_MAX: u64 = 2048;
 
     pub(in crate::rocks) fn new(options: &StoreOptions) -> Self {
@@ -38,37 +41,49 @@ impl WalSwitch {
         }
     }
 
+    /// Returns the number of bytes at which a switch is due.
     pub(in crate::rocks) fn limit(&self) -> u64 {
-        let memory = self.memory.as_ref();
-        // The rest of the share is for the last write, for filters and for unfilled blocks.
-        self.bytes_max
-            .min(memory.map_or(u64::MAX, |share| share.memtable_bytes() / 8 * 7))
+        let Some(share) = &self.memory else {
+            return self.bytes_max;
+        };
+
+        // Leave an eighth of the share for the last write, for filters and for unfilled blocks.
+        self.bytes_max.min(share.memtable_bytes() / 8 * 7)
     }
 
     pub(in crate::rocks) fn has_budget(&self) -> bool {
         self.memory.is_some()
     }
 
-    /// Returns whether a write of `next_bytes` belongs into a new WAL. The reserve covers two WALs,
-    /// so only an almost empty one takes a write that exceeds the limit.
+    /// Returns whether a write of `next_bytes` should go to a new WAL.
+    ///
+    /// The switch comes before the write that would reach the limit, because the disk reserve is
+    /// sized for two WALs. An almost empty WAL takes the write anyway, as a new one would not help.
     pub(in crate::rocks) fn is_due(&self, next_bytes: u64) -> bool {
-        let (bytes, limit) = (self.bytes.load(Ordering::Relaxed), self.limit());
-        bytes + next_bytes >= limit && bytes >= limit / 32
+        let bytes = self.bytes.load(Ordering::Relaxed);
+        let limit = self.limit();
+
+        let is_almost_empty = bytes < limit / 32;
+        bytes + next_bytes >= limit && !is_almost_empty
     }
 
-    /// Counts a batch. Returns the share of a budget if it is time to record the size of the
-    /// memtables there.
+    /// Counts a batch. Each time the count passes another eighth of the limit, returns the store's
+    /// share of the memory budget, in which the caller then records the real size of the memtables.
     pub(in crate::rocks) fn add(
         &self,
         batch: &WriteBatch,
         range_deletions: u32,
     ) -> Option<&MemoryShare> {
-        let bytes = (batch.size_in_bytes() + batch.len() * Self::RECORD_OVERHEAD_BYTES) as u64;
-        let bytes =
-            bytes + u64::from(range_deletions) * self.bytes_max.div_ceil(Self::RANGE_DELETIONS_MAX);
-        let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        let record_bytes =
+            (batch.size_in_bytes() + batch.len() * Self::RECORD_OVERHEAD_BYTES) as u64;
+        // Weigh range deletions so that `RANGE_DELETIONS_MAX` of them cause a switch.
+        let range_deletion_weight = self.bytes_max.div_ceil(Self::RANGE_DELETIONS_MAX);
+        let bytes = record_bytes + u64::from(range_deletions) * range_deletion_weight;
+        let bytes_before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
+
         let memory = self.memory.as_ref()?;
         let step = (self.limit() / 8).max(1);
-        (before % step + bytes >= step).then_some(memory)
+        let completes_step = bytes_before % step + bytes >= step;
+        if completes_step { Some(memory) } else { None }
     }
 }
