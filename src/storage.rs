@@ -1,4 +1,18 @@
 //! [`RaftStore`], its groups, and the implementation of raft's trait.
+//!
+//! This module is the public face of the engine. A [`RaftStore`] owns the database and the
+//! background threads, and a [`RaftMachineStorage`] is the handle of one group in it. Their methods
+//! mostly collect arguments; the rules of a log are in [`crate::log`].
+//!
+//! - [`open`] has the constructors, and [`groups`] keeps track of the open groups.
+//! - [`builder`] collects a write of one group, and [`store_batch`] a write of several groups.
+//! - [`reads`] implements [`raft::Storage`]. [`metadata`] reads a group's metadata records, and
+//!   [`supply`] reads entries for the repair of another node.
+//! - [`stats`], [`sizes`] and [`corruption`] report the state of the store.
+//! - [`backup`] makes and restores backups.
+//!
+//! Every handle keeps the store open. Dropping the last one stops the threads and closes the
+//! database, in the order of the fields of [`StoreInner`].
 
 pub(crate) mod backup;
 mod builder;
@@ -53,10 +67,13 @@ pub struct RaftStore {
     inner: Arc<StoreInner>,
 }
 
+/// The state that all handles of a store share. The fields are dropped in this order.
 struct StoreInner {
-    /// These three are dropped first: their threads read from the rest.
+    /// The watchdog, the scrubber and the fetcher stop first, because their threads read the
+    /// database and the groups.
     _watchdog: Watchdog,
     scrubber: Option<Scrubber>,
+    /// Started by the first call of [`RaftMachineStorage::set_async_fetch`] with a callback.
     fetcher: Mutex<Option<Fetcher>>,
     db: Arc<Db>,
     commits: Arc<GroupCommit>,
@@ -64,39 +81,74 @@ struct StoreInner {
     options: StoreOptions,
     snapshots: Arc<SnapshotDir>,
     groups: Arc<Groups<Group>>,
-    /// Dropped last, after the queued writes.
+    /// Stops last, after the group commit has finished the queued writes.
     reclaimer: Reclaimer,
 }
 
 /// The state that all handles of a group share.
 struct Group {
     log: Arc<RaftLog>,
+    /// The background reads for followers; `None` if reads are synchronous.
     fetches: RwLock<Option<Arc<Fetches>>>,
     producer: RwLock<Option<Arc<dyn SnapshotProducer>>>,
-    /// Whether `producer` is set.
+    /// Whether `producer` is set. A batch reads this without taking the lock.
     has_producer: AtomicBool,
+    /// Whether a [`SnapshotRequest`] exists. The group makes only one at a time.
     producing: Arc<AtomicBool>,
-    /// The nodes that have lacked a snapshot without a producer, with the index of the stored one
-    /// at that warning.
-    warned: Mutex<BTreeMap<u64, u64>>,
+    /// For each node that had to wait for a snapshot, the index of the stored snapshot at the last
+    /// warning. The warning is repeated only when that index has changed.
+    snapshot_warnings: Mutex<BTreeMap<u64, u64>>,
+}
+
+/// The numbers of handles that keep a store or its directory in use after [`RaftStore::close`].
+struct OpenHandles {
+    stores: usize,
+    groups: usize,
+    snapshots: usize,
+}
+
+impl OpenHandles {
+    /// Fails with [`Reason::StillOpen`] if any handle is left.
+    fn check_none(self) -> Result<()> {
+        if self.stores + self.groups + self.snapshots == 0 {
+            return Ok(());
+        }
+
+        Err(Error(Reason::StillOpen {
+            stores: self.stores,
+            groups: self.groups,
+            snapshots: self.snapshots,
+        }))
+    }
 }
 
 impl RaftStore {
+    /// Builds the store on an open database, and starts its background threads.
     fn start(mut db: Db, mut snapshots: SnapshotDir, options: StoreOptions) -> Result<Self> {
         build_warnings::log_once(db.families.path());
-        let known = db.records.groups()?;
-        let is_absent = |group| recovery::check_absent(&db, group).is_ok();
-        snapshots.load(|group, _| known.binary_search(&group).is_err() && is_absent(group))?;
+
+        // Delete the snapshot files of groups that have no record at all. A corrupt group can be
+        // missing from the list although it has records, and keeps its files.
+        let stored_groups = db.records.groups()?;
+        let is_absent = |group| {
+            stored_groups.binary_search(&group).is_err()
+                && recovery::check_absent(&db, group).is_ok()
+        };
+        snapshots.load(|group, _| is_absent(group))?;
+
         db.wal.presence.watch(snapshots.path().to_owned());
         db.space.start(&db.wal, &mut snapshots)?;
+
         let db = Arc::new(db);
         let commits = GroupCommit::start(Arc::clone(&db), &options)?;
         let groups = Arc::new(Groups::<Group>::new());
+
         let scrubber = options.scrub_rate().map(|rate| {
             let groups = Arc::clone(&groups);
             let next_log = move |id| groups.read_next(id, |group| Arc::clone(&group.log));
             Scrubber::start(Arc::clone(&db), snapshots.path(), Box::new(next_log), rate)
         });
+
         let inner = StoreInner {
             _watchdog: Watchdog::start(Arc::clone(&db))?,
             scrubber: scrubber.transpose()?,
@@ -123,20 +175,24 @@ impl RaftStore {
     /// [`ErrorKind::Failed`], [`ErrorKind::Io`]: reading failed.
     pub fn group(&self, id: u64) -> Result<RaftMachineStorage> {
         self.inner.commits.check_thread()?;
+
         let group = self.inner.groups.get(id, || {
-            let (db, commits) = (Arc::clone(&self.inner.db), Arc::clone(&self.inner.commits));
+            let db = Arc::clone(&self.inner.db);
+            let commits = Arc::clone(&self.inner.commits);
             let snapshots = Arc::clone(&self.inner.snapshots);
             let budget = Arc::clone(&self.inner.cache_budget);
             let log = RaftLog::open(db, commits, budget, id, snapshots, &self.inner.options)?;
+
             Ok(Group {
                 log: Arc::new(log),
                 fetches: RwLock::new(None),
                 producer: RwLock::new(None),
                 has_producer: AtomicBool::new(false),
                 producing: Arc::default(),
-                warned: Mutex::default(),
+                snapshot_warnings: Mutex::default(),
             })
         })?;
+
         let store = self.clone();
         Ok(RaftMachineStorage { group, store })
     }
@@ -174,40 +230,45 @@ impl RaftStore {
     ///   synced, and the store is closed when the last of them is dropped.
     /// - [`ErrorKind::Failed`]: a write or sync has failed, or the files of the store were deleted.
     pub fn close(self) -> Result<()> {
-        // The sync counts as a write.
+        // Note the number of writes that the sync covers. The sync itself counts as one more.
         let synced_writes = self.stats().writes + 1;
         self.sync()?;
         self.inner.db.wal.check_presence()?;
+
+        // Count the other handles for the error. Each handle of a group contains one of the store.
+        // The lock of the snapshot directory is held by the store and by each staged snapshot.
         let inner = self.inner;
-        let lock = inner.snapshots.lock_handle();
-        let handles = Arc::strong_count(&inner) - 1;
-        let groups = inner.groups.handles();
-        let (stores, groups, snapshots) = match Arc::into_inner(inner) {
-            Some(mut last) => {
-                // Another handle may have written between the sync and its drop.
-                if last.commits.stats().writes != synced_writes {
-                    last.commits.barrier(batch::Sync::Force)?;
-                }
-                last.reclaimer.stop(true);
-                if let Err(e) = last.db.flush_for_close() {
-                    log::warn!("the next open will replay the WAL: {e}");
-                }
-                drop(last);
-                (0, 0, lock.strong_count())
-            }
-            None => {
-                let snapshots = lock.strong_count().saturating_sub(1);
-                (handles.saturating_sub(groups), groups, snapshots)
-            }
+        let snapshot_lock = inner.snapshots.lock_handle();
+        let other_handles = Arc::strong_count(&inner) - 1;
+        let group_handles = inner.groups.handles();
+
+        let Some(mut inner) = Arc::into_inner(inner) else {
+            let handles = OpenHandles {
+                stores: other_handles.saturating_sub(group_handles),
+                groups: group_handles,
+                snapshots: snapshot_lock.strong_count().saturating_sub(1),
+            };
+            return handles.check_none();
         };
-        if stores + groups + snapshots == 0 {
-            return Ok(());
+
+        // Another handle may have written after the sync, and been dropped since.
+        if inner.commits.stats().writes != synced_writes {
+            inner.commits.barrier(batch::Sync::Force)?;
         }
-        Err(Error(Reason::StillOpen {
-            stores,
-            groups,
-            snapshots,
-        }))
+
+        // The reclaimer writes too, and no write may follow the flush.
+        inner.reclaimer.stop(true);
+        if let Err(e) = inner.db.flush_for_close() {
+            log::warn!("the next open will replay the WAL: {e}");
+        }
+        drop(inner);
+
+        let handles = OpenHandles {
+            stores: 0,
+            groups: 0,
+            snapshots: snapshot_lock.strong_count(),
+        };
+        handles.check_none()
     }
 
     /// Returns a reader of the application's column families. Write to them with
@@ -474,7 +535,8 @@ impl RaftMachineStorage {
     /// in the log. A new node that gets the log from index 1 therefore knows only the later
     /// changes, can take itself for the only voter, and commits other entries than the group.
     /// [`write_ready`](Self::write_ready) refuses that log on a node without a configuration
-    /// ([`ErrorKind::InvalidInput`]), and after [`append`](Self::append) the store refuses to record
+    /// ([`ErrorKind::InvalidInput`]), and after [`append`](Self::append) the store refuses to
+    /// record
     /// the result of its first change. If a group began this way,
     /// create a snapshot and [`compact`](Self::compact) at least entry 1 on every member
     /// before you add a node.
@@ -516,18 +578,21 @@ impl RaftMachineStorage {
         metadata.index = index;
         metadata.term = self.snapshot_term(index)?;
         metadata.set_conf_state(conf_state.clone());
+
         let snapshot = self.group.log.stage_incoming(&metadata, data)?;
         self.store_own(snapshot)
     }
 
+    /// Stores a snapshot of this node's own state. Unlike a received snapshot, it keeps the log.
     pub(crate) fn store_own(&self, snapshot: IncomingSnapshot) -> Result<()> {
-        let (log, record) = (&self.group.log, &snapshot.record);
+        let log = &self.group.log;
+        let record = &snapshot.record;
         log.warn_of_unchanged_members(record.index, &record.conf_state);
         log.write_beside(Write::creating(snapshot))
     }
 
-    /// Ends the warnings of [`create_snapshot`](Self::create_snapshot), for the drivers of this
-    /// project.
+    /// Turns off the warning of [`create_snapshot`](Self::create_snapshot) about unchanged members.
+    /// This is for drivers that always pass the configuration that raft-rs has returned.
     #[doc(hidden)]
     pub fn trust_conf_states(&self) {
         self.group
@@ -536,7 +601,7 @@ impl RaftMachineStorage {
             .store(true, Ordering::Relaxed);
     }
 
-    /// Returns the term at the index of a new snapshot.
+    /// Returns the term for a new snapshot at `index`. Fails if the stored snapshot is newer.
     fn snapshot_term(&self, index: u64) -> Result<u64> {
         self.group.log.state(|state| {
             let current = state.snapshot_index().max(1);
@@ -604,7 +669,8 @@ impl RaftMachineStorage {
     ///   [`Batch::staged_snapshot`].
     pub fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
         if self.is_stored(snapshot) {
-            // The empty write fails on a poisoned store or a destroyed group.
+            // Nothing has to change, but an empty write still reports a poisoned store or a
+            // destroyed group.
             return self.batch().must_sync().write();
         }
         self.batch().apply_snapshot(snapshot).write()
@@ -626,8 +692,10 @@ impl RaftMachineStorage {
 
     /// Returns the size of the stored snapshot's data, or 0 without a snapshot. Reads no file.
     pub fn snapshot_bytes(&self) -> u64 {
-        let record = self.group.log.snapshot_record();
-        record.map_or(0, |record| reference_of(&record).data_bytes)
+        match self.group.log.snapshot_record() {
+            Some(record) => reference_of(&record).data_bytes,
+            None => 0,
+        }
     }
 
     /// Registers the producer of snapshots for followers that need a newer one than is stored;
@@ -640,7 +708,8 @@ impl RaftMachineStorage {
             .store(producer.is_some(), Ordering::Release);
         let old = std::mem::replace(&mut *current, producer);
         drop(current);
-        // Outside the lock: its destructor may call this group.
+
+        // Drop the old producer outside the lock, because its destructor may call this group.
         drop(old);
     }
 
@@ -667,14 +736,15 @@ impl RaftMachineStorage {
                 let mut fetcher = self.store.inner.fetcher.lock();
                 let jobs = match &mut *fetcher {
                     Some(fetcher) => fetcher.jobs(),
-                    none => none.insert(Fetcher::start()?).jobs(),
+                    None => fetcher.insert(Fetcher::start()?).jobs(),
                 };
                 Some(Fetches::new(jobs, on_fetched))
             }
             None => None,
         };
+
         let old = std::mem::replace(&mut *self.group.fetches.write(), fetches);
-        // Outside the lock: its destructor may call this group.
+        // Drop the old callback outside the lock, because its destructor may call this group.
         drop(old);
         Ok(())
     }
@@ -753,6 +823,7 @@ impl RaftMachineStorage {
                 reason: format!("{range:?} ends before its start; pass the lower index first"),
             }));
         }
+
         let log = &self.group.log;
         log.fetch(range.start, range.end, max_size.into())
     }
@@ -817,7 +888,7 @@ pub struct SnapshotRequest {
     storage: RaftMachineStorage,
     index: u64,
     to: u64,
-    /// Set until the request is dropped.
+    /// The group's flag that a request exists. Dropping the request clears it.
     producing: Arc<AtomicBool>,
 }
 
@@ -851,40 +922,53 @@ mod tests {
     use crate::files::fs::default_snapshot_dir;
     use std::path::Path;
 
-    /// Returns a store whose group 1 has an entry and a snapshot file, and whose next sync fails.
+    /// Returns a store whose group 1 has two entries and a snapshot file, and whose next sync
+    /// fails.
     fn failing_store(dir: &Path) -> RaftStore {
         let options = StoreOptions::default().with_reserve_bytes(0);
         let store = RaftStore::open_or_create(dir, options.clone()).unwrap();
-        let (group, mut entries) = (store.group(1).unwrap(), vec![Entry::default(); 2]);
+        let group = store.group(1).unwrap();
+
+        let mut entries = vec![Entry::default(); 2];
         for (index, entry) in (1..).zip(&mut entries) {
-            (entry.index, entry.term) = (index, 1);
+            entry.index = index;
+            entry.term = 1;
         }
+
         group.append(&entries).unwrap();
-        let (voters, data) = (ConfState::from(([1], [])), vec![7; 100_000]);
+        let voters = ConfState::from(([1], []));
+        let data = vec![7; 100_000];
         group.create_snapshot(1, &voters, &data).unwrap();
         drop((group, store));
+
         let mut db = Db::open(dir, &options).unwrap();
         db.wal.break_sync_marker(dir);
         let snapshots = SnapshotDir::open(&default_snapshot_dir(dir)).unwrap();
         RaftStore::start(db, snapshots, options).unwrap()
     }
 
-    /// The open took the group for destroyed and deleted the file, which its records on the disk
-    /// may still name.
+    /// After a destruction whose sync has failed, the group looks empty, but its records may still
+    /// be on the disk. Opening the group must therefore not delete the file that they name.
     #[test]
     fn failed_destruction_keeps_the_snapshot_file() {
         let dir = tempfile::tempdir().unwrap();
         let store = failing_store(dir.path());
+
         store.destroy_group(1).unwrap_err();
+
         store.group(1).unwrap();
         assert!(store.disk_usage().unwrap().snapshot_bytes > 100_000);
     }
 
+    /// RocksDB applies the truncation before its sync fails, so entry 2 is gone although the state
+    /// in memory still lists it. A read must report the failure, and not a corrupt log.
     #[test]
     fn entries_that_a_failed_write_has_deleted_are_no_corruption() {
         let dir = tempfile::tempdir().unwrap();
         let group = failing_store(dir.path()).group(1).unwrap();
+
         group.batch().truncate(2).write().unwrap_err();
+
         let error = group.read_entries(2..3, None).unwrap_err();
         assert!(matches!(error, Error(Reason::Poisoned { .. })), "{error}");
     }

@@ -1,8 +1,14 @@
 //! Backups of a store that is in use.
+//!
+//! A backup is a copy of the database, the sync marker and the snapshot files, with an empty file
+//! that marks it as a backup. An open refuses a directory with that mark. A restore copies the
+//! backup, verifies all groups, gives the copy a new store id, and removes the mark.
+//!
+//! Both work in a temporary directory, so that a failure leaves no partial store behind.
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::RaftStore;
 #[cfg(doc)]
@@ -51,8 +57,10 @@ impl RaftStore {
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: no backup was made, and its parts are deleted.
     pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
+        // This refuses a borrowed database, which has no sync marker.
         self.inner.db.wal.synced()?;
         check_destination("backup", dir)?;
+
         create_whole(dir, "backup", |partial| self.copy_to(partial))
     }
 
@@ -73,50 +81,69 @@ impl RaftStore {
         create_whole(dir, "dir", |partial| restore_to(backup.as_ref(), partial))
     }
 
-    /// Waits for the space of a backup in the empty directory `dir`. The WALs may still grow, so
-    /// each gets its promise when it is copied.
+    /// Waits until the disk of the empty directory `dir` has space for a backup, and sets that
+    /// space aside until the result is dropped.
     fn promise_space(&self, dir: &Path) -> Result<impl Sized> {
-        // Two mounts of the same disk allow no links between them either.
-        let unless_linked = |file: PathBuf, bytes: u64| {
-            let link = dir.join("link");
-            fs::hard_link(file, &link).map_or(Ok(bytes), |()| remove_file(&link).map(|()| 0))
-        };
-        let (usage, database) = (self.disk_usage()?, self.inner.db.families.path());
-        let sst_files = unless_linked(
-            database.join("CURRENT"),
-            usage.log_bytes + usage.application_bytes,
-        )?;
-        let snapshots = unless_linked(
-            self.inner.snapshots.path().join(LOCK_FILE),
-            usage.snapshot_bytes,
-        )?;
-        let (space, bytes) = (&self.inner.db.space, sst_files + snapshots);
+        let usage = self.disk_usage()?;
+
+        // Files that can be hard-linked take no space.
+        let mut bytes = 0;
+        if !can_link(&self.inner.db.families.path().join("CURRENT"), dir)? {
+            bytes += usage.log_bytes + usage.application_bytes;
+        }
+        if !can_link(&self.inner.snapshots.path().join(LOCK_FILE), dir)? {
+            bytes += usage.snapshot_bytes;
+        }
+
+        // Check that the WALs fit too, but set no space aside for them yet. They may still grow, so
+        // each WAL gets its own promise when it is copied.
+        let space = &self.inner.db.space;
+
         drop(space.promise_backup(dir, bytes + usage.wal_bytes)?);
         space.promise_backup(dir, bytes)
     }
 
+    /// Creates the directory `dir`, and writes a complete backup to it.
     fn copy_to(&self, dir: &Path) -> Result<()> {
         make_dir(dir)?;
         let _promise = self.promise_space(dir)?;
+
+        // Read the sync marker before the copy, so that it covers no write that the copy lacks.
         self.inner.commits.barrier(Sync::Force)?;
         let synced = self.inner.db.wal.synced()?;
-        // Keeps the files that the copied records refer to.
+
+        // Keep the store from deleting snapshot files that the copied records refer to.
         let _hold = self.inner.snapshots.hold();
         self.inner.db.checkpoint(dir, &synced)?;
-        // RocksDB may have created this directory, and it may move into one that others can read.
+        // Restrict access to the database. RocksDB may have created its directory, and the backup
+        // may end up in a directory that other users can read.
         make_private(&dir.join(DATABASE_DIR))?;
+
         let snapshots = default_snapshot_dir(dir);
         make_dir(&snapshots)?;
         copy_snapshots(self.inner.snapshots.path(), &snapshots)?;
-        keep_named(dir, &snapshots)?;
+        prune_snapshots(dir, &snapshots)?;
         sync_dir(&snapshots)?;
-        // This also syncs the directory.
+
+        // Mark the copy as a backup. `create_empty` also syncs the directory.
         create_empty(&dir.join(BACKUP_FILE))
     }
 }
 
-/// Refuses a backup. It has the id of its store but lacks the later votes, so no other check would
-/// stop its node.
+/// Returns whether `file` can be hard-linked into `dir`, by trying it. Comparing devices would not
+/// be enough, because two mounts of the same disk allow no links between them.
+fn can_link(file: &Path, dir: &Path) -> Result<bool> {
+    let link = dir.join("link");
+    if fs::hard_link(file, &link).is_err() {
+        return Ok(false);
+    }
+
+    remove_file(&link)?;
+    Ok(true)
+}
+
+/// Fails if `dir` holds a backup that was not restored. A backup has the id of its store and passes
+/// all other checks, but it lacks the later votes, so a node on it could vote twice.
 pub(super) fn check_restored(dir: &Path) -> Result<()> {
     let mark = dir.join(BACKUP_FILE);
     if mark.try_exists().map_err(|e| Error::io("find", &mark, e))? {
@@ -126,17 +153,18 @@ pub(super) fn check_restored(dir: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Copies a backup to the temporary directory `partial`, and makes it a store with a new id.
 fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
     if !classify(backup)?.has_store(backup)? {
         let reason = format!("{} holds no backup; correct the path", backup.display());
         return Err(Error::invalid("backup", reason));
     }
 
-    // A closed store can be restored too.
+    // The source may also be an ordinary store. The lock ensures that it is and stays closed.
     let _closed = Lock::shared(&backup.join(LOCK_FILE))?;
     copy_store(backup, partial)?;
     check_copy(partial).map_err(|mut error| {
-        // The copy is deleted, so the error names the same file of the backup.
+        // The copy is about to be deleted, so make the error name the same file in the backup.
         if let Reason::Corruption { key, .. } = &mut error.0 {
             *key = key.replace(&*partial.to_string_lossy(), &backup.to_string_lossy());
         }
@@ -148,7 +176,8 @@ fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
     sync_dir(partial)
 }
 
-/// Checks the copy of a backup with its own sync marker, which the new identity replaces.
+/// Verifies all groups in the copy of a backup. This has to precede the new identity, which
+/// replaces the sync marker and with it the evidence of a shortened WAL.
 fn check_copy(dir: &Path) -> Result<()> {
     let db = offline::open(dir, offline::lock(dir)?)?;
     let snapshots = SnapshotDir::unlocked(default_snapshot_dir(dir));
@@ -158,6 +187,7 @@ fn check_copy(dir: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Links or copies the complete snapshot files in `from` to `to`.
 fn copy_snapshots(from: &Path, to: &Path) -> Result<()> {
     for file in list(from)? {
         if let Some(name) = file.file_name().and_then(|name| name.to_str())
@@ -169,18 +199,21 @@ fn copy_snapshots(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the copy opens and has the files of its records; deletes other files.
-fn keep_named(dir: &Path, snapshots: &Path) -> Result<()> {
+/// Deletes the snapshot files of a new backup that none of its records refers to. Fails if the
+/// backup does not open, or lacks a file that a record refers to.
+fn prune_snapshots(dir: &Path, snapshots: &Path) -> Result<()> {
     let db = Db::open_checkpoint(dir)?;
-    let mut named = BTreeSet::new();
+
+    let mut referenced_files = BTreeSet::new();
     for group in db.records.groups_with_any_record()? {
         let Some(file) = recovery::snapshot_file(&db, group)? else {
             continue;
         };
         let path = snapshots.join(&file.name);
         fs::metadata(&path).map_err(|e| Error::io("find", &path, e))?;
-        named.insert(file.name);
+        referenced_files.insert(file.name);
     }
     drop(db);
-    SnapshotDir::unlocked(snapshots.to_path_buf()).load(|_, name| !named.contains(name))
+
+    SnapshotDir::unlocked(snapshots.to_path_buf()).load(|_, name| !referenced_files.contains(name))
 }

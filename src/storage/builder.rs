@@ -13,7 +13,7 @@ use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotReference;
 use crate::files::snapshot::writer::StagedSnapshot;
-use crate::log::batch::{Compact, IncomingSnapshot, Rest, Write, check_members};
+use crate::log::batch::{Compact, IncomingSnapshot, Write, check_members};
 use crate::log::group_commit::Submission;
 use crate::log::raft_log::RaftLog;
 use crate::rocks::records::application::ApplicationPut;
@@ -35,10 +35,13 @@ pub struct Batch<'a> {
     payload: SnapshotPayload,
     has_producer: &'a AtomicBool,
     write: Write<'a>,
+    /// A received snapshot, which [`Batch::prepare`] adds to `write`.
     snapshot: Option<&'a Snapshot>,
+    /// The file with the data of `snapshot`, if the snapshot is only a reference.
     staged: Option<Box<StagedSnapshot>>,
-    /// The data of the first snapshot, whose configuration is the initial one of `write`.
+    /// The data of a new group's first snapshot. Its configuration is already in `write`.
     bootstrap: Option<&'a [u8]>,
+    /// Kept to notice if the caller has taken the entries of this `Ready` and not added them.
     ready: Option<&'a Ready>,
 }
 
@@ -61,10 +64,11 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Adds the snapshot, the entries and the hard state of a `Ready`. After `take_entries`, add
-    /// the taken ones with [`append`](Batch::append). A configuration change among the entries
-    /// proves that the previous one is committed, so the write raises the stored commit index to
-    /// that one.
+    /// Adds the snapshot, the entries and the hard state of a `Ready`. If you have called
+    /// `take_entries`, add those entries with [`append`](Batch::append).
+    ///
+    /// A configuration change among the entries proves that the previous change is committed, so
+    /// the write raises the stored commit index to the index of the previous change.
     ///
     /// If you take the entries and do not add them, the write usually fails with
     /// [`ErrorKind::InvalidInput`]. Do not rely on this check: it can miss the mistake if the
@@ -79,8 +83,8 @@ impl<'a> Batch<'a> {
         self.ready_parts(ready.entries(), ready.hs())
     }
 
-    /// Adds these parts of a `Ready`. The benchmark calls this, because only a `RawNode` can make a
-    /// `Ready`, and its time would count against the store.
+    /// Adds entries and a hard state as if they came from a `Ready`. This is for the benchmark:
+    /// only a `RawNode` can make a real `Ready`, and would add its own time to the measurement.
     #[doc(hidden)]
     #[inline]
     pub fn ready_parts(mut self, entries: &'a [Entry], hard_state: Option<&HardState>) -> Self {
@@ -214,21 +218,21 @@ impl<'a> Batch<'a> {
         key: impl Into<Vec<u8>>,
         value: impl Into<Vec<u8>>,
     ) -> Self {
-        let (family, key, value) = (family.into(), key.into(), Some(value.into()));
-        self.write
-            .rest()
-            .application
-            .push(ApplicationPut { family, key, value });
+        self.write.rest().application.push(ApplicationPut {
+            family: family.into(),
+            key: key.into(),
+            value: Some(value.into()),
+        });
         self
     }
 
     /// Deletes a key from one of the application's column families.
     pub fn delete(mut self, family: impl Into<String>, key: impl Into<Vec<u8>>) -> Self {
-        let (family, key, value) = (family.into(), key.into(), None);
-        self.write
-            .rest()
-            .application
-            .push(ApplicationPut { family, key, value });
+        self.write.rest().application.push(ApplicationPut {
+            family: family.into(),
+            key: key.into(),
+            value: None,
+        });
         self
     }
 
@@ -253,19 +257,26 @@ impl<'a> Batch<'a> {
     /// outcome is unknown until the store is opened again, so acknowledge nothing.
     pub fn write(mut self) -> Result<()> {
         self.prepare()?;
-        // Metadata may create its group, which must not be visible before it is durable.
-        let may_create = |rest: &Rest<'_>| {
-            !rest.metadata.is_empty() && self.log.state(|state| state.creation_id.is_none())
-        };
-        if self.write.may_be_visible_early() && !self.write.rest.as_deref().is_some_and(may_create)
-        {
+
+        // If readers may see this write before it is durable, other writes of the group need not
+        // wait for its sync. A new group, however, must not be visible that early.
+        if self.write.may_be_visible_early() && !self.may_create_group_by_metadata() {
             return self.log.write_beside(self.write);
         }
         self.log.write(self.write, Submission::Bounded)
     }
 
-    /// Writes as [`write`](Self::write) does, but refuses only a snapshot file for lack of space.
-    /// The caller has just asked [`check_space`](crate::RaftStore::check_space) for the contents.
+    /// Returns whether the batch has metadata for a group that is not stored yet.
+    fn may_create_group_by_metadata(&self) -> bool {
+        let Some(rest) = &self.write.rest else {
+            return false;
+        };
+        !rest.metadata.is_empty() && self.log.state(|state| state.creation_id.is_none())
+    }
+
+    /// Writes as [`write`](Self::write) does, for a caller that has just called
+    /// [`check_space`](crate::RaftStore::check_space) for the contents. Only a snapshot file can
+    /// still be refused for lack of disk space.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn write_checked(mut self) -> Result<()> {
         self.prepare()?;
@@ -287,16 +298,18 @@ impl<'a> Batch<'a> {
     /// truncation, entries, a hard state or [`must_sync`](Batch::must_sync). Otherwise as
     /// [`write`](Batch::write).
     pub fn write_unsynced(mut self) -> Result<()> {
-        let (write, rest) = (&self.write, self.write.rest.as_deref());
-        let promised = self.snapshot.is_some()
+        let write = &self.write;
+        let rest = write.rest.as_deref();
+        let needs_sync = self.snapshot.is_some()
             || self.staged.is_some()
             || rest.is_some_and(|rest| rest.initialize.is_some() || rest.truncate.is_some())
             || !write.entries.is_empty()
             || write.hard_state.is_some()
             || write.must_sync;
-        if promised {
+        if needs_sync {
             return Err(Error(Reason::SyncRequired));
         }
+
         self.prepare()?;
         self.log.write_unsynced(self.write)
     }
@@ -344,9 +357,9 @@ impl<'a> Batch<'a> {
             .submit(self.write, Submission::Unbounded, on_durable)
     }
 
-    /// Submits as [`submit_unbounded`](Self::submit_unbounded) does, but neither waits for disk space
-    /// nor fails for lack of it. The caller has just asked [`check_space`](crate::RaftStore::check_space)
-    /// for these entries.
+    /// Submits as [`submit_unbounded`](Self::submit_unbounded) does, but neither waits for disk
+    /// space nor fails for lack of it. The caller must just have called
+    /// [`check_space`](crate::RaftStore::check_space) for these entries.
     #[doc(hidden)]
     pub fn submit_checked(
         mut self,
@@ -365,15 +378,20 @@ impl<'a> Batch<'a> {
         Ok(self.write)
     }
 
+    /// Completes `write` with the parts that can fail or need I/O, which the builder methods have
+    /// only noted. The data of a large snapshot is written to its file here.
     #[inline]
     fn prepare(&mut self) -> Result<()> {
         if let Some(snapshot) = self.snapshot.take() {
-            self.write.rest().install = Some(Box::new(self.incoming(snapshot)?));
+            self.write.rest().install = Some(Box::new(self.prepare_received_snapshot(snapshot)?));
         } else if let Some(staged) = &self.staged {
+            // The batch has a file, but no snapshot that refers to it.
             return Err(staged.mismatch());
         } else if let Some(data) = self.bootstrap {
             self.prepare_bootstrap(data)?;
         }
+
+        // Make the write fail if the caller has taken the Ready's entries and not added them.
         if let Some(ready) = self.ready
             && self.write.entries.is_empty()
         {
@@ -382,41 +400,53 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Adds the snapshot at index 1. The initial configuration makes the write fail unless the
-    /// group is empty.
+    /// Adds the first snapshot of a new group, at index 1 and term 1. The write keeps its initial
+    /// configuration too, so that it fails unless the group is empty.
     fn prepare_bootstrap(&mut self, data: &[u8]) -> Result<()> {
-        let first = self.write.rest().initialize.as_deref();
-        let first = first.cloned().unwrap_or_default();
-        check_members(&first)?;
-        let first = ConfState::from(&first);
-        if first != ConfState::from((first.voters.clone(), first.learners.clone())) {
+        let members = self.write.rest().initialize.as_deref();
+        let members = members.cloned().unwrap_or_default();
+        check_members(&members)?;
+
+        let conf_state = ConfState::from(&members);
+        let without_joint_parts =
+            ConfState::from((conf_state.voters.clone(), conf_state.learners.clone()));
+        if conf_state != without_joint_parts {
             return Err(Error(Reason::InvalidArgument {
                 field: "conf_state",
                 reason: "the first configuration is joint; pass only voters and learners"
                     .to_owned(),
             }));
         }
+
         let mut metadata = SnapshotMetadata::default();
-        (metadata.index, metadata.term) = (1, 1);
-        metadata.set_conf_state(first);
+        metadata.index = 1;
+        metadata.term = 1;
+        metadata.set_conf_state(conf_state);
         self.write.rest().install = Some(Box::new(self.log.stage_incoming(&metadata, data)?));
         Ok(())
     }
 
-    fn incoming(&mut self, snapshot: &Snapshot) -> Result<IncomingSnapshot> {
+    /// Prepares a received snapshot for the write. Depending on [`SnapshotPayload`], the snapshot
+    /// contains either its data or a reference to the staged file.
+    fn prepare_received_snapshot(&mut self, snapshot: &Snapshot) -> Result<IncomingSnapshot> {
         let metadata = snapshot.get_metadata();
-        let (index, term) = (metadata.index, metadata.term);
+        let index = metadata.index;
+        let term = metadata.term;
         let staged = self.staged.take();
+
         if self.payload == SnapshotPayload::Inline {
             if staged.is_some() || SnapshotReference::from_bytes(&snapshot.data).is_ok() {
                 return Err(Error(Reason::SnapshotPayloadMismatch));
             }
             return self.log.stage_incoming(metadata, &snapshot.data);
         }
+
         if snapshot.data.is_empty() && staged.is_none() {
-            // A first snapshot that only carries a configuration.
+            // A first snapshot may carry only a configuration, and then needs no file.
             return Ok(IncomingSnapshot::inline(metadata, &[]));
         }
+
+        // The reference must match both the staged file and the snapshot's metadata.
         let reference = SnapshotReference::from_bytes(&snapshot.data)?;
         let Some(staged) = staged else {
             return Err(Error(Reason::SnapshotNotStaged { index, term }));
@@ -425,6 +455,7 @@ impl<'a> Batch<'a> {
         if staged.reference() != reference || (reference.index, reference.term) != (index, term) {
             return Err(staged.mismatch());
         }
+
         let mut incoming = IncomingSnapshot::staged(*staged);
         incoming.record.conf_state = metadata.get_conf_state().into();
         Ok(incoming)

@@ -31,8 +31,8 @@ pub struct Health {
     ///
     /// A report lasts until the scrub or an open has read the whole family or group without
     /// corruption, for example after the corrupt entry was compacted. After
-    /// [`RaftStore::open_with_db`], that of a family lasts until the application opens the database
-    /// again.
+    /// [`RaftStore::open_with_db`], the report of a family lasts until the application opens the
+    /// database again.
     pub corruption: Vec<CorruptionReport>,
 
     /// The description of corruption that the scrub has confirmed with a second read from the disk.
@@ -69,20 +69,24 @@ impl RaftStore {
             .as_ref()
             .map(Scrubber::status)
             .unwrap_or_default();
-        let next = |id| {
-            self.inner
-                .groups
-                .read_next(id, |group| Arc::clone(&group.log))
-        };
-        let logs = std::iter::successors(next(0), |log| next(log.group().checked_add(1)?));
+
+        let groups = &self.inner.groups;
+        let first_log_from = |id| groups.read_next(id, |group| Arc::clone(&group.log));
+        let open_logs = std::iter::successors(first_log_from(0), |log| {
+            first_log_from(log.group().checked_add(1)?)
+        });
+
         let mut corruption = self.sst_corruption();
-        corruption.extend(logs.filter_map(|log| {
-            Some(CorruptionReport {
-                group: Some(log.group()),
-                family: None,
-                cause: log.corruption()?,
-            })
-        }));
+        for log in open_logs {
+            if let Some(cause) = log.corruption() {
+                corruption.push(CorruptionReport {
+                    group: Some(log.group()),
+                    family: None,
+                    cause,
+                });
+            }
+        }
+
         Health {
             failure: self.inner.db.wal.check_poison().err(),
             storage_full: self.inner.db.space.check_health().err(),
@@ -93,10 +97,10 @@ impl RaftStore {
         }
     }
 
-    /// Reads about `bytes_max` bytes of the SST files of all column families from a position on,
-    /// and returns the next one, or `None` at the end. RocksDB compares each block with its
-    /// checksum. The [background scrub](crate::StoreOptions::scrub_bytes_per_second) calls this at
-    /// intervals.
+    /// Reads about `bytes_max` bytes of the SST files of all column families, starting at `from`.
+    /// Returns the position for the next call, or `None` at the end. RocksDB compares each block
+    /// with its checksum. The [background scrub](crate::StoreOptions::scrub_bytes_per_second) calls
+    /// this at intervals.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): an SST file is corrupt.
@@ -106,38 +110,43 @@ impl RaftStore {
         self.inner.db.health.scrub(from, bytes_max)
     }
 
-    /// Returns the column families of [`Health::corruption`], without a visit to each group.
+    /// Returns the reports of [`Health::corruption`] that concern column families. This is cheaper
+    /// than [`health`](Self::health), which visits each open group.
     #[doc(hidden)]
     pub fn sst_corruption(&self) -> Vec<CorruptionReport> {
-        let tables = self.inner.db.health.corruption().into_iter();
-        tables
-            .map(|table| CorruptionReport {
+        let corrupt_families = self.inner.db.health.corruption().into_iter();
+        corrupt_families
+            .map(|corruption| CorruptionReport {
                 group: None,
-                family: Some(table.family),
-                cause: table.cause,
+                family: Some(corruption.family),
+                cause: corruption.cause,
             })
             .collect()
     }
 
-    /// Reports corruption that the store may not have seen, such as that of a read through
-    /// RocksDB's own handle. Starts a scrub at full speed unless one is running, which
-    /// `request_scrub` would restart.
+    /// Reports corruption that the store may not have seen, for example in a read through RocksDB's
+    /// own handle. Starts a full-speed scrub unless one is running, whereas
+    /// [`request_scrub`](Self::request_scrub) would restart a running one.
     #[doc(hidden)]
     pub fn suspect_corruption(&self) {
         self.inner.db.health.found_corruption(None, None, None);
     }
 
     /// Makes the background scrub read the whole store now, without pauses. Returns false if the
-    /// store has none.
+    /// background scrub is disabled.
     pub fn request_scrub(&self) -> bool {
-        let scrubber = self.inner.scrubber.as_ref();
-        scrubber.map(Scrubber::request).is_some()
+        let Some(scrubber) = &self.inner.scrubber else {
+            return false;
+        };
+
+        scrubber.request();
+        true
     }
 }
 
 impl RaftMachineStorage {
-    /// Returns `None` unless [`Health::corruption`] reports this group. The number rises each time
-    /// the group turns from intact to corrupt.
+    /// Returns a number that rises each time this group turns from intact to corrupt, or `None`
+    /// while [`Health::corruption`] does not report the group.
     #[doc(hidden)]
     pub fn corruption_episode(&self) -> Option<u64> {
         self.group.log.corruption_episode()

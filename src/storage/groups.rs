@@ -9,14 +9,15 @@ use crate::error::Result;
 
 /// The open groups.
 ///
-/// Invariant: a group is opened or destroyed under its [`Claim`], which lasts until a destruction
-/// is durable. Its holder has no lock meanwhile, so other groups do not wait for its reads and
-/// syncs.
+/// Invariant: a thread opens or destroys a group only while it holds the [`Claim`] of the group's
+/// id. For a destruction, the claim lasts until the write is durable. A claim keeps no mutex
+/// locked, so other groups do not wait for these reads and syncs.
 pub(super) struct Groups<G> {
     open: Mutex<BTreeMap<u64, Arc<G>>>,
     claims: Arc<Claims>,
 }
 
+/// The group ids that are currently claimed.
 #[derive(Default)]
 struct Claims {
     ids: Mutex<BTreeSet<u64>>,
@@ -47,18 +48,20 @@ impl<G> Groups<G> {
         }
     }
 
-    /// Returns a group, and calls `open` unless it is open already.
+    /// Returns the group `id`. If it is not open yet, calls `open` and keeps the result.
     pub(super) fn get(&self, id: u64, open: impl FnOnce() -> Result<G>) -> Result<Arc<G>> {
         let claim = self.claim([id].into());
         if let Some(group) = self.claimed(&claim).remove(&id) {
             return Ok(group);
         }
+
         let group = Arc::new(open()?);
         self.open.lock().insert(id, Arc::clone(&group));
         Ok(group)
     }
 
-    /// Waits for the claims of these groups. Their ascending order prevents deadlocks.
+    /// Claims these ids, and waits for those that another thread has claimed. All threads claim in
+    /// ascending order, which prevents deadlocks.
     pub(super) fn claim(&self, ids: BTreeSet<u64>) -> Claim {
         let mut claimed = self.claims.ids.lock();
         for id in &ids {
@@ -66,6 +69,7 @@ impl<G> Groups<G> {
                 self.claims.released.wait(&mut claimed);
             }
         }
+
         let claims = Arc::clone(&self.claims);
         Claim { claims, ids }
     }
@@ -73,12 +77,12 @@ impl<G> Groups<G> {
     /// Returns those groups of a claim that are open.
     pub(super) fn claimed(&self, claim: &Claim) -> BTreeMap<u64, Arc<G>> {
         let open = self.open.lock();
-        let found = |id: &u64| Some((*id, Arc::clone(open.get(id)?)));
-        claim.ids.iter().filter_map(found).collect()
+        let open_group = |id: &u64| Some((*id, Arc::clone(open.get(id)?)));
+        claim.ids.iter().filter_map(open_group).collect()
     }
 
-    /// Forgets the groups of a claim. The caller still has those of [`claimed`](Self::claimed), so
-    /// that no destructor runs under the lock.
+    /// Removes the groups of a claim from the open groups. The caller must still hold the result of
+    /// [`claimed`](Self::claimed), so that no group's destructor runs under the lock.
     pub(super) fn remove(&self, claim: &Claim) {
         let mut open = self.open.lock();
         for id in &claim.ids {
@@ -86,7 +90,7 @@ impl<G> Groups<G> {
         }
     }
 
-    /// Passes the open group with the lowest id from `id` on to `read`.
+    /// Calls `read` with the first open group whose id is at least `id`.
     pub(super) fn read_next<R>(&self, id: u64, read: impl FnOnce(&G) -> R) -> Option<R> {
         let open = self.open.lock();
         open.range(id..).next().map(|(_, group)| read(group))
@@ -94,8 +98,9 @@ impl<G> Groups<G> {
 
     /// Returns the number of handles of all open groups.
     pub(super) fn handles(&self) -> usize {
-        let in_use = |group: &Arc<G>| Arc::strong_count(group) - 1;
-        self.open.lock().values().map(in_use).sum()
+        // The map's own reference is not a handle.
+        let handles = |group: &Arc<G>| Arc::strong_count(group) - 1;
+        self.open.lock().values().map(handles).sum()
     }
 }
 
@@ -107,7 +112,11 @@ mod tests {
     fn other_groups_are_usable_while_one_is_opened_or_destroyed() {
         let groups = Groups::<()>::new();
         let use_other = || groups.get(2, || Ok(())).map(drop);
+
+        // Use group 2 in the middle of the open of group 1.
         groups.get(1, use_other).unwrap();
+
+        // Use it again while groups 1 and 3 are claimed, as for their destruction.
         let _claim = groups.claim([1, 3].into());
         use_other().unwrap();
     }

@@ -40,8 +40,11 @@ impl RaftMachineStorage {
     /// [`ErrorKind::OutOfDate`](crate::ErrorKind::OutOfDate): the group was destroyed.
     pub fn metadata(&self, name: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
         let value = metadata::get(&self.store.inner.db, self.group_id(), name.as_ref())?;
-        // After the read, which may have found a later group with the same id.
-        self.group.log.check_alive().map(|()| value)
+
+        // Check after the read: if this group was destroyed meanwhile, the value may belong to a
+        // new group with the same id.
+        self.group.log.check_alive()?;
+        Ok(value)
     }
 
     /// Returns the metadata records whose names begin with `prefix`: names in order, with values.
@@ -55,6 +58,9 @@ impl RaftMachineStorage {
         let mut records = Vec::new();
         let add = |name: &[u8], value: &[u8]| records.push((name.to_vec(), value.to_vec()));
         metadata::scan(&self.store.inner.db, self.group_id(), prefix.as_ref(), add)?;
-        self.group.log.check_alive().map(|()| records)
+
+        // Check after the read, for the same reason as in `metadata`.
+        self.group.log.check_alive()?;
+        Ok(records)
     }
 }

@@ -26,9 +26,11 @@ const OWNER_FILE: &str = "store-id";
 /// The store that a constructor accepts.
 #[derive(Clone, Copy, PartialEq)]
 enum Expected {
+    /// A store must exist already.
     Existing,
     /// No store, or one without Raft state, as an interrupted first start leaves it.
     New,
+    /// Any store, or none.
     Any,
 }
 
@@ -40,6 +42,8 @@ impl Expected {
         }
     }
 
+    /// Fails if a new store is expected but a group has Raft state. `call` is the constructor that
+    /// the error recommends instead.
     fn check(self, db: &Db, path: &Path, call: &'static str) -> Result<()> {
         if self == Expected::New {
             for group in db.records.groups()? {
@@ -157,24 +161,16 @@ impl RaftStore {
         RaftStore::in_family(db, column_family, options, Expected::Any)
     }
 
+    /// Opens or creates a store that has its own database in `dir`.
     fn in_directory(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Self> {
         options.validate()?;
         check_directory_path(dir, "dir")?;
-        let resolved = |dir: &Path| {
-            dir.canonicalize()
-                .or_else(|_| std::path::absolute(dir))
-                .ok()
-        };
-        if options.snapshot_dir.as_deref().map(resolved) == Some(resolved(dir)) {
-            return Err(Error(Reason::InvalidArgument {
-                field: "snapshot_dir",
-                reason:
-                    "it is the directory of the store; name another one, or leave the option unset"
-                        .to_owned(),
-            }));
-        }
+        check_snapshot_dir_differs(&options, dir)?;
         check_restored(dir)?;
         check_snapshot_dir(&options, Some(dir))?;
+
+        // Try to refuse an existing store in a read-only preview, which changes no file. A store
+        // that needs recovery may have no preview, so check again after the open.
         let planned = Planned::new(dir, &options, expected.if_missing())?;
         if expected == Expected::New
             && let Some(db) = planned.preview()
@@ -183,11 +179,13 @@ impl RaftStore {
         }
         let db = planned.apply(&options, OpenMode::Store)?;
         expected.check(&db, dir, "open")?;
+
         let default = default_snapshot_dir(db.families.path().parent().unwrap_or(dir));
         let snapshots = open_snapshot_dir(&db, &options, default)?;
         RaftStore::start(db, snapshots, options)
     }
 
+    /// Opens or creates a store in a column family of a borrowed database.
     fn in_family(
         rocks: Arc<Database>,
         family: &str,
@@ -195,12 +193,17 @@ impl RaftStore {
         expected: Expected,
     ) -> Result<Self> {
         options.validate()?;
-        rocks.path().parent().map_or(Ok(()), check_restored)?;
-        // The caller's own database is not foreign.
+        if let Some(parent) = rocks.path().parent() {
+            check_restored(parent)?;
+        }
+
+        // The snapshots may be in the directory of the borrowed database. Skip the check then,
+        // because it would take that database for foreign data.
         let is_database = |dir: &Path| canonical(dir).ok() == canonical(rocks.path()).ok();
         if !options.snapshot_dir.as_deref().is_some_and(is_database) {
             check_snapshot_dir(&options, rocks.path().parent())?;
         }
+
         let db = match Db::with_db(rocks, family, &options, expected.if_missing()) {
             Err(Error(Reason::Corruption {
                 kind: CorruptionKind::FormatRecord,
@@ -212,7 +215,9 @@ impl RaftStore {
             opened => opened?,
         };
         expected.check(&db, &db.families.path().join(family), "open_with_db")?;
-        // The directory must not depend on the spelling of the path.
+
+        // Derive the default snapshot directory from the canonical path, so that every path to this
+        // database leads to the same snapshots.
         let path = canonical(db.families.path()).unwrap_or_else(|_| db.families.path().to_owned());
         let snapshots = open_snapshot_dir(&db, &options, snapshot_dir_of_family(&path, family))?;
         RaftStore::start(db, snapshots, options)
@@ -247,12 +252,14 @@ impl RaftMachineStorage {
     }
 }
 
+/// Opens a store and its group 0. Refuses a store that has only other groups.
 fn open_group_zero(
     dir: &Path,
     options: StoreOptions,
     expected: Expected,
 ) -> Result<RaftMachineStorage> {
     let storage = RaftStore::in_directory(dir, options, expected)?.group(0)?;
+
     if storage.creation_id().is_none()
         && let Some(other) = storage.store().groups()?.first()
     {
@@ -266,32 +273,57 @@ fn open_group_zero(
     Ok(storage)
 }
 
-fn check_snapshot_dir(options: &StoreOptions, store: Option<&Path>) -> Result<()> {
-    let named = options.snapshot_dir.as_deref();
-    named.map_or(Ok(()), |dir| {
-        contents::check_beside("snapshot_dir", dir, store)
-    })
+/// Fails if the configured snapshot directory is the store's directory itself.
+fn check_snapshot_dir_differs(options: &StoreOptions, store: &Path) -> Result<()> {
+    // A directory that does not exist yet has no canonical path.
+    let resolve = |dir: &Path| {
+        dir.canonicalize()
+            .or_else(|_| std::path::absolute(dir))
+            .ok()
+    };
+
+    if options.snapshot_dir.as_deref().map(resolve) == Some(resolve(store)) {
+        let reason =
+            "it is the directory of the store; name another one, or leave the option unset";
+        return Err(Error::invalid("snapshot_dir", reason));
+    }
+    Ok(())
 }
 
-/// Opens the snapshot directory. The store deletes files without a record there, so it refuses a
-/// directory from the options whose files belong to another store.
+/// Fails if the configured snapshot directory holds data with which it cannot be shared.
+fn check_snapshot_dir(options: &StoreOptions, store: Option<&Path>) -> Result<()> {
+    match &options.snapshot_dir {
+        Some(dir) => contents::check_beside("snapshot_dir", dir, store),
+        None => Ok(()),
+    }
+}
+
+/// Opens the configured snapshot directory, or else `default`.
+///
+/// A store deletes the snapshot files that none of its records refers to. It must therefore refuse
+/// a configured directory whose files belong to another store.
 fn open_snapshot_dir(db: &Db, options: &StoreOptions, default: PathBuf) -> Result<SnapshotDir> {
     let Some(dir) = &options.snapshot_dir else {
         return SnapshotDir::open(&default);
     };
+
     let id = format!("{:032x}\n", u128::from_be_bytes(db.records.store_id()?));
     let owner = dir.join(OWNER_FILE);
     if std::fs::read(&owner).is_ok_and(|found| found == id.as_bytes()) {
         return SnapshotDir::open(dir);
     }
-    // A repair or a restore changes the id, so the records decide.
-    let (files, groups) = (snapshot_files(dir)?, db.records.groups()?);
-    let is_named = |group: &u64| match recovery::snapshot_file(db, *group) {
+
+    // The owner file is missing or has another id. The directory may still belong to this store,
+    // because a repair or a restore changes the id. Accept it if it has no snapshot files, or if a
+    // record refers to one of them.
+    let files = snapshot_files(dir)?;
+    let groups = db.records.groups()?;
+    let has_file_here = |group: &u64| match recovery::snapshot_file(db, *group) {
         Ok(file) => file.is_some_and(|file| files.contains(&file.name)),
-        // The open of the group reports the corruption.
+        // An unreadable record must not fail the whole store. The open of its group reports it.
         Err(_) => true,
     };
-    if !files.is_empty() && !groups.iter().any(is_named) {
+    if !files.is_empty() && !groups.iter().any(has_file_here) {
         let reason = format!(
             "{} holds snapshot files of another store; name a directory for this store alone, or delete \
              the files if their store no longer exists",
@@ -299,8 +331,9 @@ fn open_snapshot_dir(db: &Db, options: &StoreOptions, default: PathBuf) -> Resul
         );
         return Err(Error::invalid("snapshot_dir", reason));
     }
+
     let snapshots = SnapshotDir::open(dir)?;
-    // A full disk must not prevent the open.
+    // A failure to record the owner is only logged, so that a full disk cannot prevent the open.
     if let Err(e) = write_whole(&owner, ".tmp", id.as_bytes()) {
         log::warn!("the snapshot directory does not name its store: {e}");
     }

@@ -1,5 +1,6 @@
 //! The implementation of raft's trait: the only place that produces raft-rs's errors.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -46,12 +47,17 @@ impl raft::Storage for RaftMachineStorage {
     ) -> raft::Result<Vec<Entry>> {
         let max_size = max_size.into();
         let fetches = self.group.fetches.read().clone();
+        // raft-rs allows a deferred answer only when it reads entries for a follower.
         let can_async = context.can_async();
-        let fetched = match fetches.filter(|_| can_async) {
-            Some(fetches) => self.entries_to_send(&fetches, (low, high), max_size, context),
-            None => self.group.log.fetch(low, high, max_size).map(Some),
+
+        let result = match fetches {
+            Some(fetches) if can_async => {
+                self.entries_to_send(&fetches, low..high, max_size, context)
+            }
+            _ => self.group.log.fetch(low, high, max_size).map(Some),
         };
-        match fetched {
+
+        match result {
             Ok(Some(entries)) => Ok(entries),
             Ok(None) => Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable)),
             Err(e)
@@ -87,14 +93,20 @@ impl raft::Storage for RaftMachineStorage {
     /// A snapshot whose configuration lacks the node `to` counts as missing, because that node
     /// would ignore it. With `to` 0 the configuration is not checked.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let needed = request_index.max(self.log_range().start - 1).max(1);
-        let needed = needed.max(self.first_snapshot_for(to));
-        match self.stored_snapshot(needed, to) {
+        // The snapshot must cover all compacted entries, so that the log continues after it.
+        let last_compacted_index = self.log_range().start - 1;
+        let index_min = request_index
+            .max(last_compacted_index)
+            .max(self.first_snapshot_for(to))
+            .max(1);
+
+        match self.stored_snapshot(index_min, to) {
             Ok(Some(snapshot)) => return Ok(snapshot),
             Ok(None) => {}
             Err(e) => log::error!("group {}: read the stored snapshot: {e}", self.group_id()),
         }
-        self.request_snapshot(needed, to);
+
+        self.request_snapshot(index_min, to);
         Err(raft::Error::Store(
             StorageError::SnapshotTemporarilyUnavailable,
         ))
@@ -106,14 +118,17 @@ impl RaftMachineStorage {
     fn entries_to_send(
         &self,
         fetches: &Arc<Fetches>,
-        (low, high): (u64, u64),
+        indexes: Range<u64>,
         max_size: Option<u64>,
         context: GetEntriesContext,
     ) -> Result<Option<Vec<Entry>>> {
+        let low = indexes.start;
+        let high = indexes.end;
         let log = &self.group.log;
         if let Some(cached) = log.fetch_cached(low, high, max_size)? {
             return Ok(Some(cached));
         }
+
         match fetches.read(log, low, high, max_size, context) {
             FetchOutcome::Deferred => {
                 metrics::deferred_read();
@@ -126,29 +141,41 @@ impl RaftMachineStorage {
             }
             FetchOutcome::ReadInPlace => {}
         }
+
+        // No background read has a usable result, so read on this thread.
         log.fetch(low, high, max_size).map(Some)
     }
 
-    /// Returns an index at which a new snapshot can name the node `to`; 0 unless the stored one
-    /// lacks it.
+    /// Returns the index that a new snapshot needs if the stored one lacks the node `to` in its
+    /// configuration. Returns 0 otherwise.
     fn first_snapshot_for(&self, to: u64) -> u64 {
         self.group.log.state(|state| match &state.snapshot {
             Some(stored) if !is_receiver(&stored.conf_state, to) => {
-                state.applied + u64::from(!is_receiver(&state.conf_state, to))
+                if is_receiver(&state.conf_state, to) {
+                    state.applied
+                } else {
+                    // The change that adds the node comes after the stored applied index.
+                    state.applied + 1
+                }
             }
             _ => 0,
         })
     }
 
-    /// Returns the stored snapshot for raft, unless it is older than `needed` or lacks the node
+    /// Returns the stored snapshot for raft, unless it is older than `index_min` or lacks the node
     /// `to`.
-    fn stored_snapshot(&self, needed: u64, to: u64) -> Result<Option<Snapshot>> {
+    fn stored_snapshot(&self, index_min: u64, to: u64) -> Result<Option<Snapshot>> {
         let log = &self.group.log;
-        let serves =
-            |record: &SnapshotRecord| record.index >= needed && is_receiver(&record.conf_state, to);
-        if !log.snapshot_record().is_some_and(|record| serves(&record)) {
+        let is_suitable = |record: &SnapshotRecord| {
+            record.index >= index_min && is_receiver(&record.conf_state, to)
+        };
+        if !log
+            .snapshot_record()
+            .is_some_and(|record| is_suitable(&record))
+        {
             return Ok(None);
         }
+
         let stored = match self.store.inner.options.snapshot_payload {
             SnapshotPayload::Inline => log.read_snapshot()?,
             SnapshotPayload::Reference => log.snapshot_record().map(|record| {
@@ -156,28 +183,41 @@ impl RaftMachineStorage {
                 (record, reference)
             }),
         };
-        Ok(stored
-            .filter(|(record, _)| serves(record))
-            .map(|(record, data)| {
-                let mut snapshot = Snapshot::default();
-                snapshot.set_metadata(metadata_of(&record));
-                snapshot.data = data.into();
-                snapshot
-            }))
+
+        // Check again, because another thread may have replaced the snapshot meanwhile.
+        let Some((record, data)) = stored else {
+            return Ok(None);
+        };
+        if !is_suitable(&record) {
+            return Ok(None);
+        }
+
+        let mut snapshot = Snapshot::default();
+        snapshot.set_metadata(metadata_of(&record));
+        snapshot.data = data.into();
+        Ok(Some(snapshot))
     }
 
     /// Returns whether `snapshot` is the stored one, with the same and readable data.
     pub(super) fn is_stored(&self, snapshot: &Snapshot) -> bool {
-        self.snapshot_metadata().as_ref() == Some(snapshot.get_metadata())
-            && matches!(self.stored_snapshot(0, 0), Ok(Some(stored)) if stored.data == snapshot.data)
+        if self.snapshot_metadata().as_ref() != Some(snapshot.get_metadata()) {
+            return false;
+        }
+
+        // The zeros accept any index and any configuration.
+        match self.stored_snapshot(0, 0) {
+            Ok(Some(stored)) => stored.data == snapshot.data,
+            Ok(None) | Err(_) => false,
+        }
     }
 
-    /// Asks the producer for a snapshot, unless it is making one.
+    /// Asks the producer for a snapshot, unless it is making one. Warns if there is no producer.
     fn request_snapshot(&self, index: u64, to: u64) {
         let Some(producer) = self.group.producer.read().clone() else {
             let stored = self.group.log.state(|state| state.snapshot_index());
-            // raft-rs asks again with each heartbeat.
-            if self.group.warned.lock().insert(to, stored) != Some(stored) {
+            // Warn only once per node and stored snapshot: raft-rs asks again with each heartbeat.
+            let last_warning = self.group.snapshot_warnings.lock().insert(to, stored);
+            if last_warning != Some(stored) {
                 log::warn!(
                     "group {}: node {to} waits for a snapshot at index {index} or later whose configuration \
                      names it; the stored one is at {stored}; create a snapshot, unless a driver is making one",
@@ -186,7 +226,9 @@ impl RaftMachineStorage {
             }
             return;
         };
-        if !self.group.producing.swap(true, Ordering::AcqRel) {
+
+        let was_producing = self.group.producing.swap(true, Ordering::AcqRel);
+        if !was_producing {
             producer.request(SnapshotRequest {
                 storage: self.clone(),
                 index,
@@ -204,6 +246,7 @@ fn is_receiver(conf: &ConfState, to: u64) -> bool {
     to == 0 || members.iter().any(|ids| ids.contains(&to))
 }
 
+/// Converts an error of the store to the error that raft-rs expects.
 fn to_raft(error: Error) -> raft::Error {
     raft::Error::Store(match error {
         Error(Reason::Compacted { .. }) => StorageError::Compacted,

@@ -28,8 +28,8 @@ pub struct DiskUsage {
 impl DiskUsage {
     /// Returns the sum of all fields.
     pub fn total_bytes(&self) -> u64 {
-        let tables = self.log_bytes + self.application_bytes;
-        tables + self.wal_bytes + self.snapshot_bytes + self.reserve_bytes
+        let sst_bytes = self.log_bytes + self.application_bytes;
+        sst_bytes + self.wal_bytes + self.snapshot_bytes + self.reserve_bytes
     }
 }
 
@@ -89,7 +89,7 @@ impl RaftStore {
         self.inner.db.space.check(write, bytes, true)
     }
 
-    /// Returns the disk space of the deleted and replaced values in one of the application's
+    /// Frees the disk space of the deleted and replaced values in one of the application's
     /// [column families](crate::StoreOptions::column_families).
     ///
     /// RocksDB does this by itself only after further writes, so call it after deleting much data.
@@ -111,7 +111,7 @@ impl RaftStore {
     }
 
     /// Returns whether a log should be compacted now, because a snapshot might not fit later.
-    /// `new_bytes` is the size of the entries that were applied since the last one.
+    /// `new_bytes` is the size of the entries that were applied since the last snapshot.
     #[doc(hidden)]
     pub fn may_outgrow_disk(&self, new_bytes: u64) -> bool {
         self.inner.db.space.may_outgrow(new_bytes)
@@ -123,15 +123,19 @@ impl RaftStore {
     /// # Errors
     /// [`ErrorKind::Io`](crate::ErrorKind::Io): a directory cannot be listed.
     pub fn disk_usage(&self) -> Result<DiskUsage> {
-        let (db, snapshots) = (&self.inner.db, self.inner.snapshots.path());
+        let db = &self.inner.db;
+        let snapshots = self.inner.snapshots.path();
+
         let (log_bytes, application_bytes) = db.families.table_file_bytes();
+        let wal_bytes = match db.wal.wals_dir() {
+            Some(dir) => files_len(dir, "log")?,
+            None => 0,
+        };
+
         Ok(DiskUsage {
             log_bytes,
             application_bytes,
-            wal_bytes: db
-                .wal
-                .wals_dir()
-                .map_or(Ok(0), |dir| files_len(dir, "log"))?,
+            wal_bytes,
             snapshot_bytes: files_len(snapshots, "snap")? + files_len(snapshots, "tmp")?,
             reserve_bytes: db.space.reserve_bytes(),
         })
@@ -149,18 +153,25 @@ impl RaftStore {
     /// [`ErrorKind::Failed`](crate::ErrorKind::Failed),
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): reading failed.
     pub fn largest_groups(&self, count: usize) -> Result<Vec<GroupSize>> {
-        let (db, mut sizes) = (&self.inner.db, Vec::new());
+        let db = &self.inner.db;
+
+        let mut sizes = Vec::new();
         for group in db.records.groups()? {
-            let Some(log) = recovery::stored_range(db, group).filter(|log| !log.is_empty()) else {
+            let Some(indexes) = recovery::stored_range(db, group) else {
                 continue;
             };
-            let sst_bytes = db.entry_bytes(group, log.clone())?;
+            if indexes.is_empty() {
+                continue;
+            }
+
+            let sst_bytes = db.entry_bytes(group, indexes.clone())?;
             sizes.push(GroupSize {
                 group,
-                entries: log.end - log.start,
+                entries: indexes.end - indexes.start,
                 sst_bytes,
             });
         }
+
         sizes.sort_by_key(|size| Reverse((size.sst_bytes, size.entries)));
         sizes.truncate(count);
         Ok(sizes)
@@ -174,10 +185,11 @@ impl RaftStore {
         self.inner.db.entry_bytes(group, indexes)
     }
 
-    /// Runs a write of `bytes` of the application's data, which counts against the free space.
+    /// Sets `bytes` of disk space aside while `write` stores that much of the application's data.
     ///
     /// # Errors
-    /// A large write is refused if the store might not open after it. Otherwise as `write`.
+    /// A large write is refused if it might leave too little disk space for the next open.
+    /// Otherwise returns the error of `write`.
     pub(crate) fn with_space(&self, bytes: u64, write: impl FnOnce() -> Result<()>) -> Result<()> {
         let space = &self.inner.db.space;
         space.admit_applied(bytes)?;

@@ -42,8 +42,10 @@ impl RaftStore {
     /// Returns the state of the write queue and the counters, from memory.
     /// [`disk_usage`](Self::disk_usage) measures the files.
     pub fn stats(&self) -> Stats {
-        let (backlog, commits) = (self.inner.commits.backlog(), self.inner.commits.stats());
+        let backlog = self.inner.commits.backlog();
+        let commits = self.inner.commits.stats();
         let counters = self.inner.db.wal.counters();
+
         Stats {
             queued_writes: backlog.writes,
             queued_bytes: backlog.bytes,

@@ -43,12 +43,14 @@ use crate::log::raft_log::multi_group::{MultiGroupWrite, Part};
 #[must_use = "nothing is written before `write` or `submit` is called"]
 pub struct StoreBatch {
     parts: Vec<OwnedPart>,
-    /// The first part that could not be added. It is boxed because each call moves the batch.
+    /// The error of the first part that could not be added, which the write will return. It is
+    /// boxed to keep the batch small, because each builder method moves the batch.
     refusal: Option<Box<Error>>,
-    /// Dropped after the logs of `parts`.
+    /// Declared last, so that the store outlives the logs in `parts`.
     store: RaftStore,
 }
 
+/// A write of one group, or the destruction of a group, that borrows nothing from the caller.
 enum OwnedPart {
     Write(Arc<RaftLog>, Write<'static>),
     Destroy(u64),
@@ -89,8 +91,9 @@ impl StoreBatch {
         let write = if log.is_in(&self.store.inner.commits) {
             part.into_write()
         } else {
-            Err(foreign())
+            Err(other_store_error())
         };
+
         match write {
             Ok(write) => self.parts.push(OwnedPart::Write(log, write.into_owned())),
             Err(error) => return self.refuse(error.in_batch(log.group())),
@@ -109,8 +112,9 @@ impl StoreBatch {
     /// the write will be refused.
     pub fn merge(mut self, mut other: StoreBatch) -> Self {
         if !Arc::ptr_eq(&self.store.inner, &other.store.inner) {
-            return self.refuse(foreign());
+            return self.refuse(other_store_error());
         }
+
         self.parts.append(&mut other.parts);
         self.refusal = self.refusal.take().or(other.refusal);
         self
@@ -147,10 +151,11 @@ impl StoreBatch {
     /// As [`write`](Self::write). After a returned error, nothing is written and `on_durable` is
     /// not called. If this write or its sync fails later, `on_durable` gets [`ErrorKind::Failed`].
     pub fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
-        // After an error this handle drops the callback, whose destructor may need the locks and
-        // the claim.
+        // Keep a second reference to the callback. If the write is refused, the callback is then
+        // dropped here, after the locks and the claim are released; its destructor may need them.
         let slot = Arc::new(Mutex::new(Some(on_durable)));
         let on_durable = Arc::clone(&slot);
+
         self.commit(|write, claim| {
             write.submit(move |result| {
                 drop(claim);
@@ -161,6 +166,7 @@ impl StoreBatch {
         })
     }
 
+    /// Makes the write fail with `error`, unless an earlier error is recorded.
     fn refuse(mut self, error: Error) -> Self {
         self.refusal.get_or_insert(Box::new(error));
         self
@@ -173,26 +179,34 @@ impl StoreBatch {
     ) -> Result<()> {
         let inner = &*self.store.inner;
         inner.commits.check_thread()?;
-        self.refusal.take().map_or(Ok(()), |error| Err(*error))?;
-        let destroyed = self.parts.iter().filter_map(|part| match part {
+        if let Some(error) = self.refusal.take() {
+            return Err(*error);
+        }
+
+        // Claim the groups to destroy, so that no thread opens them until the write is durable.
+        let ids_to_destroy = self.parts.iter().filter_map(|part| match part {
             OwnedPart::Write(..) => None,
             OwnedPart::Destroy(id) => Some(*id),
         });
-        let claim = Arc::new(inner.groups.claim(BTreeSet::from_iter(destroyed)));
-        let open = inner.groups.claimed(&claim);
+        let claim = Arc::new(inner.groups.claim(BTreeSet::from_iter(ids_to_destroy)));
+        let open_groups = inner.groups.claimed(&claim);
+
         let parts = self.parts.iter_mut().map(|part| match part {
             OwnedPart::Write(log, write) => Part::Write(log, write),
-            OwnedPart::Destroy(id) => Part::Destroy(*id, open.get(id).map(|group| &*group.log)),
+            OwnedPart::Destroy(id) => {
+                Part::Destroy(*id, open_groups.get(id).map(|group| &*group.log))
+            }
         });
-        let (commits, snapshots) = (&inner.commits, &inner.snapshots);
-        let write = MultiGroupWrite::stage(&inner.db, commits, snapshots, parts.collect())?;
+        let write =
+            MultiGroupWrite::stage(&inner.db, &inner.commits, &inner.snapshots, parts.collect())?;
         commit(write, Arc::clone(&claim))?;
+
         inner.groups.remove(&claim);
         Ok(())
     }
 }
 
-fn foreign() -> Error {
+fn other_store_error() -> Error {
     Error(Reason::InvalidArgument {
         field: "batch",
         reason: "a part belongs to another store; use one batch per store".to_owned(),

@@ -8,8 +8,8 @@ use crate::error::Result;
 use crate::format::record;
 use crate::log::raft_log::RaftLog;
 
-/// An index of a log and the term of its entry, which together identify the entry: no two logs of a
-/// raft group have different entries there, nor different entries before it.
+/// The index and the term of an entry. If two logs of a raft group have an entry with the same
+/// index and term, they are identical up to that entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryId {
     /// The index.
@@ -18,8 +18,8 @@ pub struct EntryId {
     pub term: u64,
 }
 
-/// Consecutive entries of a running node, with the proof that they belong to the log of the
-/// receiver. All fields are of the same state of the log.
+/// Consecutive entries of a running node. With `anchor` and `commit`, the receiver can verify that
+/// they belong to its own log. All fields describe the supplier's log at the same moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SuppliedEntries {
     /// The index of the first entry.
@@ -27,13 +27,13 @@ pub struct SuppliedEntries {
     /// The entries in the format of the store, which binds each one to its group and index by a
     /// checksum.
     pub records: Vec<Vec<u8>>,
-    /// The entry that the receiver has asked about.
+    /// The index that the receiver has asked about, with the supplier's term at that index.
     pub anchor: EntryId,
-    /// The commit index.
+    /// The supplier's commit index.
     pub commit: u64,
 }
 
-/// Reads the log of a running node for others. It does not keep the store open.
+/// Reads the log of a running node for the repair of other nodes. It does not keep the store open.
 #[derive(Clone)]
 pub struct EntrySupplier {
     log: Weak<RaftLog>,
@@ -91,39 +91,50 @@ impl EntrySupplier {
         let Some(log) = self.log.upgrade() else {
             return Ok(None);
         };
+
+        // Stop at the end of the log, but always ask for the first entry, so that its absence is an
+        // error.
         let first = indexes.start;
         let last = log.state(|state| state.last_index());
         let mut end = indexes.end.min(last.saturating_add(1));
         end = end.max(first.saturating_add(1));
+
         loop {
             let entries = match log.fetch(first, end, Some(bytes_max)) {
                 Err(e) if e.is_corruption() && end - first > 1 => {
+                    // Retry with the first half, which may end before the corrupt entry.
                     end = first + (end - first) / 2;
                     continue;
                 }
                 entries => entries?,
             };
+
             // The log may have changed since the read. Index and term identify an entry, so the
-            // entries belong to this state if it has their terms.
+            // entries are still in the log if their terms match. Otherwise read them again.
             let proof = log.state(|state| {
                 let term = |index| state.terms.term(index);
                 let is_current = entries
                     .iter()
                     .all(|entry| term(entry.index) == Some(entry.term));
-                is_current.then(|| (term(anchor).unwrap_or(0), state.commit()))
+                if !is_current {
+                    return None;
+                }
+                Some((term(anchor).unwrap_or(0), state.commit()))
             });
-            let Some((term, commit)) = proof else {
+            let Some((anchor_term, commit)) = proof else {
                 continue;
             };
+
             let mut records = Vec::with_capacity(entries.len());
             for entry in &entries {
                 let mut bytes = Vec::new();
                 record::encode_entry(self.group, entry, &mut bytes)?;
                 records.push(bytes);
             }
+
             let anchor = EntryId {
                 index: anchor,
-                term,
+                term: anchor_term,
             };
             return Ok(Some(SuppliedEntries {
                 first,
