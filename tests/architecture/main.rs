@@ -175,10 +175,14 @@ fn upward_imports(modules: &Modules, root: &Path, levels: &[&str]) -> Vec<String
     let source = root.parent().unwrap();
     let mut found = Vec::new();
     for ((from, to), lines) in modules.imports() {
-        let (from, to) = (from.strip_prefix(source), to.strip_prefix(source));
-        let (from, to) = (from.unwrap(), to.unwrap());
+        let from = from.strip_prefix(source);
+        let to = to.strip_prefix(source);
+        let from = from.unwrap();
+        let to = to.unwrap();
         if from != Path::new("lib.rs") && level(levels, from) < level(levels, to) {
-            let (from, line, to) = (from.display(), lines[0], to.display());
+            let from = from.display();
+            let line = lines[0];
+            let to = to.display();
             found.push(format!("{from}:{line}: imports {to}, which lies above it"));
         }
     }
@@ -201,7 +205,8 @@ fn breaches(root: &Path, text_of: &dyn Fn(&Path) -> String) -> Vec<String> {
         let file = module.file.strip_prefix(source).unwrap();
         let place = |line: usize| format!("{}:{line}", file.display());
         for name in module.source.paths() {
-            let (path, place) = (name.path.join("::"), place(name.line));
+            let path = name.path.join("::");
+            let place = place(name.line);
             let is_in = |prefix: &str| format!("{path}::").starts_with(&format!("{prefix}::"));
             for (prefix, allowed, rule) in RESERVED {
                 if is_in(prefix) && !allowed.iter().any(|start| file.starts_with(start)) {

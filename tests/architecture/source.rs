@@ -81,7 +81,9 @@ impl Source {
 
     /// Adds the paths among the tokens of a macro call.
     fn add_tokens(&mut self, tokens: TokenStream) {
-        let (mut path, mut colons, mut line) = (Vec::new(), 0, 0);
+        let mut path = Vec::new();
+        let mut colons = 0;
+        let mut line = 0;
         for token in tokens {
             match token {
                 TokenTree::Ident(ident) => {

@@ -18,7 +18,9 @@ pub fn entry_of(group: u64, index: u64) -> Entry {
 
 /// Appends an entry to both groups at once, and compacts the sliding one without a sync.
 pub fn step(store: &RaftStore) -> Result<()> {
-    let (kept, sliding, mut batch) = (store.group(KEPT)?, store.group(SLIDING)?, store.batch());
+    let kept = store.group(KEPT)?;
+    let sliding = store.group(SLIDING)?;
+    let mut batch = store.batch();
     let index = kept.log_range().end;
     batch = batch.push(kept.batch().append(&[entry_of(KEPT, index)]));
     batch = batch.push(sliding.batch().append(&[entry_of(SLIDING, index)]));
@@ -38,10 +40,8 @@ pub fn is_intact(store: &RaftStore) -> Result<bool> {
         (KEPT, 1),
         (SLIDING, store.group(SLIDING)?.log_range().start),
     ] {
-        let (group, expected) = (
-            store.group(id)?,
-            (first..end).map(|index| entry_of(id, index)),
-        );
+        let group = store.group(id)?;
+        let expected = (first..end).map(|index| entry_of(id, index));
         if !group
             .read_entries(group.log_range(), None)?
             .into_iter()

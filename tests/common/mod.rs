@@ -207,7 +207,8 @@ pub fn append_mib(storage: &RaftMachineStorage, mib: u64) {
 
 /// Creates a snapshot of the whole log, and compacts all but `kept` entries.
 pub fn compact_keeping(storage: &RaftMachineStorage, kept: u64) {
-    let (end, voters) = (storage.log_range().end, conf_state(&[1]));
+    let end = storage.log_range().end;
+    let voters = conf_state(&[1]);
     storage.create_snapshot(end - 1, &voters, b"state").unwrap();
     storage.compact(end - kept).unwrap();
 }

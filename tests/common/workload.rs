@@ -186,7 +186,8 @@ impl Workload {
     /// Returns entries after the log or, from a new leader, in place of its uncommitted end, with
     /// their hard state.
     fn next_ready(&mut self) -> Op {
-        let (commit, last) = (self.expected.hard_state.commit, self.expected.last());
+        let commit = self.expected.hard_state.commit;
+        let last = self.expected.last();
         let mut term = self.expected.hard_state.term.max(1);
         let mut from = last + 1;
         if self.random.u8(..4) == 0 {

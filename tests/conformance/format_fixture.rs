@@ -159,7 +159,8 @@ fn check(dir: &Path) {
 }
 
 fn open_for_reading(dir: &Path) -> DB {
-    let (options, path) = (RocksOptions::default(), database_dir(dir));
+    let options = RocksOptions::default();
+    let path = database_dir(dir);
     let families = DB::list_cf(&options, &path).unwrap();
     DB::open_cf_for_read_only(&options, path, families, false).unwrap()
 }
@@ -208,7 +209,8 @@ fn fixtures_open_with_their_contents() {
 
 #[test]
 fn operations_write_the_records_of_the_fixture() {
-    let (new, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let new = tempfile::tempdir().unwrap();
+    let old = tempfile::tempdir().unwrap();
     write(new.path());
     check(new.path());
     copy_store(&fixture("format-7"), old.path());
@@ -216,7 +218,8 @@ fn operations_write_the_records_of_the_fixture() {
     let extents = |dir: &Path| Records(&open_for_reading(dir)).extents().unwrap();
     assert_eq!(extents(new.path()), extents(old.path()));
 
-    let (new, old) = (records(new.path()), records(old.path()));
+    let new = records(new.path());
+    let old = records(old.path());
     assert!(old.len() >= 18, "{:?}", old.keys());
     assert_eq!(new, old);
 }

@@ -70,7 +70,8 @@ fn busy_group_gets_the_cache_of_idle_groups() {
         group.set_async_fetch(Some(Arc::new(drop))).unwrap();
         group.append(&log[..1]).unwrap();
     }
-    let (busy, idle) = (&groups[0], &groups[499]);
+    let busy = &groups[0];
+    let idle = &groups[499];
     assert!(read_async(idle, 1, 2).is_some());
 
     log[1..].chunks(1).for_each(|run| busy.append(run).unwrap());
@@ -203,7 +204,8 @@ fn read_blocks_when_too_many_fetches_are_pending() {
     inside.recv().unwrap();
 
     // The notifier blocks the fetching thread, so the next fetches stay pending.
-    let (mut later, mut low) = (0, 2);
+    let mut later = 0;
+    let mut low = 2;
     let read = loop {
         match read_async(&storage, low, low + 2) {
             None => later += 1,

@@ -49,7 +49,8 @@ fn submitters_block_while_the_queue_is_full() {
 
 fn small_queue() -> StoreOptions {
     let mut options = unsynced();
-    (options.write_queue_bytes, options.column_families) = (64 << 10, vec!["data".into()]);
+    options.write_queue_bytes = 64 << 10;
+    options.column_families = vec!["data".into()];
     options
 }
 
@@ -64,7 +65,8 @@ fn write_in_full_queue(
     write: fn(&RaftMachineStorage) -> Result<()>,
     meanwhile: impl FnOnce() + Send,
 ) -> Result<()> {
-    let (store, conf_state) = (storage.store(), (vec![1], vec![]).into());
+    let store = storage.store();
+    let conf_state = (vec![1], vec![]).into();
     storage.append(&entries(1..4, 1)).unwrap();
     storage.create_snapshot(1, &conf_state, b"").unwrap();
 
@@ -221,7 +223,8 @@ fn unbounded_submissions_take_room_from_other_writers() {
     thread::scope(|scope| {
         let _release = hold_up(&storage);
         large().submit_unbounded(drop).unwrap();
-        let (store, full) = (storage.store(), queued(storage.store()));
+        let store = storage.store();
+        let full = queued(storage.store());
 
         scope.spawn(|| large().submit(drop).unwrap());
         until_stalls(store, 1);
@@ -278,10 +281,8 @@ fn small_write_leaves_the_room_that_a_large_one_waits_for() {
     let (sender, acknowledged) = mpsc::channel();
 
     let submit = |bytes: usize| {
-        let (batch, sender) = (
-            storage.batch().put("data", "key", vec![7; bytes]),
-            sender.clone(),
-        );
+        let batch = storage.batch().put("data", "key", vec![7; bytes]);
+        let sender = sender.clone();
         batch.submit(move |_| sender.send(bytes).unwrap()).unwrap();
     };
 
@@ -317,7 +318,8 @@ fn waiting_writes_of_one_group_do_not_deadlock() {
         storage.batch().submit(drop).unwrap();
 
         // A scope would turn a deadlock into a test that never ends.
-        let (first, second) = (storage.clone(), storage.clone());
+        let first = storage.clone();
+        let second = storage.clone();
         let large = thread::spawn(move || {
             first
                 .batch()

@@ -73,7 +73,8 @@ struct Bounds {
 
 /// Takes eight backups while a thread writes to each pair of groups, and then checks each backup.
 fn backups_under_load(recycle_wal: bool) {
-    let (live, backups) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let live = tempfile::tempdir().unwrap();
+    let backups = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(live.path(), options(recycle_wal)).unwrap();
     let writers: Vec<Writer> = (0..PAIRS).map(|pair| Writer::new(&store, pair)).collect();
     let acknowledged = || -> Vec<u64> {
@@ -129,7 +130,8 @@ fn check_backup(dir: &Path, recycle_wal: bool, bounds: &Bounds) {
     let mut snapshots = 0;
     for (pair, (before, after)) in bounds.before.iter().zip(&bounds.after).enumerate() {
         let [first, second] = [0, 1].map(|n| store.group(2 * pair as u64 + n).unwrap());
-        let (ahead, behind) = (first.last_index().unwrap(), second.last_index().unwrap());
+        let ahead = first.last_index().unwrap();
+        let behind = second.last_index().unwrap();
         assert!(
             behind <= ahead && ahead <= behind + 1,
             "inconsistent groups: {ahead}, {behind}"
@@ -177,7 +179,8 @@ fn backup_under_load_is_consistent_with_recycled_logs() {
 #[test]
 fn backup_and_store_share_no_logs() {
     use std::os::unix::fs::MetadataExt;
-    let (live, backups) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let live = tempfile::tempdir().unwrap();
+    let backups = tempfile::tempdir().unwrap();
     let backup = backups.path().join("backup");
     let storage = RaftMachineStorage::open_or_create(live.path(), options(false)).unwrap();
     for index in 1..200 {
@@ -235,7 +238,8 @@ fn backup_and_store_share_no_logs() {
 #[test]
 #[cfg_attr(rocksdb_10, ignore = "the backup flushes, so its log is empty")]
 fn sync_marker_covers_the_whole_backup() {
-    let (live, backups) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let live = tempfile::tempdir().unwrap();
+    let backups = tempfile::tempdir().unwrap();
     let backup = backups.path().join("backup");
     let storage = RaftMachineStorage::open_or_create(live.path(), common::unsynced()).unwrap();
     storage

@@ -41,7 +41,8 @@ fn wait_for_tables(database: &Path, percent: u64) {
 /// Checks that the SST files shrink to `percent` of the log after `delete`, and that a kill then
 /// loses nothing.
 fn check_space_returns(groups: u64, percent: u64, delete: impl Fn(&RaftStore)) {
-    let (dir, killed) = (scratch().unwrap(), scratch().unwrap());
+    let dir = scratch().unwrap();
+    let killed = scratch().unwrap();
     let store = filled(dir.path(), groups);
 
     delete(&store);
@@ -128,7 +129,8 @@ fn space_returns_after_pinned_reader_is_dropped() {
     let dir = scratch().unwrap();
     let store = filled(dir.path(), 1);
     let database = database_dir(dir.path());
-    let (reader, old) = (store.database().pinned(), tables(&database));
+    let reader = store.database().pinned();
+    let old = tables(&database);
 
     store.destroy_group(0).unwrap();
     until_blocking("a compaction", || {
@@ -145,7 +147,8 @@ fn space_returns_after_pinned_reader_is_dropped() {
 /// Regression: a backup always linked the SST files, so no entry ever moved out of them.
 #[test]
 fn rolling_backups_leave_the_store_bounded() {
-    let (dir, backups) = (scratch().unwrap(), scratch().unwrap());
+    let dir = scratch().unwrap();
+    let backups = scratch().unwrap();
     let store = RaftStore::create(&dir, options().with_memtable_bytes(2 << 20)).unwrap();
     let [slow, sliding] = [1, 2].map(|id| store.group(id).unwrap());
     let backup = |round: u64| backups.path().join(round.to_string());
@@ -174,7 +177,8 @@ fn rolling_backups_leave_the_store_bounded() {
 fn group_zero_is_copied_only_if_half_of_the_input_is_deleted() {
     let dir = scratch().unwrap();
     let store = RaftStore::create(&dir, options().with_memtable_bytes(32 << 20)).unwrap();
-    let (database, log) = (database_dir(dir.path()), store.group(0).unwrap());
+    let database = database_dir(dir.path());
+    let log = store.group(0).unwrap();
     append_mib(&log, 16);
     store.seal_segment().unwrap();
 
@@ -222,7 +226,8 @@ fn deleted_snapshots_are_freed_in_parts() {
     let dir = scratch().unwrap();
     let log = RaftMachineStorage::create(&dir, options()).unwrap();
     log.append(&entries(1..9, 1)).unwrap();
-    let (voters, data) = (conf_state(&[1]), vec![7; 6 << 20]);
+    let voters = conf_state(&[1]);
+    let data = vec![7; 6 << 20];
 
     // The second file needs a new thread.
     for index in [1, 3] {
@@ -232,7 +237,8 @@ fn deleted_snapshots_are_freed_in_parts() {
             .join("snapshots")
             .join(snapshot_files(dir.path()).remove(0));
         let file = std::fs::File::open(path).unwrap();
-        let (mut reader, mut read) = (log.open_snapshot().unwrap().unwrap(), Vec::new());
+        let mut reader = log.open_snapshot().unwrap().unwrap();
+        let mut read = Vec::new();
 
         log.create_snapshot(index + 1, &voters, b"").unwrap();
         reader.read_to_end(&mut read).unwrap();
@@ -262,7 +268,8 @@ fn compactions_of_the_application_do_not_delay_drops() {
 fn log_mib_next_to_application_writes() -> Vec<u64> {
     let dir = scratch().unwrap();
     let store = RaftStore::create(&dir, options().with_memtable_bytes(2 << 20)).unwrap();
-    let (log, mut sizes) = (store.group(1).unwrap(), Vec::new());
+    let log = store.group(1).unwrap();
+    let mut sizes = Vec::new();
     let mut random = fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed());
 
     for round in 0..120 {
@@ -386,7 +393,8 @@ fn restarts_leave_few_files() {
     let dir = scratch().unwrap();
     for id in 1..=60u64 {
         let store = RaftStore::open_or_create(&dir, options()).unwrap();
-        let (group, entries) = (store.group(id).unwrap(), entries(1..2, 1));
+        let group = store.group(id).unwrap();
+        let entries = entries(1..2, 1);
         let batch = group.batch().append(&entries);
         batch.put(FAMILY, id.to_be_bytes(), "v").write().unwrap();
         settle(&store);

@@ -25,7 +25,8 @@ fn entries_are_compressed_if_that_makes_them_shorter() {
     storage.append(&entries).unwrap();
     assert_eq!(storage.read_entries(1..4, None).unwrap(), entries);
 
-    let (backup, restored) = (dir.path().join("backup"), dir.path().join("restored"));
+    let backup = dir.path().join("backup");
+    let restored = dir.path().join("restored");
     storage.store().backup(&backup).unwrap();
     drop(storage);
     raft_rocks::RaftStore::restore(&backup, &restored).unwrap();

@@ -40,7 +40,8 @@ fn joiner_learns_the_initial_members_from_an_uncompacted_log() {
     cluster.change(ConfChangeType::AddNode, 4);
 
     let leader = &cluster.leader().storage;
-    let (index, data) = (leader.applied_index(), count(leader).to_le_bytes());
+    let index = leader.applied_index();
+    let data = count(leader).to_le_bytes();
     leader
         .create_snapshot(index, &leader.conf_state(), &data)
         .unwrap();
@@ -118,8 +119,11 @@ fn ready_without_its_taken_entries_is_refused() {
 
         let mut append = Message::default();
         append.set_msg_type(MessageType::MsgAppend);
-        (append.from, append.to, append.term) = (1, 2, term);
-        (append.index, append.log_term) = (10, 2);
+        append.from = 1;
+        append.to = 2;
+        append.term = term;
+        append.index = 10;
+        append.log_term = 2;
         append.set_entries(entries(11..13, term).into());
         node.step(append).unwrap();
 
@@ -267,7 +271,8 @@ fn ready_with_a_configuration_change_commits_the_previous_one() {
     node.campaign().unwrap();
     persist(&mut node);
 
-    let (first, second) = (addition(3, 2).0, addition(4, 3).0);
+    let first = addition(3, 2).0;
+    let second = addition(4, 3).0;
     node.propose_conf_change(vec![], first.clone()).unwrap();
     persist(&mut node);
     assert_eq!(storage.hard_state().commit, 1);

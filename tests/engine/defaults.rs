@@ -72,7 +72,8 @@ fn create_can_be_repeated_until_a_group_has_raft_state() {
 
 #[test]
 fn constructors_for_a_borrowed_database_name_each_other() {
-    let (dir, mut options) = (scratch().unwrap(), Options::default());
+    let dir = scratch().unwrap();
+    let mut options = Options::default();
     options.create_if_missing(true);
     let db = Arc::new(DB::open_cf(&options, dir.path().join("db"), ["default"]).unwrap());
     let open = || RaftStore::open_with_db(Arc::clone(&db), "default", small_files());
@@ -206,10 +207,8 @@ fn unchanged_members_after_a_configuration_change_cause_a_warning() {
 #[test]
 fn only_a_store_with_application_families_has_large_memtables() {
     for (families, reserve_mib, segments) in [(vec![], 34, 1), (vec!["rows"], 136, 0)] {
-        let (dir, options) = (
-            scratch().unwrap(),
-            StoreOptions::default().with_column_families(families),
-        );
+        let dir = scratch().unwrap();
+        let options = StoreOptions::default().with_column_families(families);
         let group = RaftMachineStorage::create(&dir, options).unwrap();
         append_mib(&group, 18);
         assert_eq!(group.store().stats().segments_sealed, segments);
@@ -224,7 +223,8 @@ fn only_a_store_with_application_families_has_large_memtables() {
 #[test]
 fn write_of_four_memtables_succeeds_and_survives_a_kill() {
     for (id, count) in [(0, 1), (1, 4096)] {
-        let (dir, killed) = (scratch().unwrap(), scratch().unwrap());
+        let dir = scratch().unwrap();
+        let killed = scratch().unwrap();
         let store = RaftStore::create(&dir, StoreOptions::default()).unwrap();
         let large = (1..=count).map(|index| entry(index, 1, vec![7; (64 << 20) / count as usize]));
         let large = Vec::from_iter(large);

@@ -28,7 +28,8 @@ type Runs = Vec<(Vec<u8>, usize)>;
 
 /// Reads a file. Returns no blocks for anything else.
 fn runs_of_blocks(path: &Path) -> Runs {
-    let (mut runs, mut block) = (Runs::new(), vec![0; 64 << 10]);
+    let mut runs = Runs::new();
+    let mut block = vec![0; 64 << 10];
     let Ok(mut file) = fs::File::open(path) else {
         return runs;
     };
@@ -43,7 +44,8 @@ fn runs_of_blocks(path: &Path) -> Runs {
 
 /// Returns the bytes and the time of the last change of everything in a directory.
 fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, (Runs, SystemTime)> {
-    let (mut found, mut pending) = (BTreeMap::new(), vec![dir.to_owned()]);
+    let mut found = BTreeMap::new();
+    let mut pending = vec![dir.to_owned()];
     while let Some(path) = pending.pop() {
         let listing = fs::read_dir(&path).into_iter().flatten();
         pending.extend(listing.map(|file| file.unwrap().path()));
@@ -163,7 +165,8 @@ fn unusual_databases_are_refused_without_changes() {
         },
         // The WAL directory of a database.
         |path| {
-            let (tables, mut options) = (tempfile::tempdir().unwrap(), Options::default());
+            let tables = tempfile::tempdir().unwrap();
+            let mut options = Options::default();
             options.create_if_missing(true);
             options.set_wal_dir(path);
             fs::create_dir_all(path).unwrap();
@@ -207,10 +210,8 @@ fn other_logs_and_taken_names_are_refused_without_changes() {
         ("snapshots", TakenName),
     ] {
         let root = tempfile::tempdir().unwrap();
-        let (dir, file) = (
-            root.path().join("data"),
-            root.path().join("data").join(file),
-        );
+        let dir = root.path().join("data");
+        let file = root.path().join("data").join(file);
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(&file, "of the application").unwrap();
 
@@ -287,7 +288,8 @@ fn database_of_the_application_can_be_shared_as_the_error_says() {
 #[test]
 fn parent_and_parts_of_a_store_are_refused_and_name_it() {
     let root = tempfile::tempdir().unwrap();
-    let (parent, store) = (root.path().join("node"), root.path().join("node/store"));
+    let parent = root.path().join("node");
+    let store = root.path().join("node/store");
     make_store(&store, unsynced());
     symlink(store.join("db"), root.path().join("link")).unwrap();
 
@@ -346,7 +348,8 @@ fn store_without_database_and_marker_is_not_created_again() {
 #[test]
 fn open_creates_nothing() {
     let root = tempfile::tempdir().unwrap();
-    let (dir, disk) = (root.path().join("mount/raft"), root.path().join("disk"));
+    let dir = root.path().join("mount/raft");
+    let disk = root.path().join("disk");
     make_store(&disk.join("raft"), unsynced());
     let options = unsynced().with_wal_dir(root.path().join("wal"));
     let options = options.with_snapshot_dir(root.path().join("snapshots"));
@@ -508,7 +511,8 @@ fn open_can_be_repeated_after_a_thread_did_not_start() {
         return;
     }
 
-    let (root, stack) = (tempfile::tempdir().unwrap(), (1_u64 << 60).to_string());
+    let root = tempfile::tempdir().unwrap();
+    let stack = (1_u64 << 60).to_string();
     for _ in ["new", "interrupted"] {
         run_child(test_name!(), &[("RUST_MIN_STACK", &stack)], root.path());
     }
@@ -523,7 +527,8 @@ fn open_can_be_repeated_after_a_thread_did_not_start() {
 #[test]
 fn open_can_be_repeated_after_its_path_was_unusable() {
     let root = tempfile::tempdir().unwrap();
-    let (link, dir) = (root.path().join("link"), root.path().join("link/raft"));
+    let link = root.path().join("link");
+    let dir = root.path().join("link/raft");
     symlink(root.path().join("disk"), &link).unwrap();
 
     let error = refusal(root.path(), || RaftStore::open_or_create(&dir, unsynced()));
@@ -549,7 +554,8 @@ fn open_refuses_a_path_that_cannot_be_a_directory() {
 
 #[test]
 fn delete_refuses_an_open_store_and_a_directory_without_one() {
-    let (dir, documents) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let documents = tempfile::tempdir().unwrap();
     fs::write(documents.path().join("notes.txt"), "kept").unwrap();
 
     let error = refusal(documents.path(), || tools::delete(documents.path()));
@@ -606,7 +612,8 @@ fn copies_refuse_wrong_sources_and_destinations() {
 #[test]
 fn backup_opens_only_after_a_restore() {
     let root = tempfile::tempdir().unwrap();
-    let (root, options) = (root.path(), StoreOptions::default);
+    let root = root.path();
+    let options = StoreOptions::default;
     let [live, backup, copy] = ["live", "backup", "copy"].map(|name| root.join(name));
     make_store(&live, options());
     let store = RaftStore::open(&live, options()).unwrap();
@@ -620,7 +627,8 @@ fn backup_opens_only_after_a_restore() {
         refusal(root, || RaftMachineStorage::open(&backup, options())),
         refusal(root, || RaftStore::open(&copy, options())),
         refusal(root, || {
-            let (path, families) = (copy.join("db"), raft_rocks::COLUMN_FAMILIES);
+            let path = copy.join("db");
+            let families = raft_rocks::COLUMN_FAMILIES;
             let db = DB::open_cf_for_read_only(&Options::default(), path, families, false);
             RaftStore::open_with_db(Arc::new(db.unwrap()), "default", options())
         }),
@@ -671,7 +679,8 @@ fn store_is_poisoned_when_its_files_disappear() {
         },
         |dir| fs::remove_dir_all(dir.with_extension("wal")).unwrap(),
         |dir| {
-            let (wal, copy) = (wal_files(dir).pop().unwrap(), dir.with_extension("copy"));
+            let wal = wal_files(dir).pop().unwrap();
+            let copy = dir.with_extension("copy");
             fs::copy(&wal, &copy).unwrap();
             fs::rename(copy, wal).unwrap();
         },
@@ -715,7 +724,8 @@ fn close_reports_a_deletion_at_once() {
 #[test]
 fn store_in_a_moved_database_is_poisoned_until_the_database_is_opened_again() {
     let root = tempfile::tempdir().unwrap();
-    let (path, moved) = (root.path().join("application"), root.path().join("moved"));
+    let path = root.path().join("application");
+    let moved = root.path().join("moved");
     let db = database(&path, &["raft"]);
     let open = |db: &Arc<DB>| RaftStore::open_with_db(Arc::clone(db), "raft", unsynced());
     let store = RaftStore::open_or_create_with_db(Arc::clone(&db), "raft", unsynced()).unwrap();

@@ -169,7 +169,9 @@ fn error_texts_have_the_same_form() {
 
 #[test]
 fn refused_batch_has_the_group_kind_and_system_error_of_its_part() {
-    let (op, path, source) = ("create", "file".into(), full());
+    let op = "create";
+    let path = "file".into();
+    let source = full();
     let source = Box::new(Error(Reason::Io { op, path, source }));
     assert_eq!(source.group(), None);
 

@@ -71,7 +71,8 @@ fn destruction_deletes_the_records_of_both_families() {
 #[test]
 fn crash_between_the_flushes_of_the_families_loses_nothing() {
     for family in FAMILIES {
-        let (dir, killed) = (scratch().unwrap(), scratch().unwrap());
+        let dir = scratch().unwrap();
+        let killed = scratch().unwrap();
         let store = make_store(dir.path());
         store.sync().unwrap();
 
@@ -151,7 +152,8 @@ fn open_refuses_a_database_without_the_family_of_the_states() {
 
 #[test]
 fn corrupt_table_of_the_states_is_refused_by_open_and_view() {
-    let (dir, copies) = (scratch().unwrap(), scratch().unwrap());
+    let dir = scratch().unwrap();
+    let copies = scratch().unwrap();
     make_store(dir.path()).close().unwrap();
 
     let tables = tamper(dir.path(), |db| db.live_files().unwrap());
@@ -174,7 +176,8 @@ fn corrupt_table_of_the_states_is_refused_by_open_and_view() {
 
 #[test]
 fn group_without_any_state_is_refused_and_keeps_its_snapshot_file() {
-    let (dir, copies) = (scratch().unwrap(), scratch().unwrap());
+    let dir = scratch().unwrap();
+    let copies = scratch().unwrap();
     drop(make_store(dir.path()));
 
     let states = Meta::STATES.map(|meta| keys::meta(1, meta));
@@ -198,7 +201,8 @@ fn group_without_any_state_is_refused_and_keeps_its_snapshot_file() {
 fn own_database_of_a_store_cannot_be_borrowed() {
     let dir = scratch().unwrap();
     drop(make_store(dir.path()));
-    let (options, path) = (Options::default(), database_dir(dir.path()));
+    let options = Options::default();
+    let path = database_dir(dir.path());
     let part = DB::open_cf_for_read_only(&options, &path, ["default"], false).unwrap();
     let whole = crate::common::application_database(&path, &[&FAMILIES[1..], &["kv"]].concat());
 
@@ -230,7 +234,8 @@ fn application_cannot_write_states() {
 /// scan must list the remaining keys in order, wherever its visitor stops.
 #[test]
 fn tools_read_and_delete_ranges_of_both_families() {
-    let (dir, copies) = (scratch().unwrap(), scratch().unwrap());
+    let dir = scratch().unwrap();
+    let copies = scratch().unwrap();
     drop(make_store(dir.path()));
 
     let low = keys::entry(1, 3);

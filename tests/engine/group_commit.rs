@@ -63,7 +63,8 @@ fn blocking_writes_of_many_groups_share_batches_and_syncs() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
 
-    let (threads, mut next) = (16, 1);
+    let threads = 16;
+    let mut next = 1;
     // One round is enough in practice; the scheduler decides which calls overlap.
     while store.stats().batches == store.stats().writes
         || store.stats().syncs == store.stats().writes
@@ -71,7 +72,8 @@ fn blocking_writes_of_many_groups_share_batches_and_syncs() {
         let start = Barrier::new(threads);
         thread::scope(|scope| {
             for group in 0..threads as u64 {
-                let (storage, start) = (store.group(group).unwrap(), &start);
+                let storage = store.group(group).unwrap();
+                let start = &start;
                 scope.spawn(move || {
                     start.wait();
                     for index in next..next + 20 {
@@ -136,7 +138,8 @@ fn queued_writes_share_a_batch_and_a_sync() {
     let (sender, reports) = mpsc::channel();
     let submit = |index| {
         for group in 1..101 {
-            let (storage, sender) = (store.group(group).unwrap(), sender.clone());
+            let storage = store.group(group).unwrap();
+            let sender = sender.clone();
             let callback = move |result: Result<()>| sender.send((group, result)).unwrap();
             let append = entries(index..index + 1, 1);
             storage.batch().append(&append).submit(callback).unwrap();
@@ -306,7 +309,8 @@ fn unsynced_write_returns_before_earlier_syncs() {
     submitted.submit(callback).unwrap();
 
     let (wrote, written) = mpsc::channel();
-    let (other, own) = (store.group(1).unwrap(), storage.clone());
+    let other = store.group(1).unwrap();
+    let own = storage.clone();
     let writer = thread::spawn(move || {
         let put = other.batch().put("application", "key", "value");
         put.write_unsynced().unwrap();
@@ -336,7 +340,8 @@ fn unsynced_write_returns_before_earlier_syncs() {
 fn unsynced_write_refuses_raft_state() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
-    let (append, vote) = (entries(1..2, 1), hard_state(5, 2, 0));
+    let append = entries(1..2, 1);
+    let vote = hard_state(5, 2, 0);
     let mut snapshot = Snapshot::default();
     snapshot.mut_metadata().index = 5;
     snapshot.mut_metadata().term = 1;
@@ -464,7 +469,8 @@ fn pending_writes_fail_in_order_after_a_write_error() {
     let release = hold_up(&store.group(0).unwrap());
     let mut accepted = 0;
     for group in 1..20 {
-        let (storage, sender) = (store.group(group).unwrap(), sender.clone());
+        let storage = store.group(group).unwrap();
+        let sender = sender.clone();
         let callback = move |result: Result<()>| sender.send((group, result)).unwrap();
         let append = entries(1..2, 1);
         // The first write may fail before the last one is submitted.
@@ -676,7 +682,9 @@ fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
 fn append_with_one_invalid_part_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
-    let (log, next, voted) = (entries(1..3, 2), entries(3..6, 2), hard_state(2, 1, 0));
+    let log = entries(1..3, 2);
+    let next = entries(3..6, 2);
+    let voted = hard_state(2, 1, 0);
     let first = storage.batch().append(&log).set_hard_state(&voted);
     first.write().unwrap();
 

@@ -146,7 +146,8 @@ fn healed_log_equals_original() {
             entry(index, term, vec![random.u8(..); random.usize(..300)])
         };
         let log: Vec<Entry> = (1..60).map(&mut next).collect();
-        let (more, last) = (random.u64(..20), log.last().unwrap().clone());
+        let more = random.u64(..20);
+        let last = log.last().unwrap().clone();
 
         // The other node has more entries, or another tail after the committed ones.
         let commit = random.u64(10..59);
@@ -158,7 +159,8 @@ fn healed_log_equals_original() {
         others.extend(entries(next..next + more, last.term + 1));
 
         let dir = tempfile::tempdir().unwrap();
-        let (own, other) = (dir.path().join("own"), dir.path().join("other"));
+        let own = dir.path().join("own");
+        let other = dir.path().join("other");
         drop(make_store(&own, &log, commit));
         let original = records(&own);
         let other = make_store(&other, &others, random.u64(commit..others.len() as u64 + 1));
@@ -178,7 +180,8 @@ fn healed_log_equals_original() {
         }
 
         let editor = Locked::take(&own).unwrap().edit(None).unwrap();
-        let (mut healing, mut found) = (Vec::new(), Vec::new());
+        let mut healing = Vec::new();
+        let mut found = Vec::new();
         let mut is_other_branch = false;
         for mut place in editor.corrupt_entries(GROUP).unwrap() {
             found.extend(place.indexes.clone());
@@ -233,7 +236,8 @@ fn heal_refuses_entries_that_are_not_proven() {
     // A log with another entry at the anchor: its entry 8 may be of another branch.
     let other = supplied(8, &[entry(8, 3, "other")], (9, 5), 7);
     let refused = heal(&[8], &[other]).unwrap_err();
-    let (expected, found) = (EntryId { index: 9, term: 4 }, EntryId { index: 9, term: 5 });
+    let expected = EntryId { index: 9, term: 4 };
+    let found = EntryId { index: 9, term: 5 };
     assert!(
         matches!(refused, HealError::Anchor { expected: e, found: f } if e == expected && f == found),
         "{refused}"
@@ -510,7 +514,8 @@ fn make_tables(dir: &Path, options: &StoreOptions) {
             let entries: Vec<Entry> = (first..first + 200).map(long).collect();
             storage.append(&entries).unwrap();
 
-            let (applied, row) = (first + 50, [group as u8, round as u8]);
+            let applied = first + 50;
+            let row = [group as u8, round as u8];
             let batch = storage.batch().set_applied(applied).put_metadata(row, row);
             batch.put("rows", row, row).write().unwrap();
             let members = conf_state(&[1]);
@@ -534,7 +539,8 @@ fn heal_from(others: &RaftStore, dir: &Path) -> Option<bool> {
         let mut supplied = Vec::new();
         for mut place in editor.corrupt_entries(group).ok()? {
             while !place.indexes.is_empty() {
-                let (indexes, anchor) = (place.indexes.clone(), place.anchor.index);
+                let indexes = place.indexes.clone();
+                let anchor = place.anchor.index;
                 let read = supplier.read(indexes, anchor, 10_000).unwrap().unwrap();
                 place.accept(&read).unwrap();
                 supplied.push(read);
@@ -560,7 +566,8 @@ fn heal_from(others: &RaftStore, dir: &Path) -> Option<bool> {
 #[test]
 fn corrupt_table_of_log_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
-    let (sound, other) = (dir.path().join("sound"), dir.path().join("other"));
+    let sound = dir.path().join("sound");
+    let other = dir.path().join("other");
     let mut options = unsynced();
     options.column_families = vec!["rows".to_owned()];
     make_tables(&sound, &options);
@@ -591,7 +598,8 @@ fn corrupt_table_of_log_is_replaced() {
     let (original, tables) = rows(&sound).unwrap();
     assert!(tables.len() >= 3, "{tables:?}");
 
-    let (mut healed, mut refused) = (0, 0);
+    let mut healed = 0;
+    let mut refused = 0;
     for (name, size) in &tables {
         for place in (1000..size - 3000).step_by(size / 8) {
             let store = dir.path().join("corrupt");

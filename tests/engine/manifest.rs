@@ -37,7 +37,7 @@ fn state(storage: &RaftMachineStorage, options: &StoreOptions) -> State {
     (range, storage.hard_state().term, keys)
 }
 
-/// Writes entries, and then votes until `WALs` new WALs have begun. The loss of votes is the hard
+/// Writes entries, and then votes until `logs` new WALs have begun. The loss of votes is the hard
 /// case to detect, because it leaves no gap in the log.
 fn write(storage: &RaftMachineStorage, dir: &Path, logs: usize, options: &StoreOptions) {
     let newest = || common::wal_files(dir).pop().unwrap();
@@ -161,7 +161,8 @@ fn truncate_in_every_round(recycle_wal: bool, families: &[&str]) {
 fn recovered_writes_survive_a_truncated_manifest() {
     for recycle_wal in [false, true] {
         let options = options(recycle_wal, &[]);
-        let (live, killed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let live = tempfile::tempdir().unwrap();
+        let killed = tempfile::tempdir().unwrap();
         let storage = open(live.path(), &options).unwrap();
         write(&storage, live.path(), 1, &options);
         drop(storage);
@@ -189,7 +190,8 @@ fn recovered_writes_survive_a_truncated_manifest() {
 fn manifest_without_the_flush_of_one_family_is_refused() {
     for recycle_wal in [false, true] {
         let options = options(recycle_wal, &[]);
-        let (live, killed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let live = tempfile::tempdir().unwrap();
+        let killed = tempfile::tempdir().unwrap();
         let storage = open(live.path(), &options).unwrap();
         storage.append(&entries(1..4, 1)).unwrap();
         storage.close().unwrap();
@@ -275,7 +277,8 @@ fn log_that_ends_with_a_deletion_opens() {
 /// delete the unlisted SST files, so the store opens once the whole MANIFEST is back.
 #[test]
 fn refused_open_keeps_the_tables_that_the_manifest_has_lost() {
-    let (dir, options) = (tempfile::tempdir().unwrap(), options(true, &[]));
+    let dir = tempfile::tempdir().unwrap();
+    let options = options(true, &[]);
     let open = || RaftMachineStorage::open_or_create(dir.path(), options.clone());
     let storage = open().unwrap();
     let manifest = manifest_of(dir.path());
@@ -304,7 +307,8 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
             ["live", "failed", "corrupt"].map(|name| root.path().join(name));
         let options = StoreOptions::default().with_column_families(vec![FAMILY.to_owned()]);
         let storage = RaftMachineStorage::open_or_create(&live, options.clone()).unwrap();
-        let (store, all) = (storage.store(), None::<&[u8]>);
+        let store = storage.store();
+        let all = None::<&[u8]>;
         let family = store.raw_database().cf_handle(FAMILY).unwrap();
 
         for term in 1..=3 {

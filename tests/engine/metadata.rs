@@ -15,7 +15,8 @@ fn put(group: &RaftMachineStorage, name: &[u8]) {
 fn metadata_and_creation_id_end_with_their_group_only() {
     let dir = tempfile::tempdir().unwrap();
     let open = || RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
-    let (all, store) = ([0, 1, 255, 256, u64::MAX], open());
+    let all = [0, 1, 255, 256, u64::MAX];
+    let store = open();
 
     let created = all.map(|id| {
         let group = store.group(id).unwrap();

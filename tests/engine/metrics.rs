@@ -223,7 +223,8 @@ fn poisoning(recorded: &Recorded) {
 }
 
 fn memory(recorded: &Recorded) {
-    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
     let budget = MemoryBudget::new(512 << 10, 1 << 20);
     let options = unsynced().with_memory(budget.clone());
     let storage = RaftMachineStorage::open_or_create(dir.path(), options.clone()).unwrap();

@@ -72,7 +72,8 @@ fn refusal_changes_no_file_and_equals_that_of_the_tools() {
     ];
 
     for fault in faults {
-        let (root, copies) = (scratch().unwrap(), scratch().unwrap());
+        let root = scratch().unwrap();
+        let copies = scratch().unwrap();
         let dir = root.path().canonicalize().unwrap().join("store");
         make_crashed(&dir, unsynced());
         change(&manifest(&dir), |bytes| bytes.extend([7, 7, 7]));
@@ -133,7 +134,8 @@ fn tools_show_the_plan_that_the_open_carries_out() {
         view.open_plan().to_vec()
     };
 
-    let (steps, parts) = (plan(), ["last 3 of", "last 30 of", "000999.sst", "replay"]);
+    let steps = plan();
+    let parts = ["last 3 of", "last 30 of", "000999.sst", "replay"];
     assert_eq!(steps.len(), parts.len(), "{steps:?}");
     assert!(steps.iter().zip(parts).all(|(step, of)| step.contains(of)));
 
@@ -206,7 +208,8 @@ fn plan_checks_every_sst_file() {
 
     let mut swaps = [0; 2];
     for file in &files {
-        let (whole, name) = (read(file), file.file_name().unwrap().to_str().unwrap());
+        let whole = read(file);
+        let name = file.file_name().unwrap().to_str().unwrap();
         let assert_refused = || {
             let error = refusal(dir, || RaftStore::open(dir, without_reserve()));
             assert!(
@@ -258,7 +261,8 @@ fn store_opens_after_a_tool_of_an_older_rocksdb() {
     let dir = scratch().unwrap();
     make_crashed(dir.path(), unsynced());
 
-    let (mut options, mut table) = (Options::default(), BlockBasedOptions::default());
+    let mut options = Options::default();
+    let mut table = BlockBasedOptions::default();
     table.set_format_version(5);
     options.set_block_based_table_factory(&table);
     options.set_write_dbid_to_manifest(false);
@@ -275,8 +279,10 @@ fn assert_outdated(error: &Error) {
 
 #[test]
 fn store_of_an_earlier_build_is_refused_unchanged() {
-    let (dir, copies) = (scratch().unwrap(), scratch().unwrap());
-    let (dir, copies) = (dir.path(), copies.path());
+    let dir = scratch().unwrap();
+    let copies = scratch().unwrap();
+    let dir = dir.path();
+    let copies = copies.path();
     copy_store(
         &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/format-6"),
         dir,

@@ -13,7 +13,8 @@ fn failed_write_poisons_the_store_until_it_is_reopened() {
     drop(storage);
 
     let store = with_failing_wal(dir.path(), unsynced());
-    let (one, two) = (store.group(0).unwrap(), store.group(2).unwrap());
+    let one = store.group(0).unwrap();
+    let two = store.group(2).unwrap();
 
     let first = one.append(&entries(4..6, 1)).unwrap_err();
     assert!(

@@ -259,7 +259,8 @@ fn snapshot_file_is_verified_at_open_if_it_is_needed_and_otherwise_by_the_scrub(
         let dir = tempfile::tempdir().unwrap();
         create(dir.path(), 0..1);
         let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
-        let (voters, data) = (conf_state(&[1]), vec![7; 1 << 20]);
+        let voters = conf_state(&[1]);
+        let data = vec![7; 1 << 20];
         storage.create_snapshot(index, &voters, &data).unwrap();
         drop(storage);
         flip_bit(&snapshot_files(dir.path())[0], |len| len - 100);
@@ -284,13 +285,12 @@ fn reader_of_a_snapshot_reports_corruption_and_records_io_errors() {
     create(dir.path(), 0..2);
     let (options, reports) = watched(unsynced());
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
-    let (group, voters) = (store.group(1).unwrap(), conf_state(&[1]));
+    let group = store.group(1).unwrap();
+    let voters = conf_state(&[1]);
     group.create_snapshot(5, &voters, &[7; 1 << 20]).unwrap();
 
-    let (file, aside) = (
-        snapshot_files(dir.path()).remove(0),
-        dir.path().join("aside"),
-    );
+    let file = snapshot_files(dir.path()).remove(0);
+    let aside = dir.path().join("aside");
     std::fs::rename(&file, &aside).unwrap();
     std::fs::create_dir(&file).unwrap();
 
@@ -381,7 +381,8 @@ fn scrub_continues_after_a_restart() {
     drop(reopened);
 
     // The callback runs on the thread of the scrub, which has counted its passes by then.
-    let (slot, (sender, passes)) = (Arc::new(Mutex::new(None::<RaftStore>)), mpsc::channel());
+    let slot = Arc::new(Mutex::new(None::<RaftStore>));
+    let (sender, passes) = mpsc::channel();
     let store = Arc::clone(&slot);
     let options = options.with_scrub_bytes_per_second(Some(4 << 20));
     let options = options.with_on_corruption(move |_| {

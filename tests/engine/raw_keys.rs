@@ -33,7 +33,8 @@ const WRITES: [fn(&RaftMachineStorage) -> Result<()>; 12] = [
 
 /// Appends one entry together with a commit index, as most `Ready`s do.
 fn append(log: &RaftMachineStorage, commit: u64) -> Result<()> {
-    let (next, state) = (log.log_range().end, hard_state(1, 1, commit));
+    let next = log.log_range().end;
+    let state = hard_state(1, 1, commit);
     let new = entries(next..next + 1, 1);
     log.batch().append(&new).set_hard_state(&state).write()
 }
@@ -48,7 +49,8 @@ fn read<R: MetaRecord>(db: &DB, key: &str) -> R {
 }
 
 fn assert_keys(db: &DB, log: &RaftMachineStorage) {
-    let (range, state) = (log.log_range(), log.hard_state());
+    let range = log.log_range();
+    let state = log.hard_state();
     let first: FirstIndex = read(db, "/raft/first_index");
     let last: LastIndex = read(db, "/raft/last_index");
     assert_eq!(first.first_index..last.last_index + 1, range);

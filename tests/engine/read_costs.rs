@@ -41,7 +41,9 @@ fn append(group: &RaftMachineStorage, bytes: usize, entry_len: usize) {
 /// to bytes returned.
 #[track_caller]
 fn check_catch_up(group: &RaftMachineStorage, max_size: u64, read_per_byte_max: f64) {
-    let (mut lacking, mut sent, before) = (group.log_range(), 0, bytes_read());
+    let mut lacking = group.log_range();
+    let mut sent = 0;
+    let before = bytes_read();
     while !lacking.is_empty() {
         let context = GetEntriesContext::empty(false);
         let entries = group

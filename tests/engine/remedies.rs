@@ -68,8 +68,11 @@ fn node_with_a_refused_vote_starts_again_from_the_store() {
         let grants = |node: &mut raft::RawNode<_>, from, term| {
             let mut request = Message::default();
             request.set_msg_type(MessageType::MsgRequestVote);
-            (request.from, request.to, request.term) = (from, 2, term);
-            (request.index, request.log_term) = (10, 2);
+            request.from = from;
+            request.to = 2;
+            request.term = term;
+            request.index = 10;
+            request.log_term = 2;
             node.step(request).unwrap();
             let ready = node.ready();
             let is_granted = ready.persisted_messages().iter().any(|m| !m.reject);
@@ -133,7 +136,8 @@ fn refused_snapshots_and_compactions_succeed_after_their_remedies() {
 
 #[test]
 fn referenced_snapshot_is_installed_after_its_remedies() {
-    let (dirs, members) = (scratch().unwrap(), conf_state(&[1, 2]));
+    let dirs = scratch().unwrap();
+    let members = conf_state(&[1, 2]);
     let open = |name, payload| {
         let mut options = unsynced();
         options.snapshot_payload = payload;
@@ -190,7 +194,8 @@ fn used_and_destroyed_groups_start_as_their_errors_say() {
 #[test]
 fn call_from_a_callback_succeeds_on_another_thread() {
     let (_dir, storage) = member();
-    let (inner, (sender, notified)) = (storage.clone(), mpsc::channel());
+    let inner = storage.clone();
+    let (sender, notified) = mpsc::channel();
     let callback = move |_| sender.send((inner.set_applied(5), inner)).unwrap();
     storage.batch().must_sync().submit(callback).unwrap();
 
@@ -214,7 +219,8 @@ fn refused_column_family_is_renamed_and_listed_or_created() {
     )
     .unwrap();
 
-    let (dir, mut options) = (scratch().unwrap(), rocksdb::Options::default());
+    let dir = scratch().unwrap();
+    let mut options = rocksdb::Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     let borrowed = |families: &[&str]| {
@@ -241,7 +247,8 @@ fn joiner_is_refused_until_the_first_entry_is_compacted() {
     leader.campaign().unwrap();
 
     let mut join = || {
-        let (mut joiner, mut messages) = (start_node(2, &second).unwrap(), Vec::new());
+        let mut joiner = start_node(2, &second).unwrap();
+        let mut messages = Vec::new();
         for _ in 0..10 {
             for node in [&mut leader, &mut joiner] {
                 node.tick();

@@ -82,7 +82,8 @@ fn group(store: &RaftStore) -> RaftMachineStorage {
 /// any point, the log, states and snapshot files must be either all old or all new.
 #[test]
 fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
-    let (old, new) = (Cell::new(0), Cell::new(0));
+    let old = Cell::new(0);
+    let new = Cell::new(0);
     let before = |store: &RaftStore| {
         let storage = group(store);
         let batch = storage.batch().set_hard_state(&hard_state(1, 2, 20));
@@ -108,7 +109,8 @@ fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
     crash_states::each(&unsynced(), before, install, |dir| {
         let storage = RaftMachineStorage::open_or_create(dir, unsynced()).unwrap();
         let range = storage.log_range();
-        let (first, last) = (range.start, range.end - 1);
+        let first = range.start;
+        let last = range.end - 1;
         let applied = storage.applied_index();
         assert!(
             first <= applied + 1 && applied <= last,
@@ -139,7 +141,8 @@ fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
 /// log must end at 140 or at 12, without old entries after the new ones.
 #[test]
 fn scenario_6_crash_during_conflict_truncation_restores_no_old_entries() {
-    let (old, new) = (Cell::new(0), Cell::new(0));
+    let old = Cell::new(0);
+    let new = Cell::new(0);
     let before = |store: &RaftStore| {
         let batch = group(store);
         let batch = batch.batch().set_hard_state(&hard_state(1, 1, 5));
@@ -202,7 +205,8 @@ fn scenario_7_crash_while_applying_repeats_no_entry() {
         assert_eq!(count(&node.storage), INCREMENTS);
     };
 
-    let (states, partly) = (Cell::new(0), Cell::new(0));
+    let states = Cell::new(0);
+    let partly = Cell::new(0);
     let mut options = cluster::options();
     options.fsync = FsyncPolicy::Never;
 

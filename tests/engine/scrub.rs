@@ -172,7 +172,8 @@ fn known_corruption_does_not_stop_writes() {
 
     for finds_corruption in reads {
         let dir = tempfile::tempdir().unwrap();
-        let (store, backup) = (dir.path().join("store"), dir.path().join("backup"));
+        let store = dir.path().join("store");
+        let backup = dir.path().join("backup");
         make_store(&store);
         corrupt_largest_table(&store);
 
@@ -293,7 +294,8 @@ fn query_of_corruption_does_not_wait_for_its_record() {
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name.starts_with("OPTIONS")).max()
     };
-    let (before, (sender, answer)) = (latest_options(), std::sync::mpsc::channel());
+    let before = latest_options();
+    let (sender, answer) = std::sync::mpsc::channel();
 
     std::thread::scope(|scope| {
         scope.spawn(|| assert!(scrub_fails(storage.store())));

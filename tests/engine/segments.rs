@@ -168,7 +168,8 @@ fn wrong_last_index_is_reported_after_a_failed_read_at_the_open_of_the_store() {
 #[test]
 fn replaced_entries_are_not_read_from_an_older_segment() {
     for id in [0, 1] {
-        let (dir, killed) = (scratch().unwrap(), scratch().unwrap());
+        let dir = scratch().unwrap();
+        let killed = scratch().unwrap();
         let store = RaftStore::open_or_create(&dir, options()).unwrap();
         let group = store.group(id).unwrap();
         group.append(&entries(1..20, 1)).unwrap();
@@ -469,7 +470,8 @@ fn corrupt_live_entry_keeps_only_its_own_segment() {
 /// Regression: the memtable of the application grew to 96 MiB while its compactions lagged.
 #[test]
 fn writes_wait_for_compactions_within_a_memory_budget() {
-    let (dir, budget) = (scratch().unwrap(), MemoryBudget::new(MIB, 1 << 20));
+    let dir = scratch().unwrap();
+    let budget = MemoryBudget::new(MIB, 1 << 20);
     let mut options = options()
         .with_memtable_bytes(64 << 20)
         .with_column_families(["rows"]);
@@ -484,10 +486,8 @@ fn writes_wait_for_compactions_within_a_memory_budget() {
     .unwrap();
 
     for number in 0..3_000u64 {
-        let (group, entries) = (
-            store.group(number % 16).unwrap(),
-            entries(number / 16 + 1..number / 16 + 2, 1),
-        );
+        let group = store.group(number % 16).unwrap();
+        let entries = entries(number / 16 + 1..number / 16 + 2, 1);
         group
             .batch()
             .append(&entries)
@@ -506,7 +506,8 @@ fn writes_wait_for_compactions_within_a_memory_budget() {
 #[cfg(target_os = "linux")]
 #[test]
 fn quick_open_of_many_groups_reads_little() {
-    let (dir, mut ids) = (scratch().unwrap(), Vec::from_iter(0..600));
+    let dir = scratch().unwrap();
+    let mut ids = Vec::from_iter(0..600);
     let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(1 << 20)).unwrap();
     for index in 1..=12 {
         for group in ids.iter().map(|id| store.group(*id).unwrap()) {
@@ -529,10 +530,8 @@ fn quick_open_of_many_groups_reads_little() {
     ids.iter()
         .for_each(|id| assert_eq!(store.group(*id).unwrap().log_range(), 1..13));
 
-    let (read, size) = (
-        common::bytes_read() - before,
-        table_bytes(&database_dir(dir.path())),
-    );
+    let read = common::bytes_read() - before;
+    let size = table_bytes(&database_dir(dir.path()));
     assert!(read <= 3 * size, "{read} of {size} bytes");
 }
 
@@ -544,7 +543,8 @@ fn quick_open_of_many_groups_reads_little() {
 fn installations_between_compactions_leave_few_tombstones() {
     let dir = scratch().unwrap();
     let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(64 << 20)).unwrap();
-    let (group, mut readers) = (store.group(1).unwrap(), Vec::new());
+    let group = store.group(1).unwrap();
+    let mut readers = Vec::new();
 
     for index in (1..=100).map(|round| round * 100) {
         group.apply_snapshot(&snapshot(index, 1, &[1], "")).unwrap();

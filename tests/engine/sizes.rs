@@ -8,7 +8,8 @@ const MIB: u64 = 1 << 20;
 
 #[test]
 fn disk_usage_equals_the_lengths_of_the_files() {
-    let (dir, logs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let logs = tempfile::tempdir().unwrap();
     let options = unsynced().with_column_families(["rows"]);
     let options = options.with_reserve_bytes(MIB).with_wal_dir(logs.path());
     let store = RaftStore::open_or_create(dir.path(), options.clone()).unwrap();
@@ -19,7 +20,8 @@ fn disk_usage_equals_the_lengths_of_the_files() {
     drop((group, store));
 
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
-    let (group, voters) = (store.group(1).unwrap(), conf_state(&[1]));
+    let group = store.group(1).unwrap();
+    let voters = conf_state(&[1]);
     group.create_snapshot(9, &voters, &[7; 100_000]).unwrap();
     append_mib(&group, 1);
 

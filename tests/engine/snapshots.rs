@@ -178,7 +178,8 @@ fn open_deletes_unreferenced_snapshot_files() {
 /// staged file and with a wrong one, and installs it once the data has been copied.
 #[test]
 fn reference_payload_carries_a_descriptor_only() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let from = tempfile::tempdir().unwrap();
+    let to = tempfile::tempdir().unwrap();
     let leader = RaftMachineStorage::open_or_create(from.path(), by_reference()).unwrap();
     leader.append(&entries(1..10, 3)).unwrap();
     let mut writer = leader.stage_snapshot(7, 3, &conf_state(&[1, 2])).unwrap();
@@ -247,7 +248,8 @@ fn reference_payload_carries_a_descriptor_only() {
 fn staged_file_of_another_group_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), by_reference()).unwrap();
-    let (one, two) = (store.group(1).unwrap(), store.group(2).unwrap());
+    let one = store.group(1).unwrap();
+    let two = store.group(2).unwrap();
     for group in [&one, &two] {
         group.append(&entries(1..3, 1)).unwrap();
     }
@@ -527,7 +529,9 @@ fn snapshot_of_a_ready_replaces_a_matching_log() {
 
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgSnapshot);
-    (message.from, message.to, message.term) = (2, 1, 1);
+    message.from = 2;
+    message.to = 1;
+    message.term = 1;
     message.set_snapshot(snapshot(7, 1, &[1, 2], "state"));
     node.step(message).unwrap();
 

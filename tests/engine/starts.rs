@@ -21,7 +21,9 @@ fn refusal(storage: &RaftMachineStorage) -> Error {
 fn receive_entry(node: &mut RawNode<RaftMachineStorage>) {
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgAppend);
-    (message.from, message.to, message.term) = (1, 2, 1);
+    message.from = 1;
+    message.to = 2;
+    message.term = 1;
     message.set_entries(vec![entry(1, 1, "command")].into());
     node.step(message).unwrap();
 }
@@ -33,7 +35,8 @@ fn receive_entry(node: &mut RawNode<RaftMachineStorage>) {
 fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), StoreOptions::default()).unwrap();
-    let (storage, other) = (store.group(1).unwrap(), store.group(2).unwrap());
+    let storage = store.group(1).unwrap();
+    let other = store.group(2).unwrap();
     storage.initialize_with_conf_state(([1, 2], [])).unwrap();
     let mut node = start_node(2, &storage).unwrap();
     receive_entry(&mut node);
@@ -65,7 +68,8 @@ fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
 fn start_waits_for_the_submitted_writes_of_its_group_only() {
     let dir = scratch().unwrap();
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
-    let (storage, other) = (store.group(1).unwrap(), store.group(2).unwrap());
+    let storage = store.group(1).unwrap();
+    let other = store.group(2).unwrap();
 
     let release = hold_up(&storage);
     let submitted = entries(1..4, 1);
@@ -129,7 +133,8 @@ fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
     storage.set_applied(2).unwrap();
 
     let [mut joint, mut demoting, mut leaving] = [(); 3].map(|()| members.clone());
-    (demoting.learners_next, leaving.auto_leave) = (vec![3], true);
+    demoting.learners_next = vec![3];
+    leaving.auto_leave = true;
     joint.voters_outgoing = vec![1, 2];
     let invalid = [
         ConfState::default(),

@@ -74,7 +74,8 @@ fn unwritten_group_is_not_stored() {
 fn handles_of_a_group_share_its_state() {
     let dir = tempfile::tempdir().unwrap();
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
-    let (one, other) = (store.group(3).unwrap(), store.group(3).unwrap());
+    let one = store.group(3).unwrap();
+    let other = store.group(3).unwrap();
 
     one.append(&entries(1..5, 1)).unwrap();
     assert_eq!(other.last_index().unwrap(), 4);
@@ -541,7 +542,8 @@ fn close_names_open_handles_and_staged_snapshots() {
     };
 
     let store = open().unwrap();
-    let (one, two) = (store.group(1).unwrap(), store.group(2).unwrap());
+    let one = store.group(1).unwrap();
+    let two = store.group(2).unwrap();
     let staged = one.stage_snapshot(1, 1, &conf_state(&[1])).unwrap();
 
     assert_eq!(left(store.clone().close()), (1, 2, 1));
@@ -561,10 +563,8 @@ fn pinned_reader_sees_one_moment() {
     let put = |key: &str| storage.batch().put("kv", key, key).write().unwrap();
     ["a1", "a2", "b1"].into_iter().for_each(put);
 
-    let (now, pinned) = (
-        storage.store().database(),
-        storage.store().database().pinned(),
-    );
+    let now = storage.store().database();
+    let pinned = storage.store().database().pinned();
     put("a3");
     let keys = |rows: &mut dyn Iterator<Item = raft_rocks::Result<raft_rocks::Row>>| {
         let keys = rows.map(|row| String::from_utf8(row.unwrap().0.into()).unwrap());

@@ -135,7 +135,9 @@ fn parts_of_another_store_refuse_the_batch() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [own, other] = [0, 1].map(|at| RaftStore::open_or_create(&dirs[at], unsynced()).unwrap());
 
-    let (mut pushed, mut merged, mut theirs) = (own.batch(), own.batch(), other.batch());
+    let mut pushed = own.batch();
+    let mut merged = own.batch();
+    let mut theirs = other.batch();
     pushed = push_next(pushed, &other.group(4).unwrap());
     theirs = theirs.destroy_group(4);
     merged = merged.merge(theirs);
@@ -241,7 +243,8 @@ fn failed_batch_changes_no_group() {
         batch
     };
 
-    let (error, op) = (fill().write().unwrap_err(), RocksOp::Write);
+    let error = fill().write().unwrap_err();
+    let op = RocksOp::Write;
     assert!(matches!(error, Error(Reason::Rocks { op: found, .. }) if found == op));
     assert_eq!(a.read_entries(1..4, None).unwrap(), entries(1..4, 1));
     assert_eq!(b.log_range(), 1..1);

@@ -44,7 +44,8 @@ struct Crashed {
 
 impl Crashed {
     fn new(recycle_wal: bool, synced: usize, unsynced: usize) -> Self {
-        let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let live = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let storage =
             RaftMachineStorage::open_or_create(live.path(), options(recycle_wal)).unwrap();
         let write = || {
@@ -58,11 +59,14 @@ impl Crashed {
         };
 
         // Enough WALs for a recycled one.
-        let (mut newest, mut logs, mut ends) = (PathBuf::new(), 0, Vec::new());
+        let mut newest = PathBuf::new();
+        let mut logs = 0;
+        let mut ends = Vec::new();
         while logs < 5 || ends.len() < synced + unsynced {
             let (end, term, log) = write();
             if log != newest {
-                (newest, logs) = (log, logs + 1);
+                newest = log;
+                logs = logs + 1;
                 ends.clear();
             }
             ends.push((end, term));
@@ -243,7 +247,8 @@ fn corrupt_last_write_is_refused_if_it_was_synced() {
 fn pages_missing_after_the_marker_truncate_the_log() {
     for recycle_wal in BOTH {
         let crashed = Crashed::new(recycle_wal, 3, 7);
-        let (synced, end) = (crashed.synced().0, crashed.last().0);
+        let synced = crashed.synced().0;
+        let end = crashed.last().0;
 
         for missing in some_of(synced.div_ceil(PAGE)..end / PAGE) {
             let whole = crashed.ends.iter().rfind(|(end, _)| *end <= missing * PAGE);
@@ -292,7 +297,8 @@ fn is_log_corruption(error: &Error) -> bool {
 #[test]
 fn newest_log_corrupt_at_its_start_is_truncated_or_refused() {
     for (recycle_wal, synced) in [(false, 0), (false, 3), (true, 0), (true, 3)] {
-        let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let live = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let open = |dir: &Path| RaftMachineStorage::open_or_create(dir, options(recycle_wal));
         let storage = open(live.path()).unwrap();
         storage.append(&entries(1..50, 1)).unwrap();
@@ -366,7 +372,8 @@ fn open_refuses_a_missing_marker() {
 
 #[test]
 fn open_refuses_the_marker_of_another_store() {
-    let (one, two) = (closed_store(), closed_store());
+    let one = closed_store();
+    let two = closed_store();
     fs::copy(sync_marker_file(two.path()), sync_marker_file(one.path())).unwrap();
     assert_marker_refused(one.path(), CorruptionKind::SyncMarkerForeign);
 }

@@ -29,7 +29,8 @@ fn store_with_blocks_of_hard_states(dir: &Path) -> PathBuf {
 
 /// Creates the same store as a crash leaves it, with only its creation synced.
 fn unsynced_store_with_blocks_of_hard_states() -> (tempfile::TempDir, PathBuf) {
-    let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let live = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let storage = fill(live.path());
     copy_live(storage.store(), live.path(), dir.path());
     drop(storage);
@@ -218,7 +219,8 @@ fn open_refuses_a_log_with_a_hole_at_its_start() {
 #[test]
 fn log_torn_in_its_first_record_opens_without_it() {
     for cut in [1, 7, 20] {
-        let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let live = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         store_with_blocks_of_hard_states(live.path());
         let storage = RaftMachineStorage::open_or_create(live.path(), unsynced()).unwrap();
         storage.append(&entries(1000..1001, TERMS)).unwrap();

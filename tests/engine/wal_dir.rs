@@ -125,7 +125,8 @@ fn logs_move_to_the_named_directory_and_back() {
 #[test]
 fn missing_empty_and_foreign_devices_are_refused() {
     let devices = Devices::new();
-    let (wal, unmounted) = (devices.path("wal"), devices.path("unmounted"));
+    let wal = devices.path("wal");
+    let unmounted = devices.path("unmounted");
     std::fs::rename(&wal, &unmounted).unwrap();
     let is_refused = || {
         let error = devices.refusal(Some("wal"));

@@ -226,7 +226,8 @@ fn new_log_follows_a_sync_of_the_old_one() {
 fn new_log_follows_a_sync_of_the_old_one_while_compactions_lag() {
     for recycle_wal in [false, true] {
         let events = write_and_check_switches(recycle_wal, |store| {
-            let (db, lag) = (store.raw_database(), [("disable_auto_compactions", "true")]);
+            let db = store.raw_database();
+            let lag = [("disable_auto_compactions", "true")];
             db.set_options_cf(&db.cf_handle("kv").unwrap(), &lag)
                 .unwrap();
         });
@@ -255,7 +256,8 @@ fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
                 let len = if index % 50 == 0 { 200_000 } else { 600 };
                 let entries = [entry(index, 1, vec![7; len])];
                 let batch = storage.batch().append(&entries).put("kv", "key", "value");
-                let (dir, sender) = (dir.path().to_owned(), sender.clone());
+                let dir = dir.path().to_owned();
+                let sender = sender.clone();
                 let observe = move |result: Result<_>| {
                     let first = first_sequence(&dir, recycle_wal);
                     let _ = sender.send((result.is_ok(), first, synced_sequence(&dir)));
@@ -317,7 +319,8 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
     let _paused = store.pause_reclaiming();
     let groups = [1, 2, 3, 4].map(|group| store.group(group).unwrap());
 
-    let (mut newest, mut switches) = (wal_files(dir.path()).pop(), 0);
+    let mut newest = wal_files(dir.path()).pop();
+    let mut switches = 0;
     for (count, storage) in groups.iter().cycle().take(2000).enumerate() {
         let index = storage.log_range().end;
         let earlier = store.raw_database().latest_sequence_number();
@@ -351,7 +354,8 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
 /// the older WAL, which ends in stale bytes, and the newer WAL is empty.
 #[test]
 fn crash_between_flushes_of_two_families_loses_nothing() {
-    let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let live = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut options = options();
     options.column_families = vec!["kv".to_owned()];
     let storage = RaftMachineStorage::open_or_create(live.path(), options.clone()).unwrap();
@@ -402,7 +406,8 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
     let mut options = options();
     options.memtable_bytes = Some(8 << 20);
     options.column_families = vec![FAMILY.to_owned()];
-    let (live, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let live = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(live.path(), options.clone()).unwrap();
 
     let put = |index: u64| {

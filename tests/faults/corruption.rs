@@ -277,7 +277,8 @@ fn run(
     base: impl Fn(u64) -> Base + Sync,
     case: impl Fn(&Base, u64, &Mutex<Seen>) + Sync,
 ) -> Seen {
-    let (seen, under_way) = (Mutex::new(Seen::default()), UnderWay::default());
+    let seen = Mutex::new(Seen::default());
+    let under_way = UnderWay::default();
     let next = AtomicU64::new(0);
     let bases = cases.div_ceil(per_base);
 

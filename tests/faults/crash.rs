@@ -84,7 +84,8 @@ fn acknowledged_writes_survive_a_kill() {
 
     let rounds = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(10);
     let mut random = fastrand::Rng::with_seed(seed());
-    let (mut total, mut under_way) = (0, 0);
+    let mut total = 0;
+    let mut under_way = 0;
 
     for store in 0..u64::div_ceil(rounds, ROUNDS_PER_STORE) {
         let dir = tempfile::tempdir().unwrap();

@@ -56,7 +56,8 @@ fn child(dir: &Path) {
     let mut submit = |group: u64| {
         let (storage, workload, done) = &mut groups[group as usize];
         *done += 1;
-        let (done, acknowledged) = (*done, acknowledged.clone());
+        let done = *done;
+        let acknowledged = acknowledged.clone();
         let op = workload.next();
         op.submit(storage, move |result| {
             result.unwrap();
@@ -125,7 +126,8 @@ fn acknowledged_writes_of_all_groups_survive_a_kill() {
 
     let rounds = var("RAFT_ROCKS_CRASH_ROUNDS").unwrap_or(8);
     let mut random = fastrand::Rng::with_seed(seed());
-    let (mut total, mut under_way) = (0, 0);
+    let mut total = 0;
+    let mut under_way = 0;
 
     for number in 0..u64::div_ceil(rounds, ROUNDS_PER_STORE) {
         let dir = tempfile::tempdir().unwrap();
@@ -143,7 +145,8 @@ fn acknowledged_writes_of_all_groups_survive_a_kill() {
             let store = open(dir.path());
             for (group, acknowledged) in (0..).zip(acknowledged) {
                 let found = Expected::found_in(&store.group(group).unwrap());
-                let (workload, done) = (&mut workloads[group as usize], &mut done[group as usize]);
+                let workload = &mut workloads[group as usize];
+                let done = &mut done[group as usize];
                 workload.skip(acknowledged - *done);
 
                 let mut beyond = 0;

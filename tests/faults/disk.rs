@@ -37,7 +37,8 @@ static BEFORE_MAIN: extern "C" fn() = enter_private_namespace;
 extern "C" fn enter_private_namespace() {
     // The child processes of a test stay in its namespace.
     const ENTERED: &str = "HAS_PRIVATE_MOUNTS";
-    let (none, private) = (std::ptr::null(), libc::MS_REC | libc::MS_PRIVATE);
+    let none = std::ptr::null();
+    let private = libc::MS_REC | libc::MS_PRIVATE;
     unsafe {
         // Without the privilege for this, the tests cannot mount either, and report that.
         if std::env::var_os(ENTERED).is_none() && libc::unshare(libc::CLONE_NEWNS) == 0 {
@@ -250,7 +251,8 @@ impl Disk {
         let options = options.create(true).truncate(false).write(true);
         let file = options.open(self.filling()).unwrap();
 
-        let (mut len, mut synced) = (file.metadata().unwrap().len(), None);
+        let mut len = file.metadata().unwrap().len();
+        let mut synced = None;
         // A sync frees the space of deleted files.
         while synced != Some(len) {
             synced = Some(len);
@@ -436,7 +438,8 @@ fn shutdown(root: &File) -> io::Result<()> {
 }
 
 fn write_back(file: &File, from: u64) -> io::Result<()> {
-    let (from, len) = (from.cast_signed(), PAGE.cast_signed());
+    let from = from.cast_signed();
+    let len = PAGE.cast_signed();
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;

@@ -73,10 +73,8 @@ fn write_until_full(store: &RaftStore, sizes: Sizes, seed: u64) -> Vec<u64> {
     let mut is_refused = false;
 
     for round in 0u64.. {
-        let (bulk, value) = (
-            store.group(GROUPS).unwrap(),
-            vec![7; sizes.reserve_bytes() as usize / 512],
-        );
+        let bulk = store.group(GROUPS).unwrap();
+        let value = vec![7; sizes.reserve_bytes() as usize / 512];
         if let Err(e) = bulk.batch().put(FAMILY, round.to_be_bytes(), value).write() {
             assert!(e.is_fatal() && e.is_storage_full(), "{e}");
             break;
@@ -207,7 +205,8 @@ fn live(disk: &Disk, sizes: Sizes, seed: u64) {
 
     for group in 0..GROUPS {
         let storage = store.group(group).unwrap();
-        let (next, term) = (storage.log_range().end, storage.hard_state().term);
+        let next = storage.log_range().end;
+        let term = storage.hard_state().term;
         storage.append(&[entry(next, term, "after")]).unwrap();
     }
     store.close().unwrap();
@@ -828,7 +827,8 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
             append_mib(&storage, 20);
             // RocksDB then has no compaction of its own to do, in either family.
             for family in raft_rocks::COLUMN_FAMILIES {
-                let (store, all) = (storage.store(), None::<&[u8]>);
+                let store = storage.store();
+                let all = None::<&[u8]>;
                 let db = store.raw_database();
                 db.compact_range_cf(&db.cf_handle(family).unwrap(), all, all);
             }
@@ -958,7 +958,8 @@ fn new_log_is_longer_than_its_records() {
                 RaftMachineStorage::open_or_create(disk.store(), Sizes::Small.options(4 << 20))
                     .unwrap()
             };
-            let (storage, mut lengths) = (open(), std::collections::BTreeSet::new());
+            let storage = open();
+            let mut lengths = std::collections::BTreeSet::new();
 
             for index in 1..=50 {
                 storage

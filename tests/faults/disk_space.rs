@@ -91,11 +91,12 @@ fn checked_entries_are_accepted_after_others_have_taken_their_space() {
     on_disks(64, |disk| {
         let store = RaftStore::create(disk.store(), options()).unwrap();
         store.check_space(BulkWrite::Entries, 2 * MIB).unwrap();
-        let (log, other) = (store.group(1).unwrap(), store.group(2).unwrap());
+        let log = store.group(1).unwrap();
+        let other = store.group(2).unwrap();
         fill(&other);
 
-        let (entries, (sender, outcome)) =
-            ([entry(1, 1, vec![7; 2 << 20])], std::sync::mpsc::channel());
+        let entries = [entry(1, 1, vec![7; 2 << 20])];
+        let (sender, outcome) = std::sync::mpsc::channel();
         assert!(!fits(log.append(&entries)));
 
         log.batch()

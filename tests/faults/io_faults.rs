@@ -83,7 +83,8 @@ struct Seen {
 
 /// Runs `check` for each case, on all processors.
 fn try_all<T: Sync>(cases: &[T], check: impl Fn(&T) -> Result<bool, String> + Sync) -> Seen {
-    let (next, seen) = (AtomicUsize::new(0), Mutex::new(Seen::default()));
+    let next = AtomicUsize::new(0);
+    let seen = Mutex::new(Seen::default());
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let work = || {
         while let Some(case) = cases.get(next.fetch_add(1, Ordering::Relaxed)) {

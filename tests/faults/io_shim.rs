@@ -220,7 +220,8 @@ pub struct Places {
 
 impl Places {
     pub fn new(dir: TempDir) -> Places {
-        let (root, outside) = (dir.path().join("root"), dir.path().join("outside"));
+        let root = dir.path().join("root");
+        let outside = dir.path().join("outside");
         for dir in [&root, &outside, &outside.join("durable")] {
             std::fs::create_dir(dir).unwrap();
         }

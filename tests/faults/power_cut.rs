@@ -116,7 +116,9 @@ impl Setup {
     fn from_text(text: &str) -> Setup {
         let mut parts = text.split('\n');
         let mut part = || parts.next().unwrap();
-        let (store, wal_dir, acknowledged) = (part().into(), part().into(), part().into());
+        let store = part().into();
+        let wal_dir = part().into();
+        let acknowledged = part().into();
         let mut number = || part().parse::<u64>().unwrap();
         Setup {
             store,
@@ -244,7 +246,8 @@ fn child(setup: &Setup) {
             threads.spawn(|| while write_batch(setup, &store, &reports).is_ok() {});
         }
         for (group, done) in (0..setup.groups).zip(setup.read_acknowledged()) {
-            let (store, reports) = (&store, Arc::clone(&reports));
+            let store = &store;
+            let reports = Arc::clone(&reports);
             threads.spawn(move || write_group(setup, store, group, done, &reports));
         }
     });
@@ -280,7 +283,8 @@ fn delete_a_long_log(store: &RaftStore, id: u64) -> Result<()> {
 
 /// Appends entry `n` to both [`TWINS`], and replaces the group `TOKEN + n - 1` by `TOKEN + n`.
 fn write_batch(setup: &Setup, store: &RaftStore, to: &Reports) -> Result<()> {
-    let (number, mut batch) = (store.group(TWINS[0])?.log_range().end, store.batch());
+    let number = store.group(TWINS[0])?.log_range().end;
+    let mut batch = store.batch();
     let entries = [common::entry(number, 1, random_bytes(100))];
     batch = batch.push(store.group(TWINS[0])?.batch().append(&entries));
     batch = batch.destroy_group(TOKEN + number - 1);
@@ -309,7 +313,8 @@ fn write_batch(setup: &Setup, store: &RaftStore, to: &Reports) -> Result<()> {
 /// Returns the number of batches in a store, or `None` if it has a part of one.
 fn whole_batches(store: &RaftStore) -> Result<Option<u64>> {
     let last = |id| Ok::<_, raft_rocks::Error>(store.group(id)?.log_range().end - 1);
-    let (number, mut tokens) = (last(TWINS[0])?, store.groups()?);
+    let number = last(TWINS[0])?;
+    let mut tokens = store.groups()?;
     tokens.retain(|id| *id >= TOKEN);
     let is_whole = last(TWINS[1])? == number
         && last(TOKEN + number)? == number
@@ -373,7 +378,8 @@ fn write_group(setup: &Setup, store: &RaftStore, group: u64, mut done: u64, to: 
             }
         }
 
-        let (to, ended) = (Arc::clone(to), ended.clone());
+        let to = Arc::clone(to);
+        let ended = ended.clone();
         let on_durable = move |result: Result<()>| {
             if result.is_ok() {
                 to.acknowledged(group, done);

@@ -181,7 +181,8 @@ fn families_share_a_block_cache_that_follows_the_memtables() {
     ] {
         let dir = scratch().unwrap();
         let group = RaftMachineStorage::create(&dir, options).unwrap();
-        let (store, db) = (group.store(), group.store().raw_database());
+        let store = group.store();
+        let db = group.store().raw_database();
 
         for key in 0..200 {
             group.batch().put("a", [key], [key; 4096]).write().unwrap();
@@ -267,7 +268,8 @@ fn backup_that_outlasts_its_wal_needs_one_attempt() {
             let mut own = options();
             own.wal_dir = has_wal_dir.then(|| root.path().join("wal"));
             let group = RaftMachineStorage::create(root.path().join("store"), own).unwrap();
-            let (store, backup) = (group.store(), backups.join(has_wal_dir.to_string()));
+            let store = group.store();
+            let backup = backups.join(has_wal_dir.to_string());
 
             let fill_wals = || {
                 for _ in 0..5 {

@@ -114,7 +114,8 @@ impl Journal for Arc<Memory> {
     }
 
     fn backlog_is(&self, backlog: queue::Backlog) {
-        let (mut bounded, mut unbounded) = (BYTES_MAX, 0);
+        let mut bounded = BYTES_MAX;
+        let mut unbounded = 0;
         for write in self.scripts.iter().flatten() {
             match write.way {
                 Way::Unbounded => unbounded += write.bytes,
@@ -241,8 +242,10 @@ fn run(scripts: &Scripts, fails_at: usize) {
 
     let submitters: Vec<_> = (0..scripts.len())
         .map(|at| {
-            let (queue, memory) = (Arc::clone(&queue), Arc::clone(&memory));
-            let (answers, scripts) = (Arc::clone(&answers), Arc::clone(scripts));
+            let queue = Arc::clone(&queue);
+            let memory = Arc::clone(&memory);
+            let answers = Arc::clone(&answers);
+            let scripts = Arc::clone(scripts);
             thread::spawn(move || {
                 for (number, write) in scripts[at].iter().enumerate() {
                     play(&queue, &memory, &answers, (at, number), *write);
@@ -282,7 +285,8 @@ fn play(
     };
     let size = request.size;
     let answered = {
-        let (memory, answers) = (Arc::clone(memory), Arc::clone(answers));
+        let memory = Arc::clone(memory);
+        let answers = Arc::clone(answers);
         move |result: Result<(), Failure>| {
             check_answer(&memory, id, write, &result);
             answers.threads[id.0].lock().push((id, result.clone()));
@@ -310,7 +314,8 @@ fn play(
         }
         Way::Submit | Way::Unbounded | Way::Release | Way::Attend => {
             let all = Arc::clone(answers);
-            let (told, refused) = (answered.clone(), answered);
+            let told = answered.clone();
+            let refused = answered;
             let callback = move |result| {
                 let result = told(result);
                 all.callbacks.lock().push((id, result));

@@ -95,11 +95,10 @@ fn node_starts_only_on_its_own_store() {
 fn start_refuses_invalid_and_unsafe_options() {
     let mut cluster = Cluster::new(0, Place::Memory);
     let mut configs = [0, 1, 1, 1].map(config);
-    (configs[1].raft.priority, configs[2].raft.batch_append) = (1, true);
-    (
-        configs[3].raft.read_only_option,
-        configs[3].raft.check_quorum,
-    ) = (ReadOnlyOption::LeaseBased, true);
+    configs[1].raft.priority = 1;
+    configs[2].raft.batch_append = true;
+    configs[3].raft.read_only_option = ReadOnlyOption::LeaseBased;
+    configs[3].raft.check_quorum = true;
 
     for (config, name) in configs
         .into_iter()
@@ -148,10 +147,8 @@ fn adopted_store_keeps_its_data_and_can_add_a_node() {
         .flat_map(|place| [(place, 0), (place, 10)])
     {
         let mut cluster = Cluster::new(0, place);
-        let (imported, log) = (
-            cluster.storage(1),
-            Vec::from_iter((1..13).map(|i| entry(i, 2, "x"))),
-        );
+        let imported = cluster.storage(1);
+        let log = Vec::from_iter((1..13).map(|i| entry(i, 2, "x")));
         let batch = imported
             .batch()
             .append(&log)
@@ -270,10 +267,8 @@ fn invalid_requests_are_refused_before_they_reach_the_log() {
 fn change_that_exceeds_the_uncommitted_size_does_not_block_the_next() {
     let mut cluster = Cluster::new(1, Place::Memory);
     let mut config = config(1);
-    (
-        config.raft.max_uncommitted_size,
-        config.raft.max_size_per_msg,
-    ) = (1, 1);
+    config.raft.max_uncommitted_size = 1;
+    config.raft.max_size_per_msg = 1;
     cluster
         .start(1, |s, _, m| Node::restart(s, config, m))
         .unwrap();
@@ -410,8 +405,11 @@ fn sole_voter_does_not_campaign_before_it_has_written_received_entries() {
     let mut cluster = Cluster::new(1, Place::Memory);
 
     let mut message = Message::default();
-    (message.from, message.to, message.term) = (2, 1, 3);
-    (message.index, message.log_term) = (2, 2);
+    message.from = 2;
+    message.to = 1;
+    message.term = 3;
+    message.index = 2;
+    message.log_term = 2;
     message.entries.push(entry(3, 3, "x"));
     for kind in [MessageType::MsgAppend, MessageType::MsgTimeoutNow] {
         message.set_msg_type(kind);

@@ -309,7 +309,8 @@ impl Run {
             .flat_map(|member| &member.running)
         {
             let raft = &node.raw().raft;
-            let (members, log) = (raft.prs().conf().to_conf_state(), raft.raft_log.to_string());
+            let members = raft.prs().conf().to_conf_state();
+            let log = raft.raft_log.to_string();
             eprintln!(
                 "{}: {:?} in term {}, {log}, {members:?}",
                 raft.id, raft.state, raft.term
@@ -349,7 +350,8 @@ fn nodes_survive_random_faults() {
         None => SHORT_ROUND.map(|offset| first.wrapping_add(offset)).into(),
     };
     let count = seeds.len();
-    let (mut totals, mut failed) = (BTreeMap::<_, u64>::new(), Vec::new());
+    let mut totals = BTreeMap::<_, u64>::new();
+    let mut failed = Vec::new();
     let mut longest = 0;
 
     for seed in seeds {

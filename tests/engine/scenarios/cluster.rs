@@ -131,10 +131,8 @@ impl Node {
     /// Creates a snapshot of the applied state, and compacts the log.
     pub fn snapshot(&self) {
         let applied = self.storage.applied_index();
-        let (conf_state, data) = (
-            self.storage.conf_state(),
-            count(&self.storage).to_le_bytes(),
-        );
+        let conf_state = self.storage.conf_state();
+        let data = count(&self.storage).to_le_bytes();
         self.storage
             .create_snapshot(applied, &conf_state, &data)
             .unwrap();
@@ -211,7 +209,8 @@ impl Cluster {
     }
 
     fn deliver(&mut self, message: Message) {
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         let snapshot = message.get_msg_type() == raft::eraftpb::MessageType::MsgSnapshot;
         let delivered = self
             .nodes

@@ -21,7 +21,9 @@ pub fn each(
     mut check: impl FnMut(&Path),
 ) {
     let new_dir = || scratch().unwrap();
-    let (live, old, new) = (new_dir(), new_dir(), new_dir());
+    let live = new_dir();
+    let old = new_dir();
+    let new = new_dir();
     let mut options = options.clone();
     options.fsync = FsyncPolicy::Never;
     // Stale bytes after the end would change the length of the WAL.
@@ -51,7 +53,8 @@ pub fn each(
             let state = new_dir();
             copy_store(old.path(), state.path());
             if with_files {
-                let (from, to) = (new.path().join("snapshots"), state.path().join("snapshots"));
+                let from = new.path().join("snapshots");
+                let to = state.path().join("snapshots");
                 copy_store(&from, &to);
             }
 
@@ -63,7 +66,8 @@ pub fn each(
 
 /// Returns the offset of the unsynced writes, and their WAL.
 fn written(old: &Path, new: &Path) -> (usize, PathBuf) {
-    let (before, after) = (wal_files(old).pop().unwrap(), wal_files(new).pop().unwrap());
+    let before = wal_files(old).pop().unwrap();
+    let after = wal_files(new).pop().unwrap();
     let log = after.strip_prefix(new).unwrap().to_owned();
     assert_eq!(
         before.strip_prefix(old).unwrap(),
@@ -71,10 +75,8 @@ fn written(old: &Path, new: &Path) -> (usize, PathBuf) {
         "the log was switched"
     );
 
-    let (before, after) = (
-        std::fs::read(before).unwrap(),
-        std::fs::read(after).unwrap(),
-    );
+    let before = std::fs::read(before).unwrap();
+    let after = std::fs::read(after).unwrap();
     let same = before
         .iter()
         .zip(&after)

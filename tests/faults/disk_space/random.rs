@@ -96,7 +96,8 @@ impl Group {
 
     fn work(&mut self, store: &RaftStore, segment: usize) {
         let log = store.group(self.id).unwrap();
-        let (range, commit) = (log.log_range(), log.hard_state().commit);
+        let range = log.log_range();
+        let commit = log.hard_state().commit;
         match self.random.u8(..12) {
             _ if self.is_idle => drop(self.append(&log, range.end, segment / 16)),
             0 | 1 => {
@@ -166,7 +167,8 @@ fn recover(store: &RaftStore, groups: &mut [Group], backups: &mut Vec<PathBuf>) 
 fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
     let mut random = Rng::with_seed(seed);
     let segment = [2 << 20, 4 << 20][random.usize(..2)];
-    let (first, count) = (random.u64(..2), random.u64(1..6));
+    let first = random.u64(..2);
+    let count = random.u64(1..6);
     let has_family = seed % 2 == 1;
     let mut groups = Vec::from_iter((first..first + count).map(|id| Group {
         id,
@@ -193,10 +195,8 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
     let options = StoreOptions::default()
         .with_memtable_bytes(segment)
         .with_column_families(has_family.then_some(FAMILY));
-    let (mut store, mut backups) = (
-        RaftStore::create(disk.store(), options.clone()).unwrap(),
-        Vec::new(),
-    );
+    let mut store = RaftStore::create(disk.store(), options.clone()).unwrap();
+    let mut backups = Vec::new();
     for group in &groups {
         let first = snapshot(1, 1, &[1], vec![7; group.snapshot_len]);
         store

@@ -119,7 +119,9 @@ impl Job {
     pub fn from_text(text: &str) -> Job {
         let mut parts = text.split('\n');
         let mut part = || parts.next().unwrap();
-        let (root, mark, report) = (part().into(), part().into(), part().into());
+        let root = part().into();
+        let mark = part().into();
+        let report = part().into();
         let mut number = || part().parse::<u64>().unwrap();
         Job {
             setup: Setup {
@@ -259,7 +261,8 @@ impl<'a> Writer<'a> {
     }
 
     fn acknowledged(&mut self, n: usize, done: u64, before: bool, after: bool) {
-        let (before, after) = (u8::from(before), u8::from(after));
+        let before = u8::from(before);
+        let after = u8::from(after);
         self.report
             .line(&format!("ack {n} {done} {before} {after}"));
     }
@@ -303,8 +306,11 @@ impl<'a> Writer<'a> {
         for n in (0..UNDER_WAY_MAX).flat_map(|_| 0..groups) {
             let (group, _) = &mut self.groups[n];
             group.done += 1;
-            let (done, op, send) = (group.done, group.workload.next(), send.clone());
-            let (before, storage) = (self.happened_before(&op), &self.groups[n].1);
+            let done = group.done;
+            let op = group.workload.next();
+            let send = send.clone();
+            let before = self.happened_before(&op);
+            let storage = &self.groups[n].1;
             let on_durable = move |result| send.send((n, done, before, result)).unwrap();
             // A failed snapshot file refuses this write only.
             if let Err(e) = op.submit(storage, on_durable) {

@@ -141,7 +141,8 @@ fn every_point_of_recovery(recycle_wal: bool, has_wal_dir: bool) {
     });
     let bases: Vec<Base> = bases.collect();
 
-    let (mut points, mut tries) = (0, Vec::new());
+    let mut points = 0;
+    let mut tries = Vec::new();
     for base in &bases {
         let wanted = points_wanted(usize::MAX).div_ceil(crashes_wanted());
         let chosen = match var::<Case>("RAFT_ROCKS_IO_CASE") {

@@ -212,7 +212,8 @@ impl Ran {
         }
 
         for words in self.lines("ack") {
-            let (before, after) = (words[3] == "1", words[4] == "1");
+            let before = words[3] == "1";
+            let after = words[4] == "1";
             if !of_closed_log && (before || (after && !is_beside)) {
                 return Err(format!(
                     "acknowledged after the failure: {}",

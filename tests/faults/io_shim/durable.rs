@@ -27,7 +27,8 @@ impl Durable {
         let mut names = String::new();
         for file in fs::read_dir(dir).unwrap() {
             let file = file.unwrap();
-            let (path, info) = (file.path(), file.metadata().unwrap());
+            let path = file.path();
+            let info = file.metadata().unwrap();
             let name = file.file_name().into_string().unwrap();
             let letter = if info.is_dir() { 'd' } else { 'f' };
             names.push_str(&format!("{letter} {} {name}\n", info.ino()));
@@ -61,7 +62,9 @@ impl Durable {
         for line in names.lines() {
             let mut parts = line.splitn(3, ' ');
             let mut part = || parts.next().unwrap();
-            let (letter, inode, path) = (part(), part(), to.join(part()));
+            let letter = part();
+            let inode = part();
+            let path = to.join(part());
             let inode = inode.parse().unwrap();
             if letter == "d" {
                 self.restore_dir(inode, &path, written_back);

@@ -92,7 +92,8 @@ impl History {
             return;
         }
 
-        let (changer, data) = (&mut self.changer, &entry.data);
+        let changer = &mut self.changer;
+        let data = &entry.data;
         let changed = match entry.get_entry_type() {
             EntryType::EntryNormal => return,
             EntryType::EntryConfChange => {
@@ -107,7 +108,8 @@ impl History {
     }
 
     pub fn on_sent(&mut self, id: u64, message: &Message, storage: &RaftMachineStorage) {
-        let (term, mut index) = (message.term, 0);
+        let term = message.term;
+        let mut index = 0;
         let mut vote = |candidate| {
             let first = *self.votes.entry((id, term)).or_insert(candidate);
             assert_eq!(first, candidate, "node {id} votes twice in term {term}");
@@ -132,8 +134,10 @@ impl History {
     }
 
     pub fn check_start(&self, id: u64, storage: &RaftMachineStorage) {
-        let (state, end) = (storage.hard_state(), storage.log_range().end);
-        let (stored, promise) = ((state.term, end - 1), self.promises.get(&id));
+        let state = storage.hard_state();
+        let end = storage.log_range().end;
+        let stored = (state.term, end - 1);
+        let promise = self.promises.get(&id);
         assert!(
             Some(&stored) >= promise,
             "node {id} has term and index {stored:?}, but has sent {promise:?}"
@@ -165,8 +169,10 @@ impl History {
         node: &RawNode<RaftMachineStorage>,
         (index, counters): (u64, Counters),
     ) {
-        let (raft, storage) = (&node.raft, node.store());
-        let (id, applied) = (raft.id, raft.raft_log.applied);
+        let raft = &node.raft;
+        let storage = node.store();
+        let id = raft.id;
+        let applied = raft.raft_log.applied;
         let (change, _) = self.configurations.range(..=applied).next_back().unwrap();
         self.applied_changes.insert(id, *change);
 

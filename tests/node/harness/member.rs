@@ -148,7 +148,8 @@ impl Member {
         match started {
             Some(Ok(running)) => {
                 self.shared.history().check_start(id, running.raw().store());
-                (self.running, self.checked_index) = (Some(running), None);
+                self.running = Some(running);
+                self.checked_index = None;
             }
             Some(Err(error)) => {
                 assert!(self.is_disk_full, "node {id} does not start: {error}");
@@ -271,7 +272,9 @@ impl Member {
     }
 
     pub fn close(&mut self) {
-        (self.running, self.probe, self.is_disk_full) = (None, None, false);
+        self.running = None;
+        self.probe = None;
+        self.is_disk_full = false;
     }
 
     /// Ends the node alone, which is cheap, or its process or machine.
@@ -293,7 +296,8 @@ impl Member {
         let image = dir.with_extension("image");
         copy_live(probe.storage.store(), &dir, &image);
 
-        let ((synced_wal, synced), wal) = (probe.synced(), wal_files(&image).pop().unwrap());
+        let (synced_wal, synced) = probe.synced();
+        let wal = wal_files(&image).pop().unwrap();
         let len = wal.metadata().unwrap().len();
         if synced_wal.file_name() == wal.file_name() && synced < len && self.rng.u8(..4) != 0 {
             let wal = File::options().write(true).open(wal).unwrap();

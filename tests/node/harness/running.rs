@@ -71,7 +71,8 @@ impl Running {
         let applied = self.raw().raft.raft_log.applied;
         match self {
             Durable(node, _) => {
-                let (machine, store) = (node.machine(), node.storage().store());
+                let machine = node.machine();
+                let store = node.storage().store();
                 (machine.index.max(applied), machine.read(&store.database()))
             }
             Plain(node, ..) => (applied, node.counters.clone()),
@@ -115,7 +116,8 @@ impl Running {
                 requests.extend(proposal(node.change_members(changes), node))
             }
             Plain(node, ..) => {
-                let ((action, id), mut change) = (changes[0], ConfChange::default());
+                let (action, id) = changes[0];
+                let mut change = ConfChange::default();
                 change.node_id = id;
                 change.set_change_type(action);
                 let has_state = node.raw.raft.prs().get(id).is_some_and(|it| it.matched > 0);
@@ -183,7 +185,8 @@ fn proposal(
     node: &DurableNode<Machine>,
 ) -> Option<(RequestId, Request)> {
     let raft = &node.raw().raft;
-    let (index, term) = (raft.raft_log.last_index(), raft.term);
+    let index = raft.raft_log.last_index();
+    let term = raft.term;
     let is_poisoned = || node.storage().store().health().failure.is_some();
     match result {
         Err(e) if matches!(e.kind(), ErrorKind::Busy | ErrorKind::InvalidInput) => None,
