@@ -1,9 +1,30 @@
 //! Disk space: which writes are accepted, and how the space of deleted data returns.
 //!
-//! [`rule`] decides on each bulk write, with the promises of [`disk`] and the sizes of [`budget`].
-//! [`plan`] chooses the next SST files to reclaim, and the thread of [`reclaimer`] carries that out
-//! with [`steps`] and [`rewrite`]. The [`reserve`] guards only against other programs.
-//! [`application`] keeps the compactions of the application's families within the free space.
+//! A write that runs out of space poisons the store, and freeing space can itself need some. The
+//! store therefore refuses large writes while there is still enough space to recover.
+//!
+//! # Terms
+//! - A *bulk write* contains entries or a snapshot. Votes and other small writes are not checked.
+//! - A *promise* sets free space aside for bytes that are accepted, but not on the disk yet. It is
+//!   only a number in memory ([`disk`]).
+//! - The *rule* accepts a write if the free space covers all promises, the write, and a *margin*
+//!   for the recovery from a full disk ([`rule`]). [`budget`] supplies its inputs.
+//! - The *credit* is space that is promised in advance, so that most writes need not measure the
+//!   disk.
+//! - *Dead* bytes belong to deleted or replaced records that are still in an SST file.
+//! - A *copy* writes live data again, so that its old SST files can be deleted. It is either a move
+//!   ([`steps`]) or a [`rewrite`].
+//!
+//! # Normal path
+//! A writer calls [`Space::admit`] before it queues a bulk write, and [`Space::release`] once
+//! RocksDB has the write. In the background, the [`reclaimer`] frees dead bytes in the order that
+//! [`plan`] chooses. [`application`] keeps the compactions of the application's families within the
+//! free space.
+//!
+//! # Failures
+//! A write that does not fit wakes the reclaimer, and is refused if it still does not fit after a
+//! few seconds at most. The rule cannot stop other programs from filling the disk. The [`reserve`]
+//! exists for that case.
 
 mod application;
 mod budget;
@@ -47,8 +68,9 @@ pub(crate) const COMPACTION_BYTES_MAX: u64 = 2 << 30;
 /// The disk space of a database.
 ///
 /// Invariants, for a store that owns its database:
-/// 1. An accepted byte counts as `queued`, then as part of a memtable, and then as used space. A
-///    measurement reads these in the same order, so it may count a byte twice, but misses none.
+/// 1. An accepted byte counts as `queued`, then as part of a memtable, and then as used disk space.
+///    A measurement reads these three sizes in the same order, so it may count a byte twice, but
+///    misses none.
 /// 2. The standing promises cover the queue, the credit, the flush of all memtables, and RocksDB's
 ///    compactions of the store's own families.
 /// 3. Snapshot files, backups, copies and the reserve hold a promise while they are written.
@@ -56,59 +78,68 @@ pub(crate) struct Space {
     families: Arc<Families>,
     pub compactions: Arc<Compactions>,
     budget: Arc<Budget>,
-    /// One for each device; none for a caller's database.
+    /// The reserve next to the SST files, and then that of a separate WAL directory. A borrowed
+    /// database has no reserves.
     reserves: Vec<Reserve>,
     /// The size of the accepted bulk writes that RocksDB does not have yet, plus the credit.
     queued: AtomicU64,
     /// The bytes that writes may take without a measurement.
     credit: AtomicU64,
-    standing: Mutex<Standing>,
+    standing: Mutex<StandingPromises>,
     /// The space for RocksDB's compactions of the application's families.
     for_application: Mutex<Promise>,
 }
 
-/// The results of the last measurement.
-struct Standing {
+/// The promises that a store holds as long as it is open, and the last measurement, from which
+/// their sizes follow.
+struct StandingPromises {
     for_wal: Promise,
     for_sst_files: Promise,
-    /// The part of `for_sst_files` that is not for the queue.
-    stored_bytes: u64,
-    /// The memtables and the queue.
-    unflushed: u64,
-    /// The largest SST file at the last listing, or a segment that may have been flushed since.
+    /// The part of `for_sst_files` that covers the flush of the memtables and RocksDB's
+    /// compactions. The rest covers the queued writes.
+    background_bytes: u64,
+    /// The size of the memtables and the queued writes.
+    unflushed_bytes: u64,
+    /// The size of the largest SST file at the last listing, or of a larger segment that may have
+    /// been flushed since.
     largest_sst_file: u64,
-    /// The last refusal of entries, unless some were accepted since.
-    refused: Option<(BulkWrite, u64)>,
+    /// The kind and size of the last refused write, unless a later decision has admitted a write.
+    last_refusal: Option<(BulkWrite, u64)>,
 }
 
-impl Standing {
-    fn cover(&mut self, queued: u64) {
-        self.for_wal.resize(queued);
-        self.for_sst_files.resize(queued + self.stored_bytes);
+impl StandingPromises {
+    /// Resizes the promises for queued writes of this size, which go to the WAL and later to an SST
+    /// file.
+    fn cover(&mut self, queued_bytes: u64) {
+        self.for_wal.resize(queued_bytes);
+        self.for_sst_files
+            .resize(queued_bytes + self.background_bytes);
     }
 }
 
 impl Space {
     pub(super) fn new(families: &Arc<Families>, wal: &Wal, reserves: Vec<Reserve>) -> Self {
-        let least = rule::segment_bytes(families.memtable_bytes_max(), 0, 0);
+        let segment_bytes_min = rule::segment_bytes(families.memtable_bytes_max(), 0, 0);
         let budget = Budget {
             sst_disk: Disk::of(families.path()),
             wal_disk: Disk::of(wal.wals_dir().unwrap_or(families.path())),
             snapshots: Default::default(),
-            segment_bytes: least.into(),
-            segment_bytes_min: least,
+            segment_bytes: segment_bytes_min.into(),
+            segment_bytes_min,
             application_copy: AtomicU64::new(0),
             compactions: Arc::clone(&wal.compactions),
             deleter: Default::default(),
         };
-        let standing = Standing {
+
+        let standing = StandingPromises {
             for_wal: budget.wal_disk.empty_promise(),
             for_sst_files: budget.sst_disk.empty_promise(),
-            stored_bytes: 0,
-            unflushed: 0,
+            background_bytes: 0,
+            unflushed_bytes: 0,
             largest_sst_file: 0,
-            refused: None,
+            last_refusal: None,
         };
+
         Space {
             families: Arc::clone(families),
             compactions: Arc::clone(&wal.compactions),
@@ -121,13 +152,17 @@ impl Space {
         }
     }
 
-    /// Subjects the snapshot files to the rule, and creates the reserves. Tools do neither.
+    /// Makes writes of snapshot files obey the rule, and creates the reserves. A database that a
+    /// tool has opened is never started.
     pub(crate) fn start(&self, wal: &Wal, snapshots: &mut SnapshotDir) -> Result<()> {
         let files = snapshots.use_space(self.budget.clone());
         self.budget
             .snapshots
             .get_or_init(|| (Disk::of(snapshots.path()), files));
+
+        // The listing records the size of the largest SST file, on which the margins depend.
         self.sst_files()?;
+
         self.restore_reserves(wal);
         if self.reserves.iter().any(Reserve::is_missing) {
             log::warn!(
@@ -148,6 +183,7 @@ impl Space {
         if self.take_credit(bytes) {
             return Ok(());
         }
+
         self.budget.retry(Purpose::Write(write), || {
             wal.check_poison()?;
             self.decide(write, bytes, bytes)
@@ -159,12 +195,14 @@ impl Space {
     pub(crate) fn admit_checked(&self, write: BulkWrite, bytes: u64) {
         if !self.take_credit(bytes) && self.decide(write, bytes, bytes).is_err() {
             let mut standing = self.standing.lock();
-            standing.cover(self.queued.fetch_add(bytes, Ordering::SeqCst) + bytes);
+            let queued_before = self.queued.fetch_add(bytes, Ordering::SeqCst);
+            standing.cover(queued_before + bytes);
         }
     }
 
-    /// Accepts the changes of a state machine, which may use all margins: their entries or snapshot
-    /// are stored already. Like the writes on credit, small ones are never refused.
+    /// Accepts the changes of a state machine. They may use up the margin, because the entries or
+    /// the snapshot that they result from are already stored. Changes below [`CREDIT_BYTES`] are
+    /// never refused.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn admit_applied(&self, bytes: u64) -> Result<()> {
         self.admit_checked(BulkWrite::Snapshot, bytes);
@@ -172,16 +210,20 @@ impl Space {
             return Ok(());
         }
 
+        // The promises now include `bytes`, so a request for 0 more tests whether they all fit.
         let budget = &self.budget;
         let fits = budget.retry(Purpose::Reclaim, || {
             drop(self.measure());
-            [&budget.wal_disk, &budget.sst_disk]
-                .into_iter()
-                .try_for_each(|disk| budget.promise(disk, Purpose::Reclaim, 0, 0).map(drop))
+            for disk in [&budget.wal_disk, &budget.sst_disk] {
+                drop(budget.promise(disk, Purpose::Reclaim, 0, 0)?);
+            }
+            Ok(())
         });
         fits.inspect_err(|_| self.release(bytes))
     }
 
+    /// Subtracts `bytes` from the credit. Returns false, without a change, if the credit is too
+    /// small.
     #[inline]
     fn take_credit(&self, bytes: u64) -> bool {
         let take = |credit: u64| credit.checked_sub(bytes);
@@ -190,13 +232,15 @@ impl Space {
             .is_ok()
     }
 
-    /// Ends an accepted write, which is in a memtable now or was not written.
+    /// Stops counting an admitted write as queued, because it is in a memtable now or was
+    /// abandoned.
     #[inline]
     pub(crate) fn release(&self, bytes: u64) {
         self.queued.fetch_sub(bytes, Ordering::SeqCst);
     }
 
-    /// Returns whether a write would be accepted now, or after a wait for the reclaimer.
+    /// Checks that a write would be accepted, without admitting it. A lack of space wakes the
+    /// reclaimer. If `waits` is set, the check waits for the reclaimer before it fails.
     pub(crate) fn check(&self, write: BulkWrite, bytes: u64, waits: bool) -> Result<()> {
         let attempt = || match self.budget.snapshots.get() {
             Some((disk, _)) if write == BulkWrite::Snapshot => self
@@ -206,118 +250,147 @@ impl Space {
             _ if bytes < self.credit.load(Ordering::SeqCst) => Ok(()),
             _ => self.decide(write, bytes, 0),
         };
+
         if waits {
             return self.budget.retry(Purpose::Write(write), attempt);
         }
-        attempt().inspect_err(|_| {
-            self.compactions
-                .update_events(|events| events.lacks_space = true)
-        })
+        attempt().inspect_err(|_| self.compactions.report_shortage())
     }
 
-    /// Returns whether a copy of the state would hardly fit if it has grown by `new_bytes`. The rule
-    /// leaves space only for the present size of the largest snapshot or of the application's
-    /// families.
+    /// Returns whether a state machine that has grown by `new_bytes` may soon be too large for a
+    /// snapshot: it would not fit after the same growth again. The rule does not prevent this,
+    /// because its margin covers only the present size of the largest snapshot or of the
+    /// application's families.
     pub(crate) fn may_outgrow(&self, new_bytes: u64) -> bool {
-        let snapshot = self
-            .budget
-            .snapshots
-            .get()
-            .map_or(0, |(_, files)| files.largest_and_new().0);
-        let state = snapshot + self.families.table_file_bytes().1;
-        // On a tight disk, a large state must not be written again for every few entries.
-        new_bytes >= state / 8
-            && self
-                .check(
-                    BulkWrite::Snapshot,
-                    state.saturating_add(new_bytes.saturating_mul(2)),
-                    false,
-                )
-                .is_err()
+        let (snapshot_bytes, _) = match self.budget.snapshots.get() {
+            Some((_, files)) => files.largest_and_new(),
+            None => (0, 0),
+        };
+        let (_, application_bytes) = self.families.table_file_bytes();
+        let state_bytes = snapshot_bytes + application_bytes;
+
+        // The caller reacts with a snapshot. Ignore small growth, or a large state on an almost
+        // full disk would be written again after every few entries.
+        if new_bytes < state_bytes / 8 {
+            return false;
+        }
+
+        let future_bytes = state_bytes.saturating_add(new_bytes.saturating_mul(2));
+        self.check(BulkWrite::Snapshot, future_bytes, false)
+            .is_err()
     }
 
-    /// Repeats the check of the entries that were refused last, or checks the smallest ones.
+    /// Checks that the last refused write would fit now. Without such a write, checks that entries
+    /// are accepted at all.
     pub(crate) fn check_health(&self) -> Result<()> {
-        let refused = self.standing.lock().refused;
-        let (write, bytes) = refused.unwrap_or((BulkWrite::Entries, 0));
+        let last_refusal = self.standing.lock().last_refusal;
+        let (write, bytes) = last_refusal.unwrap_or((BulkWrite::Entries, 0));
         self.check(write, bytes, false)
     }
 
-    /// Measures the disks, applies the rule to `bytes`, and adds `kept` of them to the queue.
+    /// Measures the disks, and applies the rule to a write of `bytes`. On success, `bytes_to_queue`
+    /// count as queued: all of `bytes` for a real write, and 0 for a check.
     #[cold]
-    fn decide(&self, write: BulkWrite, bytes: u64, kept: u64) -> Result<()> {
+    fn decide(&self, write: BulkWrite, bytes: u64, bytes_to_queue: u64) -> Result<()> {
         let mut standing = self.measure();
+
+        // Any kind of write may use the credit, so new credit needs the largest margin, that of a
+        // proposal. If that fails, the write may still fit without credit.
         let with_credit = bytes.saturating_add(CREDIT_BYTES);
-        let decided = match self.promise_write(&standing, BulkWrite::Proposal, with_credit) {
-            Ok(promises) => Ok((promises, CREDIT_BYTES)),
-            Err(_) => self
-                .promise_write(&standing, write, bytes)
-                .map(|promises| (promises, 0)),
-        };
-        if decided.is_err() || kept > 0 {
-            standing.refused = decided.is_err().then_some((write, bytes));
+        let mut credit = CREDIT_BYTES;
+        let mut decision = self.promise_write(&standing, BulkWrite::Proposal, with_credit);
+        if decision.is_err() {
+            credit = 0;
+            decision = self.promise_write(&standing, write, bytes);
         }
-        let (_promises, credit) = decided?;
-        standing.cover(self.queued.fetch_add(kept + credit, Ordering::SeqCst) + kept + credit);
+
+        if decision.is_err() {
+            standing.last_refusal = Some((write, bytes));
+        } else if bytes_to_queue > 0 {
+            standing.last_refusal = None;
+        }
+
+        // These promises hold the space until the standing promises have grown to cover it.
+        let _promises = decision?;
+        let added_bytes = bytes_to_queue + credit;
+        let queued_before = self.queued.fetch_add(added_bytes, Ordering::SeqCst);
+        standing.cover(queued_before + added_bytes);
         self.credit.store(credit, Ordering::SeqCst);
         Ok(())
     }
 
-    /// Promises the space of a write in the WAL and in an SST file. The owner of a borrowed
-    /// database decides on its flushes, so the store could not end a refusal there.
+    /// Promises the space that a write takes in the WAL and later in an SST file.
+    ///
+    /// Always succeeds in a borrowed database. Its owner decides when it is flushed, so the store
+    /// could not free the space that a refused write waits for.
     fn promise_write(
         &self,
-        standing: &Standing,
+        standing: &StandingPromises,
         write: BulkWrite,
         bytes: u64,
     ) -> Result<Vec<Promise>> {
-        let (budget, purpose) = (&self.budget, Purpose::Write(write));
-        let segment = self.segment_with(standing, bytes);
-        let parts = if self.families.is_borrowed() {
+        let budget = &self.budget;
+        let purpose = Purpose::Write(write);
+        let segment = self.segment_bytes_after(standing, bytes);
+
+        let bytes_by_disk = if self.families.is_borrowed() {
             vec![]
         } else if budget.wal_disk.is_same(&budget.sst_disk) {
             vec![(&budget.sst_disk, bytes.saturating_mul(2))]
         } else {
             vec![(&budget.wal_disk, bytes), (&budget.sst_disk, bytes)]
         };
-        parts
+        bytes_by_disk
             .into_iter()
             .map(|(disk, bytes)| disk.promise(purpose, bytes, bytes, budget.sizes(disk, segment)))
             .collect()
     }
 
-    /// Brings the standing promises up to date, and ends the credit.
-    fn measure(&self) -> MutexGuard<'_, Standing> {
-        let (mut standing, families) = (self.standing.lock(), &self.families);
+    /// Brings the standing promises and the inputs of the rule up to date, and withdraws the unused
+    /// credit.
+    fn measure(&self) -> MutexGuard<'_, StandingPromises> {
+        let mut standing = self.standing.lock();
         self.release(self.credit.swap(0, Ordering::SeqCst));
-        let queued = self.queued.load(Ordering::SeqCst);
-        let unflushed = families.uncounted_bytes() + families.memtable_bytes();
-        // RocksDB merges the SST files of these families, and a new one of group 0 after a
-        // truncation.
-        let merged = [
-            (RAFT_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES),
-            (RAFT_COLUMN_FAMILY, LIVE_SST_FILES_SIZE),
-            (STATE_COLUMN_FAMILY, LIVE_SST_FILES_SIZE),
-            (GROUP_ZERO_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES),
-        ];
-        let merged = merged.iter().filter(|_| !families.is_borrowed());
-        let merged: u64 = merged
-            .filter_map(|(family, size)| families.property(family, size))
-            .sum();
-        standing.stored_bytes = unflushed + merged.min(COMPACTION_BYTES_MAX);
-        standing.cover(queued);
+
+        // Read the queue before the memtables (invariant 1).
+        let queued_bytes = self.queued.load(Ordering::SeqCst);
+        let memtable_bytes = self.families.uncounted_bytes() + self.families.memtable_bytes();
+        standing.background_bytes = memtable_bytes + self.own_compaction_bytes();
+        standing.cover(queued_bytes);
         self.measure_application_copy(&self.for_application.lock());
-        standing.unflushed = unflushed + queued;
-        standing.largest_sst_file = self.segment_with(&standing, 0);
+
+        standing.unflushed_bytes = memtable_bytes + queued_bytes;
+        standing.largest_sst_file = self.segment_bytes_after(&standing, 0);
         self.budget
             .segment_bytes
             .store(standing.largest_sst_file, Ordering::Relaxed);
         standing
     }
 
-    /// Returns the size of a segment once a write of `bytes` is accepted.
-    fn segment_with(&self, standing: &Standing, bytes: u64) -> u64 {
-        let unflushed = standing.unflushed + bytes.min(u32::MAX.into());
+    /// Returns the space that RocksDB may need to compact the store's own families.
+    fn own_compaction_bytes(&self) -> u64 {
+        if self.families.is_borrowed() {
+            return 0;
+        }
+
+        // RocksDB merges the SST files of the raft family and of the states. It merges a new SST
+        // file of group 0 only if a truncation of the log has made it overlap an older file.
+        let inputs = [
+            (RAFT_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES),
+            (RAFT_COLUMN_FAMILY, LIVE_SST_FILES_SIZE),
+            (STATE_COLUMN_FAMILY, LIVE_SST_FILES_SIZE),
+            (GROUP_ZERO_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES),
+        ];
+        let input_bytes: u64 = inputs
+            .iter()
+            .filter_map(|(family, size)| self.families.property(family, size))
+            .sum();
+        input_bytes.min(COMPACTION_BYTES_MAX)
+    }
+
+    /// Returns the segment size on which the margins are based once a write of `bytes` is accepted.
+    fn segment_bytes_after(&self, standing: &StandingPromises, bytes: u64) -> u64 {
+        let unflushed = standing.unflushed_bytes + bytes.min(u32::MAX.into());
         rule::segment_bytes(
             self.families.memtable_bytes_max(),
             unflushed,
@@ -329,6 +402,7 @@ impl Space {
     fn sst_files(&self) -> Result<Vec<rocksdb::LiveFile>> {
         let mut files = self.families.live_ssts()?;
         files.retain(|file| has_segments(&file.column_family_name));
+
         let largest = files.iter().map(|file| file.size as u64).max();
         self.standing.lock().largest_sst_file = largest.unwrap_or(0);
         Ok(files)
@@ -337,7 +411,10 @@ impl Space {
     /// Returns whether the store should reclaim space early and avoid other work: the rule would
     /// refuse the proposals of one more segment, or has refused the reserve.
     pub(crate) fn is_scarce(&self) -> bool {
-        let (_standing, budget) = (self.measure(), &self.budget);
+        let _standing = self.measure();
+        let budget = &self.budget;
+
+        // Entries take their size twice: in the WAL and in an SST file.
         let bytes = 2 * budget.segment_bytes.load(Ordering::Relaxed);
         self.lacks_reserve()
             || budget
@@ -347,13 +424,15 @@ impl Space {
 
     /// Promises the space of a backup in an existing directory.
     pub(crate) fn promise_backup(&self, dir: &Path, bytes: u64) -> Result<Promise> {
-        let (disk, purpose) = (Disk::of(dir), Purpose::Optional);
+        let disk = Disk::of(dir);
+        let purpose = Purpose::Optional;
         self.budget.retry(purpose, || {
             self.budget.promise(&disk, purpose, bytes, bytes)
         })
     }
 
-    /// Promises the space of a copy among the SST files. The first `wal_bytes` also go to the WAL.
+    /// Promises the space for a move or a compaction that writes `bytes` to SST files and
+    /// `wal_bytes` to the WAL.
     fn promise_copy(
         &self,
         wal: &Wal,
@@ -367,14 +446,14 @@ impl Space {
             budget.promise(&budget.wal_disk, purpose, wal_bytes, wal_bytes)?,
             budget.promise(&budget.sst_disk, purpose, bytes, bytes)?,
         ];
-        // If the reserve is missing, a quota may be the cause, and only a probe reveals one.
-        // Otherwise a small copy needs no probe, because it risks no more than a flush.
+
+        // The free space that the file system reports ignores quotas, so try to allocate the bytes.
+        // Writes wait meanwhile, because this probe can exhaust a quota. A small copy risks no more
+        // than a flush and skips the probe, unless a missing reserve hints at a quota.
         if self.lacks_reserve() || bytes > self.families.memtable_bytes_max() {
             let _no_writes = wal.lock_after_flush();
-            let (path, needed) = (
-                self.families.path(),
-                bytes + wal_bytes + rule::METADATA_BYTES,
-            );
+            let path = self.families.path();
+            let needed = bytes + wal_bytes + rule::METADATA_BYTES;
             if let Some(free) = disk::probe(path, needed) {
                 let path = path.to_owned();
                 return Err(Error(Reason::NoSpace { path, needed, free }));
@@ -383,29 +462,32 @@ impl Space {
         Ok(promises)
     }
 
+    /// Returns the disk space that the reserve files take now.
     pub(crate) fn reserve_bytes(&self) -> u64 {
         self.reserves.iter().map(Reserve::present_bytes).sum()
     }
 
     /// Returns whether the reserve next to the SST files is missing for lack of space.
     fn lacks_reserve(&self) -> bool {
-        // A tool does not know the size of the reserve.
+        // Ignore the reserve if a tool has opened the database, because a tool does not know the
+        // configured size.
         let is_started = self.budget.snapshots.get().is_some();
         is_started && self.reserves.first().is_some_and(Reserve::is_missing)
     }
 
-    /// Creates the missing reserves that the rule accepts. Returns false if a quota has refused
-    /// one. Writes wait meanwhile, because the attempt can exhaust a quota for a moment.
+    /// Creates the missing reserves that the rule accepts. Returns false if an attempt has failed,
+    /// for example at a quota. Writes wait meanwhile, because an attempt can exhaust a quota for a
+    /// moment.
     fn restore_reserves(&self, wal: &Wal) -> bool {
         drop(self.measure());
-        let due = self
-            .reserves
-            .iter()
-            .filter(|reserve| reserve.is_due(&self.budget));
-        let failed = due.filter(|reserve| {
-            let _no_writes = wal.lock_after_flush();
-            !reserve.restore(&self.budget)
-        });
-        failed.count() == 0
+
+        let mut has_succeeded = true;
+        for reserve in &self.reserves {
+            if reserve.should_restore(&self.budget) {
+                let _no_writes = wal.lock_after_flush();
+                has_succeeded &= reserve.restore(&self.budget);
+            }
+        }
+        has_succeeded
     }
 }

@@ -6,9 +6,9 @@
 //! it cannot be flushed, and keeps all WALs.
 //!
 //! The [rule](super::rule) therefore refuses entries unless a copy of these families fits, which
-//! stops the growth of a replicated state. On a disk that is almost full, they are also candidates
-//! of the [plan](super::plan), whose rewrite needs space only for the live data. If other writes
-//! take the space of the copy all the same, RocksDB's compactions are paused.
+//! stops the growth of a replicated state. On a disk that is almost full, the [plan](super::plan)
+//! may also choose to rewrite such a family, which needs space only for the live data. If other
+//! writes take the space of the copy all the same, RocksDB's compactions are paused.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -26,17 +26,19 @@ use super::{COMPACTION_BYTES_MAX, Space};
 use crate::error::{Error, ErrorKind, Result};
 use crate::rocks::db::Db;
 
-/// The longest wait of a rewrite for the compactions that hold its space.
+/// The longest time that a rewrite waits for RocksDB's compactions to release their promised space.
 const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(60);
 
 impl Space {
-    /// Updates the margin for a compaction, of which `promise` may cover a part.
+    /// Updates the space that the margin keeps for a compaction of the application's families. The
+    /// part that `promise` already covers is not counted again.
     pub(super) fn measure_application_copy(&self, promise: &Promise) {
         let families = &self.families;
         let sizes = families
             .of_application()
             .filter_map(|family| families.property(family, LIVE_SST_FILES_SIZE));
         let copy = sizes.sum::<u64>().min(COMPACTION_BYTES_MAX);
+
         self.budget
             .application_copy
             .store(copy.saturating_sub(promise.bytes()), Ordering::Relaxed);
@@ -50,7 +52,8 @@ impl Space {
 
 impl Db {
     /// Pauses the compactions of the application's families unless their output fits, and promises
-    /// its space while one runs or may begin. Each flush needs a call, and so does their end.
+    /// that space while a compaction runs or may begin. Call this for each flush, which can trigger
+    /// a compaction, and after compactions have ended.
     pub(in crate::rocks) fn plan_application_compactions(&self) {
         let families = &self.families;
         let sizes = families.of_application().flat_map(|family| {
@@ -62,26 +65,29 @@ impl Db {
         };
         let bytes = bytes.min(COMPACTION_BYTES_MAX);
 
-        // The margin of a segment covers a flush before the next call.
+        // Use the margin of a snapshot, one segment, which leaves space for a flush that happens
+        // before the next call.
         let mut promise = self.space.for_application.lock();
         let budget = &self.space.budget;
         let purpose = Purpose::Write(BulkWrite::Snapshot);
-        let lacking = bytes.saturating_sub(promise.bytes());
+        let unpromised_bytes = bytes.saturating_sub(promise.bytes());
         let fits = budget
-            .promise(&budget.sst_disk, purpose, lacking, 0)
+            .promise(&budget.sst_disk, purpose, unpromised_bytes, 0)
             .is_ok();
         self.health.pause_application(!fits);
 
-        // In the order of these stages, none is missed.
-        let any = |count| {
+        // A flush leads to a pending compaction and then to a running one. Read the counts in this
+        // order, so that work which advances meanwhile is not missed.
+        let any_family_has = |count| {
             families
                 .of_application()
                 .any(|family| families.property(family, count) > Some(0))
         };
         let may_begin = fits
             && !self.health.defers_compactions()
-            && (any(NUM_IMMUTABLE_MEM_TABLE) || any(COMPACTION_PENDING));
-        if !may_begin && !any(NUM_RUNNING_COMPACTIONS) {
+            && (any_family_has(NUM_IMMUTABLE_MEM_TABLE) || any_family_has(COMPACTION_PENDING));
+
+        if !may_begin && !any_family_has(NUM_RUNNING_COMPACTIONS) {
             promise.resize(0);
         } else if fits {
             promise.resize(bytes);
@@ -100,6 +106,7 @@ impl Db {
         }
 
         let live_bytes = self.scan_live_bytes_in(family, b"", None)?;
+
         self.wal.wait_until_flushable();
         let _no_checkpoint = self.space.compactions.checkpoint.lock();
         let rewrite = Rewrite::of_family(family, live_bytes);
@@ -108,7 +115,8 @@ impl Db {
             result => return result,
         }
 
-        // A compaction of RocksDB may hold the space. After a timeout, the refusal is repeated.
+        // The space may be promised to a compaction of RocksDB, so wait for its end and try again.
+        // A timeout needs no handling: the second attempt then reports the lack of space.
         let mut wait = WaitForCompactOptions::default();
         wait.set_timeout(COMPACTION_WAIT_MAX.as_micros() as u64);
         let _ = self.families.rocks.wait_for_compact(&wait);

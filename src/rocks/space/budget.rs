@@ -16,15 +16,18 @@ use crate::files::snapshot::{SnapshotFiles, SnapshotSpace, remove_or_warn};
 /// The longest wait of a write for the reclaimer.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The part of [`Space`](super::Space) that snapshot files share. It holds no handle of RocksDB,
-/// because a staged snapshot can outlive its database.
+/// The inputs of the rule. [`Space`](super::Space) shares them with the writers of snapshot files.
+/// This type holds no handle of RocksDB, because a staged snapshot can outlive its database.
 pub(crate) struct Budget {
     pub(super) sst_disk: Disk,
     pub(super) wal_disk: Disk,
+    /// The disk of the snapshot files, and their sizes. Set by
+    /// [`Space::start`](super::Space::start).
     pub(super) snapshots: OnceLock<(Disk, Arc<SnapshotFiles>)>,
     /// The latest result of [`segment_bytes`](super::rule::segment_bytes).
     pub(super) segment_bytes: AtomicU64,
-    /// Its result for an empty store, which applies to a disk that has only the WAL.
+    /// The segment size of an empty store. It sets the margin on a disk that has the WAL, but no
+    /// SST files.
     pub(super) segment_bytes_min: u64,
     /// The latest value of [`Sizes::application_copy`].
     pub(super) application_copy: AtomicU64,
@@ -33,19 +36,19 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// Applies the rule to `bytes` on any disk, and promises `kept` of them.
+    /// Calls [`Disk::promise`] with the sizes of the last measurement.
     pub(super) fn promise(
         &self,
         disk: &Disk,
         purpose: Purpose,
         bytes: u64,
-        kept: u64,
+        bytes_to_hold: u64,
     ) -> Result<Promise> {
         let segment = self.segment_bytes.load(Ordering::Relaxed);
-        disk.promise(purpose, bytes, kept, self.sizes(disk, segment))
+        disk.promise(purpose, bytes, bytes_to_hold, self.sizes(disk, segment))
     }
 
-    /// Returns the sizes of the store's files on any disk.
+    /// Returns the sizes that determine the margins on `disk`. Files on other disks do not count.
     pub(super) fn sizes(&self, disk: &Disk, segment: u64) -> Sizes {
         let mut sizes = Sizes::default();
         if disk.is_same(&self.sst_disk) {
@@ -54,7 +57,10 @@ impl Budget {
         } else if disk.is_same(&self.wal_disk) {
             sizes.segment = self.segment_bytes_min;
         }
-        if let Some((_, files)) = self.snapshots.get().filter(|(own, _)| own.is_same(disk)) {
+
+        if let Some((snapshot_disk, files)) = self.snapshots.get()
+            && snapshot_disk.is_same(disk)
+        {
             (sizes.largest_snapshot, sizes.new_snapshots) = files.largest_and_new();
         }
         sizes
@@ -63,22 +69,27 @@ impl Budget {
     /// Repeats an attempt that lacks space until the reclaimer has freed all it can. A write that
     /// follows a compaction of the log therefore succeeds, and a refusal is rarely transient.
     pub(super) fn retry<T>(&self, purpose: Purpose, attempt: impl Fn() -> Result<T>) -> Result<T> {
-        // Entries wait longer than snapshots, so that they get the space of a snapshot that gives
-        // up.
-        let rounds = 2 + u64::from(purpose == Purpose::Write(BulkWrite::Entries));
-        let ended = || self.compactions.shortage_rounds.load(Ordering::SeqCst);
-        // The first round may have begun before this call.
-        let (last_round, start) = (ended() + rounds, Instant::now());
+        // Wait for two rounds of the reclaimer, because the first may have begun before this call.
+        // Entries wait for a third, so that they get the space of a snapshot that gives up after
+        // two.
+        let rounds = match purpose {
+            Purpose::Write(BulkWrite::Entries) => 3,
+            _ => 2,
+        };
+        let completed_rounds = || self.compactions.shortage_rounds.load(Ordering::SeqCst);
+        let last_round = completed_rounds() + rounds;
+        let start = Instant::now();
+
         loop {
-            let is_last = ended() >= last_round
+            let is_last_attempt = completed_rounds() >= last_round
                 || start.elapsed() >= WAIT_MAX
                 || self.compactions.is_closed();
             match attempt() {
-                Err(e) if e.kind() == ErrorKind::StorageFull && !is_last => {}
+                Err(e) if e.kind() == ErrorKind::StorageFull && !is_last_attempt => {}
                 result => return result,
             }
-            self.compactions
-                .update_events(|events| events.lacks_space = true);
+
+            self.compactions.report_shortage();
             self.compactions.pause();
         }
     }
@@ -87,10 +98,11 @@ impl Budget {
 impl SnapshotSpace for Budget {
     fn admit(&self, bytes: u64, write: &mut dyn FnMut() -> io::Result<()>) -> io::Result<()> {
         let purpose = Purpose::Write(BulkWrite::Snapshot);
-        let disk = self
-            .snapshots
-            .get()
-            .map_or(&self.sst_disk, |(disk, _)| disk);
+        let disk = match self.snapshots.get() {
+            Some((snapshot_disk, _)) => snapshot_disk,
+            None => &self.sst_disk,
+        };
+
         match self.retry(purpose, || self.promise(disk, purpose, bytes, bytes)) {
             Ok(_promise) => write(),
             Err(refusal) => Err(io::Error::new(io::ErrorKind::StorageFull, refusal)),

@@ -1,28 +1,33 @@
 //! The state that writers share with the reclaimer.
+//!
+//! Writers wake the reclaimer with [`SstEvents`]. In the other direction, a rewrite announces that
+//! RocksDB may flush at any moment. That flush starts a new WAL without a sync of the old WAL, so
+//! until it has happened, each write first syncs the earlier writes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// The events for the reclaimer, and the demands of its rewrites on writes.
+/// The events that wake the reclaimer, and the state of its work that other threads need.
 #[derive(Default)]
 pub(crate) struct Compactions {
     events: Mutex<SstEvents>,
     has_events: Condvar,
     /// Whether `awaited_flush` applies. While this is false, writes need not lock that field.
     is_running: AtomicBool,
-    /// The family that RocksDB may still flush, and the records in its memtable before. A lower
-    /// number proves the flush.
+    /// The family that RocksDB is about to flush, and the number of records in its active memtable
+    /// when the wait began. Once the memtable has fewer records, the flush has happened.
     pub awaited_flush: Mutex<Option<(String, u64)>>,
-    /// Held by each step of the reclaimer, or by a checkpoint.
+    /// Keeps the checkpoint of a backup from overlapping a drop, a move or a rewrite.
     pub checkpoint: Mutex<()>,
+    /// Whether the close of the store has cancelled rewrites and the scans that prepare them.
     pub is_cancelled: AtomicBool,
     /// The number of rounds that the reclaimer has completed for writes that lacked space.
     pub shortage_rounds: AtomicU64,
-    /// The number of SST files that were dropped since the open, and of those whose entries were
-    /// moved.
+    /// The number of SST files that were dropped since the open.
     pub drops: AtomicU64,
+    /// The number of SST files whose live entries were moved since the open.
     pub moves: AtomicU64,
 }
 
@@ -33,16 +38,18 @@ pub(crate) struct SstEvents {
     pub deleted_entries: bool,
     /// Other raft records were deleted.
     pub deleted_records: bool,
+    /// A flush has begun, so there will be new SST files.
     pub flushed: bool,
     /// The rule has refused a write.
     pub lacks_space: bool,
+    /// The store is closing. Unlike the other events, this one is never cleared.
     pub closed: bool,
 }
 
-/// Ends the wait for a flush, also after a panic.
-pub(crate) struct Running<'a>(&'a Compactions);
+/// A guard that clears [`Compactions::awaited_flush`] when it is dropped, also after a panic.
+pub(crate) struct RunningCompaction<'a>(&'a Compactions);
 
-impl Drop for Running<'_> {
+impl Drop for RunningCompaction<'_> {
     fn drop(&mut self) {
         *self.0.awaited_flush.lock() = None;
         self.0.is_running.store(false, Ordering::SeqCst);
@@ -60,28 +67,43 @@ impl Compactions {
         }
     }
 
+    /// Asks the reclaimer to free all the space that it can, because a write does not fit.
+    pub(super) fn report_shortage(&self) {
+        self.update_events(|events| events.lacks_space = true);
+    }
+
     /// Sleeps for `pause`, and then waits for an event until `timeout` has passed in total. Returns
     /// the events since the last call. Only the close of the store interrupts the pause.
     pub(crate) fn take_events(&self, pause: Duration, timeout: Duration) -> SstEvents {
-        let (mut events, none) = (self.events.lock(), SstEvents::default());
+        let mut events = self.events.lock();
+        let no_events = SstEvents::default();
+
         self.has_events
             .wait_while_for(&mut events, |events| !events.closed, pause);
         self.has_events.wait_while_for(
             &mut events,
-            |events| *events == none,
+            |events| *events == no_events,
             timeout.saturating_sub(pause),
         );
+
         let closed = events.closed;
-        std::mem::replace(&mut events, SstEvents { closed, ..none })
+        std::mem::replace(
+            &mut events,
+            SstEvents {
+                closed,
+                ..no_events
+            },
+        )
     }
 
     pub(crate) fn is_closed(&self) -> bool {
         self.events.lock().closed
     }
 
-    /// Waits for a moment, between two looks at RocksDB's background work.
+    /// Sleeps briefly, for loops that poll background work.
     pub(crate) fn pause(&self) {
-        // Parking the thread would consume a wake-up that is meant for the application.
+        // Wait on a private condition variable. This may be a thread of the application, and
+        // parking it could consume an `unpark` that the application relies on.
         Condvar::new().wait_for(&mut self.events.lock(), Duration::from_millis(2));
     }
 
@@ -90,12 +112,15 @@ impl Compactions {
     }
 
     /// Makes writes look at `awaited_flush` until the result is dropped.
-    pub(crate) fn start(&self) -> Running<'_> {
+    pub(crate) fn start(&self) -> RunningCompaction<'_> {
         self.is_running.store(true, Ordering::SeqCst);
-        Running(self)
+        RunningCompaction(self)
     }
 
-    /// Runs a flush of the store, which must not be taken for that of the compaction.
+    /// Runs a flush that the store itself starts.
+    ///
+    /// This empties the memtable too, which writers would mistake for the awaited flush. The
+    /// awaited count therefore becomes 0, so that they keep syncing until the compaction ends.
     pub(crate) fn with_other_flush<T>(&self, flush: impl FnOnce() -> T) -> T {
         let mut awaited = self.awaited_flush.lock();
         if let Some((_, records)) = &mut *awaited {

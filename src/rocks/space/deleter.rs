@@ -1,5 +1,9 @@
-//! Returns the space of deleted snapshots, SST files and WALs part by part. A file system that
-//! discards freed blocks would otherwise delay the syncs of the WAL for the whole file.
+//! Frees the space of deleted snapshots, SST files and WALs part by part.
+//!
+//! On a file system that discards freed blocks, the deletion of a large file delays the syncs of
+//! the WAL until all its blocks are discarded. The store therefore opens such a file before it is
+//! deleted, which keeps its blocks allocated. A thread then truncates the file in small steps,
+//! between which syncs can pass.
 
 use std::collections::VecDeque;
 use std::fs::{File, TryLockError};
@@ -16,10 +20,10 @@ use crate::thread::spawn;
 /// The bytes that are freed at once.
 const PART_LEN: u64 = 1 << 20;
 
-/// The most files that wait, each with a descriptor.
+/// The most files in the queue, each of which takes a file descriptor.
 const FILES_MAX: usize = 16;
 
-/// The pause after a look at a file that still has a name or a reader.
+/// The pause after finding that a file is not deleted yet, or still has a reader.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);
 
 /// A descriptor that keeps the space of a large file after its deletion.
@@ -29,32 +33,40 @@ pub(crate) struct Deletion {
 }
 
 impl Deletion {
-    /// Opens a file that the store or RocksDB is about to delete.
+    /// Opens a file that the store or RocksDB is about to delete. Returns `None` if the file is
+    /// small or cannot be opened; its deletion then frees all its space at once.
     pub(crate) fn prepare(path: &Path) -> Option<Self> {
-        path.metadata().ok().filter(|file| file.len() > PART_LEN)?;
-        let (file, path) = (
-            File::options().write(true).open(path).ok()?,
-            path.to_owned(),
-        );
+        if path.metadata().ok()?.len() <= PART_LEN {
+            return None;
+        }
+
+        let file = File::options().write(true).open(path).ok()?;
+        let path = path.to_owned();
         Some(Deletion { path, file })
     }
 
-    /// Frees a part if that is safe. Returns the pause after that, or `None` to close the file.
+    /// Frees one part of the file if that is safe. Returns how long to pause before the next step,
+    /// or `None` if the file should be closed.
     fn shorten(&self) -> Option<Duration> {
-        // RocksDB deletes a dropped SST file only after its iterators and a running flush.
+        // The deletion may still be pending: RocksDB keeps a dropped SST file until its iterators
+        // and a running flush have ended.
         if self.path.exists() {
             return Some(BUSY_PAUSE);
         }
-        let len = self
-            .file
-            .metadata()
-            .ok()
-            .filter(|file| file.nlink() == 0)?
-            .len();
+
+        // Another hard link, such as that of a backup, still needs the contents.
+        let metadata = self.file.metadata().ok()?;
+        if metadata.nlink() != 0 {
+            return None;
+        }
+
         match self.file.try_lock() {
             Err(TryLockError::WouldBlock) => return Some(BUSY_PAUSE),
             locked => locked.ok()?,
         }
+
+        // Pause for as long as the truncation took, which leaves half of the time to other I/O.
+        let len = metadata.len();
         let start = Instant::now();
         self.file.set_len(len.checked_sub(PART_LEN)?).ok()?;
         Some(start.elapsed())
@@ -69,48 +81,56 @@ impl Deletion {
 /// 2. A file is closed after any error, when space is scarce, and when the deleter is dropped. The
 ///    system then frees the rest at once, as it does after a crash.
 #[derive(Default)]
-pub(super) struct Deleter(Arc<Mutex<Queue>>);
+pub(super) struct Deleter(Arc<Mutex<DeletionQueue>>);
 
 #[derive(Default)]
-struct Queue {
+struct DeletionQueue {
     files: VecDeque<Deletion>,
     has_thread: bool,
 }
 
 impl Deleter {
+    /// Queues files, and starts the thread if needed. If the queue is full or the thread cannot
+    /// start, a file is closed at once.
     pub(super) fn add(&self, deletions: impl IntoIterator<Item = Deletion>) {
         for deletion in deletions {
             let mut queue = self.0.lock();
             if !queue.has_thread {
                 let shared = Arc::clone(&self.0);
-                let run = move || {
-                    std::iter::from_fn(|| shared.lock().step()).for_each(give_way);
-                };
+                let run = move || shorten_queued_files(&shared);
                 queue.has_thread = spawn("raft-rocks-delete", run).is_ok();
             }
+
             if queue.has_thread && queue.files.len() < FILES_MAX {
                 queue.files.push_back(deletion);
             }
         }
     }
 
-    /// Returns whether so many SST files wait that further drops should. Unlike snapshot files,
-    /// they have no readers that stay for long.
+    /// Returns whether so many SST files are queued that the reclaimer should delay further drops.
+    /// Snapshot files do not count, because a reader can keep them in the queue for a long time.
     pub(super) fn has_backlog(&self) -> bool {
         let is_sst = |file: &&Deletion| file.path.extension().is_some_and(|end| end == "sst");
         self.0.lock().files.iter().filter(is_sst).count() >= FILES_MAX / 2
     }
 
-    /// Frees the rest of all files at once.
+    /// Closes all queued files, which frees their remaining space at once.
     pub(super) fn release(&self) {
         self.0.lock().files.clear();
     }
 }
 
-/// Pauses, and then waits at most as long again for busy WALs.
-fn give_way(pause: Duration) {
-    std::thread::park_timeout(pause);
-    WAL_ACTIVITY.wait_until_idle(Instant::now() + pause);
+/// Runs the deleter's thread until the queue is empty.
+fn shorten_queued_files(queue: &Mutex<DeletionQueue>) {
+    loop {
+        let Some(pause) = queue.lock().step() else {
+            return;
+        };
+
+        // After the pause, give running syncs of WALs at most the same time again to finish.
+        std::thread::park_timeout(pause);
+        WAL_ACTIVITY.wait_until_idle(Instant::now() + pause);
+    }
 }
 
 impl Drop for Deleter {
@@ -119,14 +139,18 @@ impl Drop for Deleter {
     }
 }
 
-impl Queue {
-    /// Works on the next file, and returns the pause after that. `None` ends the thread.
+impl DeletionQueue {
+    /// Shortens the first file, and queues it again unless it is finished. Returns the pause before
+    /// the next step, or `None` if the queue is empty and the thread has to end.
     fn step(&mut self) -> Option<Duration> {
         self.has_thread = !self.files.is_empty();
         let file = self.files.pop_front()?;
-        let pause = file.shorten();
-        self.files.extend(pause.map(|_| file));
-        Some(pause.unwrap_or_default())
+
+        let Some(pause) = file.shorten() else {
+            return Some(Duration::ZERO);
+        };
+        self.files.push_back(file);
+        Some(pause)
     }
 }
 
@@ -145,30 +169,41 @@ mod tests {
     #[test]
     fn file_is_shortened_only_without_names_and_readers() {
         let dir = tempfile::tempdir().unwrap();
-        let (deletion, backup) = (large_file(dir.path()), dir.path().join("backup"));
+        let deletion = large_file(dir.path());
+        let backup = dir.path().join("backup");
         let step = || {
-            (
-                deletion.shorten().is_some(),
-                deletion.file.metadata().unwrap().len(),
-            )
+            let stays_queued = deletion.shorten().is_some();
+            let len = deletion.file.metadata().unwrap().len();
+            (stays_queued, len)
         };
+
+        // The file is not deleted yet.
         assert_eq!(step(), (true, LEN));
+
+        // Only a backup has the file, so the deleter gives it up.
         std::fs::rename(&deletion.path, &backup).unwrap();
         assert_eq!(step(), (false, LEN));
+
+        // The file is deleted, but has a reader.
         let reader = File::open(&backup).unwrap();
         reader.lock_shared().unwrap();
         std::fs::remove_file(backup).unwrap();
         assert_eq!(step(), (true, LEN));
+
+        // The reader has finished.
         reader.unlock().unwrap();
         assert_eq!(step(), (true, LEN - PART_LEN));
     }
 
     #[test]
     fn few_files_wait_and_none_after_the_close() {
-        let (dir, deleter) = (tempfile::tempdir().unwrap(), Deleter::default());
+        let dir = tempfile::tempdir().unwrap();
+        let deleter = Deleter::default();
         let queue = Arc::clone(&deleter.0);
+
         deleter.add((0..=FILES_MAX).map(|_| large_file(dir.path())));
         assert_eq!(queue.lock().files.len(), FILES_MAX);
+
         drop(deleter);
         assert!(queue.lock().files.is_empty());
     }

@@ -13,17 +13,20 @@ use super::rule::{Purpose, Sizes, needed_bytes};
 use crate::error::{Error, Reason, Result, is_out_of_space};
 use crate::files::fs::free_bytes;
 
-/// The file that measures the space; it has no name while it takes any.
+/// The temporary file of a [`probe`]. It is unlinked before any space is allocated for it.
 const PROBE_FILE: &str = "reserve.probe";
+
+/// The precision of a [`probe`].
 const PAGE_LEN: u64 = 4096;
 
-/// The promised bytes by device. All stores of the process share them, so that two on the same
-/// disk do not count on the same free space.
+/// The promised bytes by device number. All stores of the process share these counters, so that two
+/// stores on the same disk do not count on the same free space.
 static PROMISED: Mutex<BTreeMap<u64, Arc<Mutex<u64>>>> = Mutex::new(BTreeMap::new());
 
 /// The file system of a directory.
 pub(super) struct Disk {
     pub dir: PathBuf,
+    /// The sum of all promises on this file system.
     promised: Arc<Mutex<u64>>,
 }
 
@@ -62,6 +65,7 @@ impl Disk {
         }
     }
 
+    /// Returns whether both directories are on the same file system.
     pub(super) fn is_same(&self, other: &Disk) -> bool {
         Arc::ptr_eq(&self.promised, &other.promised)
     }
@@ -71,7 +75,8 @@ impl Disk {
         Promise { promised, bytes: 0 }
     }
 
-    /// Applies the rule to `bytes`, and promises `kept` of them.
+    /// Checks that the rule accepts `bytes` more, and returns a promise of `bytes_to_hold`. A
+    /// caller that only wants the check holds 0 bytes.
     ///
     /// # Errors
     /// [`Reason::NoSpaceForWrite`].
@@ -79,7 +84,7 @@ impl Disk {
         &self,
         purpose: Purpose,
         bytes: u64,
-        kept: u64,
+        bytes_to_hold: u64,
         sizes: Sizes,
     ) -> Result<Promise> {
         let mut promised = self.promised.lock();
@@ -89,11 +94,12 @@ impl Disk {
             let path = self.dir.clone();
             return Err(Error(Reason::NoSpaceForWrite { path, needed, free }));
         }
-        *promised += kept;
+
+        *promised += bytes_to_hold;
         let promised = Arc::clone(&self.promised);
         Ok(Promise {
             promised,
-            bytes: kept,
+            bytes: bytes_to_hold,
         })
     }
 }
@@ -105,18 +111,25 @@ pub(super) fn probe_file(dir: &Path) -> io::Result<File> {
     fs::remove_file(&path).map(|()| file)
 }
 
-/// Returns the bytes that can be allocated in `dir`, to the page, if they are fewer than `wanted`.
+/// Tests whether `wanted` bytes can be allocated in `dir`. If they cannot, returns the available
+/// bytes. Returns `None` if they can, or if the test fails for another reason than space.
+///
 /// Unlike `statvfs(2)`, this reveals a quota or a lack of inodes, but it takes the space meanwhile.
 pub(crate) fn probe(dir: &Path, wanted: u64) -> Option<u64> {
     let free = free_bytes(dir);
     if free < wanted {
         return Some(free);
     }
+
     let file = match probe_file(dir) {
         Ok(file) => file,
-        Err(e) => return is_out_of_space(&e).then_some(0),
+        Err(e) if is_out_of_space(&e) => return Some(0),
+        Err(_) => return None,
     };
-    let (mut len, mut piece) = (0, wanted.max(PAGE_LEN));
+
+    // Halve the request after each failure, until not even a page fits.
+    let mut len = 0;
+    let mut piece = wanted.max(PAGE_LEN);
     while piece >= PAGE_LEN && len < wanted {
         match allocate(&file, len, piece.min(wanted - len)) {
             Ok(()) => len += piece,
@@ -124,7 +137,8 @@ pub(crate) fn probe(dir: &Path, wanted: u64) -> Option<u64> {
             Err(_) => return None,
         }
     }
-    (len < wanted).then_some(len)
+
+    if len < wanted { Some(len) } else { None }
 }
 
 /// Allocates disk space for a range of a file.
@@ -135,9 +149,10 @@ pub(super) fn allocate(file: &File, from: u64, len: u64) -> io::Result<()> {
         let offset = |number| i64::try_from(number).map_err(io::Error::other);
         match fallocate(file, FallocateFlags::empty(), offset(from)?, offset(len)?) {
             Err(nix::errno::Errno::EOPNOTSUPP) => {}
-            done => return done.map_err(io::Error::from),
+            result => return result.map_err(io::Error::from),
         }
     }
+
     fill(file, from, len)
 }
 
@@ -154,10 +169,11 @@ mod tests {
     #[test]
     fn fill_allocates_full_size() {
         let file = tempfile::tempfile().unwrap();
-        fill(&file, 0, 100_000)
-            .and_then(|()| fill(&file, 100_000, 100_000))
-            .unwrap();
+
+        fill(&file, 0, 100_000).unwrap();
+        fill(&file, 100_000, 100_000).unwrap();
         file.sync_all().unwrap();
+
         assert!(file.metadata().unwrap().blocks() * 512 >= 200_000);
     }
 

@@ -1,4 +1,7 @@
-//! The choice of the next SST files to reclaim, among those of all groups. Pure.
+//! Chooses the next SST files to reclaim, among those of all groups. This module does no I/O.
+//!
+//! Dropping a file without live entries costs almost nothing. Any other file needs a copy of its
+//! live data first, so the plan weighs the copied bytes against the freed bytes.
 
 /// Returns the fewest dead bytes that are worth a copy.
 fn dead_bytes_min(segment_bytes: u64) -> u64 {
@@ -10,6 +13,7 @@ fn dead_bytes_min(segment_bytes: u64) -> u64 {
 pub(crate) enum Load {
     /// Hardly any writes, so entries will not be deleted soon.
     Quiet,
+    /// Writes continue, and there is enough free space.
     Busy,
     /// Busy while space is scarce.
     Urgent,
@@ -20,16 +24,23 @@ pub(crate) enum Load {
 /// The bytes of one or more SST files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
+    /// The bytes that are still needed.
     pub live: u64,
+    /// The bytes of deleted or replaced records.
     pub dead: u64,
 }
 
 impl Usage {
-    pub(crate) fn of(table_bytes: u64, live: u64) -> Usage {
+    /// Returns the usage of SST files of this size, in which all but `live` bytes are dead.
+    pub(crate) fn of(sst_bytes: u64, live: u64) -> Usage {
         Usage {
             live,
-            dead: table_bytes.saturating_sub(live),
+            dead: sst_bytes.saturating_sub(live),
         }
+    }
+
+    pub(crate) fn total(self) -> u64 {
+        self.live + self.dead
     }
 }
 
@@ -40,11 +51,12 @@ pub(crate) enum Method {
     Drop,
     /// Writes the live entries of one SST file again, so that a later step can drop it.
     Move,
-    /// Copies the whole log of group 0. Its entries cannot move, because their keys would stay.
+    /// Compacts the whole log of group 0. A move would not help: the keys of group 0 have no
+    /// segment number, so the moved entries would stay in the key range of the old file.
     RewriteGroupZero,
-    /// Copies the snapshot and metadata records, and in a caller's database also the entries.
+    /// Compacts the snapshot and metadata records, and in a borrowed database also the entries.
     RewriteRecords,
-    /// Copies a family of the application on a disk that is almost full.
+    /// Compacts a family of the application on a disk that is almost full.
     RewriteApplication,
 }
 
@@ -55,41 +67,64 @@ pub(crate) struct Candidate {
     pub method: Method,
 }
 
-/// Returns the position of the next candidate to reclaim. Drops come first. Live data is copied
-/// only while the dead bytes exceed an allowance, because most entries would soon be deleted
-/// anyway, and then from the candidate with the least live share.
-pub(crate) fn next_step(candidates: &[Candidate], load: Load, segment_bytes: u64) -> Option<usize> {
-    if let Some(dead) = candidates.iter().position(|of| of.method == Method::Drop) {
-        return Some(dead);
-    }
-    let live: u64 = candidates.iter().map(|of| of.usage.live).sum();
-    let dead: u64 = candidates.iter().map(|of| of.usage.dead).sum();
-    let least = dead_bytes_min(segment_bytes);
-    let allowance = match load {
-        Load::Quiet | Load::Urgent => least.max(live / 16),
-        Load::Refused => least / 4,
-        Load::Busy => segment_bytes.saturating_mul(2).max(live / 6),
-    };
-    let pays = |Candidate { usage, method }: &Candidate| {
-        let (copied_per_freed_max, dead_min) = match (method, load) {
+impl Candidate {
+    /// Returns whether the dead bytes justify a copy of the live bytes under this load.
+    fn is_worth_copying(&self, load: Load, dead_bytes_min: u64) -> bool {
+        // The most bytes to copy for each freed byte, and the fewest bytes to free.
+        let (copied_per_freed_max, freed_min) = match (self.method, load) {
             (Method::Drop | Method::Move, Load::Quiet) => (3, 1),
             (Method::Drop | Method::Move, _) => (1, 1),
-            (Method::RewriteGroupZero, _) => (1, least),
-            // Replaced snapshot records take the space that the next ones need.
-            (Method::RewriteRecords, Load::Refused) => (1024, least / 4),
-            // No other step frees the space that the application has taken.
-            (Method::RewriteApplication, Load::Refused | Load::Quiet) => (16, least),
-            (Method::RewriteRecords, Load::Quiet) | (Method::RewriteApplication, _) => (4, least),
-            (Method::RewriteRecords, _) => (2, least),
+            (Method::RewriteGroupZero, _) => (1, dead_bytes_min),
+            // Accept almost any cost, because replaced snapshot records take the space that the
+            // next snapshots need.
+            (Method::RewriteRecords, Load::Refused) => (1024, dead_bytes_min / 4),
+            // Accept a high cost, because no other step frees the application's space.
+            (Method::RewriteApplication, Load::Refused | Load::Quiet) => (16, dead_bytes_min),
+            (Method::RewriteRecords, Load::Quiet) | (Method::RewriteApplication, _) => {
+                (4, dead_bytes_min)
+            }
+            (Method::RewriteRecords, _) => (2, dead_bytes_min),
         };
-        usage.dead >= dead_min && usage.live <= copied_per_freed_max * usage.dead
+
+        let Usage { live, dead } = self.usage;
+        dead >= freed_min && live <= copied_per_freed_max * dead
+    }
+}
+
+/// Returns the position of the next candidate to reclaim.
+///
+/// Drops come first. Live data is copied only while the dead bytes of all candidates exceed an
+/// allowance, because most live entries will soon be deleted anyway. The candidate with the
+/// smallest share of live bytes is copied first.
+pub(crate) fn next_step(candidates: &[Candidate], load: Load, segment_bytes: u64) -> Option<usize> {
+    let is_drop = |candidate: &Candidate| candidate.method == Method::Drop;
+    if let Some(position) = candidates.iter().position(is_drop) {
+        return Some(position);
+    }
+
+    let mut sum = Usage::default();
+    for candidate in candidates {
+        sum.live += candidate.usage.live;
+        sum.dead += candidate.usage.dead;
+    }
+
+    let dead_bytes_min = dead_bytes_min(segment_bytes);
+    let allowance = match load {
+        Load::Quiet | Load::Urgent => dead_bytes_min.max(sum.live / 16),
+        Load::Refused => dead_bytes_min / 4,
+        Load::Busy => segment_bytes.saturating_mul(2).max(sum.live / 6),
     };
-    let paying = candidates
+    if sum.dead <= allowance {
+        return None;
+    }
+
+    // The factor keeps the integer division from rounding small ratios to 0.
+    let (position, _) = candidates
         .iter()
         .enumerate()
-        .filter(|(_, of)| dead > allowance && pays(of));
-    let best = paying.min_by_key(|(_, of)| 1024 * of.usage.live / of.usage.dead);
-    best.map(|(position, _)| position)
+        .filter(|(_, candidate)| candidate.is_worth_copying(load, dead_bytes_min))
+        .min_by_key(|(_, candidate)| 1024 * candidate.usage.live / candidate.usage.dead)?;
+    Some(position)
 }
 
 #[cfg(test)]
@@ -99,13 +134,15 @@ mod tests {
     const SEGMENT: u64 = 64 << 20;
     const LOADS: [Load; 3] = [Load::Quiet, Load::Urgent, Load::Busy];
 
+    /// Returns the position that the plan chooses under each of the `LOADS`, among SST files of 64
+    /// MiB with these live sizes.
     fn steps(live_mib: &[u64], method: Method) -> [Option<usize>; 3] {
-        let table = |mib: &u64| Candidate {
+        let sst = |mib: &u64| Candidate {
             usage: Usage::of(SEGMENT, mib << 20),
             method: if *mib == 0 { Method::Drop } else { method },
         };
-        let tables: Vec<_> = live_mib.iter().map(table).collect();
-        LOADS.map(|load| next_step(&tables, load, SEGMENT))
+        let ssts: Vec<_> = live_mib.iter().map(sst).collect();
+        LOADS.map(|load| next_step(&ssts, load, SEGMENT))
     }
 
     #[test]
@@ -113,6 +150,7 @@ mod tests {
         assert_eq!(steps(&[1, 1, 0, 1], Method::Move), [Some(2); 3]);
     }
 
+    /// The two oldest files are partly dead, but within the allowance of a busy store.
     #[test]
     fn busy_store_lets_the_start_of_its_logs_die_in_place() {
         let moved = Some(0);
@@ -135,14 +173,18 @@ mod tests {
         assert_eq!(steps(&[33], Method::RewriteGroupZero), [None; 3]);
     }
 
+    /// A log that is appended and compacted steadily always has some dead bytes. A busy store
+    /// rewrites it only if they grow far beyond that, and no store copies 100 GiB to free 120 MiB.
     #[test]
     fn busy_store_leaves_a_sliding_log_to_rocksdb() {
-        let due = |live, dead| {
-            let (usage, method) = (Usage { live, dead }, Method::RewriteRecords);
+        let is_rewritten = |live, dead| {
+            let usage = Usage { live, dead };
+            let method = Method::RewriteRecords;
             LOADS.map(|load| next_step(&[Candidate { usage, method }], load, SEGMENT).is_some())
         };
-        assert_eq!(due(30 << 20, 120 << 20), [true, true, false]);
-        assert_eq!(due(30 << 20, 2 << 30), [true; 3]);
-        assert_eq!(due(100 << 30, 120 << 20), [false; 3]);
+
+        assert_eq!(is_rewritten(30 << 20, 120 << 20), [true, true, false]);
+        assert_eq!(is_rewritten(30 << 20, 2 << 30), [true; 3]);
+        assert_eq!(is_rewritten(100 << 30, 120 << 20), [false; 3]);
     }
 }

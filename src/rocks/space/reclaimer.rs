@@ -1,7 +1,22 @@
 //! The thread that returns the space of deleted entries and merges small SST files.
 //!
-//! It carries out the [plan](plan::next_step). Everything follows from the SST files and the
-//! segment map, so the thread needs no state that a restart would lose.
+//! # Normal path
+//! The thread works in *rounds*. A round begins after a deletion or a flush, and at least once per
+//! [`TICK`]. It lists the *targets*, which are the SST files and families that may have dead bytes,
+//! and reclaims those that the [plan](plan::next_step) chooses. Then it merges small SST files and
+//! restores a missing reserve. The targets follow from the SST files and the segment map, so a
+//! restart loses no work.
+//!
+//! If a write lacks space, the round also flushes the memtables, and waits until the file system
+//! reports the freed space. Waiting writes count these rounds to know when to give up.
+//!
+//! # Failures
+//! A step that fails or frees nothing is repeated after growing pauses ([`Backoff`]), while other
+//! targets proceed. The thread ends when the store is poisoned.
+//!
+//! # Close
+//! A close cancels a running rewrite and joins the thread. Only a store that is recovering from a
+//! full disk first reclaims what it can ([`must_finish`]).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,15 +43,19 @@ use crate::thread::{join, spawn};
 const TICK: Duration = Duration::from_secs(1);
 
 /// The least time between two rounds.
-const PAUSE: Duration = Duration::from_millis(10);
+const ROUND_PAUSE_MIN: Duration = Duration::from_millis(10);
+
+/// The longest time that a step waits for a backup to release the checkpoint lock.
+const CHECKPOINT_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The most bytes that a quiet store writes in a tick.
 const QUIET_BYTES_MAX: u64 = 64 << 10;
 
-/// A measurement is followed by a pause of this many times its duration.
+/// A measurement is followed by a pause of this many times its duration, which limits the share of
+/// time that the thread spends measuring.
 const PAUSE_PER_MEASUREMENT: u32 = 20;
 
-/// The most WALs of a store, with those that wait for reuse.
+/// The most WAL files of a store, including those that RocksDB keeps for recycling.
 const WALS_MAX: usize = 4;
 
 /// The longest pause after attempts without effect.
@@ -48,7 +67,7 @@ const DEFERRED_FLUSHES_MAX: u64 = 4;
 /// The handle of the thread. Drop it after the last write.
 pub(crate) struct Reclaimer {
     db: Arc<Db>,
-    /// Whether the thread may be in a rewrite, which takes too long for a close.
+    /// Whether the thread may be in a rewrite or a long scan, which a close should cancel.
     is_rewriting: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -56,20 +75,24 @@ pub(crate) struct Reclaimer {
 impl Reclaimer {
     pub(crate) fn start(db: Arc<Db>) -> Result<Self> {
         db.space.budget.deleter.add(db.old_wals.lock().drain(..));
-        // An earlier run may have ended before its compactions.
-        db.space
-            .compactions
-            .update_events(|events| (events.deleted_records, events.flushed) = (true, true));
+
+        // The store may have been closed with work left, so make the first round look for it.
+        db.space.compactions.update_events(|events| {
+            events.deleted_records = true;
+            events.flushed = true;
+        });
+
         let is_rewriting = Arc::default();
-        let worker = Worker {
+        let worker = ReclaimWorker {
             db: Arc::clone(&db),
             is_rewriting: Arc::clone(&is_rewriting),
             new_ssts_min: db.families.sst_stats().new_ssts,
-            last_tick: (Instant::now(), db.wal.written_bytes()),
+            last_tick: Instant::now(),
+            written_at_last_tick: db.wal.written_bytes(),
             pause: Duration::ZERO,
-            stuck: HashMap::new(),
-            records: None,
-            application: HashMap::new(),
+            failed_targets: HashMap::new(),
+            record_usage: None,
+            application_usage: HashMap::new(),
             sealed_at_bytes: None,
             next_measurement: Instant::now(),
             merges: Backoff::default(),
@@ -78,6 +101,7 @@ impl Reclaimer {
             has_dropped: false,
             rechecks: Backoff::default(),
         };
+
         let thread = Some(spawn("raft-rocks-reclaim", move || worker.run())?);
         Ok(Reclaimer {
             db,
@@ -86,7 +110,8 @@ impl Reclaimer {
         })
     }
 
-    /// Ends the thread. A rewrite is cancelled if no write can follow.
+    /// Ends the thread and waits for it. A running rewrite is cancelled only if
+    /// `have_writes_ended`, because that also stops the flushes that later writes would need.
     pub(crate) fn stop(&mut self, have_writes_ended: bool) {
         self.db
             .space
@@ -95,115 +120,161 @@ impl Reclaimer {
         if have_writes_ended && !must_finish(&self.db) && self.is_rewriting.load(Ordering::SeqCst) {
             self.db.cancel_rewrite();
         }
-        self.thread.take().into_iter().for_each(join);
+
+        if let Some(thread) = self.thread.take() {
+            join(thread);
+        }
     }
 }
 
 impl Drop for Reclaimer {
     fn drop(&mut self) {
-        // Other handles than this one and the thread's may still write.
-        self.stop(Arc::strong_count(&self.db) <= 2);
+        // This value and the thread each hold a reference. Any further holder may still write.
+        let have_writes_ended = Arc::strong_count(&self.db) <= 2;
+        self.stop(have_writes_ended);
     }
 }
 
-/// Returns whether the space has to return before a close, because the store recovers from a full
-/// disk.
+/// Returns whether the store is recovering from a full disk, so that a close has to wait until the
+/// dead bytes are reclaimed.
 fn must_finish(db: &Db) -> bool {
     db.space.lacks_reserve() || db.health.defers_compactions()
 }
 
-/// Growing pauses between attempts without effect: a reader pins the old records, an entry is
-/// corrupt, or a quota is reached.
+/// Doubles the pause between attempts that have no effect, for example because a reader pins the
+/// old records, an entry is corrupt, or a quota is reached.
 #[derive(Default)]
 struct Backoff {
-    last_failure: Option<(Instant, Duration)>,
+    last_failure: Option<FailedAttempt>,
+}
+
+#[derive(Clone, Copy)]
+struct FailedAttempt {
+    time: Instant,
+    /// The pause before the next attempt.
+    pause: Duration,
 }
 
 impl Backoff {
+    /// Returns whether the next attempt may begin.
     fn is_over(&self) -> bool {
         self.last_failure
-            .is_none_or(|(at, pause)| at.elapsed() >= pause)
+            .is_none_or(|failure| failure.time.elapsed() >= failure.pause)
     }
 
-    /// Returns to the shortest pause.
+    /// Resets the current pause to the shortest one.
     fn shorten(&mut self) {
-        self.last_failure = self.last_failure.map(|(at, _)| (at, TICK));
+        if let Some(failure) = &mut self.last_failure {
+            failure.pause = TICK;
+        }
     }
 
+    /// Records the result of an attempt, and logs its error.
     fn record(&mut self, has_effect: Result<bool>) {
-        match &has_effect {
-            // A refusal by the rule costs nothing, and space can return at any moment.
-            Err(Error(Reason::NoSpaceForWrite { .. })) => return,
-            Err(e) => log::warn!("cannot return the space of deleted records: {e}"),
-            Ok(_) => {}
+        match has_effect {
+            Ok(true) => self.last_failure = None,
+            Ok(false) => self.lengthen(),
+            // Do not back off: a refusal by the rule is cheap, and space can return at any moment.
+            Err(Error(Reason::NoSpaceForWrite { .. })) => {}
+            Err(e) => {
+                log::warn!("cannot return the space of deleted records: {e}");
+                self.lengthen();
+            }
         }
-        let pause = self.last_failure.map_or(TICK, |(_, pause)| 2 * pause);
-        let failure = (Instant::now(), pause.min(RETRY_PAUSE_MAX));
-        self.last_failure = (!matches!(has_effect, Ok(true))).then_some(failure);
+    }
+
+    fn lengthen(&mut self) {
+        let pause = match self.last_failure {
+            Some(failure) => (2 * failure.pause).min(RETRY_PAUSE_MAX),
+            None => TICK,
+        };
+        let time = Instant::now();
+        self.last_failure = Some(FailedAttempt { time, pause });
     }
 }
 
-/// A candidate of the plan, with its SST file unless it is a whole family.
-struct Target {
+/// A candidate of the plan, with the SST file or family that it stands for.
+struct ReclaimTarget {
     candidate: Candidate,
-    table: Option<EntrySst>,
+    /// The file to drop or move; `None` for the rewrite of a whole family.
+    sst: Option<EntrySst>,
     /// The name of the family, if it is one of the application.
     family: Option<String>,
 }
 
-/// Identifies a target by its method, its SST file or family, and the magnitude of its live bytes.
-/// A target that has shrunk counts as new, because the entries that made an attempt fail may be
-/// deleted now.
-type TargetKey = (Method, Option<String>, u32);
+/// Identifies a target across rounds.
+#[derive(PartialEq, Eq, Hash)]
+struct TargetKey {
+    method: Method,
+    /// The name of the SST file or of the application's family. The other targets exist only once,
+    /// so their method identifies them.
+    name: Option<String>,
+    /// The leading zeros of the number of live bytes. A target that has shrunk to half thus counts
+    /// as new, because the entries that made an attempt fail may be deleted now.
+    live_magnitude: u32,
+}
 
-impl Target {
-    fn new(method: Method, usage: Usage, table: Option<EntrySst>) -> Self {
+impl ReclaimTarget {
+    fn new(method: Method, usage: Usage, sst: Option<EntrySst>) -> Self {
         let candidate = Candidate { usage, method };
-        Target {
+        ReclaimTarget {
             candidate,
-            table,
+            sst,
             family: None,
         }
     }
 
     fn key(&self) -> TargetKey {
         let Candidate { usage, method } = self.candidate;
-        let name = self.table.as_ref().map(|table| table.file.name.clone());
-        (
+        let name = match &self.sst {
+            Some(sst) => Some(sst.file.name.clone()),
+            None => self.family.clone(),
+        };
+        TargetKey {
             method,
-            name.or_else(|| self.family.clone()),
-            usage.live.leading_zeros(),
-        )
+            name,
+            live_magnitude: usage.live.leading_zeros(),
+        }
     }
 }
 
-struct Worker {
+/// The state of the reclaimer's thread.
+struct ReclaimWorker {
     db: Arc<Db>,
     is_rewriting: Arc<AtomicBool>,
-    /// The lowest number of SST files in level 0 since the open.
+    /// The lowest number of SST files in level 0 since the open. While compactions are deferred,
+    /// each file above this number stands for a flush.
     new_ssts_min: u64,
-    /// The end of the last tick, and the bytes written until then.
-    last_tick: (Instant, u64),
+    /// The time at which the load was last measured.
+    last_tick: Instant,
+    /// The bytes that the store had written to WALs at that time.
+    written_at_last_tick: u64,
     /// The pause before the next round.
     pause: Duration,
-    stuck: HashMap<TargetKey, Backoff>,
-    /// The records outside the segments, unless a deletion has followed their measurement.
-    records: Option<Usage>,
+    /// The targets whose last attempt failed or had no effect.
+    failed_targets: HashMap<TargetKey, Backoff>,
+    /// The last measurement of the records outside the segments; `None` if it is out of date.
+    record_usage: Option<Usage>,
+    /// The earliest time at which those records are measured again.
     next_measurement: Instant,
     /// The last measurement of each family of the application.
-    application: HashMap<String, Usage>,
-    /// The written bytes after the last seals that have left the WALs long.
+    application_usage: HashMap<String, Usage>,
+    /// The bytes that the store had written when [`Self::shrink_wals`] last used all its seals.
+    /// Another series of seals is tried only after further writes.
     sealed_at_bytes: Option<u64>,
+    /// Paces the merges of small SST files.
     merges: Backoff,
+    /// Paces the seals that only serve to shrink recycled WALs.
     seals: Backoff,
     /// Paces the attempts that stop the writers to probe a quota.
     probes: Backoff,
     /// Whether a corrupt SST file may have been dropped since the last look for corruption.
     has_dropped: bool,
+    /// Paces the reads that test whether a drop has removed the corruption.
     rechecks: Backoff,
 }
 
-impl Worker {
+impl ReclaimWorker {
     fn run(mut self) {
         let db = Arc::clone(&self.db);
         let compactions = &db.space.compactions;
@@ -212,30 +283,31 @@ impl Worker {
             if db.wal.check_poison().is_err() {
                 return;
             }
-            self.records.take_if(|_| events.deleted_records);
+
+            if events.deleted_records {
+                self.record_usage = None;
+            }
             if events.deleted_entries {
                 self.probes.shorten();
             }
+
             if let Err(e) = db.replace_corrupt_states() {
                 log::error!("cannot replace a corrupt SST file of the states: {e}");
             }
             if events.closed {
                 return self.finish(events.flushed);
             }
-            let load = self.load(events.lacks_space);
+
+            let load = self.measure_load(events.lacks_space);
             db.plan_application_compactions();
             if events.lacks_space {
-                let tables = self.stuck.iter_mut().filter(|(key, _)| key.1.is_some());
-                tables.for_each(|(_, backoff)| backoff.shorten());
-                if let Err(e) = self.flush() {
-                    log::warn!("cannot flush the memtables: {e}");
-                }
-                self.reclaim_all(load);
+                self.relieve_shortage(load);
                 compactions.shortage_rounds.fetch_add(1, Ordering::SeqCst);
             } else {
                 self.reclaim(load);
                 self.merge_small_ssts();
             }
+
             if self.rechecks.is_over() && std::mem::take(&mut self.has_dropped) {
                 self.rechecks.record(Ok(db.health.recheck_segments()));
             }
@@ -247,10 +319,28 @@ impl Worker {
         }
     }
 
+    /// Frees as much space as possible for a write that does not fit.
+    fn relieve_shortage(&mut self, load: Load) {
+        // Retry failed SST files and families of the application soon.
+        for (key, backoff) in &mut self.failed_targets {
+            if key.name.is_some() {
+                backoff.shorten();
+            }
+        }
+
+        if let Err(e) = self.shrink_wals() {
+            log::warn!("cannot flush the memtables: {e}");
+        }
+        self.reclaim_all(load);
+    }
+
     /// Does the work that a close has to wait for.
     fn finish(mut self, has_new_ssts: bool) {
         if must_finish(&self.db) {
-            (self.stuck, self.next_measurement) = (HashMap::new(), Instant::now());
+            // This is the last chance, so ignore the pauses after failures and measurements.
+            self.failed_targets = HashMap::new();
+            self.next_measurement = Instant::now();
+
             self.reclaim_all(Load::Urgent);
             self.db.space.restore_reserves(&self.db.wal);
         } else if has_new_ssts {
@@ -258,23 +348,29 @@ impl Worker {
         }
     }
 
+    /// Returns whether the store is poisoned, or is closing and need not wait for more space.
     fn must_stop(&self) -> bool {
         self.db.wal.check_poison().is_err()
             || (self.db.space.compactions.is_closed() && !must_finish(&self.db))
     }
 
-    fn load(&mut self, lacks_space: bool) -> Load {
+    /// Classifies the load for the plan. If space is scarce, also makes the deleter free its files
+    /// at once.
+    fn measure_load(&mut self, lacks_space: bool) -> Load {
         let is_scarce = self.db.space.is_scarce() || lacks_space;
         if is_scarce {
             self.db.space.budget.deleter.release();
         }
-        let (since, before) = self.last_tick;
-        if since.elapsed() >= TICK {
-            self.last_tick = (Instant::now(), self.db.wal.written_bytes());
-            if self.last_tick.1 - before <= QUIET_BYTES_MAX {
+
+        if self.last_tick.elapsed() >= TICK {
+            let written_before = self.written_at_last_tick;
+            self.last_tick = Instant::now();
+            self.written_at_last_tick = self.db.wal.written_bytes();
+            if self.written_at_last_tick - written_before <= QUIET_BYTES_MAX {
                 return Load::Quiet;
             }
         }
+
         if lacks_space && !self.db.families.is_borrowed() {
             Load::Refused
         } else if is_scarce {
@@ -284,40 +380,45 @@ impl Worker {
         }
     }
 
-    /// Seals segments until the WALs are short. No segment fills up while entries are refused, and
-    /// only its flush ends the promise for deleted entries. A recycled WAL shrinks when it is
-    /// closed again.
-    fn flush(&mut self) -> Result<()> {
+    /// Seals segments until the memtables are almost empty and the WAL files are small.
+    ///
+    /// Space stays promised for the whole memtables, including their deleted entries, until they
+    /// are flushed. No flush happens by itself while entries are refused. Several seals may be
+    /// needed, because a recycled WAL keeps its old size until it has been used and closed again.
+    fn shrink_wals(&mut self) -> Result<()> {
         let db = &*self.db;
-        let (Some(dir), Some(_no_checkpoint)) = (
-            db.wal.wals_dir(),
-            db.space.compactions.checkpoint.try_lock(),
-        ) else {
+        let Some(dir) = db.wal.wals_dir() else {
             return Ok(());
         };
-        let short = db
-            .space
-            .budget
-            .segment_bytes
-            .load(Ordering::Relaxed)
-            .min(db.families.memtable_bytes_max())
-            / 8;
+        let Some(_no_checkpoint) = db.space.compactions.checkpoint.try_lock() else {
+            return Ok(());
+        };
+
+        let segment_bytes = db.space.budget.segment_bytes.load(Ordering::Relaxed);
+        let unsealed_limit = segment_bytes.min(db.families.memtable_bytes_max()) / 8;
+        let wal_files_limit = 8 * unsealed_limit;
         let may_retry =
             self.seals.is_over() && self.sealed_at_bytes != Some(db.wal.written_bytes());
+
         for _ in 0..WALS_MAX {
-            let is_due = db.wal.unsealed_bytes() >= short
-                || (may_retry && files_len(dir, "log")? >= 8 * short);
-            // Another program may have taken the promised space.
-            if !is_due
-                || free_bytes(dir) < METADATA_BYTES / 4
-                || free_bytes(db.families.path()) < db.families.measure_flush() + METADATA_BYTES
-            {
+            let needs_seal = db.wal.unsealed_bytes() >= unsealed_limit
+                || (may_retry && files_len(dir, "log")? >= wal_files_limit);
+            if !needs_seal {
+                return Ok(());
+            }
+
+            // The space of the flush is promised, but another program may have taken it.
+            let flush_fits = free_bytes(dir) >= METADATA_BYTES / 4
+                && free_bytes(db.families.path()) >= db.families.measure_flush() + METADATA_BYTES;
+            if !flush_fits {
                 return Ok(());
             }
             db.start_new_wal()?;
         }
-        self.seals
-            .record(files_len(dir, "log").map(|len| len < 8 * short));
+
+        // If the files are still large, try again after one tick and further writes.
+        let have_shrunk = files_len(dir, "log").map(|len| len < wal_files_limit);
+        self.seals.record(have_shrunk);
         self.seals.shorten();
         self.sealed_at_bytes = Some(db.wal.written_bytes());
         Ok(())
@@ -327,13 +428,17 @@ impl Worker {
     fn reclaim_all(&mut self, load: Load) {
         let mut wait = WaitForCompactOptions::default();
         wait.set_timeout(TICK.as_micros() as u64);
-        // New SST files have to leave level 0 first. RocksDB deletes files after it has reported
-        // the end of their compaction. Those of the application may outlast the timeout.
+
+        // Wait for RocksDB, because a new SST file cannot be dropped until it has left level 0.
+        // Ignore a timeout, which a long compaction of the application's families can cause.
         let _ = self.db.families.rocks.wait_for_compact(&wait);
         self.db.plan_application_compactions();
+
         if self.reclaim(load) {
+            // RocksDB deletes the inputs of a compaction only after it has reported its end.
             let _ = self.db.families.rocks.wait_for_compact(&wait);
         }
+
         self.db.space.budget.deleter.release();
         if let Err(e) = sync_dir(self.db.families.path()) {
             log::warn!("{e}");
@@ -343,42 +448,62 @@ impl Worker {
 
     /// Carries out the plan for the SST files that exist now. Returns whether a step had an effect.
     fn reclaim(&mut self, load: Load) -> bool {
-        let reclaimed = self.try_reclaim(load);
-        reclaimed
-            .inspect_err(|e| log::warn!("cannot measure the deleted entries: {e}"))
-            .unwrap_or(false)
+        self.try_reclaim(load).unwrap_or_else(|e| {
+            log::warn!("cannot measure the deleted entries: {e}");
+            false
+        })
+    }
+
+    /// Lists all targets, and sets the pause before the next round.
+    fn list_targets(&mut self, load: Load) -> Result<Vec<ReclaimTarget>> {
+        let start = Instant::now();
+        let mut targets = self.entry_targets()?;
+        self.pause = (start.elapsed() * PAUSE_PER_MEASUREMENT).clamp(ROUND_PAUSE_MIN, TICK);
+        targets.extend(self.application_targets());
+
+        // Forget the failures of SST files and families that are no longer targets.
+        self.failed_targets.retain(|key, _| {
+            key.name.is_none() || targets.iter().any(|target| target.key() == *key)
+        });
+
+        targets.extend(self.record_target(load));
+        Ok(targets)
     }
 
     fn try_reclaim(&mut self, load: Load) -> Result<bool> {
-        let (db, start) = (Arc::clone(&self.db), Instant::now());
-        let mut targets = self.entry_targets()?;
-        self.pause = (start.elapsed() * PAUSE_PER_MEASUREMENT).clamp(PAUSE, TICK);
-        targets.extend(self.application_targets());
-        self.stuck
-            .retain(|key, _| key.1.is_none() || targets.iter().any(|target| target.key() == *key));
-        targets.extend(self.record_target(load));
+        let db = Arc::clone(&self.db);
+        let mut targets = self.list_targets(load)?;
+
         let mut has_effect = false;
-        // Constant writes must not keep the thread from its other work.
+        // A target needs at most two steps, a move and a drop. Without this limit, constant writes
+        // could supply new targets forever and keep the thread from its other work.
         for _ in 0..2 * targets.len() {
             targets.retain(|target| self.is_ready(target));
             let candidates: Vec<_> = targets.iter().map(|target| target.candidate).collect();
-            let step = plan::next_step(&candidates, load, self.segment_bytes());
-            let Some(target) = step
-                .filter(|_| !self.must_stop())
-                .map(|at| targets.remove(at))
-            else {
+            let Some(position) = plan::next_step(&candidates, load, self.segment_bytes()) else {
                 break;
             };
-            // After a long wait, the measurements would be out of date.
-            let Some(no_checkpoint) = db.space.compactions.checkpoint.try_lock_for(10 * PAUSE)
-            else {
+            if self.must_stop() {
+                break;
+            }
+            let target = targets.remove(position);
+
+            // End the round if a backup holds the lock for long, because the measurements of the
+            // targets would be out of date afterwards.
+            let checkpoint = &db.space.compactions.checkpoint;
+            let Some(no_checkpoint) = checkpoint.try_lock_for(CHECKPOINT_WAIT_MAX) else {
                 break;
             };
             let result = self.execute(&target);
             drop(no_checkpoint);
+
             if matches!(result, Ok(true)) {
-                (has_effect, self.has_dropped) = (true, true);
-                self.stuck.remove(&target.key());
+                has_effect = true;
+                self.has_dropped = true;
+                self.failed_targets.remove(&target.key());
+
+                // List the SST files of entries again, since the step may have changed them. Keep
+                // the other targets, whose measurement needs a scan.
                 targets.retain(|target| {
                     matches!(
                         target.candidate.method,
@@ -388,46 +513,65 @@ impl Worker {
                 targets.extend(self.entry_targets()?);
                 self.wait_for_deleter(load);
             } else {
-                self.stuck.entry(target.key()).or_default().record(result);
+                self.failed_targets
+                    .entry(target.key())
+                    .or_default()
+                    .record(result);
             }
         }
         Ok(has_effect)
     }
 
-    /// Keeps the drops after a large compaction to the pace of the deleter, unless their space is
-    /// needed.
+    /// Waits for at most a tick while the deleter has a backlog, so that the many drops after a
+    /// large compaction of a log do not overflow its queue. If space is needed, the deleter frees
+    /// its files at once instead.
     fn wait_for_deleter(&self, load: Load) {
-        let (space, start) = (&self.db.space, Instant::now());
+        let space = &self.db.space;
+        let start = Instant::now();
         if load == Load::Refused || space.is_scarce() {
             space.budget.deleter.release();
         }
+
         while space.budget.deleter.has_backlog() && !self.must_stop() && start.elapsed() < TICK {
             space.compactions.pause();
         }
     }
 
-    fn is_ready(&self, target: &Target) -> bool {
-        self.stuck.get(&target.key()).is_none_or(Backoff::is_over)
+    /// Returns false during the pause after a failed attempt on this target.
+    fn is_ready(&self, target: &ReclaimTarget) -> bool {
+        self.failed_targets
+            .get(&target.key())
+            .is_none_or(Backoff::is_over)
     }
 
-    /// Returns the unit of the plan. In a caller's database, a busy store leaves twice as much to
-    /// RocksDB, which compacts after four flushes by default.
+    /// Returns the segment size by which the plan scales its limits.
+    ///
+    /// A busy store tolerates two segments of dead bytes. The size is doubled in a borrowed
+    /// database, because RocksDB by default compacts it after four flushes anyway.
     fn segment_bytes(&self) -> u64 {
-        self.db.families.memtable_bytes_max() << u8::from(self.db.families.is_borrowed())
+        let memtable_bytes = self.db.families.memtable_bytes_max();
+        if self.db.families.is_borrowed() {
+            2 * memtable_bytes
+        } else {
+            memtable_bytes
+        }
     }
 
-    /// Returns whether the step had its effect.
-    fn execute(&self, target: &Target) -> Result<bool> {
-        let (db, Candidate { usage, method }) = (&self.db, target.candidate);
+    /// Drops, moves or rewrites a target, and returns whether that had an effect. A rewrite counts
+    /// only if it has freed more than half of the dead bytes.
+    fn execute(&self, target: &ReclaimTarget) -> Result<bool> {
+        let db = &self.db;
+        let Candidate { usage, method } = target.candidate;
         let rewrite =
             |family| self.cancellable(|| db.rewrite(&Rewrite::of_family(family, usage.live)));
-        match (method, &target.table) {
-            (Method::Drop, Some(table)) => db.drop_sst(table),
-            (_, Some(table)) => db.move_entries(table),
+
+        match (method, &target.sst) {
+            (Method::Drop, Some(sst)) => db.drop_sst(sst),
+            (_, Some(sst)) => db.move_entries(sst),
             (Method::RewriteGroupZero, None) => {
                 rewrite(GROUP_ZERO_COLUMN_FAMILY)?;
-                let after = self.entry_targets()?.pop();
-                Ok(after.is_some_and(|zero| zero.candidate.usage.dead < usage.dead / 2))
+                let group_zero = self.entry_targets()?.pop();
+                Ok(group_zero.is_some_and(|target| target.candidate.usage.dead < usage.dead / 2))
             }
             (_, None) => {
                 let family = target
@@ -440,113 +584,138 @@ impl Worker {
         }
     }
 
-    /// Returns the SST files that can be dropped or moved, and last the other ones of group 0.
-    fn entry_targets(&self) -> Result<Vec<Target>> {
-        let (mut targets, mut zero) = (Vec::new(), Usage::default());
-        for table in self.db.entry_ssts()? {
-            // RocksDB drops no SST file from level 0, which it soon leaves unless compactions are
-            // deferred.
-            let (usage, is_settled) = (table.usage, table.file.level > 0);
-            match table.span {
-                _ if is_settled && usage.live == 0 => {
-                    targets.push(Target::new(Method::Drop, usage, Some(table)))
+    /// Returns a target for each SST file that can be dropped or moved. The last target is always
+    /// the rewrite of group 0, which stands for the other files of that group.
+    fn entry_targets(&self) -> Result<Vec<ReclaimTarget>> {
+        let mut targets = Vec::new();
+        let mut group_zero = Usage::default();
+
+        for sst in self.db.entry_ssts()? {
+            // RocksDB cannot drop an SST file from level 0. It soon moves the file to another
+            // level, unless its compactions are deferred.
+            let has_left_level_zero = sst.file.level > 0;
+            let usage = sst.usage;
+            match sst.span {
+                _ if has_left_level_zero && usage.live == 0 => {
+                    targets.push(ReclaimTarget::new(Method::Drop, usage, Some(sst)))
                 }
-                Span::Segments(_) if is_settled => {
-                    targets.push(Target::new(Method::Move, usage, Some(table)))
+                Span::Segments(_) if has_left_level_zero => {
+                    targets.push(ReclaimTarget::new(Method::Move, usage, Some(sst)))
                 }
                 Span::GroupZero(_) if usage.live > 0 || self.db.health.defers_compactions() => {
-                    zero.dead += usage.dead
+                    group_zero.dead += usage.dead
                 }
                 _ => {}
             }
         }
-        if zero.dead > 0 {
-            // The rewrite also copies the entries of the memtable.
-            zero.live = self.db.entry_bytes(0, 0..u64::MAX)?;
+
+        if group_zero.dead > 0 {
+            // Count the whole log, because the rewrite also copies the entries of the memtable.
+            group_zero.live = self.db.entry_bytes(0, 0..u64::MAX)?;
         }
-        targets.push(Target::new(Method::RewriteGroupZero, zero, None));
+        targets.push(ReclaimTarget::new(
+            Method::RewriteGroupZero,
+            group_zero,
+            None,
+        ));
         Ok(targets)
     }
 
-    /// Measures the records outside the segments by a read of the live ones, if a rewrite may be
-    /// due.
-    fn record_target(&mut self, load: Load) -> Option<Target> {
-        let (db, start) = (Arc::clone(&self.db), Instant::now());
-        let before = db.families.sst_stats();
-        let target = |usage| Target::new(Method::RewriteRecords, usage, None);
-        // A flush may have replaced records.
-        self.records
-            .take_if(|old| load == Load::Refused && old.live + old.dead != before.bytes);
-        let guess = target(self.records.unwrap_or(Usage::of(before.bytes, 0)));
+    /// Returns the target for the records outside the segments, if their rewrite may be worthwhile.
+    fn record_target(&mut self, load: Load) -> Option<ReclaimTarget> {
+        let start = Instant::now();
+        let stats = self.db.families.sst_stats();
+        let target = |usage| ReclaimTarget::new(Method::RewriteRecords, usage, None);
+
+        // Overwritten records cause no event. While a write waits for space, distrust the last
+        // measurement if the size of the SST files has changed since.
+        if load == Load::Refused {
+            self.record_usage
+                .take_if(|usage| usage.total() != stats.bytes);
+        }
+
+        // A measurement reads all live records, so first ask the plan with a guess: the last
+        // measurement, or else that all bytes are dead.
+        let guess = target(self.record_usage.unwrap_or(Usage::of(stats.bytes, 0)));
         plan::next_step(&[guess.candidate], load, self.segment_bytes())?;
-        if (start < self.next_measurement && (load != Load::Refused || self.records.is_some()))
-            || !self.is_ready(&guess)
-            || db.health.is_compaction_suspended(db.families.raft_family())
+
+        let is_urgent = load == Load::Refused && self.record_usage.is_none();
+        let is_too_early = start < self.next_measurement && !is_urgent;
+        let family = self.db.families.raft_family();
+        if is_too_early || !self.is_ready(&guess) || self.db.health.is_compaction_suspended(family)
         {
             return None;
         }
-        let mut live = before.bytes;
-        let measured = self.cancellable(|| {
-            db.scan_live_bytes(b"", None)
-                .map(|bytes| live = live.min(bytes))
-        });
-        let pauses = if matches!(load, Load::Urgent | Load::Refused) {
-            1
-        } else {
-            PAUSE_PER_MEASUREMENT
+
+        let measurement = self.scan_usage(family, stats.bytes);
+        let pause_factor = match load {
+            Load::Urgent | Load::Refused => 1,
+            Load::Quiet | Load::Busy => PAUSE_PER_MEASUREMENT,
         };
-        self.next_measurement = Instant::now() + start.elapsed() * pauses;
-        measured
+        self.next_measurement = Instant::now() + start.elapsed() * pause_factor;
+        let usage = measurement
             .inspect_err(|e| log::warn!("cannot measure the deleted records: {e}"))
             .ok()?;
-        let is_current = db.families.sst_stats().version == before.version;
-        let usage = is_current.then_some(Usage::of(before.bytes, live));
-        self.records = usage.filter(|_| !before.is_flushing);
-        usage.map(target)
+
+        // The result is useless if a flush or a compaction has changed the files during the scan.
+        // If a flush is about to change them, the result serves for this round only.
+        self.record_usage = None;
+        if self.db.families.sst_stats().version != stats.version {
+            return None;
+        }
+        if !stats.is_flushing {
+            self.record_usage = Some(usage);
+        }
+        Some(target(usage))
     }
 
-    /// Returns the families of the application if their space is needed, and RocksDB does not
-    /// compact them now. Their measurement reads all live data, so it is repeated only after a flush.
-    fn application_targets(&mut self) -> Vec<Target> {
+    /// Returns targets for the application's families if their space is needed, and RocksDB is not
+    /// compacting them. A measurement reads all live data, so it is repeated only when the size of
+    /// the family's SST files has changed.
+    fn application_targets(&mut self) -> Vec<ReclaimTarget> {
         let db = Arc::clone(&self.db);
         let mut targets = Vec::new();
         for family in db.families.of_application() {
-            // A measurement would keep the files that a caller's rewrite replaces.
+            // Do not measure while the application runs a rewrite. The scan would keep the replaced
+            // SST files on the disk.
             let Some(_no_rewrite) = db.space.compactions.checkpoint.try_lock() else {
                 break;
             };
-            let is_due = db.health.defers_compactions_of(family)
+
+            let needs_space = db.health.defers_compactions_of(family)
                 || (db.space.is_scarce() && !db.space.is_compacting_application());
-            if !is_due || db.health.is_compaction_suspended(family) {
+            if !needs_space || db.health.is_compaction_suspended(family) {
                 continue;
             }
 
             let bytes = self.sst_bytes(family);
-            let known = self.application.get(family).copied();
-            let usage = match known {
-                Some(usage) if usage.live + usage.dead == bytes => usage,
-                _ => self.measure(family, bytes),
+            let usage = match self.application_usage.get(family) {
+                Some(usage) if usage.total() == bytes => *usage,
+                _ => self.scan_usage(family, bytes).unwrap_or_else(|e| {
+                    log::warn!("cannot measure the deleted data of {family:?}: {e}");
+                    // With all bytes counted as live, the plan leaves the family alone.
+                    Usage::of(bytes, bytes)
+                }),
             };
-            self.application.insert(family.clone(), usage);
-            targets.push(Target {
+
+            self.application_usage.insert(family.clone(), usage);
+            targets.push(ReclaimTarget {
                 family: Some(family.clone()),
-                ..Target::new(Method::RewriteApplication, usage, None)
+                ..ReclaimTarget::new(Method::RewriteApplication, usage, None)
             });
         }
         targets
     }
 
-    /// Reads a family whose SST files have this size. After a failure, all of it counts as live.
-    fn measure(&self, family: &str, sst_bytes: u64) -> Usage {
-        let mut live = sst_bytes;
-        let measured = self.cancellable(|| {
-            live = live.min(self.db.scan_live_bytes_in(family, b"", None)?);
+    /// Reads a family to find out how many of its `sst_bytes` are live. If a close cancels the
+    /// scan, all bytes count as live.
+    fn scan_usage(&self, family: &str, sst_bytes: u64) -> Result<Usage> {
+        let mut live_bytes = sst_bytes;
+        self.cancellable(|| {
+            live_bytes = live_bytes.min(self.db.scan_live_bytes_in(family, b"", None)?);
             Ok(())
-        });
-        if let Err(e) = measured {
-            log::warn!("cannot measure the deleted data of {family:?}: {e}");
-        }
-        Usage::of(sst_bytes, live)
+        })?;
+        Ok(Usage::of(sst_bytes, live_bytes))
     }
 
     fn sst_bytes(&self, family: &str) -> u64 {
@@ -558,21 +727,25 @@ impl Worker {
 
     /// Runs work that a close may cancel.
     fn cancellable(&self, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        // Set the flag before checking for a close, so that at least one of the two threads notices
-        // the other.
+        // Set the flag before checking for a close. `Reclaimer::stop` uses the opposite order, so
+        // either this thread skips the work, or the closing thread cancels it.
         self.is_rewriting.store(true, Ordering::SeqCst);
-        let done = if self.must_stop() { Ok(()) } else { work() };
+        let result = if self.must_stop() { Ok(()) } else { work() };
         self.is_rewriting.store(false, Ordering::SeqCst);
-        done
+        result
     }
 
+    /// Merges each run of small SST files. Backs off if that does not reduce the number of runs.
     fn merge_small_ssts(&mut self) {
         let db = &self.db;
         let merge = || {
             let runs = db.small_sst_runs()?;
-            runs.iter().try_for_each(|run| db.rewrite(run))?;
+            for run in &runs {
+                db.rewrite(run)?;
+            }
             Ok(runs.is_empty() || db.small_sst_runs()?.len() < runs.len())
         };
+
         if self.merges.is_over()
             && let Some(_no_checkpoint) = db.space.compactions.checkpoint.try_lock()
         {
@@ -586,15 +759,19 @@ impl Worker {
         if !db.health.defers_compactions() {
             return Ok(());
         }
-        let tables = db.families.sst_stats().new_ssts;
-        self.new_ssts_min = self.new_ssts_min.min(tables);
-        if tables < self.new_ssts_min + DEFERRED_FLUSHES_MAX {
+
+        let new_ssts = db.families.sst_stats().new_ssts;
+        self.new_ssts_min = self.new_ssts_min.min(new_ssts);
+        let is_overdue = new_ssts >= self.new_ssts_min + DEFERRED_FLUSHES_MAX;
+        if !is_overdue {
+            // The promise only serves as a check: its error leaves the compactions deferred.
             let output = db.families.merged_sst_bytes().min(COMPACTION_BYTES_MAX);
             drop(
                 db.space
                     .promise_copy(&db.wal, Purpose::Reclaim, 2 * output, 0)?,
             );
         }
+
         db.health.enable_unsuspended();
         Ok(())
     }
@@ -609,11 +786,13 @@ mod tests {
         let mut backoff = Backoff::default();
         for seconds in [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600, 600] {
             backoff.record(Ok(false));
-            assert_eq!(backoff.last_failure.unwrap().1.as_secs(), seconds);
+            assert_eq!(backoff.last_failure.unwrap().pause.as_secs(), seconds);
         }
         assert!(!backoff.is_over());
+
         backoff.shorten();
-        assert_eq!(backoff.last_failure.unwrap().1, TICK);
+        assert_eq!(backoff.last_failure.unwrap().pause, TICK);
+
         backoff.record(Ok(true));
         assert!(backoff.is_over());
     }

@@ -22,42 +22,50 @@ use crate::files::fs::{RESERVE_FILE, free_bytes, remove_file, sync_dir};
 /// The unit of `st_blocks` on every file system (`stat(2)`).
 const STAT_BLOCK_LEN: u64 = 512;
 
-/// The file grows in steps, each after a look at the free space, because other processes may be
-/// creating theirs at the same time.
+/// The reserve grows in steps of this size. The free space is checked before each step, because
+/// other processes may be creating their reserves at the same time.
 const STEP_BYTES: u64 = 4 << 20;
 
 /// The reserve of a store that owns its directory.
 pub(crate) struct Reserve {
     disk: Disk,
+    /// The configured size of the file; 0 disables the reserve.
     bytes: u64,
-    /// The bytes that this open may write.
-    needed: u64,
+    /// The free space that the open of the store needs on this disk.
+    bytes_for_open: u64,
 }
 
 impl Reserve {
-    /// Deletes the file if an open that writes `sst_bytes` needs more than the free space.
+    /// Returns the reserve of size `bytes` in `dir`, before an open that writes `sst_bytes`.
+    /// Deletes the file if the open needs its space, if the file has holes, or if `bytes` is 0.
     ///
     /// # Errors
     /// [`Reason::Io`]: the file cannot be deleted.
     pub(crate) fn make_room(dir: &Path, sst_bytes: u64, bytes: u64) -> Result<Reserve> {
-        let (disk, needed) = (Disk::of(dir), sst_bytes.saturating_add(METADATA_BYTES));
         let reserve = Reserve {
-            disk,
+            disk: Disk::of(dir),
             bytes,
-            needed,
+            bytes_for_open: sst_bytes.saturating_add(METADATA_BYTES),
         };
-        // Only an open looks for holes, because a file system that compresses always reports some.
+
+        // A sparse file reserves too little, so it is deleted and later created again. Only an open
+        // checks this, because on a file system that compresses, the file always looks sparse.
         let has_holes = !reserve.is_missing() && reserve.present_bytes() < bytes;
-        reserve.release_for(if bytes == 0 || has_holes {
-            u64::MAX
+        if bytes == 0 || has_holes {
+            reserve.release()?;
         } else {
-            needed
-        })?;
+            reserve.release_for(reserve.bytes_for_open)?;
+        }
         Ok(reserve)
     }
 
     fn path(&self) -> PathBuf {
         self.disk.dir.join(RESERVE_FILE)
+    }
+
+    /// Deletes the file, whatever the free space.
+    fn release(&self) -> Result<()> {
+        self.release_for(u64::MAX)
     }
 
     /// Deletes the file unless more than `bytes` are free.
@@ -78,15 +86,23 @@ impl Reserve {
             segment: segment.min(u32::MAX.into()),
             ..Sizes::default()
         };
-        let lacking = self.bytes.saturating_sub(self.present_bytes());
+        let missing_reserve = self.bytes.saturating_sub(self.present_bytes());
+        let promised_bytes = taken + 2 * sizes.segment;
+
         free_bytes(&self.disk.dir).saturating_add(freed)
-            < needed_bytes(Purpose::Optional, lacking, taken + 2 * sizes.segment, sizes)
+            < needed_bytes(Purpose::Optional, missing_reserve, promised_bytes, sizes)
     }
 
-    /// Replaces the error of an open if this disk has too little space for it.
+    /// Returns [`Reason::NoSpace`] if a lack of space on this disk explains the `error` of an open.
+    /// The original error is then logged, since the result replaces it.
     fn shortage(&self, error: &Error) -> Option<Error> {
-        let (path, needed) = (self.disk.dir.clone(), self.needed);
-        let free = error.may_be_full_disk().then(|| probe(&path, needed))??;
+        if !error.may_be_full_disk() {
+            return None;
+        }
+
+        let path = self.disk.dir.clone();
+        let needed = self.bytes_for_open;
+        let free = probe(&path, needed)?;
         log::error!("{error}");
         Some(Error(Reason::NoSpace { path, needed, free }))
     }
@@ -101,48 +117,60 @@ impl Reserve {
         fs::metadata(self.path()).map_or(0, |file| file.len()) != self.bytes
     }
 
-    /// Returns whether the file is missing, and the disk has space for it.
-    pub(super) fn is_due(&self, budget: &Budget) -> bool {
-        let present = self.present_bytes();
-        let wanted = self.bytes.saturating_mul(2).saturating_sub(present);
-        self.is_missing()
-            && (present > self.bytes
-                || budget
-                    .promise(&self.disk, Purpose::Optional, wanted, 0)
-                    .is_ok())
+    /// Returns whether the file is missing, and either has to shrink or fits twice (invariant 2).
+    pub(super) fn should_restore(&self, budget: &Budget) -> bool {
+        let present_bytes = self.present_bytes();
+        if !self.is_missing() {
+            return false;
+        }
+        if present_bytes > self.bytes {
+            return true;
+        }
+
+        let wanted_bytes = self.bytes.saturating_mul(2).saturating_sub(present_bytes);
+        budget
+            .promise(&self.disk, Purpose::Optional, wanted_bytes, 0)
+            .is_ok()
     }
 
-    /// Gives the file its size, and returns whether that has succeeded. A store works without it.
+    /// Gives the file its configured size, and returns whether that has succeeded. A failure is
+    /// only logged, because a store works without its reserve.
     pub(super) fn restore(&self, budget: &Budget) -> bool {
         let path = self.path();
-        let file = File::options()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&path);
-        let restored = file.and_then(|file| {
-            let before = file.metadata()?.len().min(self.bytes);
-            file.set_len(before)?;
-            // A smaller file stays, but the added part would only take space.
-            self.grow(&file, budget).inspect_err(|_| match before {
-                0 => drop(fs::remove_file(&path)),
-                _ => drop(file.set_len(before)),
-            })
-        });
-        if let Err(e) = restored {
+        if let Err(e) = self.resize_file(&path, budget) {
             log::warn!("cannot create the reserve {}: {e}", path.display());
         }
         !self.is_missing()
     }
 
+    fn resize_file(&self, path: &Path, budget: &Budget) -> io::Result<()> {
+        let file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path)?;
+        let initial_len = file.metadata()?.len().min(self.bytes);
+        file.set_len(initial_len)?;
+
+        // After a failure, free the added space again, but keep a smaller reserve that existed
+        // before.
+        self.grow(&file, budget).inspect_err(|_| match initial_len {
+            0 => drop(fs::remove_file(path)),
+            _ => drop(file.set_len(initial_len)),
+        })
+    }
+
+    /// Allocates the whole file step by step, as long as the size of another reserve stays free.
     fn grow(&self, file: &File, budget: &Budget) -> io::Result<()> {
         let steps = (0..self.bytes).step_by(STEP_BYTES as usize);
         let steps = steps.map(|from| (from, STEP_BYTES.min(self.bytes - from)));
         let promise = |len| budget.promise(&self.disk, Purpose::Optional, len + self.bytes, len);
+
         for (from, len) in steps.clone() {
             let _promise = promise(len).map_err(io::Error::other)?;
             allocate(file, from, len)?;
         }
+
         // Check that a quota allows the same size once more. The probe needs a separate file,
         // because btrfs charges a whole allocation while a file keeps any part of it.
         let probe = probe_file(&self.disk.dir)?;
@@ -164,12 +192,14 @@ pub(crate) fn open_with_room<T>(reserves: &[Reserve], open: &dyn Fn() -> Result<
             Err(error) => error,
             opened => return opened,
         };
-        match reserves
+
+        let full_disk = reserves
             .iter()
-            .find_map(|reserve| Some((reserve, reserve.shortage(&error)?)))
-        {
-            Some((reserve, _)) if reserve.path().exists() => reserve.release_for(u64::MAX)?,
-            shortage => return Err(shortage.map_or(error, |(_, shortage)| shortage)),
+            .find_map(|reserve| Some((reserve, reserve.shortage(&error)?)));
+        match full_disk {
+            Some((reserve, _)) if reserve.path().exists() => reserve.release()?,
+            Some((_, shortage)) => return Err(shortage),
+            None => return Err(error),
         }
     }
 }

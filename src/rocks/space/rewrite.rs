@@ -1,11 +1,13 @@
-//! Rewrites, which are manual compactions of RocksDB next to running writes.
+//! Rewrites: manual compactions of RocksDB that run while the store accepts writes.
 //!
-//! A rewrite must not harm a store that was serving:
-//! 1. RocksDB begins it with a flush, for which the WAL has to be prepared.
+//! A rewrite either compacts a whole family to free its dead bytes, or merges a run of small SST
+//! files. Four precautions keep it from harming the store:
+//! 1. RocksDB begins a compaction with a flush, which starts a new WAL without a sync of the old
+//!    WAL. Until that flush, each write therefore syncs the earlier writes.
 //! 2. RocksDB refuses all writes after a compaction has met corruption, so the range is read first.
-//! 3. It holds a promise for its output.
-//! 4. It never overlaps a checkpoint, during which RocksDB deletes no inputs. The reclaimer holds
-//!    that lock.
+//! 3. A rewrite holds a promise of disk space for its output.
+//! 4. The caller holds the checkpoint lock, because RocksDB would not delete the inputs during a
+//!    checkpoint.
 
 use std::sync::atomic::Ordering;
 
@@ -24,7 +26,7 @@ const SMALL_SST_BYTES: usize = 4 << 20;
 /// A segment below this size is small even if it has filled its memtable.
 const SMALL_SEGMENT_BYTES_MIN: u64 = 256 << 10;
 
-/// The number of adjacent small SST files that are merged.
+/// The fewest adjacent small SST files that are worth a merge.
 const SMALL_SSTS_MIN: usize = 16;
 
 /// A range of SST files to rewrite.
@@ -32,6 +34,7 @@ pub(crate) struct Rewrite {
     family: String,
     /// The first and the last key; `None` for all SST files.
     pub keys: Option<(Vec<u8>, Vec<u8>)>,
+    /// The expected size of the output.
     live_bytes: u64,
 }
 
@@ -46,114 +49,134 @@ impl Rewrite {
     }
 }
 
-pub(crate) fn size_of_ssts<'a>(tables: impl IntoIterator<Item = &'a LiveFile>) -> u64 {
-    tables.into_iter().map(|table| table.size as u64).sum()
+pub(crate) fn size_of_ssts<'a>(ssts: impl IntoIterator<Item = &'a LiveFile>) -> u64 {
+    ssts.into_iter().map(|sst| sst.size as u64).sum()
 }
 
-/// Returns the merge of a run, unless it would include large SST files. RocksDB reads whole SST
-/// files, so the range grows until it cuts none.
-pub(crate) fn rewrite_of_run(run: &[LiveFile], all: &[LiveFile]) -> Option<Rewrite> {
-    let (first, last) = (run.first()?, run.last()?);
-    let (family, mut keys) = (&first.column_family_name, (&first.start_key, &last.end_key));
+/// Returns the rewrite that merges a run of small SST files, unless it would include large files.
+///
+/// RocksDB compacts whole files, so the key range is widened until no file lies partly outside it.
+pub(crate) fn rewrite_of_run(run: &[LiveFile], all_ssts: &[LiveFile]) -> Option<Rewrite> {
+    let first = run.first()?;
+    let family = &first.column_family_name;
+    let mut start_key = &first.start_key;
+    let mut end_key = &run.last()?.end_key;
+
     loop {
-        let inputs = all.iter().filter(move |table| {
-            table.column_family_name == *family
-                && table.end_key >= *keys.0
-                && table.start_key <= *keys.1
+        let inputs = all_ssts.iter().filter(move |sst| {
+            sst.column_family_name == *family
+                && sst.end_key >= *start_key
+                && sst.start_key <= *end_key
         });
-        let low = inputs.clone().map(|table| &table.start_key).min()?;
-        let high = inputs.clone().map(|table| &table.end_key).max()?;
+        let low = inputs.clone().map(|sst| &sst.start_key).min()?;
+        let high = inputs.clone().map(|sst| &sst.end_key).max()?;
         let live_bytes = size_of_ssts(inputs);
         if live_bytes > 2 * (run.len() * SMALL_SST_BYTES) as u64 {
             return None;
         }
-        if keys == (low, high) {
+
+        if low == start_key && high == end_key {
             return Some(Rewrite {
                 family: family.clone(),
                 keys: Some((low.clone().unwrap_or_default(), high.clone()?)),
                 live_bytes,
             });
         }
-        keys = (low, high);
+        start_key = low;
+        end_key = high;
     }
 }
 
+/// Returns the family and the level of an SST file. The files of a run share both.
+fn level(sst: &LiveFile) -> (&str, i32) {
+    (&sst.column_family_name, sst.level)
+}
+
 impl Db {
-    /// Returns the runs of small SST files in the store's own database. RocksDB moves an SST file
-    /// that overlaps no other to the last level as it is, and keeps it open forever.
+    /// Returns a rewrite for each run of adjacent small SST files in the store's own database.
+    ///
+    /// RocksDB never merges a file that overlaps no other. It moves the file to the last level as
+    /// it is and keeps it open, so small files would use more and more file descriptors.
     pub(crate) fn small_sst_runs(&self) -> Result<Vec<Rewrite>> {
         if self.families.is_borrowed() {
             return Ok(Vec::new());
         }
-        let all = self.families.live_ssts()?;
-        let mut tables = all.clone();
-        tables.retain(|table| {
-            table.level > 0
-                && !self
-                    .health
-                    .is_compaction_suspended(&table.column_family_name)
+
+        let all_ssts = self.families.live_ssts()?;
+        let mut ssts = all_ssts.clone();
+        ssts.retain(|sst| {
+            sst.level > 0 && !self.health.is_compaction_suspended(&sst.column_family_name)
         });
-        fn level(table: &LiveFile) -> (&str, i32) {
-            (&table.column_family_name, table.level)
-        }
-        tables.sort_by(|a, b| (level(a), &a.start_key).cmp(&(level(b), &b.start_key)));
-        // Full segments stay apart, so that each can be dropped alone.
+        ssts.sort_by(|a, b| (level(a), &a.start_key).cmp(&(level(b), &b.start_key)));
+
+        // Segments have a lower limit, so that full segments of small memtables are not merged and
+        // each can still be dropped alone.
         let small_segment = (self.wal.segment_bytes_max() / 4).max(SMALL_SEGMENT_BYTES_MIN);
-        let is_small = |table: &LiveFile| {
-            table.size < SMALL_SST_BYTES
-                && (!has_segments(&table.column_family_name) || (table.size as u64) < small_segment)
+        let is_small = |sst: &LiveFile| {
+            sst.size < SMALL_SST_BYTES
+                && (!has_segments(&sst.column_family_name) || (sst.size as u64) < small_segment)
         };
-        let runs = tables.chunk_by(|a, b| level(a) == level(b) && is_small(a) && is_small(b));
+
+        let runs = ssts.chunk_by(|a, b| level(a) == level(b) && is_small(a) && is_small(b));
         let runs = runs.filter(|run| run.len() >= SMALL_SSTS_MIN);
-        Ok(runs.filter_map(|run| rewrite_of_run(run, &all)).collect())
+        Ok(runs
+            .filter_map(|run| rewrite_of_run(run, &all_ssts))
+            .collect())
     }
 
-    /// Returns whether a rewrite frees space at once, and the most that it adds at any time.
+    /// Returns the purpose and the size of the promise that a rewrite needs. The purpose is
+    /// [`Purpose::Reclaim`] only if the rewrite frees space at once. The size is the most
+    /// additional disk space that it takes at any time.
     pub(crate) fn estimate(&self, rewrite: &Rewrite) -> Result<(Purpose, u64)> {
         if rewrite.keys.is_some() {
             return Ok((Purpose::Optional, rewrite.live_bytes));
         }
-        let mut tables = self.families.live_ssts()?;
-        tables.retain(|table| table.column_family_name == rewrite.family);
-        let all = size_of_ssts(&tables);
-        let linked = size_of_ssts(tables.iter().filter(|table| self.families.is_linked(table)));
-        // RocksDB copies deleted records too if a reader has pinned them.
-        Ok(
-            if self
-                .families
-                .property(&rewrite.family, properties::NUM_SNAPSHOTS)
-                != Some(0)
-            {
-                (Purpose::Optional, all)
-            } else if linked > 0 && all - linked <= rewrite.live_bytes {
-                (Purpose::Optional, rewrite.live_bytes)
-            } else if self.families.is_borrowed() {
-                // A caller's options, such as universal compaction, can make the rewrite one part.
-                (Purpose::Reclaim, rewrite.live_bytes)
-            } else {
-                (
-                    Purpose::Reclaim,
-                    rewrite.live_bytes.min(COMPACTION_BYTES_MAX + linked),
-                )
-            },
-        )
+
+        let mut ssts = self.families.live_ssts()?;
+        ssts.retain(|sst| sst.column_family_name == rewrite.family);
+        let total_bytes = size_of_ssts(&ssts);
+        let linked_bytes = size_of_ssts(ssts.iter().filter(|sst| self.families.is_linked(sst)));
+        let pinned_readers = self
+            .families
+            .property(&rewrite.family, properties::NUM_SNAPSHOTS);
+
+        if pinned_readers != Some(0) {
+            // RocksDB also copies the deleted records that a reader can still see.
+            Ok((Purpose::Optional, total_bytes))
+        } else if linked_bytes > 0 && total_bytes - linked_bytes <= rewrite.live_bytes {
+            // The hard links of backups keep so many inputs that the rewrite frees nothing.
+            Ok((Purpose::Optional, rewrite.live_bytes))
+        } else if self.families.is_borrowed() {
+            // With the owner's options, such as universal compaction, RocksDB may write the whole
+            // output before it deletes any input.
+            Ok((Purpose::Reclaim, rewrite.live_bytes))
+        } else {
+            // RocksDB compacts in parts, and frees the unlinked inputs after each part.
+            let peak_bytes = rewrite.live_bytes.min(COMPACTION_BYTES_MAX + linked_bytes);
+            Ok((Purpose::Reclaim, peak_bytes))
+        }
     }
 
-    /// Compacts SST files and waits for the end, unless that would harm the store. RocksDB's C
-    /// interface reports no result, so the caller measures it.
+    /// Compacts SST files and waits for the end. Does nothing if the family is corrupt or a flush
+    /// would stall. RocksDB's C interface reports no result, so the caller has to measure the
+    /// effect.
     ///
     /// # Errors
     /// The disk lacks the space, an SST file cannot be read, or the store is poisoned.
     pub(crate) fn rewrite(&self, rewrite: &Rewrite) -> Result<()> {
         self.wal.check_poison()?;
-        // The owner of a database may have switched compactions off, and then none delays a flush.
+
+        // A flush waits if compactions have fallen behind. In a borrowed database, assume so only
+        // while a compaction runs: its owner may have switched them off, and then no flush waits.
         let would_wait = self.wal.would_any_flush_wait()
             && (!self.families.is_borrowed() || self.families.sst_stats().is_compacting);
         if would_wait || self.health.is_compaction_suspended(&rewrite.family) {
             return Ok(());
         }
+
         let (purpose, bytes) = self.estimate(rewrite)?;
-        // The standing promise covers one compaction of the store's own records.
+        // The standing promise already covers one compaction of the store's own records, so only
+        // the excess needs a new promise.
         let is_promised = rewrite.family == self.families.log
             && !self.families.is_borrowed()
             && purpose == Purpose::Reclaim;
@@ -163,16 +186,23 @@ impl Db {
             bytes
         };
         let _promises = self.space.promise_copy(&self.wal, purpose, bytes, 0)?;
+
         let _running = self.space.compactions.start();
         self.verify_and_compact(rewrite)
     }
 
+    /// Reads the range of a rewrite, and compacts it if the read has found no corruption.
     fn verify_and_compact(&self, rewrite: &Rewrite) -> Result<()> {
         let family = &rewrite.family;
-        let rows = self.health.scrub_rows(family, u64::MAX);
-        let Some((handle, mut rows)) = self.families.rocks.cf_handle(family).zip(rows) else {
+        let iterator = self.health.scrub_rows(family, u64::MAX);
+        let Some(handle) = self.families.rocks.cf_handle(family) else {
             return Ok(());
         };
+        let Some(mut rows) = iterator else {
+            return Ok(());
+        };
+
+        // RocksDB verifies the checksum of each block that the iterator passes.
         let (low, high) = rewrite.keys.clone().unzip();
         rows.seek(low.as_deref().unwrap_or_default());
         while rows.valid() && (high.is_none() || rows.key() <= high.as_deref()) {
@@ -183,21 +213,25 @@ impl Db {
         }
         rows.status()
             .map_err(|e| self.health.read_failed(family, e))?;
-        // The iterator keeps the old SST files on the disk.
+
+        // Drop the iterator now, or it would keep the inputs of the compaction on the disk.
         drop(rows);
         if self.health.is_compaction_suspended(family) {
             return Ok(());
         }
-        if family == GROUP_ZERO_COLUMN_FAMILY && rewrite.keys.is_none() {
+
+        let is_whole_family = rewrite.keys.is_none();
+        if family == GROUP_ZERO_COLUMN_FAMILY && is_whole_family {
             self.delete_dead_of_group_zero()?;
         }
         let has_small_records = self.families.has_records(family) && !has_segments(family);
-        if rewrite.keys.is_none() || has_small_records {
+        if is_whole_family || has_small_records {
             // RocksDB flushes at most the rewritten family. Flush the others too: they would keep
             // the old WALs, and a repair needs all families flushed up to the same write.
             self.wal.seal()?;
         }
         self.wal.await_flush(family)?;
+
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(match rewrite.keys {
             Some(_) => BottommostLevelCompaction::Force,
@@ -206,31 +240,40 @@ impl Db {
         self.families
             .rocks
             .compact_range_cf_opt(&handle, low, high, &options);
-        // The last write before the flush may be unsynced, and no later write may skip its sync.
+
+        // The last write to the old WAL may still be unsynced. Sync it now, because writers stop
+        // syncing earlier writes when the rewrite ends.
         self.wal.sync_if_needed()
     }
 
-    /// Writes tombstones for the dead entries of group 0, which only the segment map knows.
+    /// Writes tombstones for the entries before and after the log of group 0. Only the segment map
+    /// knows that they are dead, so RocksDB would otherwise copy them.
     fn delete_dead_of_group_zero(&self) -> Result<()> {
         let Some(segments) = &self.records.segments else {
             return Ok(());
         };
-        let (mut writer, mut batch) = (self.wal.lock(), WriteBatch::default());
+
+        let mut writer = self.wal.lock();
         let map = segments.map.lock();
-        let (extents, end) = (map.extents(0), map.zero_dead_end);
-        let log = extents
-            .first()
-            .zip(extents.last())
-            .map_or(0..0, |(first, last)| first.first..last.end);
+        let extents = map.extents(0);
+        let live_indexes = match (extents.first(), extents.last()) {
+            (Some(first), Some(last)) => first.first..last.end,
+            _ => 0..0,
+        };
+        let dead_end = map.zero_dead_end;
         drop(map);
-        segments.delete(&mut batch, 0, segments.first, 0..log.start)?;
-        segments.delete(&mut batch, 0, segments.first, log.end..end)?;
+
+        // The keys of group 0 contain no segment number, so any segment will do.
+        let mut batch = WriteBatch::default();
+        segments.delete(&mut batch, 0, segments.first, 0..live_indexes.start)?;
+        segments.delete(&mut batch, 0, segments.first, live_indexes.end..dead_end)?;
         self.records
             .write(&mut writer, &[BatchEncoder::of(batch.data()).finish()])
     }
 
-    /// Ends a rewrite early; no write may follow. In a caller's database RocksDB finishes it,
-    /// because the Rust interface can only cancel all background work.
+    /// Ends a rewrite early; no write may follow. In a borrowed database, a compaction that has
+    /// begun runs to its end, because the `rocksdb` crate can only cancel all background work,
+    /// including the owner's.
     pub(super) fn cancel_rewrite(&self) {
         self.space
             .compactions

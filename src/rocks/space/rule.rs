@@ -1,9 +1,12 @@
-//! The rule for disk space. Pure.
+//! The rule that accepts or refuses each use of disk space. This module does no I/O.
 //!
 //! A bulk write is accepted only if the free space covers everything that is promised, the write
-//! itself, and a margin. The margin is the space for the way out of a full disk: a snapshot, which
-//! a compaction of the log may need first, and the move of the entries that remain in an SST file.
-//! The application's data shrinks only by a copy, which shares its space with that snapshot.
+//! itself, and a margin. The margin is the space that the store needs to recover from a full disk:
+//! first for a snapshot, so that the log can be compacted, and then to move the remaining entries
+//! out of an SST file.
+//!
+//! The application's families shrink only by a compaction, which copies them. The margin covers
+//! that copy or the snapshot, whichever is larger.
 
 /// The space for the MANIFEST, RocksDB's text log, and the other small files of an open.
 pub(super) const METADATA_BYTES: u64 = 1 << 20;
@@ -24,7 +27,7 @@ pub enum BulkWrite {
     Proposal,
 }
 
-/// The use of disk space, which decides on its margin.
+/// The reason for a use of disk space, which determines the margin that has to stay free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// A copy after which the store deletes more than it has written.
@@ -39,6 +42,7 @@ pub(crate) enum Purpose {
 pub(super) struct Sizes {
     /// See [`segment_bytes`].
     pub segment: u64,
+    /// The largest of the current snapshot files of all groups.
     pub largest_snapshot: u64,
     /// The snapshot files that are being written or wait for their installation.
     pub new_snapshots: u64,
@@ -49,25 +53,34 @@ pub(super) struct Sizes {
 /// Returns the size of the largest segment that the store has or can flush now. An almost empty
 /// store therefore needs little free space, whatever its `memtable_bytes`.
 pub(super) fn segment_bytes(memtable_bytes: u64, unflushed: u64, largest_sst_file: u64) -> u64 {
-    let least = memtable_bytes.clamp(1 << 20, 4 << 20);
-    // More than a memtable can be two segments, or one with a large write. A segment can then grow
-    // by half, and the margin of entries still covers that of a snapshot.
-    let next = unflushed.min(memtable_bytes).max(unflushed / 3 * 2);
-    least.max(next).max(largest_sst_file)
+    let lower_limit = memtable_bytes.clamp(1 << 20, 4 << 20);
+
+    // Unflushed data that exceeds a memtable may become two segments, or a single large one. Count
+    // two thirds of it. The real segment is then at most half as large again, so the margin of
+    // entries (1.75 segments) still covers the later margin of a snapshot (one real segment).
+    let next_segment = unflushed.min(memtable_bytes).max(unflushed / 3 * 2);
+    lower_limit.max(next_segment).max(largest_sst_file)
 }
 
-/// Returns the bytes that must be free to accept `bytes` more, if `promised` are still to come.
+/// Returns the free space that is needed to accept `bytes`, in addition to `promised` bytes that
+/// are not written yet.
 pub(super) fn needed_bytes(purpose: Purpose, bytes: u64, promised: u64, sizes: Sizes) -> u64 {
     let segment = sizes.segment;
-    // A snapshot that outgrows its space thus fails a quarter of a segment before the entries do.
+
+    // Entries leave space for the next snapshot or copy and its margin, less the part of the
+    // snapshot that is already written.
     let copy = sizes.largest_snapshot.max(sizes.application_copy);
     let for_copy = (copy + segment).saturating_sub(sizes.new_snapshots);
-    let of_entries = segment / 4 * 3 + for_copy;
+
+    // Entries always leave three quarters of a segment, and snapshots a whole one. A snapshot that
+    // outgrows its space is thus refused while entries still fit.
+    let entries_margin = segment / 4 * 3 + for_copy;
+
     let margin = match purpose {
         Purpose::Reclaim => 0,
         Purpose::Write(BulkWrite::Snapshot) => segment,
-        Purpose::Write(BulkWrite::Entries) => of_entries,
-        Purpose::Write(BulkWrite::Proposal) | Purpose::Optional => of_entries + segment,
+        Purpose::Write(BulkWrite::Entries) => entries_margin,
+        Purpose::Write(BulkWrite::Proposal) | Purpose::Optional => entries_margin + segment,
     };
     (promised + margin + METADATA_BYTES).saturating_add(bytes)
 }
@@ -87,6 +100,7 @@ mod tests {
     }
 
     impl Model {
+        /// Returns the disk with `bytes` more promised, or `None` if the rule refuses them.
         fn accept(mut self, purpose: Purpose, bytes: u64) -> Option<Model> {
             let fits = self.free >= needed_bytes(purpose, bytes, self.promised, self.sizes);
             self.promised = self.promised.saturating_add(bytes);
@@ -97,7 +111,7 @@ mod tests {
         }
     }
 
-    /// Calls `check` after each accepted write of random ones that fill random disks.
+    /// Fills random disks with writes of random sizes, and calls `check` after each accepted write.
     fn fill(purposes: &[Purpose], check: impl Fn(Model, Purpose)) {
         let mut random = fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed());
         for _ in 0..500 {
@@ -108,20 +122,24 @@ mod tests {
                 new_snapshots: 0,
                 application_copy: size(),
             };
-            let (free, promised) = (8 * size(), 0);
             let mut disk = Model {
-                free,
-                promised,
+                free: 8 * size(),
+                promised: 0,
                 sizes,
             };
+
             for purpose in purposes.iter().cycle().take(300) {
                 if let Some(next) = disk.accept(*purpose, size()) {
                     check(next, *purpose);
+
+                    // Some of the promised bytes reach the disk.
                     let written = size().min(next.promised);
                     disk = next;
-                    (disk.free, disk.promised) = (next.free - written, next.promised - written);
+                    disk.free -= written;
+                    disk.promised -= written;
                 }
             }
+
             assert!(disk.accept(Write(Entries), u64::MAX).is_none());
         }
     }
@@ -142,13 +160,10 @@ mod tests {
                 largest_snapshot,
                 ..
             } = disk.sizes;
-            let after = disk.accept(Write(Snapshot), largest_snapshot + segment / 2);
-            assert!(
-                after
-                    .and_then(|disk| disk.accept(Reclaim, segment))
-                    .is_some(),
-                "{disk:?}"
-            );
+
+            let after_snapshot = disk.accept(Write(Snapshot), largest_snapshot + segment / 2);
+            let after_move = after_snapshot.and_then(|disk| disk.accept(Reclaim, segment));
+            assert!(after_move.is_some(), "{disk:?}");
         });
     }
 
@@ -172,6 +187,7 @@ mod tests {
                 new_snapshots,
                 application_copy,
             } = disk.sizes;
+
             if purpose == Write(Proposal) {
                 assert!(disk.accept(Write(Entries), segment).is_some(), "{disk:?}");
             } else if new_snapshots >= largest_snapshot.max(application_copy) + segment {

@@ -1,12 +1,16 @@
-//! The steps that return the space of segments, next to running writes.
+//! Drops and moves, which free the space of segments while the store accepts writes.
+//!
+//! A *drop* deletes an SST file that has no live entry. A *move* writes the live entries of a file
+//! to the newest segment, so that the file can be dropped. It works in small steps, each of which
+//! reads entries without a lock and then writes those that are still live.
 //!
 //! Invariants:
-//! 1. An SST file is dropped under the lock of the writer, if the map has no entry between its
-//!    keys, and after a sync of the WAL and the marker. No crash can therefore restore a map that
-//!    needs it.
-//! 2. A move writes only the entries that the map still has in their sealed segment, under the same
-//!    lock.
-//! 3. No step overlaps a checkpoint. The reclaimer holds that lock.
+//! 1. An SST file is dropped only under the writer's lock, if the segment map has no entry in its
+//!    key range, and after a sync of the WAL. No crash can therefore restore a map that needs the
+//!    file.
+//! 2. A move holds the writer's lock while it writes, and writes only the entries that the map
+//!    still has in the sealed segment from which they were read.
+//! 3. No drop or move overlaps a checkpoint, because the reclaimer holds the checkpoint lock.
 
 use std::sync::atomic::Ordering;
 
@@ -24,7 +28,8 @@ use crate::rocks::records::entries::read_extent;
 use crate::rocks::segments::map::{EXTENT_BYTES_MAX, Extent, Span};
 use crate::rocks::segments::span_of;
 
-/// Moved entries get their own segment if they fill this fraction of one. Mixed with new entries,
+/// Moved entries get their own segment if they fill this fraction of one. Mixed with new
+/// entries,
 /// they would have to move again once those are compacted.
 const OWN_SEGMENT_DIVISOR: u64 = 16;
 
@@ -36,7 +41,7 @@ pub(crate) struct EntrySst {
 }
 
 /// The records of an extent, as a move has read them.
-pub(crate) struct Moved {
+pub(crate) struct ExtentCopy {
     group: u64,
     extent: Extent,
     records: Vec<Vec<u8>>,
@@ -48,27 +53,25 @@ impl Db {
         let Some(segments) = &self.records.segments else {
             return Ok(Vec::new());
         };
+
         let measure = |file: LiveFile| {
             let span = span_of(&file)?;
             let usage = Usage::of(file.size as u64, segments.map.lock().live_bytes(&span));
             Some(EntrySst { file, span, usage })
         };
-        Ok(self
-            .space
-            .sst_files()?
-            .into_iter()
-            .filter_map(measure)
-            .collect())
+        let files = self.space.sst_files()?;
+        Ok(files.into_iter().filter_map(measure).collect())
     }
 
-    /// Seals the newest segment. RocksDB would keep an empty WAL, so this first deletes a key that
-    /// cannot exist.
+    /// Seals the newest segment, and starts a new WAL even if the current WAL is empty. RocksDB
+    /// does not replace an empty WAL, so this first writes the deletion of a key that cannot exist.
     pub(super) fn start_new_wal(&self) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.delete_cf(
             &self.families.handle(STATE_COLUMN_FAMILY)?,
             keys::extent(0, u64::MAX),
         );
+
         self.write(&[BatchEncoder::of(batch.data()).finish()])?;
         self.wal.seal()
     }
@@ -79,42 +82,51 @@ impl Db {
     /// # Errors
     /// As [`Wal::sync`](super::Wal::sync), also if the MANIFEST cannot be written. The drop may
     /// have happened.
-    pub(crate) fn drop_sst(&self, table: &EntrySst) -> Result<bool> {
-        let file = &table.file;
-        let (Some(segments), Some(low), Some(high)) =
-            (&self.records.segments, &file.start_key, &file.end_key)
-        else {
+    pub(crate) fn drop_sst(&self, sst: &EntrySst) -> Result<bool> {
+        let file = &sst.file;
+        let Some(segments) = &self.records.segments else {
+            return Ok(false);
+        };
+        let Some(low) = &file.start_key else {
+            return Ok(false);
+        };
+        let Some(high) = &file.end_key else {
             return Ok(false);
         };
         let family = self.families.handle(&file.column_family_name)?;
+
         if let Some(reserve) = self.space.reserves.first() {
-            // The drop writes to the MANIFEST.
+            // The drop appends to the MANIFEST. On a completely full disk, the reserve has to
+            // provide that space.
             reserve.release_for(METADATA_BYTES / 4)?;
         }
         let deletion = Deletion::prepare(&self.families.path_of(file));
-        // Writes need not wait for most of the sync.
+
+        // Sync once before taking the lock, so that the sync which blocks the writers is short.
         self.wal.sync_if_needed()?;
         let writer = self.wal.lock();
-        if segments.map.lock().live_bytes(&table.span) > 0 {
+        if segments.map.lock().live_bytes(&sst.span) > 0 {
             return Ok(false);
         }
         self.wal.sync()?;
+
         let dropped = self
             .families
             .rocks
             .delete_file_in_range_cf(&family, low, high);
         dropped.map_err(|e| self.wal.fail(self.families.failed(RocksOp::Write)(e)))?;
         drop(writer);
+
+        // RocksDB also reports success if it has skipped the file, so look for the file again.
         let is_gone = self
             .families
             .live_ssts()?
             .iter()
             .all(|other| other.name != file.name);
-        self.space
-            .compactions
-            .drops
-            .fetch_add(is_gone.into(), Ordering::Relaxed);
-        self.space.budget.deleter.add(deletion.filter(|_| is_gone));
+        if is_gone {
+            self.space.compactions.drops.fetch_add(1, Ordering::Relaxed);
+            self.space.budget.deleter.add(deletion);
+        }
         Ok(is_gone)
     }
 
@@ -124,22 +136,31 @@ impl Db {
     /// # Errors
     /// The disk lacks the space, or a live entry cannot be read; the SST file stays. Otherwise as
     /// [`Db::write`].
-    pub(super) fn move_entries(&self, table: &EntrySst) -> Result<bool> {
-        let (Some(segments), Span::Segments(span)) = (&self.records.segments, &table.span) else {
+    pub(super) fn move_entries(&self, sst: &EntrySst) -> Result<bool> {
+        let Some(segments) = &self.records.segments else {
             return Ok(false);
         };
-        // A move frees nothing while a backup links the SST file. It is still needed, or each later
-        // backup would link that file again.
-        let is_linked = self.families.is_linked(&table.file);
+        let Span::Segments(span) = &sst.span else {
+            return Ok(false);
+        };
+
+        // A move frees nothing while a backup has a hard link to the SST file, so it needs the
+        // larger margin. The move is still useful, or each later backup would link that file again.
+        let is_linked = self.families.is_linked(&sst.file);
         let purpose = if is_linked {
             Purpose::Optional
         } else {
             Purpose::Reclaim
         };
-        let mut left = table.usage.live;
-        let mut promises = self.space.promise_copy(&self.wal, purpose, left, left)?;
-        let gets_own_segment = left >= self.families.memtable_bytes_max() / OWN_SEGMENT_DIVISOR;
-        // RocksDB may have flushed a part of the newest segment by itself.
+        let mut remaining_bytes = sst.usage.live;
+        let mut promises =
+            self.space
+                .promise_copy(&self.wal, purpose, remaining_bytes, remaining_bytes)?;
+
+        let gets_own_segment =
+            remaining_bytes >= self.families.memtable_bytes_max() / OWN_SEGMENT_DIVISOR;
+        // Entries may only move out of a sealed segment (invariant 2). The file can belong to the
+        // newest segment if RocksDB has flushed by itself.
         let is_sealed = || *span.end() < segments.first + self.wal.switches();
         if gets_own_segment || !is_sealed() {
             self.wal.seal()?;
@@ -147,42 +168,51 @@ impl Db {
         if !is_sealed() {
             return Ok(false);
         }
-        let extents = segments.map.lock().live_in(&table.span);
+
+        let extents = segments.map.lock().live_in(&sst.span);
         let mut extents = extents.into_iter().peekable();
         while extents.peek().is_some() {
             let step = self.read_moved(&mut extents)?;
             let records = step.iter().flat_map(|moved| &moved.records);
             let bytes = records.map(Vec::len).sum::<usize>() as u64;
-            if bytes > left {
-                // The entries are larger than the mean of their extents.
+            if bytes > remaining_bytes {
+                // The promise was based on mean entry sizes, and these entries are larger.
                 promises = self.space.promise_copy(&self.wal, purpose, bytes, bytes)?;
             }
+
             self.write_moved(&step)?;
             self.wal.sync()?;
-            // The promise for the memtables takes over.
+
+            // The entries are in a memtable now. After a measurement the standing promises cover
+            // them, so the promises of the move can shrink.
             drop(self.space.measure());
-            left = left.saturating_sub(bytes);
-            promises.iter_mut().for_each(|promise| promise.resize(left));
+            remaining_bytes = remaining_bytes.saturating_sub(bytes);
+            for promise in &mut promises {
+                promise.resize(remaining_bytes);
+            }
         }
+
         self.space.compactions.moves.fetch_add(1, Ordering::Relaxed);
         if gets_own_segment {
             self.wal.seal()?;
         }
-        Ok(segments.map.lock().live_bytes(&table.span) == 0)
+        Ok(segments.map.lock().live_bytes(&sst.span) == 0)
     }
 
-    /// Reads the extents of one step.
+    /// Reads the next extents for one step of a move, until they reach half of
+    /// [`EXTENT_BYTES_MAX`].
     pub(crate) fn read_moved(
         &self,
         extents: &mut impl Iterator<Item = (u64, Extent)>,
-    ) -> Result<Vec<Moved>> {
-        let (mut step, mut bytes) = (Vec::new(), 0);
+    ) -> Result<Vec<ExtentCopy>> {
+        let mut step = Vec::new();
+        let mut bytes = 0;
         while bytes < EXTENT_BYTES_MAX / 2
             && let Some((group, extent)) = extents.next()
         {
             let records = read_extent(&self.records, group, &extent)?;
             bytes += records.iter().map(Vec::len).sum::<usize>() as u64;
-            step.push(Moved {
+            step.push(ExtentCopy {
                 group,
                 extent,
                 records,
@@ -192,13 +222,16 @@ impl Db {
     }
 
     /// Writes the entries of a step that no write has replaced or deleted since their read.
-    pub(crate) fn write_moved(&self, step: &[Moved]) -> Result<()> {
+    pub(crate) fn write_moved(&self, step: &[ExtentCopy]) -> Result<()> {
         let Some(segments) = &self.records.segments else {
             return Ok(());
         };
+
         let _moving = segments.moving.write();
-        let (mut writer, mut changes) = (self.wal.lock(), BatchEncoder::default());
-        for Moved {
+        let mut writer = self.wal.lock();
+        let mut changes = BatchEncoder::default();
+
+        for ExtentCopy {
             group,
             extent,
             records,
@@ -209,6 +242,8 @@ impl Db {
                 .lock()
                 .parts(*group, extent.first..extent.end)
                 .collect();
+
+            // A deleted entry is no longer in the map, and a replaced entry is in a newer segment.
             let unchanged = parts.iter().filter(|part| part.segment == extent.segment);
             for part in unchanged {
                 let records = records.iter().skip((part.first - extent.first) as usize);
@@ -217,6 +252,7 @@ impl Db {
                     .put_entries(&mut changes, *group, part.first, records)?;
             }
         }
+
         self.records.write(&mut writer, &[changes.finish()])
     }
 }
