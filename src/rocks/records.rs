@@ -1,8 +1,9 @@
 //! Reads of raft records, and their encoding for a write.
 //!
-//! There are two layouts. A borrowed database has all raft records in one column family. A store's
-//! own database has separate families for the [`states`] and the [`entries`]. Callers see neither:
-//! they name a record by its group and its kind or index.
+//! There are two layouts. A borrowed database has all raft records in one column family, the *raft
+//! family*. A store's own database has separate families for the [`states`] and the [`entries`],
+//! and only the remaining records in the raft family. Callers need not know the layout: they name a
+//! record by its group and its kind or index.
 
 pub(crate) mod application;
 #[cfg(any(test, feature = "tools"))]
@@ -25,11 +26,12 @@ use crate::rocks::format_record;
 use crate::rocks::health::SstHealth;
 use crate::rocks::segments::Segments;
 
-/// The records of a database. Each record is routed to its column family, and each failed read to
-/// the [`SstHealth`].
+/// The records of a database. This type routes each record to its column family, and reports each
+/// failed read to the [`SstHealth`].
 pub(crate) struct Records {
     pub(super) families: Arc<Families>,
     pub(super) health: Arc<SstHealth>,
+    /// The bytes that begin a put into the raft family.
     put_tag: PutTag,
     /// `None` exactly in a borrowed database.
     pub(super) segments: Option<Segments>,
@@ -45,7 +47,8 @@ impl Records {
     ) -> Result<Self> {
         let mut records = Records {
             families: Arc::clone(families),
-            // Corruption either fails the load, or is reported by the open of its group.
+            // Load with a temporary `SstHealth` that reports nothing. Corruption either fails the
+            // load, or is found again and reported when its group is opened.
             health: SstHealth::new(families, None, false, None),
             put_tag: learn_put_tag(&families.rocks, &families.log)?,
             segments: None,
@@ -54,6 +57,7 @@ impl Records {
         if !families.is_borrowed() {
             records.segments = Some(records.load_segments()?);
         }
+
         records.health = Arc::clone(health);
         Ok(records)
     }
@@ -78,8 +82,8 @@ impl Records {
         Ok(())
     }
 
-    /// Returns the start of a put of a group's entry. [`BatchEncoder::list_entries`] has to follow
-    /// the puts.
+    /// Returns the encoded key for puts of a group's entries. The caller sets the index for each
+    /// put, and calls [`BatchEncoder::list_entries`] after the last.
     pub(crate) fn entry_key(&self, group: u64) -> PutKey {
         match &self.segments {
             Some(segments) => segments.entry_key(group),
@@ -92,8 +96,8 @@ impl Records {
         self.segments.as_ref().map(Segments::latest)
     }
 
-    /// Brings an earlier result of [`entry_key`](Self::entry_key) up to date, which saves the
-    /// writer a copy.
+    /// Sets the newest segment in an earlier result of [`entry_key`](Self::entry_key). With an
+    /// outdated segment, the writer would have to copy the batch to correct its keys.
     #[inline]
     pub(crate) fn update_entry_key(&self, key: &mut PutKey, group: u64) {
         if let Some(segments) = &self.segments {
@@ -109,7 +113,10 @@ impl Records {
         first: u64,
         records: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<()> {
-        let (mut key, start, mut end) = (self.entry_key(group), changes.position(), first);
+        let mut key = self.entry_key(group);
+        let start = changes.position();
+
+        let mut end = first;
         for record in records {
             check_len("record", record.len())?;
             key.set_index(end);
@@ -119,35 +126,34 @@ impl Records {
             }))?;
             changes.put_bytes(&key, record);
         }
-        changes.list_entries(
-            group,
-            first..end,
-            EntryOp::Put {
-                key_end: key.key_end(),
-            },
-            start,
-        );
+
+        let op = EntryOp::Put {
+            key_end: key.key_end(),
+        };
+        changes.list_entries(group, first..end, op, start);
         Ok(())
     }
 
-    /// Adds the deletion of entries to `changes`. Without segments, more than `one_by_one_max` get
-    /// a range tombstone.
+    /// Adds the deletion of entries to `changes`. A borrowed database uses a range tombstone for
+    /// more than `one_by_one_max` entries. With segments, the writer chooses the tombstones later.
     pub(crate) fn delete_entries(
         &self,
         changes: &mut BatchEncoder,
         group: u64,
-        mut indexes: Range<u64>,
+        indexes: Range<u64>,
         one_by_one_max: u64,
     ) -> Result<()> {
         let key = |index| keys::entry_buf(group, index);
         if self.segments.is_some() {
             changes.list_entries(group, indexes, EntryOp::Delete, changes.position());
-            Ok(())
         } else if indexes.end - indexes.start > one_by_one_max {
-            self.delete_records(changes, &key(indexes.start), &key(indexes.end))
+            self.delete_records(changes, &key(indexes.start), &key(indexes.end))?;
         } else {
-            indexes.try_for_each(|index| self.delete_record(changes, &key(index)))
+            for index in indexes {
+                self.delete_record(changes, &key(index))?;
+            }
         }
+        Ok(())
     }
 
     /// Returns whether the options say to compress the data of an entry.
@@ -160,11 +166,13 @@ impl Records {
     /// Compresses the data of an entry, if the options say so and it helps.
     #[inline]
     pub(crate) fn compress(&self, entry: &Entry) -> Option<Vec<u8>> {
-        let data = self.compresses(entry).then_some(&entry.data)?;
-        compression::compress(data)
+        if !self.compresses(entry) {
+            return None;
+        }
+        compression::compress(&entry.data)
     }
 
-    /// Adds the deletion of a key in the log's family to `changes`.
+    /// Adds the deletion of a key in the raft family to `changes`.
     pub(crate) fn delete_record(&self, changes: &mut BatchEncoder, key: &[u8]) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.delete_cf(&self.families.handle(&self.families.log)?, key);
@@ -172,7 +180,7 @@ impl Records {
         Ok(())
     }
 
-    /// Adds the deletion of the keys `[low, high)` in the log's family to `changes`.
+    /// Adds the deletion of the keys `[low, high)` in the raft family to `changes`.
     fn delete_records(&self, changes: &mut BatchEncoder, low: &[u8], high: &[u8]) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.delete_range_cf(&self.families.handle(&self.families.log)?, low, high);
@@ -182,8 +190,9 @@ impl Records {
 
     /// Adds the deletion of all records of a group to `changes`.
     pub(crate) fn delete_group(&self, changes: &mut BatchEncoder, group: u64) -> Result<()> {
-        let all = keys::group_range(group);
-        self.delete_records(changes, &all.start, &all.end)?;
+        let group_keys = keys::group_range(group);
+        self.delete_records(changes, &group_keys.start, &group_keys.end)?;
+
         if self.segments.is_some() {
             self.delete_entries(changes, group, 0..u64::MAX, 0)?;
             for meta in keys::Meta::STATES {
@@ -193,29 +202,31 @@ impl Records {
         Ok(())
     }
 
-    /// Returns the handle of an application's column family.
+    /// Returns the handle of a column family that the application may read: one of its own, or the
+    /// raft family.
     ///
     /// # Errors
     /// [`Reason::ColumnFamily`]: the database has no such column family.
     pub(super) fn application_family(&self, family: &str) -> Result<impl AsColumnFamilyRef> {
-        let handle = self.families.rocks.cf_handle(family);
-        let handle =
-            handle.filter(|_| family == self.families.log || !self.families.has_records(family));
-        handle.ok_or_else(|| {
-            Error(Reason::ColumnFamily {
+        let is_visible = family == self.families.log || !self.families.has_records(family);
+        match self.families.rocks.cf_handle(family) {
+            Some(handle) if is_visible => Ok(handle),
+            _ => Err(Error(Reason::ColumnFamily {
                 family: family.to_owned(),
-            })
-        })
+            })),
+        }
     }
 }
 
-/// Returns the bytes with which RocksDB begins a put into this column family.
+/// Returns the bytes with which RocksDB begins a put into this column family. The store encodes its
+/// write batches itself, and takes these bytes from a sample that RocksDB has encoded.
 pub(super) fn learn_put_tag(rocks: &DB, column_family: &str) -> Result<PutTag> {
     const KEY: &[u8] = b"key";
     let mut batch = WriteBatch::default();
     if let Some(family) = rocks.cf_handle(column_family) {
         batch.put_cf(&family, KEY, b"");
     }
+
     PutTag::learn(batch.data(), KEY).ok_or_else(|| Error(Reason::InvalidArgument {
         field: "column_family",
         reason: format!(
@@ -225,7 +236,8 @@ pub(super) fn learn_put_tag(rocks: &DB, column_family: &str) -> Result<PutTag> {
     }))
 }
 
-/// Refuses longer keys and values, which RocksDB's C interface silently drops from a batch.
+/// Refuses a key or value of about 4 GiB or more, which RocksDB's C interface would silently drop
+/// from a batch.
 #[inline]
 pub(crate) fn check_len(what: &'static str, len: usize) -> Result<()> {
     // RocksDB appends eight bytes to keys, a sequence number.

@@ -5,7 +5,9 @@
 //! number; they ascend in a family of their own. Entries are usually deleted in the order in which
 //! they were written, so most SST files can be dropped whole.
 //!
-//! [`map`] knows which entries are live. This file translates writes to segments.
+//! The segment [`map`] records which entries are live, and in which segment.
+//! [`Segments::translate`] updates it for each write, and adds the changed records of the map to
+//! the same atomic write.
 
 pub(crate) mod map;
 
@@ -24,34 +26,38 @@ use crate::rocks::families::Families;
 use crate::rocks::segments::map::{ENTRY_OVERHEAD_BYTES, Edit, Extent, SegmentMap, Span};
 use crate::rocks::states::States;
 
-/// The most entries that are deleted one by one. RocksDB's readers sort all range tombstones of a
-/// memtable again after each new one.
+/// The most entries that are deleted one by one instead of by a range tombstone. Range tombstones
+/// slow down reads, because RocksDB sorts all those of a memtable again after each new one.
 pub(crate) const POINT_DELETES_MAX: u64 = 8;
 
 /// The layout of a store's own database: entries in segments, and the states in their own family.
 ///
-/// Callers encode entries with the segment of the latest write. The writer corrects an outdated one
-/// in a copy, so the number changes exactly with the memtable, whatever waits in the queue.
+/// Callers encode the keys of entries with the segment of the latest write. If that segment is
+/// sealed while their batch is queued, the writer corrects the keys in a copy of the batch. The
+/// segment number therefore changes exactly with the memtable.
 ///
 /// Invariants:
-/// 1. Only the holder of the [`Writer`](crate::rocks::wal::Writer) changes the map, just before it writes
-///    the same changes atomically with their entries. No reader needs those entries meanwhile,
-///    except those of a move.
-/// 2. A move holds `moving` during its write, and a reader from its lookup until it has an
-///    iterator. The iterator keeps its SST files, also after a drop.
-/// 3. A sealed segment gets no further entry. An entry that the map has in one is therefore still
-///    the same entry.
+/// 1. Only the holder of the [`Writer`](crate::rocks::wal::Writer) changes the map, just before it
+///    writes the same changes atomically with their entries. The map is thus briefly ahead of
+///    RocksDB. Readers do not ask for the affected entries meanwhile, unless these are being moved.
+/// 2. A move holds `moving` exclusively during its write. A reader holds it shared from its lookup
+///    in the map until it has an iterator, which keeps its SST files even after a drop.
+/// 3. A sealed segment gets no further entry. An entry that the map still has in a sealed segment
+///    has therefore not been replaced.
 pub(crate) struct Segments {
     pub(super) families: Arc<Families>,
     pub(super) states: States,
     pub(super) map: Mutex<SegmentMap>,
+    /// Keeps readers from looking up an entry while a move writes it (invariant 2).
     pub(super) moving: RwLock<()>,
     /// The segment of the first memtable since the open.
     pub(super) first: u64,
     /// The segment of the latest write.
     pub(super) latest: AtomicU64,
-    /// The tags of new entries of group 0, and of the other groups.
-    pub(super) tags: (PutTag, PutTag),
+    /// The bytes that begin a put into the family of group 0.
+    pub(super) group_zero_tag: PutTag,
+    /// The bytes that begin a put into the family of all other groups.
+    pub(super) segment_tag: PutTag,
 }
 
 /// Returns the column family of a group's entries.
@@ -62,16 +68,15 @@ pub(super) fn family_of(group: u64) -> &'static str {
     }
 }
 
-/// Returns the entries that an SST file can have, or `None` if it has other records.
-pub(in crate::rocks) fn span_of(table: &LiveFile) -> Option<Span> {
-    let bounds = |number: fn(&[u8]) -> Option<u64>| {
-        let (low, high) = (
-            number(table.start_key.as_ref()?)?,
-            number(table.end_key.as_ref()?)?,
-        );
-        (low <= high).then_some((low, high))
+/// Returns the span of an SST file's keys, or `None` if the file does not contain entries.
+pub(in crate::rocks) fn span_of(sst: &LiveFile) -> Option<Span> {
+    let bounds = |number_in_key: fn(&[u8]) -> Option<u64>| {
+        let low = number_in_key(sst.start_key.as_ref()?)?;
+        let high = number_in_key(sst.end_key.as_ref()?)?;
+        if low <= high { Some((low, high)) } else { None }
     };
-    match &*table.column_family_name {
+
+    match &*sst.column_family_name {
         SEGMENT_COLUMN_FAMILY => {
             bounds(keys::segment_of).map(|(low, high)| Span::Segments(low..=high))
         }
@@ -98,18 +103,19 @@ pub(super) fn put_extent(
 }
 
 impl Segments {
-    /// Returns the segment that the next write probably gets.
+    /// Returns the segment of the latest write. The next write gets the same, unless a seal comes
+    /// first.
     #[inline]
     pub(super) fn latest(&self) -> u64 {
         self.latest.load(Ordering::Relaxed)
     }
 
-    /// Returns the start of a put of a group's entry, still without its index.
+    /// Returns the encoded key for a put of a group's entry. The caller still has to set the index.
     pub(super) fn entry_key(&self, group: u64) -> PutKey {
         let tag = if group == 0 {
-            &self.tags.0
+            &self.group_zero_tag
         } else {
-            &self.tags.1
+            &self.segment_tag
         };
         tag.with_key(&keys::entry_in_segment(self.latest(), group, 0))
     }
@@ -122,8 +128,11 @@ impl Segments {
         switches: u64,
         out: &mut Joined<'a>,
     ) -> Result<()> {
-        let (mut map, mut edits, segment) = (self.map.lock(), Vec::new(), self.first + switches);
+        let mut map = self.map.lock();
+        let mut edits = Vec::new();
+        let segment = self.first + switches;
         self.latest.store(segment, Ordering::Relaxed);
+
         for batch in batches {
             let mut rest = out.begin(batch);
             for change in batch.entries() {
@@ -133,7 +142,11 @@ impl Segments {
                     op,
                     ..
                 } = *change;
-                let (first, is_open) = (indexes.start, matches!(op, EntryOp::Append { .. }));
+                let first = indexes.start;
+                let is_open = matches!(op, EntryOp::Append { .. });
+
+                // Collect the written entries in an extent. Begin another extent whenever the next
+                // entry does not fit.
                 let mut extent = Extent {
                     first,
                     end: first,
@@ -146,10 +159,14 @@ impl Segments {
                     let bytes = len as u64 + ENTRY_OVERHEAD_BYTES;
                     if extent.bytes > 0 && !extent.can_take(1, bytes, &mut drift) {
                         map.insert(group, extent, &mut edits);
-                        (extent.first, extent.bytes, drift) = (extent.end, 0, 0);
+                        extent.first = extent.end;
+                        extent.bytes = 0;
+                        drift = 0;
                     }
-                    (extent.end, extent.bytes) = (extent.end + 1, extent.bytes + bytes);
+                    extent.end += 1;
+                    extent.bytes += bytes;
                 });
+
                 match op {
                     EntryOp::Append { .. } | EntryOp::Put { .. } => {
                         debug_assert_eq!(extent.end, indexes.end);
@@ -159,7 +176,7 @@ impl Segments {
                     EntryOp::Close => map.close(group, &mut edits),
                 }
                 if !edits.is_empty() {
-                    self.store(change, segment, &mut edits, out)?;
+                    self.encode_edits(change, segment, &mut edits, out)?;
                 }
             }
             out.finish(rest);
@@ -167,43 +184,50 @@ impl Segments {
         Ok(())
     }
 
-    /// Adds the records of `edits` to `out`. Dead entries get tombstones in the newest segment, so
-    /// that a short log never reaches an SST file.
+    /// Drains `edits`, and adds the changed records of the map to `out`.
+    ///
+    /// Entries that are deleted from the newest segment also get tombstones, so that the flush
+    /// leaves them out. A log that is compacted early thus never reaches an SST file.
     #[cold]
-    fn store(
+    fn encode_edits(
         &self,
         change: &EntryChange,
-        newest: u64,
+        newest_segment: u64,
         edits: &mut Vec<Edit>,
         out: &mut Joined,
     ) -> Result<()> {
-        let (group, states) = (change.group, self.families.handle(STATE_COLUMN_FAMILY)?);
-        let (mut batch, mut deleted) = (WriteBatch::default(), Vec::<Extent>::new());
+        let group = change.group;
+        let states = self.families.handle(STATE_COLUMN_FAMILY)?;
+        let mut batch = WriteBatch::default();
+
+        // Adjacent dead extents are joined, so that one range tombstone can cover them.
+        let mut dead_extents = Vec::<Extent>::new();
         for edit in edits.drain(..) {
             match edit {
                 Edit::Put(extent) => put_extent(&self.families, &mut batch, group, &extent)?,
                 Edit::Delete(first) => batch.delete_cf(&states, keys::extent(group, first)),
-                Edit::Dead(dead) => match deleted.last_mut() {
-                    Some(last) if (last.end, last.segment) == (dead.first, dead.segment) => {
-                        last.end = dead.end
-                    }
-                    _ => deleted.push(dead),
+                Edit::Dead(dead) => match dead_extents.last_mut() {
+                    Some(last) if last.is_followed_by(&dead) => last.end = dead.end,
+                    _ => dead_extents.push(dead),
                 },
             }
         }
-        for dead in deleted {
+
+        for dead in dead_extents {
             out.deletes_entries = true;
-            // A put has overwritten the others.
-            if dead.segment == newest && change.op == EntryOp::Delete {
+            // An entry that a put has replaced in the newest segment must get no tombstone, because
+            // the new entry has the same key.
+            if dead.segment == newest_segment && change.op == EntryOp::Delete {
                 out.range_deletions += u32::from(dead.len() > POINT_DELETES_MAX);
                 self.delete(&mut batch, group, dead.segment, dead.first..dead.end)?;
             }
         }
+
         out.append(batch.data());
         Ok(())
     }
 
-    /// Adds tombstones for these keys to `batch`.
+    /// Adds tombstones for a group's entries in one segment to `batch`.
     pub(super) fn delete(
         &self,
         batch: &mut WriteBatch,
@@ -213,12 +237,16 @@ impl Segments {
     ) -> Result<()> {
         let family = self.families.handle(family_of(group))?;
         let key = |index| keys::entry_in_segment(segment, group, index);
+
         if indexes.end.saturating_sub(indexes.start) > POINT_DELETES_MAX {
-            // With the next index as its end, the SST file would overlap the next one.
+            // End the range just after the last deleted key. If it ended at the key of the next
+            // index, the SST file with this tombstone would overlap the file with that entry.
             let end = [&key(indexes.end - 1)[..], &[0]].concat();
             batch.delete_range_cf(&family, key(indexes.start), end);
         } else {
-            indexes.for_each(|index| batch.delete_cf(&family, key(index)));
+            for index in indexes {
+                batch.delete_cf(&family, key(index));
+            }
         }
         Ok(())
     }

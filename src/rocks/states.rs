@@ -1,4 +1,7 @@
 //! The states in their own column family, and their copy in memory.
+//!
+//! The *states* are the small records of a group that writes replace often, such as its hard state
+//! and last index ([`Meta::STATES`]).
 
 use parking_lot::Mutex;
 
@@ -9,22 +12,25 @@ use crate::rocks::group_map::GroupMap;
 /// The states of a store's own database.
 ///
 /// Invariants:
-/// 1. The families are flushed one after the other. RocksDB keeps a WAL until all have its writes
-///    in SST files, so a crash in between loses nothing.
+/// 1. The states and the entries of one write are flushed at different times. A crash in between
+///    loses nothing, because RocksDB keeps a WAL until all families have flushed its writes.
 /// 2. `loaded` has the records that RocksDB would return. It changes with each write that RocksDB
 ///    has accepted, before that write is acknowledged.
 pub(super) struct States {
+    /// The bytes that begin a put into the family of the states.
     pub(super) put_tag: PutTag,
+    /// The copy in memory, which serves the reads of an open store.
     pub(super) loaded: Mutex<StateRecords>,
 }
 
-/// The unverified records of each group that has any, in the order of [`Meta::STATES`].
+/// The encoded state records of each group that has any. Their checksums are not verified yet.
 #[derive(Default)]
 pub(super) struct StateRecords(GroupMap<GroupRecords>);
 
+/// The state records of one group, in the order of [`Meta::STATES`].
 type GroupRecords = [Option<Vec<u8>>; Meta::STATES.len()];
 
-// A kind is its own index.
+// `meta as usize` indexes `GroupRecords`. The snapshot record is no state, so it must come last.
 const _: () = assert!(Meta::Snapshot as usize == Meta::STATES.len());
 
 impl StateRecords {
@@ -50,7 +56,10 @@ impl StateRecords {
         let Some(records) = self.0.get_mut(&group) else {
             return;
         };
-        records.get_mut(meta as usize).map(Option::take);
+
+        if let Some(record) = records.get_mut(meta as usize) {
+            *record = None;
+        }
         if records.iter().all(Option::is_none) {
             self.0.remove(&group);
         }
@@ -58,7 +67,7 @@ impl StateRecords {
 }
 
 impl States {
-    /// Applies the batches that RocksDB has accepted.
+    /// Updates the copy in memory with batches that RocksDB has accepted.
     pub(super) fn update<'a>(&self, batches: impl Iterator<Item = &'a EncodedBatch>) {
         let mut loaded = self.loaded.lock();
         for batch in batches {

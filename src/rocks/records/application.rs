@@ -31,6 +31,7 @@ impl Records {
         if puts.is_empty() {
             return Ok(());
         }
+
         let bytes: usize = puts.iter().map(ApplicationPut::len_max).sum();
         let mut batch = WriteBatch::with_capacity_bytes(write_batch::HEADER_LEN + bytes);
         for ApplicationPut { family, key, value } in puts {
@@ -43,11 +44,13 @@ impl Records {
                 "key or value",
                 key.len().max(value.as_ref().map_or(0, Vec::len)),
             )?;
+
             match value {
                 Some(value) => batch.put_cf(&handle, key, value),
                 None => batch.delete_cf(&handle, key),
             }
         }
+
         changes.append(batch.data());
         Ok(())
     }

@@ -1,4 +1,7 @@
 //! Access for tools, which name each record of a store's own database by its key in [`keys`].
+//!
+//! Tools see one ordered key space, although states and entries are stored in their own families.
+//! These methods parse each key and route it to the right family.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -8,8 +11,8 @@ use crate::error::Result;
 use crate::format::keys::{self, Key, Meta};
 use crate::format::write_batch::{BatchEncoder, EntryOp};
 
-/// Records of a group that are not in the log's family.
-enum Part {
+/// Records of a group that are stored outside the raft family. The first field is the group.
+enum RoutedRecords {
     State(u64, Meta),
     Entries(u64, Range<u64>),
 }
@@ -59,8 +62,10 @@ impl Records {
     ) -> Result<()> {
         for (key, part) in self.parts(low, high, changes.groups().collect()) {
             match part {
-                Part::State(..) => self.delete(changes, &key)?,
-                Part::Entries(group, indexes) => self.delete_entries(changes, group, indexes, 0)?,
+                RoutedRecords::State(..) => self.delete(changes, &key)?,
+                RoutedRecords::Entries(group, indexes) => {
+                    self.delete_entries(changes, group, indexes, 0)?
+                }
             }
         }
         self.delete_records(changes, low, high)
@@ -74,20 +79,25 @@ impl Records {
         high: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<std::ops::ControlFlow<()>>,
     ) -> Result<()> {
-        let (mut from, has_ended) = (low.to_vec(), std::cell::Cell::new(false));
+        // Remember whether `visit` has ended the scan, because the inner scans do not report that.
+        let has_ended = std::cell::Cell::new(false);
         let mut visit = |key: &[u8], value: &[u8]| {
             visit(key, value).inspect(|flow| has_ended.set(flow.is_break()))
         };
+
+        // To keep the order of the keys, visit the raft family up to each part, and then the part.
+        let mut from = low.to_vec();
         for (key, part) in self.parts(low, high, BTreeSet::new()) {
             self.scan_records(&from, Some(&key), 0, &mut visit)?;
             from = match part {
                 _ if has_ended.get() => key,
-                Part::State(group, meta) => {
-                    let record = self.meta(group, meta)?;
-                    record.map(|record| visit(&key, &record)).transpose()?;
+                RoutedRecords::State(group, meta) => {
+                    if let Some(record) = self.meta(group, meta)? {
+                        let _flow = visit(&key, &record)?;
+                    }
                     key
                 }
-                Part::Entries(group, indexes) => {
+                RoutedRecords::Entries(group, indexes) => {
                     let visit = |index, value: &[u8]| visit(&keys::entry_buf(group, index), value);
                     self.scan_stored_entries(group, indexes, visit)?;
                     keys::entries_end(group)
@@ -97,33 +107,48 @@ impl Records {
                 return Ok(());
             }
         }
+
         self.scan_records(&from, Some(high), 0, visit)
     }
 
-    /// Returns the parts that can lie in `[low, high)` by their first keys, for the stored groups
-    /// and for `groups`.
-    fn parts(&self, low: &[u8], high: &[u8], mut groups: BTreeSet<u64>) -> BTreeMap<Vec<u8>, Part> {
+    /// Returns the states and ranges of entries that can lie in `[low, high)`, by their first keys.
+    /// It considers the stored groups and the additional `groups`, which may not be written yet.
+    fn parts(
+        &self,
+        low: &[u8],
+        high: &[u8],
+        mut groups: BTreeSet<u64>,
+    ) -> BTreeMap<Vec<u8>, RoutedRecords> {
         if let Some(group) = keys::only_group_in(low, high) {
             groups = [group].into();
         } else if let Some(segments) = &self.segments {
             groups.extend(segments.states.loaded.lock().groups());
             groups.extend(segments.map.lock().groups());
         }
+
         let mut parts = BTreeMap::new();
         for group in groups {
-            parts.extend(Meta::STATES.map(|of| (keys::meta(group, of), Part::State(group, of))));
-            let [first, end] = [low, high].map(|key| keys::first_index_from(group, key));
+            for meta in Meta::STATES {
+                parts.insert(keys::meta(group, meta), RoutedRecords::State(group, meta));
+            }
+
+            let first = keys::first_index_from(group, low);
+            let end = keys::first_index_from(group, high);
             if first < end {
-                parts.insert(keys::entry(group, first), Part::Entries(group, first..end));
+                parts.insert(
+                    keys::entry(group, first),
+                    RoutedRecords::Entries(group, first..end),
+                );
             }
         }
+
         parts.retain(|key, _| (low..high).contains(&key.as_slice()));
         parts
     }
 }
 
-/// Keeps the end of a log in the segment map, if its last index is about to change without its
-/// entries.
+/// Closes the group's open extent if `meta` is its last index. An open extent ends at the last
+/// index, so a change of that record alone would otherwise change which entries are live.
 fn close_extent(changes: &mut BatchEncoder, group: u64, meta: Meta) {
     if meta == Meta::LastIndex {
         changes.list_entries(group, 0..0, EntryOp::Close, changes.position());

@@ -1,4 +1,8 @@
 //! Reads of entries through the segment map, and the load of that map.
+//!
+//! The key of an entry contains its segment, so a read first looks up the extent in the map, and
+//! then reads the keys of that extent from RocksDB. A borrowed database has no segments, and its
+//! entries are read directly.
 
 use std::borrow::Borrow;
 use std::ops::{ControlFlow, Range};
@@ -20,8 +24,8 @@ use crate::rocks::segments::{Segments, family_of, span_of};
 use crate::rocks::states::{StateRecords, States};
 use crate::rocks::wal::Writer;
 
-/// The size from which a read bypasses the block cache. The reads before and after it then fetch
-/// its first and its last block again, which adds at most a quarter.
+/// The size from which a read bypasses the block cache. Adjacent reads then have to fetch its first
+/// and last block from the file again, which adds at most two blocks to eight.
 const LONG_READ_BYTES: u64 = 8 * BLOCK_LEN as u64;
 
 /// The assumed size of an entry in a caller's database, where no segment map records sizes.
@@ -33,8 +37,12 @@ impl Records {
     /// # Errors
     /// As [`load_map`].
     pub(super) fn load_segments(&self) -> Result<Segments> {
-        let (families, states) = (&self.families, self.read_states()?);
+        let families = &self.families;
+        let states = self.read_states()?;
         let mut map = load_map(self, &states)?;
+
+        // The next segment must follow all existing ones. SST files can contain dead entries that
+        // the map no longer lists, so their keys count too.
         let mut newest = map
             .all()
             .map(|(_, extent)| extent.segment)
@@ -46,18 +54,17 @@ impl Records {
                 Span::GroupZero(indexes) => map.zero_dead_end = map.zero_dead_end.max(indexes.end),
             }
         }
+
+        // No real store reaches such a number, and counting on from it could overflow.
         if newest > u64::MAX / 2 {
-            let (kind, key) = (
+            return Err(Error::corruption(
                 CorruptionKind::Database,
                 families.path().display().to_string(),
-            );
-            return Err(Error::corruption(
-                kind,
-                key,
                 "a lower segment",
                 format!("segment {newest}"),
             ));
         }
+
         let first = newest + 1;
         let tag = |group| learn_put_tag(&families.rocks, family_of(group));
         Ok(Segments {
@@ -70,7 +77,8 @@ impl Records {
             moving: RwLock::default(),
             first,
             latest: first.into(),
-            tags: (tag(0)?, tag(1)?),
+            group_zero_tag: tag(0)?,
+            segment_tag: tag(1)?,
         })
     }
 
@@ -80,27 +88,29 @@ impl Records {
         writer: &mut Writer<'_>,
         batches: &[impl Borrow<EncodedBatch>],
     ) -> Result<()> {
-        let written = writer.write(batches, self.segments.as_ref());
-        if let (Err(e), Some(segments)) = (&written, &self.segments)
+        let result = writer.write(batches, self.segments.as_ref());
+
+        // The map changes before RocksDB gets the write, so it may be wrong after a failure. Load
+        // it again, because a poisoned store still serves reads. A write that was refused as
+        // poisoned has not changed the map.
+        if let Err(e) = &result
+            && let Some(segments) = &self.segments
             && !matches!(e, Error(Reason::Poisoned { .. }))
-            && let Ok(map) = self
-                .read_states()
-                .and_then(|states| load_map(self, &states))
+            && let Ok(states) = self.read_states()
+            && let Ok(map) = load_map(self, &states)
         {
-            // The map may be ahead of RocksDB, and a poisoned store is still read.
             *segments.map.lock() = map;
         }
-        written
+        result
     }
 
     /// Returns the column family and the key of an entry. A borrowed database ignores `segment`.
-    fn place(&self, segment: u64, group: u64, index: u64) -> (&str, Vec<u8>) {
-        match self.families.is_borrowed() {
-            false => (
-                family_of(group),
-                keys::entry_in_segment(segment, group, index),
-            ),
-            true => (&self.families.log, keys::entry(group, index)),
+    fn family_and_key(&self, segment: u64, group: u64, index: u64) -> (&str, Vec<u8>) {
+        if self.families.is_borrowed() {
+            (&self.families.log, keys::entry(group, index))
+        } else {
+            let key = keys::entry_in_segment(segment, group, index);
+            (family_of(group), key)
         }
     }
 
@@ -109,17 +119,21 @@ impl Records {
         let Some(segments) = &self.segments else {
             return self.record(&keys::entry_buf(group, index));
         };
-        let (_not_moving, indexes) = (segments.moving.read(), index..index.saturating_add(1));
+
+        let _not_moving = segments.moving.read();
+        let indexes = index..index.saturating_add(1);
         let Some(extent) = segments.map.lock().locate(group, indexes.clone()) else {
             return Ok(None);
         };
-        let (family, key) = self.place(extent.segment, group, index);
+
+        let (family, key) = self.family_and_key(extent.segment, group, index);
         self.get_in(family, &key)
-            .map_err(|e| naming(e, group, indexes))
+            .map_err(|e| name_unreadable_entries(e, group, indexes))
     }
 
-    /// Visits the entries of a group with their indexes, until one is missing or `visit` breaks,
-    /// which it does after about `bytes_max` bytes.
+    /// Visits the entries of a group with their indexes, until an entry is missing or `visit`
+    /// breaks. `bytes_max` does not limit the scan: it says after about how many bytes `visit` will
+    /// break, which decides on the use of the block cache.
     pub(crate) fn scan_entries(
         &self,
         group: u64,
@@ -135,16 +149,19 @@ impl Records {
             }
             visit(index, value)
         };
-        let read_of = |stored_bytes: u64| match caching {
-            Caching::ShortReads if stored_bytes.min(bytes_max) < LONG_READ_BYTES => Read::Cached,
-            Caching::ShortReads | Caching::Never => Read::Uncached,
+        let cache_use_for = |stored_bytes: u64| match caching {
+            Caching::ShortReads if stored_bytes.min(bytes_max) < LONG_READ_BYTES => CacheUse::Fill,
+            Caching::ShortReads | Caching::Never => CacheUse::Bypass,
         };
+
         let scanned = match &self.segments {
-            Some(segments) => self.scan_extents(segments, group, indexes, read_of, visit_next),
+            Some(segments) => {
+                self.scan_extents(segments, group, indexes, cache_use_for, visit_next)
+            }
             None => {
                 let count = indexes.end.saturating_sub(indexes.start);
-                let read = read_of(count.saturating_mul(GUESSED_ENTRY_BYTES));
-                Rows::new(self, group, 0, indexes, read)?.visit(visit_next)
+                let cache_use = cache_use_for(count.saturating_mul(GUESSED_ENTRY_BYTES));
+                EntryIterator::new(self, group, 0, indexes, cache_use)?.visit(visit_next)
             }
         };
         scanned.map(drop)
@@ -159,53 +176,62 @@ impl Records {
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         let Some(segments) = &self.segments else {
-            let rows = Rows::new(self, group, 0, indexes, Read::Uncached)?;
-            return rows.visit(visit).map(drop);
+            let entries = EntryIterator::new(self, group, 0, indexes, CacheUse::Bypass)?;
+            return entries.visit(visit).map(drop);
         };
-        let flow = self.scan_extents(segments, group, indexes.clone(), Read::once, &mut visit)?;
-        let last = segments.map.lock().extents(group).last().copied();
-        let open = last.filter(|last| last.is_open && indexes.contains(&last.end));
-        let Some(open) = open.filter(|_| flow.is_continue()) else {
+
+        let cache_use_for = CacheUse::for_single_pass;
+        let flow =
+            self.scan_extents(segments, group, indexes.clone(), cache_use_for, &mut visit)?;
+
+        let Some(last) = segments.map.lock().extents(group).last().copied() else {
             return Ok(());
         };
-        // A key follows the open extent only if the last index is wrong and `load_map` could not
-        // read the key. This seek is usually cheap, because `load_map` has cached the block.
-        let later = Rows::new(
-            self,
-            group,
-            open.segment,
-            open.end..indexes.end,
-            Read::Cached,
-        )?;
-        let mut visited = Ok(());
-        let scanned = later.visit(|index, value| {
-            visited = visit(index, value).map(drop);
+        if flow.is_break() || !last.is_open || !indexes.contains(&last.end) {
+            return Ok(());
+        }
+
+        // Also visit the first key after the open extent. Such a key exists only if the last index
+        // is wrong and `load_map` could not read the key. This seek is usually cheap, because
+        // `load_map` has cached the block.
+        let later_indexes = last.end..indexes.end;
+        let later_entries =
+            EntryIterator::new(self, group, last.segment, later_indexes, CacheUse::Fill)?;
+        let mut visit_result = Ok(());
+        let scan_result = later_entries.visit(|index, value| {
+            visit_result = visit(index, value).map(drop);
             Ok(ControlFlow::Break(()))
         });
-        match scanned {
+
+        match scan_result {
             Err(e) if !e.is_corruption() => Err(e),
-            // A corrupt block after the log belongs to another group.
-            _ => visited,
+            // Ignore a corrupt block after the end of this log: it belongs to another group.
+            _ => visit_result,
         }
     }
 
+    /// Visits the live entries within `indexes`, with an iterator for each run of entries in one
+    /// segment. `cache_use_for` receives the size of each run.
     fn scan_extents(
         &self,
         segments: &Segments,
         group: u64,
         mut indexes: Range<u64>,
-        read_of: impl Fn(u64) -> Read,
+        cache_use_for: impl Fn(u64) -> CacheUse,
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<ControlFlow<()>> {
         while !indexes.is_empty() {
+            // A move must not come between the lookup and the creation of the iterator.
             let not_moving = segments.moving.read();
             let Some(extent) = segments.map.lock().locate(group, indexes.clone()) else {
                 break;
             };
-            let (part, read) = (extent.first..extent.end, read_of(extent.bytes));
-            let rows = Rows::new(self, group, extent.segment, part, read)?;
+            let run = extent.first..extent.end;
+            let cache_use = cache_use_for(extent.bytes);
+            let entries = EntryIterator::new(self, group, extent.segment, run, cache_use)?;
             drop(not_moving);
-            if rows.visit(&mut visit)?.is_break() {
+
+            if entries.visit(&mut visit)?.is_break() {
                 return Ok(ControlFlow::Break(()));
             }
             indexes.start = extent.end;
@@ -217,56 +243,61 @@ impl Records {
 /// Which reads add their blocks to the block cache.
 #[derive(Clone, Copy)]
 pub(crate) enum Caching {
-    /// The next read of a follower's entries begins in the block in which the last one has ended.
+    /// Reads below [`LONG_READ_BYTES`] fill the cache, because the next read for a follower begins
+    /// in the block in which the previous read has ended.
     ShortReads,
-    /// For the scrub, which would not read a cached block from the disk the next time.
+    /// No read fills the cache. The scrub needs this, or its next pass would check the cached block
+    /// instead of the disk.
     Never,
 }
 
 /// Whether one read adds its blocks to the block cache.
 #[derive(Clone, Copy, PartialEq)]
-enum Read {
-    Cached,
-    Uncached,
+enum CacheUse {
+    Fill,
+    Bypass,
 }
 
-impl Read {
-    /// Returns the read for an open or a move, which pass once over entries of this size. It caches
-    /// only short extents, whose blocks also hold the entries of other groups.
-    fn once(stored_bytes: u64) -> Read {
+impl CacheUse {
+    /// Chooses for an open or a move, which read an extent of this size only once. Only short
+    /// extents are cached, because their blocks also hold the entries of other groups.
+    fn for_single_pass(stored_bytes: u64) -> CacheUse {
         if stored_bytes < 2 * BLOCK_LEN as u64 {
-            return Read::Cached;
+            CacheUse::Fill
+        } else {
+            CacheUse::Bypass
         }
-        Read::Uncached
     }
 }
 
-/// The keys of one group in one segment, live or not.
-struct Rows<'a> {
+/// An iterator over the stored entries of one group in one segment, whether they are live or not.
+struct EntryIterator<'a> {
     records: &'a Records,
     iterator: DBRawIterator<'a>,
     group: u64,
     segment: u64,
+    /// The indexes that have not been visited yet.
     indexes: Range<u64>,
 }
 
-impl<'a> Rows<'a> {
+impl<'a> EntryIterator<'a> {
     fn new(
         records: &'a Records,
         group: u64,
         segment: u64,
         indexes: Range<u64>,
-        read: Read,
+        cache_use: CacheUse,
     ) -> Result<Self> {
-        // No fixed readahead, because the caller can stop at any entry. RocksDB's own grows with
-        // the read.
+        // Set no fixed readahead, because the caller can stop at any entry. RocksDB's automatic
+        // readahead grows with the length of the read.
         let mut options = scan_options(0);
-        options.fill_cache(read == Read::Cached);
-        let (family, end) = records.place(segment, group, indexes.end);
+        options.fill_cache(cache_use == CacheUse::Fill);
+        let (family, end) = records.family_and_key(segment, group, indexes.end);
         options.set_iterate_upper_bound(end);
+
         let handle = records.families.handle(family)?;
         let iterator = records.families.rocks.raw_iterator_cf_opt(&handle, options);
-        Ok(Rows {
+        Ok(EntryIterator {
             records,
             iterator,
             group,
@@ -275,74 +306,74 @@ impl<'a> Rows<'a> {
         })
     }
 
+    /// Calls `visit` with the index and the record of each entry, until it breaks.
     fn visit(
         mut self,
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<ControlFlow<()>> {
         let records = self.records;
-        let (family, first) = records.place(self.segment, self.group, self.indexes.start);
-        self.iterator.seek(&first);
+        let (family, first_key) =
+            records.family_and_key(self.segment, self.group, self.indexes.start);
+        self.iterator.seek(&first_key);
+
         while let Some((key, value)) = self.iterator.item() {
-            let index = key.last_chunk().map(|index| u64::from_be_bytes(*index));
-            let Some(index) =
-                index.filter(|index| key.len() == first.len() && self.indexes.contains(index))
-            else {
-                let key = keys::display(key);
-                return Err(Error::corruption(
-                    CorruptionKind::Entry,
-                    key,
-                    "the key of an entry",
-                    "another key",
-                ));
+            // The keys of a group's entries have the same length, and end with the index.
+            let index = match key.last_chunk().map(|bytes| u64::from_be_bytes(*bytes)) {
+                Some(index) if key.len() == first_key.len() && self.indexes.contains(&index) => {
+                    index
+                }
+                _ => {
+                    return Err(Error::corruption(
+                        CorruptionKind::Entry,
+                        keys::display(key),
+                        "the key of an entry",
+                        "another key",
+                    ));
+                }
             };
+
             let flow = visit(index, value)?;
             self.indexes.start = index + 1;
-            // The next block may be corrupt, and belong to another group.
+            // Do not advance past the last requested entry. That could read a block of another
+            // group, whose corruption must not fail this read.
             if flow.is_break() || self.indexes.is_empty() {
                 return Ok(flow);
             }
             self.iterator.next();
         }
-        let failed = |e| records.health.read_failed(family, e);
-        let status = self.iterator.status().map_err(failed);
-        status
-            .map(ControlFlow::Continue)
-            .map_err(|e| naming(e, self.group, self.indexes))
+
+        if let Err(e) = self.iterator.status() {
+            let error = records.health.read_failed(family, e);
+            return Err(name_unreadable_entries(error, self.group, self.indexes));
+        }
+        Ok(ControlFlow::Continue(()))
     }
 }
 
 /// Returns the records of an extent in a sealed segment, even if they are no longer live.
 ///
 /// # Errors
-/// [`Reason::Corruption`], [`Reason::Rocks`]: one is missing or unreadable.
+/// [`Reason::Corruption`], [`Reason::Rocks`]: an entry is missing or unreadable.
 pub(in crate::rocks) fn read_extent(
     records: &Records,
     group: u64,
     extent: &Extent,
 ) -> Result<Vec<Vec<u8>>> {
+    let indexes = extent.first..extent.end;
+    let cache_use = CacheUse::for_single_pass(extent.bytes);
+    let entries = EntryIterator::new(records, group, extent.segment, indexes, cache_use)?;
+
     let mut rows = Vec::new();
-    let keep = |_, record: &[u8]| {
+    let _flow = entries.visit(|_, record| {
         rows.push(record.to_vec());
         Ok(ControlFlow::Continue(()))
-    };
-    Rows::new(
-        records,
-        group,
-        extent.segment,
-        extent.first..extent.end,
-        Read::once(extent.bytes),
-    )?
-    .visit(keep)
-    .map(drop)?;
+    })?;
+
     if rows.len() as u64 != extent.len() {
-        let (key, expected) = (
-            keys::display(&keys::entry(group, extent.first)),
-            format!("{} entries", extent.len()),
-        );
         return Err(Error::corruption(
             CorruptionKind::Entry,
-            key,
-            expected,
+            keys::display(&keys::entry(group, extent.first)),
+            format!("{} entries", extent.len()),
             rows.len().to_string(),
         ));
     }
@@ -350,64 +381,91 @@ pub(in crate::rocks) fn read_extent(
 }
 
 /// Adds the entries that cannot be read to the error of a corrupt SST file.
-fn naming(mut error: Error, group: u64, indexes: Range<u64>) -> Error {
+fn name_unreadable_entries(mut error: Error, group: u64, indexes: Range<u64>) -> Error {
     if let Error(Reason::Corruption { expected, .. }) = &mut error {
         *expected = format!("{expected} with the entries {indexes:?} of group {group}");
     }
     error
 }
 
-/// Reads the segment map. An open extent ends with the last index of its group, or with its last
-/// key if that is later. Entries after a wrong last index are thus live: they are not dropped, and
-/// the open of their group reports them.
+/// Reads the segment map from its records.
 ///
 /// # Errors
 /// [`Reason::Corruption`], [`Reason::Rocks`]: a record of the map is corrupt or unreadable. The map
 /// is never guessed.
 fn load_map(records: &Records, states: &StateRecords) -> Result<SegmentMap> {
-    let (mut map, all) = (SegmentMap::default(), keys::EXTENTS);
+    let mut map = SegmentMap::default();
+    let load_extent = |key: &[u8], value: &[u8]| {
+        let kind = CorruptionKind::Database;
+        let invalid = || {
+            Error::corruption(
+                kind,
+                keys::display(key),
+                "the next extent of a log",
+                "another record",
+            )
+        };
+
+        let (group, first) = keys::parse_extent(key).ok_or_else(invalid)?;
+        let record = record::decode_extent(group, first, value);
+        let record = record.map_err(|corruption| corruption.at(kind, keys::display(key)))?;
+        let mut extent = Extent::of_record(first, &record).ok_or_else(invalid)?;
+        if extent.is_open {
+            let end = end_of_open_extent(records, states, group, &extent)?;
+            extent = extent.resized(first..end);
+        }
+
+        if !map.load(group, extent) {
+            return Err(invalid());
+        }
+        Ok(ControlFlow::Continue(()))
+    };
+
     records.scan_in(
         STATE_COLUMN_FAMILY,
         scan_options(u64::MAX),
-        all.start,
-        Some(all.end),
-        |key, value| {
-            let kind = CorruptionKind::Database;
-            let invalid = || {
-                Error::corruption(
-                    kind,
-                    keys::display(key),
-                    "the next extent of a log",
-                    "another record",
-                )
-            };
-            let (group, first) = keys::parse_extent(key).ok_or_else(invalid)?;
-            let record = record::decode_extent(group, first, value);
-            let record = record.map_err(|corruption| corruption.at(kind, keys::display(key)))?;
-            let mut extent = Extent::of_record(first, &record).ok_or_else(invalid)?;
-            if extent.is_open {
-                let last = states.get(group, Meta::LastIndex);
-                let last = last.and_then(|of| record::decode_meta::<LastIndex>(group, of).ok());
-                let mut end = extent.end.max(
-                    last.as_ref()
-                        .map_or(0, |last| last.last_index.saturating_add(1)),
-                );
-                let later = Rows::new(records, group, extent.segment, end..u64::MAX, Read::Cached)?;
-                let scanned = later.visit(|index, _| {
-                    end = index + 1;
-                    Ok(ControlFlow::Continue(()))
-                });
-                // One unreadable block must not refuse the whole store. The open of the group
-                // repeats this read.
-                if last.is_none() {
-                    scanned.map(drop)?;
-                }
-                extent = extent.resized(first..end);
-            }
-            map.load(group, extent)
-                .then_some(ControlFlow::Continue(()))
-                .ok_or_else(invalid)
-        },
+        keys::EXTENTS.start,
+        Some(keys::EXTENTS.end),
+        load_extent,
     )?;
     Ok(map)
+}
+
+/// Returns the real end of an open extent, whose record may predate the last appends.
+///
+/// The extent ends with the last index of its group, or with its last key if that is later. Entries
+/// after a wrong last index are thus live: they are not dropped, and the open of their group
+/// reports them.
+fn end_of_open_extent(
+    records: &Records,
+    states: &StateRecords,
+    group: u64,
+    extent: &Extent,
+) -> Result<u64> {
+    let last_record = states
+        .get(group, Meta::LastIndex)
+        .and_then(|bytes| record::decode_meta::<LastIndex>(group, bytes).ok());
+    let mut end = extent.end;
+    if let Some(record) = &last_record {
+        end = end.max(record.last_index.saturating_add(1));
+    }
+
+    let later_entries = EntryIterator::new(
+        records,
+        group,
+        extent.segment,
+        end..u64::MAX,
+        CacheUse::Fill,
+    )?;
+    let scan_result = later_entries.visit(|index, _| {
+        end = index + 1;
+        Ok(ControlFlow::Continue(()))
+    });
+
+    match scan_result {
+        Err(e) if last_record.is_none() => Err(e),
+        // If the last index is known, ignore an error: one unreadable block must not prevent the
+        // open of the whole store. The open of the group repeats this read.
+        _ => Ok(end),
+    }
 }

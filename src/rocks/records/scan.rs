@@ -3,8 +3,8 @@
 //! Invariants:
 //! 1. Every iterator's status is checked at its end.
 //! 2. An iterator seeks in total order, or stays within one [`keys::filter_prefix`] after each
-//!    seek. Beyond it, RocksDB may omit records or return deleted ones.
-//! 3. None reads below a group's first entry (rule 20 of the contract).
+//!    seek. Beyond that prefix, RocksDB may omit records or return deleted ones.
+//! 3. No iterator reads below a group's first entry (rule 20 of the contract).
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
@@ -17,7 +17,7 @@ use crate::format::keys;
 use crate::rocks::families::scan_options;
 
 impl Records {
-    /// Returns the value of a key in the log's family.
+    /// Returns the value of a key in the raft family.
     pub(crate) fn record(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         self.get_in(&self.families.log, key)
     }
@@ -30,8 +30,8 @@ impl Records {
         value.map_err(|e| self.health.read_failed(family, e))
     }
 
-    /// Visits the log's family in `[low, high)`, or from `low` on, until `visit` breaks. `count` is
-    /// the expected number of records.
+    /// Visits the raft family in `[low, high)`, or from `low` on, until `visit` breaks. `count` is
+    /// the expected number of records, which decides on readahead.
     pub(crate) fn scan_records(
         &self,
         low: &[u8],
@@ -45,19 +45,23 @@ impl Records {
         self.scan_in(&self.families.log, scan_options(count), low, high, visit)
     }
 
-    /// Visits a range of the metadata records of one group. Reads only SST files that have some.
+    /// Visits a range of the metadata records of one group. In the store's own database, prefix
+    /// filters skip the SST files without metadata of that group.
     pub(crate) fn scan_metadata(
         &self,
         keys: &Range<Vec<u8>>,
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let (family, mut options) = (&self.families.log, scan_options(0));
+        let family = &self.families.log;
+        let mut options = scan_options(0);
         let has_filters = !self.families.is_borrowed();
         options.set_total_order_seek(!has_filters);
         options.set_prefix_same_as_start(has_filters);
+
         self.scan_in(family, options, &keys.start, Some(&keys.end), visit)
     }
 
+    /// Visits any family in `[low, high)`, or from `low` on, until `visit` breaks.
     pub(in crate::rocks) fn scan_in(
         &self,
         family: &str,
@@ -71,6 +75,7 @@ impl Records {
         }
         let handle = self.families.handle(family)?;
         let mut iterator = self.families.rocks.raw_iterator_cf_opt(&handle, options);
+
         iterator.seek(low);
         while let Some((key, value)) = iterator.item() {
             if visit(key, value)?.is_break() {
@@ -78,20 +83,25 @@ impl Records {
             }
             iterator.next();
         }
+
         iterator
             .status()
             .map_err(|e| self.health.read_failed(family, e))
     }
 
-    /// Adds the groups that have entries or keys in the log's family, up to an error.
-    /// Reads a block of most SST files for each.
+    /// Adds the groups that have entries, or keys in the raft family, to `groups`. After an error,
+    /// the set keeps the groups found so far. Each group costs a seek, which reads a block of most
+    /// SST files.
     pub(super) fn find_groups(&self, groups: &mut BTreeSet<u64>) -> Result<()> {
         if let Some(segments) = &self.segments {
             groups.extend(segments.map.lock().groups());
         }
+
         let family = &self.families.log;
-        let (handle, options) = (self.families.handle(family)?, scan_options(0));
+        let handle = self.families.handle(family)?;
+        let options = scan_options(0);
         let mut iterator = self.families.rocks.raw_iterator_cf_opt(&handle, options);
+
         iterator.seek(keys::group_floor(1));
         while let Some(key) = iterator.key() {
             let group = keys::group_of(key);
@@ -100,9 +110,13 @@ impl Records {
             if key >= keys::GROUP_ZERO {
                 break;
             }
-            let next = group.and_then(|group| group.checked_add(1));
-            iterator.seek(next.map_or_else(|| keys::GROUP_ZERO.to_vec(), keys::group_floor));
+
+            match group.and_then(|group| group.checked_add(1)) {
+                Some(next_group) => iterator.seek(keys::group_floor(next_group)),
+                None => iterator.seek(keys::GROUP_ZERO),
+            }
         }
+
         iterator
             .status()
             .map_err(|e| self.health.read_failed(family, e))

@@ -1,9 +1,9 @@
 //! Reads and writes of the [states](Meta::STATES). Their type, [`States`], has the invariants.
 //!
-//! Every append replaces the last index of its group. Among the entries, that record costs more
-//! than an entry in the sorted memtable, and makes all SST files overlap. The states therefore have
-//! a family whose memtable is an unsorted vector. RocksDB copies and sorts that for each read, so
-//! an open store keeps the records in memory.
+//! Every append replaces the last index of its group. If that record were stored among the entries,
+//! its insertion into the sorted memtable would cost more than an entry's, and all SST files would
+//! overlap. The states therefore have a family whose memtable is an unsorted vector. RocksDB copies
+//! and sorts that vector for each read, so an open store keeps the records in memory.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
@@ -20,21 +20,25 @@ use crate::rocks::segments::{Segments, put_extent};
 use crate::rocks::states::{StateRecords, States};
 
 impl Records {
-    /// Returns the states if records of this kind are among them.
+    /// Returns the [`States`] if they hold records of this kind, or `None` if the raft family does.
     #[inline]
     fn states_with(&self, meta: Meta) -> Option<&States> {
-        let segments = self.segments.as_ref().filter(|_| meta != Meta::Snapshot)?;
-        Some(&segments.states)
+        match &self.segments {
+            Some(segments) if meta != Meta::Snapshot => Some(&segments.states),
+            _ => None,
+        }
     }
 
-    /// Returns a batch that replaces the whole family of the states by its records, so that no read
-    /// needs an older SST file. The caller holds the lock of the writer.
+    /// Returns a batch that clears the family of the states, and writes all states and extents
+    /// again from memory. No read needs an older SST file afterwards. The caller holds the writer's
+    /// lock.
     pub(in crate::rocks) fn copy_states(&self, segments: &Segments) -> Result<BatchEncoder> {
-        let (mut batch, family) = (
-            WriteBatch::default(),
-            self.families.handle(STATE_COLUMN_FAMILY)?,
-        );
+        let mut batch = WriteBatch::default();
+        let family = self.families.handle(STATE_COLUMN_FAMILY)?;
+
+        // All keys begin with '/', and '0' is the next byte value.
         batch.delete_range_cf(&family, "/", "0");
+
         for group in self.groups()? {
             for meta in Meta::STATES {
                 if let Some(record) = self.meta(group, meta)? {
@@ -42,12 +46,15 @@ impl Records {
                 }
             }
         }
+
         for (group, extent) in segments.map.lock().all() {
             put_extent(&self.families, &mut batch, group, &extent)?;
         }
         Ok(BatchEncoder::of(batch.data()))
     }
 
+    /// Reads the states of all groups from RocksDB, where they follow the records of the segment
+    /// map.
     pub(super) fn read_states(&self) -> Result<StateRecords> {
         let mut records = StateRecords::default();
         let options = scan_options(u64::MAX);
@@ -74,19 +81,20 @@ impl Records {
         }
     }
 
-    /// Returns the stored groups in ascending order, including corrupt ones. If the states have
-    /// their own family, a group must have at least one.
+    /// Returns the stored groups in ascending order, including corrupt ones. In the store's own
+    /// database, a group is listed only if it has at least one state record.
     pub(crate) fn groups(&self) -> Result<Vec<u64>> {
         if let Some(segments) = &self.segments {
             return Ok(segments.states.loaded.lock().groups());
         }
+
         let mut groups = BTreeSet::new();
         self.find_groups(&mut groups)?;
         Ok(groups.into_iter().collect())
     }
 
-    /// Returns [`Records::groups`] and those that have lost all of their states, unless a corrupt
-    /// SST file hides these.
+    /// Returns [`Records::groups`] plus the groups that have lost all their states, but still have
+    /// other records. A corrupt SST file ends the search for such groups without an error.
     pub(crate) fn groups_with_any_record(&self) -> Result<Vec<u64>> {
         let mut groups = self.groups()?.into_iter().collect();
         match self.find_groups(&mut groups) {
@@ -95,7 +103,7 @@ impl Records {
         }
     }
 
-    /// Adds a record of `len` bytes, which `encode` appends.
+    /// Adds a state or the snapshot record to `changes`. `encode` appends its `len` bytes.
     #[inline]
     pub(crate) fn put_meta(
         &self,
@@ -111,14 +119,18 @@ impl Records {
         Ok(())
     }
 
-    /// Returns the start of a put of a record. [`Records::list_meta`] has to follow the put.
+    /// Returns the encoded key for a put of a state or the snapshot record. The caller calls
+    /// [`Records::list_meta`] after the put.
     pub(crate) fn meta_key(&self, group: u64, meta: Meta) -> PutKey {
-        let states = self.states_with(meta);
-        let tag = states.map_or(&self.put_tag, |states| &states.put_tag);
+        let tag = match self.states_with(meta) {
+            Some(states) => &states.put_tag,
+            None => &self.put_tag,
+        };
         tag.with_key(&keys::meta_buf(group, meta))
     }
 
-    /// Lists the record at `place` for the copy of the states in memory.
+    /// Notes that the bytes at `place` in the batch are a state record, so that the writer can
+    /// update the copy of the states in memory.
     #[inline]
     pub(crate) fn list_meta(
         &self,
@@ -133,17 +145,23 @@ impl Records {
         }
     }
 
+    /// Adds the deletion of a state record to `changes`, in the store's own database.
     pub(super) fn delete_state(
         &self,
         changes: &mut BatchEncoder,
         group: u64,
         meta: Meta,
     ) -> Result<()> {
-        let (mut batch, place) = (WriteBatch::default(), None);
+        let mut batch = WriteBatch::default();
         let key = keys::meta_buf(group, meta);
         batch.delete_cf(&self.families.handle(STATE_COLUMN_FAMILY)?, &*key);
+
         changes.append_deletion(batch.data());
-        changes.list_state(StateChange { group, meta, place });
+        changes.list_state(StateChange {
+            group,
+            meta,
+            place: None,
+        });
         Ok(())
     }
 }

@@ -1,4 +1,12 @@
-//! The segment map: the ranges of indexes that each group has in each segment. Pure.
+//! The segment map: the ranges of indexes that each group has in each segment. This module does no
+//! I/O.
+//!
+//! The log of a group is a list of [`Extent`]s, each of which is stored as one record. A change of
+//! the map yields [`Edit`]s, which the caller writes atomically with the entries.
+//!
+//! To save a record per append, the last extent of a log can be *open*: it grows in memory while
+//! its record stays the same. After a restart, its end follows from the group's last index, and its
+//! size from the mean entry size in the record.
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
@@ -6,7 +14,8 @@ use std::ops::{Range, RangeInclusive};
 use crate::format::record::ExtentRecord;
 use crate::rocks::group_map::GroupMap;
 
-/// The maximum size of an extent with several entries. It bounds a step of a move.
+/// The maximum size of an extent with several entries. A move reads whole extents, so this limits
+/// the size of its steps.
 pub(crate) const EXTENT_BYTES_MAX: u64 = 1 << 20;
 
 /// The drift that an extent may have in addition to a sixteenth of its size; see
@@ -17,7 +26,8 @@ const DRIFT_BYTES_MAX: u64 = 4 << 10;
 /// sequence number.
 pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 16;
 
-/// The rest of the first key of an extent.
+/// The additional bytes of an extent's first key in an SST file. Later keys share their prefix with
+/// the previous key.
 const EXTENT_OVERHEAD_BYTES: u64 = 40;
 
 /// Consecutive entries of one group in one segment.
@@ -43,7 +53,7 @@ impl Extent {
         }
     }
 
-    /// Returns `None` if the record has no entry.
+    /// Returns the extent that a stored record describes, or `None` if it would be empty.
     pub(crate) fn of_record(first: u64, record: &ExtentRecord) -> Option<Extent> {
         let ExtentRecord {
             end,
@@ -51,20 +61,36 @@ impl Extent {
             bytes,
             is_open,
         } = *record;
-        (first < end).then(|| {
-            Extent {
-                first,
-                end,
-                segment,
-                bytes,
-                is_open,
-            }
-            .resized(first..end)
-        })
+        if first >= end {
+            return None;
+        }
+
+        // `resized` brings the stored size into the valid range.
+        let extent = Extent {
+            first,
+            end,
+            segment,
+            bytes,
+            is_open,
+        };
+        Some(extent.resized(first..end))
     }
 
     pub(crate) fn len(&self) -> u64 {
         self.end - self.first
+    }
+
+    /// Returns whether `next` begins where this extent ends, in the same segment.
+    #[inline]
+    pub(crate) fn is_followed_by(&self, next: &Extent) -> bool {
+        self.end == next.first && self.segment == next.segment
+    }
+
+    /// Returns whether a mean entry size of `entry_bytes` gives about the real size of this extent.
+    #[inline]
+    fn is_estimated_well_by(&self, entry_bytes: u64) -> bool {
+        let error = self.bytes.abs_diff(self.len().saturating_mul(entry_bytes));
+        error <= self.bytes / 8 + 1024
     }
 
     /// Returns whether the extent can take `len` more entries of this total size, and updates
@@ -77,6 +103,7 @@ impl Extent {
     pub(crate) fn can_take(&self, len: u64, bytes: u64, drift: &mut i64) -> bool {
         let expected = (self.bytes.saturating_mul(len) / self.len()).min(u32::MAX.into());
         *drift += bytes as i64 - expected as i64;
+
         self.bytes + bytes <= EXTENT_BYTES_MAX
             && drift.unsigned_abs() <= DRIFT_BYTES_MAX + self.bytes / 16
     }
@@ -85,8 +112,10 @@ impl Extent {
     pub(crate) fn resized(&self, indexes: Range<u64>) -> Extent {
         let bytes = u128::from(self.bytes) * u128::from(indexes.end - indexes.start)
             / u128::from(self.len());
-        // No entry is larger, and sums of such sizes cannot overflow.
+        // Live entries must not count as 0 bytes. The upper limit is that of a single entry, and
+        // keeps sums of sizes from overflowing.
         let bytes = bytes.clamp(1, u32::MAX.into()) as u64;
+
         Extent {
             first: indexes.start,
             end: indexes.end,
@@ -97,8 +126,13 @@ impl Extent {
 
     /// Returns the entries within `indexes`, if there are any.
     pub(crate) fn part(&self, indexes: &Range<u64>) -> Option<Extent> {
-        let (first, end) = (self.first.max(indexes.start), self.end.min(indexes.end));
-        (first < end).then(|| Extent {
+        let first = self.first.max(indexes.start);
+        let end = self.end.min(indexes.end);
+        if first >= end {
+            return None;
+        }
+
+        Some(Extent {
             is_open: self.is_open && end == self.end,
             ..self.resized(first..end)
         })
@@ -119,19 +153,20 @@ pub(crate) enum Edit {
 /// The entries that lie between the first and the last key of an SST file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Span {
-    /// Those of all groups but 0 in these segments.
+    /// The entries in these segments, of all groups except group 0.
     Segments(RangeInclusive<u64>),
-    /// Those of group 0 with these indexes.
+    /// The entries of group 0 with these indexes.
     GroupZero(Range<u64>),
 }
 
+/// The extents of one group's log.
 #[derive(Default)]
-struct Log {
+struct GroupExtents {
     extents: Vec<Extent>,
-    /// The mean size of an entry in the record of the open extent, from which a restart computes
-    /// its size.
+    /// The mean entry size in the stored record of the open extent. A restart estimates the size of
+    /// that extent from it.
     recorded_entry_bytes: u64,
-    /// The drift of the extent that was added last.
+    /// The drift of the extent that was added last; see [`Extent::can_take`].
     drift: i64,
 }
 
@@ -140,26 +175,33 @@ struct Log {
 ///
 /// Invariants:
 /// 1. The extents of a group are not empty, ascend and do not overlap.
-/// 2. Only the last one can be open. It then ends with the group's last index, and its segment has
-///    no later key of the group. Its record may have a lower end, so that most appends write none.
+/// 2. Only the last extent can be open. It then ends with the group's last index, and its segment
+///    has no later key of the group. Its record may have a lower end, so that most appends need not
+///    update the record.
 /// 3. The records of all other extents are exact, once the [`Edit`]s are written.
 #[derive(Default)]
 pub(crate) struct SegmentMap {
-    logs: GroupMap<Log>,
+    logs: GroupMap<GroupExtents>,
     live: LiveBytes,
-    /// No dead key of group 0 has this index or a higher one.
+    /// An exclusive upper bound for the indexes of group 0 that are dead, but may still have a key
+    /// in RocksDB.
     pub zero_dead_end: u64,
 }
 
-/// The bytes of the groups other than 0 in each segment that has any.
+/// The live bytes by segment, without empty segments. Group 0 is not counted, because its entries
+/// are in separate SST files.
 #[derive(Default)]
 struct LiveBytes(BTreeMap<u64, u64>);
 
 impl LiveBytes {
     #[inline]
     fn add(&mut self, group: u64, segment: u64, bytes: u64) {
+        if group == 0 {
+            return;
+        }
+
+        // Appends go to the newest segment, which needs no search.
         match self.0.last_entry() {
-            _ if group == 0 => {}
             Some(newest) if *newest.key() == segment => *newest.into_mut() += bytes,
             _ => *self.0.entry(segment).or_default() += bytes,
         }
@@ -170,7 +212,9 @@ impl LiveBytes {
     }
 
     fn remove_extent(&mut self, group: u64, extent: &Extent) {
-        if let Some(bytes) = self.0.get_mut(&extent.segment).filter(|_| group != 0) {
+        if group != 0
+            && let Some(bytes) = self.0.get_mut(&extent.segment)
+        {
             *bytes -= extent.bytes + EXTENT_OVERHEAD_BYTES;
             if *bytes == 0 {
                 self.0.remove(&extent.segment);
@@ -183,7 +227,11 @@ impl LiveBytes {
 fn positions(extents: &[Extent], indexes: &Range<u64>) -> Range<usize> {
     let from = extents.partition_point(|extent| extent.end <= indexes.start);
     let to = extents.partition_point(|extent| extent.first < indexes.end);
-    from..if indexes.is_empty() { from } else { to }
+    if indexes.is_empty() {
+        from..from
+    } else {
+        from..to
+    }
 }
 
 impl SegmentMap {
@@ -191,87 +239,99 @@ impl SegmentMap {
     /// invariant.
     pub(crate) fn load(&mut self, group: u64, extent: Extent) -> bool {
         let log = self.logs.entry(group).or_default();
-        if log
-            .extents
-            .last()
-            .is_some_and(|last| last.is_open || last.end > extent.first)
+        if let Some(last) = log.extents.last()
+            && (last.is_open || last.end > extent.first)
         {
             return false;
         }
+
         log.extents.push(extent);
         self.live.add_extent(group, &extent);
         true
     }
 
-    /// Adds entries, which replace those with the same indexes. `new.is_open` says that the same
-    /// write stores the last index of the log.
+    /// Adds entries, which replace those with the same indexes. The caller sets `new.is_open` if
+    /// the same write stores the last index of the log, which allows the extent to stay open.
     #[inline]
     pub(crate) fn insert(&mut self, group: u64, mut new: Extent, edits: &mut Vec<Edit>) {
         let mut log = self.logs.entry(group).or_default();
-        let mut at = log.extents.len();
+        let mut position = log.extents.len();
         if log.extents.last().is_some_and(|last| last.end > new.first) {
             self.remove(group, &(new.first..new.end), edits);
             log = self.logs.entry(group).or_default();
-            at = log
+            position = log
                 .extents
                 .partition_point(|extent| extent.end <= new.first);
         }
-        new.is_open &= at == log.extents.len() && (group != 0 || new.end >= self.zero_dead_end);
-        let previous = at.checked_sub(1).and_then(|at| log.extents.get_mut(at));
-        let continues = previous.as_ref().is_some_and(|previous| {
-            (previous.end, previous.segment) == (new.first, new.segment)
-                && previous.can_take(new.len(), new.bytes, &mut log.drift)
+
+        // A restart counts all keys after an open extent as live (invariant 2). The keys of group 0
+        // have no segment number, so dead keys of a truncated log may follow its last extent.
+        let is_last = position == log.extents.len();
+        new.is_open &= is_last && (group != 0 || new.end >= self.zero_dead_end);
+
+        let previous = position
+            .checked_sub(1)
+            .and_then(|position| log.extents.get_mut(position));
+        let extends_previous = previous.as_ref().is_some_and(|previous| {
+            previous.is_followed_by(&new) && previous.can_take(new.len(), new.bytes, &mut log.drift)
         });
-        let recorded = match previous {
-            Some(previous) if continues => {
-                let was_open = std::mem::replace(&mut previous.is_open, new.is_open);
-                (previous.end, previous.bytes) = (new.end, previous.bytes + new.bytes);
+
+        let changed_extent = match previous {
+            Some(previous) if extends_previous => {
+                let stays_open = previous.is_open && new.is_open;
+                previous.is_open = new.is_open;
+                previous.end = new.end;
+                previous.bytes += new.bytes;
                 self.live.add(group, new.segment, new.bytes);
-                let error = previous
-                    .bytes
-                    .abs_diff(previous.len().saturating_mul(log.recorded_entry_bytes));
-                if was_open && new.is_open && error <= previous.bytes / 8 + 1024 {
+
+                // Most appends end here: a restart can derive the extent from its old record.
+                if stays_open && previous.is_estimated_well_by(log.recorded_entry_bytes) {
                     return;
                 }
                 *previous
             }
             previous => {
                 close(previous, edits);
-                log.extents.insert(at, new);
+                log.extents.insert(position, new);
                 log.drift = 0;
                 self.live.add_extent(group, &new);
                 new
             }
         };
-        if recorded.is_open {
-            log.recorded_entry_bytes = recorded.bytes / recorded.len();
+
+        if changed_extent.is_open {
+            log.recorded_entry_bytes = changed_extent.bytes / changed_extent.len();
         }
-        edits.push(Edit::Put(recorded));
+        edits.push(Edit::Put(changed_extent));
     }
 
     /// Removes the entries within `indexes`.
     pub(crate) fn remove(&mut self, group: u64, indexes: &Range<u64>, edits: &mut Vec<Edit>) {
-        let Some(Log { extents, .. }) = self.logs.get_mut(&group) else {
+        let Some(GroupExtents { extents, .. }) = self.logs.get_mut(&group) else {
             return;
         };
-        let (removed, mut kept) = (positions(extents, indexes), Vec::new());
-        for extent in extents.get(removed.clone()).unwrap_or_default() {
+
+        // Each affected extent is replaced by its parts before and after `indexes`.
+        let affected_positions = positions(extents, indexes);
+        let mut remainders = Vec::new();
+        for extent in extents.get(affected_positions.clone()).unwrap_or_default() {
             self.live.remove_extent(group, extent);
             match extent.part(&(0..indexes.start)) {
-                Some(before) => kept.push(before),
+                Some(before) => remainders.push(before),
                 None => edits.push(Edit::Delete(extent.first)),
             }
-            kept.extend(extent.part(&(indexes.end..u64::MAX)));
+            remainders.extend(extent.part(&(indexes.end..u64::MAX)));
             edits.extend(extent.part(indexes).map(Edit::Dead));
             if group == 0 {
                 self.zero_dead_end = self.zero_dead_end.max(extent.end.min(indexes.end));
             }
         }
-        for extent in &kept {
+
+        for extent in &remainders {
             self.live.add_extent(group, extent);
             edits.push(Edit::Put(*extent));
         }
-        extents.splice(removed, kept);
+        extents.splice(affected_positions, remainders);
         if extents.is_empty() {
             self.logs.remove(&group);
         }
@@ -279,12 +339,9 @@ impl SegmentMap {
 
     /// Makes the extents of a group independent of its last index, which a tool is about to change.
     pub(crate) fn close(&mut self, group: u64, edits: &mut Vec<Edit>) {
-        close(
-            self.logs
-                .get_mut(&group)
-                .and_then(|log| log.extents.last_mut()),
-            edits,
-        );
+        if let Some(log) = self.logs.get_mut(&group) {
+            close(log.extents.last_mut(), edits);
+        }
     }
 
     /// Returns the groups that have entries, in any order.
@@ -307,21 +364,22 @@ impl SegmentMap {
             .filter_map(move |extent| extent.part(&indexes))
     }
 
-    /// Returns the first entries within `indexes` that are consecutive in one segment.
+    /// Returns the first run of consecutive entries within `indexes` that lie in one segment. It
+    /// joins adjacent extents, because one iterator can read them all.
     pub(crate) fn locate(&self, group: u64, indexes: Range<u64>) -> Option<Extent> {
         let mut parts = self.parts(group, indexes);
-        let mut found = parts.next()?;
+        let mut run = parts.next()?;
         for next in parts {
-            if (next.first, next.segment) != (found.end, found.segment) {
+            if !run.is_followed_by(&next) {
                 break;
             }
-            found = Extent {
-                first: found.first,
-                bytes: found.bytes + next.bytes,
+            run = Extent {
+                first: run.first,
+                bytes: run.bytes + next.bytes,
                 ..next
             };
         }
-        Some(found)
+        Some(run)
     }
 
     /// Returns the size of the live entries in a span, which is 0 only if there are none.
@@ -343,7 +401,7 @@ impl SegmentMap {
 
     /// Returns the live entries in a span with their groups, in ascending order.
     pub(crate) fn live_in(&self, span: &Span) -> Vec<(u64, Extent)> {
-        let mut found: Vec<_> = match span {
+        let mut extents: Vec<_> = match span {
             Span::GroupZero(indexes) => self
                 .parts(0, indexes.clone())
                 .map(|extent| (0, extent))
@@ -353,8 +411,9 @@ impl SegmentMap {
                 .filter(|(group, extent)| *group != 0 && segments.contains(&extent.segment))
                 .collect(),
         };
-        found.sort_unstable_by_key(|(group, extent)| (*group, extent.first));
-        found
+
+        extents.sort_unstable_by_key(|(group, extent)| (*group, extent.first));
+        extents
     }
 
     /// Returns all extents with their groups, in any order.
@@ -365,8 +424,11 @@ impl SegmentMap {
     }
 }
 
+/// Closes an extent if it is open, and records its exact end and size.
 fn close(extent: Option<&mut Extent>, edits: &mut Vec<Edit>) {
-    if let Some(extent) = extent.filter(|extent| extent.is_open) {
+    if let Some(extent) = extent
+        && extent.is_open
+    {
         extent.is_open = false;
         edits.push(Edit::Put(*extent));
     }
@@ -377,7 +439,7 @@ mod tests {
     use super::*;
 
     fn appended(indexes: Range<u64>, segment: u64, entry_bytes: u64) -> Extent {
-        let (first, end) = (indexes.start, indexes.end);
+        let Range { start: first, end } = indexes;
         Extent {
             first,
             end,
@@ -389,33 +451,51 @@ mod tests {
 
     #[test]
     fn appends_write_a_record_only_if_the_size_of_their_entries_changes() {
-        let (mut map, mut edits) = (SegmentMap::default(), Vec::new());
-        (1..100).for_each(|index| map.insert(1, appended(index..index + 1, 1, 100), &mut edits));
+        let mut map = SegmentMap::default();
+        let mut edits = Vec::new();
+
+        // Among entries of equal size, only the first writes a record.
+        for index in 1..100 {
+            map.insert(1, appended(index..index + 1, 1, 100), &mut edits);
+        }
         assert_eq!(edits.len(), 1);
+
+        // A larger entry changes the mean size, so the record is updated.
         map.insert(1, appended(100..101, 1, 4_000), &mut edits);
         assert_eq!(edits.len(), 2);
+
+        // A much larger entry closes the extent and begins another.
         map.insert(1, appended(101..102, 1, 10_000), &mut edits);
-        assert_eq!((edits.len(), map.extents(1).len()), (4, 2));
+        assert_eq!(edits.len(), 4);
+        assert_eq!(map.extents(1).len(), 2);
     }
 
+    /// A truncation leaves the dead keys 5 to 9. The last extent may be open again only when
+    /// appends have overwritten them all.
     #[test]
     fn extent_of_group_zero_stays_closed_below_a_dead_tail() {
-        let (mut map, edits) = (SegmentMap::default(), &mut Vec::new());
+        let mut map = SegmentMap::default();
+        let edits = &mut Vec::new();
         map.insert(0, appended(1..10, 1, 100), edits);
         map.remove(0, &(5..10), edits);
+
         for index in 5..12 {
             map.insert(0, appended(index..index + 1, 2, 100), edits);
             assert_eq!(map.extents(0).last().unwrap().is_open, index >= 9);
         }
     }
 
+    /// Applies random insertions and removals to the map, and to a model with the segment of each
+    /// index.
     #[test]
     fn map_and_its_records_equal_a_model() {
         let mut random = fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed());
-        let (mut map, mut model, mut records) =
-            (SegmentMap::default(), BTreeMap::new(), BTreeMap::new());
+        let mut map = SegmentMap::default();
+        let mut model = BTreeMap::new();
+        let mut records = BTreeMap::new();
+
         for step in 0..5_000 {
-            let (segment, mut edits) = (1 + step / 20, Vec::new());
+            let segment = 1 + step / 20;
             let end = model.keys().next_back().map_or(1, |last| last + 1);
             let first = if random.bool() {
                 end % 60
@@ -423,6 +503,8 @@ mod tests {
                 random.u64(..60)
             };
             let indexes = first..first + random.u64(1..8);
+
+            let mut edits = Vec::new();
             if random.u8(..3) == 0 {
                 map.remove(1, &indexes, &mut edits);
                 model.retain(|index, _| !indexes.contains(index));
@@ -430,6 +512,8 @@ mod tests {
                 map.insert(1, appended(indexes.clone(), segment, 100_000), &mut edits);
                 model.extend(indexes.map(|index| (index, segment)));
             }
+
+            // Store the edits, as a write does.
             for edit in edits {
                 match edit {
                     Edit::Put(extent) => drop(records.insert(extent.first, extent)),
@@ -437,6 +521,8 @@ mod tests {
                     Edit::Dead(_) => {}
                 }
             }
+
+            // Load a second map from the records, as a restart does.
             let mut loaded = SegmentMap::default();
             for record in records.values() {
                 let end = if record.is_open {
@@ -446,13 +532,12 @@ mod tests {
                 };
                 assert!(loaded.load(1, record.resized(record.first..end)));
             }
-            assert_eq!(
-                (loaded.extents(1), &loaded.live.0),
-                (map.extents(1), &map.live.0)
-            );
-            let places = map
-                .all()
-                .flat_map(|(_, of)| (of.first..of.end).map(move |index| (index, of.segment)));
+
+            assert_eq!(loaded.extents(1), map.extents(1));
+            assert_eq!(loaded.live.0, map.live.0);
+            let places = map.all().flat_map(|(_, extent)| {
+                (extent.first..extent.end).map(move |index| (index, extent.segment))
+            });
             assert_eq!(places.collect::<BTreeMap<_, _>>(), model);
         }
     }
