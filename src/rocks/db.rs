@@ -31,10 +31,11 @@ use crate::rocks::wal::files::StaleWals;
 /// The database type of [`RaftStore::open_with_db`](crate::RaftStore::open_with_db).
 pub type Database = rocksdb::DB;
 
-/// The database that all groups of a store share. Each part uses only parts before it.
+/// The database that all groups of a store share. Its five parts are the first five fields, each of
+/// which uses only the parts before it.
 ///
-/// Invariant: no handle of a part outlives this value, so RocksDB has closed before the last three
-/// fields are dropped.
+/// Invariant: no handle of a part outlives this value. RocksDB has therefore closed before the last
+/// three fields are dropped, which clean up its files and release the locks.
 pub(crate) struct Db {
     pub families: Arc<Families>,
     pub health: Arc<SstHealth>,
@@ -46,7 +47,9 @@ pub(crate) struct Db {
     pub old_wals: Mutex<Vec<Deletion>>,
     /// Whether the open found all entries in SST files that match their checksums, or in the WAL.
     pub has_verified_files: bool,
+    /// The WALs that a close no longer needs after its flush.
     stale_wals: StaleWals,
+    /// The SST files that [`Db::replace_corrupt_states`] has replaced, and that a close deletes.
     replaced_states: ReplacedSsts,
     _locks: Locks,
 }
@@ -54,7 +57,8 @@ pub(crate) struct Db {
 /// The locks of a store that owns its directory.
 #[derive(Default)]
 pub(super) struct Locks {
-    /// Protects WALs in another directory from a copy of the store that was not recognised as one.
+    /// The lock of a separate WAL directory. A copy of the store names the same directory, and must
+    /// not use it even if the open has not recognised the copy.
     pub _wals: Option<Lock>,
     pub _store: Option<Lock>,
 }
@@ -78,12 +82,13 @@ impl Db {
     /// Writes all `batches` in order, atomically and without a sync.
     ///
     /// # Errors
-    /// As [`Writer::write`](wal::Writer::write).
+    /// As [`Writer::write`](crate::rocks::wal::Writer::write).
     pub(crate) fn write(&self, batches: &[impl Borrow<EncodedBatch>]) -> Result<()> {
         let switches = self.wal.switches();
         self.records.write(&mut self.wal.lock(), batches)?;
 
-        // The reclaimer could be too late for the compaction that follows this flush.
+        // A switch of the WAL starts a flush, which can trigger a compaction of the application's
+        // families. Check its space now, because the reclaimer's next round could be too late.
         if self.wal.switches() != switches {
             self.plan_application_compactions();
         }
@@ -99,15 +104,17 @@ impl Db {
         self.scan_live_bytes_in(self.families.raft_family(), low, high)
     }
 
-    /// Does the same for the records of any family.
+    /// Reads the records of any family in `[low, high)`, and returns an upper bound of their size
+    /// in SST files. The bound is `u64::MAX` if a close cancels the scan.
     pub(super) fn scan_live_bytes_in(
         &self,
         family: &str,
         low: &[u8],
         high: Option<&[u8]>,
     ) -> Result<u64> {
-        // A sequence number and three lengths.
+        // An SST file stores a sequence number and three lengths with each record.
         const RECORD_OVERHEAD_BYTES: usize = 12;
+
         let mut bytes = 0;
         self.records
             .scan_in(family, scan_options(u64::MAX), low, high, |key, value| {
@@ -121,13 +128,15 @@ impl Db {
         Ok(bytes)
     }
 
-    /// Returns the size that these entries have in SST files, or will have. Reads them only without
-    /// segments.
+    /// Returns the size that these entries have in SST files, or will have after a flush. The
+    /// segment map knows that size; in a borrowed database, the entries have to be read.
     pub(crate) fn entry_bytes(&self, group: u64, indexes: Range<u64>) -> Result<u64> {
         let Some(segments) = &self.records.segments else {
-            let [low, high] = [indexes.start, indexes.end].map(|index| keys::entry(group, index));
+            let low = keys::entry(group, indexes.start);
+            let high = keys::entry(group, indexes.end);
             return self.scan_live_bytes(&low, Some(&high));
         };
+
         let map = segments.map.lock();
         Ok(map.parts(group, indexes).map(|part| part.bytes).sum())
     }

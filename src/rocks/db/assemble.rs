@@ -32,6 +32,7 @@ const ROCKSDB_LOCK_FILE: &str = "LOCK";
 /// The reason for a writable open.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OpenMode {
+    /// The normal use by an application.
     Store,
     /// A repair. It compacts nothing, because a compaction that meets corruption stops all writes.
     Tool,
@@ -43,10 +44,12 @@ pub(crate) struct Start {
     pub mode: OpenMode,
     /// Whether the store had a corrupt SST file, so that each family is read before its compaction.
     pub was_corrupt: bool,
+    /// Whether disk space is scarce, so that RocksDB's compactions are deferred.
     pub is_scarce: bool,
 }
 
 impl Start {
+    /// Returns whether RocksDB may compact as soon as it is open.
     pub(crate) fn compactions(self) -> AutoCompactions {
         match self.mode {
             OpenMode::Store if !self.was_corrupt && !self.is_scarce => AutoCompactions::On,
@@ -64,16 +67,18 @@ pub(crate) struct Recovered {
 }
 
 impl Recovered {
-    /// Builds the parts of the store in `dir`, whose WALs are in `logs`.
+    /// Builds the parts of the store in `dir`, whose WALs are in `wal_dir`.
     pub(crate) fn assemble(
         self,
         dir: &Path,
-        logs: &Path,
+        wal_dir: &Path,
         options: &StoreOptions,
         start: Start,
     ) -> Result<(Wal, Records)> {
-        let (mut names, is_store) = (self.families, start.mode == OpenMode::Store);
-        // The families are flushed in this order.
+        let is_store = start.mode == OpenMode::Store;
+
+        // The families are flushed in the order of `names`, with the raft family last.
+        let mut names = self.families;
         names.sort_by_key(|name| name == RAFT_COLUMN_FAMILY);
         let ownership = Ownership::Owned {
             resources: self.resources,
@@ -81,6 +86,7 @@ impl Recovered {
             memtable_bytes: options.memtable_capacity() as u64,
         };
         let families = Families::new(Arc::new(self.rocks), RAFT_COLUMN_FAMILY, ownership);
+
         let health = SstHealth::new(
             &families,
             is_store.then(|| Suspensions::new(Some(dir))),
@@ -88,8 +94,11 @@ impl Recovered {
             options.on_corruption.clone(),
         );
         let records = Records::new(&families, &health, options.compress_bytes_min)?;
+
         for family in [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY] {
             compatibility::complete_segment_options(&families.rocks, family);
+            // Even with scarce space, new segments have to leave level 0, or they could not be
+            // dropped. `set_compactions` allows this only if it needs no copy.
             if is_store && start.is_scarce && !start.was_corrupt {
                 health.set_compactions(family, true);
             }
@@ -97,20 +106,27 @@ impl Recovered {
         if is_store && start.was_corrupt {
             health.resume_intact()?;
         }
-        let length = (is_store && !start.is_scarce).then(|| WalLength::new(options, logs));
+
+        let length = if is_store && !start.is_scarce {
+            WalLength::new(options, wal_dir)
+        } else {
+            WalLength::default()
+        };
         let own = OwnWal {
-            dir: logs.to_owned(),
+            dir: wal_dir.to_owned(),
             switch: WalSwitch::new(options),
-            length: length.unwrap_or_default().into(),
+            length: length.into(),
             marker: self.marker,
         };
-        let watched = [
+
+        // The store is poisoned if one of these paths is deleted or replaced while it is open.
+        let watched_paths = [
             families.path().join(ROCKSDB_LOCK_FILE),
             sync_marker::path(dir),
             dir.join(LOCK_FILE),
-            logs.to_owned(),
+            wal_dir.to_owned(),
         ];
-        let wal = Wal::new(families, health, Presence::of(watched), Some(own));
+        let wal = Wal::new(families, health, Presence::of(watched_paths), Some(own));
         Ok((wal, records))
     }
 }
@@ -145,6 +161,7 @@ impl Db {
             return Err(not_borrowable());
         }
         foreign::check(rocks.path(), column_family, &options.accepted_db_options)?;
+
         let ownership = Ownership::Borrowed {
             _claim: FamilyClaim::new(&rocks, column_family)?,
         };
@@ -157,41 +174,60 @@ impl Db {
             options.on_corruption.clone(),
         );
         let records = Records::new(&families, &health, options.compress_bytes_min)?;
+
         let presence = Presence::of([path.join(ROCKSDB_LOCK_FILE)]);
         let wal = Wal::new(families, health, presence, None);
         let db = Db::new(wal, records, Vec::new(), Locks::default());
-        let found = db.records.record(keys::FORMAT)?;
-        match &found {
-            // A read-only open needs only one of the families.
+
+        db.adopt_family(column_family, if_missing)?;
+        Ok(db)
+    }
+
+    /// Checks that a borrowed column family contains a store, or creates a store if the family is
+    /// empty and `if_missing` allows it.
+    fn adopt_family(&self, column_family: &str, if_missing: IfMissing) -> Result<()> {
+        let stored_format = self.records.record(keys::FORMAT)?;
+        match &stored_format {
+            // `with_db` recognises a store's own database by its families, but a caller can leave
+            // those out of a read-only open.
             Some(record) if format_record::decode(record)?.owns_database => {
                 return Err(not_borrowable());
             }
             Some(_) => {}
-            None => db.records.scan_records(b"", None, 0, |key, _| {
+            // A family without a format record must be empty.
+            None => self.records.scan_records(b"", None, 0, |key, _| {
                 let found = format!("none, but a key {}", keys::display(key));
                 Err(format_record::corrupt("a format record", found))
             })?,
         }
-        if found.is_none() && if_missing == IfMissing::Refuse {
-            let path = db.families.path().join(column_family);
+
+        let is_new = stored_format.is_none();
+        if is_new && if_missing == IfMissing::Refuse {
+            let path = self.families.path().join(column_family);
             return Err(Error(Reason::StoreMissing {
                 path,
                 call: "create_with_db",
             }));
         }
-        // Only now is the family known to have no keys of the application.
-        let is_writable = foreign::check_range_deletion(&db.families.rocks, column_family)?;
-        if found.is_none() {
-            let (mut changes, record) = (BatchEncoder::default(), format_record::generate(false)?);
-            db.records.put_record(&mut changes, keys::FORMAT, &record)?;
-            db.write(&[changes.finish()])?;
+
+        // This check tries a range deletion, so it must wait until the family is known to have no
+        // keys of the application.
+        let is_writable = foreign::check_range_deletion(&self.families.rocks, column_family)?;
+
+        if is_new {
+            let mut changes = BatchEncoder::default();
+            let record = format_record::generate(false)?;
+            self.records
+                .put_record(&mut changes, keys::FORMAT, &record)?;
+            self.write(&[changes.finish()])?;
         }
+
         if is_writable {
-            // An earlier store in this database may have left unsynced writes, and callers act on
-            // them.
-            db.wal.sync()?;
+            // An earlier store in this database may have left unsynced writes. Make them durable
+            // before the caller reads them and acts on them.
+            self.wal.sync()?;
         }
-        Ok(db)
+        Ok(())
     }
 }
 

@@ -14,59 +14,70 @@ use crate::rocks::wal::files as wal_files;
 use crate::rocks::{compatibility, foreign};
 
 impl Db {
-    /// Copies the database to the existing directory `dir`, with a sync marker for `synced`. The
-    /// caller has read `synced` before, so that the marker is not ahead of the copy.
+    /// Copies the database to the existing directory `dir`, and writes `synced` to the copy's sync
+    /// marker. The caller has read `synced` before this call, so the marker cannot claim writes
+    /// that the copy lacks.
     pub(crate) fn checkpoint(&self, dir: &Path, synced: &slot::Record) -> Result<()> {
         let _no_rewrite = self.space.compactions.checkpoint.lock();
         self.wal.check_poison()?;
+
         let path = dir.join(DATABASE_DIR);
         let copy =
             || compatibility::checkpoint(&self.families.rocks, &path, || self.copy_files(&path));
         if compatibility::CHECKPOINT_FLUSHES {
             self.with_flushes(copy)?;
-            unlink_wals(&path)?;
+            replace_wal_links(&path)?;
         } else {
             copy()?;
         }
+
+        // The backup has the same corrupt SST files, so its open must check them before RocksDB
+        // compacts them.
         if !self.health.corruption().is_empty() {
             Suspensions::new(Some(dir)).create_file();
         }
         sync_marker::write_new(dir, synced)
     }
 
-    /// Copies the files as a kill could leave them. RocksDB must delete none meanwhile.
+    /// Copies the database files in a state that a killed process could have left. RocksDB must not
+    /// delete any file meanwhile.
     ///
-    /// The MANIFEST comes first, so the WALs have all writes that its SST files lack. RocksDB's own
-    /// checkpoint notes the length of each WAL in advance, and fails when a close shortens the
-    /// file.
+    /// The MANIFEST is copied first, so the WALs, which are copied later, have all writes that its
+    /// SST files lack. RocksDB's own checkpoint is unsuitable: it notes the length of each WAL in
+    /// advance, and fails if the WAL is shortened when it is closed.
     fn copy_files(&self, to: &Path) -> Result<()> {
         let from = self.families.path();
         make_dir(to)?;
+
+        // The file CURRENT contains the name of the MANIFEST.
         copy_into(&from.join("CURRENT"), to)?;
         let current = to.join("CURRENT");
         let name = fs::read_to_string(&current).map_err(|e| Error::io("read", &current, e))?;
         copy_into(&from.join(name.trim_end()), to)?;
         let state = Manifest::current(to)?.state;
-        // Between two writes, all WALs but the newest are complete.
+
+        // List the WALs under the writer's lock, when all but the newest are complete.
         let writer = self.wal.lock();
-        let logs = wal_files::list(self.wal.wals_dir().unwrap_or(from))?;
+        let wals = wal_files::list(self.wal.wals_dir().unwrap_or(from))?;
         drop(writer);
+
         if let Some(options) = foreign::newest_options(from)? {
             copy_into(&options, to)?;
         }
-        for (_, log) in logs.iter().filter(|(number, _)| *number >= state.min_wal) {
-            let _promise = self
-                .space
-                .promise_backup(to, log.metadata().map_or(0, |log| log.len()))?;
-            copy_into(log, to)?;
+
+        for (_, wal) in wals.iter().filter(|(number, _)| *number >= state.min_wal) {
+            let bytes = wal.metadata().map_or(0, |metadata| metadata.len());
+            let _promise = self.space.promise_backup(to, bytes)?;
+            copy_into(wal, to)?;
         }
+
         for number in state.live_ssts.keys() {
             link_into(&from.join(format!("{number:06}.sst")), to)?;
         }
         sync_dir(to)
     }
 
-    /// Runs a call of RocksDB that flushes.
+    /// Runs a call in which RocksDB flushes the memtables by itself, unless disk space is scarce.
     ///
     /// # Errors
     /// [`Reason::Io`]: space is scarce, so a flush could poison the store or wait forever.
@@ -79,13 +90,13 @@ impl Db {
     }
 }
 
-/// Replaces hard links to the store's WALs with copies: an open cuts off torn writes, and RocksDB
-/// overwrites recycled WALs.
-fn unlink_wals(path: &Path) -> Result<()> {
-    for (_, log) in wal_files::list(path)? {
-        let copy = log.with_extension("copy");
-        let copied = incremental::copy(&log, &copy).and_then(|()| fs::rename(&copy, &log));
-        copied.map_err(|e| Error::io("copy", &log, e))?;
+/// Replaces a checkpoint's hard links to the store's WALs with copies. Unlike SST files, WALs
+/// change: an open cuts off torn writes, and RocksDB overwrites recycled WALs.
+fn replace_wal_links(path: &Path) -> Result<()> {
+    for (_, wal) in wal_files::list(path)? {
+        let copy = wal.with_extension("copy");
+        let copied = incremental::copy(&wal, &copy).and_then(|()| fs::rename(&copy, &wal));
+        copied.map_err(|e| Error::io("copy", &wal, e))?;
     }
     sync_dir(path)
 }

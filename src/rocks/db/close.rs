@@ -1,4 +1,5 @@
-//! A close that leaves nothing to replay, and no corrupt SST file of the states.
+//! The work before a close: flushing the memtables, so that the next open has no WAL to replay, and
+//! replacing corrupt SST files of the states.
 
 use std::sync::atomic::Ordering;
 
@@ -12,8 +13,8 @@ use crate::rocks::wal::files as wal_files;
 use crate::rocks::wal::files::min_wal_number;
 
 impl Db {
-    /// Writes all states again from memory if an SST file of them is corrupt, once. The store then
-    /// opens without reading that SST file, and a close deletes it.
+    /// Writes all states again from memory if one of their SST files is corrupt, at most once per
+    /// open. The next open then need not read that file, and a close deletes it.
     ///
     /// # Errors
     /// As [`Db::write`].
@@ -28,20 +29,23 @@ impl Db {
         Ok(())
     }
 
+    /// Durably replaces the contents of the family of the states with the copy in memory.
     pub(crate) fn write_states_again(&self) -> Result<()> {
         let Some(segments) = &self.records.segments else {
             return Ok(());
         };
+
         let mut writer = self.wal.lock();
-        self.records
-            .write(&mut writer, &[self.records.copy_states(segments)?.finish()])?;
+        let changes = self.records.copy_states(segments)?;
+        self.records.write(&mut writer, &[changes.finish()])?;
         drop(writer);
+
         self.wal.sync()
     }
 
     /// Writes the memtables of the store's own database to SST files, unless that could wait for
-    /// space or for compactions. All writes are synced, and none may follow, not even one of the
-    /// thread that reclaims space.
+    /// space or for compactions. The caller has synced all writes and stopped the reclaimer,
+    /// because no write may follow.
     ///
     /// # Errors
     /// [`Reason::Rocks`](crate::error::Reason::Rocks), [`Reason::Io`](crate::error::Reason::Io):
@@ -51,16 +55,19 @@ impl Db {
             return Ok(());
         };
         self.replace_corrupt_states()?;
+
         let is_cancelled = self.space.compactions.is_cancelled.load(Ordering::Relaxed);
         if is_cancelled || self.space.is_scarce() || self.wal.would_any_flush_wait() {
             return Ok(());
         }
+
         for family in self.families.names() {
             if let Some(handle) = self.families.rocks.cf_handle(family) {
                 let flushed = self.families.rocks.flush_cf(&handle);
                 flushed.map_err(self.families.failed(RocksOp::SwitchWal))?;
             }
         }
+
         let is_flushed = |family: &String| {
             let records = self
                 .families
@@ -68,12 +75,15 @@ impl Db {
             let memtables = self
                 .families
                 .property(family, properties::NUM_IMMUTABLE_MEM_TABLE);
-            (records, memtables) == (Some(0), Some(0))
+            records == Some(0) && memtables == Some(0)
         };
-        let first = min_wal_number(&self.families.rocks)?;
-        let newest = wal_files::list(dir)?.pop().map(|(number, _)| number);
-        if self.families.names().iter().all(is_flushed) && newest == Some(first) {
-            self.stale_wals.arm(dir, first);
+
+        // Old WALs and replaced SST files may be cleaned up after the close only if all records are
+        // in SST files, and RocksDB needs no WAL but the newest.
+        let first_live_wal = min_wal_number(&self.families.rocks)?;
+        let newest_wal = wal_files::list(dir)?.pop().map(|(number, _)| number);
+        if self.families.names().iter().all(is_flushed) && newest_wal == Some(first_live_wal) {
+            self.stale_wals.arm(dir, first_live_wal);
             self.replaced_states.arm(self.families.path(), dir);
         }
         Ok(())

@@ -1,7 +1,8 @@
-//! Checks without a read of entries that the segment map covers a log, and SST files the map.
+//! Looks for missing entries without reading any: the segment map must cover each log, and the SST
+//! files must cover the map.
 //!
-//! Checksums cannot reveal a file that was dropped through RocksDB, because the MANIFEST no longer
-//! lists it.
+//! The checksums of the SST files are not enough. A file that was wrongly dropped through RocksDB
+//! is no longer in the MANIFEST, so no checksum is checked for it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,6 +20,7 @@ impl Db {
             return Ok(false);
         };
 
+        // Each key is paired with its family, so that the ranges of different families stay apart.
         let files = self.families.live_ssts()?;
         let ranges = files.iter().filter_map(|file| {
             let family = file.column_family_name.as_str();
@@ -27,7 +29,7 @@ impl Db {
                 (family, file.end_key.clone()?),
             ))
         });
-        let union = Union::of(ranges.collect());
+        let union = RangeUnion::of(ranges.collect());
 
         let map = segments.map.lock();
         Ok(map.all().all(|(group, extent)| {
@@ -43,23 +45,21 @@ impl Db {
 
     /// Returns whether the segment map has all these entries.
     pub(crate) fn has_extents(&self, group: u64, indexes: Range<u64>) -> bool {
-        self.records.segments.as_ref().is_some_and(|segments| {
-            let count = indexes.end.saturating_sub(indexes.start);
-            let map = segments.map.lock();
-            count == 0
-                || map
-                    .parts(group, indexes)
-                    .map(|part| part.len())
-                    .sum::<u64>()
-                    == count
-        })
+        let Some(segments) = &self.records.segments else {
+            return false;
+        };
+
+        let count = indexes.end.saturating_sub(indexes.start);
+        let map = segments.map.lock();
+        let mapped_count: u64 = map.parts(group, indexes).map(|part| part.len()).sum();
+        mapped_count == count
     }
 }
 
-/// Disjoint, inclusive ranges by their starts.
-struct Union<K>(BTreeMap<K, K>);
+/// A union of inclusive ranges, stored as disjoint ranges in a map from start to end.
+struct RangeUnion<K>(BTreeMap<K, K>);
 
-impl<K: Ord> Union<K> {
+impl<K: Ord> RangeUnion<K> {
     fn of(mut ranges: Vec<(K, K)>) -> Self {
         ranges.sort_unstable();
 
@@ -71,7 +71,7 @@ impl<K: Ord> Union<K> {
                 _ => drop(union.insert(start, end)),
             }
         }
-        Union(union)
+        RangeUnion(union)
     }
 
     fn contains(&self, key: &K) -> bool {
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn union_joins_nested_and_overlapping_ranges() {
-        let union = Union::of(vec![(8, 8), (2, 2), (1, 4), (4, 6)]);
+        let union = RangeUnion::of(vec![(8, 8), (2, 2), (1, 4), (4, 6)]);
 
         let contained = Vec::from_iter((0..10).filter(|key| union.contains(key)));
         assert_eq!(contained, [1, 2, 3, 4, 5, 6, 8]);

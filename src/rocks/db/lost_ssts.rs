@@ -1,4 +1,4 @@
-//! The entries of SST files that prevent an open.
+//! Describes which entries were in missing or unreadable SST files, for the error of an open.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,32 +14,44 @@ impl Db {
     /// Names the groups and indexes in the SST files that RocksDB cannot read.
     pub(in crate::rocks) fn describe_lost_ssts(&self) -> Result<String> {
         let mut text = String::new();
-        for table in self.families.live_ssts()? {
-            let (Some(segments), Some(span), Some(key)) =
-                (&self.records.segments, span_of(&table), &table.start_key)
-            else {
+        for sst in self.families.live_ssts()? {
+            let Some(segments) = &self.records.segments else {
                 continue;
             };
-            if self
-                .families
-                .rocks
-                .get_cf(&self.families.handle(&table.column_family_name)?, key)
-                .is_ok()
-            {
+            let Some(span) = span_of(&sst) else {
+                continue;
+            };
+            let Some(first_key) = &sst.start_key else {
+                continue;
+            };
+
+            // A file counts as lost if the read of its first key fails.
+            let family = self.families.handle(&sst.column_family_name)?;
+            if self.families.rocks.get_cf(&family, first_key).is_ok() {
                 continue;
             }
-            let mut logs = BTreeMap::new();
+
+            // Join the ascending extents of each group into one range.
+            let mut lost_indexes = BTreeMap::new();
             for (group, extent) in segments.map.lock().live_in(&span) {
-                logs.entry(group).or_insert(extent.first..extent.end).end = extent.end;
+                let indexes = lost_indexes
+                    .entry(group)
+                    .or_insert(extent.first..extent.end);
+                indexes.end = extent.end;
             }
-            let groups = if logs.len() == 1 { "group" } else { "groups" };
+
+            let groups = if lost_indexes.len() == 1 {
+                "group"
+            } else {
+                "groups"
+            };
             let _ = write!(
                 text,
                 "; {} had live entries of {} {groups}",
-                table.name.trim_start_matches('/'),
-                logs.len()
+                sst.name.trim_start_matches('/'),
+                lost_indexes.len()
             );
-            for (group, indexes) in logs.iter().take(GROUPS_MAX) {
+            for (group, indexes) in lost_indexes.iter().take(GROUPS_MAX) {
                 let _ = write!(text, ", {indexes:?} of group {group}");
             }
         }

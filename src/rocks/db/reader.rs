@@ -66,8 +66,10 @@ impl<'a> DatabaseReader<'a> {
         let mut options = self.options();
         options.set_total_order_seek(true);
         options.set_iterate_range(range);
-        // A pinned reader reads each block once, for a backup or a copy.
+        // A pinned reader typically reads each block once, for a backup or a copy, so it does not
+        // fill the block cache.
         options.fill_cache(self.snapshot.is_none());
+
         let handle = self.db.records.application_family(family)?;
         let mode = IteratorMode::Start;
         let rows = self
