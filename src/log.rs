@@ -1,4 +1,11 @@
 //! The log of a group, and the group commit that all groups share.
+//!
+//! Start with [`raft_log`], which ties the other modules together:
+//! - A write is validated and encoded in [`batch`], and reaches the disk through [`group_commit`].
+//! - A read takes indexes and terms from [`group_state`], and recent entries from [`entry_cache`].
+//!   Older entries come from RocksDB, optionally on the thread of [`async_fetch`].
+//! - [`recovery`] loads and verifies a group when it is opened. Afterwards, [`scrub`] looks for
+//!   corruption in the background, and [`watchdog`] for deleted files.
 
 pub(crate) mod async_fetch;
 pub(crate) mod batch;

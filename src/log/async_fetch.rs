@@ -1,5 +1,12 @@
 //! Asynchronous reads: a thread of the store reads entries that the cache has dropped, so that
 //! raft's thread need not wait for the disk (rule 6 of the contract).
+//!
+//! 1. raft-rs asks for uncached entries. [`Fetches::read`] starts a *fetch* and defers the read.
+//! 2. The [`Fetcher`] thread reads the entries. It then passes the *context*, with which raft-rs
+//!    identifies the deferred read, to the application's callback.
+//! 3. The application lets raft-rs repeat the read, which now takes the fetched entries.
+//!
+//! If a fetch fails, the repeated read is made synchronously, so that its caller sees any error.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -20,9 +27,10 @@ use crate::thread::{join, spawn};
 /// indexes.
 const FETCHES_MAX: usize = 16;
 
-/// Maximum number of contexts that a fetch keeps.
-const WAITING_MAX: usize = 16;
+/// The most deferred reads whose contexts one fetch keeps.
+const FETCH_WAITERS_MAX: usize = 16;
 
+/// Work for the fetching thread.
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 /// The fetching thread of a store. Dropping it waits for the queued jobs.
@@ -33,10 +41,13 @@ pub(crate) struct Fetcher {
 
 impl Fetcher {
     pub(crate) fn start() -> Result<Self> {
-        let (jobs, work) = mpsc::channel::<Option<Job>>();
+        let (jobs, receiver) = mpsc::channel::<Option<Job>>();
         let thread = spawn("raft-rocks-fetch", move || {
-            work.iter().map_while(|job| job).for_each(guarded)
+            while let Ok(Some(job)) = receiver.recv() {
+                catch_panic(job);
+            }
         })?;
+
         Ok(Fetcher {
             jobs,
             thread: Some(thread),
@@ -52,12 +63,15 @@ impl Drop for Fetcher {
     fn drop(&mut self) {
         // The groups hold senders too, so the channel stays open: `None` ends the thread.
         let _ = self.jobs.send(None);
-        self.thread.take().into_iter().for_each(join);
+        if let Some(thread) = self.thread.take() {
+            join(thread);
+        }
     }
 }
 
-/// Keeps the thread running for the other groups when a notifier panics.
-fn guarded(job: impl FnOnce()) {
+/// Runs `job` and only logs a panic, so that the callback of one group cannot end the thread that
+/// all groups share.
+fn catch_panic(job: impl FnOnce()) {
     if catch_unwind(AssertUnwindSafe(job)).is_err() {
         log::error!("an on_fetched callback panicked; its context is lost");
     }
@@ -70,8 +84,8 @@ pub(crate) type OnFetched = dyn Fn(GetEntriesContext) + Send + Sync;
 ///
 /// Invariants:
 /// 1. A fetch reports the contexts it keeps exactly once, after its outcome is available.
-/// 2. Its entries serve one read, if their terms are still those of the log.
-/// 3. There are at most [`FETCHES_MAX`]. While all of them run, further reads are synchronous.
+/// 2. The entries of a fetch serve one read, if their terms are still those of the log.
+/// 3. There are at most [`FETCHES_MAX`] fetches. While all run, other reads are synchronous.
 pub(crate) struct Fetches {
     fetches: Mutex<VecDeque<Fetch>>,
     jobs: Sender<Option<Job>>,
@@ -80,12 +94,13 @@ pub(crate) struct Fetches {
 
 /// A fetch of the entries from `low` on.
 ///
-/// raft-rs's contexts cannot be compared, and it repeats a deferred read with every proposal and
-/// heartbeat response. So a fetch keeps the newest contexts, including repeated ones; raft-rs soon
-/// repeats a read whose context was dropped.
+/// raft-rs repeats a deferred read with every proposal and heartbeat response. Its contexts cannot
+/// be compared, so a fetch cannot recognize the duplicates, and simply keeps the newest contexts.
+/// Dropping an older one is harmless, because raft-rs soon repeats that read.
 struct Fetch {
     low: u64,
-    waiting: VecDeque<GetEntriesContext>,
+    /// The contexts of the deferred reads, oldest first.
+    contexts: VecDeque<GetEntriesContext>,
     /// [`FetchOutcome::Deferred`] while the fetch runs.
     outcome: FetchOutcome,
 }
@@ -94,14 +109,24 @@ impl Fetch {
     fn is_running(&self) -> bool {
         matches!(self.outcome, FetchOutcome::Deferred)
     }
+
+    /// Adds the context of a deferred read, and drops the oldest one if there are too many.
+    fn add_context(&mut self, context: GetEntriesContext) {
+        if self.contexts.len() == FETCH_WAITERS_MAX {
+            self.contexts.pop_front();
+        }
+        self.contexts.push_back(context);
+    }
 }
 
 /// The result of [`Fetches::read`].
 pub(crate) enum FetchOutcome {
+    /// A fetch has read these entries. The caller must check that they are still in the log.
     Entries(Vec<Entry>),
-    /// The notifier will get the context.
+    /// A fetch is running, and will pass the context to the [`OnFetched`] callback.
     Deferred,
-    /// The caller has to read the entries itself; if the fetch failed, it gets the error.
+    /// The caller has to read the entries itself, because the fetch has failed or too many fetches
+    /// are running.
     ReadInPlace,
 }
 
@@ -124,55 +149,71 @@ impl Fetches {
         context: GetEntriesContext,
     ) -> FetchOutcome {
         let mut fetches = self.fetches.lock();
-        if let Some(at) = fetches.iter().position(|fetch| fetch.low == low) {
-            let Some(running) = fetches.get_mut(at).filter(|fetch| fetch.is_running()) else {
-                let ended = fetches.remove(at);
-                return ended.map_or(FetchOutcome::ReadInPlace, |fetch| fetch.outcome);
-            };
-            if running.waiting.len() == WAITING_MAX {
-                running.waiting.pop_front();
+
+        // If a fetch of these entries exists, wait for it or take its outcome.
+        if let Some(position) = fetches.iter().position(|fetch| fetch.low == low) {
+            if let Some(fetch) = fetches.get_mut(position)
+                && fetch.is_running()
+            {
+                fetch.add_context(context);
+                return FetchOutcome::Deferred;
             }
-            running.waiting.push_back(context);
-            return FetchOutcome::Deferred;
+            return match fetches.remove(position) {
+                Some(fetch) => fetch.outcome,
+                None => FetchOutcome::ReadInPlace,
+            };
         }
+
+        // At the limit, give up the oldest outcome that no read has taken.
         if fetches.len() >= FETCHES_MAX {
             let Some(oldest) = fetches.iter().position(|fetch| !fetch.is_running()) else {
                 return FetchOutcome::ReadInPlace;
             };
             fetches.remove(oldest);
         }
+
         fetches.push_back(Fetch {
             low,
-            waiting: VecDeque::from([context]),
+            contexts: VecDeque::from([context]),
             outcome: FetchOutcome::Deferred,
         });
         drop(fetches);
+
         self.start(Arc::downgrade(log), low, high, max_size);
         FetchOutcome::Deferred
     }
 
+    /// Sends the job of a new fetch to the fetching thread.
     fn start(self: &Arc<Self>, log: Weak<RaftLog>, low: u64, high: u64, max_size: Option<u64>) {
         let fetches = Arc::clone(self);
         let job = move || {
             let fetched = log.upgrade().map(|log| log.fetch(low, high, max_size));
             fetches.end(low, fetched.and_then(Result::ok));
         };
+
         if self.jobs.send(Some(Box::new(job))).is_err() {
             // The store is being dropped.
             self.end(low, None);
         }
     }
 
+    /// Stores the outcome of the fetch from `low` on, and reports its contexts to the application.
+    /// `entries` is `None` if the fetch has failed.
     fn end(&self, low: u64, entries: Option<Vec<Entry>>) {
         let mut fetches = self.fetches.lock();
         let Some(fetch) = fetches.iter_mut().find(|fetch| fetch.low == low) else {
             return;
         };
-        fetch.outcome = entries.map_or(FetchOutcome::ReadInPlace, FetchOutcome::Entries);
-        let waiting = std::mem::take(&mut fetch.waiting);
+
+        fetch.outcome = match entries {
+            Some(entries) => FetchOutcome::Entries(entries),
+            None => FetchOutcome::ReadInPlace,
+        };
+        let contexts = std::mem::take(&mut fetch.contexts);
         drop(fetches);
-        for context in waiting {
-            guarded(|| (self.on_fetched)(context));
+
+        for context in contexts {
+            catch_panic(|| (self.on_fetched)(context));
         }
     }
 }

@@ -3,6 +3,11 @@
 //! [`stage`] validates and encodes a write against a copy of the group's state, and writes nothing.
 //! It returns the changes to commit and the state after them, or refuses the whole write.
 //!
+//! A write has three forms. The caller collects it in a [`Write`]. A [`Draft`] applies its parts
+//! one by one, so each part is validated against the result of the earlier ones. The outcome is a
+//! [`Staged`] write: the *changes*, which are the bytes for RocksDB, and the [`Effect`] on the
+//! state in memory. Plain appends skip the draft; see [`extension`].
+//!
 //! Numbered rules are those of the storage contract in docs/internals/testing.md.
 //!
 //! The parts of a write take effect in a fixed order: initial configuration, installed snapshot,
@@ -30,8 +35,9 @@ use crate::format::record::{
 };
 use crate::format::write_batch::{BatchEncoder, EncodedBatch, EntryOp};
 use crate::log::entry_cache::Places;
-use crate::log::group_state::GroupState;
+use crate::log::group_state::{GroupState, Violation};
 use crate::log::metadata;
+use crate::log::term_index::TermIndex;
 use crate::rocks::db::Db;
 use crate::rocks::format_record::random_id;
 use crate::rocks::records::application::ApplicationPut;
@@ -39,8 +45,8 @@ use crate::rocks::records::check_len;
 use crate::rocks::segments::POINT_DELETES_MAX;
 use crate::rocks::space::rule::BulkWrite;
 
-/// The longest tail, in entries, that is deleted entry by entry: a range tombstone slows down every
-/// later read across it.
+/// The most entries that a truncation deletes one by one. Only a longer tail gets a range
+/// tombstone, because such a tombstone slows down every later read across it.
 const TAIL_POINT_DELETES_MAX: u64 = 64;
 
 /// The maximum size of tag, lengths and key in the put of an entry.
@@ -52,8 +58,8 @@ const LAST_INDEX_BYTES: usize = 80;
 /// The estimated size of the puts of hard state and commit index.
 const STATES_BYTES: usize = 160;
 
-/// The most bytes of empty entries, configuration changes or snapshot data that are exempt from the
-/// rule for disk space.
+/// The most bytes of empty entries, configuration changes or snapshot data that a write may have
+/// without a check of the free disk space.
 const EXEMPT_BYTES_MAX: usize = 4 << 10;
 
 /// Returns an upper bound of the bytes that these entries take in a write.
@@ -65,8 +71,8 @@ pub(crate) fn entries_len(entries: &[Entry]) -> usize {
         .sum()
 }
 
-/// Returns whether the rule for disk space applies to these entries. The small entries of elections
-/// and configuration changes are exempt.
+/// Returns whether these entries are a bulk write, which the store refuses when disk space is low.
+/// The small entries of elections and configuration changes are exempt.
 #[inline]
 pub(crate) fn are_bulk(entries: &[Entry]) -> bool {
     let is_command =
@@ -74,10 +80,11 @@ pub(crate) fn are_bulk(entries: &[Entry]) -> bool {
     entries.iter().any(is_command) || entries_len(entries) > EXEMPT_BYTES_MAX
 }
 
-/// The highest index in a log, so that the next one does not overflow.
+/// The highest index that a log may have, so that `index + 1` cannot overflow.
 const INDEX_MAX: u64 = u64::MAX - 1;
 
-/// Whether a write is synced before it is acknowledged, in ascending order.
+/// Whether a write is synced before it is acknowledged. The variants are ordered by strength, so a
+/// combination of writes needs the maximum of their values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Sync {
     /// The write needs no sync, because raft acknowledges nothing in it.
@@ -97,6 +104,7 @@ pub(crate) struct IncomingSnapshot {
 }
 
 impl IncomingSnapshot {
+    /// Returns a snapshot whose data is copied into its record.
     pub(crate) fn inline(metadata: &SnapshotMetadata, data: &[u8]) -> Self {
         let record = SnapshotRecord {
             index: metadata.index,
@@ -108,6 +116,7 @@ impl IncomingSnapshot {
         IncomingSnapshot { record, file: None }
     }
 
+    /// Returns a snapshot whose data has already been written to `file`.
     pub(crate) fn staged(file: StagedSnapshot) -> Self {
         IncomingSnapshot {
             record: file.record(),
@@ -116,15 +125,16 @@ impl IncomingSnapshot {
     }
 }
 
-/// The contents of one write; empty by default. It is small, because each append moves it several
-/// times.
+/// The contents of one write; empty by default.
+///
+/// Each append moves this struct several times. To keep it small, the rare parts are in a box.
 #[derive(Default)]
 pub(crate) struct Write<'a> {
-    /// Whether raft has made the snapshot and the entries.
+    /// Whether the snapshot and the entries come from a `Ready` of raft-rs.
     pub is_ready: bool,
     /// Whether to sync by policy even if raft acknowledges nothing of the write.
     pub must_sync: bool,
-    /// The first run of entries.
+    /// The first run of consecutive entries. Any further runs are in [`Rest::runs`].
     pub entries: Cow<'a, [Entry]>,
     pub hard_state: Option<HardState>,
     pub commit: Option<u64>,
@@ -134,24 +144,53 @@ pub(crate) struct Write<'a> {
 /// The parts that most writes lack.
 #[derive(Default)]
 pub(crate) struct Rest<'a> {
+    /// A snapshot that replaces the whole log, usually one from the leader.
     pub install: Option<Box<IncomingSnapshot>>,
     /// The first index to delete, with all later ones.
     pub truncate: Option<u64>,
     /// Further runs of entries, as the caller has added them.
     pub runs: Vec<Cow<'a, [Entry]>>,
+    /// A configuration, and the applied index at which it is in effect.
     pub conf_state: Option<(Box<ConfState>, u64)>,
     pub applied: Option<u64>,
+    /// A snapshot of the group's own state machine, which leaves the log unchanged.
     pub create: Option<Box<IncomingSnapshot>>,
-    /// The index of the stored snapshot to delete. One with another index stays.
+    /// Deletes the stored snapshot if it has this index.
     pub discard: Option<u64>,
     pub compact: Option<Compact>,
     /// The initial configuration, refused if the group has a configuration or a log.
     pub initialize: Option<Box<ConfState>>,
     /// Names of metadata records with their new values; `None` deletes the record.
     pub metadata: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    /// Changes to the application's column families.
     pub application: Vec<ApplicationPut>,
-    /// `Some` for a `Ready` without entries, which the caller may have taken.
+    /// For a `Ready` without entries, the signs that the caller has taken entries out of it.
     expected: Option<Expectations>,
+}
+
+impl Rest<'_> {
+    /// Returns the snapshots to install and to create.
+    fn snapshots(&self) -> impl Iterator<Item = &IncomingSnapshot> {
+        self.install.iter().chain(&self.create).map(Box::as_ref)
+    }
+
+    /// Returns the share of these parts in [`Write::estimated_len`].
+    fn estimated_len(&self) -> usize {
+        let mut len = 0;
+        for run in &self.runs {
+            len += entries_len(run);
+        }
+        for snapshot in self.snapshots() {
+            len += snapshot.record.data.len() + PUT_OVERHEAD_BYTES;
+        }
+        for (name, value) in &self.metadata {
+            len += name.len() + value.as_ref().map_or(0, Vec::len) + PUT_OVERHEAD_BYTES;
+        }
+        for put in &self.application {
+            len += put.len_max();
+        }
+        len
+    }
 }
 
 impl<'a> Write<'a> {
@@ -162,10 +201,12 @@ impl<'a> Write<'a> {
         write
     }
 
+    /// Returns the rare parts, and allocates them at the first call.
     pub(crate) fn rest(&mut self) -> &mut Rest<'a> {
         self.rest.get_or_insert_default()
     }
 
+    /// Adds a run of consecutive entries, which is appended after the runs added so far.
     #[inline]
     pub(crate) fn push_entries(&mut self, entries: &'a [Entry]) {
         if self.entries.is_empty() {
@@ -179,60 +220,51 @@ impl<'a> Write<'a> {
     /// records that depend on the group's state, so that it is known before the group is locked.
     #[inline]
     pub(crate) fn estimated_len(&self) -> usize {
-        let of_run = |run: &Cow<'_, [Entry]>| entries_len(run);
-        let of_rest = |rest: &Rest<'_>| {
-            let snapshots = rest
-                .install
-                .iter()
-                .chain(&rest.create)
-                .map(|snapshot| snapshot.record.data.len());
-            let metadata = rest
-                .metadata
-                .iter()
-                .map(|(name, value)| name.len() + value.as_ref().map_or(0, Vec::len));
-            let records = snapshots
-                .chain(metadata)
-                .map(|len| len + PUT_OVERHEAD_BYTES);
-            let application = rest.application.iter().map(ApplicationPut::len_max);
-            rest.runs
-                .iter()
-                .map(of_run)
-                .chain(records)
-                .chain(application)
-                .sum()
-        };
-        let changes_states = self.hard_state.is_some() || self.commit.is_some();
-        let states = LAST_INDEX_BYTES + usize::from(changes_states) * STATES_BYTES;
-        of_run(&self.entries) + states + self.rest.as_deref().map_or(0, of_rest)
+        let mut len = entries_len(&self.entries) + LAST_INDEX_BYTES;
+        if self.hard_state.is_some() || self.commit.is_some() {
+            len += STATES_BYTES;
+        }
+        if let Some(rest) = &self.rest {
+            len += rest.estimated_len();
+        }
+        len
     }
 
-    /// Returns the kind of this write for the rule for disk space, or `None` if it is exempt. A
-    /// snapshot in a file has its space already.
+    /// Returns the kind of bulk write for which disk space has to be checked, or `None` if the
+    /// write needs no check. A snapshot file does not count, because it is on the disk already.
     #[inline]
     pub(crate) fn bulk(&self) -> Option<BulkWrite> {
         let Some(rest) = self.rest.as_deref() else {
             return are_bulk(&self.entries).then_some(BulkWrite::Entries);
         };
+
         let has_entries = are_bulk(&self.entries) || rest.runs.iter().any(|run| are_bulk(run));
-        let mut snapshots = rest.install.iter().chain(&rest.create);
-        let has_data = snapshots.any(|snapshot| snapshot.record.data.len() > EXEMPT_BYTES_MAX);
-        // An installed snapshot deletes the old log, so the entries after it may use its margin.
+        let has_snapshot_data = rest
+            .snapshots()
+            .any(|snapshot| snapshot.record.data.len() > EXEMPT_BYTES_MAX);
+
+        // An installed snapshot deletes the old log, so entries in the same write may use the disk
+        // space that the store keeps free for snapshots.
         if has_entries && rest.install.is_none() {
             Some(BulkWrite::Entries)
+        } else if has_entries || has_snapshot_data {
+            Some(BulkWrite::Snapshot)
         } else {
-            (has_entries || has_data).then_some(BulkWrite::Snapshot)
+            None
         }
     }
 
-    /// Makes the write fail if `ready`, which has no entries, needs some.
+    /// Makes [`stage`] refuse the write if `ready`, which has no entries now, must have had some.
     pub(crate) fn expect(&mut self, ready: &raft::Ready) {
         if let Some(expected) = Expectations::of(ready) {
             self.rest().expected = Some(expected);
         }
     }
 
-    /// Returns whether readers may see the write before it is durable. Metadata and keys of the
-    /// application are not kept in memory, and raft acknowledges no compaction.
+    /// Returns whether the write may be published in memory before it is durable.
+    ///
+    /// That is safe if it has only metadata, keys of the application and a compaction. The first
+    /// two are not kept in memory, and raft never acknowledges a compaction to another node.
     #[inline]
     pub(crate) fn may_be_visible_early(&self) -> bool {
         let Some(Rest {
@@ -252,12 +284,15 @@ impl<'a> Write<'a> {
         else {
             return false;
         };
+
         let has_entries = !self.entries.is_empty() || !runs.is_empty();
         !has_entries && self.hard_state.is_none() && self.commit.is_none()
     }
 
-    /// Makes the snapshot files permanent before the commit: even after a failed write, the record
-    /// on disk may name them. A write that is dropped before this call deletes them.
+    /// Makes the snapshot files permanent. Dropping the write without this call deletes them.
+    ///
+    /// Call this before the commit: even if the commit fails, a record that names the files may
+    /// have reached the disk.
     #[inline]
     pub(crate) fn keep_files(self) {
         let Some(rest) = self.rest else { return };
@@ -284,6 +319,7 @@ impl<'a> Write<'a> {
             application: rest.application,
             expected: rest.expected,
         });
+
         Write {
             is_ready: self.is_ready,
             must_sync: self.must_sync,
@@ -304,9 +340,16 @@ pub(crate) struct Compact {
     pub has_producer: bool,
 }
 
-/// The first index of each run of appended entries, and the positions of its records in the
-/// changes.
-type Appended = SmallVec<[(u64, Places); 1]>;
+/// A run of consecutive entries that a write appends.
+#[derive(PartialEq)]
+pub(crate) struct AppendedRun {
+    pub first_index: u64,
+    /// The position of each entry's record in the changes.
+    pub places: Places,
+}
+
+/// The runs of one write, in order. Most writes have a single one.
+type AppendedRuns = SmallVec<[AppendedRun; 1]>;
 
 /// A validated and encoded write.
 pub(crate) struct Staged {
@@ -315,47 +358,57 @@ pub(crate) struct Staged {
     /// Whether there is nothing to commit.
     pub is_empty: bool,
     /// The index up to which the write leaves the old log unchanged.
-    pub kept_last: u64,
+    pub unchanged_up_to: u64,
     pub effect: Effect,
 }
 
-/// The change of a group once a write is committed.
+/// The way in which a write changes the state of its group in memory.
 pub(crate) enum Effect {
-    /// That of an [`extension`]: the positions of the new entries in the changes, and the new
-    /// commit index.
-    Extend(Places, u64),
+    /// An [`extension`] updates the state in place.
+    Extend {
+        /// The position of each new entry's record in the changes.
+        places: Places,
+        /// The commit index after the write.
+        commit: u64,
+    },
+    /// Every other write replaces the whole state.
     Replace(Box<Replacement>),
 }
 
-/// The [`Effect`] of any write.
+/// The [`Effect`] of a write that is not an extension.
 pub(crate) struct Replacement {
+    /// The state after the write.
     pub next: GroupState,
-    pub appended: Appended,
+    pub appended: AppendedRuns,
     /// Whether the write installs a snapshot, which deletes all earlier entries.
-    pub installed: bool,
+    pub installs_snapshot: bool,
 }
 
 impl Staged {
     /// Returns the changes, unless there is nothing to commit.
     #[inline]
     pub(crate) fn to_commit(&self) -> Option<Arc<EncodedBatch>> {
-        (!self.is_empty).then(|| Arc::clone(&self.changes))
+        if self.is_empty {
+            None
+        } else {
+            Some(Arc::clone(&self.changes))
+        }
     }
 
     /// Returns the last index after the write.
     #[inline]
     pub(crate) fn last_index(&self) -> u64 {
         match &self.effect {
-            Effect::Extend(places, _) => self.kept_last + places.len() as u64,
+            Effect::Extend { places, .. } => self.unchanged_up_to + places.len() as u64,
             Effect::Replace(effect) => effect.next.last_index(),
         }
     }
 
-    /// Returns the state after the write. `published` is the group's state in memory, which an
-    /// extension continues.
-    pub(crate) fn next(&self, published: &GroupState) -> GroupState {
+    /// Returns the state after the write. An extension has no copy of the state, so its result is
+    /// derived from `published`, the group's current state in memory.
+    pub(crate) fn next_state(&self, published: &GroupState) -> GroupState {
         match &self.effect {
-            Effect::Extend(_, commit) => {
+            Effect::Extend { commit, .. } => {
                 let mut next = published.clone();
                 next.extend(self.last_index(), *commit);
                 next
@@ -374,105 +427,126 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
     let no_rest = Rest::default();
     let rest = write.rest.as_deref().unwrap_or(&no_rest);
     let estimated_len = write.estimated_len();
-    let mut draft = Draft {
-        db,
-        group,
-        next: state.clone(),
-        changes: BatchEncoder::with_capacity(estimated_len),
-        appended: SmallVec::new(),
-        installed: false,
-        kept_last: state.last_index(),
-        highest: state.last_index(),
-        has_compressed: false,
-    };
-    let has_keys = !rest.application.is_empty() || !rest.metadata.is_empty();
-    let puts_metadata = rest.metadata.iter().any(|(_, value)| value.is_some());
-    let must_sync = write.must_sync;
-    // A caller may also assemble a `Ready` from its parts. It has a hard state only after a change.
-    let old = &state.hard_state;
-    let is_new =
-        |new: &HardState| (new.term, new.vote) != (old.term, old.vote) || new.commit > old.commit;
-    let is_deliberate =
-        write.is_ready || write.hard_state.as_ref().is_some_and(is_new) || rest.truncate.is_some();
-    let installed = rest
-        .install
-        .as_ref()
-        .map(|snapshot| (snapshot.record.index, snapshot.record.term));
+
+    let mut draft = Draft::new(db, group, state, estimated_len);
     draft.apply(write, rest)?;
-    let inconsistent = |(expected, found)| Error(Reason::Inconsistent { expected, found });
-    draft.next.check().map_err(inconsistent)?;
-    if !is_deliberate {
-        check_keeps_acknowledged(state, &draft.next, installed)?;
+
+    // Each part was valid by itself. The remaining checks concern the write as a whole.
+    if let Err(Violation { expected, found }) = draft.next.check() {
+        return Err(Error(Reason::Inconsistent { expected, found }));
     }
-    let snapshots = rest.install.iter().chain(&rest.create);
-    for file in snapshots.flat_map(|snapshot| &snapshot.file) {
+    if !may_shorten_log(state, write, rest) {
+        check_keeps_acknowledged(state, &draft.next, rest.install.as_deref())?;
+    }
+    for file in rest.snapshots().flat_map(|snapshot| &snapshot.file) {
         file.check_present()?;
     }
+
     draft.delete_tail()?;
-    let is_empty = draft.next == *state && draft.kept_last == state.last_index();
-    if !is_empty || puts_metadata {
-        draft.put_metas(state)?;
+
+    // Metadata can be the first record of a group, which then needs its state records as well.
+    let changes_group = draft.next != *state || draft.unchanged_up_to != state.last_index();
+    let puts_metadata = rest.metadata.iter().any(|(_, value)| value.is_some());
+    if changes_group || puts_metadata {
+        draft.put_state_records(state)?;
     }
-    let sync = sync_needed(state, &draft, must_sync);
+
+    let sync = sync_needed(state, &draft, write);
     if draft.has_compressed || draft.changes.position() > estimated_len {
         // The queue and the cache keep this buffer, so its unused capacity would waste memory.
         draft.changes.shrink_to_fit();
     }
+
+    let changes_other_keys = !rest.application.is_empty() || !rest.metadata.is_empty();
     let effect = Replacement {
         next: draft.next,
         appended: draft.appended,
-        installed: draft.installed,
+        installs_snapshot: draft.installs_snapshot,
     };
     Ok(Staged {
         changes: Arc::new(draft.changes.finish()),
         sync,
-        is_empty: is_empty && !has_keys,
-        kept_last: draft.kept_last,
+        is_empty: !changes_group && !changes_other_keys,
+        unchanged_up_to: draft.unchanged_up_to,
         effect: Effect::Replace(Box::new(effect)),
     })
 }
 
-/// Refuses to delete entries without a conflict (Raft paper, figures 2 and 13). `installed` is the
-/// index and term of the write's snapshot. A `Ready` is exempt: raft has compared it with its own
-/// log, which can be ahead of the stored one.
+/// Returns whether a write may delete entries that do not conflict with its own.
+///
+/// An explicit truncation may do so, and so may a `Ready`: raft has compared it with its own log,
+/// which can be ahead of the stored one.
+fn may_shorten_log(state: &GroupState, write: &Write<'_>, rest: &Rest<'_>) -> bool {
+    // A caller may also assemble a `Ready` from its parts. A changed hard state is the sign of such
+    // a write, because a `Ready` has a hard state only after a change.
+    let old = &state.hard_state;
+    let changes_hard_state = write
+        .hard_state
+        .as_ref()
+        .is_some_and(|new| !has_same_term_and_vote(old, new) || new.commit > old.commit);
+
+    write.is_ready || changes_hard_state || rest.truncate.is_some()
+}
+
+#[inline]
+fn has_same_term_and_vote(old: &HardState, new: &HardState) -> bool {
+    old.term == new.term && old.vote == new.vote
+}
+
+/// Refuses a write that deletes entries without a conflict, because the node may have acknowledged
+/// them to its leader (Raft paper, figures 2 and 13). Also refuses to install a snapshot that
+/// contradicts the last committed entry.
 fn check_keeps_acknowledged(
     old: &GroupState,
     next: &GroupState,
-    installed: Option<(u64, u64)>,
+    installed_snapshot: Option<&IncomingSnapshot>,
 ) -> Result<()> {
-    if let Some((index, term)) = installed
-        && index == old.commit()
-        && old.terms.term(index) != Some(term)
+    if let Some(IncomingSnapshot { record, .. }) = installed_snapshot
+        && record.index == old.commit()
+        && old.terms.term(record.index) != Some(record.term)
     {
-        return Err(Error(Reason::InvalidSnapshot { index, term }));
+        return Err(invalid_snapshot(record));
     }
-    let (index, last) = (next.last_index(), old.last_index());
+
+    // If the old log contains the new last entry, the write conflicts with nothing.
+    let index = next.last_index();
+    let last = old.last_index();
     if index < last && old.terms.term(index) == Some(next.terms.last_term()) {
         return Err(Error(Reason::AlreadyInLog { index, last }));
     }
     Ok(())
 }
 
+fn invalid_snapshot(record: &SnapshotRecord) -> Error {
+    Error(Reason::InvalidSnapshot {
+        index: record.index,
+        term: record.term,
+    })
+}
+
 /// Returns the sync that a write needs. Entries, terms, votes and snapshots need one because raft
 /// acknowledges them, and a configuration because it may have no entry in the log. A node can
 /// recover its commit and applied indexes, so these need none.
-fn sync_needed(old: &GroupState, draft: &Draft<'_>, must_sync: bool) -> Sync {
+fn sync_needed(old: &GroupState, draft: &Draft<'_>, write: &Write<'_>) -> Sync {
     let next = &draft.next;
     let same_snapshot = old.snapshot == next.snapshot;
-    let has_file = |state: &GroupState| state.snapshot.as_ref().is_some_and(|s| s.file.is_some());
-    if !same_snapshot && (has_file(old) || has_file(next)) {
-        // The old file is deleted afterwards, so the new record must survive a crash.
+    let involves_file = old.snapshot_file().is_some() || next.snapshot_file().is_some();
+    if !same_snapshot && involves_file {
+        // The file of the old snapshot is deleted after the write. If a crash then lost the new
+        // record, the old record would name a missing file.
         return Sync::Force;
     }
-    let moved_only_commit = old.creation_id.is_some()
-        && same_snapshot
-        && !draft.installed
+
+    let same_log_end = !draft.installs_snapshot
         && old.terms.last() == next.terms.last()
-        && draft.kept_last == old.last_index()
-        && (old.hard_state.term, old.hard_state.vote)
-            == (next.hard_state.term, next.hard_state.vote)
+        && draft.unchanged_up_to == old.last_index();
+    let is_safe_to_lose = old.creation_id.is_some()
+        && same_snapshot
+        && same_log_end
+        && has_same_term_and_vote(&old.hard_state, &next.hard_state)
         && old.conf_state == next.conf_state;
-    if moved_only_commit && !must_sync {
+
+    if is_safe_to_lose && !write.must_sync {
         Sync::No
     } else {
         Sync::ByPolicy
@@ -483,9 +557,15 @@ fn sync_needed(old: &GroupState, draft: &Draft<'_>, must_sync: bool) -> Sync {
 /// (`confchange::restore` of raft-rs 0.7).
 pub(crate) fn check_members(conf: &ConfState) -> Result<()> {
     let are_distinct = |roles: &[&Vec<u64>]| {
-        let mut taken = BTreeSet::from([raft::INVALID_ID]);
-        roles.iter().copied().flatten().all(|id| taken.insert(*id))
+        // The set starts with the invalid id, so that this id counts as a duplicate.
+        let mut seen_ids = BTreeSet::from([raft::INVALID_ID]);
+        roles
+            .iter()
+            .copied()
+            .flatten()
+            .all(|id| seen_ids.insert(*id))
     };
+
     let outgoing = &conf.voters_outgoing;
     let fault = if conf.voters.is_empty() {
         "has no voter"
@@ -500,6 +580,7 @@ pub(crate) fn check_members(conf: &ConfState) -> Result<()> {
     } else {
         return Ok(());
     };
+
     Err(Error(Reason::InvalidArgument {
         field: "conf_state",
         reason: format!(
@@ -513,30 +594,54 @@ fn is_conf_change(entry: &Entry) -> bool {
     entry.get_entry_type() != EntryType::EntryNormal
 }
 
+/// A write that is being staged. Each of its parts updates `next` and adds to `changes`. After an
+/// error the draft is dropped, so a method may leave it half updated.
 struct Draft<'a> {
     db: &'a Db,
     group: u64,
+    /// The state of the group after the parts applied so far.
     next: GroupState,
     changes: BatchEncoder,
-    appended: Appended,
-    installed: bool,
-    kept_last: u64,
-    /// The highest index that has a key on disk or in `changes`.
-    highest: u64,
+    appended: AppendedRuns,
+    installs_snapshot: bool,
+    /// The index up to which the old log is unchanged so far.
+    unchanged_up_to: u64,
+    /// The highest index that has a key on disk or in `changes`. After a truncation it lies beyond
+    /// the last index, and [`Draft::delete_tail`] deletes the keys in between.
+    highest_stored_index: u64,
+    /// Whether an entry was compressed, so that `changes` may be much shorter than estimated.
     has_compressed: bool,
 }
 
-impl Draft<'_> {
+impl<'a> Draft<'a> {
+    fn new(db: &'a Db, group: u64, state: &GroupState, estimated_len: usize) -> Self {
+        Draft {
+            db,
+            group,
+            next: state.clone(),
+            changes: BatchEncoder::with_capacity(estimated_len),
+            appended: SmallVec::new(),
+            installs_snapshot: false,
+            unchanged_up_to: state.last_index(),
+            highest_stored_index: state.last_index(),
+            has_compressed: false,
+        }
+    }
+
+    /// Validates and applies all parts of a write, in the order that the module describes.
     fn apply(&mut self, write: &Write<'_>, rest: &Rest<'_>) -> Result<()> {
         if let Some(conf_state) = &rest.initialize {
             self.initialize(ConfState::clone(conf_state))?;
         }
         if let Some(snapshot) = &rest.install {
-            self.install(snapshot.record.clone())?;
+            self.install_snapshot(snapshot.record.clone())?;
         }
         if let Some(from) = rest.truncate {
             self.truncate(from)?;
         }
+
+        // No entry names the initial members. A node that gets its log from index 1, and thus no
+        // snapshot, must therefore have stored them before.
         let begins_log = write.entries.first().is_some_and(|first| first.index == 1);
         if write.is_ready && begins_log && self.next.conf_state.voters.is_empty() {
             return Err(Error(Reason::ConfStateMissing { group: self.group }));
@@ -545,25 +650,37 @@ impl Draft<'_> {
             self.append(entries)?;
         }
         if let Some(expected) = &rest.expected {
-            expected.check(&self.next, write.hard_state.as_ref(), self.installed)?;
+            expected.check(
+                &self.next,
+                write.hard_state.as_ref(),
+                self.installs_snapshot,
+            )?;
         }
+
         if let Some(hard_state) = &write.hard_state {
             self.set_hard_state(hard_state)?;
         }
         if let Some(commit) = write.commit {
             self.raise_commit(commit)?;
         }
-        if write.is_ready && self.next.unapplied_changes.last() > Some(&self.kept_last) {
+        let appends_conf_change = self
+            .next
+            .unapplied_changes
+            .last()
+            .is_some_and(|index| *index > self.unchanged_up_to);
+        if write.is_ready && appends_conf_change {
             self.commit_earlier_changes()?;
         }
+
         if let Some((conf_state, applied)) = &rest.conf_state {
             self.set_conf_state(conf_state, *applied)?;
         }
         if let Some(applied) = rest.applied {
             self.set_applied(applied)?;
         }
+
         if let Some(snapshot) = &rest.create {
-            self.create(snapshot.record.clone())?;
+            self.create_snapshot(snapshot.record.clone())?;
         }
         self.next
             .snapshot
@@ -571,6 +688,7 @@ impl Draft<'_> {
         if let Some(compact) = rest.compact {
             self.compact(compact)?;
         }
+
         for (name, value) in &rest.metadata {
             let value = value.as_deref();
             metadata::stage(self.db, &mut self.changes, self.group, name, value)?;
@@ -580,17 +698,20 @@ impl Draft<'_> {
             .put_application(&mut self.changes, &rest.application)
     }
 
+    /// Sets the initial configuration of a group that has neither a configuration nor a log.
     fn initialize(&mut self, conf_state: ConfState) -> Result<()> {
         let state = &self.next;
         if *state.conf_state != ConfState::default() || state.last_index() != 0 {
             return Err(Error(Reason::AlreadyInitialized { group: self.group }));
         }
+
         self.check_new_members(&conf_state)?;
         self.next.conf_state = Arc::new(conf_state);
         Ok(())
     }
 
-    /// Checks a configuration unless it equals the stored one, which may be empty.
+    /// Validates a configuration if it differs from the stored one. The stored one is always
+    /// accepted, even if it is empty.
     fn check_new_members(&self, conf_state: &ConfState) -> Result<()> {
         if *self.next.conf_state == *conf_state {
             return Ok(());
@@ -599,11 +720,11 @@ impl Draft<'_> {
     }
 
     /// Installs a snapshot and deletes all entries, also those after its index (rule 9).
-    fn install(&mut self, record: SnapshotRecord) -> Result<()> {
+    fn install_snapshot(&mut self, record: SnapshotRecord) -> Result<()> {
         if !(1..=INDEX_MAX).contains(&record.index) || record.term == 0 {
-            let (index, term) = (record.index, record.term);
-            return Err(Error(Reason::InvalidSnapshot { index, term }));
+            return Err(invalid_snapshot(&record));
         }
+
         if record.index < self.next.commit() {
             let current = self.next.commit();
             return Err(Error(Reason::SnapshotOutOfDate {
@@ -611,16 +732,22 @@ impl Draft<'_> {
                 current,
             }));
         }
-        // The snapshot contains the committed entry, and terms never decrease.
+
+        // The snapshot includes the last committed entry. Terms never decrease, so the snapshot's
+        // term cannot be lower than the term of that entry.
         if Some(record.term) < self.next.terms.term(self.next.commit()) {
-            let (index, term) = (record.index, record.term);
-            return Err(Error(Reason::InvalidSnapshot { index, term }));
+            return Err(invalid_snapshot(&record));
         }
-        // Tombstones that all began at index 0 would overlap, and RocksDB keeps a fragment for each
-        // pair of those.
-        self.delete_entries(self.next.first_index()..self.highest + 1, POINT_DELETES_MAX)?;
+
+        // Delete from the first index, not from 0. Otherwise the range tombstones of successive
+        // snapshots would overlap, and RocksDB keeps a fragment for each overlapping pair.
+        self.delete_entries(
+            self.next.first_index()..self.highest_stored_index + 1,
+            POINT_DELETES_MAX,
+        )?;
+
         let next = &mut self.next;
-        next.terms = crate::log::term_index::TermIndex::new(record.index, record.term);
+        next.terms = TermIndex::new(record.index, record.term);
         if record.term > next.hard_state.term {
             next.hard_state.term = record.term;
             next.hard_state.vote = 0;
@@ -630,9 +757,10 @@ impl Draft<'_> {
         next.unapplied_changes.clear();
         next.conf_state = Arc::new(record.conf_state.clone());
         next.snapshot = Some(Arc::new(record));
-        self.installed = true;
-        self.kept_last = 0;
-        self.highest = next.last_index();
+
+        self.installs_snapshot = true;
+        self.unchanged_up_to = 0;
+        self.highest_stored_index = next.last_index();
         Ok(())
     }
 
@@ -642,49 +770,45 @@ impl Draft<'_> {
         if from < first {
             return Err(Error(Reason::Compacted { index: from, first }));
         }
+
         if from <= self.next.last_index() {
             self.keep_up_to(from - 1);
         }
         Ok(())
     }
 
+    /// Removes the entries after `last` from the state. Their keys are overwritten by an append, or
+    /// deleted by [`Draft::delete_tail`].
     fn keep_up_to(&mut self, last: u64) {
         self.next.terms.truncate_suffix(last);
         self.next.unapplied_changes.retain(|index| *index <= last);
-        self.kept_last = self.kept_last.min(last);
+        self.unchanged_up_to = self.unchanged_up_to.min(last);
     }
 
+    /// Appends a run of consecutive entries, which replaces the log from its first index on.
     fn append(&mut self, entries: &[Entry]) -> Result<()> {
         let Some(first) = entries.first() else {
             return Ok(());
         };
+
         self.check_follows(first.index)?;
         self.check_keeps_committed(entries)?;
         self.keep_up_to(first.index - 1);
 
-        let (mut key, start) = (
-            self.db.records.entry_key(self.group),
-            self.changes.position(),
-        );
+        let mut key = self.db.records.entry_key(self.group);
+        let start = self.changes.position();
         let mut places = Places::with_capacity(entries.len());
-        let (mut last, mut last_term) = (first.index - 1, self.next.terms.last_term());
+        let mut last = first.index - 1;
+        let mut last_term = self.next.terms.last_term();
         for entry in entries {
-            if entry.index != last + 1 || entry.index > INDEX_MAX {
-                return Err(Error(Reason::Gap {
-                    last,
-                    first: entry.index,
-                }));
-            }
-            if entry.term == 0 || entry.term < last_term {
-                return Err(Error(Reason::EntryTerm {
-                    index: entry.index,
-                    term: entry.term,
-                    previous: last_term,
-                }));
-            }
+            check_next_entry(entry, last, last_term)?;
+            last = entry.index;
+            last_term = entry.term;
+
             if is_conf_change(entry) && entry.index > self.next.applied {
                 self.next.unapplied_changes.push(entry.index);
             }
+
             key.set_index(entry.index);
             let compressed = self.db.records.compress(entry);
             self.has_compressed |= compressed.is_some();
@@ -694,26 +818,32 @@ impl Draft<'_> {
             let len = record::entry_len(entry, compressed);
             check_len("record", len)?;
             places.push(self.changes.put(&key, len, encode)?);
-            (last, last_term) = (entry.index, entry.term);
         }
+
         let op = EntryOp::Append {
             key_end: key.key_end(),
         };
         self.changes
             .list_entries(self.group, first.index..last + 1, op, start);
+
         for run in entries.chunk_by(|a, b| a.term == b.term) {
             if let Some(last) = run.last() {
                 self.next.terms.push_run(last.term, last.index);
             }
         }
-        self.appended.push((first.index, places));
-        self.highest = self.highest.max(self.next.last_index());
+
+        self.appended.push(AppendedRun {
+            first_index: first.index,
+            places,
+        });
+        self.highest_stored_index = self.highest_stored_index.max(self.next.last_index());
         Ok(())
     }
 
     /// Refuses entries that start before the log or leave a gap after it (rule 11).
     fn check_follows(&self, index: u64) -> Result<()> {
-        let (first, last) = (self.next.first_index(), self.next.last_index());
+        let first = self.next.first_index();
+        let last = self.next.last_index();
         if index < first {
             return Err(Error(Reason::Compacted { index, first }));
         }
@@ -723,25 +853,30 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Refuses to replace committed entries by others. Equal ones may be written again, and
-    /// [`GroupState::check`] refuses to truncate them.
+    /// Refuses to replace a committed entry by an entry of another term. Writing the same entry
+    /// again is allowed. If that cuts off later committed entries, [`GroupState::check`] fails.
     fn check_keeps_committed(&self, entries: &[Entry]) -> Result<()> {
         let commit = self.next.commit();
         let overlap = entries.iter().take_while(|entry| entry.index <= commit);
         for entry in overlap {
             if self.next.terms.term(entry.index) != Some(entry.term) {
-                let (index, term) = (entry.index, entry.term);
-                return Err(Error(Reason::CommittedEntry { index, term }));
+                return Err(Error(Reason::CommittedEntry {
+                    index: entry.index,
+                    term: entry.term,
+                }));
             }
         }
         Ok(())
     }
 
+    /// Sets the hard state, unless it lowers the term or changes the vote within a term.
     fn set_hard_state(&mut self, new: &HardState) -> Result<()> {
         let old = &self.next.hard_state;
         if new.term < old.term {
-            let (term, current) = (new.term, old.term);
-            return Err(Error(Reason::HardStateOutOfDate { term, current }));
+            return Err(Error(Reason::HardStateOutOfDate {
+                term: new.term,
+                current: old.term,
+            }));
         }
         if new.term == old.term && old.vote != 0 && new.vote != old.vote {
             return Err(Error(Reason::AlreadyVoted {
@@ -750,6 +885,7 @@ impl Draft<'_> {
                 vote: new.vote,
             }));
         }
+
         self.next.hard_state.term = new.term;
         self.next.hard_state.vote = new.vote;
         self.raise_commit(new.commit)
@@ -758,15 +894,16 @@ impl Draft<'_> {
     /// Raises the commit index. A lower one is outdated and ignored (rule 13).
     fn raise_commit(&mut self, commit: u64) -> Result<()> {
         self.check_in_log(commit)?;
-        let stored = &mut self.next.hard_state.commit;
-        *stored = commit.max(*stored);
+        self.next.hard_state.commit = commit.max(self.next.commit());
         Ok(())
     }
 
-    /// Commits all configuration changes but the last: a leader appends one only after it has
-    /// applied the previous one (`Raft::step_leader` of raft-rs 0.7). That commit may have been in
-    /// a `LightReady` alone, and a node that restarts without it could be elected by outdated
-    /// voters (rule 16).
+    /// Raises the commit index to the second to last configuration change in the log.
+    ///
+    /// That change is committed, because a leader appends a change only after it has applied the
+    /// previous one (`Raft::step_leader` of raft-rs 0.7). But raft may have reported the commit
+    /// only in a `LightReady`, which need not be stored. A node that restarted without that commit
+    /// index could be elected by outdated voters (rule 16).
     fn commit_earlier_changes(&mut self) -> Result<()> {
         match self.next.unapplied_changes[..] {
             [.., previous, _] => self.raise_commit(previous),
@@ -777,7 +914,7 @@ impl Draft<'_> {
     /// Sets the applied index together with the result of the configuration changes up to it (rule
     /// 14).
     fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Result<()> {
-        let passes_change = self
+        let applies_conf_change = self
             .next
             .unapplied_changes
             .first()
@@ -786,8 +923,10 @@ impl Draft<'_> {
 
         if *self.next.conf_state != *conf_state {
             check_members(conf_state)?;
-            // The members would follow from the changes alone, and lack the initial ones.
-            if passes_change
+
+            // Without initial members or a snapshot, raft has applied the changes to an empty
+            // configuration. Refuse the result, because it lacks the initial members.
+            if applies_conf_change
                 && self.next.conf_state.voters.is_empty()
                 && self.next.first_index() == 1
             {
@@ -804,12 +943,14 @@ impl Draft<'_> {
             let current = self.next.applied;
             return Err(Error(Reason::AppliedOutOfDate { applied, current }));
         }
+
         self.raise_commit(applied)?;
         if let Some(&change) = self.next.unapplied_changes.first()
             && change <= applied
         {
             return Err(Error(Reason::ConfChangeSkipped { applied, change }));
         }
+
         self.next.applied = applied;
         Ok(())
     }
@@ -823,7 +964,8 @@ impl Draft<'_> {
         }
     }
 
-    fn create(&mut self, record: SnapshotRecord) -> Result<()> {
+    /// Stores a snapshot of the group's own state machine, and keeps the log.
+    fn create_snapshot(&mut self, record: SnapshotRecord) -> Result<()> {
         let current = self.next.snapshot_index().max(1);
         if record.index < current {
             return Err(Error(Reason::SnapshotOutOfDate {
@@ -831,29 +973,32 @@ impl Draft<'_> {
                 current,
             }));
         }
+
         let term = self.next.term(record.index)?;
         if term != record.term {
-            let (index, term) = (record.index, record.term);
-            return Err(Error(Reason::InvalidSnapshot { index, term }));
+            return Err(invalid_snapshot(&record));
         }
         self.check_new_members(&record.conf_state)?;
+
         if record.index >= self.next.applied {
-            // The application had applied these entries when it took the snapshot.
+            // The snapshot proves that the entries up to its index are applied, so record that too.
             self.set_conf_state(&record.conf_state, record.index)?;
         }
         self.next.snapshot = Some(Arc::new(record));
         Ok(())
     }
 
-    /// Deletes the entries before `to`. They must be applied and covered by the stored snapshot, or
-    /// by a later one of the producer (rule 5).
+    /// Deletes the entries before `compact.to`, which must be applied. The stored snapshot must
+    /// also cover them, unless a snapshot producer can create a newer one on demand (rule 5).
     fn compact(&mut self, compact: Compact) -> Result<()> {
         let Compact { to, has_producer } = compact;
         let first = self.next.first_index();
         if to <= first {
             return Ok(());
         }
-        let (applied, snapshot) = (self.next.applied, self.next.snapshot_index());
+
+        let applied = self.next.applied;
+        let snapshot = self.next.snapshot_index();
         let truncated = to - 1;
         if truncated > applied || (truncated > snapshot && !has_producer) {
             return Err(Error(Reason::CompactUnsafe {
@@ -862,6 +1007,7 @@ impl Draft<'_> {
                 snapshot,
             }));
         }
+
         self.delete_entries(first..to, POINT_DELETES_MAX)?;
         self.next.terms.compact(truncated);
         Ok(())
@@ -870,10 +1016,13 @@ impl Draft<'_> {
     /// Deletes the old entries after the new last index, in the same write (rule 11).
     fn delete_tail(&mut self) -> Result<()> {
         let last = self.next.last_index();
-        if last == self.highest {
+        if last == self.highest_stored_index {
             return Ok(());
         }
-        self.delete_entries(last + 1..self.highest + 1, TAIL_POINT_DELETES_MAX)
+        self.delete_entries(
+            last + 1..self.highest_stored_index + 1,
+            TAIL_POINT_DELETES_MAX,
+        )
     }
 
     fn delete_entries(&mut self, indexes: Range<u64>, one_by_one_max: u64) -> Result<()> {
@@ -883,7 +1032,7 @@ impl Draft<'_> {
     }
 
     /// Adds the changed state records, or all of them if the group is new.
-    fn put_metas(&mut self, old: &GroupState) -> Result<()> {
+    fn put_state_records(&mut self, old: &GroupState) -> Result<()> {
         let Draft {
             db,
             group,
@@ -891,58 +1040,60 @@ impl Draft<'_> {
             changes,
             ..
         } = self;
-        let all = old.creation_id.is_none();
-        let mut metas = MetaWriter {
+        let mut encoder = StateRecordEncoder {
             db,
             group: *group,
             changes,
         };
-        if all {
+
+        let is_new_group = old.creation_id.is_none();
+        if is_new_group {
             next.creation_id = Some(CreationId::from_bytes(random_id()?));
         }
-        let (terms, old_terms) = (&next.terms, &old.terms);
-        let truncated = (
-            terms.truncated(),
-            terms.term(terms.truncated()).unwrap_or(0),
-        );
-        if all
-            || Some(truncated.1) != old_terms.term(truncated.0)
-            || truncated.0 != old_terms.truncated()
-        {
-            metas.put(&FirstIndex {
-                first_index: truncated.0 + 1,
-                truncated_index: truncated.0,
-                truncated_term: truncated.1,
-            })?;
+
+        let first_of = |state: &GroupState| FirstIndex {
+            first_index: state.first_index(),
+            truncated_index: state.terms.truncated(),
+            truncated_term: state.terms.truncated_term(),
+        };
+        let first = first_of(next);
+        if is_new_group || first != first_of(old) {
+            encoder.put(&first)?;
         }
+
         let last_of = |state: &GroupState| LastIndex {
             last_index: state.terms.last(),
             last_term: state.terms.last_term(),
             commit: state.commit(),
         };
         let last = last_of(next);
-        if all || last != last_of(old) {
-            metas.put(&last)?;
+        if is_new_group || last != last_of(old) {
+            encoder.put(&last)?;
         }
-        if all || next.hard_state != old.hard_state {
-            metas.put(&next.hard_state)?;
+
+        if is_new_group || next.hard_state != old.hard_state {
+            encoder.put(&next.hard_state)?;
         }
-        if all || next.commit() != old.commit() {
-            metas.put(&UncommitIndex {
+        if is_new_group || next.commit() != old.commit() {
+            encoder.put(&UncommitIndex {
                 uncommit_index: next.commit() + 1,
             })?;
         }
-        if all || (next.applied, &next.conf_state) != (old.applied, &old.conf_state) {
+
+        if is_new_group || next.applied != old.applied || next.conf_state != old.conf_state {
             let conf_state = ConfState::clone(&next.conf_state);
-            metas.put(&AppliedConfState {
+            encoder.put(&AppliedConfState {
                 conf_state,
                 applied: next.applied,
                 creation_id: next.creation_id,
             })?;
         }
+
+        if next.snapshot == old.snapshot {
+            return Ok(());
+        }
         match &next.snapshot {
-            same if *same == old.snapshot => Ok(()),
-            Some(snapshot) => metas.put(snapshot.as_ref()),
+            Some(snapshot) => encoder.put(snapshot.as_ref()),
             None => db
                 .records
                 .delete_record(changes, &keys::meta(*group, SnapshotRecord::META)),
@@ -950,14 +1101,33 @@ impl Draft<'_> {
     }
 }
 
-/// A writer of state records.
-struct MetaWriter<'a> {
+/// Refuses an entry that cannot directly follow the entry with index `last` and term `last_term`.
+#[inline]
+fn check_next_entry(entry: &Entry, last: u64, last_term: u64) -> Result<()> {
+    if entry.index != last + 1 || entry.index > INDEX_MAX {
+        return Err(Error(Reason::Gap {
+            last,
+            first: entry.index,
+        }));
+    }
+    if entry.term == 0 || entry.term < last_term {
+        return Err(Error(Reason::EntryTerm {
+            index: entry.index,
+            term: entry.term,
+            previous: last_term,
+        }));
+    }
+    Ok(())
+}
+
+/// Adds the state records of one group to the changes of a write.
+struct StateRecordEncoder<'a> {
     db: &'a Db,
     group: u64,
     changes: &'a mut BatchEncoder,
 }
 
-impl MetaWriter<'_> {
+impl StateRecordEncoder<'_> {
     fn put<R: MetaRecord>(&mut self, record: &R) -> Result<()> {
         let encode = |out: &mut Vec<u8>| {
             record::append_meta(self.group, record, out);

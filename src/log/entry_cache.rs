@@ -1,7 +1,12 @@
-//! A cache of the latest entries of a log, within a budget of all logs. Pure.
+//! A cache of the latest entries of a log, within a memory budget that all logs share. Does no I/O.
 //!
 //! raft-rs reads the latest entries again to send them to followers and to apply them. Older ones
 //! come from RocksDB. The cache shares the encoded bytes of the writes and copies no entry.
+//!
+//! The cache adds and evicts whole *chunks*, each with the entries of one append. Eviction has two
+//! steps. A chunk first *expires*, which means that the [`budget`] stops counting it. It is dropped
+//! as soon as none of its entries is *pinned*. The log pins the entries of unacknowledged writes,
+//! because a read might not find them in RocksDB yet.
 
 pub(crate) mod budget;
 
@@ -37,17 +42,19 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
+    /// Returns the index after the last entry.
     fn end(&self) -> u64 {
         self.first + self.places.len() as u64
     }
 
+    /// Returns the bytes of memory that the budget counts for this chunk.
     fn cost(&self) -> usize {
-        let places = if self.places.spilled() {
+        let places_bytes = if self.places.spilled() {
             self.places.capacity() * size_of::<Range<usize>>()
         } else {
             0
         };
-        self.bytes.capacity() + places + CHUNK_OVERHEAD_BYTES
+        self.bytes.capacity() + places_bytes + CHUNK_OVERHEAD_BYTES
     }
 
     /// Passes entries to `take`, without the first `skip`, until it returns false. Returns whether
@@ -55,6 +62,7 @@ impl Chunk {
     fn visit(&self, skip: usize, take: &mut impl FnMut(Entry) -> bool) -> bool {
         let bytes = self.bytes.bytes();
         let places = self.places.get(skip..).unwrap_or_default();
+
         for (index, place) in (self.first + skip as u64..).zip(places) {
             let Some(entry) = record::recall_entry(index, bytes, place) else {
                 debug_assert!(false, "a cached entry is invalid");
@@ -73,29 +81,31 @@ impl Chunk {
 /// Invariants:
 /// 1. The cache is empty, or its entries are contiguous and end at the last index of the log.
 /// 2. No chunk is empty.
-/// 3. The budget counts all chunks but the first `expired`. These stay only as long as they have
-///    pinned entries, which may not be on disk yet; the write queue limits their size.
+/// 3. The budget counts all chunks except the expired ones. An expired chunk stays only as long as
+///    it has pinned entries, so the limit of the write queue bounds the size of these chunks.
 pub(crate) struct EntryCache {
-    /// Each chunk with its position in the budget.
+    /// The chunks, oldest first, each with its position in the budget.
     chunks: VecDeque<(Chunk, u64)>,
-    expired: usize,
+    /// The number of chunks at the front of `chunks` that have expired.
+    expired_chunks: usize,
     /// Entries from this index on are not evicted.
     pinned_from: u64,
     budget: Arc<CacheBudget>,
+    /// The handle through which the budget locks and shrinks this cache.
     owner: Weak<dyn CacheOwner>,
     /// The position at which the budget lists this cache.
-    listed: Option<u64>,
+    listed_at: Option<u64>,
 }
 
 impl EntryCache {
     pub(crate) fn new(budget: Arc<CacheBudget>, owner: Weak<dyn CacheOwner>) -> Self {
         EntryCache {
             chunks: VecDeque::new(),
-            expired: 0,
+            expired_chunks: 0,
             pinned_from: u64::MAX,
             budget,
             owner,
-            listed: None,
+            listed_at: None,
         }
     }
 
@@ -106,32 +116,39 @@ impl EntryCache {
         self.drop_expired();
     }
 
-    /// Appends the latest entries of the log. They replace cached ones from their first index on,
-    /// and all cached ones if a gap would remain. [`CacheBudget::trim`] has to follow.
+    /// Appends the latest entries of the log, which replace the cached entries from their first
+    /// index on. If they would leave a gap, they replace all cached entries.
+    ///
+    /// The caller must call [`CacheBudget::trim`] after it has unlocked the cache.
     pub(crate) fn append(&mut self, chunk: Chunk) {
         if chunk.places.is_empty() {
             return;
         }
-        if !self.leads_to(chunk.first) {
+
+        if !self.can_continue_at(chunk.first) {
             self.truncate_from(chunk.first);
-            if !self.leads_to(chunk.first) {
+            if !self.can_continue_at(chunk.first) {
                 self.clear();
             }
         }
+
         if let Some(position) = self.budget.add(chunk.cost()) {
             self.chunks.push_back((chunk, position));
-            self.list();
+            self.ensure_listed();
             return;
         }
+
+        // The chunk is larger than the whole budget, so it expires at once and needs no position.
+        // The older chunks have to expire with it, because the cache must not have a gap.
         self.expire_while(|_| true);
         self.chunks.push_back((chunk, 0));
-        self.expired += 1;
+        self.expired_chunks += 1;
         self.drop_expired();
     }
 
-    /// Returns whether the cache is empty or ends before the entry `index`.
+    /// Returns whether the cache is empty, or its last entry directly precedes `index`.
     #[inline]
-    fn leads_to(&self, index: u64) -> bool {
+    fn can_continue_at(&self, index: u64) -> bool {
         let last = self.chunks.back();
         last.is_none_or(|(last, _)| last.end() == index)
     }
@@ -140,15 +157,17 @@ impl EntryCache {
     pub(crate) fn truncate_from(&mut self, index: u64) {
         while let Some((last, _)) = self.chunks.back_mut() {
             if last.first < index {
-                // The chunk still holds, and counts, all of its bytes.
+                // The chunk keeps its whole buffer, so its cost in the budget does not change.
                 let len = usize::try_from(index - last.first).unwrap_or(usize::MAX);
                 last.places.truncate(len);
                 return;
             }
+
             let cost = last.cost();
             self.chunks.pop_back();
-            if self.expired > self.chunks.len() {
-                self.expired -= 1;
+            let was_expired = self.expired_chunks > self.chunks.len();
+            if was_expired {
+                self.expired_chunks -= 1;
             } else {
                 self.budget.release(cost);
             }
@@ -160,14 +179,18 @@ impl EntryCache {
         if self.first_index().is_none_or(|first| first >= index) {
             return;
         }
+
+        // Drop the chunks that lie wholly before `index`, even if they are pinned.
         self.expire_while(|chunk| chunk.end() <= index);
         self.drop_expired_before(self.pinned_from.max(index));
-        if let Some((first, _)) = self.chunks.front_mut()
-            && first.first < index
+
+        // The oldest remaining chunk may still begin with compacted entries.
+        if let Some((oldest, _)) = self.chunks.front_mut()
+            && oldest.first < index
         {
-            let count = usize::try_from(index - first.first).unwrap_or(usize::MAX);
-            first.places.drain(..count.min(first.places.len()));
-            first.first = index;
+            let count = usize::try_from(index - oldest.first).unwrap_or(usize::MAX);
+            oldest.places.drain(..count.min(oldest.places.len()));
+            oldest.first = index;
         }
     }
 
@@ -184,15 +207,17 @@ impl EntryCache {
     /// Passes the entries from `low` on to `take` until it returns false. Returns whether `low` is
     /// cached.
     pub(crate) fn visit(&self, low: u64, mut take: impl FnMut(Entry) -> bool) -> bool {
-        let at = self.chunks.partition_point(|(chunk, _)| chunk.end() <= low);
-        let skip = self.chunks.get(at).and_then(|(chunk, _)| {
+        // Find the chunk that contains `low`, and the number of its entries before `low`.
+        let start = self.chunks.partition_point(|(chunk, _)| chunk.end() <= low);
+        let skip = self.chunks.get(start).and_then(|(chunk, _)| {
             let skip = low.checked_sub(chunk.first)?;
             usize::try_from(skip).ok()
         });
         let Some(mut skip) = skip else {
             return false;
         };
-        for (chunk, _) in self.chunks.range(at..) {
+
+        for (chunk, _) in self.chunks.range(start..) {
             if !chunk.visit(skip, &mut take) {
                 break;
             }
@@ -201,57 +226,67 @@ impl EntryCache {
         true
     }
 
-    /// Evicts this cache's share of the oldest chunks. The budget has removed the cache from its
-    /// list before the call.
+    /// Evicts those chunks of this cache that are among the oldest of the store. The budget takes
+    /// the cache off its list before the call, so the cache lists itself again at the end.
     pub(crate) fn shrink(&mut self) {
-        let last = self.budget.evictable_with(self.listed.take().unwrap_or(0));
-        while let Some((chunk, position)) = self.chunks.get(self.expired)
-            && *position <= last
-            && self.budget.lacks_room()
+        let oldest_position = self.listed_at.take().unwrap_or(0);
+        let last_evictable = self.budget.evictable_with(oldest_position);
+        while let Some((chunk, position)) = self.chunks.get(self.expired_chunks)
+            && *position <= last_evictable
+            && self.budget.is_above_trim_target()
         {
             self.budget.release(chunk.cost());
-            self.expired += 1;
+            self.expired_chunks += 1;
         }
+
         self.drop_expired();
-        self.list();
+        self.ensure_listed();
     }
 
-    fn list(&mut self) {
-        if self.listed.is_none()
-            && let Some((_, position)) = self.chunks.get(self.expired)
+    /// Adds the cache to the budget's list, unless it is listed already or has no counted chunk.
+    fn ensure_listed(&mut self) {
+        if self.listed_at.is_none()
+            && let Some((_, position)) = self.chunks.get(self.expired_chunks)
         {
             self.budget.list(*position, &self.owner);
-            self.listed = Some(*position);
+            self.listed_at = Some(*position);
         }
     }
 
-    fn expire_while(&mut self, is_expired: impl Fn(&Chunk) -> bool) {
-        let counted = self.chunks.range(self.expired..).map(|(chunk, _)| chunk);
+    /// Expires chunks, oldest first, as long as `should_expire` holds. Does not drop them.
+    fn expire_while(&mut self, should_expire: impl Fn(&Chunk) -> bool) {
+        let counted_chunks = self
+            .chunks
+            .range(self.expired_chunks..)
+            .map(|(chunk, _)| chunk);
         let mut bytes = 0;
-        for chunk in counted.take_while(|chunk| is_expired(chunk)) {
+        for chunk in counted_chunks.take_while(|chunk| should_expire(chunk)) {
             bytes += chunk.cost();
-            self.expired += 1;
+            self.expired_chunks += 1;
         }
         self.budget.release(bytes);
     }
 
+    /// Drops the expired chunks that have no pinned entry.
     fn drop_expired(&mut self) {
-        if self.expired > 0 {
+        if self.expired_chunks > 0 {
             self.drop_expired_before(self.pinned_from);
         }
     }
 
+    /// Drops the expired chunks whose entries all lie before `index`.
     fn drop_expired_before(&mut self, index: u64) {
         let is_before = |(chunk, _): &(Chunk, u64)| chunk.end() <= index;
-        while self.expired > 0 && self.chunks.front().is_some_and(is_before) {
+        while self.expired_chunks > 0 && self.chunks.front().is_some_and(is_before) {
             self.chunks.pop_front();
-            self.expired -= 1;
+            self.expired_chunks -= 1;
         }
-        // Otherwise each group that once had the whole budget would keep the capacity for its
-        // chunks.
-        let kept = CHUNKS_KEPT.max(2 * self.chunks.len());
-        if self.chunks.capacity() > 2 * kept {
-            self.chunks.shrink_to(kept);
+
+        // Shrink a list that is mostly empty. Otherwise each group that once used the whole budget
+        // would keep an allocation for that many chunks.
+        let target_capacity = CHUNKS_KEPT.max(2 * self.chunks.len());
+        if self.chunks.capacity() > 2 * target_capacity {
+            self.chunks.shrink_to(target_capacity);
         }
     }
 }
@@ -259,7 +294,7 @@ impl EntryCache {
 impl Drop for EntryCache {
     fn drop(&mut self) {
         self.expire_while(|_| true);
-        if let Some(position) = self.listed {
+        if let Some(position) = self.listed_at {
             self.budget.unlist(position);
         }
     }
@@ -272,7 +307,7 @@ mod tests {
     use super::*;
     use crate::format::write_batch::{BatchEncoder, PutTag};
 
-    type Shared = Arc<Mutex<EntryCache>>;
+    type SharedCache = Arc<Mutex<EntryCache>>;
 
     impl CacheOwner for Mutex<EntryCache> {
         fn shrink_cache(&self) {
@@ -280,28 +315,32 @@ mod tests {
         }
     }
 
-    fn cache_in(budget: &Arc<CacheBudget>) -> Shared {
+    fn cache_in(budget: &Arc<CacheBudget>) -> SharedCache {
         Arc::new_cyclic(|owner: &Weak<Mutex<EntryCache>>| {
             Mutex::new(EntryCache::new(Arc::clone(budget), owner.clone()))
         })
     }
 
-    fn cache_of(bytes_max: usize) -> (Shared, Arc<CacheBudget>) {
+    fn cache_of(bytes_max: usize) -> (SharedCache, Arc<CacheBudget>) {
         let budget = Arc::new(CacheBudget::new(bytes_max));
         (cache_in(&budget), budget)
     }
 
-    fn append(cache: &Shared, chunk: Chunk) {
+    /// Appends a chunk and then trims the budget, as a write does.
+    fn append(cache: &SharedCache, chunk: Chunk) {
         cache.lock().append(chunk);
         let budget = Arc::clone(&cache.lock().budget);
         budget.trim();
     }
 
+    /// Returns a chunk with the entries of `range`, each with `len` bytes of data.
     fn chunk(range: Range<u64>, len: usize) -> Chunk {
-        let mut rocks = vec![0; 12];
-        rocks[8] = 1;
-        rocks.extend_from_slice(&[1, 1, b'k', 0]);
-        let tag = PutTag::learn(&rocks, b"k").unwrap();
+        // A RocksDB write batch: a header with a count of 1, and a put of "k" with an empty value.
+        let mut sample_batch = vec![0; 12];
+        sample_batch[8] = 1;
+        sample_batch.extend_from_slice(&[1, 1, b'k', 0]);
+        let tag = PutTag::learn(&sample_batch, b"k").unwrap();
+
         let mut changes = BatchEncoder::with_capacity(range.clone().count() * (len + 32));
         let first = range.start;
         let places = range
@@ -320,6 +359,7 @@ mod tests {
                     .unwrap()
             })
             .collect();
+
         let bytes = Arc::new(changes.finish());
         Chunk {
             first,
@@ -328,46 +368,60 @@ mod tests {
         }
     }
 
-    fn held(cache: &Shared) -> Vec<u64> {
+    /// Returns all indexes in the cache.
+    fn cached_indexes(cache: &SharedCache) -> Vec<u64> {
         let first = cache.lock().first_index();
-        from(cache, first.unwrap_or(0)).unwrap_or_default()
+        cached_from(cache, first.unwrap_or(0)).unwrap_or_default()
     }
 
     /// Returns the cached indexes from `low` on, or `None` if `low` is not cached.
-    fn from(cache: &Shared, low: u64) -> Option<Vec<u64>> {
+    fn cached_from(cache: &SharedCache, low: u64) -> Option<Vec<u64>> {
         let mut indexes = Vec::new();
-        let held = cache.lock().visit(low, |entry| {
+        let is_cached = cache.lock().visit(low, |entry| {
             indexes.push(entry.index);
             true
         });
-        held.then_some(indexes)
+        is_cached.then_some(indexes)
     }
 
     #[test]
     fn oldest_chunks_of_all_caches_are_evicted_first() {
-        let one = chunk(1..2, 100).cost();
-        let (a, budget) = cache_of(4 * one + one / 2);
+        let chunk_cost = chunk(1..2, 100).cost();
+        let (a, budget) = cache_of(4 * chunk_cost + chunk_cost / 2);
         let b = cache_in(&budget);
+
+        // The budget holds four chunks, so the fifth evicts the oldest, which belongs to `a`.
         for (cache, index) in [(&a, 1), (&b, 1), (&a, 2), (&a, 3), (&a, 4)] {
             append(cache, chunk(index..index + 1, 100));
         }
-        assert_eq!((held(&a), held(&b)), (vec![2, 3, 4], vec![1]));
+        assert_eq!(
+            (cached_indexes(&a), cached_indexes(&b)),
+            (vec![2, 3, 4], vec![1])
+        );
+
+        // The oldest chunk now belongs to `b`, and an append to `a` evicts it.
         append(&a, chunk(5..6, 100));
-        assert_eq!((held(&a), held(&b)), (vec![2, 3, 4, 5], vec![]));
-        assert_eq!(budget.used(), 4 * one);
+        assert_eq!(
+            (cached_indexes(&a), cached_indexes(&b)),
+            (vec![2, 3, 4, 5], vec![])
+        );
+        assert_eq!(budget.used(), 4 * chunk_cost);
     }
 
+    /// A busy log that is compacted after each append never evicts the entry of an idle log.
     #[test]
     fn compacted_entries_leave_their_room_to_other_caches() {
-        let one = chunk(1..2, 100).cost();
-        let (busy, budget) = cache_of(3 * one);
+        let chunk_cost = chunk(1..2, 100).cost();
+        let (busy, budget) = cache_of(3 * chunk_cost);
         let idle = cache_in(&budget);
         append(&idle, chunk(1..2, 100));
+
         for index in 1..100 {
             append(&busy, chunk(index..index + 1, 100));
             busy.lock().compact(index);
         }
-        assert_eq!((held(&idle), budget.listed()), (vec![1], 2));
+        assert_eq!((cached_indexes(&idle), budget.listed()), (vec![1], 2));
+
         drop((idle, busy));
         assert_eq!((budget.used(), budget.listed()), (0, 0));
     }
@@ -378,69 +432,95 @@ mod tests {
         let other = cache_in(&budget);
         append(&other, chunk(1..2, 1));
         let used = budget.used();
+
         append(&cache, chunk(1..2, 1));
         append(&cache, chunk(2..4, 4096));
-        assert_eq!((held(&cache), held(&other)), (vec![], vec![1]));
+
+        assert_eq!(
+            (cached_indexes(&cache), cached_indexes(&other)),
+            (vec![], vec![1])
+        );
         assert_eq!(budget.used(), used);
     }
 
+    /// One cache fills the budget, and a second one displaces it. The first cache must then free
+    /// the allocation of its long list of chunks.
     #[test]
     fn evicted_cache_returns_the_room_of_its_chunks() {
         let (first, budget) = cache_of(1000 * chunk(1..2, 1).cost());
+
         for cache in [&first, &cache_in(&budget)] {
             (1..=1100).for_each(|index| append(cache, chunk(index..index + 1, 1)));
         }
+
         assert!(first.lock().chunks.capacity() <= 2 * CHUNKS_KEPT);
     }
 
     #[test]
     fn pinned_entries_are_not_evicted() {
+        // With a budget of 0, the cache keeps nothing but pinned entries.
         let (cache, _) = cache_of(0);
         cache.lock().pin(3);
         append(&cache, chunk(1..3, 100));
-        assert_eq!(held(&cache), [] as [u64; 0]);
+        assert_eq!(cached_indexes(&cache), [] as [u64; 0]);
+
         append(&cache, chunk(3..6, 100));
         append(&cache, chunk(6..8, 100));
-        assert_eq!(held(&cache), [3, 4, 5, 6, 7]);
+        assert_eq!(cached_indexes(&cache), [3, 4, 5, 6, 7]);
+
         cache.lock().pin(5);
-        assert_eq!(held(&cache), [3, 4, 5, 6, 7], "the chunk is pinned");
+        assert_eq!(
+            cached_indexes(&cache),
+            [3, 4, 5, 6, 7],
+            "the chunk is pinned"
+        );
         cache.lock().pin(6);
-        assert_eq!(held(&cache), [6, 7]);
+        assert_eq!(cached_indexes(&cache), [6, 7]);
+
         cache.lock().pin(u64::MAX);
-        assert_eq!(held(&cache), [] as [u64; 0]);
+        assert_eq!(cached_indexes(&cache), [] as [u64; 0]);
     }
 
     #[test]
     fn append_replaces_the_old_tail() {
         let (cache, _) = cache_of(1 << 20);
         append(&cache, chunk(1..6, 1));
+
         append(&cache, chunk(3..4, 9));
-        assert_eq!(held(&cache), [1, 2, 3]);
+        assert_eq!(cached_indexes(&cache), [1, 2, 3]);
+
         let mut third = Entry::default();
         assert!(cache.lock().visit(3, |entry| {
             third = entry;
             false
         }));
         assert_eq!((third.index, third.data.len()), (3, 9));
+
         append(&cache, chunk(9..10, 1));
-        assert_eq!(held(&cache), [9], "the cache has no gaps");
+        assert_eq!(cached_indexes(&cache), [9], "the cache has no gaps");
     }
 
     #[test]
     fn visit_starts_at_cached_indexes_only() {
         let (cache, budget) = cache_of(1 << 20);
-        assert_eq!(from(&cache, 1), None);
+        assert_eq!(cached_from(&cache, 1), None);
+
         append(&cache, chunk(4..6, 1));
         append(&cache, chunk(6..8, 1));
-        assert_eq!((from(&cache, 3), from(&cache, 8)), (None, None));
-        assert_eq!(from(&cache, 5), Some(vec![5, 6, 7]));
-        assert_eq!(from(&cache, 6), Some(vec![6, 7]));
+        assert_eq!(
+            (cached_from(&cache, 3), cached_from(&cache, 8)),
+            (None, None)
+        );
+        assert_eq!(cached_from(&cache, 5), Some(vec![5, 6, 7]));
+        assert_eq!(cached_from(&cache, 6), Some(vec![6, 7]));
+
         cache.lock().compact(5);
-        assert_eq!(held(&cache), [5, 6, 7]);
+        assert_eq!(cached_indexes(&cache), [5, 6, 7]);
         cache.lock().compact(6);
-        assert_eq!(held(&cache), [6, 7]);
+        assert_eq!(cached_indexes(&cache), [6, 7]);
+
         cache.lock().truncate_from(0);
-        assert_eq!((held(&cache).len(), budget.used()), (0, 0));
+        assert_eq!((cached_indexes(&cache).len(), budget.used()), (0, 0));
     }
 
     #[test]
@@ -450,27 +530,35 @@ mod tests {
             let budget = Arc::new(CacheBudget::new(bytes_max));
             // Each cache with the indexes of its log.
             let mut logs = [(); 3].map(|()| (cache_in(&budget), 1..1));
+
             for _ in 0..2_000 {
                 let (cache, log) = &mut logs[random.usize(..3)];
-                change(cache, log, &mut random);
-                let mut counted = 0;
+                apply_random_change(cache, log, &mut random);
+
+                let mut counted_bytes = 0;
                 for (cache, log) in &logs {
-                    let held = held(cache);
-                    let first = held.first().copied().unwrap_or(log.end);
-                    assert!(first >= log.start && held.into_iter().eq(first..log.end));
+                    // The cache holds the end of the log, without a gap.
+                    let indexes = cached_indexes(cache);
+                    let first = indexes.first().copied().unwrap_or(log.end);
+                    assert!(first >= log.start && indexes.into_iter().eq(first..log.end));
+
+                    // It has all pinned entries, and the whole log if the budget is unlimited.
                     let cache = cache.lock();
                     assert!(first <= cache.pinned_from.max(log.start));
                     assert!(bytes_max < usize::MAX || first == log.start);
-                    let chunks = cache.chunks.range(cache.expired..);
-                    counted += chunks.map(|(chunk, _)| chunk.cost()).sum::<usize>();
+
+                    let chunks = cache.chunks.range(cache.expired_chunks..);
+                    counted_bytes += chunks.map(|(chunk, _)| chunk.cost()).sum::<usize>();
                 }
-                assert!(counted == budget.used() && counted <= bytes_max);
+
+                assert!(counted_bytes == budget.used() && counted_bytes <= bytes_max);
                 assert!(budget.listed() <= logs.len());
             }
         }
     }
 
-    fn change(cache: &Shared, log: &mut Range<u64>, random: &mut fastrand::Rng) {
+    /// Makes a random truncation, compaction, unpinning or append, and updates `log` to match.
+    fn apply_random_change(cache: &SharedCache, log: &mut Range<u64>, random: &mut fastrand::Rng) {
         let index = random.u64(log.start..=log.end);
         match random.u8(..8) {
             0 => {
@@ -485,9 +573,11 @@ mod tests {
             kind => {
                 let from = index.max(log.end.saturating_sub(2));
                 log.end = from + random.u64(1..5);
-                let pinned = cache.lock().pinned_from;
-                if kind == 3 || pinned < u64::MAX {
-                    cache.lock().pin(pinned.min(from));
+
+                // Some appends pin their entries, and all do while earlier entries are pinned.
+                let pinned_from = cache.lock().pinned_from;
+                if kind == 3 || pinned_from < u64::MAX {
+                    cache.lock().pin(pinned_from.min(from));
                 }
                 append(cache, chunk(from..log.end, random.usize(..200)));
             }

@@ -4,6 +4,10 @@
 //! written while it runs. The writes queued by all groups are merged into one RocksDB write, and
 //! one sync acknowledges everything that was written before it began. [`queue`] defines the order
 //! of writes, syncs and acknowledgements; this module adds the database and the threads.
+//!
+//! A write first calls [`GroupCommit::reserve`] for disk space and queue capacity. It then passes
+//! its changes to [`Reserved::commit`], which blocks, or to [`Reserved::submit`], which takes a
+//! callback. A write or sync that fails poisons the store.
 
 mod completion;
 pub(crate) mod queue;
@@ -38,9 +42,12 @@ pub(crate) mod sync {
 /// megabyte takes about as long to write as a sync does.
 const MERGE_BYTES_MAX: usize = 1 << 20;
 
-/// After an acknowledgement the committer waits at most one `SYNC_TO_WAIT`-th of a sync for the
-/// next writes of the same callers, which bounds the cost of waiting in vain.
-const SYNC_TO_WAIT: u64 = 2;
+/// After an acknowledgement, the committer waits for the next writes of the same callers. It waits
+/// at most the duration of a sync divided by this number, which bounds the cost if none arrives.
+const SYNC_TO_WAIT_RATIO: u64 = 2;
+
+/// The approximate number of recent durations that a moving average reflects.
+const AVERAGE_WINDOW: u64 = 8;
 
 /// The memory that a queued write holds in addition to its changes.
 const WRITE_OVERHEAD_BYTES: usize = 256;
@@ -48,7 +55,8 @@ const WRITE_OVERHEAD_BYTES: usize = 256;
 /// The position and durability of an acknowledged write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Committed {
-    /// Its place in the order of all writes; durable once [`GroupCommit::durable`] reaches it.
+    /// The write's number in the order of all writes. The write is durable once
+    /// [`GroupCommit::durable`] reaches this number.
     pub ticket: u64,
     /// Whether this write and every earlier one are durable already.
     pub durable: bool,
@@ -79,55 +87,61 @@ impl DatabaseJournal {
 
     /// Turns a panic into an error. The application's logger runs inside the database and may
     /// panic; the thread then holds the writing or syncing role, and all others would hang.
-    fn guarded(&self, run: impl FnOnce() -> Result<()>) -> Result<()> {
+    fn catch_panic(&self, run: impl FnOnce() -> Result<()>) -> Result<()> {
         catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| Err(self.db.wal.panicked()))
     }
 }
 
-/// Adds a value to a moving average over about eight values.
-fn average(of: &AtomicU64, nanos: u64) {
-    let old = of.load(Ordering::Relaxed);
-    of.store(old - old / 8 + nanos / 8, Ordering::Relaxed);
+/// Adds a duration to an exponential moving average.
+fn update_average(average: &AtomicU64, nanos: u64) {
+    let old = average.load(Ordering::Relaxed);
+    let new = old - old / AVERAGE_WINDOW + nanos / AVERAGE_WINDOW;
+    average.store(new, Ordering::Relaxed);
 }
 
 fn nanos_since(start: Instant) -> u64 {
     u64::try_from(start.elapsed().as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The changes of a write, and the bytes for which it was admitted to the disk.
-struct Admitted(Arc<EncodedBatch>, u64);
+/// The changes of a queued write.
+struct AdmittedBatch {
+    batch: Arc<EncodedBatch>,
+    /// The disk space that is set aside for the batch until it is written.
+    disk_bytes: u64,
+}
 
-impl std::borrow::Borrow<EncodedBatch> for Admitted {
+impl std::borrow::Borrow<EncodedBatch> for AdmittedBatch {
     fn borrow(&self) -> &EncodedBatch {
-        &self.0
+        &self.batch
     }
 }
 
 impl Journal for DatabaseJournal {
-    type Changes = Admitted;
+    type Changes = AdmittedBatch;
     type Error = Error;
 
-    fn write(&self, changes: &[Admitted]) -> Result<()> {
-        self.guarded(|| {
+    fn write(&self, changes: &[AdmittedBatch]) -> Result<()> {
+        self.catch_panic(|| {
             let start = Instant::now();
             let written = self.db.write(changes);
             self.db
                 .space
-                .release(changes.iter().map(|write| write.1).sum());
+                .release(changes.iter().map(|write| write.disk_bytes).sum());
+
             let nanos = nanos_since(start);
-            average(&self.write_nanos, nanos / changes.len().max(1) as u64);
+            update_average(&self.write_nanos, nanos / changes.len().max(1) as u64);
             if written.is_ok() {
-                metrics::wrote(changes.iter().map(|write| write.0.bytes().len()));
+                metrics::wrote(changes.iter().map(|write| write.batch.bytes().len()));
             }
             written
         })
     }
 
     fn sync(&self) -> Result<()> {
-        self.guarded(|| {
+        self.catch_panic(|| {
             let start = Instant::now();
             let synced = self.db.wal.sync();
-            average(&self.sync_nanos, nanos_since(start));
+            update_average(&self.sync_nanos, nanos_since(start));
             metrics::synced(start.elapsed());
             synced
         })
@@ -147,9 +161,10 @@ impl Journal for DatabaseJournal {
         if round == 0 {
             self.waits_since.store(now, Ordering::Relaxed);
         }
+
         thread::yield_now();
         let waited = now - self.waits_since.load(Ordering::Relaxed);
-        waited < self.sync_nanos.load(Ordering::Relaxed) / SYNC_TO_WAIT
+        waited < self.sync_nanos.load(Ordering::Relaxed) / SYNC_TO_WAIT_RATIO
     }
 
     fn backlog_is(&self, backlog: Backlog) {
@@ -166,7 +181,9 @@ impl Journal for DatabaseJournal {
 pub(crate) struct GroupCommit {
     queue: Arc<Queue<DatabaseJournal>>,
     fsync: FsyncPolicy,
+    /// The thread of [`Queue::run_committer`].
     committer: Option<thread::JoinHandle<()>>,
+    /// The thread of [`Queue::run_overlap`].
     overlap: Option<thread::JoinHandle<()>>,
     ticker: Option<Ticker>,
 }
@@ -178,8 +195,11 @@ impl GroupCommit {
             merge_bytes_max: MERGE_BYTES_MAX,
         };
         let queue = Arc::new(Queue::new(DatabaseJournal::new(db), limits));
-        let (committers, overlap) = (Arc::clone(&queue), Arc::clone(&queue));
-        // From here on, `drop` ends the threads that have started if a later one fails to.
+        let committer_queue = Arc::clone(&queue);
+        let overlap_queue = Arc::clone(&queue);
+
+        // Create the value before its threads. If a thread then fails to start, the drop of the
+        // value ends the threads that are already running.
         let mut commits = GroupCommit {
             queue,
             fsync: options.fsync,
@@ -187,12 +207,16 @@ impl GroupCommit {
             overlap: None,
             ticker: None,
         };
-        commits.overlap = Some(spawn("raft-rocks-write", move || overlap.run_overlap())?);
+
+        commits.overlap = Some(spawn("raft-rocks-write", move || {
+            overlap_queue.run_overlap()
+        })?);
         commits.committer = Some(spawn("raft-rocks-commit", move || {
-            if let Err(e) = committers.run_committer() {
+            if let Err(e) = committer_queue.run_committer() {
                 log::error!("the sync at close failed: {e}");
             }
         })?);
+
         if let FsyncPolicy::Interval(interval) = options.fsync {
             commits.ticker = Some(Ticker::start(&commits.queue, interval)?);
         }
@@ -243,8 +267,10 @@ impl GroupCommit {
         submission: Submission,
     ) -> Result<Reserved<'a>> {
         self.check_thread()?;
-        // A write that waits for disk space must not hold the capacity that a vote needs.
-        let disk_bytes = bulk.map_or(0, |_| bytes as u64);
+
+        // Reserve disk space first. A write that held queue capacity while it waits for disk space
+        // could block a write that needs no such space, such as a vote.
+        let disk_bytes = if bulk.is_some() { bytes as u64 } else { 0 };
         match bulk {
             Some(bulk) if submission == Submission::Checked => {
                 db.space.admit_checked(bulk, disk_bytes)
@@ -252,6 +278,7 @@ impl GroupCommit {
             Some(bulk) => db.space.admit(&db.wal, bulk, disk_bytes)?,
             None => {}
         }
+
         let size = Size {
             bytes: bytes + WRITE_OVERHEAD_BYTES,
             is_bounded: !matches!(submission, Submission::Unbounded | Submission::Checked),
@@ -259,6 +286,7 @@ impl GroupCommit {
         self.queue
             .reserve(size)
             .inspect_err(|_| db.space.release(disk_bytes))?;
+
         Ok(Reserved {
             commits: self,
             db,
@@ -274,6 +302,7 @@ impl GroupCommit {
         self.queue.wait_written(ticket)
     }
 
+    /// Returns whether a write has to be synced under the store's fsync policy.
     fn needs_sync(&self, sync: Sync) -> bool {
         match sync {
             Sync::No => false,
@@ -296,18 +325,23 @@ impl GroupCommit {
 
 impl Drop for GroupCommit {
     fn drop(&mut self) {
-        // The ticker may be waiting for the committer, so the committer must not join it.
+        // This runs on the committer if a callback has dropped the last handle of the store. The
+        // committer must not join the ticker, which may be waiting for it to complete a sync.
         let is_committer = is_current(&self.committer);
         if let Some(ticker) = self.ticker.take() {
-            ticker.stop(!is_committer);
+            ticker.request_stop();
+            if !is_committer {
+                ticker.join();
+            }
         }
+
         self.queue.close();
         let threads = [self.overlap.take(), self.committer.take()];
         threads.into_iter().flatten().for_each(join);
     }
 }
 
-/// Reserved capacity in the queue for one write. The drop returns unused capacity.
+/// The queue capacity and disk space reserved for one write. Dropping it unused returns both.
 pub(crate) struct Reserved<'a> {
     commits: &'a GroupCommit,
     db: &'a Db,
@@ -324,6 +358,8 @@ impl Drop for Reserved<'_> {
 }
 
 impl Reserved<'_> {
+    /// Hands the reservation over to a request. The queue then returns the capacity, and the write
+    /// of the changes returns the disk space.
     #[inline]
     fn into_request(
         self,
@@ -334,8 +370,12 @@ impl Reserved<'_> {
         if changes.is_none() {
             reserved.db.space.release(reserved.disk_bytes);
         }
+
         Request {
-            changes: changes.map(|changes| Admitted(changes, reserved.disk_bytes)),
+            changes: changes.map(|batch| AdmittedBatch {
+                batch,
+                disk_bytes: reserved.disk_bytes,
+            }),
             size: reserved.size,
             sync: reserved.commits.needs_sync(sync),
             caller_writes: reserved.caller_writes,
@@ -355,7 +395,8 @@ impl Reserved<'_> {
         changes: Option<Arc<EncodedBatch>>,
         sync: Sync,
     ) -> Result<Committed> {
-        let (queue, durable) = (&self.commits.queue, self.commits.needs_sync(sync));
+        let queue = &self.commits.queue;
+        let durable = self.commits.needs_sync(sync);
         let ticket = queue.commit(self.into_request(changes, sync))?;
         Ok(Committed { ticket, durable })
     }
@@ -378,6 +419,7 @@ impl Reserved<'_> {
                 log::error!("an on_durable callback panicked; its acknowledgement is lost");
             }
         });
+
         let queue = &self.commits.queue;
         queue.enqueue(self.into_request(changes, sync), done)
     }
@@ -386,23 +428,29 @@ impl Reserved<'_> {
 /// The way in which a write enters the queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Submission {
-    /// The caller waits for capacity.
+    /// The caller waits for capacity if the queue is full.
     Bounded,
-    /// The caller has a limit of its own.
+    /// The caller never waits for capacity, because it limits its pending writes itself.
     Unbounded,
-    /// The caller has a limit of its own, and has checked the disk space.
+    /// Like `Unbounded`, and the write is not refused for lack of disk space, because the caller
+    /// has already checked the space.
     Checked,
-    /// The caller waits for capacity, and will call [`GroupCommit::wait_written`].
+    /// Like `Bounded`, but no thread is woken for the write. The caller must call
+    /// [`GroupCommit::wait_written`], which writes on the calling thread.
     CallerWrites,
 }
 
+/// Commits a request without changes, which waits for all earlier ones and, if `sync` is set, for a
+/// sync that covers them.
 fn barrier(queue: &Queue<DatabaseJournal>, sync: bool) -> Result<()> {
-    // A barrier has no data, and a late sync would widen the loss of `FsyncPolicy::Interval`.
+    // A barrier does not wait for capacity. It holds no data, and under `FsyncPolicy::Interval` a
+    // delayed sync would let a power cut lose more writes.
     let size = Size {
         bytes: WRITE_OVERHEAD_BYTES,
         is_bounded: false,
     };
     queue.reserve(size)?;
+
     let request = Request {
         changes: None,
         size,
@@ -412,6 +460,7 @@ fn barrier(queue: &Queue<DatabaseJournal>, sync: bool) -> Result<()> {
     queue.commit(request).map(drop)
 }
 
+/// Returns whether `thread` is the calling thread.
 fn is_current(thread: &Option<thread::JoinHandle<()>>) -> bool {
     // Cached because every write needs the id, and `thread::current` updates a reference count.
     thread_local!(static CURRENT: thread::ThreadId = thread::current().id());
@@ -423,53 +472,58 @@ fn is_current(thread: &Option<thread::JoinHandle<()>>) -> bool {
 
 /// The background thread of [`FsyncPolicy::Interval`].
 struct Ticker {
-    stop: Arc<(sync::Mutex<bool>, sync::Condvar)>,
-    thread: Option<thread::JoinHandle<()>>,
+    stop: Arc<StopSignal>,
+    thread: thread::JoinHandle<()>,
 }
 
-impl Ticker {
-    fn start(queue: &Arc<Queue<DatabaseJournal>>, interval: Duration) -> Result<Ticker> {
-        let stop = Arc::new((sync::Mutex::new(false), sync::Condvar::new()));
-        let (theirs, queue) = (Arc::clone(&stop), Arc::downgrade(queue));
-        let thread = spawn("raft-rocks-tick", move || {
-            sync_every(interval, &theirs, &queue);
-        })?;
-        Ok(Ticker {
-            stop,
-            thread: Some(thread),
-        })
+/// Tells the thread of a [`Ticker`] to end.
+#[derive(Default)]
+struct StopSignal {
+    is_set: sync::Mutex<bool>,
+    changed: sync::Condvar,
+}
+
+impl StopSignal {
+    /// Waits at most `timeout` for the signal, and returns whether it is set.
+    fn wait_for(&self, timeout: Duration) -> bool {
+        let mut is_set = self.is_set.lock();
+        if !*is_set {
+            let _ = self.changed.wait_for(&mut is_set, timeout);
+        }
+        *is_set
     }
 }
 
 impl Ticker {
-    /// Stops the thread; `wait` waits until it has ended.
-    fn stop(mut self, wait: bool) {
-        *self.stop.0.lock() = true;
-        self.stop.1.notify_all();
-        if let Some(thread) = self.thread.take().filter(|_| wait)
-            && thread.join().is_err()
-        {
+    fn start(queue: &Arc<Queue<DatabaseJournal>>, interval: Duration) -> Result<Ticker> {
+        let stop = Arc::new(StopSignal::default());
+        let thread_stop = Arc::clone(&stop);
+        let queue = Arc::downgrade(queue);
+
+        let thread = spawn("raft-rocks-tick", move || {
+            sync_every(interval, &thread_stop, &queue);
+        })?;
+        Ok(Ticker { stop, thread })
+    }
+
+    /// Tells the thread to end, without waiting for a sync that it has begun.
+    fn request_stop(&self) {
+        *self.stop.is_set.lock() = true;
+        self.stop.changed.notify_all();
+    }
+
+    fn join(self) {
+        if self.thread.join().is_err() {
             log::error!("the ticking thread panicked");
         }
     }
 }
 
-fn sync_every(
-    interval: Duration,
-    stop: &(sync::Mutex<bool>, sync::Condvar),
-    queue: &Weak<Queue<DatabaseJournal>>,
-) {
-    loop {
-        let mut stopped = stop.0.lock();
-        if !*stopped {
-            let _ = stop.1.wait_for(&mut stopped, interval);
-        }
-        if *stopped {
-            return;
-        }
-        // Release the lock first: `stop` must not wait for a sync.
-        drop(stopped);
+/// Syncs any unsynced writes after each `interval`, until the store closes or fails.
+fn sync_every(interval: Duration, stop: &StopSignal, queue: &Weak<Queue<DatabaseJournal>>) {
+    while !stop.wait_for(interval) {
         let Some(queue) = queue.upgrade() else { return };
+
         if queue.is_dirty() && barrier(&queue, true).is_err() {
             // The store is poisoned, and the next write returns the error.
             return;
@@ -493,7 +547,7 @@ mod tests {
     /// A journal that reports each write and sync when it begins, and ends a write on a signal.
     struct SteppedJournal {
         events: Sender<Event>,
-        go: sync::Mutex<Receiver<()>>,
+        write_may_end: sync::Mutex<Receiver<()>>,
     }
 
     impl Journal for SteppedJournal {
@@ -502,7 +556,7 @@ mod tests {
 
         fn write(&self, changes: &[&'static str]) -> std::result::Result<(), Infallible> {
             self.events.send(Event::Write(changes.to_vec())).unwrap();
-            self.go.lock().recv().unwrap();
+            self.write_may_end.lock().recv().unwrap();
             Ok(())
         }
 
@@ -525,15 +579,16 @@ mod tests {
         }
     }
 
-    fn write(changes: &'static str, sync: bool, caller_writes: bool) -> Request<SteppedJournal> {
+    /// Returns a request of one byte that needs no sync, and that the committer has to write.
+    fn request(changes: &'static str) -> Request<SteppedJournal> {
         Request {
             changes: Some(changes),
             size: Size {
                 bytes: 1,
                 is_bounded: true,
             },
-            sync,
-            caller_writes,
+            sync: false,
+            caller_writes: false,
         }
     }
 
@@ -554,19 +609,23 @@ mod tests {
     ) -> thread::JoinHandle<bool> {
         let queue = Arc::clone(queue);
         thread::spawn(move || {
-            let ticket = enqueue(&queue, write(changes, false, true), Box::new(drop));
+            let request = Request {
+                caller_writes: true,
+                ..request(changes)
+            };
+            let ticket = enqueue(&queue, request, Box::new(drop));
             queue.wait_written(ticket)
         })
     }
 
-    fn next(events: &Receiver<Event>) -> Event {
+    fn next_event(events: &Receiver<Event>) -> Event {
         events
             .recv_timeout(Duration::from_secs(60))
             .expect("the next write or sync begins within a minute")
     }
 
-    /// Regression: callers that write by themselves left the committer no moment without a write
-    /// under way, and added more to write before each sync.
+    /// Callers that write by themselves must not starve a sync (invariant 9 of the queue). A sync
+    /// begins only between two writes, so these callers have to hold back once a sync is due.
     #[test]
     fn sync_begins_after_the_current_write_while_callers_keep_writing() {
         for merge_bytes_max in [1, 100] {
@@ -574,16 +633,22 @@ mod tests {
         }
     }
 
+    /// Runs the scenario. Each request has one byte, so a limit of 1 merges no requests.
     fn check_sync_begins(merge_bytes_max: usize) {
         let merges = merge_bytes_max > 1;
-        let (events, happened) = channel();
-        let (let_go, go) = channel();
-        let go = sync::Mutex::new(go);
+        let (event_sender, events) = channel();
+        let (end_write, write_may_end) = channel();
+        let write_may_end = sync::Mutex::new(write_may_end);
         let limits = Limits {
             bytes_max: 100,
             merge_bytes_max,
         };
-        let queue = Arc::new(Queue::new(SteppedJournal { events, go }, limits));
+        let journal = SteppedJournal {
+            events: event_sender,
+            write_may_end,
+        };
+        let queue = Arc::new(Queue::new(journal, limits));
+
         let wait_until = |condition: &dyn Fn() -> bool| {
             let deadline = Instant::now() + Duration::from_secs(60);
             while !condition() {
@@ -591,49 +656,69 @@ mod tests {
                 thread::yield_now();
             }
         };
-        let committer = Arc::clone(&queue);
-        let committer = thread::spawn(move || committer.run_committer());
+
+        let committer_queue = Arc::clone(&queue);
+        let committer = thread::spawn(move || committer_queue.run_committer());
+
         // Hold the committer inside an acknowledgement.
-        let (reached, at_it) = channel();
+        let (enter_callback, callback_entered) = channel();
         let (release, released) = channel::<()>();
         let hold = move |_| {
-            reached.send(()).unwrap();
+            enter_callback.send(()).unwrap();
             released.recv().unwrap();
         };
-        enqueue(&queue, write("held", false, false), Box::new(hold));
-        assert_eq!(next(&happened), Event::Write(vec!["held"]));
-        let_go.send(()).unwrap();
-        at_it.recv().unwrap();
-        // Another thread writes the request that needs a sync.
-        enqueue(&queue, write("synced", true, false), Box::new(drop));
+        enqueue(&queue, request("held"), Box::new(hold));
+        assert_eq!(next_event(&events), Event::Write(vec!["held"]));
+        end_write.send(()).unwrap();
+        callback_entered.recv().unwrap();
+
+        // Queue a request that needs a sync. The committer is held, so the next caller writes it.
+        let synced_request = Request {
+            sync: true,
+            ..request("synced")
+        };
+        enqueue(&queue, synced_request, Box::new(drop));
         let mut writers = vec![start_writer(&queue, "first")];
-        let writes = match merges {
-            true => vec![vec!["synced", "first"]],
-            false => vec![vec!["synced"], vec!["first"]],
+        let writes = if merges {
+            vec![vec!["synced", "first"]]
+        } else {
+            vec![vec!["synced"], vec!["first"]]
         };
         for write in writes {
-            assert_eq!(next(&happened), Event::Write(write));
-            let_go.send(()).unwrap();
+            assert_eq!(next_event(&events), Event::Write(write));
+            end_write.send(()).unwrap();
         }
+
+        // Release the committer during another caller's write, so that the sync has to wait.
         writers.push(start_writer(&queue, "second"));
-        assert_eq!(next(&happened), Event::Write(vec!["second"]));
+        assert_eq!(next_event(&events), Event::Write(vec!["second"]));
         release.send(()).unwrap();
         wait_until(&|| queue.sync_is_due());
+
+        // Four more callers arrive before that write ends. The backlog then consists of their
+        // requests, "synced", "first" and "second".
         writers.extend((0..4).map(|_| start_writer(&queue, "later")));
-        // These four, the second, and the two before it that the sync has to cover.
         wait_until(&|| queue.backlog().writes == 7);
-        let_go.send(()).unwrap();
+        end_write.send(()).unwrap();
+
         if merges {
             // The committer writes the requests that were queued once more, then syncs.
-            assert_eq!(next(&happened), Event::Write(vec!["later"; 4]));
+            assert_eq!(next_event(&events), Event::Write(vec!["later"; 4]));
             writers.extend((0..2).map(|_| start_writer(&queue, "latest")));
             wait_until(&|| queue.backlog().writes == 9);
-            let_go.send(()).unwrap();
+            end_write.send(()).unwrap();
         }
-        // A write may begin during the sync, and does not end before the signal.
-        let two = [next(&happened), next(&happened)];
-        assert!(two.contains(&Event::Sync), "{two:?}");
-        (0..6).for_each(|_| let_go.send(()).unwrap());
+
+        // The sync must begin now, although no further write is allowed to end. A caller may begin
+        // a write at the same time, so the sync is one of the next two events.
+        let next_two = [next_event(&events), next_event(&events)];
+        assert!(next_two.contains(&Event::Sync), "{next_two:?}");
+
+        // Let all remaining writes end.
+        for _ in 0..6 {
+            end_write.send(()).unwrap();
+        }
+
         for writer in writers {
             assert!(writer.join().unwrap());
         }

@@ -1,9 +1,9 @@
-//! The state of a group in memory: bounds, terms, hard state and snapshot record. Pure.
+//! The state of a group in memory: bounds, terms, hard state and snapshot record. Does no I/O.
 
 use std::sync::Arc;
 
 use crate::error::{Error, Reason, Result};
-use crate::format::record::{ConfState, CreationId, HardState, SnapshotRecord};
+use crate::format::record::{ConfState, CreationId, HardState, SnapshotFile, SnapshotRecord};
 use crate::log::term_index::TermIndex;
 
 /// The state of one group after its last accepted write.
@@ -18,16 +18,26 @@ use crate::log::term_index::TermIndex;
 /// 3. The term at the truncated index is 0 if that index is 0, and above 0 otherwise.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GroupState {
-    /// `None` until the group has records on disk; zero if it was imported.
+    /// The random id that the group gets with its first write. It is `None` until then, and zero if
+    /// the group was imported.
     pub creation_id: Option<CreationId>,
+    /// The bounds of the log, and the term of each entry.
     pub terms: TermIndex,
     pub hard_state: HardState,
+    /// The configuration at the applied index.
     pub conf_state: Arc<ConfState>,
     pub applied: u64,
     /// The indexes of the configuration changes in `(applied, last_index]`, in ascending order.
-    /// They are not stored, because each open reads these entries.
+    /// The list has no record on disk: each open reads the unapplied entries and rebuilds it.
     pub unapplied_changes: Vec<u64>,
     pub snapshot: Option<Arc<SnapshotRecord>>,
+}
+
+/// A violated invariant of a [`GroupState`], described for an error message.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Violation {
+    pub expected: String,
+    pub found: String,
 }
 
 impl GroupState {
@@ -68,6 +78,11 @@ impl GroupState {
         self.snapshot.as_ref().map_or(0, |snapshot| snapshot.index)
     }
 
+    /// Returns the file of the snapshot, or `None` if there is no snapshot or its data is inline.
+    pub(crate) fn snapshot_file(&self) -> Option<&SnapshotFile> {
+        self.snapshot.as_ref()?.file.as_ref()
+    }
+
     /// Returns the term at `index`, which must lie in `[first_index - 1, last_index]`.
     ///
     /// # Errors
@@ -86,42 +101,49 @@ impl GroupState {
         }
     }
 
-    /// Checks the invariants. The error is the first violation: the expected and the found value.
-    pub(crate) fn check(&self) -> std::result::Result<(), (String, String)> {
-        let (truncated, last) = (self.terms.truncated(), self.last_index());
-        let (commit, applied) = (self.commit(), self.applied);
+    /// Checks the invariants, and returns the first violation.
+    pub(crate) fn check(&self) -> std::result::Result<(), Violation> {
+        let truncated = self.terms.truncated();
+        let last = self.last_index();
+        let commit = self.commit();
+        let applied = self.applied;
+
         if !(truncated..=last).contains(&commit) {
-            return Err((
-                format!("commit in {truncated}..={last}"),
-                format!("commit {commit}"),
-            ));
+            return Err(Violation {
+                expected: format!("commit in {truncated}..={last}"),
+                found: format!("commit {commit}"),
+            });
         }
         if !(truncated..=commit).contains(&applied) {
-            return Err((
-                format!("applied in {truncated}..={commit}"),
-                format!("applied {applied}"),
-            ));
+            return Err(Violation {
+                expected: format!("applied in {truncated}..={commit}"),
+                found: format!("applied {applied}"),
+            });
         }
-        let truncated_term = self.terms.term(truncated).unwrap_or(0);
+
+        let truncated_term = self.terms.truncated_term();
         if (truncated == 0) != (truncated_term == 0) {
-            return Err((
-                "term 0 at index 0 and nowhere else".to_owned(),
-                format!("term {truncated_term} at the truncated index {truncated}"),
-            ));
+            return Err(Violation {
+                expected: "term 0 at index 0 and nowhere else".to_owned(),
+                found: format!("term {truncated_term} at the truncated index {truncated}"),
+            });
         }
+
         let Some(snapshot) = &self.snapshot else {
             return Ok(());
         };
-        let (index, term) = (snapshot.index, snapshot.term);
+        let SnapshotRecord { index, term, .. } = **snapshot;
         if !(1..=applied).contains(&index) {
-            let expected = format!("a snapshot at an index in 1..={applied}");
-            return Err((expected, format!("a snapshot at {index}")));
+            return Err(Violation {
+                expected: format!("a snapshot at an index in 1..={applied}"),
+                found: format!("a snapshot at {index}"),
+            });
         }
         match self.terms.term(index) {
-            Some(known) if known != term => Err((
-                format!("a snapshot of term {known} at index {index}"),
-                format!("one of term {term}"),
-            )),
+            Some(log_term) if log_term != term => Err(Violation {
+                expected: format!("a snapshot of term {log_term} at index {index}"),
+                found: format!("one of term {term}"),
+            }),
             _ => Ok(()),
         }
     }
@@ -131,9 +153,12 @@ impl GroupState {
 mod tests {
     use super::*;
 
+    /// Returns a state whose log has one entry for each of `terms`. `truncated` is the index and
+    /// the term before the first entry.
     fn state(truncated: (u64, u64), terms: &[u64], commit: u64, applied: u64) -> GroupState {
+        let (truncated_index, truncated_term) = truncated;
         let mut state = GroupState::fresh();
-        state.terms = TermIndex::new(truncated.0, truncated.1);
+        state.terms = TermIndex::new(truncated_index, truncated_term);
         terms.iter().for_each(|term| state.terms.push(*term));
         state.hard_state.commit = commit;
         state.applied = applied;
@@ -168,6 +193,8 @@ mod tests {
             state((4, 0), &[2], 5, 4).check().is_err(),
             "truncated without a term"
         );
+
+        // This log has the entries 5 and 6 of term 3, and only entry 5 is applied.
         let with_snapshot = |index, term| {
             let mut state = state((4, 2), &[3, 3], 6, 5);
             let record = SnapshotRecord {

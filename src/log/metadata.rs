@@ -1,4 +1,4 @@
-//! The records that the layer above keeps in a group, such as the identity of its node.
+//! Metadata: named records that a driver keeps in a group, such as the identity of its node.
 //!
 //! They are not cached: their users read them once, at the start.
 
@@ -11,7 +11,7 @@ use crate::format::write_batch::BatchEncoder;
 use crate::rocks::db::Db;
 use crate::rocks::records::check_len;
 
-/// Adds the change of a record to `changes`; `None` deletes it.
+/// Adds a put of the record `name` to `changes`, or its deletion if `value` is `None`.
 pub(crate) fn stage(
     db: &Db,
     changes: &mut BatchEncoder,
@@ -21,6 +21,7 @@ pub(crate) fn stage(
 ) -> Result<()> {
     let key = keys::metadata(group, name);
     check_len("name", key.len())?;
+
     match value {
         Some(value) => {
             db.records
@@ -32,9 +33,10 @@ pub(crate) fn stage(
 
 /// Returns the verified value of a record.
 pub(crate) fn get(db: &Db, group: u64, name: &[u8]) -> Result<Option<Vec<u8>>> {
-    let bytes = db.records.record(&keys::metadata(group, name))?;
-    let value = bytes.map(|bytes| decode(group, name, &bytes).map(<[u8]>::to_vec));
-    value.transpose()
+    let Some(bytes) = db.records.record(&keys::metadata(group, name))? else {
+        return Ok(None);
+    };
+    Ok(Some(decode(group, name, &bytes)?.to_vec()))
 }
 
 /// Visits the names that begin with `prefix` in order, with their verified values.
@@ -46,6 +48,7 @@ pub(crate) fn scan(
 ) -> Result<()> {
     let range = keys::metadata_range(group, prefix);
     let name_start = range.start.len() - prefix.len();
+
     db.records.scan_metadata(&range, |key, bytes| {
         let name = key.get(name_start..).unwrap_or_default();
         visit(name, decode(group, name, bytes)?);
@@ -53,6 +56,7 @@ pub(crate) fn scan(
     })
 }
 
+/// Verifies a stored record and returns its value.
 fn decode<'a>(group: u64, name: &[u8], bytes: &'a [u8]) -> Result<&'a [u8]> {
     record::decode_metadata(group, name, bytes).map_err(|corruption| {
         let key = keys::display(&keys::metadata(group, name));

@@ -1,6 +1,25 @@
 //! The log of one group: writes, compactions and reads.
 //!
-//! Invariants:
+//! # Writes
+//! A write is *staged* when it has been validated and encoded, *published* when readers see it in
+//! memory, and *acknowledged* when the group commit has reported its success. Its *ticket* is its
+//! number in the order of all writes of the store.
+//!
+//! | method | publishes the write | returns when the write is |
+//! |---|---|---|
+//! | [`RaftLog::write`] (a *blocking* write) | after the acknowledgement | acknowledged |
+//! | [`RaftLog::submit`] | at once | queued |
+//! | [`RaftLog::write_unsynced`] | at once | in the WAL |
+//! | [`RaftLog::write_beside`] | at once | acknowledged |
+//!
+//! The last three are *submitted* writes. [`multi_group`] changes several groups atomically.
+//!
+//! # Failures
+//! A write that is refused before it enters the queue changes nothing. A write or sync that fails
+//! later poisons the store, which then refuses all writes. A read that finds corruption returns an
+//! error and marks the group; see [`corruption`].
+//!
+//! # Invariants
 //! 1. Writes are serialized: `writer` is locked from the validation of a write until its new state
 //!    is published. Reads do not lock it, except as described in 3.
 //! 2. Memory follows disk: a blocking write changes `memory` only after it has succeeded. A
@@ -35,7 +54,7 @@ use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
 use crate::files::snapshot::{SnapshotDir, SnapshotId};
 use crate::format::record::{self, SnapshotFile, SnapshotRecord};
 use crate::format::write_batch::EncodedBatch;
-use crate::log::batch::extension::{self, Keys};
+use crate::log::batch::extension::{self, ExtensionKeys};
 use crate::log::batch::{self, Effect, IncomingSnapshot, Replacement, Staged, Sync, Write};
 use crate::log::entry_cache::budget::{CacheBudget, CacheOwner};
 use crate::log::entry_cache::{Chunk, EntryCache, Places};
@@ -53,19 +72,23 @@ pub(crate) struct RaftLog {
     cache_budget: Arc<CacheBudget>,
     group: u64,
     snapshot_inline_bytes_max: usize,
-    writer: Mutex<Keys>,
+    /// Serializes the writes (invariant 1). It also holds the keys that the fast path reuses.
+    writer: Mutex<ExtensionKeys>,
     shared: Arc<SharedLog>,
     destroyed: AtomicBool,
-    /// Whether the configurations come from a driver that is known to track them.
+    /// Whether the driver is known to pass correct configurations, which turns
+    /// [`RaftLog::warn_of_unchanged_members`] off.
     pub trusts_conf_states: AtomicBool,
-    /// A change holds the upgradable lock during its I/O, so that readers do not wait for the disk.
+    /// A thread that changes this value also creates or deletes the group's corruption mark. It
+    /// holds only the upgradable lock during that I/O, so that readers do not wait for the disk.
     corruption: RwLock<KnownCorruption>,
 }
 
-/// The corruption that reads have found in a group. The first read marks the group on the disk
-/// before it returns.
+/// The corruption that reads have found in a group. The first read that finds corruption also marks
+/// the group on the disk, so that the next open verifies all of its entries.
 #[derive(Default)]
 struct KnownCorruption {
+    /// The error of the first failed read, or `None` while the group counts as intact.
     cause: Option<String>,
     /// The number of reads that have failed for corruption.
     findings: u64,
@@ -75,7 +98,7 @@ struct KnownCorruption {
 
 /// The fields of a [`RaftLog`] that the acknowledgements of submitted writes use as well.
 struct SharedLog {
-    memory: RwLock<Memory>,
+    memory: RwLock<LogMemory>,
     snapshots: Arc<SnapshotDir>,
 }
 
@@ -85,45 +108,69 @@ impl CacheOwner for SharedLog {
     }
 }
 
-struct Memory {
+/// The part of a group that readers find in memory. A write publishes all of it under one lock.
+struct LogMemory {
     state: GroupState,
     cache: EntryCache,
-    persisted: Persisted,
-    pending: Pending,
+    persisted: PersistedTracker,
+    pending: PendingWrites,
 }
 
-/// The submitted writes that are not acknowledged yet, by their numbers.
+/// An index beyond every log. As a first changed index, it means that no entry is changed.
+const NO_CHANGED_INDEX: u64 = u64::MAX;
+
+/// The submitted writes of a group that are not acknowledged yet.
+///
+/// The writes are numbered from 1 within the group, and are acknowledged in that order.
 #[derive(Default)]
-struct Pending {
-    /// The writes that replace a snapshot file, in order. It is deleted when the write has been
-    /// acknowledged.
-    replaced: VecDeque<(u64, SnapshotFile)>,
-    /// The writes with the first index that each of them changed. Later writes remove
-    /// those with the same or a higher index, so both values increase and the first is the lowest.
-    changed: VecDeque<(u64, u64)>,
+struct PendingWrites {
+    /// The files to delete at later acknowledgements, in the order of their writes.
+    replaced_files: VecDeque<ReplacedFile>,
+    /// The first changed index of each pending write, oldest first. Only the minimum is needed, so
+    /// a new write removes the items with the same or a higher index: it stays pending longer than
+    /// their writes. The indexes therefore increase, and the first item is the minimum.
+    log_changes: VecDeque<LogChange>,
+    /// The number of the last submitted write.
     submitted: u64,
+    /// The number of the last acknowledged write.
     acknowledged: u64,
 }
 
-impl Pending {
-    /// Returns the first index whose entry may not be on disk yet, or `u64::MAX`.
+/// A snapshot file that must stay on the disk until the write that replaces it is acknowledged.
+struct ReplacedFile {
+    write_number: u64,
+    file: SnapshotFile,
+}
+
+/// The first index that a pending write changes.
+struct LogChange {
+    write_number: u64,
+    first_index: u64,
+}
+
+impl PendingWrites {
+    /// Returns the first index whose entry may not be on disk yet, or [`NO_CHANGED_INDEX`].
     fn pinned_from(&self) -> u64 {
-        self.changed.front().map_or(u64::MAX, |changed| changed.1)
+        match self.log_changes.front() {
+            Some(change) => change.first_index,
+            None => NO_CHANGED_INDEX,
+        }
     }
 
-    /// Adds a write that changes the log from `changed_from` on; `u64::MAX` if it changes no entry.
-    /// Returns its number.
+    /// Adds a write that changes the log from index `changed_from` on, and returns its number.
     #[inline]
     fn push(&mut self, changed_from: u64) -> u64 {
-        while self
-            .changed
-            .back()
-            .is_some_and(|last| last.1 >= changed_from)
+        while let Some(newest) = self.log_changes.back()
+            && newest.first_index >= changed_from
         {
-            self.changed.pop_back();
+            self.log_changes.pop_back();
         }
+
         self.submitted += 1;
-        self.changed.push_back((self.submitted, changed_from));
+        self.log_changes.push_back(LogChange {
+            write_number: self.submitted,
+            first_index: changed_from,
+        });
         self.submitted
     }
 
@@ -131,36 +178,47 @@ impl Pending {
     #[inline]
     fn pop(&mut self) -> Option<SnapshotFile> {
         self.acknowledged += 1;
-        let number = self.acknowledged;
-        if self.changed.front().is_some_and(|first| first.0 == number) {
-            self.changed.pop_front();
+
+        if let Some(oldest) = self.log_changes.front()
+            && oldest.write_number == self.acknowledged
+        {
+            self.log_changes.pop_front();
         }
-        self.replaced.front().filter(|first| first.0 == number)?;
-        self.replaced.pop_front().map(|(_, file)| file)
+
+        if self.replaced_files.front()?.write_number != self.acknowledged {
+            return None;
+        }
+        self.replaced_files.pop_front().map(|oldest| oldest.file)
     }
 }
 
-impl Memory {
-    /// Publishes any write, and returns the snapshot file that it replaces.
+impl LogMemory {
+    /// Publishes a write that is not an extension: updates the cache and replaces the state.
+    /// Returns the snapshot file that the new state no longer names.
     fn replace(
         &mut self,
         effect: Replacement,
-        kept_last: u64,
+        unchanged_up_to: u64,
         changes: &Arc<EncodedBatch>,
     ) -> Option<SnapshotFile> {
-        if effect.installed {
+        if effect.installs_snapshot {
             self.cache.clear();
         }
-        self.cache.truncate_from(kept_last.saturating_add(1));
-        for (first, places) in effect.appended {
-            self.cache_entries(first, places, Arc::clone(changes));
+
+        self.cache.truncate_from(unchanged_up_to.saturating_add(1));
+        for run in effect.appended {
+            self.cache_entries(run.first_index, run.places, Arc::clone(changes));
         }
         self.cache.compact(effect.next.first_index());
+
         let old = std::mem::replace(&mut self.state, effect.next);
-        let replaced = file_of(&old).filter(|file| file_of(&self.state) != Some(file));
-        replaced.cloned()
+        if old.snapshot_file() == self.state.snapshot_file() {
+            return None;
+        }
+        old.snapshot_file().cloned()
     }
 
+    /// Adds appended entries to the cache, and counts them in the metrics.
     #[inline]
     fn cache_entries(&mut self, first: u64, places: Places, bytes: Arc<EncodedBatch>) {
         metrics::appended(places.iter().map(Range::len));
@@ -172,67 +230,83 @@ impl Memory {
     }
 }
 
-/// Marks the oldest submitted write as acknowledged, before its callback runs.
+/// Marks the oldest submitted write as acknowledged: unpins its entries, and deletes the snapshot
+/// file that it has replaced. Runs before the write's callback.
 fn acknowledge(shared: &SharedLog) {
     let mut memory = shared.memory.write();
-    let replaced = memory.pending.pop();
-    let pinned = memory.pending.pinned_from();
-    memory.cache.pin(pinned);
+    let replaced_file = memory.pending.pop();
+    let pinned_from = memory.pending.pinned_from();
+    memory.cache.pin(pinned_from);
     drop(memory);
-    if let Some(file) = replaced {
+
+    if let Some(file) = replaced_file {
         shared.snapshots.discard(&file);
     }
 }
 
-/// The durable part of the log.
+/// Tracks the index up to which the log is durable.
 ///
-/// Only two unsynced writes are tracked: the newest, and an older one that waits for its sync.
-/// `floor` moves up to the older one after a sync has covered it, so the persisted index also
-/// advances under constant writes.
+/// Only two unsynced writes are tracked. The newest one is not enough: under constant writes no
+/// sync would ever cover it, and the index would stand still. So an older write is kept until a
+/// sync covers it, and `floor` then moves up to the last index of that write.
 #[derive(Clone, Copy, Debug, Default)]
-struct Persisted {
+struct PersistedTracker {
     /// An index up to which the log is certainly durable.
     floor: u64,
-    waiting: Option<Mark>,
-    /// `None` if all writes are durable.
-    newest: Option<Mark>,
+    older: Option<UnsyncedWrite>,
+    /// The last write of the group, or `None` if that write was durable when it was published.
+    newest: Option<UnsyncedWrite>,
 }
 
 /// A write that may not be durable yet, and the last index that is durable once a sync covers it.
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct UnsyncedWrite {
     ticket: u64,
     last: u64,
 }
 
-impl Persisted {
-    /// Returns the last durable index of a log that ends at `last`. `durable` is the last durable
-    /// ticket.
-    fn index(&self, last: u64, durable: u64) -> u64 {
-        let covered = |mark: &Mark| mark.ticket <= durable;
-        match (&self.newest, &self.waiting) {
-            (None, _) => last,
-            (Some(newest), _) if covered(newest) => last,
-            (_, Some(waiting)) if covered(waiting) => waiting.last,
+impl PersistedTracker {
+    /// Returns the last durable index of a log that ends at `last`, given that the writes up to
+    /// `durable_ticket` are synced.
+    fn index(&self, last: u64, durable_ticket: u64) -> u64 {
+        let is_synced = |write: &UnsyncedWrite| write.ticket <= durable_ticket;
+        if self.newest.as_ref().is_none_or(is_synced) {
+            return last;
+        }
+
+        match &self.older {
+            Some(older) if is_synced(older) => older.last,
             _ => self.floor,
         }
     }
 
-    /// Returns the durable part after `newest`, an unsynced write to a log that ended at `last`.
-    /// The write left the log unchanged up to `kept`.
-    fn after_write(&self, last: u64, kept: u64, newest: Mark, durable: u64) -> Persisted {
-        let uncovered = |mark: &Mark| mark.ticket > durable;
-        let waiting = self
-            .waiting
-            .filter(uncovered)
-            .or(self.newest.filter(uncovered));
-        let waiting = waiting.map(|mark| Mark {
-            last: mark.last.min(kept),
-            ..mark
-        });
-        Persisted {
-            floor: self.index(last, durable).min(kept),
-            waiting: Some(waiting.unwrap_or(newest)),
+    /// Returns the tracker after `newest`, an unsynced write to a log that ended at `old_last`.
+    ///
+    /// The write has replaced any entries after `unchanged_up_to`, so syncs of earlier writes no
+    /// longer count beyond that index.
+    fn after_write(
+        &self,
+        old_last: u64,
+        unchanged_up_to: u64,
+        newest: UnsyncedWrite,
+        durable_ticket: u64,
+    ) -> PersistedTracker {
+        let is_unsynced = |write: &UnsyncedWrite| write.ticket > durable_ticket;
+        let oldest_unsynced = self
+            .older
+            .filter(is_unsynced)
+            .or(self.newest.filter(is_unsynced));
+        let older = match oldest_unsynced {
+            Some(write) => UnsyncedWrite {
+                last: write.last.min(unchanged_up_to),
+                ..write
+            },
+            None => newest,
+        };
+
+        PersistedTracker {
+            floor: self.index(old_last, durable_ticket).min(unchanged_up_to),
+            older: Some(older),
             newest: Some(newest),
         }
     }
@@ -248,6 +322,7 @@ impl RaftLog {
         snapshots: Arc<SnapshotDir>,
         options: &StoreOptions,
     ) -> Result<Self> {
+        // If corruption has been found before, verify everything, whatever the options say.
         let was_corrupt = snapshots.is_marked_corrupt(group);
         let depth = match options.verification() {
             _ if was_corrupt || db.health.are_logs_suspended() => Depth::Full,
@@ -258,25 +333,26 @@ impl RaftLog {
         let state = recovery::load(&db, &snapshots, group, depth);
         let state = state.map_err(|e| e.located(group, None))?;
 
-        // After a failed write, RocksDB may show a state that is not on the disk, such as that of a
-        // destroyed group.
+        // Delete no file of a poisoned store. After a failed write, RocksDB may show a state that
+        // is not on the disk: a group may look destroyed, and yet need its files after a restart.
         if db.wal.check_poison().is_ok() {
-            snapshots.remove_of_group(group, file_of(&state));
+            snapshots.remove_of_group(group, state.snapshot_file());
             if was_corrupt {
                 snapshots.unmark_corrupt(group);
             }
         }
+
         let shared = Arc::new_cyclic(|owner: &Weak<SharedLog>| SharedLog {
-            memory: RwLock::new(Memory {
+            memory: RwLock::new(LogMemory {
                 state,
                 cache: EntryCache::new(Arc::clone(&cache_budget), owner.clone()),
-                persisted: Persisted::default(),
-                pending: Pending::default(),
+                persisted: PersistedTracker::default(),
+                pending: PendingWrites::default(),
             }),
             snapshots,
         });
         Ok(RaftLog {
-            writer: Mutex::new(Keys::new(&db, group)),
+            writer: Mutex::new(ExtensionKeys::new(&db, group)),
             db,
             commits,
             cache_budget,
@@ -312,27 +388,33 @@ impl RaftLog {
             .index(memory.state.last_index(), self.commits.durable())
     }
 
+    /// Makes all earlier writes of the store durable, whatever the fsync policy.
     pub(crate) fn sync(&self) -> Result<()> {
         self.commits.barrier(Sync::Force)
     }
 
-    /// Waits until everything that the group shows is durable and acknowledged.
+    /// Waits until all published writes of the group are durable and acknowledged.
     ///
     /// # Errors
     /// As [`GroupCommit::barrier`], also if the store was poisoned by another group;
     /// [`Reason::GroupDestroyed`].
     pub(crate) fn wait_until_durable(&self) -> Result<()> {
         self.commits.check_thread()?;
-        // A blocking write on another thread is published only after its sync.
+
+        // Lock `writer` to wait for a blocking write on another thread. Such a write is published
+        // only after its sync, so `memory` does not show it yet.
         let writer = self.writer.lock();
         let memory = self.shared.memory.read();
-        let durable = self.commits.durable();
-        let is_durable = memory.pending.submitted == memory.pending.acknowledged
-            && (memory.persisted.newest).is_none_or(|newest| newest.ticket <= durable);
+        let durable_ticket = self.commits.durable();
+        let is_acknowledged = memory.pending.submitted == memory.pending.acknowledged;
+        let newest_write = memory.persisted.newest;
+        let is_synced = newest_write.is_none_or(|write| write.ticket <= durable_ticket);
         drop((memory, writer));
-        if !is_durable {
+
+        if !is_acknowledged || !is_synced {
             self.sync()?;
         }
+
         self.check_alive()?;
         self.db.wal.check_poison()
     }
@@ -344,7 +426,9 @@ impl RaftLog {
     /// [`Reserved::commit`].
     pub(crate) fn write(&self, write: Write<'_>, submission: Submission) -> Result<()> {
         let (reserved, _writer, staged) = self.begin(write, submission)?;
-        // An empty write repeats the current state, which may be submitted but not durable yet.
+
+        // Even a write that changes nothing goes through the queue. It repeats the current state,
+        // which an earlier write may have submitted without being durable yet.
         let committed = reserved.commit(staged.to_commit(), staged.sync)?;
         if !staged.is_empty {
             self.publish_committed(staged, committed);
@@ -352,13 +436,16 @@ impl RaftLog {
         Ok(())
     }
 
+    /// Publishes a write that the group commit has already acknowledged.
     fn publish_committed(&self, staged: Staged, committed: Committed) {
         let mut memory = self.shared.memory.write();
-        let replaced = self.publish(&mut memory, staged, committed);
+        let replaced_file = self.publish(&mut memory, staged, committed);
         drop(memory);
         self.cache_budget.trim();
-        // A reader that does not find the old file must find the new record in memory.
-        if let Some(file) = replaced {
+
+        // Delete the old file only after the publication, so that a reader that misses the file
+        // finds the new snapshot when it tries again.
+        if let Some(file) = replaced_file {
             self.shared.snapshots.discard(&file);
         }
     }
@@ -377,20 +464,22 @@ impl RaftLog {
         self.enqueue(write, submission, on_durable).map(drop)
     }
 
-    /// Publishes one write in memory, and waits until it is acknowledged. Other writers of the
-    /// group need not wait for its sync.
+    /// Publishes one write in memory, and waits until it is acknowledged. Unlike
+    /// [`RaftLog::write`], it unlocks the group first, so other writers need not wait for its sync.
     ///
     /// # Errors
     /// As [`RaftLog::write`].
     pub(crate) fn write_beside(&self, write: Write<'_>) -> Result<()> {
         if write.must_sync {
-            // The committer waits for such callers to return, so that they share its next sync.
-            let (_, outcome) = self.enqueue_awaited(write, Submission::Bounded)?;
-            return outcome();
+            // Leave the write to the committer. After acknowledging such a write, the committer
+            // waits briefly for the caller's next one, so that concurrent callers share a sync.
+            let (_, wait_for_result) = self.enqueue_awaited(write, Submission::Bounded)?;
+            return wait_for_result();
         }
-        let (ticket, outcome) = self.enqueue_awaited(write, Submission::CallerWrites)?;
+
+        let (ticket, wait_for_result) = self.enqueue_awaited(write, Submission::CallerWrites)?;
         self.commits.wait_written(ticket);
-        outcome()
+        wait_for_result()
     }
 
     /// Publishes one write in memory, and waits until it and all earlier ones are in the WAL,
@@ -399,11 +488,13 @@ impl RaftLog {
     /// # Errors
     /// As [`RaftLog::write`].
     pub(crate) fn write_unsynced(&self, write: Write<'_>) -> Result<()> {
-        let (ticket, outcome) = self.enqueue_awaited(write, Submission::CallerWrites)?;
+        let (ticket, wait_for_result) = self.enqueue_awaited(write, Submission::CallerWrites)?;
         if self.commits.wait_written(ticket) {
             return Ok(());
         }
-        outcome()
+
+        // The store has failed, and the callback of the write gets the error.
+        wait_for_result()
     }
 
     /// Enqueues one write. Returns its ticket, and a function that waits for its acknowledgement.
@@ -412,16 +503,17 @@ impl RaftLog {
         write: Write<'_>,
         submission: Submission,
     ) -> Result<(u64, impl FnOnce() -> Result<()>)> {
-        // An unbounded channel would allocate capacity for 31 results. The caller may drop the
-        // receiver.
+        // The channel is bounded because an unbounded one would allocate capacity for 31 results.
+        // A failed send is ignored: it means that the caller does not wait for the result.
         let (sender, receiver) = mpsc::sync_channel(1);
         let ticket = self.enqueue(write, submission, move |result| drop(sender.send(result)))?;
-        let outcome = move || {
+
+        let wait_for_result = move || {
             receiver
                 .recv()
                 .unwrap_or_else(|_| Err(self.db.wal.poisoned()))
         };
-        Ok((ticket, outcome))
+        Ok((ticket, wait_for_result))
     }
 
     /// Reserves queue capacity, locks the group and stages a write.
@@ -430,14 +522,16 @@ impl RaftLog {
         &self,
         write: Write<'_>,
         submission: Submission,
-    ) -> Result<(Reserved<'_>, MutexGuard<'_, Keys>, Staged)> {
+    ) -> Result<(Reserved<'_>, MutexGuard<'_, ExtensionKeys>, Staged)> {
         let reserved =
             self.commits
                 .reserve(&self.db, write.estimated_len(), write.bulk(), submission)?;
+
         let mut writer = self.writer.lock();
         self.check_alive()?;
         self.db.wal.check_poison()?;
-        let staged = self.stage_first(&mut writer, &write)?;
+
+        let staged = self.stage(&mut writer, &write)?;
         write.keep_files();
         Ok((reserved, writer, staged))
     }
@@ -452,8 +546,8 @@ impl RaftLog {
         let (reserved, writer, staged) = self.begin(write, submission)?;
         let changes = staged.to_commit();
 
-        // Locked until the state is published: the acknowledgement may run at any time after
-        // `submit`, and needs the new state.
+        // Keep `memory` locked until the write is published. The callback may run at any time after
+        // `submit`, and must find the write among the pending ones.
         let mut memory = self.shared.memory.write();
         let shared = Arc::clone(&self.shared);
         let submitted = reserved.submit(changes, staged.sync, move |result: Result<()>| {
@@ -471,10 +565,13 @@ impl RaftLog {
                 return Err(error);
             }
         };
+
         if staged.is_empty {
-            memory.pending.push(u64::MAX);
+            // The callback acknowledges one pending write, so an empty write has to be counted too.
+            memory.pending.push(NO_CHANGED_INDEX);
             return Ok(ticket);
         }
+
         self.publish_submitted(&mut memory, staged, ticket);
         drop(memory);
         self.cache_budget.trim();
@@ -483,70 +580,88 @@ impl RaftLog {
 
     /// Publishes a write whose callback will [`acknowledge`] it.
     #[inline]
-    fn publish_submitted(&self, memory: &mut Memory, staged: Staged, ticket: u64) {
-        let number = memory.pending.push(staged.kept_last.saturating_add(1));
-        let pinned = memory.pending.pinned_from();
-        memory.cache.pin(pinned);
+    fn publish_submitted(&self, memory: &mut LogMemory, staged: Staged, ticket: u64) {
+        // Pin the new entries before they enter the cache: RocksDB may not have them yet.
+        let write_number = memory
+            .pending
+            .push(staged.unchanged_up_to.saturating_add(1));
+        let pinned_from = memory.pending.pinned_from();
+        memory.cache.pin(pinned_from);
+
         let committed = Committed {
             ticket,
             durable: false,
         };
         if let Some(file) = self.publish(memory, staged, committed) {
-            memory.pending.replaced.push_back((number, file));
+            let replaced_file = ReplacedFile { write_number, file };
+            memory.pending.replaced_files.push_back(replaced_file);
         }
     }
 
-    /// Validates and encodes a write that follows the state in memory.
+    /// Validates a write against the published state and encodes it, on the fast path if possible.
     #[inline]
-    fn stage_first(&self, keys: &mut Keys, write: &Write<'_>) -> Result<Staged> {
-        let (db, group, state) = (&*self.db, self.group, || self.state(Clone::clone));
-        let end = self.state(|state| extension::end_after(state, write));
-        let Some(staged) = end.and_then(|end| extension::stage(db, keys, write, &end)) else {
-            return batch::stage(db, group, &state(), write);
-        };
-        debug_assert!(extension::equals_general(
-            db,
-            keys,
-            &state(),
-            write,
-            &staged
-        ));
-        Ok(staged)
+    fn stage(&self, keys: &mut ExtensionKeys, write: &Write<'_>) -> Result<Staged> {
+        let db = &*self.db;
+        let copy_state = || self.state(GroupState::clone);
+
+        if let Some(end) = self.state(|state| extension::end_after(state, write))
+            && let Some(staged) = extension::stage(db, keys, write, &end)
+        {
+            debug_assert!(extension::equals_general(
+                db,
+                keys,
+                &copy_state(),
+                write,
+                &staged
+            ));
+            return Ok(staged);
+        }
+
+        batch::stage(db, self.group, &copy_state(), write)
     }
 
     /// Publishes the state after a write in memory, and returns the snapshot file that it replaces.
     #[inline]
     fn publish(
         &self,
-        memory: &mut Memory,
+        memory: &mut LogMemory,
         staged: Staged,
         committed: Committed,
     ) -> Option<SnapshotFile> {
-        let (kept_last, last) = (staged.kept_last, staged.last_index());
+        let unchanged_up_to = staged.unchanged_up_to;
+        let last = staged.last_index();
+
         memory.persisted = if committed.durable {
-            Persisted::default()
+            PersistedTracker::default()
         } else {
-            let ticket = committed.ticket;
-            let (old_last, durable) = (memory.state.last_index(), self.commits.durable());
+            let write = UnsyncedWrite {
+                ticket: committed.ticket,
+                last,
+            };
+            let old_last = memory.state.last_index();
+            let durable_ticket = self.commits.durable();
             memory
                 .persisted
-                .after_write(old_last, kept_last, Mark { ticket, last }, durable)
+                .after_write(old_last, unchanged_up_to, write, durable_ticket)
         };
-        let replaced = match staged.effect {
-            Effect::Extend(places, commit) => {
+
+        let replaced_file = match staged.effect {
+            Effect::Extend { places, commit } => {
                 memory.state.extend(last, commit);
-                memory.cache_entries(kept_last + 1, places, staged.changes);
+                memory.cache_entries(unchanged_up_to + 1, places, staged.changes);
                 None
             }
-            Effect::Replace(effect) => memory.replace(*effect, kept_last, &staged.changes),
+            Effect::Replace(effect) => memory.replace(*effect, unchanged_up_to, &staged.changes),
         };
+
         debug_assert!(
-            replaced.is_none() || staged.sync == Sync::Force,
+            replaced_file.is_none() || staged.sync == Sync::Force,
             "a snapshot file is replaced by a synced write only"
         );
-        replaced
+        replaced_file
     }
 
+    /// Fails with [`Reason::GroupDestroyed`] if the group has been destroyed.
     pub(crate) fn check_alive(&self) -> Result<()> {
         if self.destroyed.load(Ordering::Acquire) {
             return Err(Error(Reason::GroupDestroyed { group: self.group }));
@@ -563,6 +678,7 @@ impl RaftLog {
     ) -> Result<SnapshotWriter> {
         self.check_alive()?;
         self.db.wal.check_poison()?;
+
         let id = SnapshotId {
             group: self.group,
             index,
@@ -571,14 +687,17 @@ impl RaftLog {
         SnapshotWriter::create(&self.shared.snapshots, id, conf_state)
     }
 
-    /// Warns if `conf_state` is the stored configuration although a change lies before `applied`.
+    /// Warns if the applied index moves past a configuration change while `conf_state` still equals
+    /// the stored configuration. The caller has then probably passed outdated members.
+    ///
     /// The write is not refused, because a change that raft-rs has rejected looks the same.
     pub(crate) fn warn_of_unchanged_members(&self, applied: u64, conf_state: &record::ConfState) {
-        let passed = self.state(|state| {
+        let ignored_change = self.state(|state| {
             let first = state.unapplied_changes.first().copied();
             first.filter(|change| *change <= applied && *state.conf_state == *conf_state)
         });
-        if let Some(change) = passed
+
+        if let Some(change) = ignored_change
             && !self.trusts_conf_states.load(Ordering::Relaxed)
         {
             log::warn!(
@@ -605,10 +724,12 @@ impl RaftLog {
         if data.len() <= self.snapshot_inline_bytes_max {
             return Ok(IncomingSnapshot::inline(metadata, data));
         }
+
         self.db.wal.check_poison()?;
         self.db
             .space
             .check(BulkWrite::Snapshot, data.len() as u64, true)?;
+
         let conf_state = metadata.get_conf_state().into();
         let mut writer = self.stage_snapshot(metadata.index, metadata.term, conf_state)?;
         writer.add(data)?;
@@ -624,18 +745,25 @@ impl RaftLog {
     pub(crate) fn open_snapshot(self: &Arc<Self>) -> Result<Option<SnapshotReader>> {
         let open = |record: &Arc<SnapshotRecord>| {
             let reader = SnapshotReader::open(&self.shared.snapshots, self.group, record)?;
-            let (log, record) = (Arc::downgrade(self), Arc::clone(record));
-            let is_needed = move |log: &Arc<RaftLog>| log.stores_snapshot(&record);
+
+            // An error of the reader counts as corruption of the group only while the group still
+            // stores this snapshot.
+            let log = Arc::downgrade(self);
+            let record = Arc::clone(record);
             Ok(reader.observed(move |error| {
-                log.upgrade()
-                    .filter(&is_needed)
-                    .inspect(|log| log.note(error));
+                if let Some(log) = log.upgrade()
+                    && log.stores_snapshot(&record)
+                {
+                    log.record_read_error(error);
+                }
             }))
         };
-        self.with_snapshot(open).inspect_err(|e| self.note(e))
+
+        self.with_snapshot(open)
+            .inspect_err(|e| self.record_read_error(e))
     }
 
-    /// Returns whether this snapshot is neither replaced nor destroyed.
+    /// Returns whether the group still exists, and `record` is still its snapshot.
     fn stores_snapshot(&self, record: &Arc<SnapshotRecord>) -> bool {
         self.check_alive().is_ok() && self.snapshot_record().as_ref() == Some(record)
     }
@@ -646,7 +774,7 @@ impl RaftLog {
             let data = read_all(&self.shared.snapshots, self.group, record)?;
             Ok((Arc::clone(record), data))
         })
-        .inspect_err(|e| self.note(e))
+        .inspect_err(|e| self.record_read_error(e))
     }
 
     /// Calls `read` with the stored snapshot, and again if that fails because a newer snapshot has
@@ -660,23 +788,20 @@ impl RaftLog {
             let Some(record) = self.snapshot_record() else {
                 return Ok(None);
             };
+
             match read(&record) {
                 Ok(value) => return Ok(Some(value)),
                 Err(e) if self.snapshot_record().as_ref() == Some(&record) => {
-                    // A destruction deletes the file and leaves the record in memory.
-                    return self.check_alive().and(Err(e));
+                    // The destruction of a group deletes the file but leaves the record in memory.
+                    // Report the destruction then, and not the missing file.
+                    self.check_alive()?;
+                    return Err(e);
                 }
+                // The snapshot was replaced during the read, so try the new one.
                 Err(_) => {}
             }
         }
     }
-}
-
-fn file_of(state: &GroupState) -> Option<&SnapshotFile> {
-    state
-        .snapshot
-        .as_ref()
-        .and_then(|record| record.file.as_ref())
 }
 
 /// Returns the metadata of a snapshot in raft-rs's type.

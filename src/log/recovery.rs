@@ -2,7 +2,12 @@
 //!
 //! A node that lost entries or a vote must not take part in elections. Each record is therefore
 //! checked against its checksum and its key, and all of them against the invariants of
-//! [`GroupState`]. A violation is an [`Reason::Corruption`] that names the key.
+//! [`GroupState`]. A violation is a [`Reason::Corruption`] that names the key.
+//!
+//! A load reads the state records first, then the entries, from which it rebuilds the terms in
+//! memory, and last the metadata and the snapshot. It always reads the unapplied entries, to find
+//! their configuration changes. The [`Depth`] decides whether it also reads all applied entries, or
+//! only enough of them to learn their terms. A load writes nothing.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -18,29 +23,32 @@ use crate::format::record::{
     self, AppliedConfState, FirstIndex, HardState, LastIndex, MetaRecord, SnapshotFile,
     SnapshotRecord, UncommitIndex,
 };
-use crate::log::group_state::GroupState;
+use crate::log::group_state::{GroupState, Violation};
 use crate::log::metadata;
 use crate::log::term_index::TermIndex;
 use crate::rocks::db::Db;
 
-/// The fewest decoded entries for which a load is logged as information. A store can have thousands
-/// of short logs.
+/// A load that decodes at least this many entries is logged at the info level. Shorter loads use
+/// the debug level, because a store can have thousands of groups.
 const LONG_SCAN_ENTRIES: u64 = 10_000;
 
 /// How much of a group is verified; see [`VerifyOnOpen`](crate::VerifyOnOpen).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Depth {
+    /// Verifies all entries and the data of the snapshot.
     Full,
-    /// The SST files of the entries have matched their checksums.
+    /// Skips the applied entries if the segment map lists them all, because their SST files have
+    /// already matched their checksums.
     AfterChecksums,
+    /// Skips the applied entries, and the data of the snapshot unless a restore will need it.
     Quick,
 }
 
 /// The terms of a log, and the indexes of the configuration changes among the entries that were
 /// read.
-struct Scanned {
+struct ScannedLog {
     terms: TermIndex,
-    changes: Vec<u64>,
+    conf_changes: Vec<u64>,
 }
 
 /// Loads the state of a group, which is empty if the group has no records.
@@ -50,27 +58,29 @@ struct Scanned {
 pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Result<GroupState> {
     let start = Instant::now();
     let mut decoded = 0;
-    let state = load_with(db, group, |before, last, applied| {
+    let state = load_with(db, group, |empty_log, last, applied| {
         let applied = applied.min(last.last_index);
         let skips_applied = match depth {
             Depth::Full => false,
-            Depth::AfterChecksums => db.has_extents(group, before.last() + 1..applied + 1),
+            Depth::AfterChecksums => db.has_extents(group, empty_log.last() + 1..applied + 1),
             Depth::Quick => true,
         };
 
-        let known = if skips_applied {
-            bisect_terms(db, group, before, applied)?
+        let known_terms = if skips_applied {
+            bisect_terms(db, group, empty_log, applied)?
         } else {
-            // Unlike the scan, this caches the first block, which short logs of many groups share.
-            read_entry(db, group, before.last() + 1)?;
-            before
+            // Read the first entry only to bring its block into the block cache, which the scan
+            // does not fill. The short logs of many groups can share that block.
+            read_entry(db, group, empty_log.last() + 1)?;
+            empty_log
         };
-        decoded = last.last_index - known.last();
-        scan_log(db, group, known, last, |_, found| found.map(Some))
+        decoded = last.last_index - known_terms.last();
+        scan_log(db, group, known_terms, last, |_, found| found.map(Some))
     })?;
 
     if let Some(record) = &state.snapshot {
-        // A state machine that has applied no later entry is restored from the snapshot.
+        // If no later entry is applied, the state machine is restored from the snapshot, so even a
+        // quick load verifies the data.
         let is_needed = record.index == state.applied;
         reader::verify(dir, group, record, depth != Depth::Quick || is_needed)?;
     }
@@ -89,9 +99,10 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
 }
 
 /// Loads a group like [`load`], but without its snapshot file, and lets `term_of` decide about
-/// corrupt and missing entries. It gets each index of the log with the term or the corruption found
-/// there, and returns the term to use, or `None` if the term is unknown. An entry in a corrupt SST
-/// file is intact if a newer SST file contains it.
+/// corrupt and missing entries.
+///
+/// `term_of` gets each index of the log, with the term or the error found there. It returns the
+/// term to use, or `None` if the term is unknown.
 ///
 /// # Errors
 /// As [`load`]; the errors of `term_of`.
@@ -101,8 +112,10 @@ pub(crate) fn load_despite_corruption(
     group: u64,
     mut term_of: impl FnMut(u64, Result<u64>) -> Result<Option<u64>>,
 ) -> Result<GroupState> {
-    load_with(db, group, |before, last, _| {
-        scan_log(db, group, before, last, |index, found| {
+    load_with(db, group, |empty_log, last, _| {
+        scan_log(db, group, empty_log, last, |index, found| {
+            // A scan fails at a corrupt SST file even if a newer file has an intact copy of the
+            // entry. A read of the single entry finds that copy.
             let found = match found {
                 Err(e) if is_unreadable(&e) => read_term(db, group, index),
                 found => found,
@@ -112,12 +125,15 @@ pub(crate) fn load_despite_corruption(
     })
 }
 
-/// `read_terms` gets the terms of the empty log before the first entry, the last index and the
-/// applied index.
+/// Loads and verifies the state records and metadata of a group, and leaves its entries to
+/// `read_terms`.
+///
+/// `read_terms` gets three arguments: a [`TermIndex`] to extend, which ends before the first entry,
+/// the record of the last index, and the applied index.
 fn load_with(
     db: &Db,
     group: u64,
-    read_terms: impl FnOnce(TermIndex, &LastIndex, u64) -> Result<Scanned>,
+    read_terms: impl FnOnce(TermIndex, &LastIndex, u64) -> Result<ScannedLog>,
 ) -> Result<GroupState> {
     let Some(first) = read::<FirstIndex>(db, group)? else {
         check_absent(db, group)?;
@@ -125,32 +141,43 @@ fn load_with(
     };
     let last: LastIndex = read_required(db, group)?;
     check_bounds(group, &first, &last)?;
+
     let mut hard_state: HardState = read_required(db, group)?;
     let applied: AppliedConfState = read_required(db, group)?;
     let uncommit: UncommitIndex = read_required(db, group)?;
+
+    // Three records contain the commit index. `uncommit_index` must directly follow the higher of
+    // the other two values.
     hard_state.commit = hard_state.commit.max(last.commit);
     if Some(uncommit.uncommit_index) != hard_state.commit.checked_add(1) {
-        return Err(corrupt(
+        return Err(corrupt_state(
             group,
             Meta::UncommitIndex,
             hard_state.commit.saturating_add(1).to_string(),
             uncommit.uncommit_index.to_string(),
         ));
     }
-    let before = TermIndex::new(first.truncated_index, first.truncated_term);
-    let Scanned { terms, mut changes } = read_terms(before, &last, applied.applied)?;
-    changes.retain(|index| *index > applied.applied);
+
+    let empty_log = TermIndex::new(first.truncated_index, first.truncated_term);
+    let ScannedLog {
+        terms,
+        mut conf_changes,
+    } = read_terms(empty_log, &last, applied.applied)?;
+    conf_changes.retain(|index| *index > applied.applied);
+
     let state = GroupState {
         creation_id: Some(applied.creation_id.unwrap_or_default()),
         terms,
-        unapplied_changes: changes,
+        unapplied_changes: conf_changes,
         hard_state,
         conf_state: Arc::new(applied.conf_state),
         applied: applied.applied,
         snapshot: read::<SnapshotRecord>(db, group)?.map(Arc::new),
     };
+
+    // The scan verifies each metadata record; the values are not needed here.
     metadata::scan(db, group, b"", |_, _| {})?;
-    state.check().map_err(|(expected, found)| {
+    state.check().map_err(|Violation { expected, found }| {
         Error::corruption(
             CorruptionKind::Group,
             format!("group {group}"),
@@ -178,7 +205,13 @@ pub(crate) fn stored_range(db: &Db, group: u64) -> Option<Range<u64>> {
     Some(first.first_index..last.last_index.checked_add(1)?)
 }
 
-fn corrupt(group: u64, meta: Meta, expected: impl Into<String>, found: impl Into<String>) -> Error {
+/// Returns the error for a state record that is missing or has an impossible value.
+fn corrupt_state(
+    group: u64,
+    meta: Meta,
+    expected: impl Into<String>,
+    found: impl Into<String>,
+) -> Error {
     Error::corruption(
         CorruptionKind::StateRecord,
         keys::display(&keys::meta(group, meta)),
@@ -187,10 +220,12 @@ fn corrupt(group: u64, meta: Meta, expected: impl Into<String>, found: impl Into
     )
 }
 
+/// Reads and verifies a state record. Returns `None` if the group does not have it.
 fn read<R: MetaRecord>(db: &Db, group: u64) -> Result<Option<R>> {
     let Some(bytes) = db.records.meta(group, R::META)? else {
         return Ok(None);
     };
+
     let decoded = record::decode_meta(group, &bytes);
     decoded.map(Some).map_err(|corruption| {
         corruption
@@ -202,8 +237,9 @@ fn read<R: MetaRecord>(db: &Db, group: u64) -> Result<Option<R>> {
     })
 }
 
+/// Reads a state record that every stored group has, so that its absence is corruption.
 fn read_required<R: MetaRecord>(db: &Db, group: u64) -> Result<R> {
-    read(db, group)?.ok_or_else(|| corrupt(group, R::META, "a record", "none"))
+    read(db, group)?.ok_or_else(|| corrupt_state(group, R::META, "a record", "none"))
 }
 
 /// Returns the record of a group's snapshot.
@@ -215,8 +251,10 @@ pub(crate) fn snapshot_record(db: &Db, group: u64) -> Result<Option<SnapshotReco
 /// Returns the bounds of a group's log and its commit index.
 #[cfg(feature = "tools")]
 pub(crate) fn bounds(db: &Db, group: u64) -> Result<(FirstIndex, LastIndex, u64)> {
-    let (first, last) = (read_required(db, group)?, read_required(db, group)?);
+    let first: FirstIndex = read_required(db, group)?;
+    let last: LastIndex = read_required(db, group)?;
     check_bounds(group, &first, &last)?;
+
     let hard_state: HardState = read_required(db, group)?;
     let commit = hard_state.commit.max(last.commit);
     Ok((first, last, commit))
@@ -227,47 +265,56 @@ pub(crate) fn snapshot_file(db: &Db, group: u64) -> Result<Option<SnapshotFile>>
     Ok(read::<SnapshotRecord>(db, group)?.and_then(|record| record.file))
 }
 
-/// Checks that a group without a first index has no other records.
+/// Checks that a group without a record of its first index has no other records either. Any other
+/// record proves that the group exists, and has lost its first index.
 pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
     let missing = |key: &[u8]| {
         let found = format!("none, but a record at {}", keys::display(key));
-        corrupt(group, Meta::FirstIndex, "a record", found)
+        corrupt_state(group, Meta::FirstIndex, "a record", found)
     };
+
     for meta in Meta::STATES {
         if db.records.meta(group, meta)?.is_some() {
             return Err(missing(&keys::meta(group, meta)));
         }
     }
-    let (all, records) = (keys::group_range(group), &db.records);
-    records.scan_records(&all.start, Some(&all.end), 0, |key, _| Err(missing(key)))?;
+
+    let group_keys = keys::group_range(group);
+    let records = &db.records;
+    records.scan_records(&group_keys.start, Some(&group_keys.end), 0, |key, _| {
+        Err(missing(key))
+    })?;
     records.scan_stored_entries(group, 0..u64::MAX, |index, _| {
         Err(missing(&keys::entry(group, index)))
     })
 }
 
+/// Checks that the records of the first and the last index describe a possible log.
 fn check_bounds(group: u64, first: &FirstIndex, last: &LastIndex) -> Result<()> {
     if first.truncated_index.checked_add(1) != Some(first.first_index) {
         let expected = first.truncated_index.saturating_add(1).to_string();
-        return Err(corrupt(
+        return Err(corrupt_state(
             group,
             Meta::FirstIndex,
             expected,
             first.first_index.to_string(),
         ));
     }
-    let empty = last.last_index == first.truncated_index;
+
     if last.last_index < first.truncated_index || last.last_index == u64::MAX {
         let expected = format!("at least {}", first.truncated_index);
-        return Err(corrupt(
+        return Err(corrupt_state(
             group,
             Meta::LastIndex,
             expected,
             last.last_index.to_string(),
         ));
     }
-    if empty && last.last_term != first.truncated_term {
+
+    let is_empty = last.last_index == first.truncated_index;
+    if is_empty && last.last_term != first.truncated_term {
         let expected = format!("term {} of an empty log", first.truncated_term);
-        return Err(corrupt(
+        return Err(corrupt_state(
             group,
             Meta::LastIndex,
             expected,
@@ -277,94 +324,126 @@ fn check_bounds(group: u64, first: &FirstIndex, last: &LastIndex) -> Result<()> 
     Ok(())
 }
 
-/// Reads all entries after the `known` ones, and checks that their indexes are contiguous, their
-/// terms never decrease, and the last index ends the log. `term_of` is that of
-/// [`load_despite_corruption`].
+/// Reads all entries after the end of `known_terms`. Checks that their indexes are contiguous, that
+/// their terms never decrease, and that they end at the last index.
+///
+/// `term_of` gets each index with the term or the error found there. It returns the term to use,
+/// `None` if the term is unknown, or an error that ends the scan.
 fn scan_log(
     db: &Db,
     group: u64,
-    known: TermIndex,
+    known_terms: TermIndex,
     last: &LastIndex,
     term_of: impl FnMut(u64, Result<u64>) -> Result<Option<u64>>,
-) -> Result<Scanned> {
-    let mut log = LogScan {
+) -> Result<ScannedLog> {
+    let mut scan = LogScan {
         group,
         last,
-        terms: known,
-        changes: Vec::new(),
+        terms: known_terms,
+        conf_changes: Vec::new(),
         term_of,
     };
+
+    // An unreadable SST file ends RocksDB's iteration. Report that as the error of the next entry,
+    // and resume after that entry if `term_of` tolerates the error.
     loop {
-        let rest = log.terms.last() + 1..u64::MAX;
-        match db
+        let remaining_indexes = scan.terms.last() + 1..u64::MAX;
+        let result = db
             .records
-            .scan_stored_entries(group, rest, |index, value| log.visit(index, value))
-        {
-            Err(e) if is_unreadable(&e) && log.terms.last() < last.last_index => {
-                log.push(Err(e))?;
+            .scan_stored_entries(group, remaining_indexes, |index, value| {
+                scan.visit(index, value)
+            });
+        match result {
+            Ok(()) => break,
+            Err(e) if is_unreadable(&e) && scan.terms.last() < last.last_index => {
+                scan.push(Err(e))?;
             }
-            scanned => break scanned?,
+            Err(e) => return Err(e),
         }
     }
-    while log.terms.last() < last.last_index {
-        let missing = missing_entry(group, log.terms.last() + 1, "the end of the log");
-        log.push(Err(missing))?;
+
+    // If the stored entries end before the last index, the remaining ones are missing.
+    while scan.terms.last() < last.last_index {
+        let missing = missing_entry(group, scan.terms.last() + 1, "the end of the log");
+        scan.push(Err(missing))?;
     }
-    check_last_term(group, last, log.terms.last_term())?;
-    let LogScan { terms, changes, .. } = log;
-    Ok(Scanned { terms, changes })
+
+    check_last_term(group, last, scan.terms.last_term())?;
+    let LogScan {
+        terms,
+        conf_changes,
+        ..
+    } = scan;
+    Ok(ScannedLog {
+        terms,
+        conf_changes,
+    })
 }
 
-/// The entries that a scan has read.
+/// The progress of [`scan_log`].
 struct LogScan<'a, F> {
     group: u64,
     last: &'a LastIndex,
+    /// The terms up to the last entry that the scan has handled.
     terms: TermIndex,
-    changes: Vec<u64>,
+    /// The indexes of the configuration changes found so far.
+    conf_changes: Vec<u64>,
     term_of: F,
 }
 
 impl<F: FnMut(u64, Result<u64>) -> Result<Option<u64>>> LogScan<'_, F> {
+    /// Verifies the next stored entry, after reporting each index that is missing before it. An
+    /// entry beyond the last index is an error.
     fn visit(&mut self, index: u64, value: &[u8]) -> Result<ControlFlow<()>> {
         while self.terms.last() < self.last.last_index {
             let expected = self.terms.last() + 1;
             if index == expected {
                 let entry = verify_entry(self.group, expected, value);
-                if entry
-                    .as_ref()
-                    .is_ok_and(|entry| entry.entry_type != EntryType::EntryNormal)
+                if let Ok(entry) = &entry
+                    && entry.entry_type != EntryType::EntryNormal
                 {
-                    self.changes.push(expected);
+                    self.conf_changes.push(expected);
                 }
                 self.push(entry.map(|entry| entry.term))?;
                 return Ok(ControlFlow::Continue(()));
             }
+
             let found = keys::display(&keys::entry(self.group, index));
             self.push(Err(missing_entry(self.group, expected, &found)))?;
         }
+
         Err(past_the_end(&keys::entry(self.group, index), self.last).located(self.group, index))
     }
 
-    /// Adds the term of the next entry, or the corruption found there.
+    /// Passes the term or the error found at the next index to `term_of`, and adds the term that
+    /// `term_of` decides on.
     fn push(&mut self, found: Result<u64>) -> Result<()> {
-        let (index, previous) = (self.terms.last() + 1, self.terms.last_term());
+        let index = self.terms.last() + 1;
+        let previous = self.terms.last_term();
+
         let found = found.map_err(|e| e.located(self.group, index));
         let term = match (self.term_of)(index, found)? {
             Some(term) => term,
             None if index == self.last.last_index => self.last.last_term,
-            // Any possible term will do.
+            // Assume the lowest possible term, which cannot contradict a later entry.
             None => previous.max(1),
         };
+
         check_term(self.group, index, term, previous)?;
         self.terms.push(term);
         Ok(())
     }
 }
 
-/// Returns whether RocksDB cannot read an SST file.
+/// Returns whether `error` says that RocksDB itself found corruption, such as a bad SST block.
 fn is_unreadable(error: &Error) -> bool {
-    let kind = CorruptionKind::Database;
-    matches!(error, Error(Reason::Corruption { kind: found, .. }) if *found == kind)
+    matches!(
+        error,
+        Error(Reason::Corruption {
+            kind: CorruptionKind::Database,
+            ..
+        })
+    )
 }
 
 fn read_entry(db: &Db, group: u64, index: u64) -> Result<Option<Vec<u8>>> {
@@ -410,6 +489,7 @@ fn missing_entry(group: u64, index: u64, found: &str) -> Error {
     .located(group, index)
 }
 
+/// Checks that the term of an entry is above 0, and at least the term of an earlier entry.
 fn check_term(group: u64, index: u64, term: u64, previous: u64) -> Result<()> {
     if term == 0 || term < previous {
         let key = keys::display(&keys::entry(group, index));
@@ -422,10 +502,11 @@ fn check_term(group: u64, index: u64, term: u64, previous: u64) -> Result<()> {
     Ok(())
 }
 
+/// Checks that the record of the last index has the term that was `found` in the last entry.
 fn check_last_term(group: u64, last: &LastIndex, found: u64) -> Result<()> {
     if found != last.last_term {
         let expected = format!("term {} of entry {}", found, last.last_index);
-        return Err(corrupt(
+        return Err(corrupt_state(
             group,
             Meta::LastIndex,
             expected,
@@ -435,15 +516,20 @@ fn check_last_term(group: u64, last: &LastIndex, found: u64) -> Result<()> {
     Ok(())
 }
 
-/// Adds the terms up to index `last` by bisection: terms never decrease, so few entries are read.
+/// Extends `terms` up to index `last` without reading every entry. Terms never decrease, so a
+/// binary search finds the last entry of each term.
 fn bisect_terms(db: &Db, group: u64, mut terms: TermIndex, last: u64) -> Result<TermIndex> {
     let term_at = |index| read_term(db, group, index);
     while terms.last() < last {
         let start = terms.last() + 1;
         let term = term_at(start)?;
         check_term(group, start, term, terms.last_term())?;
-        // The end comes first, because most logs have one term.
-        let (mut low, mut high, mut probe) = (start, last, last);
+
+        // The last entry of this term lies in `low..=high`. Probe the end first, because most logs
+        // have a single term.
+        let mut low = start;
+        let mut high = last;
+        let mut probe = last;
         while low < high {
             let found = term_at(probe)?;
             check_term(group, probe, found, term)?;
@@ -454,6 +540,7 @@ fn bisect_terms(db: &Db, group: u64, mut terms: TermIndex, last: u64) -> Result<
             }
             probe = low + (high - low).div_ceil(2);
         }
+
         terms.push_run(term, low);
     }
     Ok(terms)

@@ -4,14 +4,18 @@
 //! A pass reads all SST files, whose blocks RocksDB checks, and then the log and the snapshot file
 //! of each open group, with the checks that a quick open leaves out.
 //!
+//! A pass advances in *steps* of about [`STEP_BYTES`], with pauses that keep it at the configured
+//! rate. An *urgent* pass makes no pauses. A failed step is tried again. If it fails a second time,
+//! the pass reports the error in its [`ScrubStatus`] and skips that part of the store. The thread
+//! saves its position and ends when the store is closed or poisoned.
+//!
 //! Invariants:
-//! 1. Corruption is confirmed only by a second read, from the disk instead of the page cache: the
-//!    first may have met a fault of the memory.
-//! 2. Corruption that any read has found starts a pass without pauses, which confirms it or clears
-//!    it.
+//! 1. Corruption is confirmed only by a second read, from the disk instead of the page cache,
+//!    because faulty memory may have caused the first failure.
+//! 2. When any read of the store finds corruption, an urgent pass confirms or clears it.
 //! 3. The position survives a restart, so that a node that restarts often still reads all its data.
-//! 4. A pass leaves later appends to the next one, so it ends even if they are faster than its
-//!    reads.
+//! 4. A pass leaves newly appended data to the next pass, so it ends even if the appends are faster
+//!    than its reads.
 //! 5. A pass evicts each file from the caches before it reads the file.
 
 use std::fs;
@@ -34,7 +38,7 @@ use crate::rocks::db::Db;
 use crate::rocks::health::scrub::ScrubPosition;
 use crate::thread::{join, spawn};
 
-/// The file with the position, next to the snapshot files.
+/// The name of the file in the snapshot directory that stores the position of the pass.
 const POSITION_FILE: &str = "scrub-position";
 
 /// The bytes to read between two pauses.
@@ -43,9 +47,10 @@ const STEP_BYTES: u64 = 256 << 10;
 /// The minimum bytes charged for a group, so that many empty groups do not keep the thread busy.
 const GROUP_BYTES_MIN: u64 = 4 << 10;
 
+/// How often the position is saved during a pass.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The time that an application may take to open its groups.
+/// How long a resumed pass waits for the application to open the group at the saved position.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause after a read has failed without corruption.
@@ -68,33 +73,36 @@ pub(crate) struct ScrubStatus {
     pub failure: Option<String>,
 }
 
-/// Returns the open group with the lowest id from this one on.
+/// Returns the log of the first open group whose id is at least the argument.
 pub(crate) type NextLog = Box<dyn Fn(u64) -> Option<Arc<RaftLog>> + Send>;
 
-enum Command {
+enum ScrubCommand {
+    /// Starts an urgent pass from the beginning of the store.
     Start,
     Stop,
 }
 
-/// The handle of the thread, which the drop ends.
+/// The handle of the scrub thread. Dropping it ends the thread.
 pub(crate) struct Scrubber {
-    commands: Sender<Command>,
+    commands: Sender<ScrubCommand>,
     status: Arc<Mutex<ScrubStatus>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Scrubber {
-    /// Reads `rate` bytes per second; 0: only on request, or after a read has found corruption.
+    /// Starts the thread, which reads `rate` bytes per second. With a rate of 0, it reads only on
+    /// request, or after another read has found corruption.
     pub(crate) fn start(
         db: Arc<Db>,
         snapshots: &Path,
         next_log: NextLog,
         rate: u64,
     ) -> Result<Self> {
-        let worker = Worker::new(db, snapshots, next_log, rate);
+        let worker = ScrubWorker::new(db, snapshots, next_log, rate);
         let status = Arc::clone(&worker.status);
-        let (commands, received) = mpsc::channel();
-        let thread = Some(spawn("raft-rocks-scrub", move || worker.run(&received))?);
+
+        let (commands, receiver) = mpsc::channel();
+        let thread = Some(spawn("raft-rocks-scrub", move || worker.run(&receiver))?);
         Ok(Scrubber {
             commands,
             status,
@@ -104,8 +112,8 @@ impl Scrubber {
 
     /// Starts a pass without pauses.
     pub(crate) fn request(&self) {
-        // The thread has ended if the store is poisoned.
-        let _ = self.commands.send(Command::Start);
+        // A failed send is ignored: the thread has ended because the store is poisoned.
+        let _ = self.commands.send(ScrubCommand::Start);
     }
 
     pub(crate) fn status(&self) -> ScrubStatus {
@@ -115,42 +123,47 @@ impl Scrubber {
 
 impl Drop for Scrubber {
     fn drop(&mut self) {
-        let _ = self.commands.send(Command::Stop);
-        self.thread.take().into_iter().for_each(join);
+        let _ = self.commands.send(ScrubCommand::Stop);
+        if let Some(thread) = self.thread.take() {
+            join(thread);
+        }
     }
 }
 
 /// The place where a pass continues; the default is its start.
 #[derive(Clone, PartialEq, Message)]
-struct Position {
+struct PassPosition {
+    /// The column family whose SST files are being read.
     #[prost(string, tag = "1")]
     family: String,
+    /// The next key in that family.
     #[prost(bytes = "vec", tag = "2")]
     key: Vec<u8>,
-    /// The next group, once the SST files are read.
+    /// The group to check next, or `None` while the pass is still reading the SST files.
     #[prost(uint64, optional, tag = "3")]
     group: Option<u64>,
-    /// Its next entry.
+    /// The index of the next entry to check in that group.
     #[prost(uint64, tag = "4")]
     index: u64,
 }
 
-impl Position {
-    fn in_ssts(tables: Option<ScrubPosition>) -> Position {
-        let Some(ScrubPosition { family, key }) = tables else {
-            return Position::at_group(0);
+impl PassPosition {
+    /// Returns the given position in the SST files, or the first group if no SST file is left.
+    fn in_ssts(sst_position: Option<ScrubPosition>) -> PassPosition {
+        let Some(ScrubPosition { family, key }) = sst_position else {
+            return PassPosition::at_group(0);
         };
-        Position {
+        PassPosition {
             family,
             key,
-            ..Position::default()
+            ..PassPosition::default()
         }
     }
 
-    fn at_group(group: u64) -> Position {
-        Position {
+    fn at_group(group: u64) -> PassPosition {
+        PassPosition {
             group: Some(group),
-            ..Position::default()
+            ..PassPosition::default()
         }
     }
 }
@@ -158,10 +171,14 @@ impl Position {
 /// The end of a log or of a column family when the pass reached it (invariant 4).
 struct Horizon {
     family: String,
+    /// The group whose log is meant, or `None` for the whole family.
     group: Option<u64>,
+    /// The last key that the pass has to read, or `None` if the end is unknown.
     last_key: Option<Vec<u8>>,
 }
 
+/// Returns the position after all keys of `family`. Families are read in the order of their names,
+/// and the name with an appended zero byte is the next possible one.
 fn after_family(family: String) -> ScrubPosition {
     ScrubPosition {
         family: family + "\0",
@@ -179,34 +196,40 @@ fn bytes_read() -> u64 {
         .unwrap_or(0)
 }
 
-struct Worker {
+/// The state of the scrub thread.
+struct ScrubWorker {
     db: Arc<Db>,
     snapshots: PathBuf,
     next_log: NextLog,
     status: Arc<Mutex<ScrubStatus>>,
-    position: Position,
+    position: PassPosition,
     /// The check of the group at the position, once it has begun.
     check: Option<LogCheck>,
-    /// The position of this pass's last failed read. The second read of a snapshot file takes many
-    /// steps.
-    suspect: Option<Position>,
+    /// The position of this pass's last failed read, which tells whether a failure is the second
+    /// one there. A successful step does not reset it, because the second read of a snapshot file
+    /// takes many steps to reach the same place.
+    last_failure_at: Option<PassPosition>,
     /// Whether this pass has left out a part after a failure.
     has_failed: bool,
     horizon: Option<Horizon>,
     /// After a restart, the pass waits until this time for the application to open the group at its
     /// saved position.
     awaits_group_until: Option<Instant>,
+    /// The pause after a step of [`STEP_BYTES`] that results in the configured rate.
     usual_pause: Duration,
     /// Whether this pass makes no pauses.
     is_urgent: bool,
-    /// [`Health::findings`] at the start of the last such pass.
-    findings: u64,
+    /// The store's count of reads that failed for corruption, as of the start of the last urgent
+    /// pass. A higher count means that a read has found corruption since.
+    seen_findings: u64,
 }
 
-impl Worker {
+impl ScrubWorker {
     fn new(db: Arc<Db>, snapshots: &Path, next_log: NextLog, rate: u64) -> Self {
         // Without a valid file, the pass begins at the start.
-        let saved = fs::read(snapshots.join(POSITION_FILE)).unwrap_or_default();
+        let saved_position = fs::read(snapshots.join(POSITION_FILE)).unwrap_or_default();
+        let position = PassPosition::decode(&*saved_position).unwrap_or_default();
+
         let status = Arc::new(Mutex::new(ScrubStatus {
             passes: 0,
             failure: None,
@@ -216,15 +239,16 @@ impl Worker {
                 .pop()
                 .map(|corruption| corruption.cause),
         }));
-        Worker {
-            findings: db.health.findings(),
+
+        ScrubWorker {
+            seen_findings: db.health.findings(),
             db,
             snapshots: snapshots.to_owned(),
             next_log,
             status,
-            position: Position::decode(&*saved).unwrap_or_default(),
+            position,
             check: None,
-            suspect: None,
+            last_failure_at: None,
             has_failed: false,
             horizon: None,
             awaits_group_until: Some(Instant::now() + OPEN_TIMEOUT),
@@ -236,44 +260,62 @@ impl Worker {
         }
     }
 
-    fn run(mut self, commands: &Receiver<Command>) {
-        let (mut pause, mut saved_at) = (self.usual_pause, Instant::now());
+    /// Alternates between pauses and steps until the store is closed or poisoned.
+    fn run(mut self, commands: &Receiver<ScrubCommand>) {
+        let mut pause = self.usual_pause;
+        let mut saved_at = Instant::now();
+
         loop {
+            // Spend a long pause in short waits, to notice corruption that other reads find.
             let is_requested = match commands.recv_timeout(pause.min(POLL_INTERVAL)) {
-                Ok(Command::Start) => true,
+                Ok(ScrubCommand::Start) => true,
                 Err(RecvTimeoutError::Timeout) => false,
-                Ok(Command::Stop) | Err(RecvTimeoutError::Disconnected) => break,
+                Ok(ScrubCommand::Stop) | Err(RecvTimeoutError::Disconnected) => break,
             };
             pause = pause.saturating_sub(POLL_INTERVAL);
-            let is_unconfirmed = !self.is_confirmed() && self.db.health.findings() != self.findings;
-            if is_requested || (is_unconfirmed && !self.is_urgent) {
-                (self.position, self.check) = (Position::default(), None);
-                (self.is_urgent, self.findings) = (true, self.db.health.findings());
+
+            let has_unconfirmed_finding =
+                !self.has_confirmed_corruption() && self.db.health.findings() != self.seen_findings;
+            if is_requested || (has_unconfirmed_finding && !self.is_urgent) {
+                self.begin_urgent_pass();
             } else if !pause.is_zero() {
                 continue;
             }
+
             if self.db.wal.check_poison().is_err() {
-                // The records may differ from the state in memory now.
+                // After a failed write, the records may differ from the state in memory, which a
+                // check would mistake for corruption.
                 break;
             }
             pause = self.step();
+
             if saved_at.elapsed() >= SAVE_INTERVAL {
                 saved_at = Instant::now();
-                self.save();
+                self.save_position();
             }
         }
-        self.save();
+
+        self.save_position();
+    }
+
+    /// Abandons the current pass, and begins one without pauses at the start of the store.
+    fn begin_urgent_pass(&mut self) {
+        self.position = PassPosition::default();
+        self.check = None;
+        self.is_urgent = true;
+        self.seen_findings = self.db.health.findings();
     }
 
     /// Reads one step, and returns the pause after it.
     fn step(&mut self) -> Duration {
-        let before = bytes_read();
+        let bytes_before = bytes_read();
         match self.advance() {
             Ok(()) if self.is_urgent => Duration::ZERO,
             Ok(()) => {
-                // Seeks, readahead and large entries make a step read more than its records.
-                let steps =
-                    bytes_read().saturating_sub(before).max(STEP_BYTES) as f64 / STEP_BYTES as f64;
+                // Seeks, readahead and large entries can make a step read more than `STEP_BYTES`
+                // from the disk. Lengthen the pause in proportion, to keep the configured rate.
+                let bytes = bytes_read().saturating_sub(bytes_before).max(STEP_BYTES);
+                let steps = bytes as f64 / STEP_BYTES as f64;
                 Duration::try_from_secs_f64(self.usual_pause.as_secs_f64() * steps)
                     .unwrap_or(Duration::MAX)
             }
@@ -284,80 +326,123 @@ impl Worker {
         }
     }
 
-    fn is_confirmed(&self) -> bool {
+    fn has_confirmed_corruption(&self) -> bool {
         self.status.lock().corruption.is_some()
     }
 
-    /// Reads the next step, and confirms or skips its corruption.
+    /// Reads the next step, and ends the pass after the last one. A step that fails for the first
+    /// time is left for the next call. After a second failure, it is reported and skipped.
     fn advance(&mut self) -> Result<()> {
         let has_more = match self.read() {
+            Ok(has_more) => has_more,
             Err(e) if e.is_corruption() => {
-                let suspect = self.suspect.replace(self.position.clone());
-                if !self.is_confirmed() && suspect != self.suspect {
+                let is_repeated = self.record_failure();
+                if !self.has_confirmed_corruption() && !is_repeated {
+                    // Make the second read come from the disk (invariant 1).
                     forget_cached_pages(self.db.families.path());
                     forget_cached_pages(&self.snapshots);
                     return Ok(());
                 }
+
                 self.status.lock().corruption.get_or_insert(e.evidence());
                 self.skip()
             }
-            Err(e) if self.suspect.replace(self.position.clone()) == self.suspect => {
+            Err(e) => {
+                let is_repeated = self.record_failure();
+                if !is_repeated {
+                    return Err(e);
+                }
+
                 self.has_failed = true;
                 self.status.lock().failure = Some(e.to_string());
                 self.skip()
             }
-            read => read?,
         };
+
         if !has_more {
             self.end_pass();
         }
         Ok(())
     }
 
+    /// Records a failed read at the current position. Returns whether the previous failure was at
+    /// the same position.
+    fn record_failure(&mut self) -> bool {
+        let previous = self.last_failure_at.replace(self.position.clone());
+        previous == self.last_failure_at
+    }
+
     /// Reads about [`STEP_BYTES`], and returns whether the pass goes on. After an error, the
     /// position is that of the failed read.
     fn read(&mut self) -> Result<bool> {
+        if self.position.group.is_some() {
+            return self.read_groups();
+        }
+
+        self.read_ssts()?;
+        Ok(true)
+    }
+
+    /// Reads one step of the open groups, and returns whether the pass goes on.
+    fn read_groups(&mut self) -> Result<bool> {
         let mut bytes = 0;
-        while let Some(group) = self.position.group {
-            if bytes >= STEP_BYTES {
-                return Ok(true);
-            }
+        while let Some(group) = self.position.group
+            && bytes < STEP_BYTES
+        {
             let check = match &mut self.check {
                 Some(check) => check,
                 None => {
                     let log = (self.next_log)(group);
                     let is_open = log.as_ref().is_some_and(|log| log.group() == group);
-                    let is_awaited = |until: &Instant| !is_open && Instant::now() < *until;
-                    self.awaits_group_until = self.awaits_group_until.filter(is_awaited);
-                    let (Some(log), None) = (log, self.awaits_group_until) else {
-                        return Ok(self.awaits_group_until.is_some());
+                    if !is_open && self.is_awaiting_group() {
+                        return Ok(true);
+                    }
+                    self.awaits_group_until = None;
+
+                    let Some(log) = log else {
+                        return Ok(false);
                     };
                     if log.group() != group {
-                        self.position = Position::at_group(log.group());
+                        self.position = PassPosition::at_group(log.group());
                     }
                     self.check.insert(LogCheck::new(log, self.position.index))
                 }
             };
-            let read = check.advance(STEP_BYTES)?;
+
+            let checked_bytes = check.advance(STEP_BYTES)?;
             self.position.index = check.next_index();
-            bytes += read.unwrap_or(GROUP_BYTES_MIN);
-            if read.is_none() && !self.skip() {
+            bytes += checked_bytes.unwrap_or(GROUP_BYTES_MIN);
+
+            let is_group_finished = checked_bytes.is_none();
+            if is_group_finished && !self.skip() {
                 return Ok(false);
             }
         }
-        let Position { family, key, .. } = self.position.clone();
+        Ok(true)
+    }
+
+    /// Returns whether the application still has time to open the group at the saved position.
+    fn is_awaiting_group(&self) -> bool {
+        self.awaits_group_until
+            .is_some_and(|deadline| Instant::now() < deadline)
+    }
+
+    /// Reads one step of the SST files. After the last file, the position is the first group.
+    fn read_ssts(&mut self) -> Result<()> {
+        let PassPosition { family, key, .. } = self.position.clone();
         let next = self
             .db
             .health
             .scrub(&ScrubPosition { family, key }, STEP_BYTES)?;
         self.awaits_group_until = None;
-        // A pass without pauses overtakes the writes, and clears corruption only if it leaves out
-        // nothing.
-        self.position = Position::in_ssts(match next {
+
+        // An urgent pass skips no new keys. It is fast enough to overtake the writes, and it can
+        // clear known corruption only if it has read everything.
+        self.position = PassPosition::in_ssts(match next {
             Some(next) if !self.is_urgent => Some(self.skip_new_keys(next)),
             next => next,
         });
-        Ok(true)
+        Ok(())
     }
 
     /// Moves a position past the keys that were appended since the pass has reached their log or
@@ -369,30 +454,37 @@ impl Worker {
             }
             _ => None,
         };
-        let known = self.horizon.take();
-        let known = known.filter(|of| (&of.family, of.group) == (&next.family, group));
-        let horizon = known.unwrap_or_else(|| {
-            let end = |group| {
-                recovery::stored_range(&self.db, group).map(|log| keys::entry(group, log.end))
-            };
-            Horizon {
-                family: next.family.clone(),
-                group,
-                last_key: group.map_or_else(|| self.db.families.last_sst_key(&next.family), end),
-            }
-        });
-        if horizon
-            .last_key
-            .as_ref()
-            .is_some_and(|last| next.key > *last)
+
+        let horizon = match self.horizon.take() {
+            Some(horizon) if horizon.family == next.family && horizon.group == group => horizon,
+            _ => self.current_horizon(&next.family, group),
+        };
+
+        if let Some(last_key) = &horizon.last_key
+            && next.key > *last_key
         {
             match group {
                 Some(group) => next.key = keys::entries_end(group),
                 None => next = after_family(next.family),
             }
         }
+
         self.horizon = Some(horizon);
         next
+    }
+
+    /// Returns the current end of the log of `group`, or that of `family` if there is no group.
+    fn current_horizon(&self, family: &str, group: Option<u64>) -> Horizon {
+        let last_key = match group {
+            Some(group) => recovery::stored_range(&self.db, group)
+                .map(|indexes| keys::entry(group, indexes.end)),
+            None => self.db.families.last_sst_key(family),
+        };
+        Horizon {
+            family: family.to_owned(),
+            group,
+            last_key,
+        }
     }
 
     /// Skips to the next group or column family, and returns whether the pass continues. The
@@ -401,42 +493,57 @@ impl Worker {
     fn skip(&mut self) -> bool {
         self.check = None;
         if let Some(group) = self.position.group {
-            self.position = Position::at_group(group.saturating_add(1));
+            self.position = PassPosition::at_group(group.saturating_add(1));
             return group < u64::MAX;
         }
-        let corrupt = self
+
+        // A step can span several families, so the one that failed is the first corrupt family from
+        // the position on. If there is none, skip all remaining SST files.
+        let corrupt_families = self
             .db
             .health
             .corruption()
             .into_iter()
             .map(|corruption| corruption.family);
-        let family = corrupt.filter(|of| *of >= self.position.family).min();
-        self.position = Position::in_ssts(family.map(after_family));
+        let failed_family = corrupt_families
+            .filter(|family| *family >= self.position.family)
+            .min();
+        self.position = PassPosition::in_ssts(failed_family.map(after_family));
         true
     }
 
+    /// Resets the position for the next pass, and publishes the results of this one.
     fn end_pass(&mut self) {
-        (self.position, self.check, self.is_urgent) = (Position::default(), None, false);
-        (self.suspect, self.horizon) = (None, None);
-        let after = |log: &Arc<RaftLog>| (self.next_log)(log.group().checked_add(1)?);
-        let mut logs = std::iter::successors((self.next_log)(0), after);
-        let is_repaired = self.is_confirmed()
+        self.position = PassPosition::default();
+        self.check = None;
+        self.is_urgent = false;
+        self.last_failure_at = None;
+        self.horizon = None;
+
+        let log_after = |log: &Arc<RaftLog>| (self.next_log)(log.group().checked_add(1)?);
+        let mut logs = std::iter::successors((self.next_log)(0), log_after);
+        let is_repaired = self.has_confirmed_corruption()
             && self.db.health.corruption().is_empty()
             && logs.all(|log| log.corruption().is_none());
         if is_repaired {
             log::warn!(
-                "the store is intact on the disk; unless the corrupt data was deleted or replaced, check the memory of this machine"
+                "the store is intact on the disk; unless the corrupt data was deleted or \
+                 replaced, check the memory of this machine"
             );
         }
+
         let mut status = self.status.lock();
         status.passes += 1;
         if !std::mem::take(&mut self.has_failed) {
             status.failure = None;
         }
-        status.corruption.take_if(|_| is_repaired);
+        if is_repaired {
+            status.corruption = None;
+        }
     }
 
-    fn save(&self) {
+    /// Tries to save the position. A failure is only logged: at worst, a restart repeats reads.
+    fn save_position(&self) {
         let path = self.snapshots.join(POSITION_FILE);
         if let Err(e) = fs::write(&path, self.position.encode_to_vec()) {
             log::warn!("{}", Error::io("write", &path, e));
@@ -450,34 +557,40 @@ mod tests {
     use crate::config::StoreOptions;
     use crate::format::write_batch::BatchEncoder;
 
+    /// The pauses must keep the scrub at its rate, also if steps read far more than `STEP_BYTES`.
     #[test]
     fn pauses_cover_all_bytes_that_a_pass_reads() {
         const RATE: u64 = 1 << 20;
         let dir = raft_rocks_testkit::scratch().unwrap();
         let db = Db::open(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
-        for table in 0..40 {
-            let (mut changes, record) = (BatchEncoder::default(), vec![7; 1 << (10 + table % 11)]);
+
+        // Write 40 SST files, with entries of 1 KiB to 1 MiB.
+        for sst in 0..40 {
+            let mut changes = BatchEncoder::default();
+            let record = vec![7; 1 << (10 + sst % 11)];
             for group in 0..2 {
                 db.records
-                    .put_entries(&mut changes, group, table + 1, std::iter::once(&*record))
+                    .put_entries(&mut changes, group, sst + 1, std::iter::once(&*record))
                     .unwrap();
             }
             db.write(&[changes.finish()]).unwrap();
             db.wal.seal().unwrap();
         }
-        let mut worker = Worker::new(Arc::new(db), dir.path(), Box::new(|_| None), RATE);
-        let (before, mut pauses) = (bytes_read(), Duration::ZERO);
+
+        // Scrub the SST files, and add up the pauses instead of making them.
+        let mut worker = ScrubWorker::new(Arc::new(db), dir.path(), Box::new(|_| None), RATE);
+        let bytes_before = bytes_read();
+        let mut pauses = Duration::ZERO;
         while worker.position.group.is_none() {
             pauses += worker.step();
         }
-        let (read, allowed) = (
-            bytes_read() - before,
-            (pauses.as_secs_f64() * RATE as f64) as u64,
-        );
-        // The reads of the counter itself are counted too.
+        let total_bytes = bytes_read() - bytes_before;
+        let allowed_bytes = (pauses.as_secs_f64() * RATE as f64) as u64;
+
+        // The margin of 64 KiB is for the calls of `bytes_read`, which itself reads a file.
         assert!(
-            (12 << 20..allowed + (64 << 10)).contains(&read),
-            "{read} bytes in {pauses:?}"
+            (12 << 20..allowed_bytes + (64 << 10)).contains(&total_bytes),
+            "{total_bytes} bytes in {pauses:?}"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The terms of a log in memory, as runs of equal terms. Pure.
+//! The terms of a log in memory, as runs of equal terms. Does no I/O.
 //!
 //! raft-rs finds conflicts by reading the term of one index after another (rule 18 of the
 //! contract), which must not need I/O. A log has one run per term, so the index stays small for
@@ -15,18 +15,28 @@ use std::sync::Arc;
 /// 3. The last run ends at `last`, which is at least the truncated index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TermIndex {
-    /// The first index and the term of each run. Copies share them, because most writes extend the
-    /// last run, which changes only `last`.
-    runs: Arc<Vec<(u64, u64)>>,
+    /// Clones of the index share the runs until one of them changes a run. That is rare: most
+    /// writes append entries of the last term, which changes only `last`.
+    runs: Arc<Vec<TermRun>>,
     truncated: u64,
     last: u64,
+}
+
+/// Consecutive entries of one term. A run ends where the next one begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct TermRun {
+    first_index: u64,
+    term: u64,
 }
 
 impl TermIndex {
     /// Returns the terms of an empty log after index `truncated`, whose entry had `term`.
     pub fn new(truncated: u64, term: u64) -> Self {
         TermIndex {
-            runs: Arc::new(vec![(truncated, term)]),
+            runs: Arc::new(vec![TermRun {
+                first_index: truncated,
+                term,
+            }]),
             truncated,
             last: truncated,
         }
@@ -37,6 +47,11 @@ impl TermIndex {
         self.truncated
     }
 
+    /// Returns the term at the truncated index.
+    pub fn truncated_term(&self) -> u64 {
+        self.term(self.truncated).unwrap_or(0)
+    }
+
     /// Returns the last index, or the truncated one if the log is empty.
     pub fn last(&self) -> u64 {
         self.last
@@ -44,7 +59,7 @@ impl TermIndex {
 
     /// Returns the term at the last index.
     pub fn last_term(&self) -> u64 {
-        self.runs.last().map_or(0, |run| run.1)
+        self.runs.last().map_or(0, |run| run.term)
     }
 
     /// Returns the term at `index`, or `None` outside `[truncated, last]`.
@@ -52,15 +67,17 @@ impl TermIndex {
         if index < self.truncated || index > self.last {
             return None;
         }
+
         // Most calls ask for one of the latest entries.
-        if let Some(last) = self.runs.last().filter(|run| run.0 <= index) {
-            return Some(last.1);
+        if let Some(last_run) = self.runs.last()
+            && last_run.first_index <= index
+        {
+            return Some(last_run.term);
         }
-        let run = self
-            .runs
-            .partition_point(|run| run.0 <= index)
-            .checked_sub(1)?;
-        self.runs.get(run).map(|run| run.1)
+
+        let next_run = self.runs.partition_point(|run| run.first_index <= index);
+        let run = self.runs.get(next_run.checked_sub(1)?)?;
+        Some(run.term)
     }
 
     /// Appends the term of the next entry, which must not be lower than the last one.
@@ -68,11 +85,14 @@ impl TermIndex {
         debug_assert!(term >= self.last_term());
         self.last += 1;
         if term != self.last_term() {
-            Arc::make_mut(&mut self.runs).push((self.last, term));
+            Arc::make_mut(&mut self.runs).push(TermRun {
+                first_index: self.last,
+                term,
+            });
         }
     }
 
-    /// Appends entries of one term up to index `last`, inclusive, which must be a new one.
+    /// Appends entries of `term` up to index `last`, inclusive, which must lie beyond the log.
     pub fn push_run(&mut self, term: u64, last: u64) {
         debug_assert!(last > self.last);
         self.push(term);
@@ -89,7 +109,7 @@ impl TermIndex {
     /// Removes the terms after index `last`, which must lie in `[self.truncated, self.last]`.
     pub fn truncate_suffix(&mut self, last: u64) {
         debug_assert!((self.truncated..=self.last).contains(&last));
-        while self.runs.len() > 1 && self.runs.last().is_some_and(|run| run.0 > last) {
+        while self.runs.len() > 1 && self.runs.last().is_some_and(|run| run.first_index > last) {
             Arc::make_mut(&mut self.runs).pop();
         }
         self.last = last.max(self.truncated);
@@ -100,11 +120,11 @@ impl TermIndex {
     pub fn compact(&mut self, truncated: u64) {
         debug_assert!((self.truncated..=self.last).contains(&truncated));
         let runs = Arc::make_mut(&mut self.runs);
-        while runs.get(1).is_some_and(|run| run.0 <= truncated) {
+        while runs.get(1).is_some_and(|run| run.first_index <= truncated) {
             runs.remove(0);
         }
         if let Some(first) = runs.first_mut() {
-            first.0 = truncated;
+            first.first_index = truncated;
         }
         self.truncated = truncated;
     }
@@ -120,8 +140,11 @@ impl TermIndex {
 mod tests {
     use super::*;
 
+    /// Returns the index of a log with one entry for each of `terms`. `truncated` is the index and
+    /// the term before the first entry.
     fn index_of(truncated: (u64, u64), terms: &[u64]) -> TermIndex {
-        let mut index = TermIndex::new(truncated.0, truncated.1);
+        let (truncated_index, truncated_term) = truncated;
+        let mut index = TermIndex::new(truncated_index, truncated_term);
         terms.iter().for_each(|term| index.push(*term));
         index
     }
@@ -138,6 +161,7 @@ mod tests {
     #[test]
     fn term_is_found_in_each_run() {
         let index = index_of((4, 1), &[1, 2, 2, 5]);
+
         let terms: Vec<_> = (3..=9).map(|i| index.term(i)).collect();
         assert_eq!(
             terms,
@@ -149,13 +173,16 @@ mod tests {
     #[test]
     fn truncated_suffix_can_be_replaced() {
         let mut index = index_of((0, 0), &[1, 1, 2, 3]);
+
         index.truncate_suffix(2);
         assert_eq!(
             (index.last(), index.last_term(), index.term(3)),
             (2, 1, None)
         );
+
         index.push(4);
         assert_eq!((index.term(2), index.term(3)), (Some(1), Some(4)));
+
         index.truncate_suffix(0);
         assert_eq!(index, TermIndex::new(0, 0));
     }
@@ -163,13 +190,16 @@ mod tests {
     #[test]
     fn compaction_keeps_the_term_before_the_first_entry() {
         let mut index = index_of((0, 0), &[1, 1, 2, 3]);
+
         index.compact(2);
         assert_eq!(
             (index.term(1), index.term(2), index.term(3)),
             (None, Some(1), Some(2))
         );
+
         index.compact(4);
         assert_eq!((index.term(4), index.last(), index.runs()), (Some(3), 4, 1));
+
         index.push(3);
         assert_eq!((index.term(5), index.runs()), (Some(3), 1));
     }
@@ -178,8 +208,10 @@ mod tests {
     fn random_changes_match_a_list_of_terms() {
         let mut random = fastrand::Rng::with_seed(7);
         let mut index = TermIndex::new(0, 0);
+        // The model: `terms[i]` is the term at index `base + i`.
         let mut terms = vec![0u64];
         let mut base = 0u64;
+
         for _ in 0..20_000 {
             match random.u8(..10) {
                 0 => {
@@ -199,6 +231,8 @@ mod tests {
                     terms.push(term);
                 }
             }
+
+            // The probe can also lie up to two indexes beyond the log.
             let probe = base + random.u64(..terms.len() as u64 + 2);
             assert_eq!(
                 index.term(probe),

@@ -12,9 +12,10 @@ use crate::error::Result;
 use crate::rocks::db::Db;
 use crate::thread::{join, spawn};
 
+/// The time between two checks of the files.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The handle of the thread.
+/// The handle of the watchdog thread. Dropping it ends the thread.
 pub(crate) struct Watchdog {
     /// The thread ends when the sender is dropped.
     running: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
@@ -24,10 +25,14 @@ impl Watchdog {
     pub(crate) fn start(db: Arc<Db>) -> Result<Self> {
         let (stop, stopped) = mpsc::channel();
         let thread = spawn("raft-rocks-watch", move || {
-            while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout)
-                && db.wal.check_presence().is_ok()
-            {}
+            while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                // A failed check poisons the store, so nothing is left to watch.
+                if db.wal.check_presence().is_err() {
+                    break;
+                }
+            }
         })?;
+
         let running = Some((stop, thread));
         Ok(Watchdog { running })
     }

@@ -1,17 +1,20 @@
-//! The most frequent write: entries of the last term at the end of the log, perhaps with a higher
-//! commit index.
+//! The fast path for *extensions*, the most frequent writes. An extension appends entries of the
+//! log's last term at the end of the log, and may raise the commit index.
 //!
 //! An extension needs no copy of the group's state and few checks, and so takes fewer instructions
-//! than [`stage`](super::stage).
+//! than the general path, [`batch::stage`](super::stage). [`end_after`] compares the write with the
+//! state, and [`stage`] then encodes it without access to the state.
 //!
 //! Invariants:
-//! 1. An extension refuses nothing. Any write that might be invalid is left to `stage`.
-//! 2. Its bytes and its effect equal those of `stage`. Builds with debug assertions compare them in
-//!    every write.
+//! 1. The fast path refuses nothing. Any write that might be invalid is left to the general path.
+//! 2. Both paths produce the same bytes and the same state. Builds with debug assertions compare
+//!    them in every write.
 
 use std::sync::Arc;
 
-use super::{Effect, INDEX_MAX, Staged, Sync, Write, is_conf_change};
+use super::{
+    AppendedRun, Effect, INDEX_MAX, Staged, Sync, Write, has_same_term_and_vote, is_conf_change,
+};
 use crate::format::keys::Meta;
 use crate::format::record::{self, EncodedIndex, HardState, LastIndex};
 use crate::format::write_batch::{BatchEncoder, EntryOp, HEADER_LEN, Joined, PutKey};
@@ -20,8 +23,8 @@ use crate::log::group_state::GroupState;
 use crate::rocks::db::Db;
 use crate::rocks::records::check_len;
 
-/// The keys of a group's extensions.
-pub(crate) struct Keys {
+/// The keys that the extensions of one group write. They are encoded once and then reused.
+pub(crate) struct ExtensionKeys {
     group: u64,
     entry: PutKey,
     last_index: PutKey,
@@ -29,9 +32,9 @@ pub(crate) struct Keys {
     uncommit_index: PutKey,
 }
 
-impl Keys {
+impl ExtensionKeys {
     pub(crate) fn new(db: &Db, group: u64) -> Self {
-        Keys {
+        ExtensionKeys {
             group,
             entry: db.records.entry_key(group),
             last_index: db.records.meta_key(group, Meta::LastIndex),
@@ -42,17 +45,24 @@ impl Keys {
 }
 
 /// The end of a log after an extension.
-pub(crate) struct End {
+pub(crate) struct LogEnd {
     last: LastIndex,
     /// `None` unless the write raises the commit index.
     hard_state: Option<HardState>,
 }
 
-/// Returns the end of the log after `write`, if that only extends it. [`stage`] checks the entries
-/// between the first and the last one.
+/// The two encoded records that an extension writes only if it raises the commit index.
+struct CommitRecords {
+    hard_state: EncodedIndex,
+    uncommit_index: EncodedIndex,
+}
+
+/// Returns the end of the log after `write`, or `None` if the write is not an extension. Only the
+/// indexes of the first and the last entry are checked here; [`stage`] checks each entry.
 #[inline]
-pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<End> {
-    let (first, last) = write.entries.first().zip(write.entries.last())?;
+pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LogEnd> {
+    let first = write.entries.first()?;
+    let last = write.entries.last()?;
     let old = &state.hard_state;
     let new = write.hard_state.as_ref().unwrap_or(old);
     let end = LastIndex {
@@ -60,45 +70,67 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<End> {
         last_term: state.terms.last_term(),
         commit: old.commit.max(new.commit).max(write.commit.unwrap_or(0)),
     };
-    // A last term above 0 also proves that the group has its other records.
-    let extends = write.rest.is_none()
-        && (new.term, new.vote) == (old.term, old.vote)
+
+    // The first write of a group has to store all state records, which an extension does not do. A
+    // last term above 0 proves that the group has had that write.
+    let is_extension = write.rest.is_none()
+        && has_same_term_and_vote(old, new)
         && first.index == state.last_index() + 1
         && end.last_term != 0
         && (end.commit..=INDEX_MAX).contains(&end.last_index);
-    extends.then_some(End {
-        hard_state: (end.commit > old.commit).then_some(HardState {
+    if !is_extension {
+        return None;
+    }
+
+    let hard_state = if end.commit > old.commit {
+        Some(HardState {
             commit: end.commit,
             ..*old
-        }),
+        })
+    } else {
+        None
+    };
+    Some(LogEnd {
         last: end,
+        hard_state,
     })
 }
 
 /// Encodes a write whose end [`end_after`] has returned. Returns `None` if an entry is invalid, of
 /// another term, a configuration change, or to be compressed.
 #[inline]
-pub(crate) fn stage(db: &Db, keys: &mut Keys, write: &Write<'_>, end: &End) -> Option<Staged> {
-    let (group, entries) = (keys.group, &*write.entries);
-    let committed = end.hard_state.as_ref().map(|state| {
-        (
-            EncodedIndex::hard_state(group, state),
-            EncodedIndex::uncommit(group, state.commit + 1),
-        )
+pub(crate) fn stage(
+    db: &Db,
+    keys: &mut ExtensionKeys,
+    write: &Write<'_>,
+    end: &LogEnd,
+) -> Option<Staged> {
+    let group = keys.group;
+    let entries = &*write.entries;
+
+    let commit_records = end.hard_state.as_ref().map(|state| CommitRecords {
+        hard_state: EncodedIndex::hard_state(group, state),
+        uncommit_index: EncodedIndex::uncommit(group, state.commit + 1),
     });
     let end = &end.last;
-    let last_index = EncodedIndex::last(group, end);
-    let last_index = last_index.bytes();
-    let kept_last = entries.first()?.index - 1;
-    let (mut index, mut bytes) = (kept_last, keys.last_index.put_len(last_index.len()));
-    if let Some((state, uncommit)) = &committed {
-        bytes += keys.hard_state.put_len(state.bytes().len())
-            + keys.uncommit_index.put_len(uncommit.bytes().len());
+    let last_index_record = EncodedIndex::last(group, end);
+    let last_index_record = last_index_record.bytes();
+
+    // The first pass checks the entries and computes the exact size of the batch.
+    let unchanged_up_to = entries.first()?.index - 1;
+    let mut index = unchanged_up_to;
+    let mut bytes = keys.last_index.put_len(last_index_record.len());
+    if let Some(records) = &commit_records {
+        bytes += keys.hard_state.put_len(records.hard_state.bytes().len());
+        bytes += keys
+            .uncommit_index
+            .put_len(records.uncommit_index.bytes().len());
     }
     for entry in entries {
         let len = record::entry_len(entry, None);
         index = index.checked_add(1)?;
-        if (entry.index, entry.term) != (index, end.last_term)
+        if entry.index != index
+            || entry.term != end.last_term
             || is_conf_change(entry)
             || db.records.compresses(entry)
         {
@@ -107,7 +139,9 @@ pub(crate) fn stage(db: &Db, keys: &mut Keys, write: &Write<'_>, end: &End) -> O
         check_len("record", len).ok()?;
         bytes += keys.entry.put_len(len);
     }
-    // Without spare capacity, the batch takes the buffer over without another allocation.
+
+    // The second pass encodes them. The buffer gets the exact size, because `finish` can take over
+    // a buffer without spare capacity without another allocation.
     let mut changes = BatchEncoder::with_capacity(bytes);
     let mut places = Places::with_capacity(entries.len());
     db.records.update_entry_key(&mut keys.entry, group);
@@ -117,32 +151,52 @@ pub(crate) fn stage(db: &Db, keys: &mut Keys, write: &Write<'_>, end: &End) -> O
         let len = record::entry_len(entry, None);
         places.push(changes.put(&keys.entry, len, encode).ok()?);
     }
+
     let op = EntryOp::Append {
         key_end: keys.entry.key_end(),
     };
-    changes.list_entries(group, kept_last + 1..end.last_index + 1, op, HEADER_LEN);
+    changes.list_entries(
+        group,
+        unchanged_up_to + 1..end.last_index + 1,
+        op,
+        HEADER_LEN,
+    );
+
     let mut put = |key, meta, record| {
         let place = changes.put_bytes(key, record);
         db.records.list_meta(&mut changes, group, meta, place);
     };
-    put(&keys.last_index, Meta::LastIndex, last_index);
-    if let Some((state, uncommit)) = &committed {
-        put(&keys.hard_state, Meta::HardState, state.bytes());
-        put(&keys.uncommit_index, Meta::UncommitIndex, uncommit.bytes());
+    put(&keys.last_index, Meta::LastIndex, last_index_record);
+    if let Some(CommitRecords {
+        hard_state,
+        uncommit_index,
+    }) = &commit_records
+    {
+        put(&keys.hard_state, Meta::HardState, hard_state.bytes());
+        put(
+            &keys.uncommit_index,
+            Meta::UncommitIndex,
+            uncommit_index.bytes(),
+        );
     }
+
     Some(Staged {
         changes: Arc::new(changes.finish()),
         sync: Sync::ByPolicy,
         is_empty: false,
-        kept_last,
-        effect: Effect::Extend(places, end.commit),
+        unchanged_up_to,
+        effect: Effect::Extend {
+            places,
+            commit: end.commit,
+        },
     })
 }
 
-/// Returns whether invariant 2 holds for `staged`, the extension of `state` by `write`.
+/// Returns whether the general path gives the same result as `staged`, which the fast path has made
+/// from `state` and `write` (invariant 2).
 pub(crate) fn equals_general(
     db: &Db,
-    keys: &Keys,
+    keys: &ExtensionKeys,
     state: &GroupState,
     write: &Write<'_>,
     staged: &Staged,
@@ -150,33 +204,42 @@ pub(crate) fn equals_general(
     let Ok(general) = super::stage(db, keys.group, state, write) else {
         return false;
     };
-    let (Effect::Extend(places, _), Effect::Replace(effect)) = (&staged.effect, &general.effect)
-    else {
+    let Effect::Extend { places, .. } = &staged.effect else {
         return false;
     };
+    let Effect::Replace(effect) = &general.effect else {
+        return false;
+    };
+
     // The keys differ if another writer has begun a segment between the two encodings, so this
     // compares the bytes that the writer would pass to RocksDB.
     let segment = db.records.latest_segment();
-    let summary = |of: &Staged| {
+    let summary = |staged: &Staged| {
         (
-            bytes_in_segment(of, segment),
-            of.sync,
-            of.is_empty,
-            of.kept_last,
-            of.next(state),
+            bytes_in_segment(staged, segment),
+            staged.sync,
+            staged.is_empty,
+            staged.unchanged_up_to,
+            staged.next_state(state),
         )
     };
+    let run = AppendedRun {
+        first_index: staged.unchanged_up_to + 1,
+        places: places.clone(),
+    };
+
     summary(staged) == summary(&general)
         && staged.changes.states().eq(general.changes.states())
         && staged.changes.entries() == general.changes.entries()
-        && effect.appended.as_slice() == [(staged.kept_last + 1, places.clone())]
+        && effect.appended.as_slice() == [run]
 }
 
-/// Returns the batch of a write with all of its entries in this segment.
+/// Returns the bytes of a write after the keys of all its entries were set to `segment`.
 fn bytes_in_segment(staged: &Staged, segment: Option<u64>) -> Vec<u8> {
     let Some(segment) = segment else {
         return staged.changes.bytes().to_vec();
     };
+
     let mut buffer = Vec::new();
     let mut joined = Joined::new(&mut buffer);
     let mut rest = joined.begin(&staged.changes);

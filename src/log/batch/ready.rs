@@ -1,4 +1,8 @@
 //! The check that the entries of a `Ready` were not taken before its write.
+//!
+//! `Ready::take_entries` leaves a `Ready` without entries. If the caller wrote it and sent
+//! its messages, the node would acknowledge entries that it has not stored. The other contents of
+//! the `Ready` often reveal this mistake.
 
 use raft::eraftpb::MessageType;
 use raft::{Ready, StateRole};
@@ -7,48 +11,75 @@ use crate::error::{Error, Reason, Result};
 use crate::format::record::HardState;
 use crate::log::group_state::GroupState;
 
-/// The evidence that a `Ready` without entries originally had some.
+/// The contents of a `Ready` without entries that can show that it originally had some.
 #[derive(Default, PartialEq)]
 pub(super) struct Expectations {
     must_sync: bool,
     becomes_leader: bool,
-    /// The term and the index of the highest acknowledgement of entries.
-    acknowledged: Option<(u64, u64)>,
+    /// The highest acknowledgement among the messages of the `Ready`.
+    acknowledgement: Option<Acknowledgement>,
+}
+
+/// A message that tells the leader of `term` that this node has the entries up to `index`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Acknowledgement {
+    term: u64,
+    index: u64,
 }
 
 impl Expectations {
-    /// Returns `None` if there is nothing to check.
+    /// Collects the evidence from `ready`. Returns `None` if there is nothing to check.
     pub(super) fn of(ready: &Ready) -> Option<Self> {
-        let messages = ready.persisted_messages().iter();
-        let acknowledgements =
-            messages.filter(|m| m.get_msg_type() == MessageType::MsgAppendResponse && !m.reject);
-        let expected = Expectations {
+        let acknowledgement = ready
+            .persisted_messages()
+            .iter()
+            .filter(|message| message.get_msg_type() == MessageType::MsgAppendResponse)
+            .filter(|response| !response.reject)
+            .map(|response| Acknowledgement {
+                term: response.term,
+                index: response.index,
+            })
+            .max();
+        let expectations = Expectations {
             must_sync: ready.must_sync(),
             becomes_leader: ready
                 .ss()
-                .is_some_and(|ss| ss.raft_state == StateRole::Leader),
-            acknowledged: acknowledgements.map(|m| (m.term, m.index)).max(),
+                .is_some_and(|soft_state| soft_state.raft_state == StateRole::Leader),
+            acknowledgement,
         };
-        (expected != Expectations::default()).then_some(expected)
+
+        if expectations == Expectations::default() {
+            return None;
+        }
+        Some(expectations)
     }
 
-    /// Fails if the evidence shows that entries are missing. `state` does not have the hard state
-    /// of the `Ready` yet, and has its snapshot if `installed` is set.
+    /// Fails if the evidence shows that entries are missing.
+    ///
+    /// `state` is the group's state after the snapshot of the `Ready`, if it installs one, but
+    /// before its `hard_state`.
     pub(super) fn check(
         &self,
         state: &GroupState,
-        new: Option<&HardState>,
-        installed: bool,
+        hard_state: Option<&HardState>,
+        installs_snapshot: bool,
     ) -> Result<()> {
-        let (old, last) = (&state.hard_state, state.last_index());
-        let new = new.unwrap_or(old);
-        // A later leader may have replaced the entries that were acknowledged in an earlier term.
-        let acknowledged = self.acknowledged.filter(|(term, _)| *term >= new.term);
-        let evidence = if acknowledged.is_some_and(|(_, index)| index > last) {
+        let last = state.last_index();
+        let old = &state.hard_state;
+        let new = hard_state.unwrap_or(old);
+        let same_term_and_vote = new.term == old.term && new.vote == old.vote;
+
+        // An acknowledgement from an earlier term proves nothing, because a later leader may have
+        // replaced those entries.
+        let acknowledges_missing_entries = self
+            .acknowledgement
+            .is_some_and(|response| response.term >= new.term && response.index > last);
+
+        let evidence = if acknowledges_missing_entries {
             "acknowledges later ones"
         } else if self.becomes_leader && state.terms.last_term() < new.term {
             "belongs to a new leader, which appends one"
-        } else if self.must_sync && !installed && (new.term, new.vote) == (old.term, old.vote) {
+        } else if self.must_sync && !installs_snapshot && same_term_and_vote {
             "needs a sync without a snapshot, a new term or a vote"
         } else {
             return Ok(());

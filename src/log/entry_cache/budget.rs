@@ -1,4 +1,8 @@
-//! The memory that the entry caches of all groups share. Pure.
+//! The memory that the entry caches of all groups share. Does no I/O.
+//!
+//! The budget *counts* the bytes of each cached chunk, and gives the chunk a *position* that tells
+//! its age. It keeps a list of the caches, ordered by the position of their oldest chunks. When the
+//! limit is exceeded, a *trim* lets the first caches of that list evict their oldest chunks.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -6,10 +10,12 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 
-/// The order of evictions is exact to one of this many parts of the budget.
-const PARTS: usize = 16;
+/// The precision of the eviction order, as a fraction of the budget. A cache may evict chunks
+/// together whose positions differ by up to `bytes_max / BUDGET_PARTS`, even if another cache has a
+/// chunk between them.
+const BUDGET_PARTS: usize = 16;
 
-/// The most that a trim frees beyond the excess, so that not every write needs one.
+/// The most bytes by which a trim goes below the limit, so that not every write needs a trim.
 const SLACK_BYTES_MAX: usize = 16 << 10;
 
 /// The owner of a cache, which knows how to lock it.
@@ -29,12 +35,14 @@ pub(crate) trait CacheOwner: Send + Sync {
 /// 3. After a trim, the counted chunks of all earlier writes need at most `bytes_max` bytes.
 pub(crate) struct CacheBudget {
     bytes_max: usize,
+    /// The bytes of the chunks that are counted now.
     used: AtomicUsize,
+    /// The bytes of all chunks that were ever counted, and thus the position of the next chunk.
     added: AtomicU64,
-    /// Locked after the lock of a cache.
+    /// The list of caches by position. A thread that holds this lock must not lock a cache.
     caches: Mutex<BTreeMap<u64, Weak<dyn CacheOwner>>>,
-    /// Serializes trims. While one has taken the oldest cache off the list, a second would evict
-    /// newer chunks.
+    /// Serializes trims. A trim takes the cache with the oldest chunks off the list while that
+    /// cache shrinks, so a concurrent trim would miss it and evict newer chunks.
     trimming: Mutex<()>,
 }
 
@@ -49,7 +57,7 @@ impl CacheBudget {
         }
     }
 
-    /// Evicts the oldest chunks if the budget is exceeded. The caller holds the lock of no cache.
+    /// Evicts the oldest chunks if the budget is exceeded. The caller must not have locked a cache.
     #[inline]
     pub(crate) fn trim(&self) {
         if self.used() > self.bytes_max {
@@ -59,7 +67,7 @@ impl CacheBudget {
 
     fn evict_oldest(&self) {
         let _trimming = self.trimming.lock();
-        while self.lacks_room() {
+        while self.is_above_trim_target() {
             let Some((_, owner)) = self.caches.lock().pop_first() else {
                 return;
             };
@@ -75,28 +83,32 @@ impl CacheBudget {
     }
 
     /// Returns whether a trim that has begun has to go on.
-    pub(super) fn lacks_room(&self) -> bool {
-        self.used() > self.bytes_max - SLACK_BYTES_MAX.min(self.bytes_max / PARTS)
+    pub(super) fn is_above_trim_target(&self) -> bool {
+        let slack = SLACK_BYTES_MAX.min(self.bytes_max / BUDGET_PARTS);
+        self.used() > self.bytes_max - slack
     }
 
     /// Returns the last position that may be evicted together with the `oldest` one.
     pub(super) fn evictable_with(&self, oldest: u64) -> u64 {
-        oldest.saturating_add((self.bytes_max / PARTS) as u64)
+        oldest.saturating_add((self.bytes_max / BUDGET_PARTS) as u64)
     }
 
-    /// Counts a chunk and returns its position, or `None` if it would displace all others.
+    /// Counts a chunk and returns its position, or `None` if it is larger than the whole budget.
     pub(super) fn add(&self, bytes: usize) -> Option<u64> {
         if bytes > self.bytes_max {
             return None;
         }
+
         self.used.fetch_add(bytes, Ordering::Relaxed);
         Some(self.added.fetch_add(bytes as u64, Ordering::Relaxed))
     }
 
+    /// Stops counting chunks of this total size.
     pub(super) fn release(&self, bytes: usize) {
         self.used.fetch_sub(bytes, Ordering::Relaxed);
     }
 
+    /// Adds a cache to the list, at the position of its oldest counted chunk.
     pub(super) fn list(&self, position: u64, owner: &Weak<dyn CacheOwner>) {
         self.caches.lock().insert(position, Weak::clone(owner));
     }

@@ -2,6 +2,7 @@
 
 use super::sync::{Condvar, Mutex};
 
+/// A slot for one result. The thread that acknowledges a write fills it, and the caller waits.
 pub(super) struct Completion<E> {
     result: Mutex<Option<Result<(), E>>>,
     is_set: Condvar,
@@ -20,6 +21,7 @@ impl<E> Completion<E> {
         self.is_set.notify_one();
     }
 
+    /// Blocks until the result is set, and takes it.
     pub(super) fn wait(&self) -> Result<(), E> {
         let mut result = self.result.lock();
         loop {

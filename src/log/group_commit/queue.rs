@@ -8,16 +8,28 @@
 //!                                     written before it began
 //! ```
 //!
+//! A write in the queue is a *request*, and its *ticket* is its number in the order of submission.
+//! A caller first reserves capacity with [`Queue::reserve`]. It then either blocks in
+//! [`Queue::commit`], or passes a callback to [`Queue::enqueue`]. A request is *completed* when its
+//! caller gets the result, and *acknowledged* if that result is a success.
+//!
+//! # Threads
 //! Writing and syncing are two roles, each held by one thread at a time:
 //! - The committer, a thread of the store, takes both roles in turn and acknowledges. Callers that
 //!   submit again after an acknowledgement therefore share the next batch, instead of splitting
 //!   into two groups that wait for each other's syncs.
-//! - A second thread writes during a sync, if writing the queue takes longer than the sync.
+//! - The overlap thread writes during a sync, if writing the queue takes longer than the sync.
 //! - A blocking caller takes both roles itself if the queue is idle, which saves a thread switch.
+//!   This is an *inline* commit.
 //! - A caller that needs its write written but not synced takes the writing role whenever it is
 //!   free, also during a sync.
 //!
-//! Invariants:
+//! # Failure and close
+//! A failed write or sync is never retried, and fails all remaining requests. After
+//! [`Queue::close`], the committer completes the remaining requests, syncs once more if a write is
+//! still unsynced, and ends.
+//!
+//! # Invariants
 //! 1. Tickets are assigned in the order of submission; writes reach the journal in that order.
 //! 2. `durable <= written`: a sync covers the writes that ended before it began, and no others.
 //! 3. A request that needs a sync is acknowledged after a sync that covers it. A request that
@@ -45,7 +57,7 @@ use super::completion::Completion;
 use super::sync::{AtomicU64, Condvar, Mutex, MutexGuard, Ordering};
 use super::waiters::{Place, Size, Waiters};
 
-/// The log that a queue writes to: the database, or a model of it.
+/// The destination of a queue's writes: the database, or a model of it in tests.
 pub(crate) trait Journal {
     /// The changes of one write.
     type Changes;
@@ -64,8 +76,8 @@ pub(crate) trait Journal {
     /// Returns whether writing `requests` requests takes longer than a sync.
     fn outlasts_sync(&self, requests: usize) -> bool;
 
-    /// Yields to other threads for a moment, the `round`-th in a row. Returns false once further
-    /// waiting costs more than it saves.
+    /// Yields to other threads for a moment while the committer waits for more requests. `round`
+    /// counts the pauses of this wait from 0. Returns false once waiting costs more than it saves.
     fn pause(&self, round: u32) -> bool;
 
     /// Reports the backlog after each change of it, in order.
@@ -125,22 +137,29 @@ pub(crate) struct CommitStats {
     pub stalls: u64,
 }
 
-/// The number of spare queues: one each for the batches that are written, synced and acknowledged.
-const SPARE_MAX: usize = 3;
+/// The most empty lists that are kept for reuse: one each for the batches that are being written,
+/// synced and acknowledged.
+const SPARE_LISTS_MAX: usize = 3;
+
+/// The largest capacity, in requests, of a list that is kept for reuse.
 const SPARE_CAPACITY_MAX: usize = 1024;
 
 /// With this many queued requests the committer writes without waiting for the remaining callers.
 const WRITES_AT_ONCE_MIN: usize = 16;
 
+/// The write queue of a store. The module describes its threads and invariants.
 pub(crate) struct Queue<J: Journal> {
     journal: J,
     limits: Limits,
-    state: Mutex<State<J>>,
-    to_commit: Condvar,
-    to_overlap: Condvar,
-    /// Notified when a write has ended.
-    wrote: Condvar,
-    room: Condvar,
+    state: Mutex<QueueState<J>>,
+    /// Wakes the committer.
+    committer_wakeup: Condvar,
+    /// Wakes the overlap thread.
+    overlap_wakeup: Condvar,
+    /// Wakes the callers in [`Queue::wait_written`], mainly when a write has ended.
+    write_ended: Condvar,
+    /// Wakes the callers in [`Queue::reserve`].
+    capacity_returned: Condvar,
     /// The last assigned ticket, readable without the lock.
     submitted: AtomicU64,
     /// The last written ticket; all earlier ones are written too.
@@ -149,18 +168,20 @@ pub(crate) struct Queue<J: Journal> {
     durable: AtomicU64,
 }
 
-struct State<J: Journal> {
-    queued: VecDeque<Accepted<J>>,
-    /// Written but not yet acknowledged, in the order of tickets.
-    unacknowledged: VecDeque<Accepted<J>>,
-    /// Empty queues whose allocations are reused: growing a new one for each batch costs more than
+/// The part of a [`Queue`] that its lock protects.
+struct QueueState<J: Journal> {
+    /// The requests that wait to be written, in the order of tickets.
+    queued: VecDeque<AcceptedRequest<J>>,
+    /// The requests that are written but not yet acknowledged, in the order of tickets.
+    unacknowledged: VecDeque<AcceptedRequest<J>>,
+    /// Empty lists whose allocations are reused: growing a new one for each batch costs more than
     /// filling it.
-    spare: Vec<VecDeque<Accepted<J>>>,
+    spare_lists: Vec<VecDeque<AcceptedRequest<J>>>,
     queued_bytes: usize,
-    /// Bytes written by the committer since the last sync began.
+    /// The bytes of the queued requests that were written since the committer's last sync began.
     unsynced_bytes: usize,
-    /// Pauses of the committer since its last acknowledgement.
-    rounds: u32,
+    /// How often the committer has paused for more requests since the last acknowledgement.
+    pauses: u32,
     /// Whether the committer waits for the end of a write to begin a sync.
     sync_is_due: bool,
     /// Whether a blocking caller holds both roles.
@@ -172,31 +193,44 @@ struct State<J: Journal> {
     backlog: Backlog,
     waiters: Waiters,
     last_ticket: u64,
+    /// Whether a thread holds the writing role.
     writing: bool,
+    /// Whether a thread holds the syncing role.
     syncing: bool,
+    /// Whether a thread is running the callbacks of completed requests.
     acknowledging: bool,
+    /// Whether a write or a sync has failed. This is permanent.
     failed: bool,
     closed: bool,
     stats: CommitStats,
 }
 
-struct Accepted<J: Journal> {
+/// A request in the queue, with its ticket and its callback.
+struct AcceptedRequest<J: Journal> {
     ticket: u64,
     request: Request<J>,
     done: OnDone<J::Error>,
-    /// The cause of a failed write, in its first request. Boxed to keep the others small.
+    /// The error of a failed write or sync, which only the first affected request gets. It is boxed
+    /// to keep this struct small.
     cause: Option<Box<J::Error>>,
 }
 
-impl<J: Journal> State<J> {
+impl<J: Journal> AcceptedRequest<J> {
+    /// Returns whether the request needs a sync, and no sync has covered it yet.
+    fn awaits_sync(&self, durable_ticket: u64) -> bool {
+        self.request.sync && self.ticket > durable_ticket
+    }
+}
+
+impl<J: Journal> QueueState<J> {
     fn new() -> Self {
-        State {
+        QueueState {
             queued: VecDeque::new(),
             unacknowledged: VecDeque::new(),
-            spare: Vec::new(),
+            spare_lists: Vec::new(),
             queued_bytes: 0,
             unsynced_bytes: 0,
-            rounds: 0,
+            pauses: 0,
             sync_is_due: false,
             inline: false,
             expected_ticket: 0,
@@ -212,7 +246,7 @@ impl<J: Journal> State<J> {
         }
     }
 
-    fn return_room(&mut self, size: Size) {
+    fn return_capacity(&mut self, size: Size) {
         self.backlog.bytes -= size.bytes;
         self.waiters.count_returned(size);
     }
@@ -222,18 +256,20 @@ impl<J: Journal> State<J> {
         !self.writing && !self.syncing && !self.acknowledging && self.unacknowledged.is_empty()
     }
 
+    /// Returns whether there are requests to write, and the writing role is free.
     fn can_write(&self) -> bool {
         !self.queued.is_empty() && !self.writing && !self.failed
     }
 
     /// Takes the next requests that fit into one write, at least one.
-    fn take_batch(&mut self, bytes_max: usize) -> VecDeque<Accepted<J>> {
-        let mut batch = self.spare.pop().unwrap_or_default();
+    fn take_batch(&mut self, bytes_max: usize) -> VecDeque<AcceptedRequest<J>> {
+        let mut batch = self.spare_lists.pop().unwrap_or_default();
         if self.queued_bytes <= bytes_max {
             self.queued_bytes = 0;
             std::mem::swap(&mut batch, &mut self.queued);
             return batch;
         }
+
         let mut bytes = 0;
         while let Some(next) = self.queued.front() {
             bytes += next.request.size.bytes;
@@ -246,15 +282,18 @@ impl<J: Journal> State<J> {
         batch
     }
 
-    /// Takes the requests that can be completed now, in order. After a failure these are all
-    /// requests, but not before the current write has returned its own.
-    fn take_completed(&mut self, durable: u64) -> VecDeque<Accepted<J>> {
+    /// Takes the requests that can be completed now, in order. After a failure, these are all
+    /// requests.
+    fn take_completed(&mut self, durable_ticket: u64) -> VecDeque<AcceptedRequest<J>> {
         if self.acknowledging {
-            // Another thread acknowledges earlier ones.
+            // Another thread is acknowledging earlier requests, and has to finish first.
             return VecDeque::new();
         }
+
         if self.failed {
             if self.writing {
+                // The writing thread holds a batch. Wait until it has put those requests back, so
+                // that all requests are completed in order.
                 return VecDeque::new();
             }
             let mut queued = std::mem::take(&mut self.queued);
@@ -262,41 +301,48 @@ impl<J: Journal> State<J> {
             self.unacknowledged.append(&mut queued);
             return std::mem::take(&mut self.unacknowledged);
         }
+
         if self.inline {
-            // The inline write precedes all of them.
+            // The inline commit has an earlier ticket than all listed requests, and must end first.
             return VecDeque::new();
         }
-        let waiting = |accepted: &Accepted<J>| accepted.request.sync && accepted.ticket > durable;
-        match self.unacknowledged.iter().position(waiting) {
+
+        // Take the requests before the first one that still needs a sync.
+        let awaits_sync = |accepted: &AcceptedRequest<J>| accepted.awaits_sync(durable_ticket);
+        match self.unacknowledged.iter().position(awaits_sync) {
             Some(0) => VecDeque::new(),
             Some(count) => self.unacknowledged.drain(..count).collect(),
             None => {
-                let empty = self.spare.pop().unwrap_or_default();
+                let empty = self.spare_lists.pop().unwrap_or_default();
                 std::mem::replace(&mut self.unacknowledged, empty)
             }
         }
     }
 
-    /// Returns whether the thread that wrote `batch` may acknowledge it at once. This requires that
-    /// no caller waits for its acknowledgement, and that every earlier request is acknowledged.
-    fn completes_at_once(&self, batch: &VecDeque<Accepted<J>>) -> bool {
-        let is_awaited =
-            |accepted: &Accepted<J>| accepted.request.sync || !accepted.request.caller_writes;
-        !(self.inline || self.acknowledging || self.failed)
-            && self.unacknowledged.is_empty()
-            && !batch.iter().any(is_awaited)
+    /// Returns whether the thread that wrote `batch` may acknowledge it without the committer.
+    /// Every earlier request must be acknowledged, and the batch must consist of requests that need
+    /// no sync and whose callers use [`Queue::wait_written`].
+    fn completes_at_once(&self, batch: &VecDeque<AcceptedRequest<J>>) -> bool {
+        let needs_committer = |accepted: &AcceptedRequest<J>| {
+            accepted.request.sync || !accepted.request.caller_writes
+        };
+        let is_next_in_order =
+            !self.inline && !self.acknowledging && self.unacknowledged.is_empty();
+
+        !self.failed && is_next_in_order && !batch.iter().any(needs_committer)
     }
 
-    /// Keeps an emptied queue for reuse, unless its allocation is large.
-    fn keep(&mut self, emptied: VecDeque<Accepted<J>>) {
-        if self.spare.len() < SPARE_MAX && emptied.capacity() <= SPARE_CAPACITY_MAX {
-            self.spare.push(emptied);
+    /// Keeps an emptied list for reuse, unless its allocation is large.
+    fn recycle(&mut self, list: VecDeque<AcceptedRequest<J>>) {
+        if self.spare_lists.len() < SPARE_LISTS_MAX && list.capacity() <= SPARE_CAPACITY_MAX {
+            self.spare_lists.push(list);
         }
     }
 
-    fn wants_sync(&self, durable: u64) -> bool {
-        let waits = |accepted: &Accepted<J>| accepted.request.sync && accepted.ticket > durable;
-        !self.syncing && !self.failed && self.unacknowledged.iter().any(waits)
+    /// Returns whether a written request needs a sync, and the syncing role is free.
+    fn wants_sync(&self, durable_ticket: u64) -> bool {
+        let awaits_sync = |accepted: &AcceptedRequest<J>| accepted.awaits_sync(durable_ticket);
+        !self.syncing && !self.failed && self.unacknowledged.iter().any(awaits_sync)
     }
 }
 
@@ -305,11 +351,11 @@ impl<J: Journal> Queue<J> {
         Queue {
             journal,
             limits,
-            state: Mutex::new(State::new()),
-            to_commit: Condvar::new(),
-            to_overlap: Condvar::new(),
-            wrote: Condvar::new(),
-            room: Condvar::new(),
+            state: Mutex::new(QueueState::new()),
+            committer_wakeup: Condvar::new(),
+            overlap_wakeup: Condvar::new(),
+            write_ended: Condvar::new(),
+            capacity_returned: Condvar::new(),
             submitted: AtomicU64::new(0),
             written: AtomicU64::new(0),
             durable: AtomicU64::new(0),
@@ -351,34 +397,43 @@ impl<J: Journal> Queue<J> {
         J::Error: Send + 'static,
     {
         let mut state = self.state.lock();
-        if state.failed || (state.is_quiet() && state.queued.is_empty()) {
-            self.release_in(&mut state, request.size);
-            self.check(&state)?;
+        let is_idle = state.is_quiet() && state.queued.is_empty();
+        if state.failed || is_idle {
+            // In both cases the request never enters the queue, so it needs no capacity.
+            self.release_locked(&mut state, request.size);
+            self.check_not_failed(&state)?;
             return self.commit_inline(state, request);
         }
+
         let completion = Arc::new(Completion::new());
-        let completed = Arc::clone(&completion);
-        let done = Box::new(move |result| completed.set(result));
+        let result_slot = Arc::clone(&completion);
+        let done = Box::new(move |result| result_slot.set(result));
         let ticket = self.push(&mut state, request, done);
         drop(state);
+
         completion.wait().map(|()| ticket)
     }
 
-    /// Reserves capacity for the [`Queue::commit`], [`Queue::enqueue`] or [`Queue::release`] that
-    /// has to follow. The caller must hold no lock that another caller takes between these calls.
+    /// Reserves capacity for one request, and waits for it if the queue is full. A call of
+    /// [`Queue::commit`], [`Queue::enqueue`] or [`Queue::release`] has to follow.
+    ///
+    /// The caller must hold no lock that another caller needs in order to use its reservation.
+    /// Otherwise it could wait for capacity that the other caller can never return.
     pub(crate) fn reserve(&self, size: Size) -> Result<(), J::Error> {
         let mut state = self.state.lock();
-        self.check(&state)?;
+        self.check_not_failed(&state)?;
+
         if !self.fits(&state, state.waiters.last_place(size)) {
             state.stats.stalls += 1;
             self.journal.stalled();
             let place = state.waiters.add(size);
             while !self.fits(&state, place) && !state.failed {
-                self.room.wait(&mut state);
+                self.capacity_returned.wait(&mut state);
             }
             state.waiters.remove(place);
-            self.check(&state)?;
+            self.check_not_failed(&state)?;
         }
+
         state.backlog.bytes += size.bytes;
         state.waiters.count_accepted(size);
         Ok(())
@@ -386,13 +441,13 @@ impl<J: Journal> Queue<J> {
 
     /// Returns reserved capacity that no request will use.
     pub(crate) fn release(&self, size: Size) {
-        self.release_in(&mut self.state.lock(), size);
+        self.release_locked(&mut self.state.lock(), size);
     }
 
-    fn release_in(&self, state: &mut State<J>, size: Size) {
-        state.return_room(size);
+    fn release_locked(&self, state: &mut QueueState<J>, size: Size) {
+        state.return_capacity(size);
         self.journal.backlog_is(state.backlog);
-        self.room.notify_all();
+        self.capacity_returned.notify_all();
     }
 
     /// Queues a request with reserved capacity and returns its ticket. `done` gets the result, in
@@ -407,10 +462,11 @@ impl<J: Journal> Queue<J> {
         done: OnDone<J::Error>,
     ) -> Result<u64, (J::Error, OnDone<J::Error>)> {
         let mut state = self.state.lock();
-        if let Err(refusal) = self.check(&state) {
-            state.return_room(request.size);
+        if let Err(refusal) = self.check_not_failed(&state) {
+            state.return_capacity(request.size);
             return Err((refusal, done));
         }
+
         Ok(self.push(&mut state, request, done))
     }
 
@@ -420,16 +476,17 @@ impl<J: Journal> Queue<J> {
     pub(crate) fn wait_written(&self, ticket: u64) -> bool {
         let mut state = self.state.lock();
         while !state.failed && self.written.load(Ordering::Acquire) < ticket {
+            // Begin no write while a sync is due, or the sync could starve (invariant 9).
             if state.can_write() && !state.sync_is_due {
                 state = self.write_queued(state);
             } else {
-                self.wrote.wait(&mut state);
+                self.write_ended.wait(&mut state);
             }
         }
         !state.failed
     }
 
-    fn next_ticket(&self, state: &mut State<J>) -> u64 {
+    fn next_ticket(&self, state: &mut QueueState<J>) -> u64 {
         state.last_ticket += 1;
         state.stats.writes += 1;
         self.submitted.store(state.last_ticket, Ordering::Release);
@@ -437,34 +494,39 @@ impl<J: Journal> Queue<J> {
     }
 
     /// Queues a request with reserved capacity.
-    fn push(&self, state: &mut State<J>, request: Request<J>, done: OnDone<J::Error>) -> u64 {
+    fn push(&self, state: &mut QueueState<J>, request: Request<J>, done: OnDone<J::Error>) -> u64 {
         let ticket = self.next_ticket(state);
         let caller_writes = request.caller_writes;
+
         state.backlog.writes += 1;
         state.queued_bytes += request.size.bytes;
-        state.queued.push_back(Accepted {
+        state.queued.push_back(AcceptedRequest {
             ticket,
             request,
             done,
             cause: None,
         });
         self.journal.backlog_is(state.backlog);
+
         if caller_writes {
-            // This request is additional to those that the committer expects from returning
-            // callers.
-            state.expected_ticket += u64::from(state.expected_ticket >= ticket);
+            // No thread is woken, because the caller writes the request itself. The request is not
+            // one of those that the committer may be waiting for, so move the end of that wait.
+            if state.expected_ticket >= ticket {
+                state.expected_ticket += 1;
+            }
         } else {
             self.wake(state);
         }
         ticket
     }
 
-    /// Ends both threads once every accepted request is completed.
+    /// Tells the committer and the overlap thread to end. The committer first completes every
+    /// accepted request.
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
-        self.to_overlap.notify_all();
-        self.to_commit.notify_all();
+        self.overlap_wakeup.notify_all();
+        self.committer_wakeup.notify_all();
     }
 
     /// Runs the committer until the queue is closed and every request is completed, then syncs the
@@ -474,31 +536,37 @@ impl<J: Journal> Queue<J> {
     /// The cause of a failure of that last sync.
     pub(crate) fn run_committer(&self) -> Result<(), J::Error> {
         let mut state = self.state.lock();
-        // The number of writes that may precede the sync that is due; `None` if none is due.
-        let mut before_sync = None;
+
+        // Once a sync has had to wait for another thread's write, this counts the writes that the
+        // committer may still make before that sync (invariant 9). `None` means no limit.
+        let mut writes_before_sync = None;
         loop {
             if std::mem::take(&mut state.sync_is_due) {
-                before_sync = before_sync.or(Some(1));
-                self.wrote.notify_all();
+                writes_before_sync = writes_before_sync.or(Some(1));
+                // Callers in `wait_written` have held back while the flag was set.
+                self.write_ended.notify_all();
             }
+
             let completed = state.take_completed(self.durable());
             if !completed.is_empty() {
                 state = self.acknowledge(state, completed);
-            } else if self.has_work(&state) && !self.have_writers_returned(&state) {
+            } else if self.has_work(&state) && self.should_wait_for_writers(&state) {
                 state = self.wait_for_writers(state);
-            } else if self.may_write(&state) && before_sync != Some(0) {
-                before_sync = before_sync.map(|writes: u32| writes - 1);
+            } else if self.may_write(&state) && writes_before_sync != Some(0) {
+                writes_before_sync = writes_before_sync.map(|writes: u32| writes - 1);
                 state = self.write_queued(state);
             } else if self.may_sync(&state) {
-                before_sync = None;
+                writes_before_sync = None;
                 state = self.sync_written(state);
             } else if state.closed && state.queued.is_empty() && state.is_quiet() {
                 break;
             } else {
+                // If only a running write delays the sync, keep callers from beginning another one.
                 state.sync_is_due = state.writing && state.wants_sync(self.durable());
-                self.to_commit.wait(&mut state);
+                self.committer_wakeup.wait(&mut state);
             }
         }
+
         if state.failed || !self.is_dirty() {
             return Ok(());
         }
@@ -510,74 +578,88 @@ impl<J: Journal> Queue<J> {
     pub(crate) fn run_overlap(&self) {
         let mut state = self.state.lock();
         while !state.closed {
-            if self.overlaps(&state) {
+            if self.should_overlap(&state) {
                 state = self.write_queued(state);
             } else {
-                self.to_overlap.wait(&mut state);
+                self.overlap_wakeup.wait(&mut state);
             }
         }
     }
 
     /// Returns whether the committer may write. Between two syncs it writes about as much as fits
     /// into one write.
-    fn may_write(&self, state: &State<J>) -> bool {
-        let full = state.unsynced_bytes >= self.limits.merge_bytes_max;
-        state.can_write() && !state.syncing && !(full && state.wants_sync(self.durable()))
+    fn may_write(&self, state: &QueueState<J>) -> bool {
+        let must_sync_first = || self.has_written_enough(state) && state.wants_sync(self.durable());
+        state.can_write() && !state.syncing && !must_sync_first()
     }
 
-    fn may_sync(&self, state: &State<J>) -> bool {
+    /// Returns whether the writes since the last sync have reached the size of one merged write.
+    fn has_written_enough(&self, state: &QueueState<J>) -> bool {
+        state.unsynced_bytes >= self.limits.merge_bytes_max
+    }
+
+    fn may_sync(&self, state: &QueueState<J>) -> bool {
         state.wants_sync(self.durable()) && !state.writing
     }
 
-    fn has_work(&self, state: &State<J>) -> bool {
+    fn has_work(&self, state: &QueueState<J>) -> bool {
         self.may_write(state) || self.may_sync(state)
     }
 
-    fn overlaps(&self, state: &State<J>) -> bool {
+    /// Returns whether the overlap thread should write the queued requests during the running sync.
+    fn should_overlap(&self, state: &QueueState<J>) -> bool {
         state.syncing && state.can_write() && self.journal.outlasts_sync(state.queued.len())
     }
 
-    /// Returns whether the callers of the last acknowledgement have submitted again, or enough of
-    /// them to begin a write.
-    fn have_writers_returned(&self, state: &State<J>) -> bool {
-        if state.last_ticket >= state.expected_ticket || state.failed || state.closed {
-            return true;
+    /// Returns whether the committer should delay its work, because the callers of the last
+    /// acknowledgement are likely to submit further requests that can share the next sync.
+    fn should_wait_for_writers(&self, state: &QueueState<J>) -> bool {
+        let all_have_submitted = state.last_ticket >= state.expected_ticket;
+        if all_have_submitted || state.failed || state.closed {
+            return false;
         }
-        let enough = state.queued.len() >= WRITES_AT_ONCE_MIN && self.may_write(state);
-        let full = state.unsynced_bytes >= self.limits.merge_bytes_max;
+
+        let has_large_batch = state.queued.len() >= WRITES_AT_ONCE_MIN && self.may_write(state);
+        if has_large_batch || self.has_written_enough(state) {
+            return false;
+        }
+
         // Waiting only pays if there is a sync to share.
-        let mut waiting = state.unacknowledged.iter().chain(&state.queued);
-        enough || full || !waiting.any(|accepted| accepted.request.sync)
+        let mut requests = state.unacknowledged.iter().chain(&state.queued);
+        requests.any(|accepted| accepted.request.sync)
     }
 
     /// Waits a moment for the callers of the last acknowledgement: if the next sync begins without
     /// their writes, they wait for two syncs.
     fn wait_for_writers<'a>(
         &'a self,
-        mut state: MutexGuard<'a, State<J>>,
-    ) -> MutexGuard<'a, State<J>> {
-        let missing = WRITES_AT_ONCE_MIN.saturating_sub(state.queued.len()).max(1);
-        let enough = state
+        mut state: MutexGuard<'a, QueueState<J>>,
+    ) -> MutexGuard<'a, QueueState<J>> {
+        // The wait ends when all expected callers have submitted, or enough for a large batch.
+        let missing_requests = WRITES_AT_ONCE_MIN.saturating_sub(state.queued.len()).max(1);
+        let target_ticket = state
             .expected_ticket
-            .min(state.last_ticket + missing as u64);
-        let mut rounds = state.rounds;
+            .min(state.last_ticket + missing_requests as u64);
+        let mut pauses = state.pauses;
         drop(state);
-        let mut worthwhile = true;
+
         // Wait without the lock, which the writers need to submit.
-        while worthwhile && self.submitted.load(Ordering::Acquire) < enough {
-            worthwhile = self.journal.pause(rounds);
-            rounds += 1;
+        let mut is_worth_waiting = true;
+        while is_worth_waiting && self.submitted.load(Ordering::Acquire) < target_ticket {
+            is_worth_waiting = self.journal.pause(pauses);
+            pauses += 1;
         }
+
         state = self.state.lock();
-        state.rounds = rounds;
-        if !worthwhile {
+        state.pauses = pauses;
+        if !is_worth_waiting {
             // Stop waiting for the remaining callers.
             state.expected_ticket = 0;
         }
         state
     }
 
-    fn check(&self, state: &State<J>) -> Result<(), J::Error> {
+    fn check_not_failed(&self, state: &QueueState<J>) -> Result<(), J::Error> {
         if state.failed {
             Err(self.journal.refusal())
         } else {
@@ -585,26 +667,31 @@ impl<J: Journal> Queue<J> {
         }
     }
 
-    fn fits(&self, state: &State<J>, place: Place) -> bool {
-        (state.waiters).admits(place, state.backlog.bytes, self.limits.bytes_max)
+    /// Returns whether the queue has capacity for the request at `place`.
+    fn fits(&self, state: &QueueState<J>, place: Place) -> bool {
+        state
+            .waiters
+            .admits(place, state.backlog.bytes, self.limits.bytes_max)
     }
 
     /// Wakes the threads that have work, and no others: a wake-up costs more than a write.
-    fn wake(&self, state: &State<J>) {
-        let completes = !state.unacknowledged.is_empty() || (state.failed && !state.writing);
-        let writes = state.can_write() && !state.syncing;
-        if completes || writes || state.closed {
-            self.to_commit.notify_one();
+    fn wake(&self, state: &QueueState<J>) {
+        let has_requests_to_complete =
+            !state.unacknowledged.is_empty() || (state.failed && !state.writing);
+        let has_requests_to_write = state.can_write() && !state.syncing;
+        if has_requests_to_complete || has_requests_to_write || state.closed {
+            self.committer_wakeup.notify_one();
         }
-        if self.overlaps(state) {
-            self.to_overlap.notify_one();
+
+        if self.should_overlap(state) {
+            self.overlap_wakeup.notify_one();
         }
     }
 
-    /// Writes and syncs on the calling thread; no earlier request is pending.
+    /// Writes and syncs a request on the calling thread. The queue must be idle.
     fn commit_inline(
         &self,
-        mut state: MutexGuard<'_, State<J>>,
+        mut state: MutexGuard<'_, QueueState<J>>,
         request: Request<J>,
     ) -> Result<u64, J::Error> {
         let ticket = self.next_ticket(&mut state);
@@ -612,10 +699,12 @@ impl<J: Journal> Queue<J> {
         state.inline = true;
         state.stats.inline += 1;
         drop(state);
+
         let written = match request.changes {
             Some(changes) => self.journal.write(&[changes]),
             None => Ok(()),
         };
+
         let mut state = self.state.lock();
         state.writing = false;
         if written.is_err() || !request.sync {
@@ -625,22 +714,30 @@ impl<J: Journal> Queue<J> {
         if !request.sync {
             return Ok(ticket);
         }
+
         state.syncing = true;
         drop(state);
+
         let synced = self.journal.sync();
+
         let mut state = self.state.lock();
         state.inline = false;
         self.end_sync(&mut state, ticket, synced)?;
-        self.check(&state)?;
+        // Another thread's write may have failed during the sync (invariant 5).
+        self.check_not_failed(&state)?;
         Ok(ticket)
     }
 
-    /// Merges the next requests into one write. The committer acknowledges them later, unless they
-    /// complete at once.
-    fn write_queued<'a>(&'a self, mut state: MutexGuard<'a, State<J>>) -> MutexGuard<'a, State<J>> {
+    /// Takes the writing role, and writes the next requests as one batch with the lock released.
+    /// The committer acknowledges them later, unless [`QueueState::completes_at_once`] holds.
+    fn write_queued<'a>(
+        &'a self,
+        mut state: MutexGuard<'a, QueueState<J>>,
+    ) -> MutexGuard<'a, QueueState<J>> {
         let mut batch = state.take_batch(self.limits.merge_bytes_max);
         state.writing = true;
         drop(state);
+
         let changes: Vec<_> = batch
             .iter_mut()
             .filter_map(|accepted| accepted.request.changes.take())
@@ -650,10 +747,15 @@ impl<J: Journal> Queue<J> {
         } else {
             self.journal.write(&changes)
         };
-        // Not under the lock.
+        // Free the buffers before taking the lock again, so that no other thread waits for that.
         drop(changes);
+
         let ticket = batch.back().map_or(0, |last| last.ticket);
-        let bytes = batch.iter().map(|a| a.request.size.bytes).sum::<usize>();
+        let bytes: usize = batch
+            .iter()
+            .map(|accepted| accepted.request.size.bytes)
+            .sum();
+
         let mut state = self.state.lock();
         state.writing = false;
         state.unsynced_bytes += bytes;
@@ -666,21 +768,27 @@ impl<J: Journal> Queue<J> {
             self.wake(&state);
             return state;
         }
+
         state.unacknowledged.append(&mut batch);
-        state.keep(batch);
+        state.recycle(batch);
         self.wake(&state);
         state
     }
 
-    /// Syncs everything written so far.
-    fn sync_written<'a>(&'a self, mut state: MutexGuard<'a, State<J>>) -> MutexGuard<'a, State<J>> {
+    /// Takes the syncing role, and syncs everything written so far with the lock released.
+    fn sync_written<'a>(
+        &'a self,
+        mut state: MutexGuard<'a, QueueState<J>>,
+    ) -> MutexGuard<'a, QueueState<J>> {
         state.syncing = true;
         state.unsynced_bytes = 0;
-        let covered = self.written.load(Ordering::Acquire);
+        let covered_ticket = self.written.load(Ordering::Acquire);
         drop(state);
+
         let synced = self.journal.sync();
+
         let mut state = self.state.lock();
-        if let Err(cause) = self.end_sync(&mut state, covered, synced)
+        if let Err(cause) = self.end_sync(&mut state, covered_ticket, synced)
             && let Some(first) = state.unacknowledged.front_mut()
         {
             first.cause = Some(Box::new(cause));
@@ -688,9 +796,11 @@ impl<J: Journal> Queue<J> {
         state
     }
 
+    /// Records the result of writing the requests up to `ticket`, wakes the threads that wait for
+    /// it, and passes the result on.
     fn end_write(
         &self,
-        state: &mut State<J>,
+        state: &mut QueueState<J>,
         ticket: u64,
         written: Result<(), J::Error>,
     ) -> Result<(), J::Error> {
@@ -698,7 +808,7 @@ impl<J: Journal> Queue<J> {
         match written {
             Ok(()) => {
                 self.written.store(ticket, Ordering::Release);
-                self.wrote.notify_all();
+                self.write_ended.notify_all();
                 self.wake(state);
             }
             Err(_) => self.fail(state),
@@ -706,17 +816,19 @@ impl<J: Journal> Queue<J> {
         written
     }
 
+    /// Releases the syncing role, records the result of a sync of the requests up to
+    /// `covered_ticket`, and passes the result on.
     fn end_sync(
         &self,
-        state: &mut State<J>,
-        covered: u64,
+        state: &mut QueueState<J>,
+        covered_ticket: u64,
         synced: Result<(), J::Error>,
     ) -> Result<(), J::Error> {
         state.syncing = false;
         state.stats.syncs += 1;
         match synced {
             Ok(()) => {
-                self.durable.fetch_max(covered, Ordering::AcqRel);
+                self.durable.fetch_max(covered_ticket, Ordering::AcqRel);
                 self.wake(state);
             }
             Err(_) => self.fail(state),
@@ -725,45 +837,53 @@ impl<J: Journal> Queue<J> {
     }
 
     /// Refuses all requests from now on; the committer completes the waiting ones with an error.
-    fn fail(&self, state: &mut State<J>) {
+    fn fail(&self, state: &mut QueueState<J>) {
         state.failed = true;
         self.wake(state);
-        self.room.notify_all();
-        self.wrote.notify_all();
+        self.capacity_returned.notify_all();
+        self.write_ended.notify_all();
     }
 
+    /// Returns the capacity of the `completed` requests, and runs their callbacks in order with the
+    /// lock released. After a failure, each callback gets an error.
     fn acknowledge<'a>(
         &'a self,
-        mut state: MutexGuard<'a, State<J>>,
-        mut completed: VecDeque<Accepted<J>>,
-    ) -> MutexGuard<'a, State<J>> {
+        mut state: MutexGuard<'a, QueueState<J>>,
+        mut completed: VecDeque<AcceptedRequest<J>>,
+    ) -> MutexGuard<'a, QueueState<J>> {
         let failed = state.failed;
         state.acknowledging = true;
-        let returning = completed
+
+        // Expect one new request from each caller that relies on the committer for its writes.
+        let returning_callers = completed
             .iter()
             .filter(|accepted| !accepted.request.caller_writes)
             .count();
-        if returning > 0 {
-            state.expected_ticket = state.last_ticket + returning as u64;
-            state.rounds = 0;
+        if returning_callers > 0 {
+            state.expected_ticket = state.last_ticket + returning_callers as u64;
+            state.pauses = 0;
         }
+
         state.backlog.writes -= completed.len();
         for accepted in &completed {
-            state.return_room(accepted.request.size);
+            state.return_capacity(accepted.request.size);
         }
         self.journal.backlog_is(state.backlog);
-        self.room.notify_all();
+        self.capacity_returned.notify_all();
         drop(state);
+
         for accepted in completed.drain(..) {
-            (accepted.done)(match accepted.cause {
+            let result = match accepted.cause {
                 Some(cause) => Err(*cause),
                 None if failed => Err(self.journal.refusal()),
                 None => Ok(()),
-            });
+            };
+            (accepted.done)(result);
         }
+
         let mut state = self.state.lock();
         state.acknowledging = false;
-        state.keep(completed);
+        state.recycle(completed);
         state
     }
 }

@@ -1,4 +1,8 @@
 //! The order in which requests get capacity in a full queue.
+//!
+//! A *bounded* request waits until it fits within the queue's limit. An *unbounded* request
+//! is accepted at once, because its caller has a limit of its own, but its bytes still take
+//! capacity from the bounded requests that arrive after it.
 
 /// The memory that a request holds until it is acknowledged.
 #[derive(Clone, Copy)]
@@ -13,26 +17,28 @@ pub(crate) struct Size {
 pub(crate) struct Place {
     size: Size,
     number: u64,
-    /// [`Waiters::unbounded_accepted`] at the arrival.
+    /// The value of [`Waiters::unbounded_accepted`] when the request arrived.
     unbounded_before: u64,
 }
 
 /// The requests that wait for capacity.
 ///
 /// Invariants:
-/// 1. Later requests cannot starve a waiting one. Bounded requests leave capacity for it, and
-///    unbounded ones do not count against it: they would also have been accepted after it.
-/// 2. A request holds no lock of a group while it is here: an earlier one may need it to use its
-///    capacity.
-/// 3. Only returned capacity lowers the bytes ahead of a request, so no other event has to wake it.
+/// 1. Later requests cannot starve a waiting request. A later bounded request is accepted only if
+///    both fit. A later unbounded request is not counted when the waiting request is considered,
+///    since it would have been accepted behind that request as well.
+/// 2. The thread of a waiting request holds no lock of a group. An earlier request may need that
+///    lock before it can use and return its capacity.
+/// 3. The bytes ahead of a request decrease only when capacity is returned, so no other event has
+///    to wake the waiting threads.
 #[derive(Default)]
 pub(crate) struct Waiters {
-    /// In the order of arrival.
+    /// The waiting requests, in the order of arrival.
     places: Vec<Place>,
     next_number: u64,
     /// The bytes of all unbounded requests so far.
     unbounded_accepted: u64,
-    /// The part of them that has left the queue.
+    /// The part of `unbounded_accepted` that has left the queue again.
     unbounded_returned: u64,
 }
 
@@ -46,6 +52,7 @@ impl Waiters {
         }
     }
 
+    /// Adds a waiting request behind all others, and returns its place.
     pub(crate) fn add(&mut self, size: Size) -> Place {
         let place = self.last_place(size);
         self.places.push(place);
@@ -57,31 +64,42 @@ impl Waiters {
         self.places.retain(|other| other.number != place.number);
     }
 
+    /// Records that a request has received its capacity.
     pub(crate) fn count_accepted(&mut self, size: Size) {
         if !size.is_bounded {
             self.unbounded_accepted += size.bytes as u64;
         }
     }
 
+    /// Records that a request has returned its capacity.
     pub(crate) fn count_returned(&mut self, size: Size) {
         if !size.is_bounded {
             self.unbounded_returned += size.bytes as u64;
         }
     }
 
-    /// Returns whether a request may enter a queue that holds `backlog_bytes`: it stays within the
-    /// limit together with the requests ahead of it, or there are none.
+    /// Returns whether the request at `place` may enter a queue that holds `backlog_bytes`.
+    ///
+    /// The request must fit within `bytes_max` together with the requests ahead of it. If there are
+    /// none, it may have any size, or a request above the limit would wait forever.
     pub(crate) fn admits(&self, place: Place, backlog_bytes: usize, bytes_max: usize) -> bool {
         let Size { bytes, is_bounded } = place.size;
         if !is_bounded {
             return true;
         }
-        let waiting: u64 = (self.places.iter())
+
+        let earlier_waiting_bytes: u64 = self
+            .places
+            .iter()
             .take_while(|other| other.number < place.number)
             .map(|other| other.size.bytes as u64)
             .sum();
-        let later = self.unbounded_accepted - self.unbounded_returned.max(place.unbounded_before);
-        let ahead = backlog_bytes as u64 - later + waiting;
-        ahead == 0 || ahead + bytes as u64 <= bytes_max as u64
+
+        // Unbounded requests that arrived later and are still queued do not count (invariant 1).
+        let later_unbounded_bytes =
+            self.unbounded_accepted - self.unbounded_returned.max(place.unbounded_before);
+
+        let bytes_ahead = backlog_bytes as u64 - later_unbounded_bytes + earlier_waiting_bytes;
+        bytes_ahead == 0 || bytes_ahead + bytes as u64 <= bytes_max as u64
     }
 }

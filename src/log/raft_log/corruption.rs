@@ -9,8 +9,9 @@ use crate::files::snapshot::reader::SnapshotReader;
 use crate::format::record::{self, SnapshotRecord};
 use crate::rocks::records::entries::Caching;
 
-/// The entries of a group that are checked at once, so that tiny ones need no large allocation.
-const ENTRIES_MAX: u64 = 4096;
+/// The most entries that one step of a check reads. With tiny entries, the limit in bytes alone
+/// would allow a large allocation.
+const STEP_ENTRIES_MAX: u64 = 4096;
 
 impl RaftLog {
     /// Returns the description of the first corruption that a read has found.
@@ -18,13 +19,15 @@ impl RaftLog {
         self.corruption.read().cause.clone()
     }
 
+    /// Returns how often the group has turned from intact to corrupt, or `None` if it is intact.
     pub(crate) fn corruption_episode(&self) -> Option<u64> {
         let corruption = self.corruption.read();
         corruption.cause.is_some().then_some(corruption.episodes)
     }
 
-    /// Records the error of a read if it is corruption. The caller holds no lock of the group.
-    pub(super) fn note(&self, error: &Error) {
+    /// Records the error of a read if it may be due to corruption. The caller must hold no lock of
+    /// the group, because the application's corruption callback may run.
+    pub(super) fn record_read_error(&self, error: &Error) {
         if matches!(error, Error(Reason::Rocks { .. } | Reason::Io { .. })) {
             // This error does not prove corruption. Mark the group anyway, or a quick open would
             // let the node start and fail at the same read.
@@ -33,6 +36,7 @@ impl RaftLog {
         if !error.is_corruption() {
             return;
         }
+
         let mut corruption = self.corruption.upgradable_read();
         corruption.with_upgraded(|corruption| corruption.findings += 1);
         let is_new = corruption.cause.is_none();
@@ -45,34 +49,51 @@ impl RaftLog {
             self.shared.snapshots.mark_corrupt(self.group);
         }
         drop(corruption);
+
         self.db
             .health
             .found_corruption(Some(self.group), None, is_new.then_some(error));
     }
 }
 
-/// Reads the uncached entries and then the snapshot file of a group, a part at a time. A check that
-/// has read all of them while no read found corruption clears the corruption of the group.
+/// The scrub of one group: reads its uncached entries and then its snapshot, a step at a time.
+///
+/// If a check has read all of this data, and no read of the group has found corruption meanwhile,
+/// the group counts as intact again.
 pub(crate) struct LogCheck {
     log: Arc<RaftLog>,
+    /// The index of the next entry to read.
     next: u64,
-    /// The end of the log at the start: a check would never catch up with a busy group.
+    /// The end of the log when the check began, exclusive. Later entries are left out, because the
+    /// check might otherwise never catch up with a busy group.
     end: u64,
-    /// The findings of the group at the start, if the check began at its first entry.
-    findings: Option<u64>,
-    snapshot: Option<(Arc<SnapshotRecord>, SnapshotReader)>,
+    /// The group's count of failed reads when the check began. `None` if the check began in the
+    /// middle of the log, and therefore cannot prove that the group is intact.
+    findings_at_start: Option<u64>,
+    snapshot: Option<SnapshotInProgress>,
+}
+
+/// A snapshot that a check has begun to read.
+struct SnapshotInProgress {
+    record: Arc<SnapshotRecord>,
+    reader: SnapshotReader,
 }
 
 impl LogCheck {
-    /// Starts at index `from`, or at the first entry.
+    /// Starts a check at index `from`, or at the first entry if the log begins later.
     pub(crate) fn new(log: Arc<RaftLog>, from: u64) -> Self {
         let (first, last) = log.state(|state| (state.first_index(), state.last_index()));
-        let findings = (from <= first).then(|| log.corruption.read().findings);
+        let findings_at_start = if from <= first {
+            Some(log.corruption.read().findings)
+        } else {
+            None
+        };
+
         LogCheck {
             log,
             next: from,
             end: last + 1,
-            findings,
+            findings_at_start,
             snapshot: None,
         }
     }
@@ -88,72 +109,94 @@ impl LogCheck {
             Ok(None) => self.read_snapshot(bytes_max),
             read => read,
         };
+
         match read {
-            Ok(None) => self.clear(),
+            Ok(None) => self.clear_corruption_if_intact(),
             Err(Error(Reason::GroupDestroyed { .. })) => return Ok(None),
-            Err(ref e) => self.log.note(e),
+            Err(ref e) => self.log.record_read_error(e),
             Ok(Some(_)) => {}
         }
         read
     }
 
+    /// Reads the next entries and returns their size, or `None` if no entries are left to check.
     fn read_entries(&mut self, bytes_max: u64) -> Result<Option<u64>> {
-        let (first, last) = self.log.state(|s| (s.first_index(), s.last_index()));
+        let (first, last) = self
+            .log
+            .state(|state| (state.first_index(), state.last_index()));
         self.next = self.next.max(first);
-        // A read of cached entries neither reaches the disk nor verifies a checksum, so it cannot
-        // find corruption.
-        let cached = self.log.shared.memory.read().cache.first_index();
-        let end = self.end.min(last + 1).min(cached.unwrap_or(u64::MAX));
+
+        // Stop at the first cached entry. A read from the cache neither reaches the disk nor
+        // verifies a checksum, so it cannot find corruption.
+        let cached_from = self.log.shared.memory.read().cache.first_index();
+        let end = self.end.min(last + 1).min(cached_from.unwrap_or(u64::MAX));
         if self.next >= end {
             return Ok(None);
         }
-        let end = end.min(self.next.saturating_add(ENTRIES_MAX));
+
+        let end = end.min(self.next.saturating_add(STEP_ENTRIES_MAX));
         let entries = match self
             .log
             .read(self.next, end, Some(bytes_max), Caching::Never)
         {
-            // A write has changed the bounds meanwhile.
+            // A write has changed the bounds of the log. The next step uses the new bounds.
             Err(Error(Reason::Compacted { .. } | Reason::Unavailable { .. })) => {
                 return Ok(Some(0));
             }
             fetched => fetched?.entries,
         };
+
         self.next += entries.len() as u64;
         let bytes = entries.iter().map(|entry| record::entry_len(entry, None));
         Ok(Some(bytes.sum::<usize>() as u64))
     }
 
+    /// Reads the next part of the snapshot and returns its size, or `None` if nothing is left.
     fn read_snapshot(&mut self, bytes_max: u64) -> Result<Option<u64>> {
-        let (log, dir) = (&self.log, &self.log.shared.snapshots);
-        let open = |record: &Arc<SnapshotRecord>| {
-            if let Some(file) = &record.file {
-                forget_file(dir.file_path(file));
-            }
-            let reader = SnapshotReader::open(dir, log.group, record)?;
-            Ok((Arc::clone(record), reader))
-        };
-        let begun = self.snapshot.take();
-        let Some((record, mut reader)) =
-            begun.map_or_else(|| log.with_snapshot(open), |begun| Ok(Some(begun)))?
-        else {
+        if self.snapshot.is_none() {
+            self.snapshot = self.open_snapshot()?;
+        }
+        let Some(mut snapshot) = self.snapshot.take() else {
             return Ok(None);
         };
-        let read = reader.skip(bytes_max);
-        // A replaced file is no longer needed, and must not be kept on the disk. Its successor is
-        // new.
-        if !log.stores_snapshot(&record) || matches!(read, Ok(0)) {
+
+        let read = snapshot.reader.skip(bytes_max);
+
+        // Stop if the snapshot has been replaced: the open reader would keep its file on the disk.
+        // The new snapshot has only just been written, and is left to the next check.
+        if !self.log.stores_snapshot(&snapshot.record) || matches!(read, Ok(0)) {
             return Ok(None);
         }
+
         let bytes = read?;
-        self.snapshot = Some((record, reader));
+        self.snapshot = Some(snapshot);
         Ok(Some(bytes))
     }
 
-    fn clear(&self) {
+    /// Opens the stored snapshot. Its file is evicted from the page cache first, so that the check
+    /// reads the disk.
+    fn open_snapshot(&self) -> Result<Option<SnapshotInProgress>> {
+        let dir = &self.log.shared.snapshots;
+        self.log.with_snapshot(|record| {
+            if let Some(file) = &record.file {
+                forget_file(dir.file_path(file));
+            }
+
+            let reader = SnapshotReader::open(dir, self.log.group, record)?;
+            Ok(SnapshotInProgress {
+                record: Arc::clone(record),
+                reader,
+            })
+        })
+    }
+
+    /// Clears the known corruption of the group if the finished check has proved the group intact.
+    fn clear_corruption_if_intact(&self) {
         let mut corruption = self.log.corruption.upgradable_read();
-        // If the group was destroyed, the mark may now belong to a new group with the same id.
-        let is_whole = self.findings == Some(corruption.findings) && self.log.check_alive().is_ok();
-        if is_whole && corruption.cause.is_some() {
+        let is_intact = self.findings_at_start == Some(corruption.findings);
+
+        // Leave the mark of a destroyed group alone: it may belong to a new group with the same id.
+        if is_intact && self.log.check_alive().is_ok() && corruption.cause.is_some() {
             log::warn!("group {} has no corruption any more", self.log.group);
             self.log.shared.snapshots.unmark_corrupt(self.log.group);
             corruption.with_upgraded(|corruption| corruption.cause = None);

@@ -1,5 +1,9 @@
 //! One atomic write of several groups.
 //!
+//! The write consists of *parts*, each of which changes or destroys one group. A group may have
+//! several parts. [`MultiGroupWrite::stage`] locks the groups and validates the parts. The caller
+//! then commits them with [`MultiGroupWrite::write`] or [`MultiGroupWrite::submit`].
+//!
 //! Invariants, in addition to those of each [`RaftLog`]:
 //! 1. The writers of all groups are locked in ascending order, from the validation of the first
 //!    part until the last one is published. Their memories are locked in the same order.
@@ -13,11 +17,11 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::MutexGuard;
 
-use super::{Memory, RaftLog, acknowledge};
+use super::{LogMemory, RaftLog, acknowledge};
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::format::write_batch::{self, EncodedBatch};
-use crate::log::batch::extension::Keys;
+use crate::log::batch::extension::ExtensionKeys;
 use crate::log::batch::{self, Staged, Sync, Write};
 use crate::log::group_commit::{GroupCommit, Reserved, Submission};
 use crate::rocks::db::Db;
@@ -27,7 +31,7 @@ const DESTROY_BYTES: usize = 512;
 
 /// The change of one group.
 pub(crate) enum Part<'a> {
-    /// A log and its write, which the staging takes.
+    /// A log and a write to it. Staging takes the write and leaves an empty one in its place.
     Write(&'a RaftLog, &'a mut Write<'static>),
     /// The id of a group to destroy, and its log if it is open. No record is read, so that a
     /// corrupt group can be destroyed.
@@ -38,27 +42,58 @@ pub(crate) enum Part<'a> {
 pub(crate) struct MultiGroupWrite<'a> {
     reserved: Reserved<'a>,
     snapshots: &'a Arc<SnapshotDir>,
-    members: Vec<Member<'a>>,
-    /// The parts that change a group, each with the number of its member.
-    staged: Vec<(usize, Staged)>,
-    destroyed: Vec<u64>,
+    /// The open groups that the parts name, sorted by [`lock_order`].
+    groups: Vec<LockedGroup<'a>>,
+    /// The parts that write to a group, in the caller's order and without the empty ones.
+    parts: Vec<StagedPart>,
+    destroyed_ids: Vec<u64>,
+    /// The encoded changes of all parts, including the destructions.
     changes: Vec<Arc<EncodedBatch>>,
+    /// The strongest sync that any part needs.
     sync: Sync,
 }
 
+/// A validated and encoded write to one of the groups.
+struct StagedPart {
+    /// The position of the group in [`MultiGroupWrite::groups`].
+    group_position: usize,
+    staged: Staged,
+}
+
 /// An open group that the write changes.
-struct Member<'a> {
+struct LockedGroup<'a> {
     log: &'a RaftLog,
-    writer: MutexGuard<'a, Keys>,
-    /// The number of its latest staged part.
-    latest: Option<usize>,
+    writer: MutexGuard<'a, ExtensionKeys>,
+    /// The position of this group's latest part in [`MultiGroupWrite::parts`].
+    latest_part: Option<usize>,
     is_destroyed: bool,
 }
 
-/// Returns the place of a log in the order of locks. A destroyed group shares its id with its
-/// successor.
-fn rank(log: &RaftLog) -> (u64, usize) {
+/// Returns the key by which logs are sorted before they are locked. The address breaks ties,
+/// because the log of a destroyed group can have the same id as a group that was created later.
+fn lock_order(log: &RaftLog) -> (u64, usize) {
     (log.group, std::ptr::from_ref(log).addr())
+}
+
+/// Locks the writer of each open group that `parts` name, once and in the order of invariant 1.
+fn lock_groups<'a>(parts: &[Part<'a>]) -> Vec<LockedGroup<'a>> {
+    let mut logs: Vec<&RaftLog> = parts
+        .iter()
+        .filter_map(|part| match part {
+            Part::Write(log, _) => Some(*log),
+            Part::Destroy(_, log) => *log,
+        })
+        .collect();
+    logs.sort_unstable_by_key(|log| lock_order(log));
+    logs.dedup_by_key(|log| lock_order(log));
+
+    let lock = |log: &'a RaftLog| LockedGroup {
+        log,
+        writer: log.writer.lock(),
+        latest_part: None,
+        is_destroyed: false,
+    };
+    logs.into_iter().map(lock).collect()
 }
 
 impl<'a> MultiGroupWrite<'a> {
@@ -77,96 +112,104 @@ impl<'a> MultiGroupWrite<'a> {
             Part::Write(_, write) => write.estimated_len(),
             Part::Destroy(..) => DESTROY_BYTES,
         });
-        let kinds = parts.iter().filter_map(|part| match part {
+        let bulk_kinds = parts.iter().filter_map(|part| match part {
             Part::Write(_, write) => write.bulk(),
             Part::Destroy(..) => None,
         });
-        let reserved = commits.reserve(db, sizes.sum(), kinds.max(), Submission::Bounded)?;
-        let logs = parts.iter().filter_map(|part| match part {
-            Part::Write(log, _) => Some(*log),
-            Part::Destroy(_, log) => *log,
-        });
-        let mut logs: Vec<&RaftLog> = logs.collect();
-        logs.sort_unstable_by_key(|log| rank(log));
-        logs.dedup_by_key(|log| rank(log));
-        let lock = |log: &'a RaftLog| Member {
-            log,
-            writer: log.writer.lock(),
-            latest: None,
-            is_destroyed: false,
-        };
+        let reserved = commits.reserve(db, sizes.sum(), bulk_kinds.max(), Submission::Bounded)?;
+
         let mut write = MultiGroupWrite {
             reserved,
             snapshots,
-            members: logs.into_iter().map(lock).collect(),
-            staged: Vec::with_capacity(parts.len()),
-            destroyed: Vec::new(),
+            groups: lock_groups(&parts),
+            parts: Vec::with_capacity(parts.len()),
+            destroyed_ids: Vec::new(),
             changes: Vec::with_capacity(parts.len()),
             sync: Sync::No,
         };
         db.wal.check_poison()?;
-        let mut may_have_files = Vec::new();
+
+        // Dropping a `Write` deletes its snapshot files. Hold the writes that may have such files
+        // until all parts have proved valid, and only then make the files permanent.
+        let mut held_writes = Vec::new();
         for part in parts {
-            let (group, added) = match part {
+            let (group, result) = match part {
                 Part::Write(log, part) => {
                     let part = std::mem::take(part);
-                    let added = write.add_write(log, &part);
+                    let result = write.add_write(log, &part);
                     if part.rest.is_some() {
-                        may_have_files.push(part);
+                        held_writes.push(part);
                     }
-                    (log.group, added)
+                    (log.group, result)
                 }
                 Part::Destroy(group, log) => (group, write.add_destroy(db, group, log)),
             };
-            added.map_err(|error| error.in_batch(group))?;
+            result.map_err(|error| error.in_batch(group))?;
         }
-        may_have_files.into_iter().for_each(Write::keep_files);
+
+        held_writes.into_iter().for_each(Write::keep_files);
         Ok(write)
     }
 
-    fn member(members: &[Member<'a>], log: &RaftLog) -> Option<usize> {
-        let found = members.binary_search_by_key(&rank(log), |member| rank(member.log));
-        found.ok()
+    /// Returns the position of `log` in `self.groups`.
+    fn position_of(&self, log: &RaftLog) -> Option<usize> {
+        self.groups
+            .binary_search_by_key(&lock_order(log), |group| lock_order(group.log))
+            .ok()
     }
 
+    /// Stages a write against the state that the earlier parts leave its group in.
     fn add_write(&mut self, log: &RaftLog, write: &Write<'_>) -> Result<()> {
         log.check_alive()?;
-        let found = Self::member(&self.members, log);
-        let found = found.and_then(|number| Some((number, self.members.get_mut(number)?)));
-        let Some((number, member)) = found.filter(|(_, member)| !member.is_destroyed) else {
-            return Err(Error(Reason::InvalidArgument {
-                field: "batch",
-                reason: "a write follows the destruction of its group; create the group again in a later batch".to_owned(),
-            }));
+
+        let locked_group = self
+            .position_of(log)
+            .and_then(|position| Some((position, self.groups.get_mut(position)?)));
+        let (group_position, group) = match locked_group {
+            Some((position, group)) if !group.is_destroyed => (position, group),
+            _ => return Err(write_after_destruction()),
         };
-        let staged = match member.latest.and_then(|latest| self.staged.get(latest)) {
-            Some((_, latest)) => {
-                let state = log.state(|published| latest.next(published));
+
+        let previous_part = group
+            .latest_part
+            .and_then(|position| self.parts.get(position));
+        let staged = match previous_part {
+            Some(part) => {
+                let state = log.state(|published| part.staged.next_state(published));
                 batch::stage(&log.db, log.group, &state, write)?
             }
-            None => log.stage_first(&mut member.writer, write)?,
+            None => log.stage(&mut group.writer, write)?,
         };
+
         self.sync = self.sync.max(staged.sync);
         if !staged.is_empty {
-            member.latest = Some(self.staged.len());
+            group.latest_part = Some(self.parts.len());
             self.changes.push(Arc::clone(&staged.changes));
-            self.staged.push((number, staged));
+            self.parts.push(StagedPart {
+                group_position,
+                staged,
+            });
         }
         Ok(())
     }
 
+    /// Stages the destruction of a group. `log` is `None` if the group is not open.
     fn add_destroy(&mut self, db: &Db, group: u64, log: Option<&RaftLog>) -> Result<()> {
         self.changes.push(batch::stage_destroy(db, group)?);
-        self.destroyed.push(group);
+        self.destroyed_ids.push(group);
         self.sync = Sync::Force;
-        let number = log.and_then(|log| Self::member(&self.members, log));
-        if let Some(member) = number.and_then(|number| self.members.get_mut(number)) {
-            member.is_destroyed = true;
+
+        if let Some(log) = log
+            && let Some(position) = self.position_of(log)
+            && let Some(locked_group) = self.groups.get_mut(position)
+        {
+            locked_group.is_destroyed = true;
         }
         Ok(())
     }
 
-    fn joined(&self) -> Option<Arc<EncodedBatch>> {
+    /// Returns the changes of all parts as one batch, or `None` if there are none.
+    fn joined_changes(&self) -> Option<Arc<EncodedBatch>> {
         match &*self.changes {
             [] => None,
             [only] => Some(Arc::clone(only)),
@@ -179,67 +222,98 @@ impl<'a> MultiGroupWrite<'a> {
     /// # Errors
     /// As [`Reserved::commit`].
     pub(crate) fn write(self) -> Result<()> {
-        let changes = self.joined();
+        let changes = self.joined_changes();
         let committed = self.reserved.commit(changes, self.sync)?;
-        for (number, staged) in self.staged {
-            if let Some(member) = self.members.get(number) {
-                member.log.publish_committed(staged, committed);
+
+        for part in self.parts {
+            if let Some(group) = self.groups.get(part.group_position) {
+                group.log.publish_committed(part.staged, committed);
             }
         }
-        for member in self.members.iter().filter(|member| member.is_destroyed) {
-            member.end(&mut member.log.shared.memory.write());
+
+        for group in self.groups.iter().filter(|group| group.is_destroyed) {
+            group.mark_destroyed(&mut group.log.shared.memory.write());
         }
-        remove_files(self.snapshots, &self.destroyed);
+        remove_files(self.snapshots, &self.destroyed_ids);
         Ok(())
     }
 
     /// Publishes the write in memory and queues it, as [`RaftLog::submit`] does.
     ///
     /// # Errors
-    /// As there. `on_durable` is then dropped while the groups are locked.
+    /// As [`RaftLog::submit`]. After an error, `on_durable` is dropped while the groups are locked.
     pub(crate) fn submit(self, on_durable: impl FnOnce(Result<()>) + Send + 'static) -> Result<()> {
-        let (changes, reserved) = (self.joined(), self.reserved);
-        let (members, destroyed) = (self.members, self.destroyed);
-        let changed = self.staged.iter().filter_map(|(at, _)| members.get(*at));
-        let changed: Vec<_> = changed.map(|of| Arc::clone(&of.log.shared)).collect();
+        let changes = self.joined_changes();
+        let reserved = self.reserved;
+        let groups = self.groups;
+        let destroyed_ids = self.destroyed_ids;
+
+        // Each part is one pending write of its group, so a group is listed once for each part.
+        let logs_to_acknowledge: Vec<_> = self
+            .parts
+            .iter()
+            .filter_map(|part| groups.get(part.group_position))
+            .map(|group| Arc::clone(&group.log.shared))
+            .collect();
         let snapshots = Arc::clone(self.snapshots);
-        // Locked until the states are published, which the acknowledgement needs.
-        let memories = members.iter().map(|of| of.log.shared.memory.write());
-        let mut memories: Vec<_> = memories.collect();
+
+        // Keep the memories locked until the parts are published. The callback may run at any time
+        // after `submit`, and must find the parts among the pending writes.
+        let mut memories: Vec<_> = groups
+            .iter()
+            .map(|group| group.log.shared.memory.write())
+            .collect();
         let submitted = reserved.submit(changes, self.sync, move |result: Result<()>| {
             if result.is_ok() {
-                changed.iter().for_each(|shared| acknowledge(shared));
-                remove_files(&snapshots, &destroyed);
+                for shared in &logs_to_acknowledge {
+                    acknowledge(shared);
+                }
+                remove_files(&snapshots, &destroyed_ids);
             }
             on_durable(result);
         });
         let ticket = submitted.map_err(|(error, _)| error)?;
-        for (number, staged) in self.staged {
-            if let Some((member, memory)) = members.get(number).zip(memories.get_mut(number)) {
-                member.log.publish_submitted(memory, staged, ticket);
+
+        for part in self.parts {
+            if let Some(group) = groups.get(part.group_position)
+                && let Some(memory) = memories.get_mut(part.group_position)
+            {
+                group.log.publish_submitted(memory, part.staged, ticket);
             }
         }
-        for (member, mut memory) in members.iter().zip(memories) {
-            if member.is_destroyed {
-                member.end(&mut memory);
+        for (group, mut memory) in groups.iter().zip(memories) {
+            if group.is_destroyed {
+                group.mark_destroyed(&mut memory);
             }
         }
-        if let Some(member) = members.first() {
-            member.log.cache_budget.trim();
+
+        // The last loop has unlocked the memories, as a trim requires. All groups share one budget.
+        if let Some(group) = groups.first() {
+            group.log.cache_budget.trim();
         }
         Ok(())
     }
 }
 
-impl Member<'_> {
+impl LockedGroup<'_> {
     /// Makes later writes and reads of entries return [`Reason::GroupDestroyed`].
-    fn end(&self, memory: &mut Memory) {
+    fn mark_destroyed(&self, memory: &mut LogMemory) {
         self.log.destroyed.store(true, Ordering::Release);
         memory.cache.clear();
     }
 }
 
-/// Deletes the snapshot files of destroyed groups. The next open deletes those that remain.
+fn write_after_destruction() -> Error {
+    Error(Reason::InvalidArgument {
+        field: "batch",
+        reason: "a write follows the destruction of its group; create the group again in a later \
+                 batch"
+            .to_owned(),
+    })
+}
+
+/// Deletes the snapshot files and corruption marks of destroyed groups. If a snapshot file remains,
+/// the next open deletes it.
 fn remove_files(snapshots: &SnapshotDir, groups: &[u64]) {
     for group in groups {
         snapshots.remove_of_group(*group, None);

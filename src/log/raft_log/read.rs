@@ -1,49 +1,67 @@
 //! Reads of entries, from the cache and from RocksDB.
+//!
+//! The cache holds the end of the log. A read that begins before it takes the older entries from
+//! RocksDB without a lock, and then compares their terms with those in memory, because a write may
+//! have replaced them meanwhile.
 
 use std::ops::{ControlFlow, Range};
 
 use raft::eraftpb::Entry;
 
-use super::{Memory, RaftLog};
+use super::{LogMemory, RaftLog};
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::messages::RaftMessage;
 use crate::format::{keys, record};
 use crate::log::entry_cache::EntryCache;
+use crate::log::term_index::TermIndex;
 use crate::metrics;
 use crate::rocks::records::entries::Caching;
 
 /// The most entries for which a read allocates memory in advance.
 const FETCH_CAPACITY_MAX: u64 = 1024;
 
+/// The result of one attempt to read entries.
+enum ReadAttempt {
+    Complete(FetchedEntries),
+    /// RocksDB lacks the entry at `index`, or has it with another term than the state in memory.
+    Mismatch {
+        index: u64,
+    },
+}
+
 impl RaftLog {
     /// Returns the entries in `[low, high)` up to `max_size` bytes in total, but at least one.
     /// Sizes are those of raft-rs.
     pub(crate) fn fetch(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Vec<Entry>> {
         let fetched = self.read(low, high, max_size, Caching::ShortReads);
-        let fetched = fetched.inspect_err(|e| self.note(e))?;
+        let fetched = fetched.inspect_err(|e| self.record_read_error(e))?;
         metrics::read(fetched.is_from_memory);
         Ok(fetched.entries)
     }
 
+    /// Reads like [`RaftLog::fetch`], but records neither errors nor metrics.
     pub(super) fn read(
         &self,
         low: u64,
         high: u64,
         max_size: Option<u64>,
         caching: Caching,
-    ) -> Result<Fetched> {
-        if let Ok(fetched) = self.try_fetch(low, high, max_size, caching)? {
+    ) -> Result<FetchedEntries> {
+        if let ReadAttempt::Complete(fetched) = self.try_fetch(low, high, max_size, caching)? {
             return Ok(fetched);
         }
+
         // Either a concurrent write changed the log, or the disk is corrupt. Read again with writes
         // blocked to find out.
         self.commits.check_thread()?;
         let _writer = self.writer.lock();
         match self.try_fetch(low, high, max_size, caching)? {
-            Ok(fetched) => Ok(fetched),
-            Err(index) => {
-                // A write that has failed may have deleted them.
+            ReadAttempt::Complete(fetched) => Ok(fetched),
+            ReadAttempt::Mismatch { index } => {
+                // In a poisoned store the mismatch does not prove corruption: the failed write may
+                // have deleted the entries in RocksDB without changing the state in memory.
                 self.db.wal.check_poison()?;
+
                 let key = keys::display(&keys::entry(self.group, index));
                 let expected = format!("the entries {low}..{high} with the terms they had");
                 Err(Error::corruption(
@@ -57,11 +75,12 @@ impl RaftLog {
         }
     }
 
-    /// Returns whether the log has no uncached entry from `low` on.
+    /// Returns whether all entries of the log from `low` on are cached.
     pub(crate) fn is_cached_from(&self, low: u64) -> bool {
         let memory = self.shared.memory.read();
-        let cached = memory.cache.first_index();
-        low.max(memory.state.first_index()) >= cached.unwrap_or(memory.state.last_index() + 1)
+        let log_end = memory.state.last_index() + 1;
+        let cached_from = memory.cache.first_index().unwrap_or(log_end);
+        low.max(memory.state.first_index()) >= cached_from
     }
 
     /// Returns the entries of [`RaftLog::fetch`], or `None` if some are not cached.
@@ -71,17 +90,17 @@ impl RaftLog {
         high: u64,
         max_size: Option<u64>,
     ) -> Result<Option<Vec<Entry>>> {
-        let mut fetched = Fetched::new(low, high, max_size);
-        let cold = self.with_range(low, high, |memory| fetched.take_cached(&memory.cache))?;
-        if cold.is_empty() {
+        let mut fetched = FetchedEntries::new(low, high, max_size);
+        let uncached = self.with_range(low, high, |memory| fetched.take_cached(&memory.cache))?;
+        if uncached.is_empty() {
             metrics::read(true);
             return Ok(Some(fetched.entries));
         }
         Ok(None)
     }
 
-    /// Returns the entries of [`RaftLog::fetch`] from an earlier fetch, or `None` if the log has
-    /// changed since.
+    /// Answers a read from `entries`, which an asynchronous fetch has read from `low` on. Applies
+    /// the limits of [`RaftLog::fetch`], and returns `None` if the entries were replaced since.
     pub(crate) fn take_fetched(
         &self,
         entries: Vec<Entry>,
@@ -89,11 +108,12 @@ impl RaftLog {
         high: u64,
         max_size: Option<u64>,
     ) -> Result<Option<Vec<Entry>>> {
-        let wanted = entries.into_iter().take_while(|entry| entry.index < high);
-        let mut fetched = Fetched::new(low, high, max_size);
+        let requested_entries = entries.into_iter().take_while(|entry| entry.index < high);
+        let mut fetched = FetchedEntries::new(low, high, max_size);
+
         self.with_range(low, high, |memory| {
             let terms = &memory.state.terms;
-            for entry in wanted {
+            for entry in requested_entries {
                 if terms.term(entry.index) != Some(entry.term) {
                     return None;
                 }
@@ -101,52 +121,62 @@ impl RaftLog {
                     break;
                 }
             }
-            (!fetched.entries.is_empty()).then_some(fetched.entries)
+
+            if fetched.entries.is_empty() {
+                None
+            } else {
+                Some(fetched.entries)
+            }
         })
     }
 
-    /// The inner error is the first index at which the disk does not match the bounds and terms in
-    /// memory.
+    /// Reads entries from the cache and from RocksDB, and checks them against the terms in memory.
     fn try_fetch(
         &self,
         low: u64,
         high: u64,
         max_size: Option<u64>,
         caching: Caching,
-    ) -> Result<std::result::Result<Fetched, u64>> {
-        let mut fetched = Fetched::new(low, high, max_size);
-        // The cache may shrink between two rounds, but each round reads further.
+    ) -> Result<ReadAttempt> {
+        let mut fetched = FetchedEntries::new(low, high, max_size);
+
+        // While RocksDB is read, the cache may evict the entries that come next, so several rounds
+        // can be necessary. The loop ends because each round reads further.
         loop {
-            let cold = self.with_range(low, high, |memory| {
-                let terms = &memory.state.terms;
-                match fetched
-                    .entries
-                    .iter()
-                    .find(|e| terms.term(e.index) != Some(e.term))
-                {
-                    Some(entry) => Err(entry.index),
+            // Check the entries read so far, and continue in the cache under the same lock.
+            let uncached = self.with_range(low, high, |memory| {
+                match fetched.first_mismatch(&memory.state.terms) {
+                    Some(index) => Err(index),
                     None => Ok(fetched.take_cached(&memory.cache)),
                 }
             })?;
-            let cold = match cold {
-                Ok(cold) if !cold.is_empty() => cold,
-                ended => return Ok(ended.map(|_| fetched)),
+            let uncached = match uncached {
+                Ok(range) if range.is_empty() => return Ok(ReadAttempt::Complete(fetched)),
+                Ok(range) => range,
+                Err(index) => return Ok(ReadAttempt::Mismatch { index }),
             };
+
             fetched.is_from_memory = false;
-            let end = cold.end;
-            let read = self.read_cold(cold, caching, &mut fetched);
-            read.map_err(|e| e.located(self.group, fetched.next))?;
-            if !fetched.full && fetched.next < end {
-                return Ok(Err(fetched.next));
+            let end = uncached.end;
+            self.read_uncached(uncached, caching, &mut fetched)
+                .map_err(|e| e.located(self.group, fetched.next))?;
+
+            // Only the size limit may end the scan early. Otherwise an entry is missing.
+            if !fetched.is_full && fetched.next < end {
+                return Ok(ReadAttempt::Mismatch {
+                    index: fetched.next,
+                });
             }
         }
     }
 
-    /// Calls `read` if `[low, high)` lies within the log.
-    fn with_range<R>(&self, low: u64, high: u64, read: impl FnOnce(&Memory) -> R) -> Result<R> {
+    /// Calls `read` with the group's memory locked. Fails unless `[low, high)` lies within the log.
+    fn with_range<R>(&self, low: u64, high: u64, read: impl FnOnce(&LogMemory) -> R) -> Result<R> {
         self.check_alive()?;
+
         let memory = self.shared.memory.read();
-        let (first, last) = (memory.state.first_index(), memory.state.last_index());
+        let first = memory.state.first_index();
+        let last = memory.state.last_index();
         if low < first {
             return Err(Error(Reason::Compacted { index: low, first }));
         }
@@ -154,11 +184,17 @@ impl RaftLog {
             let index = if low > high { low } else { high - 1 };
             return Err(Error(Reason::Unavailable { index, last }));
         }
+
         Ok(read(&memory))
     }
 
     /// Reads the entries of `range` from RocksDB until the size limit is reached.
-    fn read_cold(&self, range: Range<u64>, caching: Caching, fetched: &mut Fetched) -> Result<()> {
+    fn read_uncached(
+        &self,
+        range: Range<u64>,
+        caching: Caching,
+        fetched: &mut FetchedEntries,
+    ) -> Result<()> {
         self.db.records.scan_entries(
             self.group,
             range,
@@ -178,36 +214,53 @@ impl RaftLog {
     }
 }
 
-/// The entries of a read. As in raft-rs, the first entry may exceed the size limit, and its size
-/// counts for the others.
-pub(super) struct Fetched {
+/// The entries that a read has collected so far. As in raft-rs, the first entry is returned even if
+/// it exceeds the size limit, but its size counts towards that limit.
+pub(super) struct FetchedEntries {
     pub entries: Vec<Entry>,
+    /// The index of the next entry to add.
     next: u64,
+    /// The end of the requested range, exclusive.
     high: u64,
+    /// The size of the entries passed to [`FetchedEntries::push`]. It stays 0 without a limit.
     bytes: u64,
     bytes_max: u64,
-    full: bool,
+    /// Whether the size limit is reached.
+    is_full: bool,
+    /// Whether all entries came from the cache.
     is_from_memory: bool,
 }
 
-impl Fetched {
+impl FetchedEntries {
     fn new(low: u64, high: u64, max_size: Option<u64>) -> Self {
         let bytes_max = max_size.unwrap_or(u64::MAX);
-        // A message keeps this memory until it is sent.
-        let fitting = 1 + bytes_max / size_of::<Entry>() as u64;
+
+        // Let the size limit bound the capacity too: raft puts the vector into a message, which
+        // holds the whole allocation until it is sent.
+        let entries_within_limit = 1 + bytes_max / size_of::<Entry>() as u64;
         let capacity = high
             .saturating_sub(low)
             .min(FETCH_CAPACITY_MAX)
-            .min(fitting);
-        Fetched {
+            .min(entries_within_limit);
+
+        FetchedEntries {
             entries: Vec::with_capacity(usize::try_from(capacity).unwrap_or(0)),
             next: low,
             high,
             bytes: 0,
             bytes_max,
-            full: false,
+            is_full: false,
             is_from_memory: true,
         }
+    }
+
+    /// Returns the index of the first collected entry whose term differs from that in `terms`.
+    #[inline]
+    fn first_mismatch(&self, terms: &TermIndex) -> Option<u64> {
+        self.entries
+            .iter()
+            .find(|entry| terms.term(entry.index) != Some(entry.term))
+            .map(|entry| entry.index)
     }
 
     /// Adds an entry unless it exceeds the size limit. Returns whether another one may fit.
@@ -220,22 +273,27 @@ impl Fetched {
             self.entries.push(entry);
             self.next += 1;
         }
-        // No entry has the size 0, because its index counts.
-        self.full = self.bytes >= self.bytes_max;
-        !self.full
+
+        // Exactly at the limit, no further entry fits: even an empty one has bytes for its index.
+        self.is_full = self.bytes >= self.bytes_max;
+        !self.is_full
     }
 
     /// Adds the cached entries from `next` on. Returns the range before the first cached entry that
     /// has to be read from RocksDB, which is empty if the read is complete.
     fn take_cached(&mut self, cache: &EntryCache) -> Range<u64> {
-        if self.full || self.next >= self.high {
+        if self.is_full || self.next >= self.high {
             return self.next..self.next;
         }
-        let held = cache.visit(self.next, |entry| self.push(entry) && self.next < self.high);
-        if held {
+
+        let is_cached = cache.visit(self.next, |entry| self.push(entry) && self.next < self.high);
+        if is_cached {
             return self.next..self.next;
         }
-        let cached_from = cache.first_index().filter(|first| *first > self.next);
-        self.next..cached_from.map_or(self.high, |first| first.min(self.high))
+
+        match cache.first_index() {
+            Some(cached_from) if cached_from > self.next => self.next..cached_from.min(self.high),
+            _ => self.next..self.high,
+        }
     }
 }
