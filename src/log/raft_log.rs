@@ -35,6 +35,7 @@
 //!    queue delays no unbounded submission.
 
 pub(crate) mod corruption;
+mod events;
 pub(crate) mod multi_group;
 mod read;
 
@@ -332,6 +333,7 @@ impl RaftLog {
         };
         let state = recovery::load(&db, &snapshots, group, depth);
         let state = state.map_err(|e| e.located(group, None))?;
+        events::group_loaded(group, &state);
 
         // Delete no file of a poisoned store. After a failed write, RocksDB may show a state that
         // is not on the disk: a group may look destroyed, and yet need its files after a restart.
@@ -425,7 +427,10 @@ impl RaftLog {
     /// A refused write changes nothing. For [`Reason::Rocks`] and [`Reason::Poisoned`], see
     /// [`Reserved::commit`].
     pub(crate) fn write(&self, write: Write<'_>, submission: Submission) -> Result<()> {
-        let (reserved, _writer, staged) = self.begin(write, submission)?;
+        let (reserved, _writer, staged) = match self.begin(write, submission) {
+            Ok(prepared_write) => prepared_write,
+            Err(error) => return Err(events::write_refused(self.group, error)),
+        };
 
         // Even a write that changes nothing goes through the queue. It repeats the current state,
         // which an earlier write may have submitted without being durable yet.
@@ -543,7 +548,10 @@ impl RaftLog {
         submission: Submission,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<u64> {
-        let (reserved, writer, staged) = self.begin(write, submission)?;
+        let (reserved, writer, staged) = match self.begin(write, submission) {
+            Ok(prepared_write) => prepared_write,
+            Err(error) => return Err(events::write_refused(self.group, error)),
+        };
         let changes = staged.to_commit();
 
         // Keep `memory` locked until the write is published. The callback may run at any time after
@@ -651,7 +659,10 @@ impl RaftLog {
                 memory.cache_entries(unchanged_up_to + 1, places, staged.changes);
                 None
             }
-            Effect::Replace(effect) => memory.replace(*effect, unchanged_up_to, &staged.changes),
+            Effect::Replace(effect) => {
+                events::state_replaced(self.group, &memory.state, &effect, committed);
+                memory.replace(*effect, unchanged_up_to, &staged.changes)
+            }
         };
 
         debug_assert!(
@@ -728,7 +739,8 @@ impl RaftLog {
         self.db.wal.check_poison()?;
         self.db
             .space
-            .check(BulkWrite::Snapshot, data.len() as u64, true)?;
+            .check(BulkWrite::Snapshot, data.len() as u64, true)
+            .map_err(|error| events::write_refused(self.group, error))?;
 
         let conf_state = metadata.get_conf_state().into();
         let mut writer = self.stage_snapshot(metadata.index, metadata.term, conf_state)?;

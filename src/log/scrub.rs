@@ -59,6 +59,10 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(60);
 /// How often the thread looks for corruption that other reads have found.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The least time between two log messages about routine passes, because a small store finishes one
+/// pass after another.
+const REPORT_INTERVAL: Duration = Duration::from_secs(600);
+
 /// The results of the background scrub since the open.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ScrubStatus {
@@ -222,6 +226,8 @@ struct ScrubWorker {
     /// The store's count of reads that failed for corruption, as of the start of the last urgent
     /// pass. A higher count means that a read has found corruption since.
     seen_findings: u64,
+    /// The time at which the end of a pass was last logged.
+    reported_at: Option<Instant>,
 }
 
 impl ScrubWorker {
@@ -257,6 +263,7 @@ impl ScrubWorker {
                 _ => Duration::from_secs_f64(STEP_BYTES as f64 / rate as f64),
             },
             is_urgent: false,
+            reported_at: None,
         }
     }
 
@@ -514,6 +521,11 @@ impl ScrubWorker {
 
     /// Resets the position for the next pass, and publishes the results of this one.
     fn end_pass(&mut self) {
+        let should_report = self.is_urgent
+            || self
+                .reported_at
+                .is_none_or(|time| time.elapsed() >= REPORT_INTERVAL);
+
         self.position = PassPosition::default();
         self.check = None;
         self.is_urgent = false;
@@ -539,6 +551,21 @@ impl ScrubWorker {
         }
         if is_repaired {
             status.corruption = None;
+        }
+
+        if should_report {
+            let pass = status.passes;
+            let outcome = if status.corruption.is_some() {
+                "the store has corruption"
+            } else if status.failure.is_some() {
+                "some data could not be read"
+            } else {
+                "no corruption found"
+            };
+            drop(status);
+
+            log::debug!("finished scrub pass {pass}: {outcome}");
+            self.reported_at = Some(Instant::now());
         }
     }
 

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::MutexGuard;
 
-use super::{LogMemory, RaftLog, acknowledge};
+use super::{LogMemory, RaftLog, acknowledge, events};
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::format::write_batch::{self, EncodedBatch};
@@ -116,7 +116,9 @@ impl<'a> MultiGroupWrite<'a> {
             Part::Write(_, write) => write.bulk(),
             Part::Destroy(..) => None,
         });
-        let reserved = commits.reserve(db, sizes.sum(), bulk_kinds.max(), Submission::Bounded)?;
+        let reserved = commits
+            .reserve(db, sizes.sum(), bulk_kinds.max(), Submission::Bounded)
+            .map_err(events::store_batch_refused)?;
 
         let mut write = MultiGroupWrite {
             reserved,
@@ -127,7 +129,7 @@ impl<'a> MultiGroupWrite<'a> {
             changes: Vec::with_capacity(parts.len()),
             sync: Sync::No,
         };
-        db.wal.check_poison()?;
+        db.wal.check_poison().map_err(events::store_batch_refused)?;
 
         // Dropping a `Write` deletes its snapshot files. Hold the writes that may have such files
         // until all parts have proved valid, and only then make the files permanent.
@@ -144,7 +146,7 @@ impl<'a> MultiGroupWrite<'a> {
                 }
                 Part::Destroy(group, log) => (group, write.add_destroy(db, group, log)),
             };
-            result.map_err(|error| error.in_batch(group))?;
+            result.map_err(|error| events::write_refused(group, error).in_batch(group))?;
         }
 
         held_writes.into_iter().for_each(Write::keep_files);
@@ -318,5 +320,6 @@ fn remove_files(snapshots: &SnapshotDir, groups: &[u64]) {
     for group in groups {
         snapshots.remove_of_group(*group, None);
         snapshots.unmark_corrupt(*group);
+        events::group_destroyed(*group);
     }
 }
