@@ -7,6 +7,7 @@
 )]
 
 pub mod churn;
+pub mod deadline;
 pub mod groups;
 pub mod logging;
 pub mod report;

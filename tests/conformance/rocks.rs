@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Ready, Storage};
 use raft_rocks::RaftMachineStorage;
-use raft_rocks_testkit::small_files;
+use raft_rocks_testkit::{DEADLINE, small_files};
 use raft_storage_conformance::{
     AsyncStoreUnderTest, OnDurable, OnFetched, ReadyWrite, Step, StepError, StoreUnderTest,
 };
@@ -200,7 +200,7 @@ impl AsyncStoreUnderTest for Rocks {
         let (pause, at_it, release) = Pause::new();
         let batch = self.storage().batch().must_sync();
         batch.submit(move |_| pause.wait())?;
-        at_it.recv()?;
+        at_it.recv_timeout(DEADLINE)?;
         self.held.push(release);
         self.stop_writes(true)
     }
@@ -215,7 +215,7 @@ impl AsyncStoreUnderTest for Rocks {
         if told.is_ok() {
             return Err("the entry is cached".into());
         }
-        at_it.recv()?;
+        at_it.recv_timeout(DEADLINE)?;
         self.held.push(release);
         Ok(())
     }

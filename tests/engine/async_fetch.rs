@@ -8,6 +8,7 @@ use raft::eraftpb::Entry;
 use raft::{Error, GetEntriesContext, Storage, StorageError};
 use raft_rocks::internal::Reason;
 use raft_rocks::{RaftMachineStorage, RaftStore};
+use raft_rocks_testkit::DEADLINE;
 
 /// Returns a storage with an empty cache, and the channel of its notifier.
 fn cold(dir: &std::path::Path, upto: u64) -> (RaftMachineStorage, Receiver<GetEntriesContext>) {
@@ -36,7 +37,7 @@ fn cold_read_is_served_after_its_fetch() {
     let (storage, fetched) = cold(dir.path(), 20);
 
     assert_eq!(read_async(&storage, 3, 10), None);
-    assert!(fetched.recv().unwrap().can_async());
+    assert!(fetched.recv_timeout(DEADLINE).unwrap().can_async());
     assert_eq!(read_async(&storage, 3, 10), Some(entries(3..10, 1)));
 
     assert_eq!(
@@ -44,7 +45,7 @@ fn cold_read_is_served_after_its_fetch() {
         None,
         "served once, then fetched again"
     );
-    fetched.recv().unwrap();
+    fetched.recv_timeout(DEADLINE).unwrap();
     assert_eq!(
         read_async(&storage, 3, 5),
         Some(entries(3..5, 1)),
@@ -103,7 +104,7 @@ fn cached_or_blocking_read_returns_at_once() {
         None,
         "the first entry is not cached"
     );
-    fetched.recv().unwrap();
+    fetched.recv_timeout(DEADLINE).unwrap();
 
     storage.set_async_fetch(None).unwrap();
     assert_eq!(read_async(&storage, 20, 25), Some(entries(20..25, 1)));
@@ -114,7 +115,7 @@ fn entries_replaced_after_a_fetch_are_read_again() {
     let dir = tempfile::tempdir().unwrap();
     let (storage, fetched) = cold(dir.path(), 20);
     assert_eq!(read_async(&storage, 3, 10), None);
-    fetched.recv().unwrap();
+    fetched.recv_timeout(DEADLINE).unwrap();
 
     storage.append(&entries(5..12, 2)).unwrap();
 
@@ -127,7 +128,7 @@ fn read_fails_for_entries_compacted_after_their_fetch() {
     let dir = tempfile::tempdir().unwrap();
     let (storage, fetched) = cold(dir.path(), 20);
     assert_eq!(read_async(&storage, 3, 10), None);
-    fetched.recv().unwrap();
+    fetched.recv_timeout(DEADLINE).unwrap();
 
     storage
         .create_snapshot(15, &common::conf_state(&[1]), b"")
@@ -149,7 +150,7 @@ fn failed_fetch_is_reported_and_the_read_returns_its_error() {
         .unwrap();
 
     assert_eq!(read_async(&storage, 3, 10), None);
-    fetched.recv().unwrap();
+    fetched.recv_timeout(DEADLINE).unwrap();
 
     let context = GetEntriesContext::empty(true);
     let error = Storage::entries(&storage, 3, 10, None, context).unwrap_err();
@@ -180,7 +181,7 @@ fn panic_in_a_notifier_leaves_other_groups_running() {
 
     assert_eq!(read_async(&storage, 3, 10), None);
     assert_eq!(read_async(&other, 2, 5), None);
-    fetched.recv().unwrap();
+    fetched.recv_timeout(DEADLINE).unwrap();
     assert_eq!(read_async(&other, 2, 5), Some(entries(2..5, 1)));
 }
 
@@ -201,7 +202,7 @@ fn read_blocks_when_too_many_fetches_are_pending() {
     storage.set_async_fetch(Some(Arc::new(notify))).unwrap();
 
     assert_eq!(read_async(&storage, 1, 3), None);
-    inside.recv().unwrap();
+    inside.recv_timeout(DEADLINE).unwrap();
 
     // The notifier blocks the fetching thread, so the next fetches stay pending.
     let mut later = 0;
@@ -219,7 +220,7 @@ fn read_blocks_when_too_many_fetches_are_pending() {
 
     drop(release);
     for _ in 0..later {
-        inside.recv().unwrap();
+        inside.recv_timeout(DEADLINE).unwrap();
     }
     assert_eq!(read_async(&storage, 5, 7), Some(entries(5..7, 1)));
 }

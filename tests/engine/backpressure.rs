@@ -8,7 +8,7 @@ use crate::group_commit::{hold_up, report};
 use raft::Storage;
 use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions};
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_testkit::{DEADLINE, until_blocking};
 
 /// A thread submits eight writes of 16 KiB to a blocked queue of 64 KiB. The thread must stall
 /// before the queue exceeds its limit, and finish once the queue moves again.
@@ -31,9 +31,7 @@ fn submitters_block_while_the_queue_is_full() {
         }
     });
 
-    while store.stats().stalls == 0 {
-        thread::yield_now();
-    }
+    until_blocking("a stall", || (store.stats().stalls > 0).then_some(()));
     let backlog = store.stats();
     assert!(backlog.queued_bytes <= 64 << 10, "{backlog:?}");
     assert!((2..8).contains(&backlog.queued_writes), "{backlog:?}");
@@ -242,7 +240,7 @@ fn write_larger_than_the_queue_is_accepted() {
     let (callback, reports) = report();
     let append = [entry(1, 1, vec![7; 1 << 20])];
     storage.batch().append(&append).submit(callback).unwrap();
-    reports.recv().unwrap().unwrap();
+    reports.recv_timeout(DEADLINE).unwrap().unwrap();
 }
 
 /// A large write waits for capacity, and an unbounded submission enters the queue after it began to
@@ -295,7 +293,8 @@ fn small_write_leaves_the_room_that_a_large_one_waits_for() {
         until_stalls(storage.store(), 2);
     });
 
-    assert_eq!(Vec::from_iter(acknowledged.iter().take(3)), [1, 100_000, 2]);
+    let order = [(); 3].map(|()| acknowledged.recv_timeout(DEADLINE).unwrap());
+    assert_eq!(order, [1, 100_000, 2]);
 }
 
 /// A large write waits for capacity, and an append to the same group waits behind it. Both must

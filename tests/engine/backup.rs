@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
+use crate::common::deadline::LoopDeadline;
 use crate::common::{self, conf_state, entry, hard_state, snapshot_files, wal_files};
 use raft::Storage;
 use raft_rocks::internal::Reason;
@@ -65,6 +66,15 @@ impl Writer {
     }
 }
 
+/// Stops the writers even after a panic, when their scope would otherwise wait for them forever.
+struct StopOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
 /// The acknowledged writes of each pair before and after a backup.
 struct Bounds {
     before: Vec<u64>,
@@ -85,6 +95,7 @@ fn backups_under_load(recycle_wal: bool) {
 
     let stop = AtomicBool::new(false);
     let taken: Vec<Bounds> = thread::scope(|scope| {
+        let _stop_writers = StopOnDrop(&stop);
         writers.iter().for_each(|writer| {
             scope.spawn(|| writer.run(&stop));
         });
@@ -92,23 +103,21 @@ fn backups_under_load(recycle_wal: bool) {
         let take = |number: u64| {
             // Some writes between two backups.
             let goal = number * 20;
+            let deadline = LoopDeadline::start("the writers make progress");
             while acknowledged().iter().any(|done| *done < goal) {
+                deadline.check();
                 thread::yield_now();
             }
 
             let before = acknowledged();
-            let taken = store.backup(backups.path().join(number.to_string()));
-            if taken.is_err() {
-                stop.store(true, Ordering::Relaxed);
-            }
-            taken.unwrap();
+            store
+                .backup(backups.path().join(number.to_string()))
+                .unwrap();
             let after = acknowledged();
             Bounds { before, after }
         };
 
-        let taken = (0..8).map(take).collect();
-        stop.store(true, Ordering::Relaxed);
-        taken
+        (0..8).map(take).collect()
     });
 
     // The snapshot files kept for the backups are deleted.

@@ -5,11 +5,13 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::Duration;
 
+use crate::common::deadline::LoopDeadline;
 use crate::common::{self, entries, entry, hard_state, unsynced, with_failing_wal};
 use raft::Storage;
 use raft::eraftpb::Snapshot;
 use raft_rocks::internal::{Reason, RocksOp};
 use raft_rocks::{Error, FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions};
+use raft_rocks_testkit::{DEADLINE, until_blocking};
 
 /// Returns a callback and the receiver of its result.
 pub fn report() -> (
@@ -31,7 +33,7 @@ pub fn hold_up(storage: &RaftMachineStorage) -> Sender<()> {
         let _ = released.recv();
     };
     storage.batch().must_sync().submit(held).unwrap();
-    at_it.recv().unwrap();
+    at_it.recv_timeout(DEADLINE).unwrap();
     release
 }
 
@@ -65,10 +67,12 @@ fn blocking_writes_of_many_groups_share_batches_and_syncs() {
 
     let threads = 16;
     let mut next = 1;
+    let deadline = LoopDeadline::start("writes share a batch and a sync");
     // One round is enough in practice; the scheduler decides which calls overlap.
     while store.stats().batches == store.stats().writes
         || store.stats().syncs == store.stats().writes
     {
+        deadline.check();
         let start = Barrier::new(threads);
         thread::scope(|scope| {
             for group in 0..threads as u64 {
@@ -114,7 +118,7 @@ fn blocking_and_submitted_writes_keep_their_order() {
     });
 
     drop(release);
-    submitted.recv().unwrap().unwrap();
+    submitted.recv_timeout(DEADLINE).unwrap().unwrap();
     blocking.join().unwrap().unwrap();
 
     let terms = |storage: &RaftMachineStorage| {
@@ -151,9 +155,11 @@ fn queued_writes_share_a_batch_and_a_sync() {
     drop(release);
 
     let mut index = 1;
+    let deadline = LoopDeadline::start("writes share a batch and a sync");
     loop {
+        deadline.check();
         for expected in 1..101 {
-            let (group, result) = reports.recv().unwrap();
+            let (group, result) = reports.recv_timeout(DEADLINE).unwrap();
             result.unwrap();
             assert_eq!(group, expected, "in the order of submission");
         }
@@ -181,7 +187,7 @@ fn submitted_write_is_synced_before_its_callback() {
         let (callback, reports) = report();
         let append = [entry(index, 1, "x")];
         storage.batch().append(&append).submit(callback).unwrap();
-        reports.recv().unwrap().unwrap();
+        reports.recv_timeout(DEADLINE).unwrap().unwrap();
 
         assert!(store.stats().wal_syncs > syncs, "entry {index}");
         assert_eq!(storage.persisted_index(), index);
@@ -215,7 +221,7 @@ fn submitted_write_is_readable_before_it_is_persisted() {
     assert_eq!(read[3..], tail[..]);
 
     drop(release);
-    reports.recv().unwrap().unwrap();
+    reports.recv_timeout(DEADLINE).unwrap().unwrap();
     assert_eq!(
         (storage.last_index().unwrap(), storage.persisted_index()),
         (8, 8)
@@ -246,8 +252,8 @@ fn submitted_truncation_is_effective_before_it_is_persisted() {
     assert_eq!(storage.read_entries(3..4, None).unwrap(), new);
 
     drop(release);
-    reports.recv().unwrap().unwrap();
-    later.recv().unwrap().unwrap();
+    reports.recv_timeout(DEADLINE).unwrap().unwrap();
+    later.recv_timeout(DEADLINE).unwrap().unwrap();
     assert_eq!(storage.log_range(), 1..4);
     assert_eq!(storage.read_entries(3..4, None).unwrap(), new, "from disk");
 }
@@ -280,7 +286,9 @@ fn write_without_sync_is_acknowledged_in_order() {
     storage.batch().submit(callback("nothing")).unwrap();
 
     drop(release);
-    let order: Vec<_> = (0..3).map(|_| reports.recv().unwrap().0).collect();
+    let order: Vec<_> = (0..3)
+        .map(|_| reports.recv_timeout(DEADLINE).unwrap().0)
+        .collect();
     assert_eq!(order, ["entries", "commit", "nothing"]);
     assert_eq!(store.stats().syncs - syncs, 1);
 
@@ -289,7 +297,7 @@ fn write_without_sync_is_acknowledged_in_order() {
         .set_commit(4)
         .submit(callback("alone"))
         .unwrap();
-    reports.recv().unwrap().1.unwrap();
+    reports.recv_timeout(DEADLINE).unwrap().1.unwrap();
     assert_eq!(store.stats().syncs - syncs, 1, "no sync for a commit index");
 }
 
@@ -331,7 +339,7 @@ fn unsynced_write_returns_before_earlier_syncs() {
     assert_eq!((read("k"), read("key")), (b"v".to_vec(), b"value".to_vec()));
 
     drop(release);
-    reports.recv().unwrap().unwrap();
+    reports.recv_timeout(DEADLINE).unwrap().unwrap();
     assert_eq!(storage.persisted_index(), 5);
     writer.join().unwrap();
 }
@@ -413,13 +421,13 @@ fn repeated_vote_waits_for_the_sync_of_the_first() {
         move || storage.set_hard_state(&hard_state(5, 2, 0))
     });
     // Both wait behind the blocked write.
-    while storage.store().stats().queued_writes < 2 {
+    until_blocking("both votes are queued", || {
         assert!(!again.is_finished(), "acknowledged from memory");
-        thread::yield_now();
-    }
+        (storage.store().stats().queued_writes >= 2).then_some(())
+    });
 
     drop(release);
-    reports.recv().unwrap().unwrap();
+    reports.recv_timeout(DEADLINE).unwrap().unwrap();
     again.join().unwrap().unwrap();
 }
 
@@ -448,7 +456,11 @@ fn refused_submission_changes_nothing_and_drops_its_callback() {
         matches!(refused, Error(Reason::Gap { last: 0, first: 5 })),
         "{refused}"
     );
-    assert!(reports.recv().is_err(), "dropped, not called");
+    assert_eq!(
+        reports.recv_timeout(DEADLINE).err(),
+        Some(mpsc::RecvTimeoutError::Disconnected),
+        "dropped, not called"
+    );
     assert_eq!(storage.last_index().unwrap(), 0);
 }
 
@@ -484,7 +496,12 @@ fn pending_writes_fail_in_order_after_a_write_error() {
     }
 
     drop((release, sender));
-    let results: Vec<_> = reports.iter().collect();
+    let results: Vec<_> = std::iter::from_fn(|| reports.recv_timeout(DEADLINE).ok()).collect();
+    assert_eq!(
+        reports.try_recv().err(),
+        Some(mpsc::TryRecvError::Disconnected),
+        "a callback is still pending"
+    );
 
     assert_eq!(results.len(), accepted, "one callback per write");
     let groups: Vec<u64> = results.iter().map(|(group, _)| *group).collect();
@@ -533,7 +550,7 @@ fn callback_cannot_write_or_open_groups() {
 
     storage.batch().submit(callback).unwrap();
 
-    for error in reports.recv().unwrap() {
+    for error in reports.recv_timeout(DEADLINE).unwrap() {
         assert!(
             matches!(error, Error(Reason::CalledFromCallback)),
             "{error}"
@@ -554,7 +571,7 @@ fn panic_in_a_callback_leaves_other_writes_running() {
     storage.append(&entries(1..2, 1)).unwrap();
     let (callback, reports) = report();
     storage.batch().submit(callback).unwrap();
-    reports.recv().unwrap().unwrap();
+    reports.recv_timeout(DEADLINE).unwrap().unwrap();
 }
 
 #[test]
@@ -620,15 +637,17 @@ fn drop_in_callback(policy: FsyncPolicy) {
 
     drop(storage);
     drop(release);
-    reports.recv().unwrap().unwrap();
+    reports.recv_timeout(DEADLINE).unwrap().unwrap();
 
     // The committer closes the store after the callback.
-    let reopened = loop {
-        match RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()) {
-            Err(Error(Reason::Locked { .. })) => thread::yield_now(),
-            other => break other,
-        }
-    };
+    let reopened =
+        until_blocking(
+            "the store is unlocked",
+            || match RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()) {
+                Err(Error(Reason::Locked { .. })) => None,
+                other => Some(other),
+            },
+        );
     reopened.unwrap();
 }
 
@@ -671,8 +690,12 @@ fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
     assert_eq!(files(), one + 1, "old and new");
 
     drop(release);
-    assert_eq!(seen.recv().unwrap(), 2, "after the earlier write");
-    reports.recv().unwrap().unwrap();
+    assert_eq!(
+        seen.recv_timeout(DEADLINE).unwrap(),
+        2,
+        "after the earlier write"
+    );
+    reports.recv_timeout(DEADLINE).unwrap().unwrap();
     assert_eq!(files(), one);
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::common::{
     conf_state, copy_store, entries, entry, hard_state, snapshot_files, tamper, unsynced,
@@ -443,18 +442,16 @@ fn supplied_entries_and_anchor_are_of_one_state() {
     let store = make_store(dir.path(), &entries(1..13, 1), 5);
     let storage = store.group(GROUP).unwrap();
     let supplier = storage.entry_supplier();
-    let done = AtomicBool::new(false);
 
     std::thread::scope(|scope| {
-        scope.spawn(|| {
+        let writer = scope.spawn(|| {
             for term in 2..3000 {
                 storage.append(&entries(6..13, term)).unwrap();
             }
-            done.store(true, Ordering::Relaxed);
         });
 
         let mut terms = std::collections::BTreeSet::new();
-        while !done.load(Ordering::Relaxed) {
+        while !writer.is_finished() {
             let read = supplier.read(6..12, 12, u64::MAX).unwrap().unwrap();
             for (index, bytes) in (6..).zip(&read.records) {
                 let found = record::view_entry(GROUP, index, bytes).unwrap().term;

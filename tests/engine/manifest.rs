@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use crate::common::deadline::LoopDeadline;
 use crate::common::{self, copy_live, copy_store, database_dir, entries, hard_state};
 use raft_rocks::internal::Reason;
 use raft_rocks::{Error, ErrorKind, FsyncPolicy, RaftMachineStorage, Result, StoreOptions};
@@ -45,7 +46,9 @@ fn write(storage: &RaftMachineStorage, dir: &Path, logs: usize, options: &StoreO
     storage.append(&entries(next..next + 3, 1)).unwrap();
 
     let mut seen = BTreeSet::from([newest()]);
+    let deadline = LoopDeadline::start("new WALs begin");
     loop {
+        deadline.check();
         let term = storage.hard_state().term + 1;
         let state = hard_state(term, 1, 0);
         let mut batch = storage.batch().set_hard_state(&state);

@@ -13,6 +13,7 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use raft::{GetEntriesContext, Storage};
 use raft_rocks::metrics::{Kind, METRICS, Metric};
 use raft_rocks::{MemoryBudget, RaftMachineStorage, Result, StoreOptions};
+use raft_rocks_testkit::{DEADLINE, until_blocking};
 
 /// Metrics recorded since the last call.
 struct Recorded(Snapshotter);
@@ -131,7 +132,7 @@ fn queue(recorded: &Recorded) {
         let _ = released.recv();
     };
     storage.batch().submit(held).unwrap();
-    at_it.recv().unwrap();
+    at_it.recv_timeout(DEADLINE).unwrap();
     recorded.take();
 
     let submitter = thread::spawn({
@@ -143,9 +144,9 @@ fn queue(recorded: &Recorded) {
             }
         }
     });
-    while storage.store().stats().stalls == 0 {
-        thread::yield_now();
-    }
+    until_blocking("a stall", || {
+        (storage.store().stats().stalls > 0).then_some(())
+    });
 
     let taken = recorded.take();
     let backlog = storage.store().stats();
@@ -201,7 +202,7 @@ fn reads(recorded: &Recorded) {
     storage.set_async_fetch(Some(notify)).unwrap();
     let read_async = || Storage::entries(&storage, 3, 10, None, GetEntriesContext::empty(true));
     read_async().unwrap_err();
-    fetched.recv().unwrap();
+    fetched.recv_timeout(DEADLINE).unwrap();
     assert_eq!(read_async().unwrap(), entries(3..10, 1));
     assert_eq!(counts(), [0, 1, 1], "one deferred read");
 }
@@ -339,7 +340,7 @@ fn panic_in_the_recorder_leaves_writes_running() {
         submitted
             .submit(move |result| sender.send(result).unwrap())
             .unwrap();
-        durable.recv().unwrap().unwrap();
+        durable.recv_timeout(DEADLINE).unwrap().unwrap();
         assert_eq!(storage.read_entries(1..6, None).unwrap().len(), 5);
     });
 

@@ -14,6 +14,7 @@ use raft_rocks::{
 };
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
+use crate::common::deadline::LoopDeadline;
 use crate::common::{self, conf_state, entries, entry, snapshot_files, tamper, unsynced};
 use crate::scenarios::cluster::{self, Cluster, Node, count};
 
@@ -410,7 +411,9 @@ fn scrub_reports_nothing_while_groups_change() {
         RaftStore::open_or_create(dir.path(), crate::common::with_snapshot_files(options)).unwrap();
 
     let mut term = 0;
+    let deadline = LoopDeadline::start("200 passes of the scrub");
     while term < 200 || store.health().scrub_passes < 200 {
+        deadline.check();
         term += 1;
         let group = store.group(term % 2).unwrap();
         let end = group.log_range().end;

@@ -49,6 +49,7 @@ fn check_catch_up(group: &RaftMachineStorage, max_size: u64, read_per_byte_max: 
         let entries = group
             .entries(lacking.start, lacking.end, Some(max_size), context)
             .unwrap();
+        assert!(!entries.is_empty(), "the read makes no progress");
         assert!(max_size > 0 || entries.capacity() == 1);
         lacking.start += entries.len() as u64;
         sent += entries.iter().map(|entry| entry.data.len()).sum::<usize>();

@@ -7,7 +7,7 @@ use raft::Storage;
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotRequest, rocksdb};
-use raft_rocks_testkit::scratch;
+use raft_rocks_testkit::{DEADLINE, scratch};
 
 use crate::common::{conf_state, entries, snapshot, start_node, unsynced};
 use crate::contract::{empty, member};
@@ -199,7 +199,7 @@ fn call_from_a_callback_succeeds_on_another_thread() {
     let callback = move |_| sender.send((inner.set_applied(5), inner)).unwrap();
     storage.batch().must_sync().submit(callback).unwrap();
 
-    refused!(Error(Reason::CalledFromCallback) = notified.recv().unwrap().0);
+    refused!(Error(Reason::CalledFromCallback) = notified.recv_timeout(DEADLINE).unwrap().0);
     storage.set_applied(5).unwrap();
 }
 

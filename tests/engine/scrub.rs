@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::common::deadline::LoopDeadline;
 use crate::common::{database_dir, entries, unsynced};
 use raft_rocks::internal::ScrubPosition;
 use raft_rocks::rocksdb::{BottommostLevelCompaction, CompactOptions};
@@ -67,7 +68,9 @@ fn scrub_reads_everything_once() {
 
     let mut position = Some(ScrubPosition::default());
     let mut keys = Vec::new();
+    let deadline = LoopDeadline::start("the scrub ends");
     while let Some(from) = position {
+        deadline.check();
         position = storage.store().scrub(&from, 10_000).unwrap();
         let found = position.iter().filter(|next| next.family == FAMILY);
         keys.extend(found.map(|next| next.key.clone()));
@@ -238,7 +241,9 @@ fn compactions_resume_once_the_whole_family_is_intact() {
             storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
         } else {
             let mut position = Some(ScrubPosition::default());
+            let deadline = LoopDeadline::start("the scrub ends");
             while let Some(from) = position {
+                deadline.check();
                 position = storage.store().scrub(&from, 10_000).unwrap();
             }
         }

@@ -4,7 +4,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{RawNode, Storage, StorageError};
 use raft_rocks::internal::Reason;
 use raft_rocks::{Error, ErrorKind, RaftMachineStorage, RaftStore, StoreOptions};
-use raft_rocks_testkit::{fail_wal_writes, scratch, until_blocking};
+use raft_rocks_testkit::{DEADLINE, fail_wal_writes, scratch, until_blocking};
 
 use crate::common::{assert_refused, entries, entry, start_node, unsynced};
 use crate::group_commit::{hold_up, report};
@@ -44,7 +44,13 @@ fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
     fail_wal_writes(&store).unwrap();
     let (callback, result) = report();
     storage.submit_ready(&node.ready(), callback).unwrap();
-    assert!(result.recv().unwrap().unwrap_err().is_fatal());
+    assert!(
+        result
+            .recv_timeout(DEADLINE)
+            .unwrap()
+            .unwrap_err()
+            .is_fatal()
+    );
     drop((node, storage));
 
     let storage = store.group(1).unwrap();

@@ -5,7 +5,7 @@ use std::thread;
 use raft_rocks::internal::{Reason, RocksOp};
 use raft_rocks::rocksdb::{DB, Options};
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreBatch};
-use raft_rocks_testkit::small_files;
+use raft_rocks_testkit::{DEADLINE, small_files};
 
 use crate::common::{
     application_database, conf_state, entries, snapshot, snapshot_files, unsynced,
@@ -183,7 +183,7 @@ fn submitted_batch_is_readable_before_it_is_persisted() {
     check(0);
 
     drop(release);
-    reports.recv().unwrap().unwrap();
+    reports.recv_timeout(DEADLINE).unwrap().unwrap();
     check(4);
 }
 
@@ -219,7 +219,7 @@ fn group_is_opened_again_only_after_its_destruction_is_durable() {
         assert_eq!(opening.join().unwrap().log_range(), 1..1);
     });
 
-    reports.recv().unwrap().unwrap();
+    reports.recv_timeout(DEADLINE).unwrap().unwrap();
     assert!(snapshot_files(dir.path()).is_empty());
 }
 

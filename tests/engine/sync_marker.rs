@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::common::deadline::LoopDeadline;
 use crate::common::sync_marker_file;
 use crate::common::{
     copy_live, copy_store, database_dir, entries, entry, hard_state, unsynced, wal_files,
@@ -62,11 +63,13 @@ impl Crashed {
         let mut newest = PathBuf::new();
         let mut logs = 0;
         let mut ends = Vec::new();
+        let deadline = LoopDeadline::start("a later WAL has enough writes");
         while logs < 5 || ends.len() < synced + unsynced {
+            deadline.check();
             let (end, term, log) = write();
             if log != newest {
                 newest = log;
-                logs = logs + 1;
+                logs += 1;
                 ends.clear();
             }
             ends.push((end, term));

@@ -4,6 +4,7 @@
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use crate::common::deadline::LoopDeadline;
 use crate::common::{
     copy_live, copy_store, database_dir, entries, entry, hard_state, sync_marker_file, wal_files,
 };
@@ -12,7 +13,7 @@ use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::rocksdb;
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions};
 use raft_rocks_testkit::environment::some_of;
-use raft_rocks_testkit::settle;
+use raft_rocks_testkit::{DEADLINE, settle};
 
 const HEADER_LEN: usize = 11;
 /// Hard states in the recycled WAL, each in its own write.
@@ -52,8 +53,10 @@ impl Crashed {
 
         let newest = || wal_files(live.path()).pop().unwrap();
         let mut logs = std::collections::BTreeSet::from([newest()]);
+        let deadline = LoopDeadline::start("six WALs have begun");
         // The third WAL is the first to reuse a file.
         while logs.len() < 6 {
+            deadline.check();
             let next = storage.log_range().end;
             storage.append(&entries(next..next + 20, 1)).unwrap();
             // A WAL is reused only after the flushes of both families.
@@ -274,7 +277,9 @@ fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
         drop(sender);
 
         let mut logs = std::collections::BTreeSet::new();
-        for (is_written, first, synced) in observed {
+        // Each of the four groups has submitted 499 writes.
+        for _ in 0..4 * 499 {
+            let (is_written, first, synced) = observed.recv_timeout(DEADLINE).unwrap();
             assert!(is_written);
             // The open has written the first records.
             if let Some(first) = first.filter(|first| *first > 1) {

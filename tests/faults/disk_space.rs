@@ -9,7 +9,7 @@ mod random;
 use std::io::Write;
 
 use raft_rocks::{BulkWrite, ErrorKind, RaftMachineStorage, RaftStore, Result, StoreOptions};
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_testkit::{DEADLINE, until_blocking};
 
 use crate::common::{append_mib, compact_keeping, conf_state, entry, hard_state, snapshot_files};
 use crate::disk::{Disk, FileSystem};
@@ -103,7 +103,7 @@ fn checked_entries_are_accepted_after_others_have_taken_their_space() {
             .append(&entries)
             .submit_checked(move |result| sender.send(result).unwrap())
             .unwrap();
-        outcome.recv().unwrap().unwrap();
+        outcome.recv_timeout(DEADLINE).unwrap().unwrap();
 
         compact_keeping(&other, 0);
         until_blocking("space", || append_kib(&log, 256).then_some(()));

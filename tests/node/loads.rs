@@ -7,6 +7,7 @@ use raft_rocks::ErrorKind::Busy;
 use raft_rocks::node::Envelope;
 
 use crate::common::assert_refused;
+use crate::common::deadline::LoopDeadline;
 use crate::harness::counters::{PLACES, Place};
 use crate::harness::network::Links;
 use crate::harness::setup::{KIB, MIB, Setup, scaled};
@@ -46,7 +47,9 @@ fn learner_catches_up_under_load_with_one_snapshot() {
 
         // The snapshot has just arrived, but the entries since then have not.
         cluster.run(8, load);
+        let deadline = LoopDeadline::start("the learner acknowledges its snapshot");
         while cluster.node(1).status().followers[2].matched_index == 0 {
+            deadline.check();
             cluster.step();
         }
         assert_refused(

@@ -11,6 +11,7 @@ use raft_rocks::node::{
     Context, DataLocation, DurableNode, MachineResult, MachineTester, Outcome, StateMachine,
 };
 
+use crate::common::deadline::LoopDeadline;
 use crate::common::{assert_refused, snapshot_files};
 use crate::harness::counters::{BALLAST_FAMILY, FAMILY, Place, ROW_BYTES};
 use crate::harness::setup::{MIB, Setup, scaled};
@@ -169,7 +170,9 @@ fn receive_large_snapshot(stops: bool) -> Cluster {
         .node(1)
         .change_members(&[(AddLearnerNode, 2)])
         .unwrap();
+    let deadline = LoopDeadline::start("node 2 receives a snapshot");
     while cluster.node(2).raw().snap().is_none() {
+        deadline.check();
         cluster.node(1).tick();
         cluster.exchange();
     }

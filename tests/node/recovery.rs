@@ -118,6 +118,7 @@ fn interrupted_recovery_can_only_be_repeated() {
         });
 
         for steps in 0.. {
+            assert!(steps < 1000, "the recovery never completes");
             steps_left.set(steps);
             let step = step.clone();
             let recover = || {

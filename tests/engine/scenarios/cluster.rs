@@ -12,6 +12,8 @@ use raft::{Config, RawNode, Ready, SnapshotStatus, StateRole};
 use raft_rocks::{Batch, RaftMachineStorage, RaftMessage, Result, StoreOptions};
 use raft_rocks_testkit::small_files;
 
+use crate::common::deadline::LoopDeadline;
+
 const FAMILY: &str = "counter";
 const KEY: &[u8] = b"count";
 const INCREMENT: &[u8] = b"INCR";
@@ -76,7 +78,9 @@ impl Node {
     /// write.
     pub fn handle_readies(&mut self) -> Vec<Message> {
         let mut messages = Vec::new();
+        let deadline = LoopDeadline::start("the node has no Ready left");
         while self.raft.has_ready() {
+            deadline.check();
             let mut ready = self.raft.ready();
             messages.extend(ready.take_messages());
             self.persist(&ready);
@@ -195,7 +199,9 @@ impl Cluster {
 
     /// Delivers messages until none are left, and reports unreachable nodes.
     pub fn settle(&mut self) {
+        let deadline = LoopDeadline::start("no message is left");
         loop {
+            deadline.check();
             let all: Vec<_> = self
                 .nodes
                 .values_mut()

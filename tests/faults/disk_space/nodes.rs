@@ -8,6 +8,7 @@ use raft_rocks_testkit::until_blocking;
 
 use super::{fits, options};
 use crate::common::assert_refused;
+use crate::common::deadline::LoopDeadline;
 use crate::common::logging::warnings;
 use crate::disk::Disk;
 use crate::disk_full::run_rounds;
@@ -235,7 +236,9 @@ fn snapshot_is_dropped_unless_its_restore_fits() {
 #[test]
 fn restore_that_loses_its_space_stops_the_node_and_is_repeated() {
     on_joining_node(2048 * MIB, |cluster, disk| {
+        let deadline = LoopDeadline::start("node 2 receives a snapshot");
         while cluster.node(2).raw().snap().is_none() {
+            deadline.check();
             cluster.node(1).tick();
             cluster.exchange();
         }

@@ -32,6 +32,8 @@ use network::{Network, Traffic};
 use running::Running;
 use setup::Setup;
 
+use crate::common::deadline::LoopDeadline;
+
 pub type Node = DurableNode<Machine>;
 
 /// With the default options, an election timeout is a second.
@@ -257,7 +259,10 @@ impl Cluster {
 
     /// Exchanges messages until none arrives without a passing of time.
     pub fn settle(&mut self) {
-        while self.exchange() {}
+        let deadline = LoopDeadline::start("no message is left");
+        while self.exchange() {
+            deadline.check();
+        }
     }
 
     /// Advances the clocks of some nodes, while the others are paused.

@@ -7,12 +7,14 @@ use raft::RawNode;
 use raft::eraftpb::{ConfChange, ConfChangeType, MessageType};
 use raft_rocks::node::{DurableNode, Envelope, Outcome, RequestId};
 use raft_rocks::{ErrorKind, RaftMachineStorage};
+use raft_rocks_testkit::DEADLINE;
 
 use super::counters::{Counters, Machine};
 use super::embed_async::{self, Result, Written};
 use super::history::Request;
 use super::probe::Probe;
 use super::setup::CLUSTER;
+use crate::common::deadline::LoopDeadline;
 
 type Ended = Vec<(RequestId, Outcome<(u64, u64)>)>;
 
@@ -151,10 +153,14 @@ impl Running {
                 for written in ended.drain(..writes.min(ended.len())) {
                     node.on_written(written)?.into_iter().for_each(send);
                 }
+                let deadline = LoopDeadline::start("the node has no Ready left");
                 while node.raw.has_ready() {
+                    deadline.check();
                     let messages = node.submit_ready();
                     // The test waits for each write, so that a seed repeats its run.
-                    ended.extend(channel.iter().take(node.pending_writes - ended.len()));
+                    for _ in 0..node.pending_writes - ended.len() {
+                        ended.push_back(channel.recv_timeout(DEADLINE).unwrap());
+                    }
                     let messages = messages?;
                     probe.stop_point(node.raw.raft.raft_log.applied);
                     messages.into_iter().for_each(send);
