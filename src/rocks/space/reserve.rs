@@ -137,8 +137,13 @@ impl Reserve {
     /// only logged, because a store works without its reserve.
     pub(super) fn restore(&self, budget: &Budget) -> bool {
         let path = self.path();
-        if let Err(e) = self.resize_file(&path, budget) {
-            log::warn!("cannot create the reserve {}: {e}", path.display());
+        match self.resize_file(&path, budget) {
+            Ok(()) => log::debug!(
+                "created the reserve {} ({} bytes)",
+                path.display(),
+                self.bytes
+            ),
+            Err(e) => log::warn!("cannot create the reserve {}: {e}", path.display()),
         }
         !self.is_missing()
     }

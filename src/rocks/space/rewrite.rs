@@ -243,7 +243,32 @@ impl Db {
 
         // The last write to the old WAL may still be unsynced. Sync it now, because writers stop
         // syncing earlier writes when the rewrite ends.
-        self.wal.sync_if_needed()
+        self.wal.sync_if_needed()?;
+        self.log_rewrite(rewrite);
+        Ok(())
+    }
+
+    /// Logs a rewrite that was not cancelled. RocksDB reports no result, so the message includes
+    /// the new size of the family.
+    fn log_rewrite(&self, rewrite: &Rewrite) {
+        let is_cancelled = self.space.compactions.is_cancelled.load(Ordering::Relaxed);
+        if is_cancelled || !log::log_enabled!(log::Level::Debug) {
+            return;
+        }
+
+        let family = &rewrite.family;
+        let action = match rewrite.keys {
+            Some(_) => "merged small SST files of",
+            None => "rewrote",
+        };
+        let sst_bytes = self
+            .families
+            .property(family, properties::LIVE_SST_FILES_SIZE);
+        log::debug!(
+            "{action} column family {family:?} (about {} bytes copied, now {} bytes in SST files)",
+            rewrite.live_bytes,
+            sst_bytes.unwrap_or(0)
+        );
     }
 
     /// Writes tombstones for the entries before and after the log of group 0. Only the segment map

@@ -12,6 +12,7 @@
 //!    still has in the sealed segment from which they were read.
 //! 3. No drop or move overlaps a checkpoint, because the reclaimer holds the checkpoint lock.
 
+use std::fmt;
 use std::sync::atomic::Ordering;
 
 use rocksdb::{LiveFile, WriteBatch};
@@ -38,6 +39,30 @@ pub(crate) struct EntrySst {
     pub(super) file: LiveFile,
     pub(super) span: Span,
     pub(super) usage: Usage,
+}
+
+impl fmt::Display for EntrySst {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = self.file.name.trim_start_matches('/');
+        let contents = match &self.span {
+            Span::Segments(segments) if segments.start() == segments.end() => {
+                format!("segment {}", segments.start())
+            }
+            Span::Segments(segments) => {
+                format!("segments {} to {}", segments.start(), segments.end())
+            }
+            Span::GroupZero(indexes) => format!(
+                "entries {} to {} of group 0",
+                indexes.start,
+                indexes.end - 1
+            ),
+        };
+        write!(
+            f,
+            "the SST file {name} ({contents}, {} bytes)",
+            self.file.size
+        )
+    }
 }
 
 /// The records of an extent, as a move has read them.
@@ -126,6 +151,7 @@ impl Db {
         if is_gone {
             self.space.compactions.drops.fetch_add(1, Ordering::Relaxed);
             self.space.budget.deleter.add(deletion);
+            log::debug!("dropped {sst}");
         }
         Ok(is_gone)
     }
@@ -170,6 +196,10 @@ impl Db {
         }
 
         let extents = segments.map.lock().live_in(&sst.span);
+        let group_count = extents
+            .chunk_by(|(group, _), (next_group, _)| group == next_group)
+            .count();
+
         let mut extents = extents.into_iter().peekable();
         while extents.peek().is_some() {
             let step = self.read_moved(&mut extents)?;
@@ -193,6 +223,11 @@ impl Db {
         }
 
         self.space.compactions.moves.fetch_add(1, Ordering::Relaxed);
+        log::debug!(
+            "moved the live entries of {group_count} groups (about {} bytes) out of {sst}",
+            sst.usage.live
+        );
+
         if gets_own_segment {
             self.wal.seal()?;
         }
