@@ -29,6 +29,7 @@ pub(crate) mod supply;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -83,6 +84,21 @@ struct StoreInner {
     groups: Arc<Groups<Group>>,
     /// Stops last, after the group commit has finished the queued writes.
     reclaimer: Reclaimer,
+    _close_event: CloseEvent,
+}
+
+/// Logs the close of a store when it is dropped, after all other parts of the store.
+struct CloseEvent {
+    database: PathBuf,
+}
+
+impl Drop for CloseEvent {
+    fn drop(&mut self) {
+        log::debug!(
+            "closed the store with the database {}",
+            self.database.display()
+        );
+    }
 }
 
 /// The state that all handles of a group share.
@@ -154,6 +170,9 @@ impl RaftStore {
             scrubber: scrubber.transpose()?,
             fetcher: Mutex::new(None),
             reclaimer: Reclaimer::start(Arc::clone(&db))?,
+            _close_event: CloseEvent {
+                database: db.families.path().to_owned(),
+            },
             db,
             commits: Arc::new(commits),
             snapshots: Arc::new(snapshots),

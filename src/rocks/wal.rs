@@ -117,6 +117,8 @@ pub(crate) struct Wal {
     written_bytes: AtomicU64,
     /// The successful syncs since the open.
     syncs: AtomicU64,
+    /// The number of the first segment since the open, for messages. The first write sets it.
+    first_segment: OnceLock<u64>,
     poison: Poison,
     pub(crate) presence: Presence,
     /// `None` if the database is borrowed or read-only.
@@ -188,6 +190,9 @@ impl Writer<'_> {
         let wal = self.wal;
         let batches = batches.iter().map(Borrow::<EncodedBatch>::borrow);
         wal.check_poison()?;
+        if let Some(segments) = segments {
+            wal.first_segment.get_or_init(|| segments.first);
+        }
 
         // If this write can be the first of a new WAL, sync the old WAL (invariants 5 and 6).
         if let Some(own) = &wal.own {
@@ -284,6 +289,7 @@ impl Wal {
             syncing: Mutex::default(),
             written_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
+            first_segment: OnceLock::new(),
             poison: Poison::default(),
             presence,
             own,
@@ -497,7 +503,7 @@ impl Wal {
             return Ok(());
         }
 
-        switch.count.fetch_add(1, Ordering::Relaxed);
+        let earlier_switches = switch.count.fetch_add(1, Ordering::Relaxed);
         let is_complete = self.start_flushes()?;
 
         self.families.last_write_bytes.store(0, Ordering::Release);
@@ -509,6 +515,17 @@ impl Wal {
 
         self.compactions
             .update_events(|events| events.flushed = true);
+
+        // Without a write since the open, the segment was empty and RocksDB has kept its WAL.
+        if let Some(first_segment) = self.first_segment.get() {
+            let segment = first_segment + earlier_switches;
+            let outcome = if is_complete {
+                "switched the WAL"
+            } else {
+                "postponed the flush of a column family"
+            };
+            log::debug!("sealed segment {segment} (about {segment_bytes} bytes) and {outcome}");
+        }
         Ok(())
     }
 

@@ -61,7 +61,16 @@ impl RaftStore {
         self.inner.db.wal.synced()?;
         check_destination("backup", dir)?;
 
-        create_whole(dir, "backup", |partial| self.copy_to(partial))
+        create_whole(dir, "backup", |partial| self.copy_to(partial))?;
+
+        if log::log_enabled!(log::Level::Debug) {
+            log::debug!(
+                "made a backup in {} ({} bytes)",
+                dir.display(),
+                directory_bytes(dir)
+            );
+        }
+        Ok(())
     }
 
     /// Restores a [backup](Self::backup) to `dir`, which must be missing or empty. The store gets a
@@ -78,7 +87,17 @@ impl RaftStore {
     pub fn restore(backup: impl AsRef<Path>, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
         check_destination("dir", dir)?;
-        create_whole(dir, "dir", |partial| restore_to(backup.as_ref(), partial))
+        create_whole(dir, "dir", |partial| restore_to(backup.as_ref(), partial))?;
+
+        if log::log_enabled!(log::Level::Debug) {
+            log::debug!(
+                "restored the backup {} to {} ({} bytes)",
+                backup.as_ref().display(),
+                dir.display(),
+                directory_bytes(dir)
+            );
+        }
+        Ok(())
     }
 
     /// Waits until the disk of the empty directory `dir` has space for a backup, and sets that
@@ -128,6 +147,19 @@ impl RaftStore {
         // Mark the copy as a backup. `create_empty` also syncs the directory.
         create_empty(&dir.join(BACKUP_FILE))
     }
+}
+
+/// Returns the total length of the files below `dir`, for a message. Skips what cannot be read.
+fn directory_bytes(dir: &Path) -> u64 {
+    let mut bytes = 0;
+    for path in list(dir).unwrap_or_default() {
+        match path.symlink_metadata() {
+            Ok(metadata) if metadata.is_dir() => bytes += directory_bytes(&path),
+            Ok(metadata) => bytes += metadata.len(),
+            Err(_) => {}
+        }
+    }
+    bytes
 }
 
 /// Returns whether `file` can be hard-linked into `dir`, by trying it. Comparing devices would not

@@ -1,5 +1,6 @@
 //! The ways to open a store, and the choice of its snapshot directory.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -163,6 +164,12 @@ impl RaftStore {
 
     /// Opens or creates a store that has its own database in `dir`.
     fn in_directory(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Self> {
+        let result = RaftStore::open_own(dir, options, expected);
+        log_open(&result, dir, format_args!("own database"));
+        result
+    }
+
+    fn open_own(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Self> {
         options.validate()?;
         check_directory_path(dir, "dir")?;
         check_snapshot_dir_differs(&options, dir)?;
@@ -187,6 +194,22 @@ impl RaftStore {
 
     /// Opens or creates a store in a column family of a borrowed database.
     fn in_family(
+        rocks: Arc<Database>,
+        family: &str,
+        options: StoreOptions,
+        expected: Expected,
+    ) -> Result<Self> {
+        let dir = rocks.path().to_owned();
+        let result = RaftStore::open_borrowed(rocks, family, options, expected);
+        log_open(
+            &result,
+            &dir,
+            format_args!("borrowed database, column family {family:?}"),
+        );
+        result
+    }
+
+    fn open_borrowed(
         rocks: Arc<Database>,
         family: &str,
         options: StoreOptions,
@@ -249,6 +272,18 @@ impl RaftMachineStorage {
     /// As [`open`](Self::open), except for a missing store.
     pub fn open_or_create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         open_group_zero(dir.as_ref(), options, Expected::Any)
+    }
+}
+
+/// Logs the outcome of an open. `database` says whether the database is the store's own.
+fn log_open(result: &Result<RaftStore>, dir: &Path, database: fmt::Arguments<'_>) {
+    let dir = dir.display();
+    match result {
+        Ok(store) => {
+            let fsync = store.options().fsync;
+            log::debug!("opened the store in {dir} ({database}, fsync policy {fsync:?})");
+        }
+        Err(e) => log::debug!("refused to open the store in {dir} ({database}): {e}"),
     }
 }
 
