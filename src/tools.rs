@@ -32,7 +32,7 @@ use crate::rocks::db::Db;
 use crate::rocks::offline;
 use crate::rocks::open::contents::{check_destination, require_store};
 use crate::rocks::tools::salvage;
-use crate::rocks::tools::view::{self, write_current};
+use crate::rocks::tools::view::{DatabaseView, write_current};
 use crate::storage::supply::SuppliedEntries;
 
 pub use self::healing::{CorruptEntries, HealError};
@@ -43,7 +43,7 @@ pub use crate::rocks::tools::view::Current;
 /// A read-only view of a closed store. It locks the store against an open, unless the directory has
 /// no lock file yet.
 pub struct View {
-    view: view::View,
+    database: DatabaseView,
     dir: PathBuf,
     snapshots: SnapshotDir,
     _lock: Option<Lock>,
@@ -59,7 +59,7 @@ pub struct SyncMarker {
     pub sequence: u64,
 }
 
-/// A WAL whose end is not read.
+/// A WAL of a refused store, of which a [`View`] reads only the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WalCut {
@@ -82,17 +82,18 @@ impl View {
     pub fn open(dir: &Path, snapshots: Option<&Path>, scratch: &Path) -> Result<View> {
         require_store(dir)?;
         let lock = Lock::shared(&dir.join(LOCK_FILE))?;
-        View::unlocked(dir, snapshots, scratch, lock)
+        View::read(dir, snapshots, scratch, lock)
     }
 
-    fn unlocked(
+    /// Reads the store without taking its lock. The view holds `lock` until it is dropped.
+    fn read(
         dir: &Path,
         snapshots: Option<&Path>,
         scratch: &Path,
         lock: Option<Lock>,
     ) -> Result<View> {
         Ok(View {
-            view: view::View::open(dir, scratch)?,
+            database: DatabaseView::open(dir, scratch)?,
             dir: dir.to_path_buf(),
             snapshots: snapshots_of(dir, snapshots),
             _lock: lock,
@@ -100,56 +101,49 @@ impl View {
     }
 
     /// Returns the error of [`RaftStore::open`](crate::RaftStore::open), `None` if the store would
-    /// open. A backup counts as restored. [`View::check_group`] checks the groups.
+    /// open. For a backup, this is the result after a restore. The groups are not checked here:
+    /// [`View::check_group`] does that.
     pub fn refusal(&self) -> Option<&Error> {
-        self.view.refusal.as_ref()
+        self.database.refusal.as_ref()
     }
 
     /// Describes the changes with which the store would open: cuts of torn writes, deletions of
     /// unused SST files, and the replay of the WAL. The text is for people.
     pub fn open_plan(&self) -> &[String] {
-        &self.view.steps
+        &self.database.steps
     }
 
     /// Returns the state of the file `CURRENT`, and its probable content if it is missing.
     pub fn current(&self) -> &Current {
-        &self.view.current
+        &self.database.current
     }
 
     /// Returns whether RocksDB can read the database.
     pub fn is_readable(&self) -> bool {
-        self.view.db.is_some()
+        self.database.db.is_some()
     }
 
-    /// Returns the last sequence number of the data that is read.
+    /// Returns the last sequence number that the view reads, `None` if the database is unreadable.
     pub fn sequence(&self) -> Option<u64> {
-        Some(
-            self.view
-                .db
-                .as_ref()?
-                .families
-                .rocks()
-                .latest_sequence_number(),
-        )
+        let db = self.database.db.as_ref()?;
+        Some(db.families.rocks().latest_sequence_number())
     }
 
     /// Returns the names of the column families.
     pub fn families(&self) -> &[String] {
-        &self.view.families
+        &self.database.families
     }
 
     /// Returns the parts of a refused store's WALs that are not read: everything after the first
     /// corruption.
     pub fn wal_cuts(&self) -> Vec<WalCut> {
-        let cuts = self.view.cuts.iter().map(|cut| WalCut {
-            name: cut
-                .path
-                .file_name()
-                .unwrap_or_default()
-                .display()
-                .to_string(),
-            kept: cut.kept,
-            len: cut.len,
+        let cuts = self.database.cuts.iter().map(|cut| {
+            let file_name = cut.path.file_name().unwrap_or_default();
+            WalCut {
+                name: file_name.display().to_string(),
+                kept: cut.new_len,
+                len: cut.old_len,
+            }
         });
         cuts.collect()
     }
@@ -157,7 +151,7 @@ impl View {
     /// Returns whether some column families contain writes that the others lack and the readable
     /// WALs cannot restore.
     pub fn is_inconsistent(&self) -> bool {
-        self.view.is_inconsistent
+        self.database.is_inconsistent
     }
 
     /// Returns the sync marker, `None` if the store has none.
@@ -165,8 +159,8 @@ impl View {
     /// # Errors
     /// [`ErrorKind::Corruption`]: the marker has no valid slot. [`ErrorKind::Io`].
     pub fn sync_marker(&self) -> Result<Option<SyncMarker>> {
-        let found = sync_marker::read(&self.dir)?;
-        Ok(found.map(|(record, _)| SyncMarker {
+        let marker = sync_marker::read(&self.dir)?;
+        Ok(marker.map(|(record, _)| SyncMarker {
             store_id: record.store_id,
             sequence: record.sequence,
         }))
@@ -177,9 +171,10 @@ impl View {
     /// # Errors
     /// [`ErrorKind::Failed`], [`ErrorKind::Corruption`]: RocksDB cannot read them.
     pub fn groups(&self) -> Result<Vec<u64>> {
-        // The states can be readable although other SST files are not. Report that here, because
-        // repairing a group would not help.
+        // The state records of the groups can be readable although other SST files are not. Read
+        // the format record to report such corruption here, because no repair of a group fixes it.
         self.get(crate::format::keys::FORMAT)?;
+
         self.db()?.records.groups_with_any_record()
     }
 
@@ -262,10 +257,16 @@ impl View {
         SnapshotReader::open(&self.snapshots, group, record)
     }
 
+    /// Returns the database, or an error if RocksDB cannot read it.
     fn db(&self) -> Result<&Db> {
-        self.view.db.as_ref().ok_or_else(|| {
-            let (kind, path) = (CorruptionKind::Database, self.dir.display().to_string());
-            Error::corruption(kind, path, "a readable database", "none")
+        self.database.db.as_ref().ok_or_else(|| {
+            let path = self.dir.display().to_string();
+            Error::corruption(
+                CorruptionKind::Database,
+                path,
+                "a readable database",
+                "none",
+            )
         })
     }
 }
@@ -299,12 +300,15 @@ impl Locked {
     pub fn take(dir: &Path) -> Result<Locked> {
         require_store(dir)?;
         let dir = &canonical(dir)?;
+
         // A copied store names the original's WAL directory, so fail if that is locked. The view
         // reports other problems of this directory.
-        let logs = wal_dir::find(dir).and_then(|logs| wal_dir::lock(dir, &logs).map(drop));
-        if let Err(e @ Error(Reason::Locked { .. })) = logs {
+        let lock_result =
+            wal_dir::find(dir).and_then(|wal_dir| wal_dir::lock(dir, &wal_dir).map(drop));
+        if let Err(e @ Error(Reason::Locked { .. })) = lock_result {
             return Err(e);
         }
+
         Ok(Locked {
             lock: offline::lock(dir)?,
             dir: dir.to_path_buf(),
@@ -316,7 +320,7 @@ impl Locked {
     /// # Errors
     /// As [`View::open`].
     pub fn view(&self, snapshots: Option<&Path>, scratch: &Path) -> Result<View> {
-        View::unlocked(&self.dir, snapshots, scratch, None)
+        View::read(&self.dir, snapshots, scratch, None)
     }
 
     /// Copies all files except lock files, reserves and RocksDB's info log to `dir`, which must not
@@ -343,19 +347,21 @@ impl Locked {
     /// more.
     ///
     /// # Errors
-    /// [`ErrorKind::Corruption`]: RocksDB cannot read the database, or its column families are of
-    /// different times; nothing was changed. [`ErrorKind::Failed`], [`ErrorKind::Io`]: some changes
-    /// may be complete; the next open either refuses the store or accepts the reduced one.
+    /// [`ErrorKind::Corruption`]: RocksDB cannot read the database, or its column families are
+    /// [inconsistent](View::is_inconsistent); nothing was changed. [`ErrorKind::Failed`],
+    /// [`ErrorKind::Io`]: some changes may be complete; the next open either refuses the store or
+    /// accepts the reduced one.
     pub fn accept_loss(&self, view: &View) -> Result<()> {
-        salvage::check_acceptable(&self.dir, &view.view)?;
+        salvage::check_acceptable(&self.dir, &view.database)?;
+
         if let Current::Known { manifest, .. } = view.current() {
             self.write_current(manifest)?;
         }
-        salvage::accept_loss(&self.dir, &view.view)
+        salvage::accept_loss(&self.dir, &view.database)
     }
 
     /// Opens the store to change records, with all checks of an open except those of its groups.
-    /// `snapshots` is that of [`View::open`].
+    /// `snapshots` is the directory of the snapshot files if it is not the default one.
     ///
     /// # Errors
     /// As [`RaftStore::open`](crate::RaftStore::open).
@@ -428,9 +434,12 @@ impl Editor {
         Ok(last.last_index > 0)
     }
 
-    /// Returns entries for another corrupt node, as `EntrySupplier::read` does for an open store.
-    /// They end before the first one that is corrupt or missing, so there may be none. A corrupt
-    /// anchor has the term 0.
+    /// Returns entries for the repair of another node, as `EntrySupplier::read` does for an open
+    /// store.
+    ///
+    /// The result ends before the first entry that is corrupt or missing here, so it may be empty.
+    /// It also has this log's term at the index `anchor` (see [`CorruptEntries::anchor`]), or 0 if
+    /// that term cannot be read.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: the group has no readable state.
@@ -449,8 +458,8 @@ impl Editor {
     /// and must come from the same cluster.
     ///
     /// # Errors
-    /// [`HealError`]: nothing was written. After [`HealError::Store`] with [`ErrorKind::Failed`],
-    /// the result is known after reopening.
+    /// [`HealError`]: nothing was written. The exception is [`HealError::Store`] with
+    /// [`ErrorKind::Failed`], after which only the next open shows whether the write took effect.
     pub fn heal(
         &self,
         group: u64,
@@ -490,24 +499,25 @@ impl Editor {
     /// Applies `changes` in order, in one atomic and synced write.
     ///
     /// # Errors
-    /// [`ErrorKind::Failed`]: the result is known after reopening.
+    /// [`ErrorKind::Failed`]: only the next open shows whether the write took effect.
     pub fn write(&self, changes: &[Change]) -> Result<()> {
-        let mut staged = BatchEncoder::default();
+        let mut batch = BatchEncoder::default();
         for change in changes {
             match change {
-                Change::Put(key, value) => self.db.records.put(&mut staged, key, value)?,
-                Change::Delete(key) => self.db.records.delete(&mut staged, key)?,
+                Change::Put(key, value) => self.db.records.put(&mut batch, key, value)?,
+                Change::Delete(key) => self.db.records.delete(&mut batch, key)?,
                 Change::DeleteRange(low, high) => {
-                    self.db.records.delete_range(&mut staged, low, high)?
+                    self.db.records.delete_range(&mut batch, low, high)?
                 }
             }
         }
-        self.db.write(&[staged.finish()])?;
+
+        self.db.write(&[batch.finish()])?;
         self.db.wal.sync()
     }
 }
 
-/// Returns the directory of a store's snapshot files, `None` for the default one.
+/// Returns the directory of a store's snapshot files: `snapshots`, or else the default directory.
 fn snapshots_of(dir: &Path, snapshots: Option<&Path>) -> SnapshotDir {
     let path = snapshots.map_or_else(|| default_snapshot_dir(dir), Path::to_path_buf);
     SnapshotDir::unlocked(path)
@@ -519,22 +529,24 @@ fn snapshots_of(dir: &Path, snapshots: Option<&Path>) -> SnapshotDir {
 /// # Errors
 /// As [`wal_dir()`].
 pub fn options(dir: &Path) -> Result<crate::StoreOptions> {
-    let wal = wal_dir(dir)?;
-    let reserve = |dir: &Path| {
-        dir.join(RESERVE_FILE)
-            .metadata()
-            .map_or(0, |file| file.len())
+    let wal_dir = wal_dir(dir)?;
+
+    let reserve_len = |dir: &Path| match dir.join(RESERVE_FILE).metadata() {
+        Ok(metadata) => metadata.len(),
+        Err(_) => 0,
     };
-    let options =
-        crate::StoreOptions::default().with_reserve_bytes(reserve(dir).max(reserve(&wal)));
-    Ok(options.with_wal_dir(wal))
+    let reserve_bytes = reserve_len(dir).max(reserve_len(&wal_dir));
+
+    Ok(crate::StoreOptions::default()
+        .with_reserve_bytes(reserve_bytes)
+        .with_wal_dir(wal_dir))
 }
 
 /// Returns the directory of a store's WALs.
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`]; [`ErrorKind::InvalidInput`]: the store is a copy of the one that they
-/// belong to. [`ErrorKind::Corruption`], [`ErrorKind::Io`].
+/// [`ErrorKind::NotFound`]; [`ErrorKind::InvalidInput`]: the store is a copy, and the WALs belong
+/// to its original. [`ErrorKind::Corruption`], [`ErrorKind::Io`].
 pub fn wal_dir(dir: &Path) -> Result<PathBuf> {
     wal_dir::find(dir)
 }
@@ -546,15 +558,20 @@ pub fn had_corruption(dir: &Path) -> bool {
 }
 
 /// Removes the files of a store from the page cache as far as the system allows, so that the next
-/// open reads the disk. This process must not have the store open: it would lose RocksDB's lock.
+/// open reads the disk.
+///
+/// This process must not have the store open. The function opens and closes each file, and closing
+/// RocksDB's lock file would release the lock of the process.
 pub fn forget_cached_pages(dir: &Path) {
-    let inner = [
+    let store_dirs = [
         dir.to_path_buf(),
         dir.join(DATABASE_DIR),
         default_snapshot_dir(dir),
     ];
-    for directory in inner.into_iter().chain(wal_dir::find(dir).ok()) {
-        list(&directory).into_iter().flatten().for_each(forget_file);
+    for directory in store_dirs.into_iter().chain(wal_dir::find(dir).ok()) {
+        for file in list(&directory).unwrap_or_default() {
+            forget_file(file);
+        }
     }
 }
 
@@ -563,19 +580,21 @@ pub fn forget_cached_pages(dir: &Path) {
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: there is no store. [`ErrorKind::Locked`]:
-/// the store is open. Nothing was deleted after these. [`ErrorKind::Io`]: some files may be
+/// the store is open. In these cases nothing was deleted. [`ErrorKind::Io`]: some files may be
 /// deleted.
 pub fn delete(dir: &Path) -> Result<()> {
     let lock = Lock::shared(&dir.join(LOCK_FILE))?;
     match classify(dir) {
         Ok(Contents::Store | Contents::InterruptedCreation) => {}
-        // An unfinished copy cannot be classified, and neither can a store with unreadable files.
+        // A store with unreadable files cannot be classified, and neither can an unfinished copy.
+        // Both may be deleted: the lock file identifies the store, and `check_whole` the copy.
         Err(_) if lock.is_some() || check_whole(dir).is_err() => {}
         _ => require_store(dir)?,
     }
+
+    // The sync marker is deleted last, with the directory itself, so that the remains after a crash
+    // are still recognised as a store.
     wal_dir::delete(dir)?;
-    // The sync marker goes last, so that the remains after a crash are recognised as those of a
-    // store.
     remove_dir(&dir.join(DATABASE_DIR))?;
     remove_dir(&default_snapshot_dir(dir))?;
     remove_file(&dir.join(RESERVE_FILE))?;
@@ -584,8 +603,10 @@ pub fn delete(dir: &Path) -> Result<()> {
     remove_dir(dir)
 }
 
-/// Creates a store in `dir`, which must be missing or empty and can be a mount point. `fill` writes
-/// it to another path; an incomplete store never opens.
+/// Creates a store in `dir`, which must be missing or empty and can be a mount point.
+///
+/// `fill` writes the store to the temporary path that it receives. The files move to `dir` only
+/// after `fill` has succeeded, so an incomplete store never opens.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidInput`]: `dir` is not empty. [`ErrorKind::Locked`], [`ErrorKind::Io`]. The
@@ -598,7 +619,7 @@ pub fn create<E: From<Error>>(
     create_whole(dir, "dir", fill)
 }
 
-/// Returns the text of an error and of its sources, each once: some errors quote their source.
+/// Returns the text of an error and of its sources. Omits a source that the text already quotes.
 pub fn describe(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     for source in std::iter::successors(error.source(), |source| source.source()) {

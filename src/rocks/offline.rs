@@ -15,33 +15,50 @@ use crate::rocks::options::{database_options, recover};
 
 /// Locks an existing store.
 pub(crate) fn lock(dir: &Path) -> Result<Lock> {
-    if !dir.join(DATABASE_DIR).is_dir() {
-        let none = std::io::Error::from(std::io::ErrorKind::NotFound);
-        return Err(Error::io("find", &dir.join(DATABASE_DIR), none));
+    let db_dir = dir.join(DATABASE_DIR);
+    if !db_dir.is_dir() {
+        let not_found = std::io::Error::from(std::io::ErrorKind::NotFound);
+        return Err(Error::io("find", &db_dir, not_found));
     }
+
     Lock::exclusive(&dir.join(LOCK_FILE))
 }
 
-/// Opens a store whose lock is held, with all checks.
+/// Opens a store whose lock the caller has taken, with all checks of its database.
 pub(crate) fn open(dir: &Path, lock: Lock) -> Result<Db> {
-    Planned::locked(dir, wal_dir::find(dir)?, lock)?.apply(&StoreOptions::default(), OpenMode::Tool)
+    let store = Planned::locked(dir, wal_dir::find(dir)?, lock)?;
+    store.apply(&StoreOptions::default(), OpenMode::Tool)
 }
 
-/// Gives a closed store new ids and a sync marker for the present end of its WAL. After a crash in
-/// between, their ids differ and an open refuses the store.
+/// Gives a closed store a new store id and a new database id, and then a sync marker for the
+/// present end of its WAL.
+///
+/// If a crash interrupts these steps, the old marker does not match the new ids, and an open
+/// refuses the store.
 pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
-    let path = dir.join(DATABASE_DIR);
-    let families = Manifest::current(&path)?.state.family_names();
+    let db_dir = dir.join(DATABASE_DIR);
+    let families = Manifest::current(&db_dir)?.state.family_names();
+
     let options = StoreOptions::default();
     let mut rocks_options = database_options(&options, &wal_dir::find(dir)?);
-    // The MANIFEST lists the former lengths of cut WALs. This option deletes those entries.
+    // If WALs were cut, the MANIFEST still lists their former lengths. Without tracking, RocksDB
+    // deletes these lengths instead of checking them.
     rocks_options.set_track_and_verify_wals_in_manifest(false);
     rocks_options.create_if_missing(false);
-    // RocksDB generates a new id for a database that has none.
+
+    // The first open writes the new store id, and leaves the database id out of the new MANIFEST.
+    // RocksDB's only other copy of the database id is the file `IDENTITY`.
     rocks_options.set_write_dbid_to_manifest(false);
-    format_record::write_new(&recover(&path, &rocks_options, &options, &families)?)?;
-    remove_file(&path.join("IDENTITY"))?;
+    let rocks = recover(&db_dir, &rocks_options, &options, &families)?;
+    format_record::write_new(&rocks)?;
+    drop(rocks);
+    remove_file(&db_dir.join("IDENTITY"))?;
+
+    // The second open finds no database id, so RocksDB generates a new one.
     rocks_options.set_write_dbid_to_manifest(true);
-    let marker = format_record::marker_of(&recover(&path, &rocks_options, &options, &families)?)?;
+    let rocks = recover(&db_dir, &rocks_options, &options, &families)?;
+    let marker = format_record::marker_of(&rocks)?;
+    drop(rocks);
+
     sync_marker::write_new(dir, &marker)
 }

@@ -2,14 +2,17 @@
 //!
 //! Two logs of a raft group that have an entry of the same index and term are identical up to it
 //! (Raft's log matching property). The first intact entry after the corruption is therefore the
-//! *anchor*: a node whose log has it has the corrupt entries, too. After the last entry, the record
-//! of the last index serves as the anchor, because each write that changes the last index or its
-//! term changes this record.
+//! *anchor*: a node whose log contains the anchor has the right versions of the corrupt entries.
+//! If the last entry is corrupt, the record of the last index provides the anchor, because each
+//! write that changes the last index or its term changes this record.
+//!
+//! [`corrupt_entries`] finds the corrupt ranges and their anchors, [`supply`] reads the entries on
+//! the other node, and [`heal`] checks and writes them.
 //!
 //! Invariants:
-//! 1. Entries are accepted only from a log with the anchor, read in the same state of that log, or
-//!    if both nodes know that they are committed. The second case matters for the tail of a leader
-//!    that failed: no other node may have the anchor.
+//! 1. Entries are accepted only if the other log contained the anchor at the moment when they were
+//!    read, or if both nodes know that they are committed. The second case matters for the end of a
+//!    failed leader's log, whose anchor may never have reached another node.
 //! 2. Only corrupt entries are replaced, all of a group in one synced write, and only if the
 //!    records of the group then pass the checks of an open.
 //! 3. All other corruption is refused. A lost end of the log looks like a shorter sound log, so
@@ -23,7 +26,7 @@
 //! - A record is intact only if all newer SST files that can contain its key are readable. RocksDB
 //!   ensures this: a read fails if it cannot read one of them.
 //! - Entries in a corrupt SST file can be replaced like others. The SST file stays corrupt until
-//!   [`replace_corrupt_sst_files`], so that an open still refuses the group.
+//!   [`replace_corrupt_sst_files`], and until then an open still refuses the group.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -51,11 +54,12 @@ pub struct CorruptEntries {
     pub group: u64,
     /// The indexes that no [accepted](Self::accept) entry has replaced yet.
     pub indexes: Range<u64>,
-    /// The first intact entry after them, or the last entry of the log if there is none.
+    /// The first intact entry after the corrupt ones, or the last entry of the log if there is
+    /// none. Any log with this index and term has the same entries up to this index.
     pub anchor: EntryId,
     /// The commit index of this log.
     pub commit: u64,
-    /// The term before the first index.
+    /// The term of the entry before `indexes`. No supplied entry may have a lower term.
     previous_term: u64,
 }
 
@@ -128,9 +132,11 @@ impl fmt::Display for CorruptEntries {
 }
 
 impl CorruptEntries {
-    /// Describes corrupt entries by the rest of the log: its last index, its commit index, and the
-    /// terms of its intact entries and of the last index. A simulator needs this;
-    /// [`Editor::corrupt_entries`] returns those of a store.
+    /// Describes the corrupt entries at `indexes` of a log that is not in a store, as in a
+    /// simulator. For a store, use [`Editor::corrupt_entries`].
+    ///
+    /// `last_index` and `commit` are the last index and the commit index of the log. `term` must
+    /// return the terms of its intact entries and of the last index.
     ///
     /// [`Editor::corrupt_entries`]: super::Editor::corrupt_entries
     pub fn new(
@@ -159,8 +165,30 @@ impl CorruptEntries {
     /// # Errors
     /// [`HealError`]: nothing was accepted.
     pub fn accept(&mut self, supplied: &SuppliedEntries) -> std::result::Result<(), HealError> {
-        let (start, first) = (self.indexes.start, supplied.first);
+        self.check_indexes(supplied)?;
+        let end = supplied.first + supplied.records.len() as u64;
+
+        // Either condition proves that both logs have the same entries here (invariant 1).
+        let has_same_anchor = supplied.anchor == self.anchor;
+        let are_committed = end - 1 <= self.commit.min(supplied.commit);
+        if !has_same_anchor && !are_committed {
+            return Err(HealError::Anchor {
+                expected: self.anchor,
+                found: supplied.anchor,
+            });
+        }
+
+        self.previous_term = self.check_terms(supplied)?;
+        self.indexes.start = end;
+        Ok(())
+    }
+
+    /// Checks that the supplied entries are a non-empty prefix of the corrupt ones.
+    fn check_indexes(&self, supplied: &SuppliedEntries) -> std::result::Result<(), HealError> {
+        let start = self.indexes.start;
+        let first = supplied.first;
         let count = supplied.records.len() as u64;
+
         if count == 0 {
             return Err(HealError::Empty);
         }
@@ -174,45 +202,43 @@ impl CorruptEntries {
             let index = self.indexes.end;
             return Err(HealError::NotCorrupt { index });
         }
-        let next = start + count;
-        let are_committed = next - 1 <= self.commit.min(supplied.commit);
-        if supplied.anchor != self.anchor && !are_committed {
-            return Err(HealError::Anchor {
-                expected: self.anchor,
-                found: supplied.anchor,
-            });
-        }
-        let mut previous = self.previous_term;
-        for (index, bytes) in (start..).zip(&supplied.records) {
-            let term = term_of(self.group, index, bytes)?;
-            // The last entry of the log can be the anchor itself.
-            let is_anchor = index == self.anchor.index;
-            let lowest = if is_anchor {
+        Ok(())
+    }
+
+    /// Checks that the supplied entries are intact, and that their terms neither decrease nor
+    /// exceed the anchor's. Returns the term of the last entry.
+    fn check_terms(&self, supplied: &SuppliedEntries) -> std::result::Result<u64, HealError> {
+        let term_max = self.anchor.term;
+        let mut previous_term = self.previous_term;
+
+        for (index, bytes) in (supplied.first..).zip(&supplied.records) {
+            // A corrupt last entry of the log is its own anchor, so its exact term is known.
+            let term_min = if index == self.anchor.index {
                 self.anchor.term
             } else {
-                previous.max(1)
+                previous_term.max(1)
             };
-            let expected = (lowest, self.anchor.term);
-            if !(expected.0..=expected.1).contains(&term) {
+
+            let term = term_of(self.group, index, bytes)?;
+            if !(term_min..=term_max).contains(&term) {
                 return Err(HealError::Term {
                     index,
                     term,
-                    expected,
+                    expected: (term_min, term_max),
                 });
             }
-            previous = term;
+            previous_term = term;
         }
-        self.previous_term = previous;
-        self.indexes.start = next;
-        Ok(())
+        Ok(previous_term)
     }
 }
 
+/// Verifies the record of an entry, and returns its term.
 fn term_of(group: u64, index: u64, bytes: &[u8]) -> std::result::Result<u64, HealError> {
-    let entry = record::view_entry(group, index, bytes);
-    entry
-        .map(|entry| entry.term)
-        .map_err(|corruption| HealError::Corrupt { index, corruption })
+    match record::view_entry(group, index, bytes) {
+        Ok(entry) => Ok(entry.term),
+        Err(corruption) => Err(HealError::Corrupt { index, corruption }),
+    }
 }
 
 /// Returns the corrupt entries of a group in ascending order, none if the group is sound.
@@ -224,43 +250,56 @@ pub(super) fn corrupt_entries(
     snapshots: &SnapshotDir,
     group: u64,
 ) -> Result<Vec<CorruptEntries>> {
-    let (state, corrupt) = scan(db, group)?;
+    let (state, corrupt_ranges) = scan(db, group)?;
     check_snapshot(snapshots, group, &state)?;
-    Ok(corrupt)
+    Ok(corrupt_ranges)
 }
 
+/// Verifies the complete file of the group's snapshot, if there is one.
 fn check_snapshot(snapshots: &SnapshotDir, group: u64, state: &GroupState) -> Result<()> {
-    let mut record = state.snapshot.iter();
-    record.try_for_each(|record| reader::verify(snapshots, group, record, true))
+    match &state.snapshot {
+        Some(record) => reader::verify(snapshots, group, record, true),
+        None => Ok(()),
+    }
 }
 
 /// Returns the state of a group and its corrupt entries. The state has plausible terms in place of
 /// the unreadable ones.
 fn scan(db: &Db, group: u64) -> Result<(GroupState, Vec<CorruptEntries>)> {
     let snapshot = recovery::snapshot_record(db, group)?;
-    let snapshot = snapshot.map(|record| (record.index, record.term));
-    let mut corrupt: Vec<Range<u64>> = Vec::new();
-    let state = recovery::load_despite_corruption(db, group, |index, found| {
-        match found {
+
+    let mut corrupt_indexes: Vec<Range<u64>> = Vec::new();
+    let state = recovery::load_despite_corruption(db, group, |index, stored_term| {
+        match stored_term {
+            Ok(term) => return Ok(Some(term)),
             Err(e) if e.is_corruption() => {}
-            found => return found.map(Some),
+            Err(e) => return Err(e),
         }
-        match corrupt.last_mut().filter(|range| range.end == index) {
-            Some(range) => range.end += 1,
-            None => corrupt.push(index..index + 1),
+
+        match corrupt_indexes.last_mut() {
+            Some(range) if range.end == index => range.end += 1,
+            _ => corrupt_indexes.push(index..index + 1),
         }
-        let known = snapshot.filter(|(at, _)| *at == index);
-        Ok(known.map(|(_, term)| term))
+
+        // The term of a corrupt entry is still known if the snapshot has the same index.
+        match &snapshot {
+            Some(snapshot) if snapshot.index == index => Ok(Some(snapshot.term)),
+            _ => Ok(None),
+        }
     })?;
+
     let term = |index| state.terms.term(index).unwrap_or(0);
-    let corrupt = corrupt.into_iter().map(|indexes| {
-        CorruptEntries::new(group, indexes, state.last_index(), state.commit(), term)
-    });
-    let corrupt = corrupt.collect();
-    Ok((state, corrupt))
+    let corrupt_ranges = corrupt_indexes
+        .into_iter()
+        .map(|indexes| {
+            CorruptEntries::new(group, indexes, state.last_index(), state.commit(), term)
+        })
+        .collect();
+    Ok((state, corrupt_ranges))
 }
 
-/// Reads the intact entries at the start of `indexes` for another node.
+/// Reads the intact entries at the start of `indexes` for another node. Only the first entry may
+/// exceed `bytes_max`.
 pub(super) fn supply(
     db: &Db,
     group: u64,
@@ -269,26 +308,32 @@ pub(super) fn supply(
     bytes_max: u64,
 ) -> Result<SuppliedEntries> {
     let (first, last, commit) = recovery::bounds(db, group)?;
-    let intact = |index: u64| {
+    let read_intact = |index: u64| {
         if !(first.first_index..=last.last_index).contains(&index) {
             return None;
         }
         let bytes = db.records.entry(group, index).ok()??;
-        Some((term_of(group, index, &bytes).ok()?, bytes))
+        let term = term_of(group, index, &bytes).ok()?;
+        Some((term, bytes))
     };
-    let (mut records, mut bytes) = (Vec::new(), 0);
-    for (_, record) in indexes.clone().map_while(intact) {
+
+    let mut records = Vec::new();
+    let mut bytes = 0;
+    for (_, record) in indexes.clone().map_while(read_intact) {
         bytes += record.len() as u64;
         if bytes > bytes_max && !records.is_empty() {
             break;
         }
         records.push(record);
     }
+
+    // The record of the last index has the last term, even if the last entry is corrupt.
     let term = if anchor == last.last_index {
         last.last_term
     } else {
-        intact(anchor).map_or(0, |(term, _)| term)
+        read_intact(anchor).map_or(0, |(term, _)| term)
     };
+
     Ok(SuppliedEntries {
         first: indexes.start,
         records,
@@ -310,28 +355,43 @@ pub(super) fn heal(
     if supplied.is_empty() {
         return Err(HealError::Empty);
     }
-    let mut corrupt = corrupt_entries(db, snapshots, group)?;
-    let (mut terms, mut changes) = (BTreeMap::new(), BatchEncoder::default());
+
+    let mut corrupt_ranges = corrupt_entries(db, snapshots, group)?;
+    let mut supplied_terms = BTreeMap::new();
+    let mut changes = BatchEncoder::default();
     for entries in supplied {
         let index = entries.first;
-        let place = corrupt.iter_mut().find(|of| of.indexes.contains(&index));
-        place
-            .ok_or(HealError::NotCorrupt { index })?
-            .accept(entries)?;
+        let Some(range) = corrupt_ranges
+            .iter_mut()
+            .find(|range| range.indexes.contains(&index))
+        else {
+            return Err(HealError::NotCorrupt { index });
+        };
+        range.accept(entries)?;
+
         for (index, bytes) in (index..).zip(&entries.records) {
-            terms.insert(index, term_of(group, index, bytes)?);
+            supplied_terms.insert(index, term_of(group, index, bytes)?);
             db.records
                 .put(&mut changes, &keys::entry(group, index), bytes)?;
         }
     }
-    if let Some(rest) = corrupt.iter().find(|rest| !rest.indexes.is_empty()) {
-        let index = rest.indexes.start;
+
+    if let Some(range) = corrupt_ranges
+        .iter()
+        .find(|range| !range.indexes.is_empty())
+    {
+        let index = range.indexes.start;
         return Err(HealError::Missing { index });
     }
-    recovery::load_despite_corruption(db, group, |index, found| {
-        let supplied = terms.get(&index);
-        supplied.map_or(found, |term| Ok(*term)).map(Some)
+
+    // Before writing, run the checks of an open as if the entries were replaced (invariant 2).
+    recovery::load_despite_corruption(db, group, |index, stored_term| {
+        match supplied_terms.get(&index) {
+            Some(term) => Ok(Some(*term)),
+            None => stored_term.map(Some),
+        }
     })?;
+
     db.write(&[changes.finish()])?;
     Ok(db.wal.sync()?)
 }
@@ -343,117 +403,150 @@ pub(super) fn discard_unneeded(
     group: u64,
     is_machine_in_store: bool,
 ) -> Result<bool> {
-    let (state, corrupt) = scan(db, group)?;
-    // After its installation, a snapshot may not have been restored yet; then its index is applied.
+    let (state, corrupt_ranges) = scan(db, group)?;
+
+    // A machine in the store does not need the snapshot once it has applied a later entry. If the
+    // applied index is the snapshot's, the snapshot may be installed but not yet restored.
     let needs_snapshot = !is_machine_in_store || state.snapshot_index() == state.applied;
     let is_snapshot_corrupt = match check_snapshot(snapshots, group, &state) {
-        Err(e) if needs_snapshot || !e.is_corruption() => return Err(e),
-        checked => checked.is_err(),
+        Ok(()) => false,
+        Err(e) if e.is_corruption() && !needs_snapshot => true,
+        Err(e) => return Err(e),
     };
+    if !is_snapshot_corrupt && corrupt_ranges.is_empty() {
+        return Ok(false);
+    }
+
     let mut changes = BatchEncoder::default();
     if is_snapshot_corrupt {
         db.records
             .delete(&mut changes, &keys::meta(group, Meta::Snapshot))?;
     }
-    if let Some(last) = corrupt.last() {
-        let unneeded = if is_machine_in_store {
+
+    if let Some(last_range) = corrupt_ranges.last() {
+        let last_unneeded = if is_machine_in_store {
             state.applied
         } else {
             state.snapshot_index()
         };
-        // The log needs the term before its first entry, so it starts after the anchor.
-        let EntryId { index, term } = last.anchor;
-        if index > unneeded {
-            let key = keys::display(&keys::entry(group, last.indexes.start));
-            let expected = format!("entries that are needed after index {unneeded}");
+
+        // A log must record the term before its first entry, and the term of a corrupt entry is
+        // unknown. The log is therefore compacted up to and including the anchor.
+        if last_range.anchor.index > last_unneeded {
+            let key = keys::display(&keys::entry(group, last_range.indexes.start));
+            let expected = format!("entries that are needed after index {last_unneeded}");
             let kind = CorruptionKind::Entry;
             return Err(Error::corruption(kind, key, expected, "corrupt ones"));
         }
-        db.records
-            .delete_entries(&mut changes, group, 0..index + 1, 0)?;
-        let first = FirstIndex {
-            first_index: index + 1,
-            truncated_index: index,
-            truncated_term: term,
-        };
-        let value = record::encode_meta(group, &first);
-        db.records
-            .put(&mut changes, &keys::meta(group, Meta::FirstIndex), &value)?;
+        encode_compaction(db, &mut changes, group, last_range.anchor)?;
     }
-    if is_snapshot_corrupt || !corrupt.is_empty() {
-        db.write(&[changes.finish()])?;
-        db.wal.sync()?;
-        return Ok(true);
-    }
-    Ok(false)
-}
 
-/// Writes the records of all groups to new SST files if an SST file is corrupt. Returns whether one
-/// was.
-pub(super) fn replace_corrupt_sst_files(dir: &Path, db: Db) -> Result<bool> {
-    let mut old = Vec::new();
-    for family in COLUMN_FAMILIES {
-        match db.health.scrub_family(family) {
-            Err(e) if e.is_corruption() => old.push(rewrite::tables(&db, family)?),
-            sound => sound?,
-        }
-    }
-    if old.is_empty() {
-        return Ok(false);
-    }
-    db.write_states_again()?;
-    let mut copies = Copies::new(&db);
-    copies.add(keys::FORMAT)?;
-    for group in db.records.groups_with_any_record()? {
-        for meta in Meta::ALL {
-            copies.add(&keys::meta(group, meta))?;
-        }
-        let metadata = keys::metadata_range(group, b"");
-        db.records.scan_metadata(&metadata, |key, _| {
-            copies.add(key).map(ControlFlow::Continue)
-        })?;
-        // Fails unless every entry can be read.
-        let state = recovery::load_despite_corruption(&db, group, |_, found| found.map(Some))?;
-        for index in state.first_index()..=state.last_index() {
-            copies.add(&keys::entry(group, index))?;
-        }
-    }
-    copies.write()?;
+    db.write(&[changes.finish()])?;
     db.wal.sync()?;
-    rewrite::delete_ssts(dir, db, &old)?;
     Ok(true)
 }
 
-/// Writes records again, unchanged.
-struct Copies<'a> {
+/// Adds the changes that delete a group's entries up to and including `last_deleted`.
+fn encode_compaction(
+    db: &Db,
+    changes: &mut BatchEncoder,
+    group: u64,
+    last_deleted: EntryId,
+) -> Result<()> {
+    let first_index = last_deleted.index + 1;
+    db.records
+        .delete_entries(changes, group, 0..first_index, 0)?;
+
+    let log_start = FirstIndex {
+        first_index,
+        truncated_index: last_deleted.index,
+        truncated_term: last_deleted.term,
+    };
+    let value = record::encode_meta(group, &log_start);
+    db.records
+        .put(changes, &keys::meta(group, Meta::FirstIndex), &value)
+}
+
+/// Replaces all SST files of each column family that has a corrupt file, and closes the store.
+/// Returns whether any file was corrupt.
+pub(super) fn replace_corrupt_sst_files(dir: &Path, db: Db) -> Result<bool> {
+    let mut old_ssts = Vec::new();
+    for family in COLUMN_FAMILIES {
+        match db.health.scrub_family(family) {
+            Err(e) if e.is_corruption() => old_ssts.push(rewrite::current_ssts(&db, family)?),
+            result => result?,
+        }
+    }
+    if old_ssts.is_empty() {
+        return Ok(false);
+    }
+
+    write_all_records_again(&db)?;
+    rewrite::delete_ssts(dir, db, &old_ssts)?;
+    Ok(true)
+}
+
+/// Writes the records of all groups again and syncs them, so that no older SST file is needed.
+fn write_all_records_again(db: &Db) -> Result<()> {
+    db.write_states_again()?;
+
+    let mut copier = RecordCopier::new(db);
+    copier.add(keys::FORMAT)?;
+    for group in db.records.groups_with_any_record()? {
+        for meta in Meta::ALL {
+            copier.add(&keys::meta(group, meta))?;
+        }
+
+        let metadata = keys::metadata_range(group, b"");
+        db.records.scan_metadata(&metadata, |key, _| {
+            copier.add(key).map(ControlFlow::Continue)
+        })?;
+
+        // This call fails unless every entry is readable, so the copy cannot omit an entry.
+        let state = recovery::load_despite_corruption(db, group, |_, term| term.map(Some))?;
+        for index in state.first_index()..=state.last_index() {
+            copier.add(&keys::entry(group, index))?;
+        }
+    }
+
+    copier.write()?;
+    db.wal.sync()
+}
+
+/// Writes records again under the same keys and with the same values, in batches.
+struct RecordCopier<'a> {
     db: &'a Db,
     changes: BatchEncoder,
+    /// The total length of the values in `changes`.
     bytes: usize,
 }
 
-impl<'a> Copies<'a> {
-    /// Size of a write.
-    const BYTES: usize = 1 << 20;
+impl<'a> RecordCopier<'a> {
+    /// A batch is written once its values have this many bytes.
+    const BATCH_BYTES: usize = 1 << 20;
 
     fn new(db: &'a Db) -> Self {
-        Copies {
+        RecordCopier {
             db,
             changes: BatchEncoder::default(),
             bytes: 0,
         }
     }
 
+    /// Adds the record of `key` to the batch if the record exists. Writes the batch if it is full.
     fn add(&mut self, key: &[u8]) -> Result<()> {
         if let Some(value) = self.db.records.get(key)? {
             self.db.records.put(&mut self.changes, key, &value)?;
             self.bytes += value.len();
         }
-        if self.bytes >= Self::BYTES {
+
+        if self.bytes >= Self::BATCH_BYTES {
             self.write()?;
         }
         Ok(())
     }
 
+    /// Writes the batch without a sync, and begins a new one.
     fn write(&mut self) -> Result<()> {
         self.bytes = 0;
         let changes = std::mem::take(&mut self.changes);

@@ -1,4 +1,15 @@
 //! The third step of an open: changes the files as planned, and lets RocksDB recover.
+//!
+//! [`Planned::new`] locks the store, inspects it and makes the plan. [`Planned::apply`] then
+//!
+//! 1. moves the WALs, if the options name another directory for them,
+//! 2. verifies the checksums of the SST files of the entries,
+//! 3. deletes the reserves, if the open needs their disk space,
+//! 4. makes the planned cuts and deletions,
+//! 5. lets RocksDB recover, compares the result with the plan, and updates the sync marker.
+//!
+//! If one of the last two steps fails on a full disk that still has a reserve, the open deletes the
+//! reserve and repeats both steps with a new plan.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -9,7 +20,7 @@ use rocksdb::DB;
 use super::checksums::{self, Doubt};
 use super::contents::{self, IfMissing};
 use super::plan::Plan;
-use super::read_only::{self, compare, explain, plan_of};
+use super::read_only::{self, check_recovery, explain, plan_of};
 use crate::config::{COLUMN_FAMILIES, StoreOptions, SyncMarkerPolicy, VerifyOnOpen};
 use crate::error::Result;
 use crate::files::fs::{
@@ -28,10 +39,10 @@ use crate::rocks::space::deleter::Deletion;
 use crate::rocks::space::reserve::{Reserve, open_with_room};
 use crate::rocks::wal::files as wal_files;
 
-/// A locked store that its plan accepts. Its files are still unchanged.
+/// A locked store that has passed the checks of the plan. Its files are still unchanged.
 pub(crate) struct Planned {
     dir: PathBuf,
-    logs: PathBuf,
+    wal_dir: PathBuf,
     plan: Plan,
     locks: Locks,
 }
@@ -40,53 +51,67 @@ impl Planned {
     /// Classifies, locks and inspects the directory of a store.
     pub(crate) fn new(dir: &Path, options: &StoreOptions, if_missing: IfMissing) -> Result<Self> {
         match if_missing {
-            IfMissing::Create => contents::classify(dir)?.has_store(dir).map(drop)?,
+            IfMissing::Create => {
+                // The directory may have a store or none, but foreign data is an error.
+                contents::classify(dir)?.has_store(dir)?;
+            }
             IfMissing::Refuse => contents::require_store(dir)?,
         }
-        if let Some(wanted) = &options.wal_dir
-            && !wal_dir::is_in_use(dir, wanted)?
+        if let Some(requested_dir) = &options.wal_dir
+            && !wal_dir::is_in_use(dir, requested_dir)?
         {
-            contents::check_beside("wal_dir", wanted, Some(dir))?;
+            contents::check_beside("wal_dir", requested_dir, Some(dir))?;
         }
+
         make_dir(dir)?;
-        // RocksDB creates files by their paths as long as it is open.
+        // RocksDB uses this path for new files as long as it is open, so the path must not depend
+        // on the working directory or on symbolic links.
         let dir = &canonical(dir)?;
+
         // RocksDB's own lock would come too late: the checks must not read a database that another
         // process writes to.
         let lock = Lock::exclusive(&dir.join(LOCK_FILE))?;
-        let logs = wal_dir::locate(dir, options.wal_dir.as_deref())?;
-        Planned::locked(dir, logs, lock)
+        let wal_dir = wal_dir::locate(dir, options.wal_dir.as_deref())?;
+        Planned::locked(dir, wal_dir, lock)
     }
 
-    /// Inspects a store whose lock is held, and whose WALs are in `logs`.
-    pub(in crate::rocks) fn locked(dir: &Path, logs: PathBuf, lock: Lock) -> Result<Self> {
+    /// Inspects a store whose lock the caller has taken, and makes its plan.
+    pub(in crate::rocks) fn locked(dir: &Path, wal_dir: PathBuf, lock: Lock) -> Result<Self> {
         Ok(Planned {
             locks: Locks {
-                _wals: wal_dir::lock(dir, &logs)?,
+                _wals: wal_dir::lock(dir, &wal_dir)?,
                 _store: Some(lock),
             },
-            plan: plan_of(dir, &logs, None)?,
+            plan: plan_of(dir, &wal_dir, None)?,
             dir: dir.to_owned(),
-            logs,
+            wal_dir,
         })
     }
 
-    /// Opens an existing store for reading, unless RocksDB can read it only after the cuts.
+    /// Opens the store for reading, without changing a file.
+    ///
+    /// Returns `None` if the creation of the store is incomplete, or if RocksDB cannot read the
+    /// database before the planned cuts.
     pub(crate) fn preview(&self) -> Option<Db> {
-        let (plan, path) = (&self.plan, self.dir.join(DATABASE_DIR));
-        plan.marker.filter(|_| plan.manifest_cut.is_none())?;
-        Db::read_only(read_only::open(&path, &self.logs, &plan.families).ok()?).ok()
+        if self.plan.marker.is_none() || self.plan.manifest_cut.is_some() {
+            return None;
+        }
+
+        let db_dir = self.dir.join(DATABASE_DIR);
+        let rocks = read_only::open(&db_dir, &self.wal_dir, &self.plan.families).ok()?;
+        Db::read_only(rocks).ok()
     }
 
     /// Opens the store for writing, after it has moved its WALs to [`StoreOptions::wal_dir`].
     pub(crate) fn apply(mut self, options: &StoreOptions, mode: OpenMode) -> Result<Db> {
-        if let Some(wanted) = &options.wal_dir
-            && let Some(to) = wal_dir::destination(&self.dir, &self.logs, wanted)?
+        if let Some(requested_dir) = &options.wal_dir
+            && let Some(destination) =
+                wal_dir::destination(&self.dir, &self.wal_dir, requested_dir)?
         {
-            self.move_wals(options, &to)?;
+            self.move_wals(options, &destination)?;
         }
 
-        // Before RocksDB opens, no compaction can replace the files.
+        // Verify the files before RocksDB opens, because its compactions could replace them.
         let are_files_intact = mode == OpenMode::Store
             && options.verification() == VerifyOnOpen::Checksums
             && self.verify_checksums();
@@ -101,9 +126,10 @@ impl Planned {
             start.elapsed()
         );
 
+        // The checksums prove the entries intact only if every entry is in an SST file.
         db.has_verified_files = are_files_intact && db.do_files_cover_entries()?;
         if are_files_intact && !db.has_verified_files {
-            self.report(&Doubt::Uncovered);
+            self.log_doubt(&Doubt::Uncovered);
         }
         Ok(db)
     }
@@ -112,21 +138,22 @@ impl Planned {
     fn verify_checksums(&self) -> bool {
         let start = Instant::now();
         let files = &self.plan.entry_files;
-        let verified = checksums::verify(files);
+        let result = checksums::verify(files);
 
-        match &verified {
+        match &result {
             Ok(bytes) => log::info!(
                 "the open of {} verified {} SST files with {bytes} bytes in {:.1?}",
                 self.dir.display(),
                 files.len(),
                 start.elapsed()
             ),
-            Err(doubt) => self.report(doubt),
+            Err(doubt) => self.log_doubt(doubt),
         }
-        verified.is_ok()
+        result.is_ok()
     }
 
-    fn report(&self, doubt: &Doubt) {
+    /// Logs why the groups will have to read all their entries.
+    fn log_doubt(&self, doubt: &Doubt) {
         let level = match doubt {
             Doubt::NoChecksum(_) => log::Level::Info,
             _ => log::Level::Warn,
@@ -138,25 +165,35 @@ impl Planned {
         );
     }
 
-    /// Moves the WALs to another directory once they are empty. A creation writes to them, so a new
-    /// store needs two opens.
-    fn move_wals(&mut self, options: &StoreOptions, to: &Path) -> Result<()> {
-        // A failed sync in the background would be noticed after the close.
-        let mut strict = options.clone();
-        strict.sync_marker = SyncMarkerPolicy::Strict;
+    /// Makes `destination` the directory of the WALs. No record is copied: the recovery first
+    /// writes the content of the WALs to SST files.
+    fn move_wals(&mut self, options: &StoreOptions, destination: &Path) -> Result<()> {
+        // Sync the marker at once in these short opens. The failure of a sync in the background
+        // would be noticed only after the close.
+        let mut strict_options = options.clone();
+        strict_options.sync_marker = SyncMarkerPolicy::Strict;
+
+        // Reopen until the WALs have no writes. A new store needs two opens, because the first one
+        // writes the format record.
         loop {
-            drop(self.open_with_reserves(&strict, OpenMode::Store, Locks::default())?);
-            self.plan = plan_of(&self.dir, &self.logs, None)?;
-            if !self.plan.replays {
+            drop(self.open_with_reserves(&strict_options, OpenMode::Store, Locks::default())?);
+            self.plan = plan_of(&self.dir, &self.wal_dir, None)?;
+            if !self.plan.needs_replay {
                 break;
             }
         }
+
         let dir = &self.dir;
-        log::info!("the WALs of {} move to {}", dir.display(), to.display());
-        wal_dir::change(dir, to)?;
-        self.logs = wal_dir::find(dir)?;
-        self.locks._wals = wal_dir::lock(dir, &self.logs)?;
-        self.plan = plan_of(dir, &self.logs, None)?;
+        log::info!(
+            "the WALs of {} move to {}",
+            dir.display(),
+            destination.display()
+        );
+        wal_dir::change(dir, destination)?;
+
+        self.wal_dir = wal_dir::find(dir)?;
+        self.locks._wals = wal_dir::lock(dir, &self.wal_dir)?;
+        self.plan = plan_of(dir, &self.wal_dir, None)?;
         Ok(())
     }
 
@@ -167,91 +204,124 @@ impl Planned {
         mode: OpenMode,
         locks: Locks,
     ) -> Result<Db> {
-        let (dir, logs, path) = (&self.dir, &self.logs, self.dir.join(DATABASE_DIR));
-        // First of all: everything below may need the space.
-        let bytes = options.reserve_len();
-        let wals_len = files_len(logs, "log")?;
-        let mut reserves = vec![Reserve::make_room(dir, wals_len, bytes)?];
-        if *logs != path {
-            reserves.push(Reserve::make_room(logs, 0, bytes)?);
+        // The reserves come first, because all later steps may need their space. The recovery
+        // writes the content of the WALs to SST files on the disk of the database.
+        let db_dir = self.dir.join(DATABASE_DIR);
+        let reserve_len = options.reserve_len();
+        let wals_len = files_len(&self.wal_dir, "log")?;
+        let mut reserves = vec![Reserve::make_room(&self.dir, wals_len, reserve_len)?];
+        if self.wal_dir != db_dir {
+            reserves.push(Reserve::make_room(&self.wal_dir, 0, reserve_len)?);
         }
-        let ssts_len = files_len(&path, "sst")?.saturating_add(wals_len);
-        let (segment, merged) = (
-            options.memtable_capacity() as u64,
-            ssts_len.min(COMPACTION_BYTES_MAX),
-        );
-        let is_scarce = reserves
+
+        // Predict whether space will be scarce after the open. The first reserve is on the disk of
+        // the SST files, and the last one on the disk of the WALs.
+        let ssts_len = files_len(&db_dir, "sst")?.saturating_add(wals_len);
+        let segment_len = options.memtable_capacity() as u64;
+        let compaction_len = ssts_len.min(COMPACTION_BYTES_MAX);
+        let is_sst_space_scarce = reserves
             .first()
-            .is_some_and(|disk| disk.will_be_scarce(segment, merged, 0));
-        // The last reserve is on the disk of the WALs, where a recycled one would keep its space.
-        let is_wal_scarce = reserves
+            .is_some_and(|reserve| reserve.will_be_scarce(segment_len, compaction_len, 0));
+        let is_wal_space_scarce = reserves
             .last()
-            .is_some_and(|disk| disk.will_be_scarce(segment, 0, wals_len));
+            .is_some_and(|reserve| reserve.will_be_scarce(segment_len, 0, wals_len));
+
+        // With enough space, hold the WALs open while RocksDB deletes them. Their space is then
+        // freed in the background, and the open does not wait for the file system.
         let mut old_wals = Vec::new();
-        if mode == OpenMode::Store && !is_scarce && !is_wal_scarce {
-            old_wals.extend(
-                wal_files::list(logs)?
-                    .iter()
-                    .filter_map(|(_, log)| Deletion::prepare(log)),
-            );
+        if mode == OpenMode::Store && !is_sst_space_scarce && !is_wal_space_scarce {
+            for (_, wal) in wal_files::list(&self.wal_dir)? {
+                old_wals.extend(Deletion::prepare(&wal));
+            }
         }
-        let (old_wals, is_repeated) = (Cell::new(old_wals), Cell::new(false));
-        let open = || {
-            // A failed attempt returns their space at once.
+
+        let old_wals = Cell::new(old_wals);
+        let was_attempted = Cell::new(false);
+        let attempt = || {
+            // The attempt owns the old WALs, so that a failure closes them and frees their space.
             let old_wals = old_wals.take();
-            // Only a lack of space causes a second attempt, and a quota shows in no other way.
+
+            // Only a lack of space causes a retry. A retry therefore treats space as scarce even
+            // against the prediction, which cannot see a disk quota.
+            let is_retry = was_attempted.replace(true);
             let mut options = options.clone();
-            options.recycle_wal &= !is_wal_scarce && !is_repeated.get();
+            if is_wal_space_scarce || is_retry {
+                // A WAL that waits to be recycled would keep its space.
+                options.recycle_wal = false;
+            }
             let start = Start {
                 mode,
-                was_corrupt: dir.join(CORRUPTION_FILE).exists(),
-                is_scarce: is_scarce || is_repeated.get(),
+                was_corrupt: self.dir.join(CORRUPTION_FILE).exists(),
+                is_scarce: is_sst_space_scarce || is_retry,
             };
-            // A failed attempt has changed the files.
-            let again = is_repeated.replace(true).then(|| plan_of(dir, logs, None));
-            let again = again.transpose()?;
-            let recovered = self.recover(again.as_ref().unwrap_or(&self.plan), &options, start);
-            let parts = recovered.and_then(|of| of.assemble(dir, logs, &options, start));
-            Ok((parts.map_err(|e| explain(&path, logs, e))?, old_wals))
+
+            // A retry needs a new plan, because the failed attempt has changed the files.
+            let plan = if is_retry {
+                &plan_of(&self.dir, &self.wal_dir, None)?
+            } else {
+                &self.plan
+            };
+
+            let parts = self
+                .recover(plan, &options, start)
+                .and_then(|recovered| recovered.assemble(&self.dir, &self.wal_dir, &options, start))
+                .map_err(|e| explain(&db_dir, &self.wal_dir, e))?;
+            Ok((parts, old_wals))
         };
-        let ((wal, tables), old_wals) = open_with_room(&reserves, &open)?;
-        let db = Db::new(wal, tables, reserves, locks);
+        let ((wal, records), old_wals) = open_with_room(&reserves, &attempt)?;
+
+        let db = Db::new(wal, records, reserves, locks);
         *db.old_wals.lock() = old_wals;
         Ok(db)
     }
 
+    /// Changes the files as planned, lets RocksDB recover, and opens the sync marker.
     fn recover(&self, plan: &Plan, options: &StoreOptions, start: Start) -> Result<Recovered> {
-        let (dir, logs, path) = (&self.dir, &self.logs, &self.dir.join(DATABASE_DIR));
+        let dir = &self.dir;
+        let wal_dir = &self.wal_dir;
+        let db_dir = &dir.join(DATABASE_DIR);
         change_files(dir, plan)?;
-        let reserved = COLUMN_FAMILIES.map(str::to_owned);
-        let wanted = options.column_families.iter().chain(&reserved);
-        let wanted = wanted.filter(|name| !plan.families.contains(name));
-        let families: Vec<String> = plan.families.iter().chain(wanted).cloned().collect();
-        let mut rocks_options = writable_options(options, dir, logs)?;
-        // Makes errors of a WAL final (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the WAL
-        // again after ENOSPC, and records a length in the MANIFEST whose pages the kernel may have
-        // dropped.
+
+        let store_families = COLUMN_FAMILIES.map(str::to_owned);
+        let mut families = plan.families.clone();
+        for name in options.column_families.iter().chain(&store_families) {
+            if !plan.families.contains(name) {
+                families.push(name.clone());
+            }
+        }
+
+        let mut rocks_options = writable_options(options, dir, wal_dir)?;
+        // As a side effect, this option makes RocksDB treat errors of a WAL as final
+        // (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the WAL again after ENOSPC, and
+        // records its length as synced although the kernel may have dropped some of its pages.
         rocks_options.set_manual_wal_flush(true);
-        if families.len() > plan.families.len() || plan.replays {
-            // RocksDB appends edits to the MANIFEST, one per family, for new families and for
-            // SST files made of WALs. A MANIFEST that loses its last edits would miss some of them.
-            // The second open writes a new MANIFEST, whose initial state is known to be complete.
-            drop(recover(path, &rocks_options, options, &families)?);
+
+        // To create families or to replay WALs, RocksDB appends one edit per family to the
+        // MANIFEST, and a later loss of the last edits would undo this for some families. In these
+        // cases, open twice: the second open writes a new MANIFEST with all changes in its initial
+        // state, whose completeness every open checks.
+        let creates_families = families.len() > plan.families.len();
+        if creates_families || plan.needs_replay {
+            drop(recover(db_dir, &rocks_options, options, &families)?);
         }
         let (rocks, resources) = open(
-            path,
+            db_dir,
             &rocks_options,
             options,
             &families,
             start.compactions(),
         )?;
-        compare(&rocks, plan, dir, logs)?;
-        let marker = plan
-            .marker
-            .map_or_else(|| complete_creation(dir, &rocks), Ok)?;
+        check_recovery(&rocks, plan, dir, wal_dir)?;
+
+        let marker = match plan.marker {
+            Some(marker) => marker,
+            None => complete_creation(dir, &rocks)?,
+        };
         let marker = SyncMarker::open(dir, marker, options.sync_marker)?;
-        // The open has put all recovered writes into synced SST files, and callers may act on them.
+        // Callers may act on all recovered writes, even on those that were never acknowledged, so
+        // the marker must cover them. The recovery has made them durable in SST files.
         marker.record(plan.sequence)?;
+
         Ok(Recovered {
             rocks,
             families,
@@ -263,40 +333,52 @@ impl Planned {
 
 /// Makes the planned changes durably, before RocksDB reads the files.
 fn change_files(dir: &Path, plan: &Plan) -> Result<()> {
-    let path = dir.join(DATABASE_DIR);
-    if plan.families.is_empty() {
-        // The marker proves to later opens that the database is the store's.
+    let db_dir = dir.join(DATABASE_DIR);
+
+    let is_new_database = plan.families.is_empty();
+    if is_new_database {
+        // The marker is written first. It proves to later opens that the database is the store's.
         sync_marker::write_new(dir, &Record::of_creation())?;
-        make_dir(&path)?;
-        // RocksDB would try to read an empty one.
-        return remove_file(&path.join("CURRENT"));
+        make_dir(&db_dir)?;
+        // An empty `CURRENT` may exist, and RocksDB would read it instead of creating a database.
+        return remove_file(&db_dir.join("CURRENT"));
     }
+
     for step in plan.steps() {
         log::info!("the open of {} will {step}", dir.display());
     }
     for cut in plan.manifest_cut.iter().chain(&plan.wal_cuts) {
-        wal_files::set_lens(&cut.path, &[cut.kept])?;
+        wal_files::set_lens(&cut.path, &[cut.new_len])?;
     }
-    // RocksDB deletes them only at the end of a successful open, which may need their space.
+
+    // RocksDB would delete the orphans only at the end of a successful open, but the open may need
+    // their disk space to succeed.
     if !plan.orphans.is_empty() {
-        // Otherwise a power cut could restore an earlier `CURRENT`, whose MANIFEST has other SST
-        // files.
-        sync_dir(&path)?;
-        plan.orphans.iter().try_for_each(|file| remove_file(file))?;
-        // Some file systems release the space only now.
-        sync_dir(&path)?;
+        // Make `CURRENT` durable first. Otherwise a power cut could restore an earlier `CURRENT`,
+        // whose MANIFEST may list some of the orphans.
+        sync_dir(&db_dir)?;
+        for orphan in &plan.orphans {
+            remove_file(orphan)?;
+        }
+
+        // Some file systems release the space of deleted files only at a sync of the directory.
+        sync_dir(&db_dir)?;
     }
     Ok(())
 }
 
-/// Writes the format record, unless an interrupted creation has, and then the final sync marker.
-/// The plan refuses a store with any other write before this marker.
+/// Completes a new store: writes the format record, unless an interrupted creation has already
+/// written it, and then the sync marker with the ids of the store and its database.
+///
+/// No other write may precede this marker, or the plan would refuse the store after a crash.
 fn complete_creation(dir: &Path, rocks: &DB) -> Result<(Record, Slot)> {
     if rocks.latest_sequence_number() == 0 {
         format_record::write_new(rocks)?;
     }
+
     let marker = format_record::marker_of(rocks)?;
-    sync_marker::write_new(dir, &marker).map(|()| (marker, Slot::First))
+    sync_marker::write_new(dir, &marker)?;
+    Ok((marker, Slot::First))
 }
 
 impl Db {
@@ -308,11 +390,12 @@ impl Db {
 
     /// Checks a backup as an open would, cuts off its torn writes, and opens it for reading.
     pub(crate) fn open_checkpoint(dir: &Path) -> Result<Db> {
-        let path = dir.join(DATABASE_DIR);
-        let plan = plan_of(dir, &path, None)?;
+        let db_dir = dir.join(DATABASE_DIR);
+        let plan = plan_of(dir, &db_dir, None)?;
         change_files(dir, &plan)?;
-        let rocks = read_only::open(&path, &path, &plan.families)?;
-        compare(&rocks, &plan, dir, &path)?;
+
+        let rocks = read_only::open(&db_dir, &db_dir, &plan.families)?;
+        check_recovery(&rocks, &plan, dir, &db_dir)?;
         Db::read_only(rocks)
     }
 }

@@ -1,8 +1,8 @@
 //! Compares the SST files of the entries with their checksums in the MANIFEST.
 //!
-//! This finds altered bytes about ten times faster than a scan of the entries. It never refuses a
-//! store: after any doubt, each group scans its log. That scan locates a corrupt entry, and ignores
-//! corruption of deleted ones.
+//! The comparison finds altered bytes about ten times faster than a scan of the entries. It never
+//! refuses a store: if it cannot prove the files intact, each group scans its log instead. That
+//! scan locates a corrupt entry, and ignores the corruption of deleted entries.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -10,11 +10,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-/// The size of a read. The bytes are still in the processor's cache for their checksum.
+/// The size of a read: small enough that the bytes stay in the CPU cache until they are hashed.
 const READ_LEN: usize = 128 << 10;
 
 const THREADS_MAX: usize = 4;
-/// The fewest bytes that are worth a further thread.
+/// The verification uses one thread per this many bytes, up to [`THREADS_MAX`].
 const BYTES_PER_THREAD_MIN: u64 = 16 << 20;
 
 /// An SST file of entries, as the MANIFEST lists it.
@@ -24,7 +24,7 @@ pub(crate) struct EntryFile {
     pub checksum: Option<u32>,
 }
 
-/// The reason for which the checksums prove nothing.
+/// The reason why the checksums do not prove that all entries are intact.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Doubt {
     #[error("{} has no checksum", .0.display())]
@@ -37,18 +37,21 @@ pub(super) enum Doubt {
     Uncovered,
 }
 
-/// Reads all files, and returns their total size.
+/// Compares all files with their checksums, and returns their total size in bytes.
 pub(super) fn verify(files: &[EntryFile]) -> Result<u64, Doubt> {
     if let Some(file) = files.iter().find(|file| file.checksum.is_none()) {
         return Err(Doubt::NoChecksum(file.path.clone()));
     }
 
     let bytes: u64 = files.iter().map(|file| file.len).sum();
-    let next = AtomicUsize::new(0);
-    let work = || {
-        while let Some(file) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
-            file.verify()
-                .inspect_err(|_| next.store(files.len(), Ordering::Relaxed))?;
+    let next_file = AtomicUsize::new(0);
+    let verify_remaining = || {
+        while let Some(file) = files.get(next_file.fetch_add(1, Ordering::Relaxed)) {
+            if let Err(doubt) = file.verify() {
+                // One doubt decides the result, so the other threads need not begin further files.
+                next_file.store(files.len(), Ordering::Relaxed);
+                return Err(doubt);
+            }
         }
         Ok(())
     };
@@ -59,11 +62,11 @@ pub(super) fn verify(files: &[EntryFile]) -> Result<u64, Doubt> {
         let spawn = |_| {
             thread::Builder::new()
                 .name("raft-rocks-verify".to_owned())
-                .spawn_scoped(scope, work)
+                .spawn_scoped(scope, verify_remaining)
         };
         let helpers = Vec::from_iter((1..threads).flat_map(spawn));
 
-        work()?;
+        verify_remaining()?;
         for helper in helpers {
             helper
                 .join()
@@ -76,7 +79,7 @@ pub(super) fn verify(files: &[EntryFile]) -> Result<u64, Doubt> {
 impl EntryFile {
     fn verify(&self) -> Result<(), Doubt> {
         match self.compute_checksum() {
-            Ok(found) if Some(found) == self.checksum => Ok(()),
+            Ok(checksum) if Some(checksum) == self.checksum => Ok(()),
             Ok(_) => Err(Doubt::Mismatch(self.path.clone())),
             Err(error) => Err(Doubt::Unreadable(self.path.clone(), error)),
         }

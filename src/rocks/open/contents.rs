@@ -8,7 +8,7 @@
 //! 3. A store stays one however corrupt it is, as long as any of this evidence remains. Its open
 //!    reports the corruption.
 //! 4. Files of the application may be next to a store. Only a directory without a store is searched
-//!    for other logs.
+//!    for the Raft logs and databases of other programs.
 
 mod signatures;
 
@@ -16,7 +16,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use super::inspect::is_of_first_open;
+use super::inspect::can_precede_database;
 use super::manifest::{self, Manifest};
 use crate::config::SEGMENT_COLUMN_FAMILY;
 use crate::error::{Error, ForeignKind, Reason, Result};
@@ -36,7 +36,7 @@ pub enum Contents {
     InterruptedCreation,
     /// A store or a backup, which may be corrupt.
     Store,
-    /// Other data, for which a new store must not be mistaken.
+    /// Other data, which a new store in this directory would hide or overwrite.
     Foreign {
         /// The kind of the data.
         kind: ForeignKind,
@@ -49,7 +49,7 @@ impl Contents {
     /// Returns whether there is a store; `dir` is the directory with these contents.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput).
+    /// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput): the directory has foreign data.
     pub fn has_store(self, dir: &Path) -> Result<bool> {
         match self {
             Contents::Store => Ok(true),
@@ -62,7 +62,7 @@ impl Contents {
     }
 }
 
-/// The response to a directory or column family without a store.
+/// Tells an open what to do if the directory or column family has no store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IfMissing {
     Create,
@@ -78,41 +78,59 @@ pub(crate) enum IfMissing {
 /// release.
 pub fn classify(dir: &Path) -> Result<Contents> {
     check_whole(dir)?;
-    let path = dir.join(DATABASE_DIR);
-    // Read the database before the marker, because a concurrent creation writes them in the
-    // opposite order.
-    let files = match list_if_present(&path) {
+
+    // List the database before reading the marker. A concurrent creation writes them in the
+    // opposite order, so its database is never seen without its marker.
+    let db_dir = dir.join(DATABASE_DIR);
+    let files = match list_if_present(&db_dir) {
         Err(Error(Reason::Io { source, .. })) if source.kind() == ErrorKind::NotADirectory => {
             Vec::new()
         }
-        listed => listed?,
+        result => result?,
     };
-    let marker = match Marker::read(dir)? {
-        Marker::Synced => return Ok(Contents::Store),
-        Marker::Absent if sync_marker::is_outdated(dir) => {
-            return Err(Error(Reason::OutdatedFormat));
+
+    let marker = MarkerState::read(dir)?;
+    if marker == MarkerState::Synced {
+        return Ok(Contents::Store);
+    }
+    if marker == MarkerState::Absent && sync_marker::is_outdated(dir) {
+        return Err(Error(Reason::OutdatedFormat));
+    }
+
+    // Only a store has a valid file that names a separate directory for its WALs.
+    if matches!(wal_dir::outside(dir), Ok(Some(_))) {
+        return Ok(Contents::Store);
+    }
+
+    // The marker alone does not prove a store, so look for the other evidence of invariant 2.
+    let has_creation_marker = marker == MarkerState::OfCreation;
+    let was_opened = was_opened(dir);
+    match DbContents::examine(&db_dir, &files)? {
+        DbContents::OfStore if has_creation_marker && !was_opened => {
+            Ok(Contents::InterruptedCreation)
         }
-        _ if matches!(wal_dir::outside(dir), Ok(Some(_))) => return Ok(Contents::Store),
-        marker => marker,
-    };
-    let foreign = |kind, found| Ok(Contents::Foreign { kind, found });
-    let (is_begun, was_opened) = (marker == Marker::Unsynced, was_opened(dir));
-    match Database::examine(&path, &files)? {
-        Database::OfStore if is_begun && !was_opened => Ok(Contents::InterruptedCreation),
-        Database::OfStore => Ok(Contents::Store),
-        Database::Absent | Database::Unwritten if is_begun => Ok(Contents::InterruptedCreation),
-        Database::Unreadable if is_begun => Ok(Contents::Store),
-        Database::Absent | Database::Unreadable if was_opened => Ok(Contents::Store),
-        Database::Unwritten if was_opened && marker == Marker::Corrupt => Ok(Contents::Store),
-        Database::Absent => Ok(
-            find_foreign(dir)?.map_or(Contents::Nothing, |(kind, found)| Contents::Foreign {
-                kind,
-                found,
-            }),
-        ),
-        Database::Unwritten | Database::Unreadable | Database::Other => {
+        DbContents::OfStore => Ok(Contents::Store),
+        DbContents::Absent | DbContents::Unwritten if has_creation_marker => {
+            Ok(Contents::InterruptedCreation)
+        }
+
+        // These are corrupt stores, which the open will report (invariant 3).
+        DbContents::Unreadable if has_creation_marker => Ok(Contents::Store),
+        DbContents::Absent | DbContents::Unreadable if was_opened => Ok(Contents::Store),
+        DbContents::Unwritten if was_opened && marker == MarkerState::Corrupt => {
+            Ok(Contents::Store)
+        }
+
+        DbContents::Absent => match find_foreign(dir)? {
+            Some((kind, found)) => Ok(Contents::Foreign { kind, found }),
+            None => Ok(Contents::Nothing),
+        },
+        DbContents::Unwritten | DbContents::Unreadable | DbContents::Other => {
             let kind = signatures::find(&files).map_or(ForeignKind::TakenName, |(kind, _)| kind);
-            foreign(kind, path)
+            Ok(Contents::Foreign {
+                kind,
+                found: db_dir,
+            })
         }
     }
 }
@@ -122,92 +140,109 @@ pub fn classify(dir: &Path) -> Result<Contents> {
 /// # Errors
 /// [`Reason::StoreMissing`], [`Reason::ForeignDirectory`]; otherwise as [`classify`].
 pub(crate) fn require_store(dir: &Path) -> Result<()> {
-    let path = dir.to_owned();
-    let has_store = classify(dir)?.has_store(dir)?;
-    has_store.then_some(()).ok_or(Error(Reason::StoreMissing {
-        path,
+    if classify(dir)?.has_store(dir)? {
+        return Ok(());
+    }
+    Err(Error(Reason::StoreMissing {
+        path: dir.to_owned(),
         call: "create",
     }))
 }
 
-/// Refuses the value of the option `field` if its directory holds another log, or is a part of
-/// another store than that in `store`. Subdirectories are not examined: the store's own files are
-/// in one, or have distinct names.
+/// Checks `dir`, which the option `field` names for the WALs or snapshots of the store in `store`.
+///
+/// Refuses a directory that holds another program's log or database, or is a part of another store.
+/// Subdirectories are not examined. The store's own files are not mistaken for foreign data,
+/// because they are in a subdirectory or have distinct names.
 ///
 /// # Errors
 /// [`Reason::InvalidArgument`], [`Reason::Io`].
 pub(crate) fn check_beside(field: &'static str, dir: &Path, store: Option<&Path>) -> Result<()> {
     // A directory that does not exist yet holds nothing.
-    let Ok(resolved) = dir.canonicalize() else {
+    let Ok(canonical_dir) = dir.canonicalize() else {
         return Ok(());
     };
-    let own = store.map(|store| [store.join(DATABASE_DIR), default_snapshot_dir(store)]);
-    if own
-        .iter()
-        .flatten()
-        .any(|own| own.canonicalize().is_ok_and(|own| own == resolved))
-    {
-        return Ok(());
+
+    if let Some(store) = store {
+        for own_dir in [store.join(DATABASE_DIR), default_snapshot_dir(store)] {
+            if own_dir
+                .canonicalize()
+                .is_ok_and(|path| path == canonical_dir)
+            {
+                return Ok(());
+            }
+        }
     }
-    let found = match enclosing_store(dir) {
+
+    let foreign_data = match enclosing_store(dir) {
         Some(owner) => Some((ForeignKind::EnclosingStore, owner)),
         None => signatures::find(&list_if_present(dir)?),
     };
-    found.map_or(Ok(()), |(kind, found)| {
-        let (dir, found) = (dir.display(), found.display());
-        let reason = format!("{dir} {kind} ({found}); name a directory for this store alone");
-        Err(Error(Reason::InvalidArgument { field, reason }))
-    })
+    let Some((kind, path)) = foreign_data else {
+        return Ok(());
+    };
+
+    let reason = format!(
+        "{} {kind} ({}); name a directory for this store alone",
+        dir.display(),
+        path.display()
+    );
+    Err(Error(Reason::InvalidArgument { field, reason }))
 }
 
-/// Refuses the destination of a copy if it holds a store or foreign data, and says which.
+/// Refuses the destination of a copy if it holds a store or foreign data, which the error names.
 ///
 /// # Errors
 /// [`Reason::InvalidArgument`].
 pub(crate) fn check_destination(field: &'static str, dir: &Path) -> Result<()> {
     check_directory_path(dir, field)?;
+
     let found = match classify(dir) {
         Ok(Contents::Store) => "holds a store".to_owned(),
         Ok(Contents::Foreign { kind, found }) => format!("{kind} ({})", found.display()),
-        // The copy refuses any other file, and replaces an unfinished copy.
+        // The copy itself handles the rest: it replaces an unfinished copy and refuses other files.
         _ => return Ok(()),
     };
+
     let reason = format!("{} {found}; name a new or empty directory", dir.display());
     Err(Error(Reason::InvalidArgument { field, reason }))
 }
 
+/// The state of the file that has the name of the sync marker.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Marker {
+enum MarkerState {
     Absent,
     /// The file is a corrupt marker, or belongs to the application.
     Corrupt,
-    /// The creation of its store is incomplete.
-    Unsynced,
-    /// It records a sync, or has a later format.
+    /// A creation has written its first marker, but has not completed the store.
+    OfCreation,
+    /// The marker records a sync, or has the format of a later release.
     Synced,
 }
 
-impl Marker {
-    fn read(dir: &Path) -> Result<Marker> {
+impl MarkerState {
+    fn read(dir: &Path) -> Result<MarkerState> {
         if sync_marker::path(dir).is_dir() {
-            return Ok(Marker::Corrupt);
+            return Ok(MarkerState::Corrupt);
         }
+
         match sync_marker::read(dir) {
-            Ok(None) => Ok(Marker::Absent),
-            Ok(Some((record, _))) if record.is_of_creation() => Ok(Marker::Unsynced),
-            Ok(Some(_)) | Err(Error(Reason::UnsupportedFormat { .. })) => Ok(Marker::Synced),
-            Err(e) if e.is_corruption() => Ok(Marker::Corrupt),
+            Ok(None) => Ok(MarkerState::Absent),
+            Ok(Some((record, _))) if record.is_of_creation() => Ok(MarkerState::OfCreation),
+            Ok(Some(_)) | Err(Error(Reason::UnsupportedFormat { .. })) => Ok(MarkerState::Synced),
+            Err(e) if e.is_corruption() => Ok(MarkerState::Corrupt),
             Err(e) => Err(e),
         }
     }
 }
 
 /// The contents of the subdirectory for the database.
-enum Database {
-    /// At most the files that precede a database.
+enum DbContents {
+    /// No database. The files that RocksDB writes at the start of a creation may exist.
     Absent,
     /// A database that never had a write.
     Unwritten,
+    /// A database with the column family that only a store's own database has.
     OfStore,
     /// A database with other data, or with a store that the application opens through
     /// `open_with_db`.
@@ -216,32 +251,40 @@ enum Database {
     Unreadable,
 }
 
-impl Database {
-    fn examine(path: &Path, files: &[PathBuf]) -> Result<Database> {
+impl DbContents {
+    /// Classifies the directory at `path`, which contains `files`.
+    fn examine(path: &Path, files: &[PathBuf]) -> Result<DbContents> {
         if files.is_empty() || !manifest::has_current(path)? {
-            let is_absent = files.iter().all(|file| is_of_first_open(file));
-            return Ok(match is_absent {
-                true => Database::Absent,
-                false => Database::Unreadable,
-            });
+            if files.iter().all(|file| can_precede_database(file)) {
+                return Ok(DbContents::Absent);
+            }
+            return Ok(DbContents::Unreadable);
         }
-        let has_writes = |file: &PathBuf| {
-            let is_data = |end: &std::ffi::OsStr| end == "sst" || end == "ldb" || end == "log";
-            file.extension().is_some_and(is_data) && !file.metadata().is_ok_and(|of| of.len() == 0)
-        };
-        if !files.iter().any(has_writes) {
-            return Ok(Database::Unwritten);
+
+        if !files.iter().any(|file| may_have_writes(file)) {
+            return Ok(DbContents::Unwritten);
         }
+
         let is_reserved = |family: &String| family == SEGMENT_COLUMN_FAMILY;
         match Manifest::current(path) {
-            Ok(found) if found.state.families.values().any(is_reserved) => Ok(Database::OfStore),
-            Ok(_) => Ok(Database::Other),
+            Ok(manifest) if manifest.state.families.values().any(is_reserved) => {
+                Ok(DbContents::OfStore)
+            }
+            Ok(_) => Ok(DbContents::Other),
             Err(Error(Reason::Io { op, path, source })) if source.kind() != ErrorKind::NotFound => {
                 Err(Error(Reason::Io { op, path, source }))
             }
-            Err(_) => Ok(Database::Unreadable),
+            Err(_) => Ok(DbContents::Unreadable),
         }
     }
+}
+
+/// Returns whether `file` is an SST file or a WAL, unless it is known to be empty.
+fn may_have_writes(file: &Path) -> bool {
+    let is_data_file = file
+        .extension()
+        .is_some_and(|extension| extension == "sst" || extension == "ldb" || extension == "log");
+    is_data_file && !file.metadata().is_ok_and(|metadata| metadata.len() == 0)
 }
 
 /// Searches a directory without a store, and its subdirectories, for data that a new store would
@@ -250,36 +293,58 @@ fn find_foreign(dir: &Path) -> Result<Option<(ForeignKind, PathBuf)>> {
     if let Some(store) = enclosing_store(dir) {
         return Ok(Some((ForeignKind::EnclosingStore, store)));
     }
+
     let files = list_if_present(dir)?;
-    let below = || files.iter().find_map(|file| signatures::find_below(file));
-    let inner_store = || {
-        let store = files.iter().find(|file| has_marker(file))?;
-        Some((ForeignKind::InnerStore, store.clone()))
-    };
-    let taken_name = || {
-        let names = [RESERVE_FILE, CORRUPTION_FILE, wal_dir::FILE].map(|name| dir.join(name));
-        let mut names = names.into_iter().chain([sync_marker::path(dir)]);
-        let mut dirs = [dir.join(DATABASE_DIR), default_snapshot_dir(dir)].into_iter();
-        let exists = |path: &PathBuf| fs::symlink_metadata(path).is_ok();
-        let taken = names.find(exists);
-        let taken = taken.or_else(|| dirs.find(|path| exists(path) && !path.is_dir()))?;
-        Some((ForeignKind::TakenName, taken))
-    };
-    Ok(signatures::find(&files)
-        .or_else(below)
-        .or_else(inner_store)
-        .or_else(taken_name))
+    if let Some(foreign_file) = signatures::find(&files) {
+        return Ok(Some(foreign_file));
+    }
+    if let Some(foreign_dir) = files.iter().find_map(|file| signatures::find_below(file)) {
+        return Ok(Some(foreign_dir));
+    }
+    if let Some(store) = files.iter().find(|file| has_marker(file)) {
+        return Ok(Some((ForeignKind::InnerStore, store.clone())));
+    }
+
+    Ok(find_taken_name(dir).map(|path| (ForeignKind::TakenName, path)))
+}
+
+/// Returns an existing file in `dir` whose name a new store needs for its own files or directories.
+fn find_taken_name(dir: &Path) -> Option<PathBuf> {
+    let exists = |path: &PathBuf| fs::symlink_metadata(path).is_ok();
+
+    let store_files = [
+        dir.join(RESERVE_FILE),
+        dir.join(CORRUPTION_FILE),
+        dir.join(wal_dir::FILE),
+        sync_marker::path(dir),
+    ];
+    if let Some(file) = store_files.into_iter().find(exists) {
+        return Some(file);
+    }
+
+    let store_dirs = [dir.join(DATABASE_DIR), default_snapshot_dir(dir)];
+    store_dirs
+        .into_iter()
+        .find(|path| exists(path) && !path.is_dir())
 }
 
 /// Returns the store whose database or snapshots are in `dir`.
 fn enclosing_store(dir: &Path) -> Option<PathBuf> {
     let dir = dir.canonicalize().ok()?;
     let store = dir.parent()?;
-    let is_part = dir == store.join(DATABASE_DIR) || dir == default_snapshot_dir(store);
-    (is_part && has_marker(store)).then(|| store.to_owned())
+
+    let is_store_subdir = dir == store.join(DATABASE_DIR) || dir == default_snapshot_dir(store);
+    if is_store_subdir && has_marker(store) {
+        Some(store.to_owned())
+    } else {
+        None
+    }
 }
 
+/// Returns whether `dir` has a valid sync marker of any format.
 fn has_marker(dir: &Path) -> bool {
-    matches!(Marker::read(dir), Ok(Marker::Synced | Marker::Unsynced))
-        || sync_marker::is_outdated(dir)
+    matches!(
+        MarkerState::read(dir),
+        Ok(MarkerState::Synced | MarkerState::OfCreation)
+    ) || sync_marker::is_outdated(dir)
 }

@@ -1,30 +1,34 @@
-//! The bodies of the fuzz targets for our readers of RocksDB's files. None calls RocksDB.
+//! The bodies of the fuzz targets for our readers of RocksDB's files. No target calls RocksDB.
 //!
-//! Each reads its input as it is, and again with repaired checksums, which a mutation almost never
-//! keeps. It panics if a reader breaks a promise, and returns whether the repaired input is valid.
+//! A mutated input almost never has valid checksums, and so would not reach the code behind them.
+//! Each target therefore reads its input twice: as it is, and with repaired checksums. A target
+//! panics if the property that it checks is violated, and returns whether the repaired input is
+//! valid.
 
 use std::collections::BTreeSet;
 
 use super::manifest::{AbandonedTail, Manifest};
-use super::sst_file::{self, FOOTER_LEN};
-use super::wal_scan::{self, BLOCK_LEN};
+use super::sst_file::{self, FOOTER_CHECKSUM, FOOTER_LEN};
+use super::wal_scan::{self, BLOCK_LEN, HEADER_LEN, WAL_NUMBER_LEN};
 
 /// Checks that a WAL is valid, and has the same writes, after the cut that an open would make.
 pub fn fuzz_wal(input: &[u8]) -> bool {
     let read = |bytes: &[u8]| {
-        let number = u32_at(bytes, 7).into();
-        let checked = wal_scan::check(bytes, number);
-        let prefix = checked
+        // Take the WAL number from the first header, so that recyclable records can be valid.
+        let number = u32_at(bytes, HEADER_LEN).into();
+        let result = wal_scan::check(bytes, number);
+        let prefix = result
             .clone()
             .unwrap_or_else(|corruption| corruption.prefix);
 
+        // These functions may return anything, but must neither panic nor hang.
         wal_scan::starts_with_record(bytes, number);
         wal_scan::has_foreign_record(bytes, number, prefix.end);
         wal_scan::hangs_rocksdb_at(bytes, prefix.end);
 
-        let (kept, _) = bytes.split_at(prefix.end);
-        assert_eq!(wal_scan::check(kept, number).as_ref(), Ok(&prefix));
-        checked.is_ok() && prefix.end == bytes.len()
+        let (valid_bytes, _) = bytes.split_at(prefix.end);
+        assert_eq!(wal_scan::check(valid_bytes, number).as_ref(), Ok(&prefix));
+        result.is_ok() && prefix.end == bytes.len()
     };
 
     read(input);
@@ -38,16 +42,23 @@ pub fn fuzz_manifest(input: &[u8]) -> bool {
         let Some(manifest) = parse(bytes) else {
             return false;
         };
-        let state_after_cut = |end| parse(bytes.split_at(end).0).map(|cut| cut.state);
+
+        let state_after_cut = |end| {
+            let (remaining_bytes, _) = bytes.split_at(end);
+            parse(remaining_bytes).map(|manifest| manifest.state)
+        };
         assert_eq!(
             state_after_cut(manifest.end).as_ref(),
             Some(&manifest.state)
         );
 
+        // Pretend that the inputs of compactions and flushes still exist, so that the last edits
+        // can look abandoned.
         let wals = BTreeSet::from_iter(0..32);
-        if let Some(tail) = AbandonedTail::of(&manifest.edits, &manifest.state.deleted_ssts, &wals)
+        if let Some(tail) =
+            AbandonedTail::find(&manifest.edits, &manifest.state.deleted_ssts, &wals)
         {
-            assert_eq!(state_after_cut(tail.start), Some(tail.before));
+            assert_eq!(state_after_cut(tail.start), Some(tail.state_before));
         }
         manifest.end == bytes.len()
     };
@@ -56,7 +67,7 @@ pub fn fuzz_manifest(input: &[u8]) -> bool {
     read(&with_repaired_records(input))
 }
 
-/// Checks that the reader of an SST file's footer and meta blocks returns.
+/// Checks that the reader of an SST file's footer and meta blocks neither panics nor hangs.
 pub fn fuzz_sst_end(input: &[u8]) -> bool {
     let len = input.len() as u64;
     let read = |offset: u64, count: u64| {
@@ -67,47 +78,46 @@ pub fn fuzz_sst_end(input: &[u8]) -> bool {
 
     // Only the reader knows the places of the blocks, so each is repaired when it is read.
     let footer_offset = input.len().saturating_sub(FOOTER_LEN);
-    let salt = u32_at(input, footer_offset + 9);
+    let salt = u32_at(input, footer_offset + FOOTER_CHECKSUM.end);
     let read_repaired = |offset, count| {
         let mut bytes = read(offset, count)?;
         if offset == footer_offset as u64 {
-            bytes.get_mut(5..9)?.fill(0);
+            bytes.get_mut(FOOTER_CHECKSUM)?.fill(0);
             let checksum = sst_file::checksum(&bytes, salt, offset)?;
-            bytes.splice(5..9, checksum.to_le_bytes());
+            bytes.splice(FOOTER_CHECKSUM, checksum.to_le_bytes());
         } else {
-            let (covered, stored) = bytes.split_last_chunk_mut()?;
-            *stored = sst_file::checksum(covered, salt, offset)?.to_le_bytes();
+            let (content, stored_checksum) = bytes.split_last_chunk_mut()?;
+            *stored_checksum = sst_file::checksum(content, salt, offset)?.to_le_bytes();
         }
         Some(bytes)
     };
     matches!(sst_file::verify(len, read_repaired), Ok(Some(_)))
 }
 
-/// Gives each record a valid checksum, unless its checksum is 0, so that corrupt ones still occur.
+/// Gives each record a valid checksum. A checksum of 0 is left as it is, so that the fuzzer can
+/// still produce corrupt records.
 fn with_repaired_records(input: &[u8]) -> Vec<u8> {
     let mut bytes = input.to_vec();
     for mut rest in bytes.chunks_mut(BLOCK_LEN) {
-        while let Some(([stored @ .., low, high, kind], after)) = rest.split_first_chunk_mut::<7>()
-        {
-            let number_len = if matches!(kind, 5..=8 | 11 | 131) {
-                4
-            } else {
-                0
-            };
-            let len = number_len + usize::from(u16::from_le_bytes([*low, *high]));
-            let Some((body, later)) = after.split_at_mut_checked(len) else {
+        while let Some((header, after_header)) = rest.split_first_chunk_mut::<HEADER_LEN>() {
+            let [stored_checksum @ .., len_low, len_high, kind] = header;
+            let is_recyclable = matches!(kind, 5..=8 | 11 | 131);
+            let number_len = if is_recyclable { WAL_NUMBER_LEN } else { 0 };
+            let len = number_len + usize::from(u16::from_le_bytes([*len_low, *len_high]));
+            let Some((body, after_record)) = after_header.split_at_mut_checked(len) else {
                 break;
             };
 
-            if *stored != [0; 4] {
-                *stored = wal_scan::checksum(*kind, body).to_le_bytes();
+            if *stored_checksum != [0; 4] {
+                *stored_checksum = wal_scan::checksum(*kind, body).to_le_bytes();
             }
-            rest = later;
+            rest = after_record;
         }
     }
     bytes
 }
 
+/// Returns the little-endian integer at `offset`, or 0 if `bytes` is too short.
 fn u32_at(bytes: &[u8], offset: usize) -> u32 {
     let word = bytes.get(offset..).and_then(<[u8]>::first_chunk);
     word.copied().map_or(0, u32::from_le_bytes)
@@ -117,7 +127,8 @@ fn u32_at(bytes: &[u8], offset: usize) -> u32 {
 mod tests {
     use super::*;
 
-    /// Without the repair, hardly any altered file would be valid.
+    /// Flips a bit in each of the last 500 bytes of every seed. Many of these mutations must be
+    /// valid, which shows that the repair of the checksums works.
     #[test]
     fn seeds_are_valid_and_their_mutations_pass_the_checksums() {
         let targets = [fuzz_wal, fuzz_manifest, fuzz_sst_end];
@@ -127,12 +138,12 @@ mod tests {
                 let bytes = std::fs::read(seed.path()).unwrap();
                 assert!(target(&bytes), "{seed:?}");
 
-                let valid = (bytes.len() - 500..bytes.len()).filter(|offset| {
-                    let mut altered = bytes.clone();
-                    altered[*offset] ^= 1;
-                    target(&altered)
+                let valid_mutations = (bytes.len() - 500..bytes.len()).filter(|offset| {
+                    let mut mutation = bytes.clone();
+                    mutation[*offset] ^= 1;
+                    target(&mutation)
                 });
-                assert!(valid.count() >= 100, "{seed:?}");
+                assert!(valid_mutations.count() >= 100, "{seed:?}");
             }
         }
     }

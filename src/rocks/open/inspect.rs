@@ -15,52 +15,65 @@ use crate::rocks::wal::files as wal_files;
 
 /// Everything that the plan depends on.
 pub(super) struct Inspection {
-    /// The directories of the store and of its WALs.
+    /// The directory of the store.
     pub dir: PathBuf,
     pub wal_dir: PathBuf,
+    /// The content of the sync marker, or `None` if the file is missing.
     pub marker: Option<(Record, Slot)>,
-    pub database: Found,
+    pub database: InspectedDb,
 }
 
-pub(super) enum Found {
+/// The database that the inspection has found, or the evidence that there was one.
+pub(super) enum InspectedDb {
     /// `CURRENT` names no MANIFEST.
     Absent {
         /// A file that only an earlier database can have left.
         remnant: Option<PathBuf>,
+        /// Whether the lock files show that a store has been open in the directory.
         was_opened: bool,
     },
-    Database(Box<DatabaseFiles>),
+    Present(Box<DatabaseFiles>),
 }
 
+/// The files of an existing database.
 pub(super) struct DatabaseFiles {
     pub id: DatabaseId,
     pub manifest: Manifest,
-    /// The last edits, if the listed files suggest that they have failed.
-    pub abandoned: Option<AbandonedTail>,
-    /// The SST files that an edit has added, and the paths of the others.
-    pub tables: BTreeMap<u64, SstFile>,
+    /// The last edits of the MANIFEST, if the files on the disk suggest that their sync has failed.
+    pub abandoned_tail: Option<AbandonedTail>,
+    /// The existing SST files that an edit has added, by number.
+    pub ssts: BTreeMap<u64, SstFile>,
+    /// The existing SST files that no edit has added.
     pub orphans: Vec<PathBuf>,
     /// The WALs that a recovery can need, oldest first.
     pub wals: Vec<WalFile>,
 }
 
-/// Reads the store in `dir`. `assumed` is the MANIFEST that a tool takes for the current one.
+/// Reads the store in `dir`. If `CURRENT` is lost, a tool can name the MANIFEST to read in
+/// `assumed_manifest`.
 ///
 /// # Errors
-/// A file is unreadable, or corrupt whatever the other files contain.
-pub(super) fn inspect(dir: &Path, wal_dir: &Path, assumed: Option<&str>) -> Result<Inspection> {
-    let (path, marker) = (dir.join(DATABASE_DIR), sync_marker::read(dir)?);
-    let database = if let Some(name) = assumed {
-        read_database(&path, wal_dir, Manifest::read(path.join(name))?)?
-    } else if manifest::has_current(&path)? {
-        read_database(&path, wal_dir, Manifest::current(&path)?)?
+/// A file is unreadable, or has corruption that is certain without a look at the other files.
+pub(super) fn inspect(
+    dir: &Path,
+    wal_dir: &Path,
+    assumed_manifest: Option<&str>,
+) -> Result<Inspection> {
+    let db_dir = dir.join(DATABASE_DIR);
+    let marker = sync_marker::read(dir)?;
+
+    let database = if let Some(name) = assumed_manifest {
+        read_database(&db_dir, wal_dir, Manifest::read(db_dir.join(name))?)?
+    } else if manifest::has_current(&db_dir)? {
+        read_database(&db_dir, wal_dir, Manifest::current(&db_dir)?)?
     } else {
-        let mut files = list_if_present(&path)?.into_iter();
-        Found::Absent {
-            remnant: files.find(|file| !is_of_first_open(file)),
+        let mut files = list_if_present(&db_dir)?.into_iter();
+        InspectedDb::Absent {
+            remnant: files.find(|file| !can_precede_database(file)),
             was_opened: was_opened(dir),
         }
     };
+
     Ok(Inspection {
         dir: dir.to_owned(),
         wal_dir: wal_dir.to_owned(),
@@ -69,40 +82,61 @@ pub(super) fn inspect(dir: &Path, wal_dir: &Path, assumed: Option<&str>) -> Resu
     })
 }
 
-fn read_database(path: &Path, wal_dir: &Path, manifest: Manifest) -> Result<Found> {
-    let (mut tables, mut orphans) = (BTreeMap::new(), Vec::new());
-    for (number, file) in list_numbered(path, ".sst")? {
-        // A power cut can still undo the edit that has deleted an SST file, so that is no orphan.
+/// Reads the SST files and the WALs of the database that `manifest` describes.
+fn read_database(db_dir: &Path, wal_dir: &Path, manifest: Manifest) -> Result<InspectedDb> {
+    let mut ssts = BTreeMap::new();
+    let mut orphans = Vec::new();
+    for (number, file) in list_numbered(db_dir, ".sst")? {
+        // A file that a later edit has deleted is not an orphan either: a power cut can still undo
+        // that edit, and the database then needs the file again.
         if manifest.state.added_ssts.contains(&number) {
-            tables.insert(number, sst_file::read(&file)?);
+            ssts.insert(number, sst_file::read(&file)?);
         } else {
             orphans.push(file);
         }
     }
-    let logs = BTreeSet::from_iter(wal_files::list(wal_dir)?.iter().map(|(number, _)| *number));
-    let abandoned = AbandonedTail::of(&manifest.edits, &tables.keys().copied().collect(), &logs);
-    let oldest = abandoned.as_ref().map_or(&manifest.state, |of| &of.before);
-    Ok(Found::Database(Box::new(DatabaseFiles {
-        id: database_id(path, &manifest)?,
-        wals: wals::scan(wal_dir, oldest.min_wal)?,
+
+    let sst_numbers: BTreeSet<u64> = ssts.keys().copied().collect();
+    let wal_numbers: BTreeSet<u64> = wal_files::list(wal_dir)?
+        .iter()
+        .map(|(number, _)| *number)
+        .collect();
+    let abandoned_tail = AbandonedTail::find(&manifest.edits, &sst_numbers, &wal_numbers);
+
+    // If the plan undoes the abandoned edits, the recovery needs the WALs of the state before them.
+    let first_wal = match &abandoned_tail {
+        Some(tail) => tail.state_before.min_wal,
+        None => manifest.state.min_wal,
+    };
+
+    Ok(InspectedDb::Present(Box::new(DatabaseFiles {
+        id: database_id(db_dir, &manifest)?,
+        wals: wals::scan(wal_dir, first_wal)?,
         manifest,
-        abandoned,
-        tables,
+        abandoned_tail,
+        ssts,
         orphans,
     })))
 }
 
-/// Finds the id as RocksDB does. The tools of older versions leave it in a separate file only.
-fn database_id(path: &Path, manifest: &Manifest) -> Result<DatabaseId> {
-    let (listed, file) = (manifest.state.database_id.clone(), path.join("IDENTITY"));
-    match listed.map_or_else(|| std::fs::read(&file), Ok) {
-        Err(e) if e.kind() != ErrorKind::NotFound => Err(Error::io("read", &file, e)),
-        id => Ok(DatabaseId::new(id.unwrap_or_default().trim_ascii())),
+/// Finds the id of the database as RocksDB does: in the MANIFEST, or else in the file `IDENTITY`.
+/// The tools of older RocksDB versions write the id only to that file.
+fn database_id(db_dir: &Path, manifest: &Manifest) -> Result<DatabaseId> {
+    if let Some(id) = &manifest.state.database_id {
+        return Ok(DatabaseId::new(id.trim_ascii()));
+    }
+
+    let file = db_dir.join("IDENTITY");
+    match std::fs::read(&file) {
+        Ok(id) => Ok(DatabaseId::new(id.trim_ascii())),
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(DatabaseId::new(&[])),
+        Err(e) => Err(Error::io("read", &file, e)),
     }
 }
 
-/// Returns whether a file can be in the directory of a database before that exists.
-pub(super) fn is_of_first_open(file: &Path) -> bool {
+/// Returns whether `file` can exist before RocksDB has completed the creation of a database. Such a
+/// file does not prove that its directory ever had data.
+pub(super) fn can_precede_database(file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     ["CURRENT", "MANIFEST-000001", "IDENTITY", "LOCK"].contains(&&*name)
         || name == LOST_AND_FOUND

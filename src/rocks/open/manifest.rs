@@ -6,17 +6,21 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::version_edit::ManifestState;
-use super::wal_scan::{self, Payload};
+use super::wal_scan::{self, Payload, ValidPayloads};
 use crate::error::{CorruptionKind, Error, Reason, Result};
 
 /// The complete edits of a MANIFEST.
 ///
-/// A torn write may follow them. RocksDB syncs each edit before it acts on it, so nothing depends
-/// on that one, but RocksDB 11.8 reports it as corruption if the file lacks only some of its pages.
-/// A corrupt synced edit looks the same. Then other checks fail: SST files are missing, or the
-/// sequence numbers reveal a flush whose WAL is gone (docs/internals/integrity.md).
+/// A torn edit may follow them, which an open cuts off. The cut is safe, because RocksDB acts on an
+/// edit only after it has synced it. The cut is needed, because RocksDB 11.8 reports corruption if
+/// only some pages of the edit have reached the disk.
+///
+/// A synced last edit that became corrupt later looks like a torn one. Other checks of the open
+/// detect that case: SST files are missing, or the sequence numbers reveal a flush whose WAL is
+/// gone (docs/internals/integrity.md).
 pub(crate) struct Manifest {
     pub path: PathBuf,
+    /// The length of the file in bytes.
     pub len: usize,
     /// The offset at which the edits end.
     pub end: usize,
@@ -37,8 +41,8 @@ impl Manifest {
     /// missing column families. `CURRENT` names a MANIFEST only after that state has been synced.
     ///
     /// # Errors
-    /// [`Reason::Corruption`]: RocksDB 11.8 does not write such a MANIFEST, and loops forever on
-    /// some. [`Reason::Io`].
+    /// [`Reason::Corruption`]: RocksDB 11.8 cannot have written this content. RocksDB must not read
+    /// the file, because it loops forever on some corrupt MANIFESTs. [`Reason::Io`].
     pub(crate) fn read(path: PathBuf) -> Result<Manifest> {
         let bytes = read(&path)?;
         Manifest::parse(path, &bytes)
@@ -46,24 +50,34 @@ impl Manifest {
 
     /// Does the work of [`read`](Self::read) on the bytes of the file.
     pub(super) fn parse(path: PathBuf, bytes: &[u8]) -> Result<Manifest> {
-        let (edits, invalid) = wal_scan::payloads(bytes);
-        let len = bytes.len();
-        if let Some(offset) = invalid.filter(|_| invalid != wal_scan::torn_tail(bytes)) {
+        let ValidPayloads {
+            payloads: edits,
+            invalid_offset,
+        } = wal_scan::payloads(bytes);
+        if let Some(offset) = invalid_offset
+            && wal_scan::torn_tail(bytes) != Some(offset)
+        {
             return Err(corrupt(&path, offset, "a valid record", "another one"));
         }
-        let (mut state, mut end) = (ManifestState::default(), 0);
+
+        let mut state = ManifestState::default();
+        let mut end = 0;
         for edit in &edits {
-            let unknown = || corrupt(&path, end, "an edit of RocksDB 11.8", "an unknown field");
-            state.add(&edit.bytes).ok_or_else(unknown)?;
+            if state.add(&edit.bytes).is_none() {
+                let expected = "an edit of RocksDB 11.8";
+                return Err(corrupt(&path, end, expected, "an unknown field"));
+            }
             end = edit.end;
         }
+
         if !state.is_complete {
             let expected = "the complete initial state of a MANIFEST";
             return Err(corrupt(&path, end, expected, "the end of the file"));
         }
+
         Ok(Manifest {
             path,
-            len,
+            len: bytes.len(),
             end,
             state,
             edits,
@@ -71,7 +85,7 @@ impl Manifest {
     }
 }
 
-/// Returns whether the file `CURRENT` exists and names anything. An empty one is as good as none.
+/// Returns whether the database at `path` has a file `CURRENT` that is not empty.
 ///
 /// # Errors
 /// [`Reason::Io`]: the file cannot be read, which is no proof that the database is gone.
@@ -91,22 +105,24 @@ pub(super) fn is_foreign(path: &Path) -> Result<bool> {
     if !has_current(path)? {
         return Ok(false);
     }
+
     let bytes = match current_manifest(path) {
         Err(e) if e.is_corruption() => return Ok(false),
         manifest => read(&manifest?)?,
     };
+
     let is_known = |edit: &Payload| ManifestState::default().add(&edit.bytes).is_some();
-    let (edits, _) = wal_scan::payloads(&bytes);
+    let edits = wal_scan::payloads(&bytes).payloads;
     Ok(wal_scan::has_foreign_record(&bytes, 0, 0) || !edits.iter().all(is_known))
 }
 
-/// Returns whether there is a file; only a definite answer may lead to an error that reports
-/// corruption.
+/// Returns whether `path` is a file. Unlike [`Path::is_file`], this function returns I/O errors,
+/// because the caller reports a missing file as corruption.
 fn is_file(path: &Path) -> Result<bool> {
     match fs::metadata(path) {
-        Ok(found) => Ok(found.is_file()),
+        Ok(metadata) => Ok(metadata.is_file()),
         Err(e) => match e.kind() {
-            // A corrupt name may not be a valid file name.
+            // The name comes from `CURRENT`, so corruption can make it invalid as a file name.
             ErrorKind::NotFound
             | ErrorKind::NotADirectory
             | ErrorKind::InvalidFilename
@@ -116,70 +132,98 @@ fn is_file(path: &Path) -> Result<bool> {
     }
 }
 
-/// Returns the file that `CURRENT` names. RocksDB has no distinct error if there is none.
+/// Returns the file that `CURRENT` names. A missing file is reported as corruption here, because
+/// RocksDB has no distinct error for this case.
 fn current_manifest(path: &Path) -> Result<PathBuf> {
     let current = path.join("CURRENT");
     let text = String::from_utf8_lossy(&read(&current)?).into_owned();
-    match text.strip_suffix('\n').map(|name| path.join(name)) {
-        Some(manifest) if is_file(&manifest)? => Ok(manifest),
-        _ => {
-            let (kind, key) = (CorruptionKind::Database, current.display().to_string());
-            let found = format!("{text:?}");
-            Err(Error::corruption(kind, key, "the name of a file", found))
+
+    if let Some(name) = text.strip_suffix('\n') {
+        let manifest = path.join(name);
+        if is_file(&manifest)? {
+            return Ok(manifest);
         }
     }
+
+    Err(Error::corruption(
+        CorruptionKind::Database,
+        current.display().to_string(),
+        "the name of a file",
+        format!("{text:?}"),
+    ))
 }
 
+/// Returns the error for corruption at byte `offset` of a MANIFEST.
 pub(crate) fn corrupt(manifest: &Path, offset: usize, expected: &str, found: &str) -> Error {
     let key = format!("byte {offset} of {}", manifest.display());
     Error::corruption(CorruptionKind::Database, key, expected, found)
 }
 
-/// The last edits, if their sync has failed and RocksDB has deleted their SST files.
+/// The last edits of a MANIFEST, if their sync failed and RocksDB then deleted their new SST files.
 ///
-/// RocksDB means to keep such SST files, but takes any change of an option for a successful write
-/// of the MANIFEST (`VersionSet::ProcessManifestWrites` of 10.4 and 11.8). It has not applied the
-/// edits, so the inputs of the compaction, or the WALs of the flush, still exist. Without them, a
-/// missing SST file is corruption.
+/// An edit can reach the disk although its sync fails, so RocksDB intends to keep the files that
+/// the edit adds. However, it mistakes any later change of an option for a successful write of the
+/// MANIFEST (`VersionSet::ProcessManifestWrites` of 10.4 and 11.8), and deletes the files.
+///
+/// No data is lost in this case. RocksDB has not applied the edits, so the input files of the
+/// compaction, or the WALs of the flush, still exist, and an open can cut the edits off. If these
+/// inputs are gone too, the missing SST file is corruption.
 pub(super) struct AbandonedTail {
-    /// The offset at which the earlier edits end, and their state.
+    /// The offset at which the earlier edits end.
     pub start: usize,
-    pub before: ManifestState,
+    /// The state that the earlier edits add up to.
+    pub state_before: ManifestState,
     /// The last sequence number in the missing SST files.
     pub last_sequence: u64,
 }
 
 impl AbandonedTail {
     /// Returns the edits that look abandoned, given the numbers of the files that exist.
-    pub(super) fn of(
+    pub(super) fn find(
         edits: &[Payload],
-        tables: &BTreeSet<u64>,
-        logs: &BTreeSet<u64>,
+        ssts: &BTreeSet<u64>,
+        wals: &BTreeSet<u64>,
     ) -> Option<Self> {
-        let (mut kept, mut has_input_ssts) = (None, false);
+        // Walk backwards until an edit may have taken effect. The tail begins with the earliest
+        // edit on the way that creates an SST file.
+        let mut tail_position = None;
+        let mut has_input_ssts = false;
         for (position, edit) in edits.iter().enumerate().rev() {
-            let edit = ManifestState::of(std::slice::from_ref(edit))?;
-            let drops_family = edit.flushed_wals_end().is_none();
-            // A move to another level deletes and adds the same SST file.
-            let created = &edit.added_ssts - &edit.deleted_ssts;
-            if drops_family || !created.is_disjoint(tables) || !edit.deleted_ssts.is_subset(tables)
-            {
+            let change = ManifestState::from_edits(std::slice::from_ref(edit))?;
+            // A move to another level deletes and adds the same SST file, and so creates none.
+            let created_ssts = &change.added_ssts - &change.deleted_ssts;
+
+            let drops_family = change.flushed_wals_end().is_none();
+            let has_output = !created_ssts.is_disjoint(ssts);
+            let lacks_input = !change.deleted_ssts.is_subset(ssts);
+            if drops_family || has_output || lacks_input {
                 break;
             }
-            if !created.is_empty() {
-                kept = Some(position);
-                has_input_ssts |= !edit.deleted_ssts.is_empty();
+
+            if !created_ssts.is_empty() {
+                tail_position = Some(position);
+                has_input_ssts |= !change.deleted_ssts.is_empty();
             }
         }
-        let (before, tail) = edits.split_at_checked(kept?)?;
-        let start = before.last()?.end;
-        let (before, tail) = (ManifestState::of(before)?, ManifestState::of(tail)?);
-        let flushed = before.min_wal..tail.flushed_wals_end()?;
-        let has_inputs = has_input_ssts || logs.iter().any(|log| flushed.contains(log));
-        let has_synced_wals = before.required_wals().all(|(log, _)| logs.contains(log));
-        (before.is_complete && has_inputs && has_synced_wals).then_some(AbandonedTail {
+
+        let (earlier_edits, tail_edits) = edits.split_at_checked(tail_position?)?;
+        let start = earlier_edits.last()?.end;
+        let state_before = ManifestState::from_edits(earlier_edits)?;
+        let tail = ManifestState::from_edits(tail_edits)?;
+
+        // The tail can be undone only if RocksDB can still recover from the state before it.
+        let flushed_wals = state_before.min_wal..tail.flushed_wals_end()?;
+        let has_inputs = has_input_ssts || wals.iter().any(|wal| flushed_wals.contains(wal));
+        let has_synced_wals = state_before
+            .required_wals()
+            .all(|(wal, _)| wals.contains(wal));
+        if !state_before.is_complete || !has_inputs || !has_synced_wals {
+            return None;
+        }
+
+        Some(AbandonedTail {
             start,
-            before,
+            state_before,
             last_sequence: tail.last_sequence,
         })
     }
@@ -192,36 +236,51 @@ fn read(path: &Path) -> Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rocks::open::version_edit::test_edits::{
+        add_sst, delete_sst, drop_family, min_wal, next_file, sync_wal, unflushed_wal,
+    };
+
+    /// Returns the number of edits before the abandoned tail, if there is such a tail.
+    ///
+    /// Two initial edits precede `later_edits`: they add SST file 4, and let the recovery start
+    /// with WAL 5. `ssts` and `wals` are the numbers of the files on the disk.
+    fn tail_start(later_edits: &[&Vec<u8>], ssts: &[u64], wals: &[u64]) -> Option<usize> {
+        let mut edits = vec![add_sst(4), [next_file(6), min_wal(5)].concat()];
+        edits.extend(later_edits.iter().copied().cloned());
+        let edits = Vec::from_iter((1..).zip(edits).map(|(end, bytes)| Payload { bytes, end }));
+
+        let ssts = ssts.iter().copied().collect();
+        let wals = wals.iter().copied().collect();
+        AbandonedTail::find(&edits, &ssts, &wals).map(|tail| tail.start)
+    }
 
     #[test]
     fn edits_are_abandoned_only_if_their_inputs_exist_and_their_tables_do_not() {
-        let add = |table| vec![103, 0, table, 99, 1, b'a', 1, b'z', 4, 5, 1];
-        let delete = |table| vec![6, 0, table];
-        let kept = |tail: &[&Vec<u8>], tables: &[u64], logs: &[u64]| {
-            // The initial state has SST file 4, and recovery starts with WAL 5.
-            let mut edits = vec![add(4), vec![3, 6, 10, 5]];
-            edits.extend(tail.iter().copied().cloned());
-            let edits = Vec::from_iter((1..).zip(edits).map(|(end, bytes)| Payload { bytes, end }));
-            let [tables, logs] = [tables, logs].map(|all| all.iter().copied().collect());
-            AbandonedTail::of(&edits, &tables, &logs).map(|tail| tail.start)
-        };
-        let compaction = [delete(4), add(7)].concat();
-        assert_eq!(kept(&[&compaction], &[4], &[]), Some(2));
-        assert_eq!(kept(&[&compaction], &[4, 7], &[]), None);
-        assert_eq!(kept(&[&compaction], &[], &[5]), None);
+        // A compaction of file 4 into file 7 is abandoned if only file 4 exists.
+        let compaction = [delete_sst(4), add_sst(7)].concat();
+        assert_eq!(tail_start(&[&compaction], &[4], &[]), Some(2));
+        assert_eq!(tail_start(&[&compaction], &[4, 7], &[]), None);
+        assert_eq!(tail_start(&[&compaction], &[], &[5]), None);
 
-        let (flush, min_wal) = ([vec![2, 6], add(7)].concat(), vec![10, 6]);
-        assert_eq!(kept(&[&flush, &min_wal], &[4], &[5, 6]), Some(2));
-        assert_eq!(kept(&[&flush, &min_wal], &[4], &[3, 6]), None);
-        let moved = [delete(4), add(4)].concat();
-        assert_eq!(kept(&[&flush, &min_wal, &moved], &[4], &[5, 6]), Some(2));
-        assert_eq!(kept(&[&flush, &min_wal, &moved], &[4], &[6]), None);
-        let wal_synced = vec![0x87, 0x40, 4, 6, 2, 99, 1];
-        assert_eq!(kept(&[&wal_synced, &flush], &[4], &[5, 6]), Some(3));
-        assert_eq!(kept(&[&wal_synced, &flush], &[4], &[5]), None);
-        let drop_family = vec![0xc8, 0x01, 1, 0xca, 0x01];
-        for later in [delete(7), add(8), drop_family] {
-            assert_eq!(kept(&[&flush, &later], &[4, 8], &[5, 6]), None);
+        // A flush of WAL 5 into the missing file 7 is abandoned if that WAL exists.
+        let flush = [unflushed_wal(6), add_sst(7)].concat();
+        let release_wal = min_wal(6);
+        assert_eq!(tail_start(&[&flush, &release_wal], &[4], &[5, 6]), Some(2));
+        assert_eq!(tail_start(&[&flush, &release_wal], &[4], &[3, 6]), None);
+
+        // A file that only changes its level counts neither as an output nor as an input.
+        let level_change = [delete_sst(4), add_sst(4)].concat();
+        let edits = [&flush, &release_wal, &level_change];
+        assert_eq!(tail_start(&edits, &[4], &[5, 6]), Some(2));
+        assert_eq!(tail_start(&edits, &[4], &[6]), None);
+
+        // A WAL whose sync an earlier edit has recorded must exist.
+        assert_eq!(tail_start(&[&sync_wal(6), &flush], &[4], &[5, 6]), Some(3));
+        assert_eq!(tail_start(&[&sync_wal(6), &flush], &[4], &[5]), None);
+
+        // The flush is not abandoned if a later edit may have taken effect.
+        for later_edit in [delete_sst(7), add_sst(8), drop_family(1)] {
+            assert_eq!(tail_start(&[&flush, &later_edit], &[4, 8], &[5, 6]), None);
         }
     }
 }

@@ -1,74 +1,98 @@
-//! The second step of an open: decides on the result of the inspection. Pure.
+//! The second step of an open: decides whether the inspected store may open, and with which changes
+//! to its files. This module does no I/O.
 //!
-//! The plan checks what a writable open would change or hide. docs/internals/integrity.md gives the
-//! reason for each check.
+//! The checks look for losses that RocksDB's recovery would hide. docs/internals/integrity.md gives
+//! the reason for each check.
 
 use std::path::{Path, PathBuf};
 
 use super::checksums::EntryFile;
-use super::inspect::{DatabaseFiles, Found, Inspection};
+use super::inspect::{DatabaseFiles, InspectedDb, Inspection};
 use super::version_edit::ManifestState;
-use super::wals::{self, Recoverable, WalFile};
+use super::wals::{self, WalFile};
 use crate::config::{COLUMN_FAMILIES, has_segments};
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::DATABASE_DIR;
 use crate::files::sync_marker;
 use crate::files::sync_marker::slot::{Record, Slot};
 
-/// The changes with which a store opens. The default creates a store.
+/// The changes with which a store opens. The default plan creates a new store.
 ///
-/// Invariant: after any part of the cuts and deletions, the next plan has the same `sequence`.
+/// Invariant: if a crash interrupts the cuts and deletions, the next plan has the same `sequence`.
 #[derive(Default)]
 pub(crate) struct Plan {
-    /// `None` until the creation of the store is complete.
+    /// The content of the sync marker, or `None` until the creation of the store is complete.
     pub marker: Option<(Record, Slot)>,
     /// The existing column families; none without a database.
     pub families: Vec<String>,
-    /// A torn write or failed edits.
+    /// The cut that removes a torn write or abandoned edits from the MANIFEST.
     pub manifest_cut: Option<Cut>,
-    /// Unused space and unsynced writes.
+    /// The cuts that remove unused space and unsynced writes from the WALs.
     pub wal_cuts: Vec<Cut>,
     /// The SST files of interrupted opens, flushes and compactions.
     pub orphans: Vec<PathBuf>,
     /// The sequence number that the recovery must reach.
     pub sequence: u64,
     /// Whether the WALs have writes, which the recovery converts to SST files.
-    pub replays: bool,
-    /// The size of these writes.
+    pub needs_replay: bool,
+    /// The total length of the valid records in the WALs that the recovery reads.
     pub replayed_bytes: u64,
+    /// The SST files whose checksums the default open verifies.
     pub entry_files: Vec<EntryFile>,
 }
 
-/// The end of a file that is cut off.
+/// The truncation of a file.
 pub(crate) struct Cut {
     pub path: PathBuf,
-    /// The lengths after and before the cut, in bytes.
-    pub kept: u64,
-    pub len: u64,
+    /// The length after the cut, in bytes.
+    pub new_len: u64,
+    /// The length before the cut, in bytes.
+    pub old_len: u64,
 }
 
 impl Cut {
-    /// Returns `None` if the whole file is kept.
-    pub(crate) fn new(path: &Path, kept: usize, len: usize) -> Option<Cut> {
-        let (path, kept, len) = (path.to_owned(), kept as u64, len as u64);
-        (kept < len).then_some(Cut { path, kept, len })
+    /// Returns the cut that shortens a file to `new_len`, or `None` if it would remove nothing.
+    pub(crate) fn new(path: &Path, new_len: usize, old_len: usize) -> Option<Cut> {
+        if new_len >= old_len {
+            return None;
+        }
+        Some(Cut {
+            path: path.to_owned(),
+            new_len: new_len as u64,
+            old_len: old_len as u64,
+        })
+    }
+
+    fn describe(&self, reason: &str) -> String {
+        format!(
+            "cut the last {} of {} bytes of {}: {reason}",
+            self.old_len - self.new_len,
+            self.old_len,
+            self.path.display()
+        )
     }
 }
 
 impl Plan {
-    /// Describes the changes, for the log and for operators.
+    /// Describes each change for operators. The open logs these texts, and tools print them.
     pub(crate) fn steps(&self) -> Vec<String> {
-        let cut = |Cut { path, kept, len }: &Cut, what| {
-            let (count, path) = (len - kept, path.display());
-            format!("cut the last {count} of {len} bytes of {path}: {what}")
-        };
-        let (manifest, wals) = (self.manifest_cut.iter(), self.wal_cuts.iter());
-        let mut steps = Vec::from_iter(manifest.map(|of| cut(of, "an interrupted write")));
-        steps.extend(wals.map(|of| cut(of, "unused space or unsynced writes")));
-        let orphans = self.orphans.iter().map(|path| path.display());
-        steps.extend(orphans.map(|of| format!("delete {of}, which is not part of the database")));
-        let replay = self.replays.then_some(self.sequence);
-        steps.extend(replay.map(|last| format!("replay the WAL up to sequence number {last}")));
+        let mut steps = Vec::new();
+        if let Some(cut) = &self.manifest_cut {
+            steps.push(cut.describe("an interrupted write"));
+        }
+        for cut in &self.wal_cuts {
+            steps.push(cut.describe("unused space or unsynced writes"));
+        }
+
+        for orphan in &self.orphans {
+            let file = orphan.display();
+            steps.push(format!("delete {file}, which is not part of the database"));
+        }
+
+        if self.needs_replay {
+            let sequence = self.sequence;
+            steps.push(format!("replay the WAL up to sequence number {sequence}"));
+        }
         steps
     }
 }
@@ -77,115 +101,150 @@ impl Plan {
 ///
 /// # Errors
 /// [`Reason::Corruption`], [`Reason::AcknowledgedWritesLost`]: the store must not open.
-pub(super) fn plan(found: &Inspection) -> Result<Plan> {
-    let path = found.dir.join(DATABASE_DIR);
-    match &found.database {
-        Found::Database(files) => plan_recovery(found, files, &path),
-        // RocksDB would create a new database over the other files.
-        Found::Absent {
+pub(super) fn plan(inspection: &Inspection) -> Result<Plan> {
+    let db_dir = inspection.dir.join(DATABASE_DIR);
+    match &inspection.database {
+        InspectedDb::Present(files) => plan_recovery(inspection, files, &db_dir),
+
+        // A database has lost its `CURRENT`. Refuse it, or RocksDB would create a new database over
+        // the remaining files.
+        InspectedDb::Absent {
             remnant: Some(file),
             ..
         } => {
-            let (kind, current) = (CorruptionKind::CurrentMissing, path.join("CURRENT"));
+            let kind = CorruptionKind::CurrentMissing;
+            let current = db_dir.join("CURRENT");
             let name = file.file_name().unwrap_or_default().display();
             let found = format!("none, but a file {name}");
             Err(corrupt(kind, &current, "a file CURRENT", &found))
         }
-        Found::Absent { was_opened, .. } if *was_opened && found.marker.is_none() => {
+
+        // A store has lost both its database and its sync marker.
+        InspectedDb::Absent { was_opened, .. } if *was_opened && inspection.marker.is_none() => {
             let expected = "the database of a store that has been open";
-            Err(corrupt(CorruptionKind::Database, &path, expected, "none"))
+            Err(corrupt(CorruptionKind::Database, &db_dir, expected, "none"))
         }
-        Found::Absent { .. } => check_synced(found, 0).map(|()| Plan::default()),
+
+        // The store is new, unless a sync marker shows that it has had writes.
+        InspectedDb::Absent { .. } => {
+            check_synced(inspection, 0)?;
+            Ok(Plan::default())
+        }
     }
 }
 
-fn plan_recovery(found: &Inspection, files: &DatabaseFiles, path: &Path) -> Result<Plan> {
-    let (state, manifest_end) = kept_edits(files);
+/// Checks the files of an existing database, and plans its recovery.
+fn plan_recovery(inspection: &Inspection, files: &DatabaseFiles, db_dir: &Path) -> Result<Plan> {
+    let (state, manifest_end) = effective_manifest(files);
+    check_ssts(files, state, db_dir)?;
+
+    let wal_writes = wals::join(needed_wals(files, state), state.settled_sequence)?;
+    let sequence = wal_writes.last_sequence.unwrap_or(state.last_sequence);
+
+    // A database without writes may lack families, because its creation can have been interrupted.
     let families = state.family_names();
-    let marker = found.marker.filter(|(record, _)| !record.is_of_creation());
-    check_ssts(files, state, path)?;
-    let logged = wals::join(needed(files, state), state.settled_sequence)?;
-    let (sequence, replays) = (
-        logged.last.unwrap_or(state.last_sequence),
-        logged.last.is_some(),
-    );
-    // The open would create an empty family, without the votes or the entries.
-    let is_missing = |name: &&str| sequence > 0 && !families.iter().any(|of| of == name);
-    if let Some(name) = COLUMN_FAMILIES.into_iter().find(is_missing) {
-        let expected = format!("the column family {name:?}");
-        return Err(corrupt(CorruptionKind::Database, path, &expected, "none"));
+    if sequence > 0 {
+        check_families(&families, db_dir)?;
     }
-    check_marker(found, files, sequence)?;
-    // Invalid bytes are a torn write only after the last sync.
-    let complete = check_synced(found, sequence)
-        .and_then(|()| check_wals(&found.wal_dir, files, state, logged.last));
-    complete.map_err(|e| logged.corruption.unwrap_or(e))?;
-    let cut = |wal: &WalFile| Cut::new(&wal.path, wal.prefix().end, wal.len);
+    check_marker(inspection, files, sequence)?;
+
+    // Invalid bytes in the last WAL count as a torn write if all synced writes precede them. If
+    // synced writes are missing, these bytes are the cause, and the error names their place.
+    check_synced(inspection, sequence)
+        .and_then(|()| check_wals(&inspection.wal_dir, files, state, wal_writes.last_sequence))
+        .map_err(|e| wal_writes.corruption.unwrap_or(e))?;
+
+    let mut wal_cuts = Vec::new();
+    let mut replayed_bytes = 0;
+    for wal in needed_wals(files, state) {
+        let valid_len = wal.prefix().end;
+        wal_cuts.extend(Cut::new(&wal.path, valid_len, wal.len));
+        replayed_bytes += valid_len as u64;
+    }
+
     Ok(Plan {
-        marker,
+        marker: inspection
+            .marker
+            .filter(|(record, _)| !record.is_of_creation()),
         families,
         manifest_cut: Cut::new(&files.manifest.path, manifest_end, files.manifest.len),
-        wal_cuts: needed(files, state).filter_map(cut).collect(),
+        wal_cuts,
         orphans: files.orphans.clone(),
         sequence,
-        replays,
-        replayed_bytes: needed(files, state)
-            .map(|wal| wal.prefix().end as u64)
-            .sum(),
-        entry_files: entry_files(state, path),
+        needs_replay: wal_writes.last_sequence.is_some(),
+        replayed_bytes,
+        entry_files: entry_files(state, db_dir),
     })
 }
 
-/// Returns the SST files of the entries. An open reads all other records of its groups anyway.
-fn entry_files(state: &ManifestState, path: &Path) -> Vec<EntryFile> {
-    let has_entries = |family| {
-        state
-            .families
-            .get(&family)
-            .is_some_and(|name| has_segments(name))
-    };
-    let tables = state
-        .live_ssts
-        .iter()
-        .filter(|(_, table)| has_entries(table.family));
-    let files = tables.map(|(number, table)| EntryFile {
-        path: path.join(format!("{number:06}.sst")),
-        len: table.len,
-        checksum: table.checksum,
-    });
-    files.collect()
+/// Returns the SST files of the entries. The store's other files need no comparison with their
+/// checksums, because the open of a group reads all its other records anyway.
+fn entry_files(state: &ManifestState, db_dir: &Path) -> Vec<EntryFile> {
+    let mut files = Vec::new();
+    for (number, sst) in &state.live_ssts {
+        if let Some(family) = state.families.get(&sst.family)
+            && has_segments(family)
+        {
+            files.push(EntryFile {
+                path: db_dir.join(format!("{number:06}.sst")),
+                len: sst.len,
+                checksum: sst.checksum,
+            });
+        }
+    }
+    files
 }
 
-/// Returns the state and the end of the edits that count. Failed edits are undone only if the WALs
-/// have each write that the earlier SST files lack.
-fn kept_edits(files: &DatabaseFiles) -> (&ManifestState, usize) {
-    if let Some(tail) = &files.abandoned
-        && let flushed = tail.before.settled_sequence
-        && let Ok(Recoverable { last, .. }) = wals::join(needed(files, &tail.before), flushed)
-        && tail.last_sequence <= flushed.max(last.unwrap_or(0))
-    {
-        return (&tail.before, tail.start);
+/// Returns the state from which RocksDB will recover, and the offset at which its edits end.
+///
+/// Abandoned edits are left out only if that loses no data: the earlier SST files and the WALs
+/// together must have all writes of the missing SST files.
+fn effective_manifest(files: &DatabaseFiles) -> (&ManifestState, usize) {
+    if let Some(tail) = &files.abandoned_tail {
+        let state = &tail.state_before;
+        if let Ok(wal_writes) = wals::join(needed_wals(files, state), state.settled_sequence) {
+            let last_in_wals = wal_writes.last_sequence.unwrap_or(0);
+            if tail.last_sequence <= state.settled_sequence.max(last_in_wals) {
+                return (state, tail.start);
+            }
+        }
     }
+
     (&files.manifest.state, files.manifest.end)
 }
 
-/// Returns the WALs that the recovery reads. RocksDB unlinks the newest of the others first, so a
-/// power cut can restore an old one without its successor.
-fn needed<'a>(
+/// Returns the WALs that the recovery reads.
+///
+/// Obsolete WALs must not be checked for gaps. RocksDB deletes the newest of them first, so a power
+/// cut can bring an old WAL back without its successor.
+fn needed_wals<'a>(
     files: &'a DatabaseFiles,
     state: &ManifestState,
 ) -> impl Iterator<Item = &'a WalFile> {
     files.wals.iter().filter(|wal| wal.number >= state.min_wal)
 }
 
-fn check_ssts(files: &DatabaseFiles, state: &ManifestState, path: &Path) -> Result<()> {
+/// Checks that the database has all families of a store. The open would otherwise create a lost
+/// family again, without the votes or the entries that it held.
+fn check_families(families: &[String], db_dir: &Path) -> Result<()> {
+    for name in COLUMN_FAMILIES {
+        if !families.iter().any(|family| family == name) {
+            let expected = format!("the column family {name:?}");
+            return Err(corrupt(CorruptionKind::Database, db_dir, &expected, "none"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that each live SST file exists, and is the file that the MANIFEST describes.
+fn check_ssts(files: &DatabaseFiles, state: &ManifestState, db_dir: &Path) -> Result<()> {
     for (number, listed) in &state.live_ssts {
-        let difference = match files.tables.get(number) {
+        let difference = match files.ssts.get(number) {
             Some(file) => file.difference(*number, listed),
             None => Some("no file".to_owned()),
         };
         if let Some(found) = difference {
-            let file = path.join(format!("{number:06}.sst"));
+            let file = db_dir.join(format!("{number:06}.sst"));
             let expected = "the SST file that the MANIFEST lists";
             return Err(corrupt(CorruptionKind::Database, &file, expected, &found));
         }
@@ -194,9 +253,10 @@ fn check_ssts(files: &DatabaseFiles, state: &ManifestState, path: &Path) -> Resu
 }
 
 /// Checks that the sync marker belongs to this database, whose writes end with `sequence`.
-fn check_marker(found: &Inspection, files: &DatabaseFiles, sequence: u64) -> Result<()> {
-    let (kind, what) = match &found.marker {
-        // A creation writes only the format record.
+fn check_marker(inspection: &Inspection, files: &DatabaseFiles, sequence: u64) -> Result<()> {
+    let (kind, found) = match &inspection.marker {
+        // The first marker of a creation has no database id yet. It fits only a database with at
+        // most one write, because a creation writes nothing but the format record.
         Some((marker, _)) if marker.is_of_creation() && sequence <= 1 => return Ok(()),
         Some((marker, _)) if !marker.is_of_creation() && marker.database_id == files.id => {
             return Ok(());
@@ -204,36 +264,45 @@ fn check_marker(found: &Inspection, files: &DatabaseFiles, sequence: u64) -> Res
         Some(_) => (CorruptionKind::SyncMarkerForeign, "that of another store"),
         None => (CorruptionKind::SyncMarkerMissing, "no file"),
     };
-    let path = sync_marker::path(&found.dir);
-    Err(corrupt(kind, &path, "the marker of this store", what))
+
+    let path = sync_marker::path(&inspection.dir);
+    Err(corrupt(kind, &path, "the marker of this store", found))
 }
 
-fn check_synced(found: &Inspection, recovered: u64) -> Result<()> {
-    let synced = found.marker.map_or(0, |(marker, _)| marker.sequence);
+/// Checks that a recovery up to sequence number `recovered` includes all writes that the sync
+/// marker records as synced.
+fn check_synced(inspection: &Inspection, recovered: u64) -> Result<()> {
+    let synced = inspection.marker.map_or(0, |(marker, _)| marker.sequence);
     if recovered < synced {
         return Err(Error(Reason::AcknowledgedWritesLost { synced, recovered }));
     }
     Ok(())
 }
 
-/// Checks that the WALs, which end with `last`, have all writes that the MANIFEST knows of.
+/// Checks that the WALs have all writes that the MANIFEST knows of. `last_in_wals` is their last
+/// sequence number, or `None` if they have no writes.
 fn check_wals(
     dir: &Path,
     files: &DatabaseFiles,
     state: &ManifestState,
-    last: Option<u64>,
+    last_in_wals: Option<u64>,
 ) -> Result<()> {
-    for (number, synced) in state.required_wals() {
+    for (number, synced_len) in state.required_wals() {
         let wal = files.wals.iter().find(|wal| wal.number == *number);
-        let valid = wal.map(|wal| wal.prefix().end as u64);
-        if valid < Some(*synced) {
-            let file = dir.join(format!("{number:06}.log"));
-            let found = valid.map_or("no file".to_owned(), |len| format!("{len} valid ones"));
-            let expected = format!("{synced} synced bytes");
-            return Err(corrupt(CorruptionKind::Wal, &file, &expected, &found));
-        }
+        let found = match wal.map(|wal| wal.prefix().end as u64) {
+            Some(valid_len) if valid_len >= *synced_len => continue,
+            Some(valid_len) => format!("{valid_len} valid ones"),
+            None => "no file".to_owned(),
+        };
+
+        let file = dir.join(format!("{number:06}.log"));
+        let expected = format!("{synced_len} synced bytes");
+        return Err(corrupt(CorruptionKind::Wal, &file, &expected, &found));
     }
-    match last {
+
+    // If one family has flushed later writes than the WALs have, the other families have lost
+    // their part of these writes.
+    match last_in_wals {
         Some(last) => wals::check_end(dir, last, last.max(state.last_sequence)),
         None if state.settled_sequence < state.last_sequence => {
             let expected = format!("a WAL from sequence number {}", state.settled_sequence + 1);

@@ -17,54 +17,68 @@ use crate::rocks::format_record;
 use crate::rocks::options::{database_options, open_read_only};
 
 /// Inspects the store in `dir` and returns its plan. The arguments are those of [`inspect`].
-pub(crate) fn plan_of(dir: &Path, logs: &Path, assumed: Option<&str>) -> Result<Plan> {
-    let planned = inspect(dir, logs, assumed).and_then(|found| plan(&found));
-    planned.map_err(|e| explain(&dir.join(DATABASE_DIR), logs, e))
+pub(crate) fn plan_of(dir: &Path, wal_dir: &Path, assumed_manifest: Option<&str>) -> Result<Plan> {
+    inspect(dir, wal_dir, assumed_manifest)
+        .and_then(|inspection| plan(&inspection))
+        .map_err(|e| explain(&dir.join(DATABASE_DIR), wal_dir, e))
 }
 
-/// Completes the error of an open: names a newer RocksDB, or the entries of lost SST files.
-pub(super) fn explain(path: &Path, logs: &Path, error: Error) -> Error {
-    let describe = || {
-        // Both checks refuse files that would make RocksDB loop forever.
-        let (manifest, _) = (Manifest::current(path)?, wals::scan(logs, 0)?);
-        Db::read_only(open(path, logs, &manifest.state.family_names())?)?.describe_lost_ssts()
-    };
-    let mut error = rocksdb_version::explain(path, logs, error);
+/// Adds evidence to the error of an open: the newer RocksDB that has written to the database, or
+/// the entries that were in lost SST files.
+pub(super) fn explain(db_dir: &Path, wal_dir: &Path, error: Error) -> Error {
+    let mut error = rocksdb_version::explain(db_dir, wal_dir, error);
     if let Reason::Corruption { kind, found, .. } = &mut error.0
         && *kind == CorruptionKind::Database
     {
-        *found += &describe().unwrap_or_default();
+        *found += &describe_lost_ssts(db_dir, wal_dir).unwrap_or_default();
     }
     error
 }
 
-/// Opens a database for reading, up to the first invalid record of its WALs. This creates no file.
-/// A missing or corrupt SST file fails only the reads that need it.
-pub(crate) fn open(path: &Path, logs: &Path, families: &[String]) -> Result<DB> {
-    open_read_only(path, &lenient(logs), &StoreOptions::default(), families)
+/// Names the groups and indexes in the unreadable SST files of a closed database.
+fn describe_lost_ssts(db_dir: &Path, wal_dir: &Path) -> Result<String> {
+    // RocksDB loops forever on some corrupt MANIFESTs and WALs. These two calls refuse such files.
+    let manifest = Manifest::current(db_dir)?;
+    wals::scan(wal_dir, 0)?;
+
+    let rocks = open(db_dir, wal_dir, &manifest.state.family_names())?;
+    Db::read_only(rocks)?.describe_lost_ssts()
 }
 
-pub(crate) fn lenient(logs: &Path) -> rocksdb::Options {
-    let mut options = database_options(&StoreOptions::default(), logs);
+/// Opens a database for reading, up to the first invalid record of its WALs. This creates no file.
+/// A missing or corrupt SST file fails only the reads that need it.
+pub(crate) fn open(db_dir: &Path, wal_dir: &Path, families: &[String]) -> Result<DB> {
+    open_read_only(
+        db_dir,
+        &lenient_options(wal_dir),
+        &StoreOptions::default(),
+        families,
+    )
+}
+
+/// Returns the options with which RocksDB opens an existing database despite corrupt files.
+pub(crate) fn lenient_options(wal_dir: &Path) -> rocksdb::Options {
+    let mut options = database_options(&StoreOptions::default(), wal_dir);
     options.create_if_missing(false);
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_paranoid_checks(false);
     options
 }
 
-/// Compares the recovered database of the store in `dir` with its plan. RocksDB may have read other
-/// bytes than the inspection, and only RocksDB can read the format record.
-pub(crate) fn compare(rocks: &DB, plan: &Plan, dir: &Path, logs: &Path) -> Result<()> {
-    wals::check_end(logs, plan.sequence, rocks.latest_sequence_number())?;
+/// Checks that the recovered database of the store in `dir` is the one that its plan expects.
+///
+/// The sequence number can differ if RocksDB has read other bytes than the inspection. The store id
+/// is compared only now because it is in the format record, which only RocksDB can read.
+pub(crate) fn check_recovery(rocks: &DB, plan: &Plan, dir: &Path, wal_dir: &Path) -> Result<()> {
+    wals::check_end(wal_dir, plan.sequence, rocks.latest_sequence_number())?;
+
     if let Some((slot::Record { store_id, .. }, _)) = plan.marker
         && store_id != format_record::read(rocks)?
     {
-        let (kind, key) = (CorruptionKind::SyncMarkerForeign, sync_marker::path(dir));
-        let (key, expected) = (key.display().to_string(), "the marker of this store");
         return Err(Error::corruption(
-            kind,
-            key,
-            expected,
+            CorruptionKind::SyncMarkerForeign,
+            sync_marker::path(dir).display().to_string(),
+            "the marker of this store",
             "that of another store",
         ));
     }

@@ -2,14 +2,15 @@
 //!
 //! The checks of an open know the files of [`VERSION`]. RocksDB keeps its formats compatible, but
 //! not forever, so a failed check proves corruption only if no newer version has written to the
-//! database. Two kinds of evidence show that:
+//! database. Two kinds of evidence reveal a newer version:
 //!
 //! 1. The newest `OPTIONS` file names a newer version. RocksDB writes this file at the end of each
 //!    open.
 //! 2. A file has content that [`VERSION`] does not know, in a record with a valid checksum or in an
-//!    SST file's footer. An open that was interrupted before it wrote `OPTIONS` leaves only this.
+//!    SST file's footer. If the newer version was interrupted before it wrote `OPTIONS`, such
+//!    content is the only evidence.
 //!
-//! Neither makes an open fail. Only a failed check is explained by them.
+//! The evidence alone never fails an open. It only changes the error of a check that has failed.
 
 use std::path::Path;
 
@@ -19,24 +20,27 @@ use crate::files::fs::list_numbered;
 use crate::rocks::compatibility::VERSION;
 use crate::rocks::foreign;
 
+/// The major, minor and patch number of a version of RocksDB.
+type Version = [u32; 3];
+
 /// Converts the error of a failed open to [`Reason::UnsupportedRocksDb`] if a newer RocksDB has
-/// written to the database at `path`, so that the error does not prove corruption.
-/// Its WALs are in `logs`.
-pub(crate) fn explain(path: &Path, logs: &Path, error: Error) -> Error {
+/// written to the database, because the error then does not prove corruption.
+pub(crate) fn explain(db_dir: &Path, wal_dir: &Path, error: Error) -> Error {
     // RocksDB reports some features of later versions as unsupported, and others as corruption.
     let is_unsupported = matches!(&error, Error(Reason::Rocks { source, .. })
         if source.kind() == rocksdb::ErrorKind::NotSupported);
     if !error.is_corruption() && !is_unsupported {
         return error;
     }
-    match newer_version(path, logs) {
+
+    match newer_version(db_dir, wal_dir) {
         Ok(Some(found)) => Error(Reason::UnsupportedRocksDb {
             found,
             supported: VERSION.to_owned(),
             reason: reason(&error),
         }),
         Ok(None) => error,
-        // Without the evidence, the corruption is not proven either.
+        // A newer version cannot be ruled out, so return the I/O error and claim no corruption.
         Err(e) => {
             log::error!("{error}");
             e
@@ -44,39 +48,53 @@ pub(crate) fn explain(path: &Path, logs: &Path, error: Error) -> Error {
     }
 }
 
-/// Returns the newer version that has written to the database, `unknown` if only its files show it.
-fn newer_version(path: &Path, logs: &Path) -> Result<Option<String>> {
-    let version = last_version(path)?;
-    if let Some(version) = version.filter(|version| Some(*version) > parse(VERSION)) {
+/// Returns the newer version that has written to the database, if any. The version is `unknown` if
+/// the only evidence is content that this crate does not know.
+fn newer_version(db_dir: &Path, wal_dir: &Path) -> Result<Option<String>> {
+    if let Some(version) = last_version(db_dir)?
+        && Some(version) > parse(VERSION)
+    {
         return Ok(Some(display(version)));
     }
+
     let has_foreign_files =
-        manifest::is_foreign(path)? || wals::are_foreign(logs)? || has_foreign_sst(path)?;
-    Ok(has_foreign_files.then(|| "unknown".to_owned()))
+        manifest::is_foreign(db_dir)? || wals::are_foreign(wal_dir)? || has_foreign_sst(db_dir)?;
+    if has_foreign_files {
+        Ok(Some("unknown".to_owned()))
+    } else {
+        Ok(None)
+    }
 }
 
 /// Returns the version that opened the database last, `None` if no file names it.
-fn last_version(path: &Path) -> Result<Option<[u32; 3]>> {
-    let Some(file) = foreign::newest_options(path)? else {
+fn last_version(db_dir: &Path) -> Result<Option<Version>> {
+    let Some(file) = foreign::newest_options(db_dir)? else {
         return Ok(None);
     };
+
     let text = std::fs::read(&file).map_err(|e| Error::io("read", &file, e))?;
     Ok(version_of(&String::from_utf8_lossy(&text)))
 }
 
 /// Returns the version in the text of an `OPTIONS` file.
-fn version_of(text: &str) -> Option<[u32; 3]> {
-    let mut lines = text.lines();
-    parse(lines.find_map(|line| line.trim().strip_prefix("rocksdb_version="))?)
+fn version_of(text: &str) -> Option<Version> {
+    let version = text
+        .lines()
+        .find_map(|line| line.trim().strip_prefix("rocksdb_version="))?;
+    parse(version)
 }
 
-fn parse(version: &str) -> Option<[u32; 3]> {
-    let mut parts = version.split('.').map(|part| part.parse().ok());
-    Some([parts.next()??, parts.next()??, parts.next()??])
+fn parse(version: &str) -> Option<Version> {
+    let mut parts = version.split('.');
+    let major = parts.next()?.parse().ok()?;
+    let minor = parts.next()?.parse().ok()?;
+    let patch = parts.next()?.parse().ok()?;
+    Some([major, minor, patch])
 }
 
-fn has_foreign_sst(path: &Path) -> Result<bool> {
-    for (_, file) in list_numbered(path, ".sst")? {
+/// Returns whether an SST file has a newer format than the supported versions of RocksDB read.
+fn has_foreign_sst(db_dir: &Path) -> Result<bool> {
+    for (_, file) in list_numbered(db_dir, ".sst")? {
         if sst_file::read(&file)?.origin == Err(sst_file::Fault::NewerFormat) {
             return Ok(true);
         }
@@ -84,7 +102,7 @@ fn has_foreign_sst(path: &Path) -> Result<bool> {
     Ok(false)
 }
 
-fn display(version: [u32; 3]) -> String {
+fn display(version: Version) -> String {
     version.map(|part| part.to_string()).join(".")
 }
 
@@ -113,7 +131,8 @@ mod tests {
     use crate::error::RocksOp;
     use crate::rocks::options::{recover, rocks_options};
 
-    /// Before Cargo.toml admits another RocksDB, compare the checks of this crate with its formats.
+    /// Fails if the linked RocksDB is not the version that the checks of an open were written for.
+    /// Before Cargo.toml admits another version, compare these checks with its file formats.
     #[test]
     fn supported_version_is_that_of_the_linked_rocksdb() {
         let dir = tempfile::tempdir().unwrap();
@@ -121,10 +140,12 @@ mod tests {
         let db = recover(dir.path(), &rocks_options(&options), &options, []).unwrap();
         db.put("key", "value").unwrap();
         db.flush().unwrap();
+
         assert_eq!(last_version(dir.path()).unwrap(), parse(VERSION));
         assert_eq!(newer_version(dir.path(), dir.path()).unwrap(), None);
-        let (number, table) = list_numbered(dir.path(), ".sst").unwrap().remove(0);
-        let origin = sst_file::read(&table).unwrap().origin.unwrap();
+
+        let (number, sst) = list_numbered(dir.path(), ".sst").unwrap().remove(0);
+        let origin = sst_file::read(&sst).unwrap().origin.unwrap();
         assert_eq!(origin.unwrap().number, number);
     }
 
@@ -133,15 +154,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default();
         let db = recover(dir.path(), &rocks_options(&options), &options, []).unwrap();
-        let unsupported = || {
+        let explain_unsupported_merge = || {
             let source = db.merge("key", "without an operator").unwrap_err();
             let op = RocksOp::Read;
             explain(dir.path(), dir.path(), Error(Reason::Rocks { op, source }))
         };
-        assert!(matches!(unsupported(), Error(Reason::Rocks { .. })));
+
+        assert!(matches!(
+            explain_unsupported_merge(),
+            Error(Reason::Rocks { .. })
+        ));
+
         let newer = "rocksdb_version=99.0.0\n";
         std::fs::write(dir.path().join("OPTIONS-999999"), newer).unwrap();
-        let error = unsupported();
+        let error = explain_unsupported_merge();
         assert!(
             matches!(&error, Error(Reason::UnsupportedRocksDb { found, .. }) if found == "99.0.0"),
             "{error}"

@@ -1,6 +1,7 @@
-//! Verifies the parts of an SST file that RocksDB reads when it opens one. With a limit of open
-//! files, RocksDB opens only 16 at its start, and would find a lost one when its entries are
-//! needed.
+//! Verifies the parts of an SST file that RocksDB reads when it opens the file.
+//!
+//! If the number of open files is limited, RocksDB opens only 16 SST files at its start. It would
+//! notice that another file is lost or corrupt only when a read needs the entries in that file.
 //!
 //! ```text
 //! file    data blocks | index, properties and other meta blocks | metaindex block | footer
@@ -12,6 +13,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
@@ -21,8 +23,12 @@ use super::version_edit::{Input, LiveSst};
 use crate::error::{Error, Result};
 
 pub(super) const FOOTER_LEN: usize = 53;
+/// The place of the footer's own checksum, which is computed with zeros in this place.
+pub(super) const FOOTER_CHECKSUM: Range<usize> = 5..9;
+/// The length of the compression type and the checksum that follow each block.
 const TRAILER_LEN: u64 = 5;
 const MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
+/// Follows the checksum type in the footers of format 6 and later.
 const EXTENDED_MAGIC: [u8; 4] = [0x3e, 0, 0x7a, 0];
 /// The type of RocksDB's default checksum.
 const XXH3: u8 = 4;
@@ -32,19 +38,31 @@ const FORMAT_MAX: u32 = 7;
 /// An SST file as it is on the disk.
 pub(super) struct SstFile {
     pub len: u64,
-    /// `None` if another program has written the file, in a format or with a checksum that only
-    /// RocksDB can verify.
+    /// The identity that the file records, or the fault in its footer or meta blocks. `Ok(None)` if
+    /// another program wrote the file, in a format or with a checksum that only RocksDB can verify.
     pub origin: std::result::Result<Option<Origin>, Fault>,
 }
 
 /// The properties that distinguish an SST file from all others (`table/unique_id.cc`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Origin {
+    /// The file number under which RocksDB created the file.
     pub number: u64,
     /// The low 62 bits of [`LiveSst::session`].
     session: u64,
 }
 
+impl Origin {
+    /// Returns whether this is the SST file that the MANIFEST lists under `number`.
+    fn matches(self, number: u64, listed: &LiveSst) -> bool {
+        const SESSION_MASK: u64 = u64::MAX >> 2;
+
+        let is_same_session = |session| session & SESSION_MASK == self.session;
+        self.number == number && listed.session.is_none_or(is_same_session)
+    }
+}
+
+/// The reason why the end of an SST file cannot be verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Fault {
     #[error("a corrupt footer")]
@@ -58,111 +76,205 @@ pub(super) enum Fault {
 impl SstFile {
     /// Describes how this file differs from the SST file that the MANIFEST lists under `number`.
     pub(super) fn difference(&self, number: u64, listed: &LiveSst) -> Option<String> {
-        let is_listed = |origin: Origin| {
-            let is_same = |session| session & (u64::MAX >> 2) == origin.session;
-            origin.number == number && listed.session.is_none_or(is_same)
-        };
+        if self.len != listed.len {
+            return Some(format!("{} of {} bytes", self.len, listed.len));
+        }
+
         match self.origin {
-            _ if self.len != listed.len => Some(format!("{} of {} bytes", self.len, listed.len)),
             Err(fault) => Some(fault.to_string()),
-            Ok(Some(origin)) if !is_listed(origin) => Some("another SST file".to_owned()),
+            Ok(Some(origin)) if !origin.matches(number, listed) => {
+                Some("another SST file".to_owned())
+            }
             Ok(_) => None,
         }
     }
 }
 
-/// Reads the end of a file. Corruption is no error yet, because the database may not need the file.
+/// Reads the footer and the meta blocks of an SST file. Corruption is returned in
+/// [`SstFile::origin`] and not as an error, because the database may no longer need the file.
 pub(super) fn read(path: &Path) -> Result<SstFile> {
-    let failed = |e| Error::io("read", path, e);
-    let file = File::open(path).map_err(failed)?;
-    let (len, mut failure) = (file.metadata().map_err(failed)?.len(), None);
+    let read_error = |e| Error::io("read", path, e);
+    let file = File::open(path).map_err(read_error)?;
+    let len = file.metadata().map_err(read_error)?.len();
+
+    // `verify` takes every failed read for corruption, so an I/O error is passed around it.
+    let mut io_error = None;
     let origin = verify(len, |offset, count| {
-        offset.checked_add(count).filter(|end| *end <= len)?;
+        if offset.checked_add(count)? > len {
+            return None;
+        }
+
         let mut bytes = vec![0; count.try_into().ok()?];
-        failure = file.read_exact_at(&mut bytes, offset).err();
-        failure.is_none().then_some(bytes)
+        if let Err(e) = file.read_exact_at(&mut bytes, offset) {
+            io_error = Some(e);
+            return None;
+        }
+        Some(bytes)
     });
-    failure.map_or(Ok(SstFile { len, origin }), |e| Err(failed(e)))
+
+    match io_error {
+        Some(e) => Err(read_error(e)),
+        None => Ok(SstFile { len, origin }),
+    }
 }
 
+/// Verifies the footer and the meta blocks of a file of `len` bytes, for [`SstFile::origin`].
+///
 /// `read` takes an offset and a length. It is not called again after it has returned `None`.
 pub(super) fn verify(
     len: u64,
     mut read: impl FnMut(u64, u64) -> Option<Vec<u8>>,
 ) -> std::result::Result<Option<Origin>, Fault> {
-    let end = len.saturating_sub(FOOTER_LEN as u64);
-    let footer = read(end, FOOTER_LEN as u64).and_then(|bytes| bytes.try_into().ok());
-    let mut footer: [u8; FOOTER_LEN] = footer.ok_or(Fault::Footer)?;
-    let mut words = [0; 10];
-    LittleEndian::read_u32_into(&footer[5..45], &mut words);
-    let [stored, salt, metaindex_len, .., format] = words;
-    footer[5..9].fill(0);
-    // A footer that is valid with the usual type has a corrupt type, not that of another program.
-    let checksum_type = std::mem::replace(&mut footer[0], XXH3);
-    let is_valid = checksum(&footer, salt, end) == Some(stored);
-    match (format, checksum_type) {
-        _ if LittleEndian::read_u64(&footer[45..]) != MAGIC => return Err(Fault::Footer),
-        _ if format > FORMAT_MAX => return Err(Fault::NewerFormat),
-        (_, XXH3) if is_valid => {}
-        (..6, _) if footer[1..5] != EXTENDED_MAGIC => return Ok(None),
-        (6.., 1..=3) if !is_valid => return Ok(None),
-        _ => return Err(Fault::Footer),
+    let footer_offset = len.saturating_sub(FOOTER_LEN as u64);
+    let bytes = read(footer_offset, FOOTER_LEN as u64).ok_or(Fault::Footer)?;
+    let bytes = bytes.try_into().map_err(|_| Fault::Footer)?;
+
+    match Footer::parse(bytes, footer_offset)? {
+        Some(footer) => verify_meta_blocks(&footer, read),
+        None => Ok(None),
     }
-    let mut block = |offset: u64, len: u64| {
-        let mut bytes = read(offset, len.checked_add(TRAILER_LEN)?)?;
-        let (covered, stored) = bytes.split_last_chunk()?;
-        let is_valid = checksum(covered, salt, offset)? == u32::from_le_bytes(*stored);
-        bytes.truncate(len as usize);
-        is_valid.then_some(bytes)
-    };
-    let mut read_blocks = || {
-        let (len, mut origin) = (u64::from(metaindex_len), None);
-        for (name, mut handle) in rows(&block(end.checked_sub(len + TRAILER_LEN)?, len)?)? {
-            // RocksDB works without a filter that it cannot read.
-            if !name.starts_with(b"fullfilter.") {
-                let bytes = block(handle.number()?, handle.number()?)?;
-                if name == b"rocksdb.properties" {
-                    origin = origin_of(&bytes);
-                }
-            }
-        }
-        Some(origin)
-    };
-    read_blocks().ok_or(Fault::Block)
 }
 
-/// Returns RocksDB's default checksum (`ComputeBuiltinChecksum`, `ChecksumModifierForContext`).
+/// The values of a valid footer that are needed to read the meta blocks.
+struct Footer {
+    /// The offset of the footer itself, which directly follows the metaindex block.
+    offset: u64,
+    /// A number that enters all checksums of this file.
+    salt: u32,
+    metaindex_len: u64,
+}
+
+impl Footer {
+    /// Verifies a footer. Returns `None` for a format or checksum that only RocksDB can verify.
+    fn parse(
+        mut bytes: [u8; FOOTER_LEN],
+        offset: u64,
+    ) -> std::result::Result<Option<Footer>, Fault> {
+        let checksum_type = bytes[0];
+        let has_extended_magic = bytes[1..5] == EXTENDED_MAGIC;
+        let stored_checksum = LittleEndian::read_u32(&bytes[FOOTER_CHECKSUM]);
+        let salt = LittleEndian::read_u32(&bytes[9..13]);
+        let metaindex_len = u64::from(LittleEndian::read_u32(&bytes[13..17]));
+        let format = LittleEndian::read_u32(&bytes[41..45]);
+        let magic = LittleEndian::read_u64(&bytes[45..]);
+
+        if magic != MAGIC {
+            return Err(Fault::Footer);
+        }
+        if format > FORMAT_MAX {
+            return Err(Fault::NewerFormat);
+        }
+
+        // Compute the checksum as if the type were XXH3. If it matches although the footer names
+        // another type, that byte is corrupt, and the file must not pass as another program's.
+        bytes[0] = XXH3;
+        bytes[FOOTER_CHECKSUM].fill(0);
+        let is_valid_as_xxh3 = checksum(&bytes, salt, offset) == Some(stored_checksum);
+
+        match (format, checksum_type) {
+            (_, XXH3) if is_valid_as_xxh3 => Ok(Some(Footer {
+                offset,
+                salt,
+                metaindex_len,
+            })),
+            // The footers of older formats have another layout.
+            (..6, _) if !has_extended_magic => Ok(None),
+            // These types are CRC-32C, xxHash and xxHash64.
+            (6.., 1..=3) if !is_valid_as_xxh3 => Ok(None),
+            _ => Err(Fault::Footer),
+        }
+    }
+}
+
+/// Verifies the metaindex and the blocks that it lists. Returns the origin in the properties block.
+fn verify_meta_blocks(
+    footer: &Footer,
+    mut read: impl FnMut(u64, u64) -> Option<Vec<u8>>,
+) -> std::result::Result<Option<Origin>, Fault> {
+    let mut read_block = |offset: u64, len: u64| {
+        let mut bytes = read(offset, len.checked_add(TRAILER_LEN)?)?;
+        let (content, stored_checksum) = bytes.split_last_chunk()?;
+        if checksum(content, footer.salt, offset)? != u32::from_le_bytes(*stored_checksum) {
+            return None;
+        }
+        bytes.truncate(len as usize);
+        Some(bytes)
+    };
+
+    let metaindex_offset = footer
+        .offset
+        .checked_sub(footer.metaindex_len + TRAILER_LEN)
+        .ok_or(Fault::Block)?;
+    let metaindex = read_block(metaindex_offset, footer.metaindex_len).ok_or(Fault::Block)?;
+
+    let mut origin = None;
+    for (name, mut handle) in parse_block(&metaindex).ok_or(Fault::Block)? {
+        // A corrupt filter is no reason to refuse the store, because RocksDB works without it.
+        if name.starts_with(b"fullfilter.") {
+            continue;
+        }
+
+        let offset = handle.varint().ok_or(Fault::Block)?;
+        let len = handle.varint().ok_or(Fault::Block)?;
+        let block = read_block(offset, len).ok_or(Fault::Block)?;
+        if name == b"rocksdb.properties" {
+            origin = origin_of(&block);
+        }
+    }
+    Ok(origin)
+}
+
+/// Returns RocksDB's default checksum for the `bytes` at `offset`, or `None` if they are empty.
 pub(super) fn checksum(bytes: &[u8], salt: u32, offset: u64) -> Option<u32> {
-    let (last, others) = bytes.split_last()?;
-    let hash = xxhash_rust::xxh3::xxh3_64(others) as u32;
+    const LAST_BYTE_FACTOR: u32 = 0x6b90_83d9;
+
+    // RocksDB's `ComputeBuiltinChecksum` mixes the last byte in separately.
+    let (last_byte, other_bytes) = bytes.split_last()?;
+    let hash = xxhash_rust::xxh3::xxh3_64(other_bytes) as u32;
+    let content_checksum = hash ^ u32::from(*last_byte).wrapping_mul(LAST_BYTE_FACTOR);
+
+    // `ChecksumModifierForContext` binds the checksum to the file and to the place in the file.
     let position = (offset as u32).wrapping_add((offset >> 32) as u32);
-    Some((hash ^ u32::from(*last).wrapping_mul(0x6b90_83d9)).wrapping_add(salt ^ position))
+    Some(content_checksum.wrapping_add(salt ^ position))
 }
 
 /// Returns the keys and values of a block (`table/block_based/block_builder.cc`).
-fn rows(block: &[u8]) -> Option<BTreeMap<Vec<u8>, Input<'_>>> {
-    let (rest, restarts) = block.split_last_chunk()?;
-    // The four high bits are flags.
-    let restarts = (u32::from_le_bytes(*restarts) & (u32::MAX >> 4)) as usize;
-    let mut input = Input(rest.get(..rest.len().checked_sub(4 * restarts)?)?);
-    let (mut key, mut rows) = (Vec::new(), BTreeMap::new());
-    while !input.0.is_empty() {
-        let (shared, unshared, len) = (input.number()?, input.number()?, input.number()?);
-        key.truncate(shared as usize);
-        key.extend_from_slice(input.take(unshared)?);
-        rows.insert(key.clone(), Input(input.take(len)?));
+fn parse_block(block: &[u8]) -> Option<BTreeMap<Vec<u8>, Input<'_>>> {
+    // A block ends with the offsets of its restart points, which only a binary search needs, and
+    // with their count. The four high bits of the count are flags.
+    let (content, count_and_flags) = block.split_last_chunk()?;
+    let restart_count = (u32::from_le_bytes(*count_and_flags) & (u32::MAX >> 4)) as usize;
+    let rows_len = content
+        .len()
+        .checked_sub(size_of::<u32>() * restart_count)?;
+
+    let mut input = Input::new(content.get(..rows_len)?);
+    let mut key = Vec::new();
+    let mut rows = BTreeMap::new();
+    while !input.is_empty() {
+        // A row omits the prefix that its key shares with the previous key.
+        let prefix_len = input.varint()?;
+        let suffix_len = input.varint()?;
+        let value_len = input.varint()?;
+
+        key.truncate(prefix_len as usize);
+        key.extend_from_slice(input.take(suffix_len)?);
+        rows.insert(key.clone(), Input::new(input.take(value_len)?));
     }
     Some(rows)
 }
 
+/// Returns the origin that a properties block records, if any.
 fn origin_of(properties: &[u8]) -> Option<Origin> {
-    let mut rows = rows(properties)?;
-    let mut take = |name: &str| rows.remove(name.as_bytes());
-    let session = take("rocksdb.creating.session.identity")?.0;
-    Some(Origin {
-        number: take("rocksdb.original.file.number")?.number()?,
-        session: u64::from_str_radix(str::from_utf8(session.last_chunk::<12>()?).ok()?, 36).ok()?,
-    })
+    let mut rows = parse_block(properties)?;
+    let mut property = |name: &str| rows.remove(name.as_bytes());
+    let session_id = property("rocksdb.creating.session.identity")?.rest;
+    let number = property("rocksdb.original.file.number")?.varint()?;
+
+    // The session id is text in base 36. Its last 12 digits encode its low 62 bits.
+    let low_digits = str::from_utf8(session_id.last_chunk::<12>()?).ok()?;
+    let session = u64::from_str_radix(low_digits, 36).ok()?;
+    Some(Origin { number, session })
 }
 
 #[cfg(test)]
@@ -173,9 +285,10 @@ mod tests {
     fn corrupt_checksum_type_is_not_taken_for_a_foreign_file() {
         let mut file = include_bytes!("../../../tests/fixtures/format-7/db/000012.sst").to_vec();
         let len = file.len();
+
         for checksum_type in 0..=u8::MAX {
             file[len - FOOTER_LEN] = checksum_type;
-            let read = |at, count| Some(file[at as usize..][..count as usize].to_vec());
+            let read = |offset, count| Some(file[offset as usize..][..count as usize].to_vec());
             assert_eq!(verify(len as u64, read).is_ok(), checksum_type == XXH3);
         }
     }

@@ -1,5 +1,5 @@
 //! Reads the records of a MANIFEST as RocksDB 11.8 writes them (`VersionEdit::EncodeTo` in
-//! `db/version_edit.cc`). Pure.
+//! `db/version_edit.cc`). This module does no I/O.
 //!
 //! ```text
 //! edit    field...                      to the end of the record
@@ -15,7 +15,8 @@
 //! initial state is complete.
 //!
 //! Tags with the bit [`tag::IGNORABLE`] have a value with a length, so that older versions can skip
-//! it. Any other unknown tag is an error: the next tag cannot be found.
+//! it. Any other unknown tag is an error, because the next field cannot be found without knowing
+//! the length of the value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,9 +25,11 @@ use super::wal_scan::Payload;
 /// An SST file of the database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LiveSst {
+    /// The id of the file's column family.
     pub family: u64,
     pub len: u64,
-    /// The first half of its unique id, which names the open of the database that wrote it.
+    /// The first half of the file's unique id. It identifies the *session* that wrote the file,
+    /// which is RocksDB's term for the time from an open of the database to its close.
     pub session: Option<u64>,
     /// The CRC-32C of the whole file, if its writer has recorded one.
     pub checksum: Option<u32>,
@@ -37,8 +40,9 @@ pub(crate) struct LiveSst {
 pub(crate) struct ManifestState {
     /// The last sequence number that was written to an SST file.
     pub last_sequence: u64,
-    /// Its value when the flushes of all families had last completed. The WALs must have all later
-    /// writes: those of one family may be in no SST file.
+    /// The sequence number up to which the writes of all families are in SST files: the value of
+    /// `last_sequence` when all families had last completed their flushes. The WALs must have all
+    /// later writes, because some family may not have flushed them.
     pub settled_sequence: u64,
     /// Whether the initial state is complete.
     pub is_complete: bool,
@@ -50,7 +54,7 @@ pub(crate) struct ManifestState {
     pub deleted_ssts: BTreeSet<u64>,
     /// The SST files that no edit has deleted, by number.
     pub live_ssts: BTreeMap<u64, LiveSst>,
-    /// The names of the column families but the default one, by id.
+    /// The names of the column families by id, without the default family.
     pub families: BTreeMap<u64, String>,
     pub database_id: Option<Vec<u8>>,
     /// The synced length of each WAL for which an edit has recorded one.
@@ -58,75 +62,116 @@ pub(crate) struct ManifestState {
     /// RocksDB no longer tracks the WALs below this number.
     first_tracked_wal: u64,
     /// For the id of each column family, the number of the first WAL whose writes are not in its
-    /// SST files. That of a family without later writes may be out of date.
+    /// SST files. The number may be out of date for a family that has had no writes since.
     unflushed_wals: BTreeMap<u64, u64>,
 }
 
+/// The fields of an edit that concern one column family. They are collected first and applied at
+/// the end of the edit, because the id of the family follows the SST files.
+#[derive(Default)]
+struct FamilyEdit {
+    family: u64,
+    /// The name of the family, if the edit creates it.
+    name: Option<String>,
+    is_dropped: bool,
+    /// The number of the first WAL that the family has not flushed, or 0 if the edit has none.
+    unflushed_wal: u64,
+    /// The added SST files with their numbers.
+    new_ssts: Vec<(u64, LiveSst)>,
+}
+
 impl ManifestState {
-    /// Adds an edit; `None` if it has fields that RocksDB 11.8 does not write for a store.
+    /// Applies an edit. Returns `None` if it has fields that RocksDB 11.8 does not write for a
+    /// store; the state may then contain a part of the edit.
     pub(crate) fn add(&mut self, edit: &[u8]) -> Option<()> {
-        let mut input = Input(edit);
-        let (mut family, mut log, mut is_dropped) = (0, 0, false);
-        let (was_complete, min_wal) = (self.is_complete, self.min_wal);
-        // The family of an edit follows its SST files.
-        let (mut added, mut name) = (Vec::new(), None);
-        while !input.0.is_empty() {
-            match input.number()? {
-                tag::COLUMN_FAMILY => family = input.number()?,
-                tag::COLUMN_FAMILY_DROP => is_dropped = true,
-                tag::LOG_NUMBER => log = input.number()?,
-                tag::MIN_LOG_NUMBER_TO_KEEP => self.min_wal = self.min_wal.max(input.number()?),
-                tag::LAST_SEQUENCE => {
-                    self.last_sequence = self.last_sequence.max(input.number()?);
-                }
-                tag::NEXT_FILE_NUMBER => {
-                    input.number()?;
-                    self.is_complete = true;
-                }
-                tag::NEW_FILE_4 => added.push(input.new_file()?),
-                tag::DELETED_FILE => {
-                    let (_level, number) = (input.number()?, input.number()?);
-                    self.deleted_ssts.insert(number);
-                    self.live_ssts.remove(&number);
-                }
-                tag::WAL_ADDITION => {
-                    let mut wal = Input(input.bytes()?);
-                    if let (number, tag::WAL_SYNCED_LEN) = (wal.number()?, wal.number()?) {
-                        let len = self.synced_wals.entry(number).or_default();
-                        *len = wal.number()?.max(*len);
-                    }
-                }
-                tag::WAL_DELETION => {
-                    let first = Input(input.bytes()?).number()?;
-                    self.first_tracked_wal = self.first_tracked_wal.max(first);
-                }
-                tag::COLUMN_FAMILY_ADD => name = Some(String::from_utf8_lossy(input.bytes()?)),
-                tag::DB_ID => self.database_id = Some(input.bytes()?.to_vec()),
-                other => input.skip(other)?,
-            }
+        let is_initial_state = !self.is_complete;
+        let previous_min_wal = self.min_wal;
+
+        let mut input = Input::new(edit);
+        let mut family_edit = FamilyEdit::default();
+        while !input.is_empty() {
+            self.read_field(&mut input, &mut family_edit)?;
         }
-        for (number, table) in added {
-            self.added_ssts.insert(number);
-            self.live_ssts.insert(number, LiveSst { family, ..table });
-        }
-        self.families.extend(name.map(|name| (family, name.into())));
-        let known = self.unflushed_wals.remove(&family).unwrap_or(0);
-        if is_dropped {
-            self.families.remove(&family);
-            self.live_ssts.retain(|_, table| table.family != family);
-        } else {
-            self.unflushed_wals.insert(family, log.max(known));
-        }
-        if !was_complete || self.min_wal > min_wal || !self.are_families_flushed_apart() {
+        self.apply_to_family(family_edit);
+
+        // RocksDB releases a WAL only after all families have flushed their writes in it.
+        let has_released_wals = self.min_wal > previous_min_wal;
+        if is_initial_state || has_released_wals || !self.are_families_flushed_apart() {
             self.settled_sequence = self.last_sequence;
         }
         Some(())
     }
 
-    /// Returns the state after these edits; `None` as for [`ManifestState::add`].
-    pub(crate) fn of(edits: &[Payload]) -> Option<Self> {
+    /// Reads the next field of an edit, and either applies it or collects it in `family_edit`.
+    fn read_field(&mut self, input: &mut Input<'_>, family_edit: &mut FamilyEdit) -> Option<()> {
+        match input.varint()? {
+            tag::COLUMN_FAMILY => family_edit.family = input.varint()?,
+            tag::COLUMN_FAMILY_ADD => {
+                family_edit.name = Some(String::from_utf8_lossy(input.bytes()?).into_owned());
+            }
+            tag::COLUMN_FAMILY_DROP => family_edit.is_dropped = true,
+            tag::LOG_NUMBER => family_edit.unflushed_wal = input.varint()?,
+            tag::NEW_FILE_4 => family_edit.new_ssts.push(input.new_file()?),
+
+            tag::DB_ID => self.database_id = Some(input.bytes()?.to_vec()),
+            tag::LAST_SEQUENCE => self.last_sequence = self.last_sequence.max(input.varint()?),
+            tag::NEXT_FILE_NUMBER => {
+                // Only the edits after the initial state have this field.
+                input.varint()?;
+                self.is_complete = true;
+            }
+            tag::DELETED_FILE => {
+                let _level = input.varint()?;
+                let number = input.varint()?;
+                self.deleted_ssts.insert(number);
+                self.live_ssts.remove(&number);
+            }
+
+            tag::MIN_LOG_NUMBER_TO_KEEP => self.min_wal = self.min_wal.max(input.varint()?),
+            tag::WAL_ADDITION => {
+                let mut addition = Input::new(input.bytes()?);
+                let number = addition.varint()?;
+                if addition.varint()? == tag::WAL_SYNCED_LEN {
+                    let synced_len = self.synced_wals.entry(number).or_default();
+                    *synced_len = addition.varint()?.max(*synced_len);
+                }
+            }
+            tag::WAL_DELETION => {
+                let first_wal = Input::new(input.bytes()?).varint()?;
+                self.first_tracked_wal = self.first_tracked_wal.max(first_wal);
+            }
+
+            other => input.skip(other)?,
+        }
+        Some(())
+    }
+
+    fn apply_to_family(&mut self, edit: FamilyEdit) {
+        let family = edit.family;
+        for (number, sst) in edit.new_ssts {
+            self.added_ssts.insert(number);
+            self.live_ssts.insert(number, LiveSst { family, ..sst });
+        }
+        if let Some(name) = edit.name {
+            self.families.insert(family, name);
+        }
+
+        if edit.is_dropped {
+            self.families.remove(&family);
+            self.unflushed_wals.remove(&family);
+            self.live_ssts.retain(|_, sst| sst.family != family);
+        } else {
+            let unflushed_wal = self.unflushed_wals.entry(family).or_default();
+            *unflushed_wal = edit.unflushed_wal.max(*unflushed_wal);
+        }
+    }
+
+    /// Returns the state after `edits`, or `None` if [`ManifestState::add`] refuses one of them.
+    pub(crate) fn from_edits(edits: &[Payload]) -> Option<Self> {
         let mut state = ManifestState::default();
-        edits.iter().try_for_each(|edit| state.add(&edit.bytes))?;
+        for edit in edits {
+            state.add(&edit.bytes)?;
+        }
         Some(state)
     }
 
@@ -136,25 +181,26 @@ impl ManifestState {
         ["default".to_owned()].into_iter().chain(others).collect()
     }
 
-    /// Returns the number and the least length of each WAL that RocksDB demands.
+    /// Returns the number and the synced length of each WAL that RocksDB demands at its open.
     pub(crate) fn required_wals(&self) -> impl Iterator<Item = (&u64, &u64)> {
-        self.synced_wals
-            .range(self.min_wal.max(self.first_tracked_wal)..)
+        let first_wal = self.min_wal.max(self.first_tracked_wal);
+        self.synced_wals.range(first_wal..)
     }
 
-    /// Returns the number of the first WAL that no family has flushed; `None` if all families of
-    /// the edits are dropped.
+    /// Returns the number of the first WAL that no family has flushed, or `None` if the edits have
+    /// dropped every family that they mention.
     pub(crate) fn flushed_wals_end(&self) -> Option<u64> {
         self.unflushed_wals.values().copied().max()
     }
 
     /// Returns whether the SST files of one family may have later writes than those of another.
     pub(crate) fn are_families_flushed_apart(&self) -> bool {
-        let logs = self
+        // An idle family's number may be out of date, but all WALs below `min_wal` are flushed.
+        let unflushed_wals = self
             .unflushed_wals
             .values()
-            .map(|log| self.min_wal.max(*log));
-        logs.clone().min() != logs.max()
+            .map(|wal| self.min_wal.max(*wal));
+        unflushed_wals.clone().min() != unflushed_wals.max()
     }
 }
 
@@ -174,33 +220,50 @@ mod tag {
     pub(super) const COLUMN_FAMILY_DROP: u64 = 202;
     pub(super) const MAX_COLUMN_FAMILY: u64 = 203;
     pub(super) const IN_ATOMIC_GROUP: u64 = 300;
+
+    /// The bit that marks the tags whose values an older version can skip.
     pub(super) const IGNORABLE: u64 = 1 << 13;
     pub(super) const DB_ID: u64 = IGNORABLE + 1;
-    /// Blobs and WALs of versions before 6.16, whose values have no length.
+    /// The first of four tags of RocksDB before 6.16, for blob files and WALs. Although they have
+    /// the bit [`IGNORABLE`], their values have no length and cannot be skipped.
     pub(super) const BLOB_FILE_ADDITION_DEPRECATED: u64 = DB_ID + 1;
     pub(super) const WAL_DELETION_DEPRECATED: u64 = DB_ID + 4;
-    /// Its bytes begin with the number of the WAL.
+    /// The value begins with the number of the WAL.
     pub(super) const WAL_ADDITION: u64 = DB_ID + 6;
     pub(super) const WAL_DELETION: u64 = DB_ID + 7;
     /// A field within [`WAL_ADDITION`].
     pub(super) const WAL_SYNCED_LEN: u64 = 2;
 }
 
-/// The unread rest of an edit, or of another structure of RocksDB.
-pub(super) struct Input<'a>(pub &'a [u8]);
+/// A reader of an edit, or of another structure that RocksDB encodes with varints. Each read
+/// returns `None` if the input is malformed or ends too early.
+pub(super) struct Input<'a> {
+    /// The bytes that have not been read yet.
+    pub rest: &'a [u8],
+}
 
 impl<'a> Input<'a> {
+    pub(super) fn new(bytes: &'a [u8]) -> Self {
+        Input { rest: bytes }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.rest.is_empty()
+    }
+
     /// Reads a varint: seven bits per byte, lowest first; the eighth is set if more bytes follow.
-    pub(super) fn number(&mut self) -> Option<u64> {
+    pub(super) fn varint(&mut self) -> Option<u64> {
         let mut number = 0_u64;
         for shift in (0..u64::BITS).step_by(7) {
-            let (&byte, rest) = self.0.split_first()?;
-            self.0 = rest;
+            let (&byte, rest) = self.rest.split_first()?;
+            self.rest = rest;
+
             let bits = u64::from(byte & 0x7f);
             // The tenth byte may hold one bit only.
             if bits > u64::MAX >> shift {
                 return None;
             }
+
             number |= bits << shift;
             if byte & 0x80 == 0 {
                 return Some(number);
@@ -209,26 +272,25 @@ impl<'a> Input<'a> {
         None
     }
 
-    fn numbers(&mut self, count: usize) -> Option<()> {
-        (0..count).try_for_each(|_| self.number().map(drop))
-    }
-
     /// Reads a length and as many bytes.
     fn bytes(&mut self) -> Option<&'a [u8]> {
-        let len = self.number()?;
+        let len = self.varint()?;
         self.take(len)
     }
 
+    /// Reads the next `len` bytes.
     pub(super) fn take(&mut self, len: u64) -> Option<&'a [u8]> {
-        self.0.split_off(..usize::try_from(len).ok()?)
+        self.rest.split_off(..usize::try_from(len).ok()?)
     }
 
     /// Skips the value of a tag that this module does not use.
     fn skip(&mut self, tag: u64) -> Option<()> {
         match tag {
-            tag::PREV_LOG_NUMBER | tag::MAX_COLUMN_FAMILY | tag::IN_ATOMIC_GROUP => self.numbers(1),
+            tag::PREV_LOG_NUMBER | tag::MAX_COLUMN_FAMILY | tag::IN_ATOMIC_GROUP => {
+                self.varint().map(drop)
+            }
             tag::COMPACT_CURSOR => {
-                self.numbers(1)?;
+                let _level = self.varint()?;
                 self.bytes().map(drop)
             }
             tag::COMPARATOR => self.bytes().map(drop),
@@ -238,18 +300,24 @@ impl<'a> Input<'a> {
         }
     }
 
-    /// Reads level, number and length; the smallest and largest key; their sequence numbers; then
-    /// fields of a tag and bytes each, up to the tag 1. Returns the number and the SST file.
+    /// Reads the value of [`tag::NEW_FILE_4`], and returns the number and the description of the
+    /// SST file. The caller fills in the family, which is a separate field of the edit.
     fn new_file(&mut self) -> Option<(u64, LiveSst)> {
+        // The tags of the optional fields at the end of the value.
         const CHECKSUM: u64 = 7;
         const CHECKSUM_FUNCTION: u64 = 8;
         const UNIQUE_ID: u64 = 12;
         const END: u64 = 1;
-        let (_level, number, len) = (self.number()?, self.number()?, self.number()?);
-        self.bytes()?;
-        self.bytes()?;
-        self.numbers(2)?;
-        let mut table = LiveSst {
+
+        let _level = self.varint()?;
+        let number = self.varint()?;
+        let len = self.varint()?;
+        let _smallest_key = self.bytes()?;
+        let _largest_key = self.bytes()?;
+        let _smallest_sequence = self.varint()?;
+        let _largest_sequence = self.varint()?;
+
+        let mut sst = LiveSst {
             family: 0,
             len,
             session: None,
@@ -258,26 +326,76 @@ impl<'a> Input<'a> {
 
         let mut is_crc32c = false;
         loop {
-            match self.number()? {
+            match self.varint()? {
                 END => break,
-                CHECKSUM => table.checksum = self.bytes()?.try_into().ok().map(u32::from_be_bytes),
+                CHECKSUM => sst.checksum = self.bytes()?.try_into().ok().map(u32::from_be_bytes),
                 CHECKSUM_FUNCTION => is_crc32c = self.bytes()? == b"FileChecksumCrc32c",
-                UNIQUE_ID => {
-                    table.session = Some(u64::from_le_bytes(*self.bytes()?.first_chunk()?))
-                }
+                UNIQUE_ID => sst.session = Some(u64::from_le_bytes(*self.bytes()?.first_chunk()?)),
                 _ => self.bytes().map(drop)?,
             }
         }
 
         if !is_crc32c {
-            table.checksum = None;
+            sst.checksum = None;
         }
-        Some((number, table))
+        Some((number, sst))
+    }
+}
+
+/// Encodes edits for tests. Each argument must be below 128, so that its varint is one byte.
+#[cfg(test)]
+pub(super) mod test_edits {
+    // The tags as varints.
+    const LOG_NUMBER: u8 = 2;
+    const NEXT_FILE_NUMBER: u8 = 3;
+    const DELETED_FILE: u8 = 6;
+    const MIN_LOG_NUMBER_TO_KEEP: u8 = 10;
+    const NEW_FILE_4: u8 = 103;
+    const COLUMN_FAMILY: &[u8] = &[0xc8, 0x01];
+    const COLUMN_FAMILY_DROP: &[u8] = &[0xca, 0x01];
+    const WAL_ADDITION: &[u8] = &[0x87, 0x40];
+    const WAL_SYNCED_LEN: u8 = 2;
+
+    /// Adds a file of 99 bytes to level 0, with the keys `a` to `z` and sequence numbers 4 to 5.
+    pub(crate) fn add_sst(number: u8) -> Vec<u8> {
+        vec![NEW_FILE_4, 0, number, 99, 1, b'a', 1, b'z', 4, 5, 1]
+    }
+
+    pub(crate) fn delete_sst(number: u8) -> Vec<u8> {
+        vec![DELETED_FILE, 0, number]
+    }
+
+    pub(crate) fn next_file(number: u8) -> Vec<u8> {
+        vec![NEXT_FILE_NUMBER, number]
+    }
+
+    pub(crate) fn min_wal(number: u8) -> Vec<u8> {
+        vec![MIN_LOG_NUMBER_TO_KEEP, number]
+    }
+
+    /// Records that the family of the edit has flushed the WALs below `number`.
+    pub(crate) fn unflushed_wal(number: u8) -> Vec<u8> {
+        vec![LOG_NUMBER, number]
+    }
+
+    /// Records that `family` has flushed the WALs below `wal`.
+    pub(crate) fn flush(family: u8, wal: u8) -> Vec<u8> {
+        [&[LOG_NUMBER, wal], COLUMN_FAMILY, &[family]].concat()
+    }
+
+    /// Records that 99 bytes of a WAL are synced.
+    pub(crate) fn sync_wal(number: u8) -> Vec<u8> {
+        [WAL_ADDITION, &[4, number, WAL_SYNCED_LEN, 99, 1]].concat()
+    }
+
+    pub(crate) fn drop_family(family: u8) -> Vec<u8> {
+        [COLUMN_FAMILY, &[family], COLUMN_FAMILY_DROP].concat()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::test_edits::{add_sst, delete_sst, drop_family, flush, min_wal};
     use super::*;
     use crate::rocks::open::wal_scan;
 
@@ -290,30 +408,37 @@ mod tests {
 
     #[test]
     fn add_reads_manifest_of_rocksdb() {
-        let edits = wal_scan::payloads(MANIFEST).0;
-        let all = ManifestState::of(&edits).unwrap();
-        assert_eq!((all.last_sequence, all.is_complete), (35, true));
-        assert_eq!((all.unflushed_wals.len(), all.family_names().len()), (5, 5));
-        assert!(all.live_ssts.keys().eq(&[12, 13, 14]));
+        let edits = wal_scan::payloads(MANIFEST).payloads;
+
+        let state = ManifestState::from_edits(&edits).unwrap();
+        assert_eq!(state.last_sequence, 35);
+        assert!(state.is_complete);
+        assert_eq!(state.unflushed_wals.len(), 5);
+        assert_eq!(state.family_names().len(), 5);
+        assert!(state.live_ssts.keys().eq(&[12, 13, 14]));
         assert_eq!(
-            all.database_id.unwrap(),
+            state.database_id.unwrap(),
             include_bytes!("../../../tests/fixtures/format-6/db/IDENTITY")
         );
-        let begun = ManifestState::of(&edits[..5]).unwrap();
-        assert!(!begun.is_complete, "some families are missing");
+
+        let partial_state = ManifestState::from_edits(&edits[..5]).unwrap();
+        assert!(!partial_state.is_complete, "some families are missing");
     }
 
     #[test]
     fn add_accepts_truncated_edits_without_panic_and_refuses_unknown_tags() {
-        for Payload { bytes: edit, .. } in wal_scan::payloads(MANIFEST).0 {
+        for Payload { bytes: edit, .. } in wal_scan::payloads(MANIFEST).payloads {
             for len in 0..edit.len() {
                 let _ = ManifestState::default().add(&edit[..len]);
             }
+
+            // RocksDB does not use the tag 8.
             let mut unknown = edit.clone();
             unknown.extend([8, 0]);
             assert_eq!(ManifestState::default().add(&unknown), None);
         }
-        // The tags of older formats, and one that a later version may add.
+
+        // Three tags of older formats, a varint that overflows, and a long encoding of the tag 0.
         for tag in [&[7_u8][..], &[100], &[0x85, 0x40], &[0xff; 10], &[0x80; 9]] {
             assert_eq!(
                 ManifestState::default().add(&[tag, &[0; 20]].concat()),
@@ -322,45 +447,51 @@ mod tests {
         }
     }
 
-    /// Edits of a later version, as RocksDB 11.8 reads them.
     #[test]
     fn add_skips_ignorable_tags_of_later_versions() {
-        let mut edits = wal_scan::payloads(MANIFEST).0;
-        let expected = ManifestState::of(&edits);
+        let mut edits = wal_scan::payloads(MANIFEST).payloads;
+        let expected = ManifestState::from_edits(&edits);
         assert!(expected.is_some());
+
+        // Begin each edit with the tag `IGNORABLE + 12` and a value of three bytes.
         for edit in &mut edits {
             edit.bytes.splice(0..0, [0x8c, 0x40, 3, 7, 7, 7]);
         }
-        assert_eq!(ManifestState::of(&edits), expected);
+
+        assert_eq!(ManifestState::from_edits(&edits), expected);
     }
 
     #[test]
     fn families_are_apart_until_each_is_flushed_idle_or_dropped() {
-        let flush = |family, log| vec![2, log, 0xc8, 0x01, family];
-        let is_apart = |last: Vec<u8>| {
-            let edits = [flush(0, 5), flush(1, 5), vec![10, 5], flush(0, 9), last].map(edit);
-            ManifestState::of(&edits)
+        // Both families have flushed the WALs below 5. Then family 0 alone flushes those below 9.
+        let are_apart_after = |last_edit: Vec<u8>| {
+            let edits = [flush(0, 5), flush(1, 5), min_wal(5), flush(0, 9), last_edit].map(edit);
+            ManifestState::from_edits(&edits)
                 .unwrap()
                 .are_families_flushed_apart()
         };
-        assert!(is_apart(Vec::new()) && is_apart(flush(1, 7)));
-        let (min_wal, drop) = (vec![10, 9], vec![0xc8, 0x01, 1, 0xca, 0x01]);
-        assert_eq!([flush(1, 9), min_wal, drop].map(is_apart), [false; 3]);
+
+        assert!(are_apart_after(Vec::new()));
+        assert!(are_apart_after(flush(1, 7)));
+
+        assert!(!are_apart_after(flush(1, 9)));
+        assert!(!are_apart_after(min_wal(9)));
+        assert!(!are_apart_after(drop_family(1)));
     }
 
     #[test]
-    fn added_tables_include_deleted_ones() {
-        let added = vec![103, 0, 7, 99, 1, b'a', 1, b'z', 4, 5, 1];
-        let state = ManifestState::of(&[added, vec![6, 0, 7]].map(edit)).unwrap();
+    fn added_ssts_include_deleted_ones() {
+        let state = ManifestState::from_edits(&[add_sst(7), delete_sst(7)].map(edit)).unwrap();
         assert_eq!(state.added_ssts, BTreeSet::from([7]));
     }
 
     #[test]
     fn number_reads_up_to_64_bits() {
-        let number = |bytes: &[u8]| Input(bytes).number();
-        assert_eq!(number(&[0xac, 0x02]), Some(300));
-        assert_eq!(number(&[&[0xff; 9][..], &[1]].concat()), Some(u64::MAX));
-        assert_eq!(number(&[&[0xff; 9][..], &[2]].concat()), None);
-        assert_eq!(number(&[0x80]), None);
+        let varint = |bytes: &[u8]| Input::new(bytes).varint();
+
+        assert_eq!(varint(&[0xac, 0x02]), Some(300));
+        assert_eq!(varint(&[&[0xff; 9][..], &[1]].concat()), Some(u64::MAX));
+        assert_eq!(varint(&[&[0xff; 9][..], &[2]].concat()), None);
+        assert_eq!(varint(&[0x80]), None);
     }
 }

@@ -1,4 +1,7 @@
-//! Scans a WAL before RocksDB reads it. Pure.
+//! Scans a WAL before RocksDB reads it. A MANIFEST consists of the same kind of records, so this
+//! module also extracts its edits. The module does no I/O.
+//!
+//! # Purpose
 //!
 //! RocksDB's checksum of a WAL record does not cover its length. Recovery treats a record that
 //! reaches past the end of the file, or a header of zeros, as a torn write and silently drops the
@@ -6,11 +9,13 @@
 //! same position forever (`db/log_reader.cc`). One flipped bit can cause either.
 //!
 //! No valid record follows a torn write. If the valid records end before the file does, this module
-//! therefore searches the rest for one, which proves corruption.
+//! therefore searches the rest of the file for another valid record, which indicates corruption.
+//!
+//! # Format
 //!
 //! ```text
-//! record      CRC-32C, masked: 4 | length: 2 | type: 1 | payload    little-endian
-//! recyclable  CRC-32C, masked: 4 | length: 2 | type: 1 | log number, its low bits: 4 | payload
+//! plain       CRC-32C, masked: 4 | length: 2 | type: 1 | payload    little-endian
+//! recyclable  CRC-32C, masked: 4 | length: 2 | type: 1 | WAL number, its low bits: 4 | payload
 //! batch       sequence number: 8 | count: 4 | ...    one payload, or several concatenated ones
 //! ```
 //! The checksum covers the type, the WAL number and the payload. Records do not cross blocks of
@@ -21,27 +26,36 @@
 //! WAL are recyclable ones. After them follow the remains of older WALs, which begin within a
 //! record and include valid records of lower WAL numbers.
 //!
-//! The scan cannot decide two cases; the sync marker does. A power cut may lose a page in the
-//! middle of an unsynced write, which looks like corruption. In a recycled WAL, a torn last write
-//! looks like one with a corrupt payload; both are dropped. A corrupt header differs from a torn
-//! one: the record is valid after one flipped bit or with another length.
+//! # Limits
+//!
+//! In two cases the scan cannot tell a torn write from corruption, and the plan decides with the
+//! help of the sync marker:
+//!
+//! - A power cut may lose a page in the middle of an unsynced write. The scan reports corruption.
+//! - In a recycled WAL, old bytes fill the missing part of a torn last write, so that it looks like
+//!   a record with a corrupt payload. The scan takes both for a torn write. It does recognise a
+//!   corrupt header, because the record becomes valid with one flipped bit or with another length.
 
 use std::ops::Range;
 
+use byteorder::{ByteOrder, LittleEndian};
 use memchr::memmem::Finder;
 
 pub(crate) const BLOCK_LEN: usize = 32 << 10;
-const HEADER_LEN: usize = 7;
-const RECYCLABLE_HEADER_LEN: usize = HEADER_LEN + 4;
+/// The length of a plain header. A recyclable header begins with the same fields.
+pub(super) const HEADER_LEN: usize = 7;
+/// The length of the WAL number in a recyclable header.
+pub(super) const WAL_NUMBER_LEN: usize = 4;
+const RECYCLABLE_HEADER_LEN: usize = HEADER_LEN + WAL_NUMBER_LEN;
 
 /// The part of a batch that a record holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
+enum Fragment {
     Whole,
     First,
     Middle,
     Last,
-    /// No batch: sizes of timestamps, or properties of the previous WAL.
+    /// A record that is no part of a batch: sizes of timestamps, or properties of the previous WAL.
     Other,
 }
 
@@ -61,53 +75,91 @@ impl Format {
     }
 }
 
-/// Decodes a type of `db/log_format.h`, except that of compressed WALs, which no store writes.
-fn type_of(kind: u8) -> Option<(Format, Part)> {
+/// Decodes a record type of `db/log_format.h`. Returns `None` for an unknown type, and for the type
+/// that announces a compressed WAL, which no store writes.
+fn type_of(kind: u8) -> Option<(Format, Fragment)> {
     use Format::{Plain, Recyclable};
     Some(match kind {
-        1 => (Plain, Part::Whole),
-        2 => (Plain, Part::First),
-        3 => (Plain, Part::Middle),
-        4 => (Plain, Part::Last),
-        5 => (Recyclable, Part::Whole),
-        6 => (Recyclable, Part::First),
-        7 => (Recyclable, Part::Middle),
-        8 => (Recyclable, Part::Last),
-        10 | 130 => (Plain, Part::Other),
-        11 | 131 => (Recyclable, Part::Other),
+        1 => (Plain, Fragment::Whole),
+        2 => (Plain, Fragment::First),
+        3 => (Plain, Fragment::Middle),
+        4 => (Plain, Fragment::Last),
+        5 => (Recyclable, Fragment::Whole),
+        6 => (Recyclable, Fragment::First),
+        7 => (Recyclable, Fragment::Middle),
+        8 => (Recyclable, Fragment::Last),
+        10 | 130 => (Plain, Fragment::Other),
+        11 | 131 => (Recyclable, Fragment::Other),
         _ => return None,
     })
 }
 
-struct Record<'a> {
+/// The unverified fields with which the records of both formats begin.
+#[derive(Clone, Copy)]
+struct RecordHeader {
+    checksum: u32,
+    payload_len: usize,
+    /// The type of the record, which [`type_of`] decodes.
+    kind: u8,
+}
+
+impl RecordHeader {
+    /// Returns the header at the start of `bytes`, and all bytes after it.
+    #[inline]
+    fn split(bytes: &[u8]) -> Option<(RecordHeader, &[u8])> {
+        let (&[checksum @ .., len_low, len_high, kind], rest) =
+            bytes.split_first_chunk::<HEADER_LEN>()?;
+        let header = RecordHeader {
+            checksum: u32::from_le_bytes(checksum),
+            payload_len: usize::from(u16::from_le_bytes([len_low, len_high])),
+            kind,
+        };
+        Some((header, rest))
+    }
+
+    /// Returns the length of the record's *body*: its WAL number, if it has one, and its payload.
+    fn body_len(self, format: Format) -> usize {
+        format.header_len() - HEADER_LEN + self.payload_len
+    }
+
+    fn is_recyclable(self) -> bool {
+        matches!(type_of(self.kind), Some((Format::Recyclable, _)))
+    }
+}
+
+/// A record with a valid checksum.
+struct WalRecord<'a> {
     format: Format,
-    part: Part,
+    fragment: Fragment,
     payload: &'a [u8],
 }
 
-impl Record<'_> {
+impl WalRecord<'_> {
+    /// Returns the length of the record in the file, including its header.
     fn len(&self) -> usize {
         self.format.header_len() + self.payload.len()
     }
 }
 
 /// The content of a position without a valid record of this WAL.
-enum Invalid {
+enum NoRecord {
     /// The end of a block, too short for a header.
     BlockEnd,
     /// Zeros, a record that reaches past the end of the file, or remains of an older WAL: possibly
     /// a torn write.
     End,
-    /// Content that no interrupted write leaves.
+    /// Content that a write does not leave by merely stopping early, with its description.
     Corruption(&'static str),
 }
 
 /// Probable corruption of a WAL. An unsynced write that lost a page in a power cut looks the same;
 /// the sync marker decides.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Corruption {
+pub(crate) struct WalCorruption {
     pub offset: usize,
+    /// Describes the content at `offset`, for the text of an error.
     pub reason: &'static str,
+    /// The valid batches before the corruption.
     pub prefix: ValidPrefix,
 }
 
@@ -122,38 +174,34 @@ pub(crate) struct ValidPrefix {
 
 const SEQUENCE_GAP: &str = "a gap in the sequence numbers";
 const RECYCLED_RECORD: &str = "a record of a recycled WAL in a new WAL";
-const CHECKSUM: &str = "a record with a wrong checksum";
+const WRONG_CHECKSUM: &str = "a record with a wrong checksum";
 const INVALID_BEFORE_VALID: &str = "an invalid record before valid ones";
 
-/// The expected and the found record where RocksDB would loop forever.
-pub(crate) const HANGS: (&str, &str) = (
-    "a record of the same type as the earlier ones",
-    "a record of a recycled WAL",
-);
-
-/// Returns the offset that RocksDB (11.8, `ReadPhysicalRecord`) would read forever: a header of a
-/// recycled WAL in a WAL that begins without one. RocksDB reads valid records and skips the rest of
-/// a block after anything else. The records before `start` are known
-/// to be valid.
+/// Returns the offset that RocksDB (11.8, `ReadPhysicalRecord`) would read forever, if any: that of
+/// a recyclable header in a WAL whose first record is plain.
+///
+/// The search moves through the WAL as RocksDB does: it steps over valid records, and skips the
+/// rest of a block after anything else. The caller has verified the records before `start`.
 pub(crate) fn hangs_rocksdb_at(bytes: &[u8], start: usize) -> Option<usize> {
-    let log = Log { bytes, number: 0 };
-    let is_recycled = |header: &[u8; HEADER_LEN]| {
-        let [.., kind] = *header;
-        matches!(type_of(kind), Some((Format::Recyclable, _)))
-    };
-    if bytes.first_chunk::<HEADER_LEN>().is_some_and(is_recycled) {
+    let has_recyclable_header =
+        |bytes: &[u8]| RecordHeader::split(bytes).is_some_and(|(header, _)| header.is_recyclable());
+    if has_recyclable_header(bytes) {
         return None;
     }
-    let (mut offset, mut has_record) = (start, start > 0);
+
+    let reader = RecordReader { bytes, number: 0 };
+    let mut offset = start;
+    let mut has_plain_record = start > 0;
     while offset < bytes.len() {
-        let rest = log.rest_of_block(offset);
-        if rest.first_chunk::<HEADER_LEN>().is_some_and(is_recycled) {
-            // The first record determines the type of the WAL.
-            return has_record.then_some(offset);
+        let rest = reader.rest_of_block(offset);
+        if has_recyclable_header(rest) {
+            // Without an earlier valid record, RocksDB takes the whole WAL for a recycled one.
+            return if has_plain_record { Some(offset) } else { None };
         }
-        match log.record(rest) {
+
+        match reader.parse(rest) {
             Some(record) => {
-                has_record = true;
+                has_plain_record = true;
                 offset += record.len();
             }
             None => offset = next_block(offset),
@@ -164,24 +212,27 @@ pub(crate) fn hangs_rocksdb_at(bytes: &[u8], start: usize) -> Option<usize> {
 
 /// Returns whether the bytes begin with a valid record of WAL `number`, of any type.
 pub(crate) fn starts_with_record(bytes: &[u8], number: u64) -> bool {
-    let log = Log { bytes, number };
-    log.record(log.rest_of_block(0)).is_some() || is_foreign(log.rest_of_block(0))
+    let reader = RecordReader { bytes, number };
+    reader.parse(reader.rest_of_block(0)).is_some() || is_foreign(reader.rest_of_block(0))
 }
 
-/// Returns the offset of a torn write at the end of a file of plain records. Returns `None` if all
-/// records are valid, none is, or a valid one follows an invalid one.
+/// Returns the offset of a torn write at the end of a file of plain records.
+///
+/// Returns `None` if all records are valid, or if the first invalid record cannot be a torn write,
+/// for example because it begins the file or because a valid record follows it.
 pub(crate) fn torn_tail(bytes: &[u8]) -> Option<usize> {
-    let log = Log { bytes, number: 0 };
+    let reader = RecordReader { bytes, number: 0 };
     let mut offset = 0;
     while offset < bytes.len() {
-        match log.at(offset, Some(Format::Plain)) {
+        match reader.record_at(offset, Some(Format::Plain)) {
             Ok(record) => offset += record.len(),
-            Err(Invalid::BlockEnd) => offset = next_block(offset),
-            Err(Invalid::Corruption(reason)) if reason != CHECKSUM => return None,
+            Err(NoRecord::BlockEnd) => offset = next_block(offset),
+            // A write that has lost a page has a wrong checksum, but none of the other defects.
+            Err(NoRecord::Corruption(reason)) if reason != WRONG_CHECKSUM => return None,
             Err(_) => {
-                let is_valid = |at| log.record(log.rest_of_block(at)).is_some();
-                let torn = offset > 0 && !(offset + 1..bytes.len()).any(is_valid);
-                return torn.then_some(offset);
+                let starts_record = |start| reader.parse(reader.rest_of_block(start)).is_some();
+                let is_torn = offset > 0 && !(offset + 1..bytes.len()).any(starts_record);
+                return if is_torn { Some(offset) } else { None };
             }
         }
     }
@@ -196,47 +247,73 @@ pub(crate) struct Payload {
     pub end: usize,
 }
 
-/// Returns the payloads of a file of plain records, with fragments joined, up to the first invalid
-/// record, and the offset of that record. Omits a payload whose last fragment is missing.
-pub(crate) fn payloads(bytes: &[u8]) -> (Vec<Payload>, Option<usize>) {
-    let log = Log { bytes, number: 0 };
-    let (mut payloads, mut begun, mut offset) = (Vec::new(), None::<Vec<u8>>, 0);
-    while offset < bytes.len() {
-        match log.at(offset, Some(Format::Plain)) {
-            Ok(record) => {
-                let mut payload = match (record.part, begun.take()) {
-                    (Part::Whole | Part::First, None) => Vec::new(),
-                    (Part::Middle | Part::Last, Some(begun)) => begun,
-                    _ => return (payloads, Some(offset)),
-                };
-                payload.extend_from_slice(record.payload);
-                offset += record.len();
-                match record.part {
-                    Part::Whole | Part::Last => payloads.push(Payload {
-                        bytes: payload,
-                        end: offset,
-                    }),
-                    _ => begun = Some(payload),
-                }
-            }
-            Err(Invalid::BlockEnd) => offset = next_block(offset),
-            Err(_) => return (payloads, Some(offset)),
-        }
-    }
-    (payloads, None)
+/// The content of a file of plain records, up to its first invalid record.
+pub(crate) struct ValidPayloads {
+    pub payloads: Vec<Payload>,
+    /// The offset of the first invalid record, or `None` if all records are valid.
+    pub invalid_offset: Option<usize>,
 }
 
-/// Returns whether the first invalid record after `start` has a valid checksum but an unknown type:
-/// another version of RocksDB wrote it. The records of WAL `number` before `start` are valid.
+/// Reads a file of plain records, such as a MANIFEST, and joins the fragments of each payload.
+/// Omits a payload whose last fragment is missing.
+pub(crate) fn payloads(bytes: &[u8]) -> ValidPayloads {
+    let reader = RecordReader { bytes, number: 0 };
+    let mut payloads = Vec::new();
+    let mut partial_payload: Option<Vec<u8>> = None;
+    let mut offset = 0;
+
+    let invalid_offset = loop {
+        if offset >= bytes.len() {
+            break None;
+        }
+        let record = match reader.record_at(offset, Some(Format::Plain)) {
+            Ok(record) => record,
+            Err(NoRecord::BlockEnd) => {
+                offset = next_block(offset);
+                continue;
+            }
+            Err(_) => break Some(offset),
+        };
+
+        let mut payload = match (record.fragment, partial_payload.take()) {
+            (Fragment::Whole | Fragment::First, None) => Vec::new(),
+            (Fragment::Middle | Fragment::Last, Some(payload)) => payload,
+            _ => break Some(offset),
+        };
+        payload.extend_from_slice(record.payload);
+        offset += record.len();
+
+        match record.fragment {
+            Fragment::Whole | Fragment::Last => payloads.push(Payload {
+                bytes: payload,
+                end: offset,
+            }),
+            _ => partial_payload = Some(payload),
+        }
+    };
+
+    ValidPayloads {
+        payloads,
+        invalid_offset,
+    }
+}
+
+/// Returns whether the known records of WAL `number` end at a *foreign* record. Such a record has a
+/// valid checksum but an unknown type, so another version of RocksDB wrote it.
+///
+/// The caller has verified the records before `start`.
 pub(crate) fn has_foreign_record(bytes: &[u8], number: u64, start: usize) -> bool {
-    let log = Log { bytes, number };
-    let format = log.record(log.rest_of_block(0)).map(|first| first.format);
+    let reader = RecordReader { bytes, number };
+    let format = reader
+        .parse(reader.rest_of_block(0))
+        .map(|first| first.format);
+
     let mut offset = start;
     while offset < bytes.len() {
-        match log.at(offset, format) {
+        match reader.record_at(offset, format) {
             Ok(record) => offset += record.len(),
-            Err(Invalid::BlockEnd) => offset = next_block(offset),
-            Err(_) => return is_foreign(log.rest_of_block(offset)),
+            Err(NoRecord::BlockEnd) => offset = next_block(offset),
+            Err(_) => return is_foreign(reader.rest_of_block(offset)),
         }
     }
     false
@@ -244,119 +321,130 @@ pub(crate) fn has_foreign_record(bytes: &[u8], number: u64, start: usize) -> boo
 
 /// Returns whether `rest`, the rest of a block, starts with a valid record of an unknown type.
 fn is_foreign(rest: &[u8]) -> bool {
-    let Some((&[c0, c1, c2, c3, l0, l1, kind], body)) = rest.split_first_chunk::<HEADER_LEN>()
-    else {
+    let Some((header, after_header)) = RecordHeader::split(rest) else {
         return false;
     };
-    let stored = u32::from_le_bytes([c0, c1, c2, c3]);
-    let payload_len = usize::from(u16::from_le_bytes([l0, l1]));
-    let is_valid = |format: Format| {
-        let body = body.get(..format.header_len() - HEADER_LEN + payload_len);
-        body.is_some_and(|body| checksum(kind, body) == stored)
+
+    // An unknown type does not tell the format of its record, so try both.
+    let is_valid_as = |format: Format| {
+        let body = after_header.get(..header.body_len(format));
+        body.is_some_and(|body| checksum(header.kind, body) == header.checksum)
     };
-    type_of(kind).is_none() && (is_valid(Format::Plain) || is_valid(Format::Recyclable))
+    type_of(header.kind).is_none()
+        && (is_valid_as(Format::Plain) || is_valid_as(Format::Recyclable))
 }
 
-/// Checks WAL `number` up to its end or a torn write.
-pub(crate) fn check(log: &[u8], number: u64) -> Result<ValidPrefix, Corruption> {
-    let mut batches = Batches::default();
-    let scanned = scan(&Log { bytes: log, number }, &mut batches);
-    let prefix = batches.prefix;
-    match scanned {
-        Ok(()) => Ok(prefix),
-        Err((offset, reason)) => Err(Corruption {
-            offset,
-            reason,
-            prefix,
-        }),
-    }
-}
-
-/// Adds the records of a WAL to `batches`; the error is the offset of corruption and its kind.
-fn scan(log: &Log<'_>, batches: &mut Batches) -> Result<(), (usize, &'static str)> {
+/// Checks WAL `number`, and returns its valid batches. A torn write may follow them.
+pub(crate) fn check(bytes: &[u8], number: u64) -> Result<ValidPrefix, WalCorruption> {
+    let reader = RecordReader { bytes, number };
+    let mut batches = BatchJoiner::default();
     let mut format = None;
     let mut offset = 0;
-    while offset < log.bytes.len() {
-        match log.at(offset, format) {
+
+    while offset < bytes.len() {
+        match reader.record_at(offset, format) {
             Ok(record) => {
                 format = Some(record.format);
-                batches.add(&record).map_err(|reason| (offset, reason))?;
+                if let Err(reason) = batches.add(&record) {
+                    return Err(batches.into_corruption(offset, reason));
+                }
+
                 offset += record.len();
-                if batches.begun.is_none() {
+                if batches.partial_batch.is_none() {
                     batches.prefix.end = offset;
                 }
             }
-            Err(Invalid::BlockEnd) => offset = next_block(offset),
-            Err(Invalid::Corruption(reason)) => return Err((offset, reason)),
-            Err(Invalid::End) => return log.check_end(offset, format).map_err(|e| (offset, e)),
+            Err(NoRecord::BlockEnd) => offset = next_block(offset),
+            Err(NoRecord::Corruption(reason)) => {
+                return Err(batches.into_corruption(offset, reason));
+            }
+            Err(NoRecord::End) => match reader.check_end(offset, format) {
+                Ok(()) => break,
+                Err(reason) => return Err(batches.into_corruption(offset, reason)),
+            },
         }
     }
-    Ok(())
+    Ok(batches.prefix)
 }
 
+/// Returns the start of the block after the one that contains `offset`.
 fn next_block(offset: usize) -> usize {
     (offset / BLOCK_LEN + 1) * BLOCK_LEN
 }
 
-/// Joins the records of a WAL to batches.
+/// Joins the records of a WAL into batches, and checks that their sequence numbers have no gaps.
 #[derive(Default)]
-struct Batches {
+struct BatchJoiner {
+    /// The complete batches so far.
     prefix: ValidPrefix,
     /// A batch whose last fragment is still missing.
-    begun: Option<Vec<u8>>,
+    partial_batch: Option<Vec<u8>>,
 }
 
-impl Batches {
+impl BatchJoiner {
     /// The length of a batch's sequence number and count.
-    const HEAD_LEN: usize = 12;
+    const BATCH_HEADER_LEN: usize = 12;
 
-    fn add(&mut self, record: &Record<'_>) -> Result<(), &'static str> {
-        match (record.part, self.begun.take()) {
-            (Part::Other, begun) => {
-                self.begun = begun;
+    /// Adds the next record. The error describes why the record cannot follow the earlier ones.
+    fn add(&mut self, record: &WalRecord<'_>) -> Result<(), &'static str> {
+        match (record.fragment, self.partial_batch.take()) {
+            (Fragment::Other, partial_batch) => {
+                self.partial_batch = partial_batch;
                 Ok(())
             }
-            (Part::Whole, None) => self.end(record.payload),
-            (Part::First, None) => {
-                self.begun = Some(record.payload.to_vec());
+            (Fragment::Whole, None) => self.complete_batch(record.payload),
+            (Fragment::First, None) => {
+                self.partial_batch = Some(record.payload.to_vec());
                 Ok(())
             }
-            (Part::Middle | Part::Last, Some(mut batch)) => {
+            (Fragment::Middle | Fragment::Last, Some(mut batch)) => {
                 batch.extend_from_slice(record.payload);
-                if record.part == Part::Last {
-                    return self.end(&batch);
+                if record.fragment == Fragment::Last {
+                    return self.complete_batch(&batch);
                 }
-                self.begun = Some(batch);
+                self.partial_batch = Some(batch);
                 Ok(())
             }
-            (Part::Whole | Part::First, Some(_)) => Err("a batch without its end"),
-            (Part::Middle | Part::Last, None) => Err("a batch without its beginning"),
+            (Fragment::Whole | Fragment::First, Some(_)) => Err("a batch without its end"),
+            (Fragment::Middle | Fragment::Last, None) => Err("a batch without its beginning"),
         }
     }
 
-    fn end(&mut self, batch: &[u8]) -> Result<(), &'static str> {
-        let Some((&[s0, s1, s2, s3, s4, s5, s6, s7, c0, c1, c2, c3], _)) =
-            batch.split_first_chunk::<{ Self::HEAD_LEN }>()
-        else {
+    /// Adds the sequence numbers of a complete batch to the valid prefix.
+    fn complete_batch(&mut self, batch: &[u8]) -> Result<(), &'static str> {
+        let Some(header) = batch.first_chunk::<{ Self::BATCH_HEADER_LEN }>() else {
             return Err("a batch without a header");
         };
-        let sequence = u64::from_le_bytes([s0, s1, s2, s3, s4, s5, s6, s7]);
-        let end = sequence.saturating_add(u64::from(u32::from_le_bytes([c0, c1, c2, c3])));
+        let sequence = LittleEndian::read_u64(&header[..8]);
+        let count = LittleEndian::read_u32(&header[8..]);
+        let end = sequence.saturating_add(u64::from(count));
+
         match &mut self.prefix.sequences {
-            Some(earlier) if earlier.end == sequence => earlier.end = end,
+            Some(sequences) if sequences.end == sequence => sequences.end = end,
             Some(_) => return Err(SEQUENCE_GAP),
             None => self.prefix.sequences = Some(sequence..end),
         }
         Ok(())
     }
+
+    /// Ends the scan with the corruption at `offset`, which follows the batches so far.
+    fn into_corruption(self, offset: usize, reason: &'static str) -> WalCorruption {
+        WalCorruption {
+            offset,
+            reason,
+            prefix: self.prefix,
+        }
+    }
 }
 
-struct Log<'a> {
+/// Reads the records in the bytes of a WAL or a MANIFEST.
+struct RecordReader<'a> {
     bytes: &'a [u8],
+    /// The WAL number that a recyclable record must contain. Plain records do not depend on it.
     number: u64,
 }
 
-impl<'a> Log<'a> {
+impl<'a> RecordReader<'a> {
     /// Returns the bytes from `offset` to the end of its block or of the WAL.
     fn rest_of_block(&self, offset: usize) -> &'a [u8] {
         self.bytes
@@ -364,65 +452,80 @@ impl<'a> Log<'a> {
             .unwrap_or_default()
     }
 
-    /// Reads the record at `offset`; `format` is that of the first record, `None` for the first.
-    fn at(&self, offset: usize, format: Option<Format>) -> Result<Record<'a>, Invalid> {
+    /// Reads the record at `offset`, or tells what is there instead. `format` is the format of the
+    /// file's records, or `None` as long as no record has been read.
+    fn record_at(&self, offset: usize, format: Option<Format>) -> Result<WalRecord<'a>, NoRecord> {
         let rest = self.rest_of_block(offset);
         let header_len = format.unwrap_or(Format::Plain).header_len();
         if next_block(offset) - offset < header_len {
-            return Err(Invalid::BlockEnd);
+            return Err(NoRecord::BlockEnd);
         }
-        if let Some(record) = self.record_of(format, rest) {
-            return Ok(record);
+
+        match self.parse_as(format, rest) {
+            Some(record) => Ok(record),
+            None => Err(self.classify_invalid(offset, format)),
         }
-        let Some(&[_, _, _, _, l0, l1, kind]) = rest.first_chunk::<HEADER_LEN>() else {
-            return Err(Invalid::End);
-        };
-        let len = usize::from(u16::from_le_bytes([l0, l1]));
-        let recyclable = matches!(type_of(kind), Some((Format::Recyclable, _)));
-        if format == Some(Format::Recyclable) || (format.is_none() && recyclable) {
-            return Err(Invalid::End);
-        }
-        if kind == 0 && len == 0 {
-            return Err(Invalid::End);
-        }
-        Err(match type_of(kind) {
-            Some((Format::Recyclable, _)) => Invalid::Corruption(RECYCLED_RECORD),
-            // A lost page leaves zeros after the first bytes of a header.
-            None if kind == 0 => Invalid::Corruption(CHECKSUM),
-            None => Invalid::Corruption("a record of an unknown type"),
-            Some(_) if rest.len() >= HEADER_LEN + len => Invalid::Corruption(CHECKSUM),
-            Some(_) if next_block(offset) <= self.bytes.len() => {
-                Invalid::Corruption("a record longer than its block")
-            }
-            Some(_) => Invalid::End,
-        })
     }
 
-    /// Returns the valid record at the start of `rest`, if it has the given format.
+    /// Decides whether the invalid record at `offset` can be the end of the WAL, or is corrupt.
+    fn classify_invalid(&self, offset: usize, format: Option<Format>) -> NoRecord {
+        let Some((header, after_header)) = RecordHeader::split(self.rest_of_block(offset)) else {
+            return NoRecord::End;
+        };
+
+        // Any old bytes can follow the last record of a recycled WAL, and zeros that of a new WAL.
+        let is_recycled = match format {
+            Some(format) => format == Format::Recyclable,
+            None => header.is_recyclable(),
+        };
+        let is_zeroed = header.kind == 0 && header.payload_len == 0;
+        if is_recycled || is_zeroed {
+            return NoRecord::End;
+        }
+
+        let is_payload_complete = after_header.len() >= header.payload_len;
+        let is_block_complete = next_block(offset) <= self.bytes.len();
+        match type_of(header.kind) {
+            Some((Format::Recyclable, _)) => NoRecord::Corruption(RECYCLED_RECORD),
+            // A lost page that begins within the header leaves the type 0. Report it in the same
+            // way as a lost page in the payload.
+            None if header.kind == 0 => NoRecord::Corruption(WRONG_CHECKSUM),
+            None => NoRecord::Corruption("a record of an unknown type"),
+            Some(_) if is_payload_complete => NoRecord::Corruption(WRONG_CHECKSUM),
+            Some(_) if is_block_complete => NoRecord::Corruption("a record longer than its block"),
+            // The file ends within the record.
+            Some(_) => NoRecord::End,
+        }
+    }
+
+    /// Returns the valid record at the start of `rest` if it has `format`; `None` means any format.
     #[inline]
-    fn record_of<'b>(&self, format: Option<Format>, rest: &'b [u8]) -> Option<Record<'b>> {
-        // The format comes first, because old payloads can look like a plain header at every other
-        // byte. Only a checksum would refute each of those, whereas the WAL number refutes a
-        // recyclable one.
-        let (found, _) = type_of(*rest.get(HEADER_LEN - 1)?)?;
-        if format.is_some_and(|format| format != found) {
+    fn parse_as<'b>(&self, format: Option<Format>, rest: &'b [u8]) -> Option<WalRecord<'b>> {
+        // Compare the format before the checksum, for speed. The old payloads in a recycled WAL can
+        // look like a plain header at every other byte, and each would cost a checksum to reject.
+        // A false recyclable header is cheap to reject, because its WAL number does not match.
+        let kind = *rest.get(HEADER_LEN - 1)?;
+        let (record_format, _) = type_of(kind)?;
+        if format.is_some_and(|format| format != record_format) {
             return None;
         }
-        self.record(rest)
+
+        self.parse(rest)
     }
 
     /// Returns the valid record of this WAL at the start of `rest`, the rest of a block.
-    fn record<'b>(&self, rest: &'b [u8]) -> Option<Record<'b>> {
-        let ([c0, c1, c2, c3, l0, l1, kind], body) = rest.split_first_chunk::<HEADER_LEN>()?;
-        let (format, part) = type_of(*kind)?;
-        let body_len =
-            format.header_len() - HEADER_LEN + usize::from(u16::from_le_bytes([*l0, *l1]));
-        let body = body.get(..body_len)?;
+    fn parse<'b>(&self, rest: &'b [u8]) -> Option<WalRecord<'b>> {
+        let (header, after_header) = RecordHeader::split(rest)?;
+        let (format, fragment) = type_of(header.kind)?;
+        let body = after_header.get(..header.body_len(format))?;
         let payload = self.payload_of(format, body)?;
-        let stored = u32::from_le_bytes([*c0, *c1, *c2, *c3]);
-        (checksum(*kind, body) == stored).then_some(Record {
+
+        if checksum(header.kind, body) != header.checksum {
+            return None;
+        }
+        Some(WalRecord {
             format,
-            part,
+            fragment,
             payload,
         })
     }
@@ -432,92 +535,121 @@ impl<'a> Log<'a> {
         match format {
             Format::Plain => Some(body),
             Format::Recyclable => {
-                let (number, payload) = body.split_first_chunk::<4>()?;
-                // Records contain only the low bits.
-                (u64::from(u32::from_le_bytes(*number)) == self.number & u64::from(u32::MAX))
-                    .then_some(payload)
+                // A record contains only the low 32 bits of the WAL number.
+                let (number, payload) = body.split_first_chunk::<WAL_NUMBER_LEN>()?;
+                if u32::from_le_bytes(*number) != self.number as u32 {
+                    return None;
+                }
+                Some(payload)
             }
         }
     }
 
-    /// Checks that no valid record follows the end of the records.
+    /// Checks that the WAL really ends at `end`, where its valid records stop: no complete record
+    /// with a corrupt header begins there, and no valid record follows at any later offset.
     fn check_end(&self, end: usize, format: Option<Format>) -> Result<(), &'static str> {
         if self.has_corrupt_header(end, format) {
             return Err("a record with a corrupt header");
         }
-        let low_bits = (self.number as u32).to_le_bytes();
-        let (number, mut offset) = (Finder::new(&low_bits), end);
+
+        let number_bytes = (self.number as u32).to_le_bytes();
+        let number_finder = Finder::new(&number_bytes);
+        let mut offset = end;
         while offset < self.bytes.len() {
-            let mut rest = self.rest_of_block(offset);
-            // A new WAL is extended with zeros.
-            if rest != [0; BLOCK_LEN] {
-                while !rest.is_empty() {
-                    if self.record_of(format, rest).is_some() {
-                        return Err(INVALID_BEFORE_VALID);
-                    }
-                    let skipped = match format {
-                        Some(Format::Plain) => 1,
-                        // The header of the next record would end with the WAL's number.
-                        Some(Format::Recyclable) => rest
-                            .get(1 + HEADER_LEN..)
-                            .and_then(|later| number.find(later))
-                            .map_or(rest.len(), |at| 1 + at),
-                        // The search of an old payload could take a checksum for each byte.
-                        None => record_of_any_log(rest).map_or(1, |old| old.len()),
-                    };
-                    rest = rest.get(skipped..).unwrap_or_default();
-                }
+            let rest = self.rest_of_block(offset);
+            // A new WAL is extended with zeros, and these blocks need no search.
+            if rest != [0; BLOCK_LEN] && self.contains_record(rest, format, &number_finder) {
+                return Err(INVALID_BEFORE_VALID);
             }
             offset = next_block(offset);
         }
         Ok(())
     }
 
+    /// Returns whether a valid record begins anywhere in `rest`, the rest of a block.
+    /// `number_finder` searches for this WAL's number as a recyclable header stores it.
+    fn contains_record(
+        &self,
+        mut rest: &[u8],
+        format: Option<Format>,
+        number_finder: &Finder<'_>,
+    ) -> bool {
+        while !rest.is_empty() {
+            if self.parse_as(format, rest).is_some() {
+                return true;
+            }
+
+            let next_candidate = match format {
+                Some(Format::Plain) => 1,
+                // A recyclable record has the WAL number `HEADER_LEN` bytes after its start, so
+                // jump to the next offset for which that holds.
+                Some(Format::Recyclable) => {
+                    let later_bytes = rest.get(1 + HEADER_LEN..).unwrap_or_default();
+                    match number_finder.find(later_bytes) {
+                        Some(position) => 1 + position,
+                        None => return false,
+                    }
+                }
+                // Both formats are possible. Skip each valid record of an older WAL as a whole,
+                // because a search within its payload could cost a checksum for each byte.
+                None => match record_of_any_wal(rest) {
+                    Some(old_record) => old_record.len(),
+                    None => 1,
+                },
+            };
+            rest = rest.get(next_candidate..).unwrap_or_default();
+        }
+        false
+    }
+
     /// Returns whether another length or one flipped bit of the header makes the record at `offset`
-    /// valid, so that it is not torn.
+    /// valid. Such a record was written completely, so it is corrupt and not torn.
     fn has_corrupt_header(&self, offset: usize, format: Option<Format>) -> bool {
         let rest = self.rest_of_block(offset);
         if self.has_corrupt_length(rest) {
             return true;
         }
-        let mut repaired = rest.to_vec();
-        (0..RECYCLABLE_HEADER_LEN.min(rest.len()) * 8).any(|bit| {
-            flip(&mut repaired, bit);
-            let is_valid = self.record_of(format, &repaired).is_some();
-            flip(&mut repaired, bit);
+
+        let mut candidate = rest.to_vec();
+        let header_bits = RECYCLABLE_HEADER_LEN.min(rest.len()) * 8;
+        (0..header_bits).any(|bit| {
+            flip_bit(&mut candidate, bit);
+            let is_valid = self.parse_as(format, &candidate).is_some();
+            flip_bit(&mut candidate, bit);
             is_valid
         })
     }
 
     /// Returns whether the checksum is valid for another length of the payload.
     fn has_corrupt_length(&self, rest: &[u8]) -> bool {
-        let Some((&[c0, c1, c2, c3, _, _, kind], body)) = rest.split_first_chunk::<HEADER_LEN>()
-        else {
+        let Some((header, body)) = RecordHeader::split(rest) else {
             return false;
         };
-        let Some((format, _)) = type_of(kind) else {
+        let Some((format, _)) = type_of(header.kind) else {
             return false;
         };
         if self.payload_of(format, body).is_none() {
             return false;
         }
-        let stored = unmasked(u32::from_le_bytes([c0, c1, c2, c3]));
-        let mut crc = crc32c::crc32c(&[kind]);
+
+        // Extending the CRC byte by byte tries all lengths in one pass.
+        let stored_crc = unmasked(header.checksum);
+        let mut crc = crc32c::crc32c(&[header.kind]);
         body.iter().any(|byte| {
             crc = crc32c::crc32c_append(crc, &[*byte]);
-            crc == stored
+            crc == stored_crc
         })
     }
 }
 
 /// Returns the valid recyclable record at the start of `bytes`, whatever its WAL number is.
-fn record_of_any_log(bytes: &[u8]) -> Option<Record<'_>> {
-    let &[.., n0, n1, n2, n3] = bytes.first_chunk::<RECYCLABLE_HEADER_LEN>()?;
-    let number = u32::from_le_bytes([n0, n1, n2, n3]).into();
-    Log { bytes, number }.record_of(Some(Format::Recyclable), bytes)
+fn record_of_any_wal(bytes: &[u8]) -> Option<WalRecord<'_>> {
+    let header = bytes.first_chunk::<RECYCLABLE_HEADER_LEN>()?;
+    let number = u32::from_le_bytes(*header.last_chunk::<WAL_NUMBER_LEN>()?).into();
+    RecordReader { bytes, number }.parse_as(Some(Format::Recyclable), bytes)
 }
 
-fn flip(bytes: &mut [u8], bit: usize) {
+fn flip_bit(bytes: &mut [u8], bit: usize) {
     if let Some(byte) = bytes.get_mut(bit / 8) {
         *byte ^= 1 << (bit % 8);
     }
@@ -530,13 +662,16 @@ pub(super) fn checksum(kind: u8, body: &[u8]) -> u32 {
     masked(crc32c::crc32c_append(crc32c::crc32c(&[kind]), body))
 }
 
-/// RocksDB masks checksums in files (`util/crc32c.h`).
+/// The constant with which RocksDB masks the CRCs in its files (`util/crc32c.h`).
+const MASK_DELTA: u32 = 0xa282_ead8;
+
+/// Converts a CRC to the form in which RocksDB stores it.
 fn masked(crc: u32) -> u32 {
-    crc.rotate_right(15).wrapping_add(0xa282_ead8)
+    crc.rotate_right(15).wrapping_add(MASK_DELTA)
 }
 
-fn unmasked(stored: u32) -> u32 {
-    stored.wrapping_sub(0xa282_ead8).rotate_left(15)
+fn unmasked(stored_crc: u32) -> u32 {
+    stored_crc.wrapping_sub(MASK_DELTA).rotate_left(15)
 }
 
 #[cfg(test)]

@@ -1,12 +1,11 @@
-//! The content of the WALs of a closed database.
+//! Reads the WALs of a closed database, and checks that their sequence numbers have no gaps.
 //!
 //! [`wal_scan`] finds the valid prefix of each WAL. The rest may be a torn write or corruption; the
 //! sync marker decides which.
 
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::wal_scan::{self, Corruption, ValidPrefix};
+use super::wal_scan::{self, ValidPrefix, WalCorruption};
 use crate::error::{CorruptionKind, Error, Result};
 use crate::rocks::wal::files::list;
 
@@ -15,41 +14,47 @@ pub(crate) struct WalFile {
     pub number: u64,
     pub path: PathBuf,
     pub len: usize,
-    scanned: std::result::Result<ValidPrefix, Corruption>,
+    scan_result: std::result::Result<ValidPrefix, WalCorruption>,
 }
 
-/// Reads the WALs from number `first` on, oldest first, before RocksDB does. Corruption is no error
-/// yet, because recovery may not need the WAL: a power cut can restore deleted WALs, and the first
-/// records of a recycled WAL under its old name.
+/// Reads the WALs from number `first` on, oldest first, before RocksDB does.
+///
+/// Most corruption is only recorded in the result, because the recovery may not need that WAL. A
+/// power cut can bring back a deleted WAL, or leave the first records of a recycled WAL in a file
+/// that still has its old name.
+///
+/// # Errors
+/// A WAL cannot be read, would make RocksDB loop forever, or has a record of an unknown type.
 pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<WalFile>> {
-    let mut logs = Vec::new();
-    for (number, path) in list(dir)?
-        .into_iter()
-        .filter(|(number, _)| *number >= first)
-    {
+    let mut wals = Vec::new();
+    for (number, path) in list(dir)? {
+        if number < first {
+            continue;
+        }
+
         let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
-        let log = WalFile {
+        let wal = WalFile {
             number,
             path,
             len: bytes.len(),
-            scanned: wal_scan::check(&bytes, number),
+            scan_result: wal_scan::check(&bytes, number),
         };
-        if let Some(offset) = wal_scan::hangs_rocksdb_at(&bytes, log.prefix().end) {
-            let (expected, found) = wal_scan::HANGS;
-            return Err(log.corrupt(offset, expected, found));
+
+        let valid_len = wal.prefix().end;
+        if let Some(offset) = wal_scan::hangs_rocksdb_at(&bytes, valid_len) {
+            let expected = "a record of the same type as the earlier ones";
+            return Err(wal.error_at(offset, expected, "a record of a recycled WAL"));
         }
-        let end = log.prefix().end;
-        if wal_scan::has_foreign_record(&bytes, number, end) {
-            // Nothing may cut it off as a torn write.
-            return Err(log.corrupt(
-                end,
-                "records of RocksDB 11.8",
-                "a record of an unknown type",
-            ));
+
+        // The record of another RocksDB version is intact, and must not be cut off as a torn write.
+        if wal_scan::has_foreign_record(&bytes, number, valid_len) {
+            let expected = "records of RocksDB 11.8";
+            return Err(wal.error_at(valid_len, expected, "a record of an unknown type"));
         }
-        logs.push(log);
+
+        wals.push(wal);
     }
-    Ok(logs)
+    Ok(wals)
 }
 
 /// Returns whether a WAL has a valid record of a type that RocksDB 11.8 does not write.
@@ -64,101 +69,108 @@ pub(crate) fn are_foreign(dir: &Path) -> Result<bool> {
 }
 
 impl WalFile {
+    /// Returns the valid batches at the start of the WAL, whether or not corruption follows them.
     pub(crate) fn prefix(&self) -> &ValidPrefix {
-        match &self.scanned {
+        match &self.scan_result {
             Ok(prefix) => prefix,
             Err(corruption) => &corruption.prefix,
         }
     }
 
-    /// Returns whether the WAL never held a batch.
+    /// Returns whether the WAL has neither a complete batch nor a sign of corruption.
     pub(crate) fn is_blank(&self) -> bool {
-        matches!(&self.scanned, Ok(prefix) if prefix.sequences.is_none())
+        matches!(&self.scan_result, Ok(prefix) if prefix.sequences.is_none())
     }
 
+    /// Returns the probable corruption that the scan has found, as an error.
     fn corruption(&self) -> Option<Error> {
-        let corruption = self.scanned.as_ref().err()?;
-        let next = corruption.prefix.sequences.as_ref().map_or_else(
-            || "the first sequence number".to_owned(),
-            |sequences| format!("sequence number {}", sequences.end),
-        );
+        let corruption = self.scan_result.as_ref().err()?;
+
+        let next = match &corruption.prefix.sequences {
+            Some(sequences) => format!("sequence number {}", sequences.end),
+            None => "the first sequence number".to_owned(),
+        };
         let expected = format!("{next}, or a torn write at the end of the WAL");
-        Some(self.corrupt(corruption.offset, &expected, corruption.reason))
+        Some(self.error_at(corruption.offset, &expected, corruption.reason))
     }
 
-    fn corrupt(&self, offset: usize, expected: &str, found: &str) -> Error {
+    fn error_at(&self, offset: usize, expected: &str, found: &str) -> Error {
         let key = format!("byte {offset} of {}", self.path.display());
         Error::corruption(CorruptionKind::Wal, key, expected, found)
     }
 }
 
 /// The batches that recovery can read from several WALs.
-pub(crate) struct Recoverable {
-    /// The last of their contiguous sequence numbers; `None` without a batch.
-    pub last: Option<u64>,
-    /// The probable corruption after them.
+pub(crate) struct RecoverableWrites {
+    /// The last sequence number of the batches, or `None` if there is no batch.
+    pub last_sequence: Option<u64>,
+    /// The probable corruption after the last batch. It may also be a torn write.
     pub corruption: Option<Error>,
 }
 
-/// Joins the WALs of one recovery. The MANIFEST lists SST files with all writes up to sequence
-/// number `flushed`.
+/// Checks that each WAL continues the previous one, and returns how far a recovery gets with them.
+///
+/// The first WAL must continue the SST files, which have all writes up to `flushed_sequence`.
 ///
 /// # Errors
 /// [`Reason::Corruption`]: a gap that no power cut leaves. Each WAL is synced before the next one
 /// gets a record, so only the last one can be torn. A WAL is deleted only after the MANIFEST has
 /// durably recorded the SST files with its writes.
 pub(crate) fn join<'a>(
-    logs: impl Iterator<Item = &'a WalFile>,
-    flushed: u64,
-) -> Result<Recoverable> {
-    let mut sequences: Option<Range<u64>> = None;
-    let mut blank: Option<&WalFile> = None;
+    wals: impl Iterator<Item = &'a WalFile>,
+    flushed_sequence: u64,
+) -> Result<RecoverableWrites> {
+    // The sequence number with which the next WAL must begin.
+    let mut next_sequence: Option<u64> = None;
+    // The first WAL that has bytes but no batch: it is new, or torn within its first batch.
+    let mut blank_wal: Option<&WalFile> = None;
     let mut corruption = None;
-    for log in logs {
-        // Only the newest WAL may be new, or torn within its first record.
-        if log.is_blank() {
-            blank = blank.or((log.len > 0).then_some(log));
+
+    for wal in wals {
+        if wal.is_blank() {
+            if blank_wal.is_none() && wal.len > 0 {
+                blank_wal = Some(wal);
+            }
             continue;
         }
+
+        // This WAL has records, so all earlier WALs were synced and cannot have a torn write.
         if let Some(corruption) = corruption {
             return Err(corruption);
         }
-        if let Some(blank) = blank {
-            return Err(blank.corrupt(0, "a record", "none, but a later WAL"));
+        if let Some(blank_wal) = blank_wal {
+            return Err(blank_wal.error_at(0, "a record", "none, but a later WAL"));
         }
-        if let Some(next) = &log.prefix().sequences {
-            // The first WAL may overlap with the flushed sequence numbers.
-            let (start, expected, is_gap) = match &sequences {
-                Some(joined) => (joined.start, joined.end, next.start != joined.end),
-                None => (
-                    next.start,
-                    flushed.saturating_add(1),
-                    next.start.saturating_sub(1) > flushed,
-                ),
-            };
-            if is_gap {
-                let expected = format!("sequence number {expected}");
-                return Err(log.corrupt(0, &expected, &next.start.to_string()));
+
+        if let Some(sequences) = &wal.prefix().sequences {
+            let expected_start = next_sequence.unwrap_or(flushed_sequence.saturating_add(1));
+            // Only the first WAL may begin earlier, with writes that are already in SST files.
+            let overlaps_ssts = next_sequence.is_none() && sequences.start < expected_start;
+            if sequences.start != expected_start && !overlaps_ssts {
+                let expected = format!("sequence number {expected_start}");
+                return Err(wal.error_at(0, &expected, &sequences.start.to_string()));
             }
-            sequences = Some(start..next.end);
+            next_sequence = Some(sequences.end);
         }
-        corruption = log.corruption();
+        corruption = wal.corruption();
     }
-    let last = sequences.map(|sequences| sequences.end.saturating_sub(1));
-    Ok(Recoverable { last, corruption })
+
+    Ok(RecoverableWrites {
+        last_sequence: next_sequence.map(|sequence| sequence.saturating_sub(1)),
+        corruption,
+    })
 }
 
-/// Checks that a recovery ends with the `last` sequence number of the WALs in `dir`.
-pub(crate) fn check_end(dir: &Path, last: u64, recovered: u64) -> Result<()> {
-    if last == recovered {
+/// Checks that the WALs in `dir` end at the same sequence number as the database.
+pub(crate) fn check_end(dir: &Path, last_in_wals: u64, last_in_database: u64) -> Result<()> {
+    if last_in_wals == last_in_database {
         return Ok(());
     }
-    let (kind, key) = (CorruptionKind::Wal, dir.display().to_string());
-    let expected = format!("a WAL that ends at sequence number {recovered}");
+
     Err(Error::corruption(
-        kind,
-        key,
-        expected,
-        format!("an end at {last}"),
+        CorruptionKind::Wal,
+        dir.display().to_string(),
+        format!("a WAL that ends at sequence number {last_in_database}"),
+        format!("an end at {last_in_wals}"),
     ))
 }

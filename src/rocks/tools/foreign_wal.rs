@@ -6,7 +6,7 @@ use rocksdb::DB;
 
 use crate::error::Result;
 use crate::rocks::open::manifest::{self, Manifest};
-use crate::rocks::open::wals::{self, Recoverable, WalFile};
+use crate::rocks::open::wals::{self, WalFile};
 use crate::rocks::wal::files::min_wal_number;
 
 /// The WAL files of another program's closed RocksDB database.
@@ -17,9 +17,9 @@ use crate::rocks::wal::files::min_wal_number;
 /// whole cannot be detected.
 pub struct ForeignWal {
     dir: PathBuf,
-    logs: Vec<WalFile>,
+    wals: Vec<WalFile>,
     /// The SST files contain all writes up to this sequence number.
-    flushed: u64,
+    flushed_sequence: u64,
 }
 
 /// The end of a WAL file that RocksDB has not read: a torn write, or a corrupt last one.
@@ -43,20 +43,28 @@ impl ForeignWal {
     /// has records that stores do not write, such as those of blob files or a compressed WAL.
     /// [`ErrorKind::Io`](crate::ErrorKind::Io).
     pub fn scan(database: &Path, wal_dir: &Path) -> Result<Option<ForeignWal>> {
-        let found = Manifest::current(database)?;
-        // Without a sync marker, a torn edit cannot be told from a corrupt one.
-        if found.end < found.len {
+        let manifest = Manifest::current(database)?;
+        // Refuse even an edit that looks torn. Without a sync marker, it cannot be distinguished
+        // from a corrupt one.
+        if manifest.end < manifest.len {
             return Err(manifest::corrupt(
-                &found.path,
-                found.end,
+                &manifest.path,
+                manifest.end,
                 "a valid record",
                 "another one",
             ));
         }
-        let flushed = found.state.settled_sequence;
-        let logs = wals::scan(wal_dir, 0)?;
-        let dir = wal_dir.to_path_buf();
-        Ok((!logs.is_empty()).then_some(ForeignWal { dir, logs, flushed }))
+
+        let wals = wals::scan(wal_dir, 0)?;
+        if wals.is_empty() {
+            return Ok(None);
+        }
+
+        Ok(Some(ForeignWal {
+            dir: wal_dir.to_path_buf(),
+            wals,
+            flushed_sequence: manifest.state.settled_sequence,
+        }))
     }
 
     /// Checks that `rocks` has recovered all valid records, and returns the unread tails of the
@@ -67,17 +75,22 @@ impl ForeignWal {
     /// numbers are missing. [`ErrorKind::Failed`](crate::ErrorKind::Failed).
     pub fn check(&self, rocks: &DB) -> Result<Vec<WalTail>> {
         let min_wal = min_wal_number(rocks)?;
-        let needed = || self.logs.iter().filter(|log| log.number >= min_wal);
-        let Recoverable { last, corruption } = wals::join(needed(), self.flushed)?;
-        corruption.map_or(Ok(()), Err)?;
-        let recovered = rocks.latest_sequence_number();
-        wals::check_end(&self.dir, last.unwrap_or(recovered), recovered)?;
-        let tails = needed()
-            .filter(|log| log.prefix().end < log.len)
-            .map(|log| WalTail {
-                path: log.path.clone(),
-                kept: log.prefix().end as u64,
-                len: log.len as u64,
+        let needed_wals = || self.wals.iter().filter(|wal| wal.number >= min_wal);
+        let wal_writes = wals::join(needed_wals(), self.flushed_sequence)?;
+        if let Some(corruption) = wal_writes.corruption {
+            return Err(corruption);
+        }
+
+        if let Some(last_in_wals) = wal_writes.last_sequence {
+            wals::check_end(&self.dir, last_in_wals, rocks.latest_sequence_number())?;
+        }
+
+        let tails = needed_wals()
+            .filter(|wal| wal.prefix().end < wal.len)
+            .map(|wal| WalTail {
+                path: wal.path.clone(),
+                kept: wal.prefix().end as u64,
+                len: wal.len as u64,
             });
         Ok(tails.collect())
     }

@@ -10,32 +10,39 @@ use crate::rocks::db::Db;
 use crate::rocks::fifo::OldSsts;
 use crate::rocks::options::database_error;
 
-/// Returns the present SST files of a family.
-pub(crate) fn tables(db: &Db, family: &'static str) -> Result<OldSsts> {
+/// Returns the SST files that a family has now, for a later [`delete_ssts`].
+pub(crate) fn current_ssts(db: &Db, family: &'static str) -> Result<OldSsts> {
     OldSsts::of(db.families.rocks(), family)
 }
 
-/// Closes the store and deletes its `old` SST files. All their records were written again and
-/// synced.
+/// Closes the store and deletes `old_ssts`. The caller has written all their records again, and has
+/// synced these writes.
 ///
 /// # Errors
 /// As [`OldSsts::delete`].
-pub(crate) fn delete_ssts(dir: &Path, db: Db, old: &[OldSsts]) -> Result<()> {
+pub(crate) fn delete_ssts(dir: &Path, db: Db, old_ssts: &[OldSsts]) -> Result<()> {
     flush(&db)?;
     let _lock = db.close();
-    let (path, logs) = (dir.join(DATABASE_DIR), wal_dir::find(dir)?);
-    old.iter().try_for_each(|old| old.delete(&path, &logs))
+
+    let db_dir = dir.join(DATABASE_DIR);
+    let wal_dir = wal_dir::find(dir)?;
+    for family_ssts in old_ssts {
+        family_ssts.delete(&db_dir, &wal_dir)?;
+    }
+    Ok(())
 }
 
-/// Writes all raft records to SST files.
+/// Writes the memtables of the store's own column families to SST files.
 fn flush(db: &Db) -> Result<()> {
     let rocks = db.families.rocks();
-    let mut families = COLUMN_FAMILIES
-        .iter()
-        .filter_map(|family| rocks.cf_handle(family));
-    families
-        .try_for_each(|family| rocks.flush_cf(&family))
-        .map_err(database_error(RocksOp::Write, rocks.path()))
+    for name in COLUMN_FAMILIES {
+        if let Some(family) = rocks.cf_handle(name) {
+            rocks
+                .flush_cf(&family)
+                .map_err(database_error(RocksOp::Write, rocks.path()))?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -49,9 +56,10 @@ mod tests {
     use crate::rocks::fifo::{delete_oldest, open_fifo};
     use crate::rocks::offline;
 
-    /// After a crash, some of the old SST files are left.
+    /// A crash can interrupt the deletion of the old SST files at any point. The files that are
+    /// left must not bring back an overwritten or deleted record.
     #[test]
-    fn each_deleted_table_leaves_the_same_records() {
+    fn each_deleted_sst_leaves_the_same_records() {
         let dir = tempfile::tempdir().unwrap();
         let rows = |rocks: &DB| -> Vec<Row> {
             let rows = rocks.iterator(IteratorMode::Start);
@@ -65,6 +73,7 @@ mod tests {
             change(&mut changes);
             db.write(&[changes.finish()]).unwrap();
         };
+
         // Each SST file overwrites some records of the earlier ones and deletes others.
         for round in 0..6 {
             write(&|changes| {
@@ -78,28 +87,32 @@ mod tests {
             });
             flush(&db).unwrap();
         }
-        let (old, expected) = (
-            tables(&db, RAFT_COLUMN_FAMILY).unwrap(),
-            rows(db.families.rocks()),
-        );
+
+        // Copy all records to a new SST file, as a repair does.
+        let old_ssts = current_ssts(&db, RAFT_COLUMN_FAMILY).unwrap();
+        let expected = rows(db.families.rocks());
         for (key, value) in &expected {
             write(&|changes| db.records.put(changes, key, value).unwrap());
         }
         flush(&db).unwrap();
         drop(db);
+
         let path = dir.path().join(DATABASE_DIR);
         let rocks = open_fifo(&path, &path, RAFT_COLUMN_FAMILY).unwrap();
         let sizes = || {
             [true, false]
-                .map(|are_old| old.sizes(&rocks, are_old).unwrap())
+                .map(|are_old| old_ssts.sizes(&rocks, are_old).unwrap())
                 .concat()
         };
+
+        // A size limit just below the total size makes RocksDB delete the oldest file.
         let mut steps = 0;
-        while !old.sizes(&rocks, true).unwrap().is_empty() {
-            let all = sizes();
-            let bytes: usize = all.iter().map(|(_, size)| size).sum();
+        while !old_ssts.sizes(&rocks, true).unwrap().is_empty() {
+            let sizes_before = sizes();
+            let bytes: usize = sizes_before.iter().map(|(_, size)| size).sum();
             delete_oldest(&rocks, RAFT_COLUMN_FAMILY, bytes - 1).unwrap();
-            assert!(sizes().len() < all.len());
+
+            assert!(sizes().len() < sizes_before.len());
             assert_eq!(rows(&rocks), expected);
             steps += 1;
         }

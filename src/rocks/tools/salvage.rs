@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::view::{View, same_name};
+use super::view::{DatabaseView, same_name_in};
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs::DATABASE_DIR;
 use crate::files::wal_dir;
@@ -12,9 +12,9 @@ use crate::rocks::wal::files as wal_files;
 /// Checks that a store can be made of the data that `view` reads.
 ///
 /// # Errors
-/// [`Reason::Corruption`]: RocksDB cannot read the database, or its column families are of
-/// different times.
-pub(crate) fn check_acceptable(dir: &Path, view: &View) -> Result<()> {
+/// [`Reason::Corruption`]: RocksDB cannot read the database, or some column families contain writes
+/// that the others have lost.
+pub(crate) fn check_acceptable(dir: &Path, view: &DatabaseView) -> Result<()> {
     let found = if view.is_inconsistent {
         "column families that were flushed past the end of the WAL"
     } else if view.db.is_none() {
@@ -22,6 +22,7 @@ pub(crate) fn check_acceptable(dir: &Path, view: &View) -> Result<()> {
     } else {
         return Ok(());
     };
+
     let key = dir.join(DATABASE_DIR).display().to_string();
     let expected = "a common state of all column families";
     let kind = CorruptionKind::Database;
@@ -30,10 +31,12 @@ pub(crate) fn check_acceptable(dir: &Path, view: &View) -> Result<()> {
 
 /// Makes a store of the data that `view` reads: cuts the WALs at the first corruption and gives the
 /// store a new identity. The caller holds the lock and has called [`check_acceptable`].
-pub(crate) fn accept_loss(dir: &Path, view: &View) -> Result<()> {
-    let logs = wal_dir::find(dir)?;
+pub(crate) fn accept_loss(dir: &Path, view: &DatabaseView) -> Result<()> {
+    // The cuts name the view's copies of the WALs. Apply them to the originals.
+    let wal_dir = wal_dir::find(dir)?;
     for cut in &view.cuts {
-        wal_files::set_lens(&same_name(&cut.path, &logs), &[cut.kept])?;
+        wal_files::set_lens(&same_name_in(&cut.path, &wal_dir), &[cut.new_len])?;
     }
+
     renew_identity(dir)
 }

@@ -1,9 +1,11 @@
 //! Reads a store without changing it, even one that an open refuses.
 //!
-//! The refusal is that of the open's plan. RocksDB refuses a database without `CURRENT`, and skips
-//! corrupt parts of a WAL or loops on them. It therefore reads a *replica* in a scratch directory:
-//! links to the SST files, which it never changes, and copies of all other files, which get the
-//! cuts.
+//! The view makes the same plan as an open, so it reports the same error for a refused store.
+//!
+//! RocksDB cannot read such a store as it is: it refuses a database without `CURRENT`, and skips
+//! corrupt parts of a WAL or loops on them. The view therefore builds a copy of the database in a
+//! scratch directory, restores `CURRENT` and makes the cuts there, and lets RocksDB read the copy.
+//! The SST files of the copy are symbolic links, because RocksDB never changes an SST file.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
@@ -19,7 +21,7 @@ use crate::files::wal_dir;
 use crate::rocks::db::Db;
 use crate::rocks::open::manifest::{self, Manifest};
 use crate::rocks::open::plan::{Cut, Plan};
-use crate::rocks::open::read_only::{self, compare, plan_of};
+use crate::rocks::open::read_only::{self, check_recovery, plan_of};
 use crate::rocks::open::rocksdb_version;
 use crate::rocks::wal::files::{self as wal_files, set_lens};
 use crate::rocks::{format_record, options};
@@ -44,61 +46,71 @@ pub enum Current {
     },
 }
 
-/// A store that is only read.
-pub(crate) struct View {
+/// The readable data of a closed store, and the result that an open would have.
+pub(crate) struct DatabaseView {
     /// The error of an open, before it checks any group.
     pub refusal: Option<Error>,
     /// The changes that an open would make, once `CURRENT` exists.
     pub steps: Vec<String>,
     pub current: Current,
-    /// `None` if RocksDB cannot read the database.
+    /// The copy of the database, or `None` if RocksDB cannot read it.
     pub db: Option<Db>,
     pub families: Vec<String>,
     /// The parts of a refused store's WALs that are not read: everything from the first corrupt or
     /// torn record on.
     pub cuts: Vec<Cut>,
-    /// Whether some families were flushed past the end of the WALs without the cuts, so that the
-    /// families are of different times.
+    /// Whether some families were flushed past the point at which the cut WALs end. These families
+    /// then contain writes that the others have lost.
     pub is_inconsistent: bool,
 }
 
-impl View {
+impl DatabaseView {
     /// Reads the store in `dir`; `scratch` is an empty directory.
     ///
     /// # Errors
     /// [`Reason::Io`]: there is no store, or files cannot be read or copied.
-    pub(crate) fn open(dir: &Path, scratch: &Path) -> Result<View> {
-        let (source, replica) = (dir.join(DATABASE_DIR), scratch.join(DATABASE_DIR));
-        replicate(&source, &replica)?;
-        let logs = wal_dir::find(dir)?;
-        for (_, log) in wal_files::list(&logs)? {
-            fs::copy(&log, same_name(&log, &replica)).map_err(|e| Error::io("copy", &log, e))?;
+    pub(crate) fn open(dir: &Path, scratch: &Path) -> Result<DatabaseView> {
+        let db_dir = dir.join(DATABASE_DIR);
+        let copy_dir = scratch.join(DATABASE_DIR);
+        copy_database(&db_dir, &copy_dir)?;
+        let wal_dir = wal_dir::find(dir)?;
+        for (_, wal) in wal_files::list(&wal_dir)? {
+            fs::copy(&wal, same_name_in(&wal, &copy_dir))
+                .map_err(|e| Error::io("copy", &wal, e))?;
         }
-        let mut view = View {
+
+        let mut view = DatabaseView {
             refusal: None,
             steps: Vec::new(),
-            current: find_current(&replica)?,
+            current: find_current(&copy_dir)?,
             db: None,
             families: Vec::new(),
             cuts: Vec::new(),
             is_inconsistent: false,
         };
-        let mut planned = plan_of(dir, &logs, None);
+
+        // If `CURRENT` is lost, an open fails for that reason. Plan again with the only MANIFEST to
+        // learn what an open would do after a repair.
+        let mut plan_result = plan_of(dir, &wal_dir, None);
         if let Current::Known { manifest, .. } = &view.current {
-            write_current(&replica, manifest)?;
-            view.refusal = planned.err();
-            planned = plan_of(dir, &logs, Some(manifest));
+            write_current(&copy_dir, manifest)?;
+            view.refusal = plan_result.err();
+            plan_result = plan_of(dir, &wal_dir, Some(manifest));
         }
-        let read = match &planned {
-            _ if matches!(view.current, Current::Unknown { .. }) => Ok(()),
-            Ok(plan) => view.read_planned(plan, dir, &replica),
-            Err(_) => view.read_refused(&replica),
+
+        let read_result = match (&view.current, &plan_result) {
+            // RocksDB can read nothing without knowing the MANIFEST.
+            (Current::Unknown { .. }, _) => Ok(()),
+            (_, Ok(plan)) => view.read_planned(plan, dir, &copy_dir),
+            (_, Err(_)) => view.read_refused(&copy_dir),
         };
-        let read = read.map_err(|e| with_paths_of(dir, e, scratch));
-        let refusal = match (planned, read) {
+        let read_result = read_result.map_err(|e| with_paths_of(dir, e, scratch));
+
+        let refusal = match (plan_result, read_result) {
             (_, Err(e @ Error(Reason::Io { .. }))) => return Err(e),
-            (Ok(_), Err(e)) => Some(rocksdb_version::explain(&source, &logs, e)),
-            // A store of another format must not be repaired, even if it has lost its marker.
+            (Ok(_), Err(e)) => Some(rocksdb_version::explain(&db_dir, &wal_dir, e)),
+            // An unsupported format takes precedence over the plan's error, such as a lost sync
+            // marker, because a tool must not try to repair a store of another format.
             (_, Err(e)) if e.kind() == ErrorKind::Unsupported => Some(e),
             (Err(e), _) => Some(e),
             (Ok(plan), Ok(())) => {
@@ -106,55 +118,79 @@ impl View {
                 None
             }
         };
+
         match &mut view.current {
-            Current::Known { refusal: next, .. } => *next = refusal,
+            Current::Known {
+                refusal: refusal_after_repair,
+                ..
+            } => *refusal_after_repair = refusal,
             _ => view.refusal = refusal,
         }
         Ok(view)
     }
 
-    /// Reads the replica as an open would recover it, and runs the remaining checks.
-    fn read_planned(&mut self, plan: &Plan, dir: &Path, replica: &Path) -> Result<()> {
+    /// Reads the copy as an open would recover it, and runs the checks that follow the recovery.
+    fn read_planned(&mut self, plan: &Plan, dir: &Path, copy_dir: &Path) -> Result<()> {
         for cut in plan.manifest_cut.iter().chain(&plan.wal_cuts) {
-            set_lens(&same_name(&cut.path, replica), &[cut.kept])?;
+            set_lens(&same_name_in(&cut.path, copy_dir), &[cut.new_len])?;
         }
+
         self.families.clone_from(&plan.families);
-        let rocks = read_only::open(replica, replica, &self.families)?;
-        let compared = compare(&rocks, plan, dir, replica);
-        compared.and(self.load(rocks))
+        let rocks = read_only::open(copy_dir, copy_dir, &self.families)?;
+
+        // Load the database even if the check fails, so that tools can show its data.
+        let check_result = check_recovery(&rocks, plan, dir, copy_dir);
+        let load_result = self.load(rocks);
+        check_result.and(load_result)
     }
 
-    /// Reads the replica up to the first corruption of its WALs.
-    fn read_refused(&mut self, replica: &Path) -> Result<()> {
+    /// Reads the copy of a refused store up to the first corruption of its WALs.
+    fn read_refused(&mut self, copy_dir: &Path) -> Result<()> {
         let Manifest {
             path, end, state, ..
-        } = Manifest::current(replica)?;
+        } = Manifest::current(copy_dir)?;
         set_lens(&path, &[end as u64])?;
         self.families = state.family_names();
-        // The recovery may give a new SST file the name of an orphan, and would follow its link.
-        for (number, link) in list_numbered(replica, ".sst")? {
+
+        // Remove the links to unused SST files. The recovery may give a new SST file the same name,
+        // and would then write through the link into the original store.
+        for (number, link) in list_numbered(copy_dir, ".sst")? {
             if !state.live_ssts.contains_key(&number) {
                 remove_file(&link)?;
             }
         }
-        let has_all_wals = state.required_wals().all(|(number, synced)| {
-            fs::metadata(replica.join(format!("{number:06}.log")))
-                .is_ok_and(|of| of.len() >= *synced)
+
+        let has_all_wals = state.required_wals().all(|(number, synced_len)| {
+            fs::metadata(copy_dir.join(format!("{number:06}.log")))
+                .is_ok_and(|metadata| metadata.len() >= *synced_len)
         });
-        // If a WAL is missing, no later one continues the flushed data.
-        let flushed = has_all_wals.then_some(state.settled_sequence);
-        let (cuts, end) = consistent_prefix(replica, state.min_wal, flushed)?;
-        self.is_inconsistent = state.are_families_flushed_apart() && end <= state.last_sequence;
-        self.cuts = cuts;
+        // If a synced WAL is missing or too short, no WAL is trusted to continue the SST files.
+        let flushed_sequence = if has_all_wals {
+            Some(state.settled_sequence)
+        } else {
+            None
+        };
+
+        let prefix = consistent_prefix(copy_dir, state.min_wal, flushed_sequence)?;
+        self.is_inconsistent =
+            state.are_families_flushed_apart() && prefix.next_sequence <= state.last_sequence;
+        self.cuts = prefix.cuts;
         for cut in &self.cuts {
-            set_lens(&cut.path, &[cut.kept])?;
+            set_lens(&cut.path, &[cut.new_len])?;
         }
-        // The MANIFEST lists the former lengths. A read-only open of RocksDB 11.8 that ignores them
-        // dereferences a null pointer (`recovery_ctx` in `DBImpl::Recover`).
-        let (mut lenient, defaults) = (read_only::lenient(replica), StoreOptions::default());
-        lenient.set_track_and_verify_wals_in_manifest(false);
-        let rocks = options::recover(replica, &lenient, &defaults, &self.families)?;
-        format_record::read(&rocks).and(self.load(rocks))
+
+        // The MANIFEST lists the lengths of the WALs before the cuts, so RocksDB must ignore them.
+        // That needs a writable open: a read-only open of RocksDB 11.8 would dereference a null
+        // pointer (`recovery_ctx` in `DBImpl::Recover`).
+        let mut rocks_options = read_only::lenient_options(copy_dir);
+        rocks_options.set_track_and_verify_wals_in_manifest(false);
+        let defaults = StoreOptions::default();
+        let rocks = options::recover(copy_dir, &rocks_options, &defaults, &self.families)?;
+
+        // Load the database even without a valid format record, so that tools can show its data.
+        let format_result = format_record::read(&rocks);
+        let load_result = self.load(rocks);
+        format_result.and(load_result)
     }
 
     fn load(&mut self, rocks: DB) -> Result<()> {
@@ -164,56 +200,66 @@ impl View {
 }
 
 /// Returns the file in `dir` that has the name of `file`.
-pub(super) fn same_name(file: &Path, dir: &Path) -> PathBuf {
+pub(super) fn same_name_in(file: &Path, dir: &Path) -> PathBuf {
     dir.join(file.file_name().unwrap_or_default())
 }
 
 /// Links the SST files and copies all other files, except the WALs and RocksDB's info log.
-fn replicate(from: &Path, to: &Path) -> Result<()> {
-    make(to)?;
+fn copy_database(from: &Path, to: &Path) -> Result<()> {
+    create_private_dir(to)?;
     let from = fs::canonicalize(from).map_err(|e| Error::io("find", from, e))?;
+
     for path in list(&from)? {
         let file_name = path.file_name().unwrap_or_default();
-        let (name, target) = (file_name.to_string_lossy(), to.join(file_name));
+        let name = file_name.to_string_lossy();
         if name.starts_with("LOG") || name.ends_with(".log") || !path.is_file() {
             continue;
         }
-        let made = if name.ends_with(".sst") || name.ends_with(".blob") {
+
+        let target = to.join(file_name);
+        let result = if name.ends_with(".sst") || name.ends_with(".blob") {
             std::os::unix::fs::symlink(&path, &target)
         } else {
             fs::copy(&path, &target).map(drop)
         };
-        made.map_err(|e| Error::io("copy", &path, e))?;
+        result.map_err(|e| Error::io("copy", &path, e))?;
     }
     Ok(())
 }
 
-/// Creates a private directory without a sync: the scratch directory may be readable for others.
-fn make(dir: &Path) -> Result<()> {
-    let created = fs::DirBuilder::new()
+/// Creates a directory that only its owner can read, because the scratch directory around it may be
+/// readable for other users. The directory is temporary, so it is not synced.
+fn create_private_dir(dir: &Path) -> Result<()> {
+    fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(dir);
-    created.map_err(|e| Error::io("create", dir, e))
+        .create(dir)
+        .map_err(|e| Error::io("create", dir, e))
 }
 
+/// Returns the state of `CURRENT` in the database at `path`.
 fn find_current(path: &Path) -> Result<Current> {
     if manifest::has_current(path)? {
         return Ok(Current::Present);
     }
-    let names = list(path)?.into_iter().filter_map(|file| {
-        let name = file.file_name()?.to_string_lossy().into_owned();
-        name.starts_with("MANIFEST-").then_some(name)
-    });
-    Ok(match <[String; 1]>::try_from(names.collect::<Vec<_>>()) {
-        Ok([manifest]) => Current::Known {
-            manifest,
+
+    let mut manifests = Vec::new();
+    for file in list(path)? {
+        let name = file.file_name().unwrap_or_default().to_string_lossy();
+        if name.starts_with("MANIFEST-") {
+            manifests.push(name.into_owned());
+        }
+    }
+
+    match manifests.as_slice() {
+        [manifest] => Ok(Current::Known {
+            manifest: manifest.clone(),
             refusal: None,
-        },
-        Err(manifests) => Current::Unknown {
+        }),
+        _ => Ok(Current::Unknown {
             manifests: manifests.len(),
-        },
-    })
+        }),
+    }
 }
 
 /// Makes `CURRENT` name a MANIFEST, atomically and durably.
@@ -225,7 +271,7 @@ pub(crate) fn write_current(path: &Path, manifest: &str) -> Result<()> {
     )
 }
 
-/// Replaces paths in `scratch` with those of the store in `dir`.
+/// Makes an error name the files of the store in `dir` instead of their copies in `scratch`.
 fn with_paths_of(dir: &Path, mut error: Error, scratch: &Path) -> Error {
     if let Reason::Corruption { key, found, .. } = &mut error.0 {
         for text in [key, found] {

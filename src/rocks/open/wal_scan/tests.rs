@@ -2,24 +2,37 @@
 
 use super::*;
 
+/// The number of the WAL under test.
 const NUMBER: u64 = 12;
-const OLDER: u64 = 9;
+/// The number that the file had before it was recycled.
+const OLD_NUMBER: u64 = 9;
 
-thread_local!(pub(super) static CHECKSUMS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) });
+// The types of plain records.
+const WHOLE: u8 = 1;
+const FIRST: u8 = 2;
+const MIDDLE: u8 = 3;
+const LAST: u8 = 4;
+const UNKNOWN_TYPE: u8 = 60;
+
+thread_local! {
+    /// Counts the checksums that this thread has computed, as a measure of the cost of a scan.
+    pub(super) static CHECKSUMS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
 
 /// Writes a WAL as RocksDB's `log::Writer` does.
-struct Writer {
+struct WalWriter {
     bytes: Vec<u8>,
     format: Format,
     number: u64,
+    /// The sequence number of the next batch. It starts at 1000 times the number of the WAL.
     sequence: u64,
     /// The offsets of the headers.
     headers: Vec<usize>,
 }
 
-impl Writer {
+impl WalWriter {
     fn new(format: Format, number: u64) -> Self {
-        Writer {
+        WalWriter {
             bytes: Vec::new(),
             format,
             number,
@@ -28,32 +41,37 @@ impl Writer {
         }
     }
 
+    /// Appends a batch that takes three sequence numbers and has `len` bytes after its header.
     fn batch(&mut self, len: usize) {
         let mut batch = self.sequence.to_le_bytes().to_vec();
         batch.extend(3u32.to_le_bytes());
         batch.extend((0..len).map(|n| (n * 31 + len) as u8));
         self.sequence += 3;
+
         let mut rest = &batch[..];
-        let mut begin = true;
-        while begin || !rest.is_empty() {
+        let mut is_first = true;
+        while is_first || !rest.is_empty() {
             let header_len = self.format.header_len();
-            let left = BLOCK_LEN - self.bytes.len() % BLOCK_LEN;
-            if left < header_len {
-                self.bytes.extend(vec![0; left]);
+            let block_space = BLOCK_LEN - self.bytes.len() % BLOCK_LEN;
+            if block_space < header_len {
+                self.bytes.extend(vec![0; block_space]);
                 continue;
             }
-            let (payload, behind) = rest.split_at(rest.len().min(left - header_len));
-            let kind = match (begin, behind.is_empty()) {
-                (true, true) => 1,
-                (true, false) => 2,
-                (false, false) => 3,
-                (false, true) => 4,
+
+            let (payload, remainder) = rest.split_at(rest.len().min(block_space - header_len));
+            let kind = match (is_first, remainder.is_empty()) {
+                (true, true) => WHOLE,
+                (true, false) => FIRST,
+                (false, false) => MIDDLE,
+                (false, true) => LAST,
             };
             self.record(kind, payload);
-            (rest, begin) = (behind, false);
+            rest = remainder;
+            is_first = false;
         }
     }
 
+    /// Appends one record. A recyclable WAL gets the recyclable variant of the type `plain_kind`.
     fn record(&mut self, plain_kind: u8, payload: &[u8]) {
         let mut body = Vec::new();
         let mut kind = plain_kind;
@@ -62,6 +80,7 @@ impl Writer {
             body.extend((self.number as u32).to_le_bytes());
         }
         body.extend(payload);
+
         self.headers.push(self.bytes.len());
         self.bytes.extend(checksum(kind, &body).to_le_bytes());
         self.bytes.extend((payload.len() as u16).to_le_bytes());
@@ -71,82 +90,95 @@ impl Writer {
 }
 
 /// Writes a block of records, one that is split at the end of the block, and two more.
-fn written(format: Format, number: u64) -> Writer {
-    let mut log = Writer::new(format, number);
-    while log.bytes.len() < BLOCK_LEN - 3000 {
-        log.batch(997);
+fn sample_wal(format: Format, number: u64) -> WalWriter {
+    let mut wal = WalWriter::new(format, number);
+    while wal.bytes.len() < BLOCK_LEN - 3000 {
+        wal.batch(997);
     }
-    log.batch(3300);
-    log.batch(6);
-    log.batch(13);
-    log
+    wal.batch(3300);
+    wal.batch(6);
+    wal.batch(13);
+    wal
 }
 
-/// Overwrites the start of an older WAL with `live`; `shift` moves the older WAL's records.
-fn over_stale(live: &[u8], shift: usize) -> Vec<u8> {
-    let mut stale = Writer::new(Format::Recyclable, OLDER);
+/// Returns a recycled WAL: an older, longer WAL whose start is overwritten with `live`. `shift`
+/// moves the records of the older WAL by this many bytes.
+fn recycled_wal(live: &[u8], shift: usize) -> Vec<u8> {
+    let mut stale = WalWriter::new(Format::Recyclable, OLD_NUMBER);
     stale.batch(shift);
     while stale.bytes.len() < live.len() + 9000 {
         stale.batch(100);
         stale.batch(3000);
     }
+
     stale.bytes[..live.len()].copy_from_slice(live);
     stale.bytes
 }
 
-fn sequences(log: &[u8]) -> Option<Range<u64>> {
-    check(log, NUMBER).unwrap().sequences
+fn sequences(wal: &[u8]) -> Option<Range<u64>> {
+    check(wal, NUMBER).unwrap().sequences
 }
 
 #[test]
 fn check_returns_sequence_numbers_and_end() {
     for format in [Format::Plain, Format::Recyclable] {
-        let log = written(format, NUMBER);
+        let wal = sample_wal(format, NUMBER);
         let whole = ValidPrefix {
-            sequences: Some(12_000..log.sequence),
-            end: log.bytes.len(),
+            sequences: Some(12_000..wal.sequence),
+            end: wal.bytes.len(),
         };
-        assert_eq!(check(&log.bytes, NUMBER), Ok(whole));
+        assert_eq!(check(&wal.bytes, NUMBER), Ok(whole));
         assert_eq!(
-            check(&over_stale(&log.bytes, 0), NUMBER).is_ok(),
+            check(&recycled_wal(&wal.bytes, 0), NUMBER).is_ok(),
             format == Format::Recyclable
         );
     }
-    let log = written(Format::Recyclable, NUMBER);
-    let whole = check(&over_stale(&log.bytes, 0), NUMBER).unwrap();
-    assert_eq!(whole.sequences, Some(12_000..log.sequence));
-    assert_eq!(whole.end, log.bytes.len(), "without the stale bytes");
-    assert_eq!(sequences(&over_stale(&[], 0)), None);
+
+    // The remains of an older WAL are not part of the result.
+    let wal = sample_wal(Format::Recyclable, NUMBER);
+    let whole = check(&recycled_wal(&wal.bytes, 0), NUMBER).unwrap();
+    assert_eq!(whole.sequences, Some(12_000..wal.sequence));
+    assert_eq!(whole.end, wal.bytes.len(), "without the stale bytes");
+
+    // A file with only old records, an empty file and a zeroed file have no batch.
+    assert_eq!(sequences(&recycled_wal(&[], 0)), None);
     assert_eq!(sequences(&[]), None);
     assert_eq!(sequences(&[0; 70_000]), None);
 }
 
 #[test]
-fn check_accepts_log_torn_anywhere() {
-    let log = written(Format::Plain, NUMBER).bytes;
-    for cut in (0..200).chain(BLOCK_LEN - 2000..log.len()) {
-        assert!(check(&log[..cut], NUMBER).is_ok(), "cut at {cut}");
-        let mut zeroed = log[..cut].to_vec();
-        zeroed.resize(log.len() + 5000, 0);
+fn check_accepts_wal_torn_anywhere() {
+    let wal = sample_wal(Format::Plain, NUMBER).bytes;
+    for cut in (0..200).chain(BLOCK_LEN - 2000..wal.len()) {
+        assert!(check(&wal[..cut], NUMBER).is_ok(), "cut at {cut}");
+
+        let mut zeroed = wal[..cut].to_vec();
+        zeroed.resize(wal.len() + 5000, 0);
         // A record that ends in zeros may be refused for its checksum, as RocksDB does.
-        let found = check(&zeroed, NUMBER).err();
-        let is_torn = found.is_none_or(|found| found.reason != INVALID_BEFORE_VALID);
+        let result = check(&zeroed, NUMBER).err();
+        let is_torn = result.is_none_or(|result| result.reason != INVALID_BEFORE_VALID);
         assert!(is_torn, "cut at {cut}");
     }
 }
 
 #[test]
-fn check_accepts_recycled_log_torn_anywhere() {
-    let log = written(Format::Recyclable, NUMBER);
-    let last = log.bytes.len() - 40;
-    let sampled = (60..last).step_by(211);
-    for cut in (0..60).chain(sampled).chain(last..log.bytes.len()) {
+fn check_accepts_recycled_wal_torn_anywhere() {
+    let wal = sample_wal(Format::Recyclable, NUMBER);
+    let tail_start = wal.bytes.len() - 40;
+    let sampled_cuts = (60..tail_start).step_by(211);
+
+    for cut in (0..60)
+        .chain(sampled_cuts)
+        .chain(tail_start..wal.bytes.len())
+    {
         for stale in [0, 113] {
-            let torn = over_stale(&log.bytes[..cut], stale);
-            let found = check(&torn, NUMBER);
-            let whole = found.unwrap_or_else(|e| panic!("cut {cut}, stale {stale}: {e:?}"));
-            let all = whole.sequences.is_some_and(|all| all.end == log.sequence);
-            assert!(!all, "cut {cut}, stale {stale}");
+            let torn = recycled_wal(&wal.bytes[..cut], stale);
+            let result = check(&torn, NUMBER);
+            let whole = result.unwrap_or_else(|e| panic!("cut {cut}, stale {stale}: {e:?}"));
+            let has_last_batch = whole
+                .sequences
+                .is_some_and(|sequences| sequences.end == wal.sequence);
+            assert!(!has_last_batch, "cut {cut}, stale {stale}");
         }
     }
 }
@@ -154,19 +186,21 @@ fn check_accepts_recycled_log_torn_anywhere() {
 #[test]
 fn check_refuses_every_flipped_bit_of_header() {
     for format in [Format::Plain, Format::Recyclable] {
-        let log = written(format, NUMBER);
-        let mut images = vec![log.bytes.clone()];
+        let wal = sample_wal(format, NUMBER);
+        let mut images = vec![wal.bytes.clone()];
         if format == Format::Recyclable {
-            images.extend([0, 113].map(|stale| over_stale(&log.bytes, stale)));
+            images.extend([0, 113].map(|stale| recycled_wal(&wal.bytes, stale)));
         }
+
+        // Test the first header, and the last five, which surround the end of the first block.
         for image in &mut images {
-            let second_block = log.headers.len() - 5;
-            for header in log.headers[..1].iter().chain(&log.headers[second_block..]) {
+            let last_five = wal.headers.len() - 5;
+            for header in wal.headers[..1].iter().chain(&wal.headers[last_five..]) {
                 for bit in header * 8..(header + format.header_len()) * 8 {
-                    flip(image, bit);
-                    let found = check(image, NUMBER);
-                    assert!(found.is_err(), "{format:?}, header {header}, bit {bit}");
-                    flip(image, bit);
+                    flip_bit(image, bit);
+                    let result = check(image, NUMBER);
+                    assert!(result.is_err(), "{format:?}, header {header}, bit {bit}");
+                    flip_bit(image, bit);
                 }
             }
         }
@@ -175,14 +209,16 @@ fn check_refuses_every_flipped_bit_of_header() {
 
 /// In a recycled WAL, a torn last write looks like a corrupt one.
 #[test]
-fn check_refuses_corrupt_payload_except_last_of_recycled_log() {
-    let log = written(Format::Recyclable, NUMBER);
-    let image = over_stale(&log.bytes, 113);
-    let payload = |header: usize| (header + RECYCLABLE_HEADER_LEN + 2) * 8;
-    for header in &log.headers {
+fn check_refuses_corrupt_payload_except_last_of_recycled_wal() {
+    let wal = sample_wal(Format::Recyclable, NUMBER);
+    let image = recycled_wal(&wal.bytes, 113);
+    let payload_bit = |header: usize| (header + RECYCLABLE_HEADER_LEN + 2) * 8;
+
+    for header in &wal.headers {
         let mut corrupt = image.clone();
-        flip(&mut corrupt, payload(*header));
-        let is_last = Some(header) == log.headers.last();
+        flip_bit(&mut corrupt, payload_bit(*header));
+
+        let is_last = Some(header) == wal.headers.last();
         assert_eq!(check(&corrupt, NUMBER).is_ok(), is_last, "header {header}");
     }
 }
@@ -190,33 +226,38 @@ fn check_refuses_corrupt_payload_except_last_of_recycled_log() {
 #[test]
 fn check_refuses_zeros_before_valid_record() {
     for format in [Format::Plain, Format::Recyclable] {
-        let log = written(format, NUMBER);
-        let at = log.headers[log.headers.len() - 2];
-        let mut corrupt = log.bytes.clone();
-        corrupt[at..at + format.header_len()].fill(0);
-        let corruption = Corruption {
-            offset: at,
+        let wal = sample_wal(format, NUMBER);
+        let offset = wal.headers[wal.headers.len() - 2];
+        let mut corrupt = wal.bytes.clone();
+        corrupt[offset..offset + format.header_len()].fill(0);
+
+        // The valid prefix lacks the last two batches, with three sequence numbers each.
+        let corruption = WalCorruption {
+            offset,
             reason: INVALID_BEFORE_VALID,
             prefix: ValidPrefix {
-                sequences: Some(12_000..log.sequence - 6),
-                end: at,
+                sequences: Some(12_000..wal.sequence - 6),
+                end: offset,
             },
         };
         assert_eq!(check(&corrupt, NUMBER), Err(corruption));
     }
 }
 
-/// Also after corruption of the second fragment of a batch, whose first one is still valid.
+/// Corrupts each of the last records in turn, and cuts the WAL as an open would. If the second
+/// fragment of a batch is corrupt, the cut also removes the valid first fragment.
 #[test]
-fn check_accepts_log_cut_after_valid_prefix() {
+fn check_accepts_wal_cut_after_valid_prefix() {
     for format in [Format::Plain, Format::Recyclable] {
-        let log = written(format, NUMBER);
-        for header in &log.headers[log.headers.len() - 6..] {
-            for image in [log.bytes.clone(), over_stale(&log.bytes, 113)] {
+        let wal = sample_wal(format, NUMBER);
+        for header in &wal.headers[wal.headers.len() - 6..] {
+            for image in [wal.bytes.clone(), recycled_wal(&wal.bytes, 113)] {
                 let mut corrupt = image;
                 corrupt[header + format.header_len() + 2] ^= 1;
+
                 let prefix = check(&corrupt, NUMBER).unwrap_or_else(|corruption| corruption.prefix);
                 assert!(prefix.end <= *header);
+
                 corrupt.truncate(prefix.end);
                 assert_eq!(check(&corrupt, NUMBER), Ok(prefix));
             }
@@ -226,160 +267,188 @@ fn check_accepts_log_cut_after_valid_prefix() {
 
 #[test]
 fn check_refuses_missing_batch_and_fragment() {
-    let mut log = Writer::new(Format::Recyclable, NUMBER);
-    log.batch(10);
-    log.sequence += 1;
-    log.batch(10);
-    assert_eq!(check(&log.bytes, NUMBER).unwrap_err().reason, SEQUENCE_GAP);
+    let mut wal = WalWriter::new(Format::Recyclable, NUMBER);
+    wal.batch(10);
+    wal.sequence += 1;
+    wal.batch(10);
+    assert_eq!(check(&wal.bytes, NUMBER).unwrap_err().reason, SEQUENCE_GAP);
+
     let fragments = [
-        (&[4][..], "a batch without its beginning"),
-        (&[2, 1], "a batch without its end"),
+        (&[LAST][..], "a batch without its beginning"),
+        (&[FIRST, WHOLE], "a batch without its end"),
     ];
     for (kinds, reason) in fragments {
-        let mut log = Writer::new(Format::Plain, NUMBER);
-        kinds.iter().for_each(|kind| log.record(*kind, &[7; 30]));
-        assert_eq!(check(&log.bytes, NUMBER).unwrap_err().reason, reason);
+        let mut wal = WalWriter::new(Format::Plain, NUMBER);
+        for kind in kinds {
+            wal.record(*kind, &[7; 30]);
+        }
+        assert_eq!(check(&wal.bytes, NUMBER).unwrap_err().reason, reason);
     }
 }
 
 #[test]
 fn has_foreign_record_finds_valid_record_of_unknown_type() {
     for format in [Format::Plain, Format::Recyclable] {
-        let mut log = written(format, NUMBER);
+        let mut wal = sample_wal(format, NUMBER);
         let is_foreign = |bytes: &[u8]| has_foreign_record(bytes, NUMBER, 0);
-        assert!(!is_foreign(&log.bytes));
-        let end = log.bytes.len();
-        log.record(60, &[7; 30]);
-        assert!(is_foreign(&log.bytes), "{format:?}");
-        assert!(has_foreign_record(&log.bytes, NUMBER, end));
-        log.batch(10);
-        assert!(is_foreign(&log.bytes), "{format:?}");
-        log.bytes[end + RECYCLABLE_HEADER_LEN] ^= 1;
-        assert!(!is_foreign(&log.bytes), "{format:?}: corruption");
+        assert!(!is_foreign(&wal.bytes));
+
+        let end = wal.bytes.len();
+        wal.record(UNKNOWN_TYPE, &[7; 30]);
+        assert!(is_foreign(&wal.bytes), "{format:?}");
+        assert!(has_foreign_record(&wal.bytes, NUMBER, end));
+
+        wal.batch(10);
+        assert!(is_foreign(&wal.bytes), "{format:?}");
+
+        // With a wrong checksum, the record no longer proves another version of RocksDB.
+        wal.bytes[end + RECYCLABLE_HEADER_LEN] ^= 1;
+        assert!(!is_foreign(&wal.bytes), "{format:?}: corruption");
     }
+
     assert!(!has_foreign_record(&[0; 70_000], NUMBER, 0));
     assert!(!has_foreign_record(&[9; 12], NUMBER, 0));
 }
 
 #[test]
 fn torn_tail_ignores_corruption_before_valid_record() {
-    let mut log = Writer::new(Format::Plain, 0);
-    log.batch(100);
-    let first = log.bytes.len();
-    log.batch(200);
-    let whole = log.bytes.clone();
+    let mut wal = WalWriter::new(Format::Plain, 0);
+    wal.batch(100);
+    let first_end = wal.bytes.len();
+    wal.batch(200);
+    let whole = wal.bytes.clone();
     assert_eq!(torn_tail(&whole), None);
+
+    // The last record is torn if its end is zeroed or missing.
     let mut torn = whole.clone();
-    torn[first + 20..].fill(0);
-    assert_eq!(torn_tail(&torn), Some(first));
-    assert_eq!(torn_tail(&whole[..whole.len() - 1]), Some(first));
+    torn[first_end + 20..].fill(0);
+    assert_eq!(torn_tail(&torn), Some(first_end));
+    assert_eq!(torn_tail(&whole[..whole.len() - 1]), Some(first_end));
+
     let mut corrupt = whole.clone();
     corrupt[20] ^= 1;
     assert_eq!(torn_tail(&corrupt), None, "no valid record before it");
-    log.batch(50);
-    let mut corrupt = log.bytes.clone();
-    corrupt[first + 20] ^= 1;
+
+    wal.batch(50);
+    let mut corrupt = wal.bytes.clone();
+    corrupt[first_end + 20] ^= 1;
     assert_eq!(torn_tail(&corrupt), None, "a valid record after it");
 }
 
 #[test]
 fn hangs_rocksdb_at_finds_recycled_record_after_valid_records_and_corruption() {
-    let mut log = Writer::new(Format::Plain, NUMBER);
-    log.batch(100);
-    let end = log.bytes.len();
-    let recycled = [7, 7, 7, 7, 0, 0, 5];
-    let mut bytes = log.bytes.clone();
+    let mut wal = WalWriter::new(Format::Plain, NUMBER);
+    wal.batch(100);
+    let end = wal.bytes.len();
+    let recyclable_header = [7, 7, 7, 7, 0, 0, 5];
+
+    let mut bytes = wal.bytes.clone();
     assert_eq!(hangs_rocksdb_at(&bytes, 0), None);
-    bytes.extend(recycled);
+    bytes.extend(recyclable_header);
     assert_eq!(hangs_rocksdb_at(&bytes, 0), Some(end));
     assert_eq!(hangs_rocksdb_at(&bytes, end), Some(end));
+
     // RocksDB skips the rest of a corrupt block.
-    let mut bytes = log.bytes.clone();
+    let mut bytes = wal.bytes.clone();
     bytes.resize(BLOCK_LEN, 9);
-    bytes.extend(recycled);
+    bytes.extend(recyclable_header);
     assert_eq!(hangs_rocksdb_at(&bytes, 0), Some(BLOCK_LEN));
+
     // A WAL that begins with such a record is a recycled one.
-    assert_eq!(hangs_rocksdb_at(&recycled, 0), None);
-    let mut log = Writer::new(Format::Recyclable, NUMBER);
-    log.batch(100);
-    log.bytes.extend(recycled);
-    assert_eq!(hangs_rocksdb_at(&log.bytes, end), None);
+    assert_eq!(hangs_rocksdb_at(&recyclable_header, 0), None);
+    let mut wal = WalWriter::new(Format::Recyclable, NUMBER);
+    wal.batch(100);
+    wal.bytes.extend(recyclable_header);
+    assert_eq!(hangs_rocksdb_at(&wal.bytes, end), None);
 }
 
-/// With entries of small integers, the open after a kill took over a minute.
+/// The payloads of the older WAL consist of bytes that are valid record types, so each offset looks
+/// like a header. With a checksum for each offset, the open after a kill took over a minute.
 #[test]
 fn check_computes_no_checksums_within_old_payloads() {
-    let mut old = Writer::new(Format::Recyclable, OLDER);
+    let mut old_wal = WalWriter::new(Format::Recyclable, OLD_NUMBER);
     for byte in 1..=8 {
-        old.record(1, &[byte; BLOCK_LEN - RECYCLABLE_HEADER_LEN]);
+        old_wal.record(WHOLE, &[byte; BLOCK_LEN - RECYCLABLE_HEADER_LEN]);
     }
-    let live = written(Format::Recyclable, NUMBER);
+    let live = sample_wal(Format::Recyclable, NUMBER);
+
     for len in [0, live.bytes.len()] {
-        old.bytes[..len].copy_from_slice(&live.bytes[..len]);
+        old_wal.bytes[..len].copy_from_slice(&live.bytes[..len]);
         CHECKSUMS.set(0);
-        assert_eq!(check(&old.bytes, NUMBER).unwrap().end, len);
-        let needed = live.headers.len() + RECYCLABLE_HEADER_LEN * 8;
-        assert!(CHECKSUMS.get() <= needed, "{}", CHECKSUMS.get());
+        assert_eq!(check(&old_wal.bytes, NUMBER).unwrap().end, len);
+
+        // The scan needs one checksum per live record, and one per bit of the first invalid header.
+        let checksums_max = live.headers.len() + RECYCLABLE_HEADER_LEN * 8;
+        assert!(CHECKSUMS.get() <= checksums_max, "{}", CHECKSUMS.get());
     }
 }
 
+/// Without a valid first record, the format of the WAL is unknown. The scan must then try each
+/// offset of the partly overwritten old record, but can skip the seven intact old records.
 #[test]
 fn check_searches_only_the_old_payload_that_a_torn_first_record_has_corrupted() {
-    let mut old = Writer::new(Format::Recyclable, OLDER);
+    let mut old_wal = WalWriter::new(Format::Recyclable, OLD_NUMBER);
     for _ in 0..8 {
-        old.record(1, &[1; BLOCK_LEN - RECYCLABLE_HEADER_LEN]);
+        old_wal.record(WHOLE, &[1; BLOCK_LEN - RECYCLABLE_HEADER_LEN]);
     }
-    old.bytes[..512].copy_from_slice(&written(Format::Recyclable, NUMBER).bytes[..512]);
+    old_wal.bytes[..512].copy_from_slice(&sample_wal(Format::Recyclable, NUMBER).bytes[..512]);
+
     CHECKSUMS.set(0);
-    assert_eq!(check(&old.bytes, NUMBER).unwrap().end, 0);
+    assert_eq!(check(&old_wal.bytes, NUMBER).unwrap().end, 0);
     assert!(CHECKSUMS.get() <= BLOCK_LEN, "{}", CHECKSUMS.get());
 }
 
+/// The start of a plain WAL is overwritten with records of another WAL, so that the file looks like
+/// a recycled WAL without new records. The plain records further on reveal the corruption.
 #[test]
 fn check_finds_plain_records_after_a_misdirected_write_of_a_recycled_log() {
-    let other = written(Format::Recyclable, OLDER).bytes;
-    for (overwritten, len) in [(4096, 8192), (BLOCK_LEN, 2 * BLOCK_LEN)] {
-        let mut log = written(Format::Plain, NUMBER).bytes;
-        log.resize(len, 0);
-        log[..overwritten].copy_from_slice(&other[..overwritten]);
-        let corruption = check(&log, NUMBER).unwrap_err();
+    let other_wal = sample_wal(Format::Recyclable, OLD_NUMBER).bytes;
+    for (overwritten_len, len) in [(4096, 8192), (BLOCK_LEN, 2 * BLOCK_LEN)] {
+        let mut wal = sample_wal(Format::Plain, NUMBER).bytes;
+        wal.resize(len, 0);
+        wal[..overwritten_len].copy_from_slice(&other_wal[..overwritten_len]);
+
+        let corruption = check(&wal, NUMBER).unwrap_err();
         assert_eq!(corruption.reason, INVALID_BEFORE_VALID);
     }
 }
 
 #[test]
 fn check_finds_a_recyclable_record_at_every_distance_from_the_end() {
-    // The second number also matches its own bytes at other offsets.
-    for (number, gap) in [NUMBER, 0x0505_0505]
-        .into_iter()
-        .flat_map(|n| (1..40).map(move |gap| (n, gap)))
-    {
-        let mut log = Writer::new(Format::Recyclable, number);
-        log.record(1, &[0; 12]);
-        log.bytes.extend(vec![5; gap]);
-        log.record(1, &[]);
-        assert_eq!(
-            check(&log.bytes, number).unwrap_err().reason,
-            INVALID_BEFORE_VALID
-        );
+    // The bytes of the second number equal those of the gap and the record type, so the search for
+    // the number also has false matches.
+    for number in [NUMBER, 0x0505_0505] {
+        for gap in 1..40 {
+            let mut wal = WalWriter::new(Format::Recyclable, number);
+            wal.record(WHOLE, &[0; 12]);
+            wal.bytes.extend(vec![5; gap]);
+            wal.record(WHOLE, &[]);
+
+            assert_eq!(
+                check(&wal.bytes, number).unwrap_err().reason,
+                INVALID_BEFORE_VALID
+            );
+        }
     }
 }
 
 #[test]
 fn check_finds_valid_record_after_lost_first_block() {
+    // Each case has the format of the WAL, and the bytes that replace its first block.
     let cases = [
         (Format::Plain, vec![0; BLOCK_LEN]),
         (Format::Plain, vec![5; BLOCK_LEN]),
         (Format::Recyclable, vec![0; 2 * BLOCK_LEN]),
         (
             Format::Recyclable,
-            written(Format::Recyclable, OLDER).bytes[..BLOCK_LEN].to_vec(),
+            sample_wal(Format::Recyclable, OLD_NUMBER).bytes[..BLOCK_LEN].to_vec(),
         ),
     ];
-    for (format, mut log) in cases {
-        log.extend(&written(format, NUMBER).bytes[BLOCK_LEN..]);
+
+    for (format, mut wal) in cases {
+        wal.extend(&sample_wal(format, NUMBER).bytes[BLOCK_LEN..]);
         assert_eq!(
-            check(&log, NUMBER).unwrap_err().reason,
+            check(&wal, NUMBER).unwrap_err().reason,
             INVALID_BEFORE_VALID
         );
     }
