@@ -607,7 +607,7 @@ impl RaftMachineStorage {
         let log = &self.group.log;
         let record = &snapshot.record;
         log.warn_of_unchanged_members(record.index, &record.conf_state);
-        log.write_beside(Write::creating(snapshot))
+        log.submit_and_wait(Write::creating(snapshot))
     }
 
     /// Turns off the warning of [`create_snapshot`](Self::create_snapshot) about unchanged members.
@@ -666,8 +666,8 @@ impl RaftMachineStorage {
     #[doc(hidden)]
     pub fn discard_snapshot(&self, index: u64) -> Result<()> {
         let mut write = Write::default();
-        write.rest().discard = Some(index);
-        self.group.log.write_beside(write)
+        write.rare_parts().discard = Some(index);
+        self.group.log.submit_and_wait(write)
     }
 
     /// Installs a snapshot from the leader, which replaces the whole log.

@@ -17,8 +17,8 @@ use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::copy;
 use crate::files::fs::{
     BACKUP_FILE, CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, RESERVE_FILE, canonical,
-    check_vacant, check_whole, create_whole, default_snapshot_dir, forget_file, list, remove_dir,
-    remove_file,
+    check_vacant, check_whole, create_whole, default_snapshot_dir, evict_from_page_cache, list,
+    remove_dir, remove_file,
 };
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::{self, SnapshotReader};
@@ -570,7 +570,7 @@ pub fn forget_cached_pages(dir: &Path) {
     ];
     for directory in store_dirs.into_iter().chain(wal_dir::find(dir).ok()) {
         for file in list(&directory).unwrap_or_default() {
-            forget_file(file);
+            evict_from_page_cache(file);
         }
     }
 }

@@ -325,13 +325,13 @@ pub(crate) fn forget_cached_pages(dir: &Path) {
     for path in list(dir).unwrap_or_default() {
         let extension = path.extension().unwrap_or_default();
         if extension == "sst" || extension == "blob" || extension == "snap" {
-            forget_file(path);
+            evict_from_page_cache(path);
         }
     }
 }
 
 /// Evicts a file from the page cache. If that fails, the next read just gets the cached pages.
-pub(crate) fn forget_file(path: PathBuf) {
+pub(crate) fn evict_from_page_cache(path: PathBuf) {
     let _file = File::open(path);
     #[cfg(target_os = "linux")]
     if let Ok(file) = _file {

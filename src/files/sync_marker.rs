@@ -44,7 +44,7 @@ use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::write_whole;
 use crate::format::record::STORE_VERSION;
 use crate::thread::spawn;
-use slot::{FILE_LEN, RECORD_LEN, Record, Slot};
+use slot::{FILE_LEN, MarkerRecord, RECORD_LEN, Slot};
 
 const FILE: &str = "sync-marker";
 /// The time for which a slot stays dirty before the background thread syncs it.
@@ -60,7 +60,7 @@ pub(crate) fn path(dir: &Path) -> PathBuf {
 /// # Errors
 /// [`Reason::Corruption`]: neither slot is valid. [`Reason::UnsupportedFormat`]: a newer version
 /// wrote the file. [`Reason::Io`]: the file cannot be read.
-pub(crate) fn read(dir: &Path) -> Result<Option<(Record, Slot)>> {
+pub(crate) fn read(dir: &Path) -> Result<Option<(MarkerRecord, Slot)>> {
     let path = path(dir);
     let bytes = match fs::read(&path) {
         Ok(bytes) => bytes,
@@ -68,12 +68,12 @@ pub(crate) fn read(dir: &Path) -> Result<Option<(Record, Slot)>> {
         Err(e) => return Err(Error::io("read", &path, e)),
     };
 
-    if let Some(newest) = Record::newest(&bytes) {
+    if let Some(newest) = MarkerRecord::newest(&bytes) {
         return Ok(Some(newest));
     }
 
     // Neither slot is valid in this format. That is corruption, unless the format is a newer one.
-    if let Some(version) = Record::newer_version(&bytes) {
+    if let Some(version) = MarkerRecord::newer_version(&bytes) {
         return Err(Error(Reason::UnsupportedFormat {
             found: version.into(),
             supported: STORE_VERSION,
@@ -99,7 +99,7 @@ pub(crate) fn is_outdated(dir: &Path) -> bool {
 }
 
 /// Creates or replaces the marker atomically and durably, with `record` in its first slot.
-pub(crate) fn write_new(dir: &Path, record: &Record) -> Result<()> {
+pub(crate) fn write_new(dir: &Path, record: &MarkerRecord) -> Result<()> {
     let mut bytes = record.encode().to_vec();
     bytes.resize(FILE_LEN, 0);
     write_whole(&path(dir), ".tmp", &bytes)
@@ -129,7 +129,7 @@ struct MarkerFile {
 
 struct MarkerState {
     /// The newest record in the file, which may not be synced yet.
-    last: Record,
+    last: MarkerRecord,
     /// The slot to write to; the other one is valid and synced.
     slot: Slot,
     /// Whether `slot` was written since the last sync.
@@ -141,16 +141,20 @@ struct MarkerState {
 impl SyncMarker {
     #[cfg(test)]
     pub(crate) fn create(dir: &Path, store_id: [u8; 16], policy: SyncMarkerPolicy) -> Result<Self> {
-        let record = Record {
+        let record = MarkerRecord {
             store_id,
-            ..Record::of_creation()
+            ..MarkerRecord::of_creation()
         };
         write_new(dir, &record)?;
         SyncMarker::open(dir, (record, Slot::First), policy)
     }
 
     /// Opens an existing marker for writing. `last` is the result of [`read`].
-    pub(crate) fn open(dir: &Path, last: (Record, Slot), policy: SyncMarkerPolicy) -> Result<Self> {
+    pub(crate) fn open(
+        dir: &Path,
+        last: (MarkerRecord, Slot),
+        policy: SyncMarkerPolicy,
+    ) -> Result<Self> {
         let path = path(dir);
         let file = File::options().write(true).open(&path);
         let file = file.map_err(|e| Error::io("open", &path, e))?;
@@ -191,7 +195,7 @@ impl SyncMarker {
             return Ok(());
         }
 
-        let next = Record {
+        let next = MarkerRecord {
             counter: state.last.counter + 1,
             sequence,
             ..state.last
@@ -222,7 +226,7 @@ impl SyncMarker {
     }
 
     /// Returns the last record.
-    pub(crate) fn last(&self) -> Record {
+    pub(crate) fn last(&self) -> MarkerRecord {
         self.shared.state.lock().last
     }
 
@@ -236,14 +240,14 @@ impl SyncMarker {
     pub(crate) fn unsyncable(policy: SyncMarkerPolicy) -> Result<Self> {
         let path = PathBuf::from("/dev/null");
         let file = File::create(&path).map_err(|e| Error::io("open", &path, e))?;
-        let last = (Record::of_creation(), Slot::First);
+        let last = (MarkerRecord::of_creation(), Slot::First);
         SyncMarker::start(MarkerFile::new(file, path, last, policy))
     }
 
     /// Returns a marker whose writes fail.
     #[cfg(test)]
     pub(crate) fn read_only(dir: &Path, policy: SyncMarkerPolicy) -> Result<Self> {
-        let record = Record::of_creation();
+        let record = MarkerRecord::of_creation();
         write_new(dir, &record)?;
         let path = path(dir);
         let file = File::open(&path).map_err(|e| Error::io("open", &path, e))?;
@@ -268,7 +272,7 @@ impl MarkerFile {
     fn new(
         file: File,
         path: PathBuf,
-        (last, synced_slot): (Record, Slot),
+        (last, synced_slot): (MarkerRecord, Slot),
         policy: SyncMarkerPolicy,
     ) -> Self {
         MarkerFile {
@@ -496,7 +500,7 @@ mod tests {
     #[test]
     fn read_reports_newer_format_without_corruption() {
         let dir = tempfile::tempdir().unwrap();
-        write_new(dir.path(), &Record::of_creation()).unwrap();
+        write_new(dir.path(), &MarkerRecord::of_creation()).unwrap();
         let mut bytes = fs::read(path(dir.path())).unwrap();
         bytes[slot::VERSION_OFFSET] = 9;
         fs::write(path(dir.path()), bytes).unwrap();

@@ -789,7 +789,7 @@ pub fn view_entry(group: u64, index: u64, bytes: &[u8]) -> Result<EntryView<'_>,
 /// The checksum is not verified, so the bytes must come from [`append_entry`] and must never have
 /// left memory. With raft's `protobuf-codec`, context and data share the memory of `bytes`.
 #[inline]
-pub(crate) fn recall_entry(
+pub(crate) fn decode_cached_entry(
     index: u64,
     bytes: &Bytes,
     place: &Range<usize>,

@@ -19,7 +19,7 @@
 //!    and entries they change, so that later steps need not parse the whole batch.
 //! 2. [`BatchEncoder::finish`] returns an immutable [`EncodedBatch`], which goes to the group
 //!    commit. [`join`] combines several such batches into one.
-//! 3. The writer builds the bytes for RocksDB with [`Joined`]. It concatenates the batches of a
+//! 3. The writer builds the bytes for RocksDB with [`BatchJoiner`]. It concatenates the batches of a
 //!    group commit, corrects the segment number in the keys of entries that were encoded for an
 //!    earlier segment, and inserts the changes of the segment map.
 
@@ -416,7 +416,7 @@ pub(crate) fn join(batches: &[impl Borrow<EncodedBatch>]) -> EncodedBatch {
 /// [`append`](Self::append) can insert further records.
 ///
 /// The bytes are copied lazily: a single batch that needs no change reaches RocksDB without a copy.
-pub(crate) struct Joined<'a> {
+pub(crate) struct BatchJoiner<'a> {
     /// The buffer for the result. It is empty as long as `uncopied` is set.
     bytes: &'a mut Vec<u8>,
     /// The result so far, as long as it is an unchanged prefix of the first batch. `None` once the
@@ -432,18 +432,18 @@ pub(crate) struct Joined<'a> {
     pub deletes_records: bool,
 }
 
-/// The progress of a [`Joined`] in one of its source batches.
+/// The progress of a [`BatchJoiner`] in one of its source batches.
 pub(crate) struct BatchCursor<'a> {
     batch: &'a [u8],
     /// The position of the first record that has not been added yet.
     position: usize,
 }
 
-impl<'a> Joined<'a> {
+impl<'a> BatchJoiner<'a> {
     /// Returns an empty batch that uses `bytes` as its buffer, and clears that buffer.
     pub(crate) fn new(bytes: &'a mut Vec<u8>) -> Self {
         bytes.clear();
-        Joined {
+        BatchJoiner {
             bytes,
             uncopied: Some(&[0; HEADER_LEN]),
             count: 0,
@@ -453,7 +453,7 @@ impl<'a> Joined<'a> {
         }
     }
 
-    /// Begins to add a batch. The caller must pass the returned cursor to [`Joined::finish`].
+    /// Begins to add a batch. The caller must pass the returned cursor to [`BatchJoiner::finish`].
     #[inline]
     pub(crate) fn begin(&mut self, batch: &'a EncodedBatch) -> BatchCursor<'a> {
         // The records of two batches can only be combined in the buffer.
@@ -634,9 +634,9 @@ mod tests {
         let joined = join(&all);
         assert_eq!(joined.bytes(), expected.finish().bytes());
 
-        // `Joined` gives the same bytes, even in a buffer with old content.
+        // `BatchJoiner` gives the same bytes, even in a buffer with old content.
         let mut buffer = vec![7; 99];
-        let mut for_writer = Joined::new(&mut buffer);
+        let mut for_writer = BatchJoiner::new(&mut buffer);
         for batch in &all {
             let cursor = for_writer.begin(batch);
             for_writer.finish(cursor);
@@ -665,7 +665,7 @@ mod tests {
             let batch = encoded(4);
             let mut buffer = Vec::new();
 
-            let mut joined = Joined::new(&mut buffer);
+            let mut joined = BatchJoiner::new(&mut buffer);
             let mut cursor = joined.begin(&batch);
             joined.add_through(&mut cursor, &batch.entries()[0], segment, drop);
             joined.finish(cursor);

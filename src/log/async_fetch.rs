@@ -127,7 +127,7 @@ pub(crate) enum FetchOutcome {
     Deferred,
     /// The caller has to read the entries itself, because the fetch has failed or too many fetches
     /// are running.
-    ReadInPlace,
+    ReadSynchronously,
 }
 
 impl Fetches {
@@ -160,14 +160,14 @@ impl Fetches {
             }
             return match fetches.remove(position) {
                 Some(fetch) => fetch.outcome,
-                None => FetchOutcome::ReadInPlace,
+                None => FetchOutcome::ReadSynchronously,
             };
         }
 
         // At the limit, give up the oldest outcome that no read has taken.
         if fetches.len() >= FETCHES_MAX {
             let Some(oldest) = fetches.iter().position(|fetch| !fetch.is_running()) else {
-                return FetchOutcome::ReadInPlace;
+                return FetchOutcome::ReadSynchronously;
             };
             fetches.remove(oldest);
         }
@@ -207,7 +207,7 @@ impl Fetches {
 
         fetch.outcome = match entries {
             Some(entries) => FetchOutcome::Entries(entries),
-            None => FetchOutcome::ReadInPlace,
+            None => FetchOutcome::ReadSynchronously,
         };
         let contexts = std::mem::take(&mut fetch.contexts);
         drop(fetches);

@@ -134,16 +134,16 @@ pub(crate) struct Write<'a> {
     pub is_ready: bool,
     /// Whether to sync by policy even if raft acknowledges nothing of the write.
     pub must_sync: bool,
-    /// The first run of consecutive entries. Any further runs are in [`Rest::runs`].
+    /// The first run of consecutive entries. Any further runs are in [`RareParts::runs`].
     pub entries: Cow<'a, [Entry]>,
     pub hard_state: Option<HardState>,
     pub commit: Option<u64>,
-    pub rest: Option<Box<Rest<'a>>>,
+    pub rare_parts: Option<Box<RareParts<'a>>>,
 }
 
 /// The parts that most writes lack.
 #[derive(Default)]
-pub(crate) struct Rest<'a> {
+pub(crate) struct RareParts<'a> {
     /// A snapshot that replaces the whole log, usually one from the leader.
     pub install: Option<Box<IncomingSnapshot>>,
     /// The first index to delete, with all later ones.
@@ -168,7 +168,7 @@ pub(crate) struct Rest<'a> {
     expected: Option<Expectations>,
 }
 
-impl Rest<'_> {
+impl RareParts<'_> {
     /// Returns the snapshots to install and to create.
     fn snapshots(&self) -> impl Iterator<Item = &IncomingSnapshot> {
         self.install.iter().chain(&self.create).map(Box::as_ref)
@@ -197,13 +197,13 @@ impl<'a> Write<'a> {
     /// Returns a write that stores a snapshot of the group's own state.
     pub(crate) fn creating(snapshot: IncomingSnapshot) -> Self {
         let mut write = Write::default();
-        write.rest().create = Some(Box::new(snapshot));
+        write.rare_parts().create = Some(Box::new(snapshot));
         write
     }
 
     /// Returns the rare parts, and allocates them at the first call.
-    pub(crate) fn rest(&mut self) -> &mut Rest<'a> {
-        self.rest.get_or_insert_default()
+    pub(crate) fn rare_parts(&mut self) -> &mut RareParts<'a> {
+        self.rare_parts.get_or_insert_default()
     }
 
     /// Adds a run of consecutive entries, which is appended after the runs added so far.
@@ -212,7 +212,7 @@ impl<'a> Write<'a> {
         if self.entries.is_empty() {
             self.entries = entries.into();
         } else if !entries.is_empty() {
-            self.rest().runs.push(entries.into());
+            self.rare_parts().runs.push(entries.into());
         }
     }
 
@@ -224,8 +224,8 @@ impl<'a> Write<'a> {
         if self.hard_state.is_some() || self.commit.is_some() {
             len += STATES_BYTES;
         }
-        if let Some(rest) = &self.rest {
-            len += rest.estimated_len();
+        if let Some(rare_parts) = &self.rare_parts {
+            len += rare_parts.estimated_len();
         }
         len
     }
@@ -234,18 +234,19 @@ impl<'a> Write<'a> {
     /// write needs no check. A snapshot file does not count, because it is on the disk already.
     #[inline]
     pub(crate) fn bulk(&self) -> Option<BulkWrite> {
-        let Some(rest) = self.rest.as_deref() else {
+        let Some(rare_parts) = self.rare_parts.as_deref() else {
             return are_bulk(&self.entries).then_some(BulkWrite::Entries);
         };
 
-        let has_entries = are_bulk(&self.entries) || rest.runs.iter().any(|run| are_bulk(run));
-        let has_snapshot_data = rest
+        let has_entries =
+            are_bulk(&self.entries) || rare_parts.runs.iter().any(|run| are_bulk(run));
+        let has_snapshot_data = rare_parts
             .snapshots()
             .any(|snapshot| snapshot.record.data.len() > EXEMPT_BYTES_MAX);
 
         // An installed snapshot deletes the old log, so entries in the same write may use the disk
         // space that the store keeps free for snapshots.
-        if has_entries && rest.install.is_none() {
+        if has_entries && rare_parts.install.is_none() {
             Some(BulkWrite::Entries)
         } else if has_entries || has_snapshot_data {
             Some(BulkWrite::Snapshot)
@@ -257,7 +258,7 @@ impl<'a> Write<'a> {
     /// Makes [`stage`] refuse the write if `ready`, which has no entries now, must have had some.
     pub(crate) fn expect(&mut self, ready: &raft::Ready) {
         if let Some(expected) = Expectations::of(ready) {
-            self.rest().expected = Some(expected);
+            self.rare_parts().expected = Some(expected);
         }
     }
 
@@ -267,7 +268,7 @@ impl<'a> Write<'a> {
     /// two are not kept in memory, and raft never acknowledges a compaction to another node.
     #[inline]
     pub(crate) fn may_be_visible_early(&self) -> bool {
-        let Some(Rest {
+        let Some(RareParts {
             install: None,
             truncate: None,
             runs,
@@ -280,7 +281,7 @@ impl<'a> Write<'a> {
             metadata: _,
             application: _,
             expected: None,
-        }) = self.rest.as_deref()
+        }) = self.rare_parts.as_deref()
         else {
             return false;
         };
@@ -295,8 +296,10 @@ impl<'a> Write<'a> {
     /// have reached the disk.
     #[inline]
     pub(crate) fn keep_files(self) {
-        let Some(rest) = self.rest else { return };
-        let snapshots = rest.install.into_iter().chain(rest.create);
+        let Some(rare_parts) = self.rare_parts else {
+            return;
+        };
+        let snapshots = rare_parts.install.into_iter().chain(rare_parts.create);
         snapshots
             .filter_map(|snapshot| snapshot.file)
             .for_each(StagedSnapshot::keep);
@@ -305,19 +308,19 @@ impl<'a> Write<'a> {
     /// Clones the borrowed entries.
     pub(crate) fn into_owned(self) -> Write<'static> {
         let owned = |run: Cow<'_, [Entry]>| Cow::Owned(run.into_owned());
-        let rest = self.rest.map(|rest| Rest {
-            runs: rest.runs.into_iter().map(owned).collect(),
-            install: rest.install,
-            truncate: rest.truncate,
-            conf_state: rest.conf_state,
-            applied: rest.applied,
-            create: rest.create,
-            discard: rest.discard,
-            compact: rest.compact,
-            initialize: rest.initialize,
-            metadata: rest.metadata,
-            application: rest.application,
-            expected: rest.expected,
+        let rare_parts = self.rare_parts.map(|rare_parts| RareParts {
+            runs: rare_parts.runs.into_iter().map(owned).collect(),
+            install: rare_parts.install,
+            truncate: rare_parts.truncate,
+            conf_state: rare_parts.conf_state,
+            applied: rare_parts.applied,
+            create: rare_parts.create,
+            discard: rare_parts.discard,
+            compact: rare_parts.compact,
+            initialize: rare_parts.initialize,
+            metadata: rare_parts.metadata,
+            application: rare_parts.application,
+            expected: rare_parts.expected,
         });
 
         Write {
@@ -326,7 +329,7 @@ impl<'a> Write<'a> {
             entries: owned(self.entries),
             hard_state: self.hard_state,
             commit: self.commit,
-            rest: rest.map(Box::new),
+            rare_parts: rare_parts.map(Box::new),
         }
     }
 }
@@ -424,21 +427,21 @@ impl Staged {
 /// The errors with which [`RaftMachineStorage`](crate::RaftMachineStorage) refuses operations.
 /// Nothing was written.
 pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) -> Result<Staged> {
-    let no_rest = Rest::default();
-    let rest = write.rest.as_deref().unwrap_or(&no_rest);
+    let no_rest = RareParts::default();
+    let rare_parts = write.rare_parts.as_deref().unwrap_or(&no_rest);
     let estimated_len = write.estimated_len();
 
     let mut draft = Draft::new(db, group, state, estimated_len);
-    draft.apply(write, rest)?;
+    draft.apply(write, rare_parts)?;
 
     // Each part was valid by itself. The remaining checks concern the write as a whole.
     if let Err(Violation { expected, found }) = draft.next.check() {
         return Err(Error(Reason::Inconsistent { expected, found }));
     }
-    if !may_shorten_log(state, write, rest) {
-        check_keeps_acknowledged(state, &draft.next, rest.install.as_deref())?;
+    if !may_shorten_log(state, write, rare_parts) {
+        check_keeps_acknowledged(state, &draft.next, rare_parts.install.as_deref())?;
     }
-    for file in rest.snapshots().flat_map(|snapshot| &snapshot.file) {
+    for file in rare_parts.snapshots().flat_map(|snapshot| &snapshot.file) {
         file.check_present()?;
     }
 
@@ -446,7 +449,7 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
 
     // Metadata can be the first record of a group, which then needs its state records as well.
     let changes_group = draft.next != *state || draft.unchanged_up_to != state.last_index();
-    let puts_metadata = rest.metadata.iter().any(|(_, value)| value.is_some());
+    let puts_metadata = rare_parts.metadata.iter().any(|(_, value)| value.is_some());
     if changes_group || puts_metadata {
         draft.put_state_records(state)?;
     }
@@ -457,7 +460,7 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
         draft.changes.shrink_to_fit();
     }
 
-    let changes_other_keys = !rest.application.is_empty() || !rest.metadata.is_empty();
+    let changes_other_keys = !rare_parts.application.is_empty() || !rare_parts.metadata.is_empty();
     let effect = Replacement {
         next: draft.next,
         appended: draft.appended,
@@ -476,7 +479,7 @@ pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) 
 ///
 /// An explicit truncation may do so, and so may a `Ready`: raft has compared it with its own log,
 /// which can be ahead of the stored one.
-fn may_shorten_log(state: &GroupState, write: &Write<'_>, rest: &Rest<'_>) -> bool {
+fn may_shorten_log(state: &GroupState, write: &Write<'_>, rare_parts: &RareParts<'_>) -> bool {
     // A caller may also assemble a `Ready` from its parts. A changed hard state is the sign of such
     // a write, because a `Ready` has a hard state only after a change.
     let old = &state.hard_state;
@@ -485,7 +488,7 @@ fn may_shorten_log(state: &GroupState, write: &Write<'_>, rest: &Rest<'_>) -> bo
         .as_ref()
         .is_some_and(|new| !has_same_term_and_vote(old, new) || new.commit > old.commit);
 
-    write.is_ready || changes_hard_state || rest.truncate.is_some()
+    write.is_ready || changes_hard_state || rare_parts.truncate.is_some()
 }
 
 #[inline]
@@ -629,14 +632,14 @@ impl<'a> Draft<'a> {
     }
 
     /// Validates and applies all parts of a write, in the order that the module describes.
-    fn apply(&mut self, write: &Write<'_>, rest: &Rest<'_>) -> Result<()> {
-        if let Some(conf_state) = &rest.initialize {
+    fn apply(&mut self, write: &Write<'_>, rare_parts: &RareParts<'_>) -> Result<()> {
+        if let Some(conf_state) = &rare_parts.initialize {
             self.initialize(ConfState::clone(conf_state))?;
         }
-        if let Some(snapshot) = &rest.install {
+        if let Some(snapshot) = &rare_parts.install {
             self.install_snapshot(snapshot.record.clone())?;
         }
-        if let Some(from) = rest.truncate {
+        if let Some(from) = rare_parts.truncate {
             self.truncate(from)?;
         }
 
@@ -646,10 +649,10 @@ impl<'a> Draft<'a> {
         if write.is_ready && begins_log && self.next.conf_state.voters.is_empty() {
             return Err(Error(Reason::ConfStateMissing { group: self.group }));
         }
-        for entries in std::iter::once(&write.entries).chain(&rest.runs) {
+        for entries in std::iter::once(&write.entries).chain(&rare_parts.runs) {
             self.append(entries)?;
         }
-        if let Some(expected) = &rest.expected {
+        if let Some(expected) = &rare_parts.expected {
             expected.check(
                 &self.next,
                 write.hard_state.as_ref(),
@@ -672,30 +675,30 @@ impl<'a> Draft<'a> {
             self.commit_earlier_changes()?;
         }
 
-        if let Some((conf_state, applied)) = &rest.conf_state {
+        if let Some((conf_state, applied)) = &rare_parts.conf_state {
             self.set_conf_state(conf_state, *applied)?;
         }
-        if let Some(applied) = rest.applied {
+        if let Some(applied) = rare_parts.applied {
             self.set_applied(applied)?;
         }
 
-        if let Some(snapshot) = &rest.create {
+        if let Some(snapshot) = &rare_parts.create {
             self.create_snapshot(snapshot.record.clone())?;
         }
         self.next
             .snapshot
-            .take_if(|stored| Some(stored.index) == rest.discard);
-        if let Some(compact) = rest.compact {
+            .take_if(|stored| Some(stored.index) == rare_parts.discard);
+        if let Some(compact) = rare_parts.compact {
             self.compact(compact)?;
         }
 
-        for (name, value) in &rest.metadata {
+        for (name, value) in &rare_parts.metadata {
             let value = value.as_deref();
             metadata::stage(self.db, &mut self.changes, self.group, name, value)?;
         }
         self.db
             .records
-            .put_application(&mut self.changes, &rest.application)
+            .put_application(&mut self.changes, &rare_parts.application)
     }
 
     /// Sets the initial configuration of a group that has neither a configuration nor a log.

@@ -64,7 +64,7 @@ impl Chunk {
         let places = self.places.get(skip..).unwrap_or_default();
 
         for (index, place) in (self.first + skip as u64..).zip(places) {
-            let Some(entry) = record::recall_entry(index, bytes, place) else {
+            let Some(entry) = record::decode_cached_entry(index, bytes, place) else {
                 debug_assert!(false, "a cached entry is invalid");
                 return false;
             };

@@ -28,7 +28,7 @@ use crate::metrics;
 use crate::rocks::db::Db;
 use crate::rocks::space::rule::BulkWrite;
 use crate::thread::{join, spawn};
-use queue::{Backlog, CommitStats, Journal, Limits, OnDone, Queue, Request};
+use queue::{Backlog, CommitQueue, CommitStats, Journal, Limits, OnDone, Request};
 use waiters::Size;
 
 /// The locks and atomics of the queue. `tests/group_commit_model` replaces them with those of its
@@ -179,11 +179,11 @@ impl Journal for DatabaseJournal {
 /// The group commit of one store. Dropped after all other handles: the drop acknowledges the
 /// writes that are still queued, syncs the unsynced ones and ends the threads.
 pub(crate) struct GroupCommit {
-    queue: Arc<Queue<DatabaseJournal>>,
+    queue: Arc<CommitQueue<DatabaseJournal>>,
     fsync: FsyncPolicy,
-    /// The thread of [`Queue::run_committer`].
+    /// The thread of [`CommitQueue::run_committer`].
     committer: Option<thread::JoinHandle<()>>,
-    /// The thread of [`Queue::run_overlap`].
+    /// The thread of [`CommitQueue::run_overlap`].
     overlap: Option<thread::JoinHandle<()>>,
     ticker: Option<Ticker>,
 }
@@ -194,7 +194,7 @@ impl GroupCommit {
             bytes_max: options.write_queue_bytes,
             merge_bytes_max: MERGE_BYTES_MAX,
         };
-        let queue = Arc::new(Queue::new(DatabaseJournal::new(db), limits));
+        let queue = Arc::new(CommitQueue::new(DatabaseJournal::new(db), limits));
         let committer_queue = Arc::clone(&queue);
         let overlap_queue = Arc::clone(&queue);
 
@@ -442,7 +442,7 @@ pub(crate) enum Submission {
 
 /// Commits a request without changes, which waits for all earlier ones and, if `sync` is set, for a
 /// sync that covers them.
-fn barrier(queue: &Queue<DatabaseJournal>, sync: bool) -> Result<()> {
+fn barrier(queue: &CommitQueue<DatabaseJournal>, sync: bool) -> Result<()> {
     // A barrier does not wait for capacity. It holds no data, and under `FsyncPolicy::Interval` a
     // delayed sync would let a power cut lose more writes.
     let size = Size {
@@ -495,7 +495,7 @@ impl StopSignal {
 }
 
 impl Ticker {
-    fn start(queue: &Arc<Queue<DatabaseJournal>>, interval: Duration) -> Result<Ticker> {
+    fn start(queue: &Arc<CommitQueue<DatabaseJournal>>, interval: Duration) -> Result<Ticker> {
         let stop = Arc::new(StopSignal::default());
         let thread_stop = Arc::clone(&stop);
         let queue = Arc::downgrade(queue);
@@ -520,7 +520,7 @@ impl Ticker {
 }
 
 /// Syncs any unsynced writes after each `interval`, until the store closes or fails.
-fn sync_every(interval: Duration, stop: &StopSignal, queue: &Weak<Queue<DatabaseJournal>>) {
+fn sync_every(interval: Duration, stop: &StopSignal, queue: &Weak<CommitQueue<DatabaseJournal>>) {
     while !stop.wait_for(interval) {
         let Some(queue) = queue.upgrade() else { return };
 
@@ -593,7 +593,7 @@ mod tests {
     }
 
     fn enqueue(
-        queue: &Queue<SteppedJournal>,
+        queue: &CommitQueue<SteppedJournal>,
         request: Request<SteppedJournal>,
         done: OnDone<Infallible>,
     ) -> u64 {
@@ -604,7 +604,7 @@ mod tests {
 
     /// Starts a thread that submits a write and waits until it is written, by itself if need be.
     fn start_writer(
-        queue: &Arc<Queue<SteppedJournal>>,
+        queue: &Arc<CommitQueue<SteppedJournal>>,
         changes: &'static str,
     ) -> thread::JoinHandle<bool> {
         let queue = Arc::clone(queue);
@@ -647,7 +647,7 @@ mod tests {
             events: event_sender,
             write_may_end,
         };
-        let queue = Arc::new(Queue::new(journal, limits));
+        let queue = Arc::new(CommitQueue::new(journal, limits));
 
         let wait_until = |condition: &dyn Fn() -> bool| {
             let deadline = Instant::now() + Duration::from_secs(60);

@@ -10,7 +10,7 @@
 //! | [`RaftLog::write`] (a *blocking* write) | after the acknowledgement | acknowledged |
 //! | [`RaftLog::submit`] | at once | queued |
 //! | [`RaftLog::write_unsynced`] | at once | in the WAL |
-//! | [`RaftLog::write_beside`] | at once | acknowledged |
+//! | [`RaftLog::submit_and_wait`] | at once | acknowledged |
 //!
 //! The last three are *submitted* writes. [`multi_group`] changes several groups atomically.
 //!
@@ -474,7 +474,7 @@ impl RaftLog {
     ///
     /// # Errors
     /// As [`RaftLog::write`].
-    pub(crate) fn write_beside(&self, write: Write<'_>) -> Result<()> {
+    pub(crate) fn submit_and_wait(&self, write: Write<'_>) -> Result<()> {
         if write.must_sync {
             // Leave the write to the committer. After acknowledging such a write, the committer
             // waits briefly for the caller's next one, so that concurrent callers share a sync.

@@ -12,7 +12,7 @@ use rocksdb::{AsColumnFamilyRef, DB, LiveFile, ReadOptions, ReadTier};
 
 use crate::config::{COLUMN_FAMILIES, ROCKSDB_MEMTABLE_BYTES, has_segments};
 use crate::error::{Error, Reason, Result, RocksOp};
-use crate::files::fs::forget_file;
+use crate::files::fs::evict_from_page_cache;
 use crate::rocks::families::claim::FamilyClaim;
 use crate::rocks::options::database_error;
 use crate::rocks::resources::Resources;
@@ -42,7 +42,7 @@ pub(super) enum Ownership {
 pub(crate) struct Families {
     pub(super) rocks: Arc<DB>,
     /// The family of the snapshots, the metadata and the entries outside the segments.
-    pub(super) log: String,
+    pub(super) raft_family: String,
     ownership: Ownership,
     /// The size of the last write to the active memtables; see [`Families::uncounted_bytes`].
     pub(super) last_write_bytes: AtomicU64,
@@ -66,7 +66,7 @@ impl Families {
     pub(super) fn new(rocks: Arc<DB>, raft_family: &str, ownership: Ownership) -> Arc<Self> {
         Arc::new(Families {
             rocks,
-            log: raft_family.to_owned(),
+            raft_family: raft_family.to_owned(),
             ownership,
             last_write_bytes: AtomicU64::new(0),
         })
@@ -80,7 +80,9 @@ impl Families {
     pub(super) fn names(&self) -> &[String] {
         match &self.ownership {
             Ownership::Owned { names, .. } => names,
-            Ownership::Borrowed { .. } | Ownership::ReadOnly => std::slice::from_ref(&self.log),
+            Ownership::Borrowed { .. } | Ownership::ReadOnly => {
+                std::slice::from_ref(&self.raft_family)
+            }
         }
     }
 
@@ -88,12 +90,12 @@ impl Families {
     pub(super) fn of_application(&self) -> impl Iterator<Item = &String> {
         self.names()
             .iter()
-            .filter(|family| !self.has_records(family))
+            .filter(|family| !self.is_reserved(family))
     }
 
     /// Returns whether a family is reserved for raft records.
-    pub(super) fn has_records(&self, family: &str) -> bool {
-        family == self.log || (COLUMN_FAMILIES.contains(&family) && !self.is_borrowed())
+    pub(super) fn is_reserved(&self, family: &str) -> bool {
+        family == self.raft_family || (COLUMN_FAMILIES.contains(&family) && !self.is_borrowed())
     }
 
     /// Returns the configured size of the memtables, or RocksDB's default for a caller's database.
@@ -117,7 +119,7 @@ impl Families {
 
     /// Returns the name of the column family with the raft records.
     pub(crate) fn raft_family(&self) -> &str {
-        &self.log
+        &self.raft_family
     }
 
     /// Returns the handle of a family of raft records. Its type depends on the feature
@@ -144,7 +146,7 @@ impl Families {
     }
 
     pub(crate) fn sst_stats(&self) -> SstStats {
-        let raft_property = |name: &PropName| self.property(&self.log, name).unwrap_or(0);
+        let raft_property = |name: &PropName| self.property(&self.raft_family, name).unwrap_or(0);
         let new_ssts = |family: &String| self.property(family, &properties::num_files_at_level(0));
         let is_flushing =
             |family: &String| self.property(family, properties::NUM_IMMUTABLE_MEM_TABLE) > Some(0);
@@ -232,13 +234,13 @@ impl Families {
 
     /// Returns the total size of the SST files of the raft families, and of the application's
     /// families. Both include obsolete files that a reader still uses.
-    pub(crate) fn table_file_bytes(&self) -> (u64, u64) {
+    pub(crate) fn sst_bytes(&self) -> (u64, u64) {
         let size = |family: &String| self.property(family, properties::TOTAL_SST_FILES_SIZE);
 
         let raft_families = self
             .names()
             .iter()
-            .filter(|family| self.has_records(family));
+            .filter(|family| self.is_reserved(family));
         let raft_bytes = raft_families.filter_map(size).sum();
         let application_bytes = self.of_application().filter_map(size).sum();
         (raft_bytes, application_bytes)
@@ -282,7 +284,7 @@ impl Families {
     /// from the page cache.
     pub(super) fn forget_ssts(&self, ssts: &[LiveFile]) {
         for sst in ssts {
-            forget_file(self.path_of(sst));
+            evict_from_page_cache(self.path_of(sst));
         }
 
         if let Ownership::Owned { resources, .. } = &self.ownership

@@ -82,7 +82,7 @@ impl OldSsts {
 #[derive(Default)]
 pub(super) struct ReplacedSsts {
     /// The files to delete. Set once their records have been written again.
-    pub tables: OnceLock<OldSsts>,
+    pub old_ssts: OnceLock<OldSsts>,
     /// The directories of the database and of its WALs.
     dirs: OnceLock<(PathBuf, PathBuf)>,
 }
@@ -97,7 +97,7 @@ impl ReplacedSsts {
 
 impl Drop for ReplacedSsts {
     fn drop(&mut self) {
-        if let Some(old_ssts) = self.tables.get()
+        if let Some(old_ssts) = self.old_ssts.get()
             && let Some((path, wal_dir)) = self.dirs.get()
             && let Err(e) = old_ssts.delete(path, wal_dir)
         {

@@ -3,7 +3,7 @@
 use rocksdb::DB;
 
 use crate::error::{CorruptionKind, Error, Reason, Result, RocksOp};
-use crate::files::sync_marker::slot::{DatabaseId, Record};
+use crate::files::sync_marker::slot::{DatabaseId, MarkerRecord};
 use crate::format::keys;
 use crate::format::record::{self, STORE_VERSION, StoreFormat};
 use crate::rocks::options::database_error;
@@ -75,9 +75,9 @@ pub(super) fn write_new(rocks: &DB) -> Result<()> {
 
 /// Returns the first record of a new sync marker for a store's own database. The record covers all
 /// writes so far, so they must be durable.
-pub(super) fn marker_of(rocks: &DB) -> Result<Record> {
+pub(super) fn marker_of(rocks: &DB) -> Result<MarkerRecord> {
     let failed = Error::rocks(RocksOp::Read);
-    Ok(Record {
+    Ok(MarkerRecord {
         store_id: read(rocks)?,
         database_id: DatabaseId::new(&rocks.get_db_identity().map_err(failed)?),
         counter: 1,

@@ -259,7 +259,7 @@ impl SstHealth {
     }
 
     /// Starts the deferred compactions of the families without known corruption.
-    pub(super) fn enable_unsuspended(&self) {
+    pub(super) fn end_deferral(&self) {
         self.is_deferred.store(false, Ordering::SeqCst);
         self.update_compactions(self.families.names().iter());
     }
@@ -316,7 +316,7 @@ impl SstHealth {
     /// Returns whether compactions are suspended in any family that can hold log entries.
     pub(crate) fn are_logs_suspended(&self) -> bool {
         let families = [
-            &self.families.log,
+            &self.families.raft_family,
             GROUP_ZERO_COLUMN_FAMILY,
             SEGMENT_COLUMN_FAMILY,
         ];
@@ -335,6 +335,6 @@ impl SstHealth {
     /// Returns whether RocksDB's compactions of a family wait for disk space, for any reason.
     pub(super) fn defers_compactions_of(&self, family: &str) -> bool {
         let is_paused = self.is_application_paused.load(Ordering::SeqCst);
-        self.defers_compactions() || (is_paused && !self.families.has_records(family))
+        self.defers_compactions() || (is_paused && !self.families.is_reserved(family))
     }
 }

@@ -9,7 +9,7 @@ use crate::files::{sync_marker, wal_dir};
 use crate::rocks::db::Db;
 use crate::rocks::db::assemble::OpenMode;
 use crate::rocks::format_record;
-use crate::rocks::open::apply::Planned;
+use crate::rocks::open::apply::PlannedOpen;
 use crate::rocks::open::manifest::Manifest;
 use crate::rocks::options::{database_options, recover};
 
@@ -26,7 +26,7 @@ pub(crate) fn lock(dir: &Path) -> Result<Lock> {
 
 /// Opens a store whose lock the caller has taken, with all checks of its database.
 pub(crate) fn open(dir: &Path, lock: Lock) -> Result<Db> {
-    let store = Planned::locked(dir, wal_dir::find(dir)?, lock)?;
+    let store = PlannedOpen::locked(dir, wal_dir::find(dir)?, lock)?;
     store.apply(&StoreOptions::default(), OpenMode::Tool)
 }
 

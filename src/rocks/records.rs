@@ -50,7 +50,7 @@ impl Records {
             // Load with a temporary `SstHealth` that reports nothing. Corruption either fails the
             // load, or is found again and reported when its group is opened.
             health: SstHealth::new(families, None, false, None),
-            put_tag: learn_put_tag(&families.rocks, &families.log)?,
+            put_tag: learn_put_tag(&families.rocks, &families.raft_family)?,
             segments: None,
             compress_bytes_min,
         };
@@ -175,7 +175,7 @@ impl Records {
     /// Adds the deletion of a key in the raft family to `changes`.
     pub(crate) fn delete_record(&self, changes: &mut BatchEncoder, key: &[u8]) -> Result<()> {
         let mut batch = WriteBatch::default();
-        batch.delete_cf(&self.families.handle(&self.families.log)?, key);
+        batch.delete_cf(&self.families.handle(&self.families.raft_family)?, key);
         changes.append_deletion(batch.data());
         Ok(())
     }
@@ -183,7 +183,11 @@ impl Records {
     /// Adds the deletion of the keys `[low, high)` in the raft family to `changes`.
     fn delete_records(&self, changes: &mut BatchEncoder, low: &[u8], high: &[u8]) -> Result<()> {
         let mut batch = WriteBatch::default();
-        batch.delete_range_cf(&self.families.handle(&self.families.log)?, low, high);
+        batch.delete_range_cf(
+            &self.families.handle(&self.families.raft_family)?,
+            low,
+            high,
+        );
         changes.append_range_deletion(batch.data());
         Ok(())
     }
@@ -208,7 +212,7 @@ impl Records {
     /// # Errors
     /// [`Reason::ColumnFamily`]: the database has no such column family.
     pub(super) fn application_family(&self, family: &str) -> Result<impl AsColumnFamilyRef> {
-        let is_visible = family == self.families.log || !self.families.has_records(family);
+        let is_visible = family == self.families.raft_family || !self.families.is_reserved(family);
         match self.families.rocks.cf_handle(family) {
             Some(handle) if is_visible => Ok(handle),
             _ => Err(Error(Reason::ColumnFamily {

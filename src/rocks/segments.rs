@@ -20,7 +20,7 @@ use rocksdb::{LiveFile, WriteBatch};
 
 use crate::config::{GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY};
 use crate::error::Result;
-use crate::format::write_batch::{EncodedBatch, EntryChange, EntryOp, Joined, PutKey, PutTag};
+use crate::format::write_batch::{BatchJoiner, EncodedBatch, EntryChange, EntryOp, PutKey, PutTag};
 use crate::format::{keys, record};
 use crate::rocks::families::Families;
 use crate::rocks::segments::map::{ENTRY_OVERHEAD_BYTES, Edit, Extent, SegmentMap, Span};
@@ -126,7 +126,7 @@ impl Segments {
         &self,
         batches: impl Iterator<Item = &'a EncodedBatch>,
         switches: u64,
-        out: &mut Joined<'a>,
+        out: &mut BatchJoiner<'a>,
     ) -> Result<()> {
         let mut map = self.map.lock();
         let mut edits = Vec::new();
@@ -194,7 +194,7 @@ impl Segments {
         change: &EntryChange,
         newest_segment: u64,
         edits: &mut Vec<Edit>,
-        out: &mut Joined,
+        out: &mut BatchJoiner,
     ) -> Result<()> {
         let group = change.group;
         let states = self.families.handle(STATE_COLUMN_FAMILY)?;

@@ -266,7 +266,7 @@ impl Space {
             Some((_, files)) => files.largest_and_new(),
             None => (0, 0),
         };
-        let (_, application_bytes) = self.families.table_file_bytes();
+        let (_, application_bytes) = self.families.sst_bytes();
         let state_bytes = snapshot_bytes + application_bytes;
 
         // The caller reacts with a snapshot. Ignore small growth, or a large state on an almost

@@ -49,7 +49,7 @@ use crate::error::{Error, Reason, Result, RocksOp};
 use crate::files::incremental::WAL_ACTIVITY;
 use crate::files::presence::Presence;
 use crate::files::sync_marker::{SyncMarker, slot};
-use crate::format::write_batch::{EncodedBatch, HEADER_LEN, Joined};
+use crate::format::write_batch::{BatchJoiner, EncodedBatch, HEADER_LEN};
 use crate::metrics;
 use crate::rocks::families::Families;
 use crate::rocks::families::claim;
@@ -209,7 +209,7 @@ impl Writer<'_> {
         }
 
         // Join the batches into one, with their entries in the segment that is now the newest.
-        let mut joined = Joined::new(&mut self.buffer);
+        let mut joined = BatchJoiner::new(&mut self.buffer);
         match segments {
             Some(segments) => segments
                 .translate(batches.clone(), wal.switches(), &mut joined)
@@ -224,7 +224,7 @@ impl Writer<'_> {
 
         let batch = WriteBatch::from_data(joined.bytes());
         let len = joined.bytes().len() as u64;
-        let Joined {
+        let BatchJoiner {
             range_deletions,
             deletes_entries,
             deletes_records,
@@ -320,7 +320,7 @@ impl Wal {
     ///
     /// # Errors
     /// [`Reason::InvalidArgument`]: the caller opened the database, so there is no sync marker.
-    pub(crate) fn synced(&self) -> Result<slot::Record> {
+    pub(crate) fn synced(&self) -> Result<slot::MarkerRecord> {
         let own = self.own.as_ref().ok_or_else(|| {
             Error(Reason::InvalidArgument {
                 field: "backup",
@@ -467,7 +467,7 @@ impl Wal {
     /// Returns whether a flush or compaction has failed since the open, or RocksDB cannot tell.
     fn has_background_errors(&self) -> bool {
         self.families
-            .property(&self.families.log, properties::BACKGROUND_ERRORS)
+            .property(&self.families.raft_family, properties::BACKGROUND_ERRORS)
             != Some(0)
     }
 
@@ -581,7 +581,7 @@ impl Wal {
         let level_zero_ssts = count(&properties::num_files_at_level(0));
         let ssts_after_flush = memtables + level_zero_ssts + 1;
 
-        let is_raft = self.own.is_some() && self.families.has_records(family);
+        let is_raft = self.own.is_some() && self.families.is_reserved(family);
         let ssts_max = if is_raft {
             NEW_RAFT_SSTS_MAX
         } else {
@@ -599,7 +599,7 @@ impl Wal {
     ///
     /// Later writes see the announcement, and sync the writes before them. A write that is already
     /// under way may have missed it, so this function syncs on its behalf.
-    pub(super) fn await_flush(&self, family: &str) -> Result<()> {
+    pub(super) fn expect_flush(&self, family: &str) -> Result<()> {
         let mut awaited = self.compactions.awaited_flush.lock();
         let records = self
             .families
@@ -616,7 +616,7 @@ impl Wal {
         let _running = self.compactions.start();
         // Writes stop syncing when the memtable has fewer records than the number given here. With
         // 0 that never happens, so they keep syncing until the call ends.
-        *self.compactions.awaited_flush.lock() = Some((self.families.log.clone(), 0));
+        *self.compactions.awaited_flush.lock() = Some((self.families.raft_family.clone(), 0));
         self.sync_if_needed()?;
 
         let result = call();

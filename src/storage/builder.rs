@@ -104,9 +104,9 @@ impl<'a> Batch<'a> {
     /// Creates a group with a first snapshot that is staged already.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn bootstrap_from(mut self, snapshot: IncomingSnapshot) -> Self {
-        let rest = self.write.rest();
-        rest.initialize = Some(Box::new(snapshot.record.conf_state.clone()));
-        rest.install = Some(Box::new(snapshot));
+        let rare_parts = self.write.rare_parts();
+        rare_parts.initialize = Some(Box::new(snapshot.record.conf_state.clone()));
+        rare_parts.install = Some(Box::new(snapshot));
         self
     }
 
@@ -114,7 +114,7 @@ impl<'a> Batch<'a> {
     /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state) does.
     /// Read the warning there if the group may grow.
     pub fn initialize_with_conf_state(mut self, conf_state: impl Into<ConfState>) -> Self {
-        self.write.rest().initialize = Some(Box::new((&conf_state.into()).into()));
+        self.write.rare_parts().initialize = Some(Box::new((&conf_state.into()).into()));
         self
     }
 
@@ -140,7 +140,7 @@ impl<'a> Batch<'a> {
     /// The write fails with [`ErrorKind::OutOfDate`] if `index` lies before the log, and with
     /// [`ErrorKind::InvalidInput`] if it would remove a committed entry.
     pub fn truncate(mut self, index: u64) -> Self {
-        self.write.rest().truncate = Some(index);
+        self.write.rare_parts().truncate = Some(index);
         self
     }
 
@@ -163,7 +163,7 @@ impl<'a> Batch<'a> {
     pub fn set_applied_and_conf_state(mut self, applied: u64, conf_state: &ConfState) -> Self {
         let conf_state = conf_state.into();
         self.log.warn_of_unchanged_members(applied, &conf_state);
-        self.write.rest().conf_state = Some((Box::new(conf_state), applied));
+        self.write.rare_parts().conf_state = Some((Box::new(conf_state), applied));
         self
     }
 
@@ -178,7 +178,7 @@ impl<'a> Batch<'a> {
     /// passes a configuration change that no
     /// [`set_applied_and_conf_state`](Batch::set_applied_and_conf_state) covers.
     pub fn set_applied(mut self, index: u64) -> Self {
-        self.write.rest().applied = Some(index);
+        self.write.rare_parts().applied = Some(index);
         self
     }
 
@@ -189,7 +189,7 @@ impl<'a> Batch<'a> {
     /// past the stored snapshot and no producer is registered.
     pub fn compact(mut self, to: u64) -> Self {
         let has_producer = self.has_producer.load(Ordering::Acquire);
-        self.write.rest().compact = Some(Compact { to, has_producer });
+        self.write.rare_parts().compact = Some(Compact { to, has_producer });
         self
     }
 
@@ -198,7 +198,7 @@ impl<'a> Batch<'a> {
     /// record.
     pub fn put_metadata(mut self, name: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
         self.write
-            .rest()
+            .rare_parts()
             .metadata
             .push((name.into(), Some(value.into())));
         self
@@ -206,7 +206,7 @@ impl<'a> Batch<'a> {
 
     /// Deletes a metadata record of the group, if there is one.
     pub fn delete_metadata(mut self, name: impl Into<Vec<u8>>) -> Self {
-        self.write.rest().metadata.push((name.into(), None));
+        self.write.rare_parts().metadata.push((name.into(), None));
         self
     }
 
@@ -218,7 +218,7 @@ impl<'a> Batch<'a> {
         key: impl Into<Vec<u8>>,
         value: impl Into<Vec<u8>>,
     ) -> Self {
-        self.write.rest().application.push(ApplicationPut {
+        self.write.rare_parts().application.push(ApplicationPut {
             family: family.into(),
             key: key.into(),
             value: Some(value.into()),
@@ -228,7 +228,7 @@ impl<'a> Batch<'a> {
 
     /// Deletes a key from one of the application's column families.
     pub fn delete(mut self, family: impl Into<String>, key: impl Into<Vec<u8>>) -> Self {
-        self.write.rest().application.push(ApplicationPut {
+        self.write.rare_parts().application.push(ApplicationPut {
             family: family.into(),
             key: key.into(),
             value: None,
@@ -261,17 +261,17 @@ impl<'a> Batch<'a> {
         // If readers may see this write before it is durable, other writes of the group need not
         // wait for its sync. A new group, however, must not be visible that early.
         if self.write.may_be_visible_early() && !self.may_create_group_by_metadata() {
-            return self.log.write_beside(self.write);
+            return self.log.submit_and_wait(self.write);
         }
         self.log.write(self.write, Submission::Bounded)
     }
 
     /// Returns whether the batch has metadata for a group that is not stored yet.
     fn may_create_group_by_metadata(&self) -> bool {
-        let Some(rest) = &self.write.rest else {
+        let Some(rare_parts) = &self.write.rare_parts else {
             return false;
         };
-        !rest.metadata.is_empty() && self.log.state(|state| state.creation_id.is_none())
+        !rare_parts.metadata.is_empty() && self.log.state(|state| state.creation_id.is_none())
     }
 
     /// Writes as [`write`](Self::write) does, for a caller that has just called
@@ -299,10 +299,12 @@ impl<'a> Batch<'a> {
     /// [`write`](Batch::write).
     pub fn write_unsynced(mut self) -> Result<()> {
         let write = &self.write;
-        let rest = write.rest.as_deref();
+        let rare_parts = write.rare_parts.as_deref();
         let needs_sync = self.snapshot.is_some()
             || self.staged.is_some()
-            || rest.is_some_and(|rest| rest.initialize.is_some() || rest.truncate.is_some())
+            || rare_parts.is_some_and(|rare_parts| {
+                rare_parts.initialize.is_some() || rare_parts.truncate.is_some()
+            })
             || !write.entries.is_empty()
             || write.hard_state.is_some()
             || write.must_sync;
@@ -383,7 +385,8 @@ impl<'a> Batch<'a> {
     #[inline]
     fn prepare(&mut self) -> Result<()> {
         if let Some(snapshot) = self.snapshot.take() {
-            self.write.rest().install = Some(Box::new(self.prepare_received_snapshot(snapshot)?));
+            self.write.rare_parts().install =
+                Some(Box::new(self.prepare_received_snapshot(snapshot)?));
         } else if let Some(staged) = &self.staged {
             // The batch has a file, but no snapshot that refers to it.
             return Err(staged.mismatch());
@@ -403,7 +406,7 @@ impl<'a> Batch<'a> {
     /// Adds the first snapshot of a new group, at index 1 and term 1. The write keeps its initial
     /// configuration too, so that it fails unless the group is empty.
     fn prepare_bootstrap(&mut self, data: &[u8]) -> Result<()> {
-        let members = self.write.rest().initialize.as_deref();
+        let members = self.write.rare_parts().initialize.as_deref();
         let members = members.cloned().unwrap_or_default();
         check_members(&members)?;
 
@@ -422,7 +425,7 @@ impl<'a> Batch<'a> {
         metadata.index = 1;
         metadata.term = 1;
         metadata.set_conf_state(conf_state);
-        self.write.rest().install = Some(Box::new(self.log.stage_incoming(&metadata, data)?));
+        self.write.rare_parts().install = Some(Box::new(self.log.stage_incoming(&metadata, data)?));
         Ok(())
     }
 

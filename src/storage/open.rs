@@ -18,7 +18,7 @@ use crate::files::snapshot::{SnapshotDir, is_final};
 use crate::log::recovery;
 use crate::rocks::db::assemble::OpenMode;
 use crate::rocks::db::{Database, Db};
-use crate::rocks::open::apply::Planned;
+use crate::rocks::open::apply::PlannedOpen;
 use crate::rocks::open::contents::{self, IfMissing};
 
 /// The file in a [`StoreOptions::snapshot_dir`] with the id of its store.
@@ -178,7 +178,7 @@ impl RaftStore {
 
         // Try to refuse an existing store in a read-only preview, which changes no file. A store
         // that needs recovery may have no preview, so check again after the open.
-        let planned = Planned::new(dir, &options, expected.if_missing())?;
+        let planned = PlannedOpen::new(dir, &options, expected.if_missing())?;
         if expected == Expected::New
             && let Some(db) = planned.preview()
         {
@@ -328,7 +328,7 @@ fn check_snapshot_dir_differs(options: &StoreOptions, store: &Path) -> Result<()
 /// Fails if the configured snapshot directory holds data with which it cannot be shared.
 fn check_snapshot_dir(options: &StoreOptions, store: Option<&Path>) -> Result<()> {
     match &options.snapshot_dir {
-        Some(dir) => contents::check_beside("snapshot_dir", dir, store),
+        Some(dir) => contents::check_option_dir("snapshot_dir", dir, store),
         None => Ok(()),
     }
 }

@@ -139,7 +139,7 @@ impl RaftMachineStorage {
                     return Ok(Some(entries));
                 }
             }
-            FetchOutcome::ReadInPlace => {}
+            FetchOutcome::ReadSynchronously => {}
         }
 
         // No background read has a usable result, so read on this thread.

@@ -126,7 +126,7 @@ impl RaftStore {
         let db = &self.inner.db;
         let snapshots = self.inner.snapshots.path();
 
-        let (log_bytes, application_bytes) = db.families.table_file_bytes();
+        let (log_bytes, application_bytes) = db.families.sst_bytes();
         let wal_bytes = match db.wal.wals_dir() {
             Some(dir) => files_len(dir, "log")?,
             None => 0,

@@ -14,7 +14,7 @@ use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::log::batch::Write;
 use crate::log::raft_log::RaftLog;
-use crate::log::raft_log::multi_group::{MultiGroupWrite, Part};
+use crate::log::raft_log::multi_group::{GroupChange, MultiGroupWrite};
 
 /// One atomic write of several groups of a store, with one sync for all groups and one completion.
 ///
@@ -192,9 +192,9 @@ impl StoreBatch {
         let open_groups = inner.groups.claimed(&claim);
 
         let parts = self.parts.iter_mut().map(|part| match part {
-            OwnedPart::Write(log, write) => Part::Write(log, write),
+            OwnedPart::Write(log, write) => GroupChange::Write(log, write),
             OwnedPart::Destroy(id) => {
-                Part::Destroy(*id, open_groups.get(id).map(|group| &*group.log))
+                GroupChange::Destroy(*id, open_groups.get(id).map(|group| &*group.log))
             }
         });
         let write =

@@ -22,7 +22,7 @@ mod waiters;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use queue::{Journal, Limits, Queue, Request};
+use queue::{CommitQueue, Journal, Limits, Request};
 use raft_rocks_testkit::environment::var;
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner, thread};
@@ -221,7 +221,7 @@ fn run(scripts: &Scripts, fails_at: usize) {
         bytes_max: BYTES_MAX,
         merge_bytes_max: 60,
     };
-    let queue = Arc::new(Queue::new(Arc::clone(&memory), limits));
+    let queue = Arc::new(CommitQueue::new(Arc::clone(&memory), limits));
     let answers = Arc::new(Answers {
         callbacks: sync::Mutex::new(Vec::new()),
         threads: scripts
@@ -268,7 +268,7 @@ fn run(scripts: &Scripts, fails_at: usize) {
 }
 
 fn play(
-    queue: &Queue<Arc<Memory>>,
+    queue: &CommitQueue<Arc<Memory>>,
     memory: &Arc<Memory>,
     answers: &Arc<Answers>,
     id: Id,

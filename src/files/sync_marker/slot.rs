@@ -61,11 +61,11 @@ impl DatabaseId {
 
 /// The content of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Record {
+pub(crate) struct MarkerRecord {
     /// The id of the store.
     pub store_id: [u8; 16],
     /// The id of the database. Like `store_id`, it is all zeros while the store
-    /// [is being created](Record::is_of_creation).
+    /// [is being created](MarkerRecord::is_of_creation).
     pub database_id: DatabaseId,
     /// Grows with every write; the slot with the higher counter is newer.
     pub counter: u64,
@@ -73,10 +73,10 @@ pub(crate) struct Record {
     pub sequence: u64,
 }
 
-impl Record {
+impl MarkerRecord {
     /// Returns the record that a new store writes before it creates its database.
-    pub(crate) fn of_creation() -> Record {
-        Record {
+    pub(crate) fn of_creation() -> MarkerRecord {
+        MarkerRecord {
             store_id: [0; 16],
             database_id: DatabaseId::new(b""),
             counter: 1,
@@ -104,7 +104,7 @@ impl Record {
 
     /// Decodes the record at the start of `slot`. Returns `None` if it is truncated, corrupt or of
     /// another format version.
-    fn decode(slot: &[u8]) -> Option<Record> {
+    fn decode(slot: &[u8]) -> Option<MarkerRecord> {
         let (body, rest) = slot.split_at_checked(CHECKED_LEN)?;
         let crc = BigEndian::read_u32(rest.get(..4)?);
         if crc32c::crc32c(body) != crc {
@@ -116,7 +116,7 @@ impl Record {
         let (database_id, numbers) = rest.split_first_chunk()?;
         let (counter, sequence) = numbers.split_at_checked(8)?;
 
-        Some(Record {
+        Some(MarkerRecord {
             store_id: *store_id,
             database_id: DatabaseId(*database_id),
             counter: BigEndian::read_u64(counter),
@@ -125,9 +125,9 @@ impl Record {
     }
 
     /// Returns the newest valid record of a file and its slot.
-    pub(crate) fn newest(file: &[u8]) -> Option<(Record, Slot)> {
+    pub(crate) fn newest(file: &[u8]) -> Option<(MarkerRecord, Slot)> {
         let decode_slot = |slot: Slot| {
-            let record = Record::decode(file.get(slot.offset()..)?)?;
+            let record = MarkerRecord::decode(file.get(slot.offset()..)?)?;
             Some((record, slot))
         };
 
@@ -148,15 +148,15 @@ impl Record {
 mod tests {
     use super::*;
 
-    fn record(counter: u64) -> Record {
-        Record {
+    fn record(counter: u64) -> MarkerRecord {
+        MarkerRecord {
             counter,
             sequence: 1000 + counter,
-            ..Record::of_creation()
+            ..MarkerRecord::of_creation()
         }
     }
 
-    fn file(first: Record, second: Record) -> Vec<u8> {
+    fn file(first: MarkerRecord, second: MarkerRecord) -> Vec<u8> {
         let mut file = vec![0; FILE_LEN];
         for (slot, record) in [(Slot::First, first), (Slot::Second, second)] {
             file[slot.offset()..slot.offset() + RECORD_LEN].copy_from_slice(&record.encode());
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn newest_returns_record_with_higher_counter() {
-        let newest = |first, second| Record::newest(&file(record(first), record(second)));
+        let newest = |first, second| MarkerRecord::newest(&file(record(first), record(second)));
         assert_eq!(newest(7, 8), Some((record(8), Slot::Second)));
         assert_eq!(newest(9, 8), Some((record(9), Slot::First)));
     }
@@ -180,7 +180,7 @@ mod tests {
                 let mut corrupt = whole.clone();
                 corrupt[slot.offset() + bit / 8] ^= 1 << (bit % 8);
 
-                let (_, found) = Record::newest(&corrupt).unwrap();
+                let (_, found) = MarkerRecord::newest(&corrupt).unwrap();
                 assert_eq!(found, slot.other(), "{slot:?}, bit {bit}");
             }
         }
@@ -191,7 +191,7 @@ mod tests {
         let whole = file(record(7), record(8));
 
         for len in 0..whole.len() {
-            let found = Record::newest(&whole[..len]).map(|(record, _)| record.counter);
+            let found = MarkerRecord::newest(&whole[..len]).map(|(record, _)| record.counter);
             let expected = if len < RECORD_LEN {
                 None
             } else if len < Slot::Second.offset() + RECORD_LEN {
@@ -202,13 +202,13 @@ mod tests {
             assert_eq!(found, expected, "{len} bytes");
         }
 
-        assert_eq!(Record::newest(&[0; FILE_LEN]), None);
+        assert_eq!(MarkerRecord::newest(&[0; FILE_LEN]), None);
     }
 
     /// `docs/internals/format.md` shows the same bytes.
     #[test]
     fn encode_returns_documented_bytes() {
-        let record = Record {
+        let record = MarkerRecord {
             counter: 2,
             sequence: 300,
             store_id: [0x11; 16],

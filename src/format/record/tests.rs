@@ -69,7 +69,7 @@ fn compressed_entry_is_decoded_from_disk_and_memory() {
     assert_eq!(decode_entry(3, 9, &bytes).as_ref(), Ok(&original));
 
     let len = bytes.len();
-    let recalled = recall_entry(9, &bytes.into(), &(0..len));
+    let recalled = decode_cached_entry(9, &bytes.into(), &(0..len));
     assert_eq!(recalled.as_ref(), Some(&original));
 
     assert_eq!(compress(b"short"), None);

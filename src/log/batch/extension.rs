@@ -17,7 +17,7 @@ use super::{
 };
 use crate::format::keys::Meta;
 use crate::format::record::{self, EncodedIndex, HardState, LastIndex};
-use crate::format::write_batch::{BatchEncoder, EntryOp, HEADER_LEN, Joined, PutKey};
+use crate::format::write_batch::{BatchEncoder, BatchJoiner, EntryOp, HEADER_LEN, PutKey};
 use crate::log::entry_cache::Places;
 use crate::log::group_state::GroupState;
 use crate::rocks::db::Db;
@@ -73,7 +73,7 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LogEnd>
 
     // The first write of a group has to store all state records, which an extension does not do. A
     // last term above 0 proves that the group has had that write.
-    let is_extension = write.rest.is_none()
+    let is_extension = write.rare_parts.is_none()
         && has_same_term_and_vote(old, new)
         && first.index == state.last_index() + 1
         && end.last_term != 0
@@ -241,11 +241,11 @@ fn bytes_in_segment(staged: &Staged, segment: Option<u64>) -> Vec<u8> {
     };
 
     let mut buffer = Vec::new();
-    let mut joined = Joined::new(&mut buffer);
-    let mut rest = joined.begin(&staged.changes);
+    let mut joined = BatchJoiner::new(&mut buffer);
+    let mut rare_parts = joined.begin(&staged.changes);
     for change in staged.changes.entries() {
-        joined.add_through(&mut rest, change, segment, drop);
+        joined.add_through(&mut rare_parts, change, segment, drop);
     }
-    joined.finish(rest);
+    joined.finish(rare_parts);
     joined.bytes().to_vec()
 }

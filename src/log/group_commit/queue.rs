@@ -9,9 +9,9 @@
 //! ```
 //!
 //! A write in the queue is a *request*, and its *ticket* is its number in the order of submission.
-//! A caller first reserves capacity with [`Queue::reserve`]. It then either blocks in
-//! [`Queue::commit`], or passes a callback to [`Queue::enqueue`]. A request is *completed* when its
-//! caller gets the result, and *acknowledged* if that result is a success.
+//! A caller first reserves capacity with [`CommitQueue::reserve`]. It then either blocks in
+//! [`CommitQueue::commit`], or passes a callback to [`CommitQueue::enqueue`]. A request is
+//! *completed* when its caller gets the result, and *acknowledged* if that result is a success.
 //!
 //! # Threads
 //! Writing and syncing are two roles, each held by one thread at a time:
@@ -26,8 +26,8 @@
 //!
 //! # Failure and close
 //! A failed write or sync is never retried, and fails all remaining requests. After
-//! [`Queue::close`], the committer completes the remaining requests, syncs once more if a write is
-//! still unsynced, and ends.
+//! [`CommitQueue::close`], the committer completes the remaining requests, syncs once more if a
+//! write is still unsynced, and ends.
 //!
 //! # Invariants
 //! 1. Tickets are assigned in the order of submission; writes reach the journal in that order.
@@ -45,7 +45,7 @@
 //!    submitters wait for capacity. Unbounded requests are exempt: their caller has a limit of its
 //!    own. They take capacity from later requests. [`Waiters`] defines the order in which capacity
 //!    is granted.
-//! 8. [`Queue::wait_written`] returns once the write and all earlier ones are in the journal. It
+//! 8. [`CommitQueue::wait_written`] returns once the write and all earlier ones are in the journal. It
 //!    acknowledges nothing: syncs of earlier writes may still be running, or fail.
 //! 9. A sync that is due during a write begins after that write or after one more: callers that
 //!    write by themselves yield to the committer, which writes the queue at most once before it.
@@ -97,7 +97,8 @@ pub(crate) struct Request<J: Journal> {
     pub size: Size,
     /// Whether its acknowledgement has to wait for a sync.
     pub sync: bool,
-    /// Whether the caller will call [`Queue::wait_written`], so that no thread has to be woken.
+    /// Whether the caller will call [`CommitQueue::wait_written`], so that no thread has to be
+    /// woken.
     pub caller_writes: bool,
 }
 
@@ -148,7 +149,7 @@ const SPARE_CAPACITY_MAX: usize = 1024;
 const WRITES_AT_ONCE_MIN: usize = 16;
 
 /// The write queue of a store. The module describes its threads and invariants.
-pub(crate) struct Queue<J: Journal> {
+pub(crate) struct CommitQueue<J: Journal> {
     journal: J,
     limits: Limits,
     state: Mutex<QueueState<J>>,
@@ -156,9 +157,9 @@ pub(crate) struct Queue<J: Journal> {
     committer_wakeup: Condvar,
     /// Wakes the overlap thread.
     overlap_wakeup: Condvar,
-    /// Wakes the callers in [`Queue::wait_written`], mainly when a write has ended.
+    /// Wakes the callers in [`CommitQueue::wait_written`], mainly when a write has ended.
     write_ended: Condvar,
-    /// Wakes the callers in [`Queue::reserve`].
+    /// Wakes the callers in [`CommitQueue::reserve`].
     capacity_returned: Condvar,
     /// The last assigned ticket, readable without the lock.
     submitted: AtomicU64,
@@ -168,7 +169,7 @@ pub(crate) struct Queue<J: Journal> {
     durable: AtomicU64,
 }
 
-/// The part of a [`Queue`] that its lock protects.
+/// The part of a [`CommitQueue`] that its lock protects.
 struct QueueState<J: Journal> {
     /// The requests that wait to be written, in the order of tickets.
     queued: VecDeque<AcceptedRequest<J>>,
@@ -321,7 +322,7 @@ impl<J: Journal> QueueState<J> {
 
     /// Returns whether the thread that wrote `batch` may acknowledge it without the committer.
     /// Every earlier request must be acknowledged, and the batch must consist of requests that need
-    /// no sync and whose callers use [`Queue::wait_written`].
+    /// no sync and whose callers use [`CommitQueue::wait_written`].
     fn completes_at_once(&self, batch: &VecDeque<AcceptedRequest<J>>) -> bool {
         let needs_committer = |accepted: &AcceptedRequest<J>| {
             accepted.request.sync || !accepted.request.caller_writes
@@ -346,9 +347,9 @@ impl<J: Journal> QueueState<J> {
     }
 }
 
-impl<J: Journal> Queue<J> {
+impl<J: Journal> CommitQueue<J> {
     pub(crate) fn new(journal: J, limits: Limits) -> Self {
-        Queue {
+        CommitQueue {
             journal,
             limits,
             state: Mutex::new(QueueState::new()),
@@ -415,7 +416,7 @@ impl<J: Journal> Queue<J> {
     }
 
     /// Reserves capacity for one request, and waits for it if the queue is full. A call of
-    /// [`Queue::commit`], [`Queue::enqueue`] or [`Queue::release`] has to follow.
+    /// [`CommitQueue::commit`], [`CommitQueue::enqueue`] or [`CommitQueue::release`] has to follow.
     ///
     /// The caller must hold no lock that another caller needs in order to use its reservation.
     /// Otherwise it could wait for capacity that the other caller can never return.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::RaftLog;
 use crate::error::{Error, Reason, Result};
-use crate::files::fs::forget_file;
+use crate::files::fs::evict_from_page_cache;
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::format::record::{self, SnapshotRecord};
 use crate::rocks::records::entries::Caching;
@@ -179,7 +179,7 @@ impl LogCheck {
         let dir = &self.log.shared.snapshots;
         self.log.with_snapshot(|record| {
             if let Some(file) = &record.file {
-                forget_file(dir.file_path(file));
+                evict_from_page_cache(dir.file_path(file));
             }
 
             let reader = SnapshotReader::open(dir, self.log.group, record)?;

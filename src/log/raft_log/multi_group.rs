@@ -30,7 +30,7 @@ use crate::rocks::db::Db;
 const DESTROY_BYTES: usize = 512;
 
 /// The change of one group.
-pub(crate) enum Part<'a> {
+pub(crate) enum GroupChange<'a> {
     /// A log and a write to it. Staging takes the write and leaves an empty one in its place.
     Write(&'a RaftLog, &'a mut Write<'static>),
     /// The id of a group to destroy, and its log if it is open. No record is read, so that a
@@ -76,12 +76,12 @@ fn lock_order(log: &RaftLog) -> (u64, usize) {
 }
 
 /// Locks the writer of each open group that `parts` name, once and in the order of invariant 1.
-fn lock_groups<'a>(parts: &[Part<'a>]) -> Vec<LockedGroup<'a>> {
+fn lock_groups<'a>(parts: &[GroupChange<'a>]) -> Vec<LockedGroup<'a>> {
     let mut logs: Vec<&RaftLog> = parts
         .iter()
         .filter_map(|part| match part {
-            Part::Write(log, _) => Some(*log),
-            Part::Destroy(_, log) => *log,
+            GroupChange::Write(log, _) => Some(*log),
+            GroupChange::Destroy(_, log) => *log,
         })
         .collect();
     logs.sort_unstable_by_key(|log| lock_order(log));
@@ -106,15 +106,15 @@ impl<'a> MultiGroupWrite<'a> {
         db: &'a Db,
         commits: &'a GroupCommit,
         snapshots: &'a Arc<SnapshotDir>,
-        parts: Vec<Part<'a>>,
+        parts: Vec<GroupChange<'a>>,
     ) -> Result<Self> {
         let sizes = parts.iter().map(|part| match part {
-            Part::Write(_, write) => write.estimated_len(),
-            Part::Destroy(..) => DESTROY_BYTES,
+            GroupChange::Write(_, write) => write.estimated_len(),
+            GroupChange::Destroy(..) => DESTROY_BYTES,
         });
         let bulk_kinds = parts.iter().filter_map(|part| match part {
-            Part::Write(_, write) => write.bulk(),
-            Part::Destroy(..) => None,
+            GroupChange::Write(_, write) => write.bulk(),
+            GroupChange::Destroy(..) => None,
         });
         let reserved = commits
             .reserve(db, sizes.sum(), bulk_kinds.max(), Submission::Bounded)
@@ -136,15 +136,15 @@ impl<'a> MultiGroupWrite<'a> {
         let mut held_writes = Vec::new();
         for part in parts {
             let (group, result) = match part {
-                Part::Write(log, part) => {
+                GroupChange::Write(log, part) => {
                     let part = std::mem::take(part);
                     let result = write.add_write(log, &part);
-                    if part.rest.is_some() {
+                    if part.rare_parts.is_some() {
                         held_writes.push(part);
                     }
                     (log.group, result)
                 }
-                Part::Destroy(group, log) => (group, write.add_destroy(db, group, log)),
+                GroupChange::Destroy(group, log) => (group, write.add_destroy(db, group, log)),
             };
             result.map_err(|error| events::write_refused(group, error).in_batch(group))?;
         }

@@ -40,7 +40,7 @@ pub(crate) enum OpenMode {
 
 /// The circumstances of a writable open.
 #[derive(Clone, Copy)]
-pub(crate) struct Start {
+pub(crate) struct OpenConditions {
     pub mode: OpenMode,
     /// Whether the store had a corrupt SST file, so that each family is read before its compaction.
     pub was_corrupt: bool,
@@ -48,7 +48,7 @@ pub(crate) struct Start {
     pub is_scarce: bool,
 }
 
-impl Start {
+impl OpenConditions {
     /// Returns whether RocksDB may compact as soon as it is open.
     pub(crate) fn compactions(self) -> AutoCompactions {
         match self.mode {
@@ -73,7 +73,7 @@ impl Recovered {
         dir: &Path,
         wal_dir: &Path,
         options: &StoreOptions,
-        start: Start,
+        start: OpenConditions,
     ) -> Result<(Wal, Records)> {
         let is_store = start.mode == OpenMode::Store;
 

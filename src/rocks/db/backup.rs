@@ -17,7 +17,7 @@ impl Db {
     /// Copies the database to the existing directory `dir`, and writes `synced` to the copy's sync
     /// marker. The caller has read `synced` before this call, so the marker cannot claim writes
     /// that the copy lacks.
-    pub(crate) fn checkpoint(&self, dir: &Path, synced: &slot::Record) -> Result<()> {
+    pub(crate) fn checkpoint(&self, dir: &Path, synced: &slot::MarkerRecord) -> Result<()> {
         let _no_rewrite = self.space.compactions.checkpoint.lock();
         self.wal.check_poison()?;
 

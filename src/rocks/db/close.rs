@@ -21,10 +21,10 @@ impl Db {
     pub(crate) fn replace_corrupt_states(&self) -> Result<()> {
         let is_corrupt =
             self.wal.own.is_some() && self.health.is_compaction_suspended(STATE_COLUMN_FAMILY);
-        if is_corrupt && self.replaced_states.tables.get().is_none() {
+        if is_corrupt && self.replaced_states.old_ssts.get().is_none() {
             let old = fifo::OldSsts::of(&self.families.rocks, STATE_COLUMN_FAMILY)?;
             self.write_states_again()?;
-            self.replaced_states.tables.get_or_init(|| old);
+            self.replaced_states.old_ssts.get_or_init(|| old);
         }
         Ok(())
     }

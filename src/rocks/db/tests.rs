@@ -277,7 +277,7 @@ fn writes_follow_syncs_until_compaction_has_flushed() {
         let running = db.space.compactions.start();
         assert!(!write_follows_sync(&db));
 
-        db.wal.await_flush(RAFT_COLUMN_FAMILY).unwrap();
+        db.wal.expect_flush(RAFT_COLUMN_FAMILY).unwrap();
         if has_other_flush {
             db.wal.seal().unwrap();
         }

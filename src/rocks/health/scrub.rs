@@ -45,7 +45,7 @@ struct ScrubStep {
 impl SstHealth {
     /// Reads all SST files of one column family.
     pub(crate) fn scrub_family(&self, name: &str) -> Result<()> {
-        let Some(mut iterator) = self.scrub_rows(name, u64::MAX) else {
+        let Some(mut iterator) = self.scrub_iterator(name, u64::MAX) else {
             return Ok(());
         };
 
@@ -120,7 +120,7 @@ impl SstHealth {
         let has_states = family == STATE_COLUMN_FAMILY;
         // Keys with a custom order cannot be compared here, so they form one range too.
         let may_have_custom_order =
-            self.families.is_borrowed() && !self.families.has_records(family);
+            self.families.is_borrowed() && !self.families.is_reserved(family);
         let is_one_range = has_states || may_have_custom_order;
 
         // Leave out the files that earlier steps of this pass have evicted.
@@ -184,7 +184,7 @@ impl SstHealth {
 
     /// Returns an iterator for about `count` records, unless the family was dropped. It also reads
     /// the records in deleted ranges: a compaction reads them, and fails if they are corrupt.
-    pub(in crate::rocks) fn scrub_rows(
+    pub(in crate::rocks) fn scrub_iterator(
         &self,
         family: &str,
         count: u64,
@@ -192,7 +192,7 @@ impl SstHealth {
         self.scrub_rows_below(family, count, None)
     }
 
-    /// Returns an iterator like [`SstHealth::scrub_rows`] that stops before the key `end`.
+    /// Returns an iterator like [`SstHealth::scrub_iterator`] that stops before the key `end`.
     #[allow(
         deprecated,
         reason = "the crate `rocksdb` has no `VerifyChecksum`, which reads all blocks"

@@ -1,6 +1,7 @@
 //! The third step of an open: changes the files as planned, and lets RocksDB recover.
 //!
-//! [`Planned::new`] locks the store, inspects it and makes the plan. [`Planned::apply`] then
+//! [`PlannedOpen::new`] locks the store, inspects it and makes the plan. [`PlannedOpen::apply`]
+//! then
 //!
 //! 1. moves the WALs, if the options name another directory for them,
 //! 2. verifies the checksums of the SST files of the entries,
@@ -27,27 +28,27 @@ use crate::files::fs::{
     CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, canonical, files_len, make_dir, remove_file,
     sync_dir,
 };
-use crate::files::sync_marker::slot::{Record, Slot};
+use crate::files::sync_marker::slot::{MarkerRecord, Slot};
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::files::wal_dir;
-use crate::rocks::db::assemble::{OpenMode, Recovered, Start};
+use crate::rocks::db::assemble::{OpenConditions, OpenMode, Recovered};
 use crate::rocks::db::{Db, Locks};
 use crate::rocks::format_record;
 use crate::rocks::options::{open, recover, writable_options};
 use crate::rocks::space::COMPACTION_BYTES_MAX;
 use crate::rocks::space::deleter::Deletion;
-use crate::rocks::space::reserve::{Reserve, open_with_room};
+use crate::rocks::space::reserve::{Reserve, open_releasing_reserves};
 use crate::rocks::wal::files as wal_files;
 
 /// A locked store that has passed the checks of the plan. Its files are still unchanged.
-pub(crate) struct Planned {
+pub(crate) struct PlannedOpen {
     dir: PathBuf,
     wal_dir: PathBuf,
     plan: Plan,
     locks: Locks,
 }
 
-impl Planned {
+impl PlannedOpen {
     /// Classifies, locks and inspects the directory of a store.
     pub(crate) fn new(dir: &Path, options: &StoreOptions, if_missing: IfMissing) -> Result<Self> {
         match if_missing {
@@ -60,7 +61,7 @@ impl Planned {
         if let Some(requested_dir) = &options.wal_dir
             && !wal_dir::is_in_use(dir, requested_dir)?
         {
-            contents::check_beside("wal_dir", requested_dir, Some(dir))?;
+            contents::check_option_dir("wal_dir", requested_dir, Some(dir))?;
         }
 
         make_dir(dir)?;
@@ -72,12 +73,12 @@ impl Planned {
         // process writes to.
         let lock = Lock::exclusive(&dir.join(LOCK_FILE))?;
         let wal_dir = wal_dir::locate(dir, options.wal_dir.as_deref())?;
-        Planned::locked(dir, wal_dir, lock)
+        PlannedOpen::locked(dir, wal_dir, lock)
     }
 
     /// Inspects a store whose lock the caller has taken, and makes its plan.
     pub(in crate::rocks) fn locked(dir: &Path, wal_dir: PathBuf, lock: Lock) -> Result<Self> {
-        Ok(Planned {
+        Ok(PlannedOpen {
             locks: Locks {
                 _wals: wal_dir::lock(dir, &wal_dir)?,
                 _store: Some(lock),
@@ -209,9 +210,9 @@ impl Planned {
         let db_dir = self.dir.join(DATABASE_DIR);
         let reserve_len = options.reserve_len();
         let wals_len = files_len(&self.wal_dir, "log")?;
-        let mut reserves = vec![Reserve::make_room(&self.dir, wals_len, reserve_len)?];
+        let mut reserves = vec![Reserve::prepare_for_open(&self.dir, wals_len, reserve_len)?];
         if self.wal_dir != db_dir {
-            reserves.push(Reserve::make_room(&self.wal_dir, 0, reserve_len)?);
+            reserves.push(Reserve::prepare_for_open(&self.wal_dir, 0, reserve_len)?);
         }
 
         // Predict whether space will be scarce after the open. The first reserve is on the disk of
@@ -249,7 +250,7 @@ impl Planned {
                 // A WAL that waits to be recycled would keep its space.
                 options.recycle_wal = false;
             }
-            let start = Start {
+            let start = OpenConditions {
                 mode,
                 was_corrupt: self.dir.join(CORRUPTION_FILE).exists(),
                 is_scarce: is_sst_space_scarce || is_retry,
@@ -268,7 +269,7 @@ impl Planned {
                 .map_err(|e| explain(&db_dir, &self.wal_dir, e))?;
             Ok((parts, old_wals))
         };
-        let ((wal, records), old_wals) = open_with_room(&reserves, &attempt)?;
+        let ((wal, records), old_wals) = open_releasing_reserves(&reserves, &attempt)?;
 
         let db = Db::new(wal, records, reserves, locks);
         *db.old_wals.lock() = old_wals;
@@ -276,7 +277,12 @@ impl Planned {
     }
 
     /// Changes the files as planned, lets RocksDB recover, and opens the sync marker.
-    fn recover(&self, plan: &Plan, options: &StoreOptions, start: Start) -> Result<Recovered> {
+    fn recover(
+        &self,
+        plan: &Plan,
+        options: &StoreOptions,
+        start: OpenConditions,
+    ) -> Result<Recovered> {
         let dir = &self.dir;
         let wal_dir = &self.wal_dir;
         let db_dir = &dir.join(DATABASE_DIR);
@@ -338,7 +344,7 @@ fn change_files(dir: &Path, plan: &Plan) -> Result<()> {
     let is_new_database = plan.families.is_empty();
     if is_new_database {
         // The marker is written first. It proves to later opens that the database is the store's.
-        sync_marker::write_new(dir, &Record::of_creation())?;
+        sync_marker::write_new(dir, &MarkerRecord::of_creation())?;
         make_dir(&db_dir)?;
         // An empty `CURRENT` may exist, and RocksDB would read it instead of creating a database.
         return remove_file(&db_dir.join("CURRENT"));
@@ -348,7 +354,7 @@ fn change_files(dir: &Path, plan: &Plan) -> Result<()> {
         log::info!("the open of {} will {step}", dir.display());
     }
     for cut in plan.manifest_cut.iter().chain(&plan.wal_cuts) {
-        wal_files::set_lens(&cut.path, &[cut.new_len])?;
+        wal_files::cut_file(&cut.path, cut.new_len)?;
     }
 
     // RocksDB would delete the orphans only at the end of a successful open, but the open may need
@@ -371,7 +377,7 @@ fn change_files(dir: &Path, plan: &Plan) -> Result<()> {
 /// written it, and then the sync marker with the ids of the store and its database.
 ///
 /// No other write may precede this marker, or the plan would refuse the store after a crash.
-fn complete_creation(dir: &Path, rocks: &DB) -> Result<(Record, Slot)> {
+fn complete_creation(dir: &Path, rocks: &DB) -> Result<(MarkerRecord, Slot)> {
     if rocks.latest_sequence_number() == 0 {
         format_record::write_new(rocks)?;
     }
@@ -385,7 +391,7 @@ impl Db {
     /// Opens or creates the database of a store that owns its directory.
     #[cfg(any(test, feature = "tools"))]
     pub(crate) fn open(dir: &Path, options: &StoreOptions) -> Result<Db> {
-        Planned::new(dir, options, IfMissing::Create)?.apply(options, OpenMode::Store)
+        PlannedOpen::new(dir, options, IfMissing::Create)?.apply(options, OpenMode::Store)
     }
 
     /// Checks a backup as an open would, cuts off its torn writes, and opens it for reading.

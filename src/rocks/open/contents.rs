@@ -89,11 +89,11 @@ pub fn classify(dir: &Path) -> Result<Contents> {
         result => result?,
     };
 
-    let marker = MarkerState::read(dir)?;
-    if marker == MarkerState::Synced {
+    let marker = FoundMarker::read(dir)?;
+    if marker == FoundMarker::Synced {
         return Ok(Contents::Store);
     }
-    if marker == MarkerState::Absent && sync_marker::is_outdated(dir) {
+    if marker == FoundMarker::Absent && sync_marker::is_outdated(dir) {
         return Err(Error(Reason::OutdatedFormat));
     }
 
@@ -103,7 +103,7 @@ pub fn classify(dir: &Path) -> Result<Contents> {
     }
 
     // The marker alone does not prove a store, so look for the other evidence of invariant 2.
-    let has_creation_marker = marker == MarkerState::OfCreation;
+    let has_creation_marker = marker == FoundMarker::OfCreation;
     let was_opened = was_opened(dir);
     match DbContents::examine(&db_dir, &files)? {
         DbContents::OfStore if has_creation_marker && !was_opened => {
@@ -117,7 +117,7 @@ pub fn classify(dir: &Path) -> Result<Contents> {
         // These are corrupt stores, which the open will report (invariant 3).
         DbContents::Unreadable if has_creation_marker => Ok(Contents::Store),
         DbContents::Absent | DbContents::Unreadable if was_opened => Ok(Contents::Store),
-        DbContents::Unwritten if was_opened && marker == MarkerState::Corrupt => {
+        DbContents::Unwritten if was_opened && marker == FoundMarker::Corrupt => {
             Ok(Contents::Store)
         }
 
@@ -157,7 +157,11 @@ pub(crate) fn require_store(dir: &Path) -> Result<()> {
 ///
 /// # Errors
 /// [`Reason::InvalidArgument`], [`Reason::Io`].
-pub(crate) fn check_beside(field: &'static str, dir: &Path, store: Option<&Path>) -> Result<()> {
+pub(crate) fn check_option_dir(
+    field: &'static str,
+    dir: &Path,
+    store: Option<&Path>,
+) -> Result<()> {
     // A directory that does not exist yet holds nothing.
     let Ok(canonical_dir) = dir.canonicalize() else {
         return Ok(());
@@ -210,7 +214,7 @@ pub(crate) fn check_destination(field: &'static str, dir: &Path) -> Result<()> {
 
 /// The state of the file that has the name of the sync marker.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum MarkerState {
+enum FoundMarker {
     Absent,
     /// The file is a corrupt marker, or belongs to the application.
     Corrupt,
@@ -220,17 +224,17 @@ enum MarkerState {
     Synced,
 }
 
-impl MarkerState {
-    fn read(dir: &Path) -> Result<MarkerState> {
+impl FoundMarker {
+    fn read(dir: &Path) -> Result<FoundMarker> {
         if sync_marker::path(dir).is_dir() {
-            return Ok(MarkerState::Corrupt);
+            return Ok(FoundMarker::Corrupt);
         }
 
         match sync_marker::read(dir) {
-            Ok(None) => Ok(MarkerState::Absent),
-            Ok(Some((record, _))) if record.is_of_creation() => Ok(MarkerState::OfCreation),
-            Ok(Some(_)) | Err(Error(Reason::UnsupportedFormat { .. })) => Ok(MarkerState::Synced),
-            Err(e) if e.is_corruption() => Ok(MarkerState::Corrupt),
+            Ok(None) => Ok(FoundMarker::Absent),
+            Ok(Some((record, _))) if record.is_of_creation() => Ok(FoundMarker::OfCreation),
+            Ok(Some(_)) | Err(Error(Reason::UnsupportedFormat { .. })) => Ok(FoundMarker::Synced),
+            Err(e) if e.is_corruption() => Ok(FoundMarker::Corrupt),
             Err(e) => Err(e),
         }
     }
@@ -344,7 +348,7 @@ fn enclosing_store(dir: &Path) -> Option<PathBuf> {
 /// Returns whether `dir` has a valid sync marker of any format.
 fn has_marker(dir: &Path) -> bool {
     matches!(
-        MarkerState::read(dir),
-        Ok(MarkerState::Synced | MarkerState::OfCreation)
+        FoundMarker::read(dir),
+        Ok(FoundMarker::Synced | FoundMarker::OfCreation)
     ) || sync_marker::is_outdated(dir)
 }

@@ -10,7 +10,7 @@ use super::wals::{self, WalFile};
 use crate::error::{Error, Result};
 use crate::files::fs::{DATABASE_DIR, LOST_AND_FOUND, list_if_present, list_numbered, was_opened};
 use crate::files::sync_marker;
-use crate::files::sync_marker::slot::{DatabaseId, Record, Slot};
+use crate::files::sync_marker::slot::{DatabaseId, MarkerRecord, Slot};
 use crate::rocks::wal::files as wal_files;
 
 /// Everything that the plan depends on.
@@ -19,7 +19,7 @@ pub(super) struct Inspection {
     pub dir: PathBuf,
     pub wal_dir: PathBuf,
     /// The content of the sync marker, or `None` if the file is missing.
-    pub marker: Option<(Record, Slot)>,
+    pub marker: Option<(MarkerRecord, Slot)>,
     pub database: InspectedDb,
 }
 

@@ -14,7 +14,7 @@ use crate::config::{COLUMN_FAMILIES, has_segments};
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::fs::DATABASE_DIR;
 use crate::files::sync_marker;
-use crate::files::sync_marker::slot::{Record, Slot};
+use crate::files::sync_marker::slot::{MarkerRecord, Slot};
 
 /// The changes with which a store opens. The default plan creates a new store.
 ///
@@ -22,7 +22,7 @@ use crate::files::sync_marker::slot::{Record, Slot};
 #[derive(Default)]
 pub(crate) struct Plan {
     /// The content of the sync marker, or `None` until the creation of the store is complete.
-    pub marker: Option<(Record, Slot)>,
+    pub marker: Option<(MarkerRecord, Slot)>,
     /// The existing column families; none without a database.
     pub families: Vec<String>,
     /// The cut that removes a torn write or abandoned edits from the MANIFEST.

@@ -72,7 +72,7 @@ pub(crate) fn lenient_options(wal_dir: &Path) -> rocksdb::Options {
 pub(crate) fn check_recovery(rocks: &DB, plan: &Plan, dir: &Path, wal_dir: &Path) -> Result<()> {
     wals::check_end(wal_dir, plan.sequence, rocks.latest_sequence_number())?;
 
-    if let Some((slot::Record { store_id, .. }, _)) = plan.marker
+    if let Some((slot::MarkerRecord { store_id, .. }, _)) = plan.marker
         && store_id != format_record::read(rocks)?
     {
         return Err(Error::corruption(

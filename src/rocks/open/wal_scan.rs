@@ -337,7 +337,7 @@ fn is_foreign(rest: &[u8]) -> bool {
 /// Checks WAL `number`, and returns its valid batches. A torn write may follow them.
 pub(crate) fn check(bytes: &[u8], number: u64) -> Result<ValidPrefix, WalCorruption> {
     let reader = RecordReader { bytes, number };
-    let mut batches = BatchJoiner::default();
+    let mut batches = BatchAssembler::default();
     let mut format = None;
     let mut offset = 0;
 
@@ -374,14 +374,14 @@ fn next_block(offset: usize) -> usize {
 
 /// Joins the records of a WAL into batches, and checks that their sequence numbers have no gaps.
 #[derive(Default)]
-struct BatchJoiner {
+struct BatchAssembler {
     /// The complete batches so far.
     prefix: ValidPrefix,
     /// A batch whose last fragment is still missing.
     partial_batch: Option<Vec<u8>>,
 }
 
-impl BatchJoiner {
+impl BatchAssembler {
     /// The length of a batch's sequence number and count.
     const BATCH_HEADER_LEN: usize = 12;
 

@@ -35,7 +35,7 @@ impl Records {
         let bytes: usize = puts.iter().map(ApplicationPut::len_max).sum();
         let mut batch = WriteBatch::with_capacity_bytes(write_batch::HEADER_LEN + bytes);
         for ApplicationPut { family, key, value } in puts {
-            if self.families.has_records(family) {
+            if self.families.is_reserved(family) {
                 let family = family.clone();
                 return Err(Error(Reason::ColumnFamily { family }));
             }

@@ -107,7 +107,7 @@ impl Records {
     /// Returns the column family and the key of an entry. A borrowed database ignores `segment`.
     fn family_and_key(&self, segment: u64, group: u64, index: u64) -> (&str, Vec<u8>) {
         if self.families.is_borrowed() {
-            (&self.families.log, keys::entry(group, index))
+            (&self.families.raft_family, keys::entry(group, index))
         } else {
             let key = keys::entry_in_segment(segment, group, index);
             (family_of(group), key)

@@ -19,7 +19,7 @@ use crate::rocks::families::scan_options;
 impl Records {
     /// Returns the value of a key in the raft family.
     pub(crate) fn record(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.get_in(&self.families.log, key)
+        self.get_in(&self.families.raft_family, key)
     }
 
     pub(super) fn get_in(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
@@ -42,7 +42,13 @@ impl Records {
         if high.is_some_and(|high| high <= low) {
             return Ok(());
         }
-        self.scan_in(&self.families.log, scan_options(count), low, high, visit)
+        self.scan_in(
+            &self.families.raft_family,
+            scan_options(count),
+            low,
+            high,
+            visit,
+        )
     }
 
     /// Visits a range of the metadata records of one group. In the store's own database, prefix
@@ -52,7 +58,7 @@ impl Records {
         keys: &Range<Vec<u8>>,
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        let family = &self.families.log;
+        let family = &self.families.raft_family;
         let mut options = scan_options(0);
         let has_filters = !self.families.is_borrowed();
         options.set_total_order_seek(!has_filters);
@@ -97,7 +103,7 @@ impl Records {
             groups.extend(segments.map.lock().groups());
         }
 
-        let family = &self.families.log;
+        let family = &self.families.raft_family;
         let handle = self.families.handle(family)?;
         let options = scan_options(0);
         let mut iterator = self.families.rocks.raw_iterator_cf_opt(&handle, options);

@@ -772,7 +772,7 @@ impl ReclaimWorker {
             );
         }
 
-        db.health.enable_unsuspended();
+        db.health.end_deferral();
         Ok(())
     }
 }

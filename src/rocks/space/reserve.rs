@@ -41,7 +41,7 @@ impl Reserve {
     ///
     /// # Errors
     /// [`Reason::Io`]: the file cannot be deleted.
-    pub(crate) fn make_room(dir: &Path, sst_bytes: u64, bytes: u64) -> Result<Reserve> {
+    pub(crate) fn prepare_for_open(dir: &Path, sst_bytes: u64, bytes: u64) -> Result<Reserve> {
         let reserve = Reserve {
             disk: Disk::of(dir),
             bytes,
@@ -191,7 +191,10 @@ impl Reserve {
 ///
 /// # Errors
 /// [`Reason::NoSpace`]: there is too little space even without the reserve. Otherwise as `open`.
-pub(crate) fn open_with_room<T>(reserves: &[Reserve], open: &dyn Fn() -> Result<T>) -> Result<T> {
+pub(crate) fn open_releasing_reserves<T>(
+    reserves: &[Reserve],
+    open: &dyn Fn() -> Result<T>,
+) -> Result<T> {
     loop {
         let error = match open() {
             Err(error) => error,

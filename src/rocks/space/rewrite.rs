@@ -177,7 +177,7 @@ impl Db {
         let (purpose, bytes) = self.estimate(rewrite)?;
         // The standing promise already covers one compaction of the store's own records, so only
         // the excess needs a new promise.
-        let is_promised = rewrite.family == self.families.log
+        let is_promised = rewrite.family == self.families.raft_family
             && !self.families.is_borrowed()
             && purpose == Purpose::Reclaim;
         let bytes = if is_promised {
@@ -194,7 +194,7 @@ impl Db {
     /// Reads the range of a rewrite, and compacts it if the read has found no corruption.
     fn verify_and_compact(&self, rewrite: &Rewrite) -> Result<()> {
         let family = &rewrite.family;
-        let iterator = self.health.scrub_rows(family, u64::MAX);
+        let iterator = self.health.scrub_iterator(family, u64::MAX);
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return Ok(());
         };
@@ -224,13 +224,13 @@ impl Db {
         if family == GROUP_ZERO_COLUMN_FAMILY && is_whole_family {
             self.delete_dead_of_group_zero()?;
         }
-        let has_small_records = self.families.has_records(family) && !has_segments(family);
+        let has_small_records = self.families.is_reserved(family) && !has_segments(family);
         if is_whole_family || has_small_records {
             // RocksDB flushes at most the rewritten family. Flush the others too: they would keep
             // the old WALs, and a repair needs all families flushed up to the same write.
             self.wal.seal()?;
         }
-        self.wal.await_flush(family)?;
+        self.wal.expect_flush(family)?;
 
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(match rewrite.keys {

@@ -35,7 +35,7 @@ pub(crate) fn accept_loss(dir: &Path, view: &DatabaseView) -> Result<()> {
     // The cuts name the view's copies of the WALs. Apply them to the originals.
     let wal_dir = wal_dir::find(dir)?;
     for cut in &view.cuts {
-        wal_files::set_lens(&same_name_in(&cut.path, &wal_dir), &[cut.new_len])?;
+        wal_files::cut_file(&same_name_in(&cut.path, &wal_dir), cut.new_len)?;
     }
 
     renew_identity(dir)

@@ -23,7 +23,7 @@ use crate::rocks::open::manifest::{self, Manifest};
 use crate::rocks::open::plan::{Cut, Plan};
 use crate::rocks::open::read_only::{self, check_recovery, plan_of};
 use crate::rocks::open::rocksdb_version;
-use crate::rocks::wal::files::{self as wal_files, set_lens};
+use crate::rocks::wal::files::{self as wal_files, cut_file};
 use crate::rocks::{format_record, options};
 
 /// The state of the file `CURRENT`, which names the database's MANIFEST.
@@ -132,7 +132,7 @@ impl DatabaseView {
     /// Reads the copy as an open would recover it, and runs the checks that follow the recovery.
     fn read_planned(&mut self, plan: &Plan, dir: &Path, copy_dir: &Path) -> Result<()> {
         for cut in plan.manifest_cut.iter().chain(&plan.wal_cuts) {
-            set_lens(&same_name_in(&cut.path, copy_dir), &[cut.new_len])?;
+            cut_file(&same_name_in(&cut.path, copy_dir), cut.new_len)?;
         }
 
         self.families.clone_from(&plan.families);
@@ -149,7 +149,7 @@ impl DatabaseView {
         let Manifest {
             path, end, state, ..
         } = Manifest::current(copy_dir)?;
-        set_lens(&path, &[end as u64])?;
+        cut_file(&path, end as u64)?;
         self.families = state.family_names();
 
         // Remove the links to unused SST files. The recovery may give a new SST file the same name,
@@ -176,7 +176,7 @@ impl DatabaseView {
             state.are_families_flushed_apart() && prefix.next_sequence <= state.last_sequence;
         self.cuts = prefix.cuts;
         for cut in &self.cuts {
-            set_lens(&cut.path, &[cut.new_len])?;
+            cut_file(&cut.path, cut.new_len)?;
         }
 
         // The MANIFEST lists the lengths of the WALs before the cuts, so RocksDB must ignore them.

@@ -19,13 +19,11 @@ pub(in crate::rocks) fn min_wal_number(rocks: &rocksdb::DB) -> Result<u64> {
     Ok(number.map_err(Error::rocks(RocksOp::Read))?.unwrap_or(0))
 }
 
-/// Gives a file these lengths one after the other, and syncs it.
-pub(in crate::rocks) fn set_lens(path: &Path, lens: &[u64]) -> Result<()> {
+/// Shortens a file to `len` bytes, and syncs it.
+pub(in crate::rocks) fn cut_file(path: &Path, len: u64) -> Result<()> {
     let cut = || {
         let file = File::options().write(true).open(path)?;
-        for len in lens {
-            file.set_len(*len)?;
-        }
+        file.set_len(len)?;
         file.sync_all()
     };
     cut().map_err(|e| Error::io("cut", path, e))
@@ -59,7 +57,7 @@ impl StaleWals {
             if number < *newest {
                 fs::remove_file(&path)?;
             } else if number == *newest {
-                set_lens(&path, &[0])?;
+                cut_file(&path, 0)?;
             }
         }
         Ok(())
