@@ -19,9 +19,12 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// An operation that was refused or has failed.
 ///
 /// Code decides on the [`kind`](Self::kind). The text is for people and may change: it says what
-/// has failed, gives the evidence, and ends with the remedy. It includes the message of the system
-/// or of RocksDB, so the error has no [`source`](std::error::Error::source) that a report would
-/// print a second time.
+/// has failed, gives the evidence, and ends with the remedy.
+///
+/// [`io_error`](Self::io_error), [`rocksdb_error`](Self::rocksdb_error) and
+/// [`machine_error`](Self::machine_error) return the underlying error. Its message is part of the
+/// text, so it is not also the [`source`](std::error::Error::source), which a report would print a
+/// second time. The chain of sources continues with the source of a machine's error.
 ///
 /// ```
 /// use raft_rocks::{ErrorKind, RaftMachineStorage, StoreOptions};
@@ -92,7 +95,55 @@ impl fmt::Debug for Error {
     }
 }
 
-impl std::error::Error for Error {}
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        // The text has the machine's own message, but not the causes behind it.
+        self.machine_error()?.source()
+    }
+}
+
+/// The failure that has poisoned a store. Each write that is refused afterwards gets a clone.
+#[derive(Clone, Debug)]
+pub struct PoisonCause {
+    text: Arc<str>,
+    io_error: Option<Arc<io::Error>>,
+    rocksdb_error: Option<rocksdb::Error>,
+}
+
+impl From<&Error> for PoisonCause {
+    fn from(error: &Error) -> Self {
+        PoisonCause {
+            text: error.to_string().into(),
+            io_error: error.io_error().map(copy_io_error).map(Arc::new),
+            rocksdb_error: error.rocksdb_error().cloned(),
+        }
+    }
+}
+
+impl From<&str> for PoisonCause {
+    fn from(text: &str) -> Self {
+        PoisonCause {
+            text: text.into(),
+            io_error: None,
+            rocksdb_error: None,
+        }
+    }
+}
+
+impl fmt::Display for PoisonCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+/// Returns an error with the same number, or else the same kind and text. `io::Error` is not
+/// `Clone`.
+pub(crate) fn copy_io_error(error: &io::Error) -> io::Error {
+    match error.raw_os_error() {
+        Some(number) => io::Error::from_raw_os_error(number),
+        None => io::Error::new(error.kind(), error.to_string()),
+    }
+}
 
 /// Returns whether the disk, or the quota of a user or directory, is full.
 pub(crate) fn is_out_of_space(error: &std::io::Error) -> bool {
@@ -277,15 +328,38 @@ impl Error {
         }
     }
 
-    /// Returns the system's error if a call outside RocksDB has failed. RocksDB reports its
-    /// failures only as text.
+    /// Returns the system's error if a call outside RocksDB has failed, or has poisoned the store
+    /// earlier. RocksDB passes on no error numbers; see [`rocksdb_error`](Self::rocksdb_error).
     pub fn io_error(&self) -> Option<&io::Error> {
         match &self.0 {
             Reason::Io { source, .. }
             | Reason::SyncMarker { source, .. }
             | Reason::Thread { source, .. }
             | Reason::RandomSource { source } => Some(source),
+            Reason::Poisoned { cause } | Reason::DiskFilled { cause } => cause.io_error.as_deref(),
             Reason::BatchRefused { source, .. } => source.io_error(),
+            _ => None,
+        }
+    }
+
+    /// Returns RocksDB's error if a call of RocksDB has failed, or has poisoned the store earlier.
+    /// An error of the kind `Corruption` has RocksDB's message only in its text.
+    pub fn rocksdb_error(&self) -> Option<&rocksdb::Error> {
+        match &self.0 {
+            Reason::Rocks { source, .. } => Some(source),
+            Reason::Poisoned { cause } | Reason::DiskFilled { cause } => {
+                cause.rocksdb_error.as_ref()
+            }
+            Reason::BatchRefused { source, .. } => source.rocksdb_error(),
+            _ => None,
+        }
+    }
+
+    /// Returns the error that the state machine of a `DurableNode` has returned during the failed
+    /// call. `downcast_ref` gives its type back. Later calls of the stopped node have only its text.
+    pub fn machine_error(&self) -> Option<&(dyn std::error::Error + Send + Sync + 'static)> {
+        match &self.0 {
+            Reason::Machine { cause, .. } => Some(cause.as_ref()),
             _ => None,
         }
     }
@@ -456,7 +530,7 @@ pub enum Reason {
     )]
     Poisoned {
         /// The first failure.
-        cause: Arc<str>,
+        cause: PoisonCause,
     },
 
     /// As [`Poisoned`](Self::Poisoned), if the store found no space after the failure.
@@ -465,7 +539,7 @@ pub enum Reason {
     )]
     DiskFilled {
         /// The first failure.
-        cause: Arc<str>,
+        cause: PoisonCause,
     },
 
     /// Data on disk is corrupt or missing.
@@ -956,8 +1030,8 @@ pub enum Reason {
         op: &'static str,
         /// The index of the command or snapshot.
         index: u64,
-        /// The text of the machine's error.
-        cause: String,
+        /// The machine's error.
+        cause: Box<dyn std::error::Error + Send + Sync>,
     },
 
     /// The leader has an acknowledgement of entries that the store lacks.

@@ -250,7 +250,7 @@ pub use storage::{Batch, RaftMachineStorage, RaftStore, SnapshotProducer, Snapsh
 #[doc(hidden)]
 pub mod internal {
     pub use crate::config::{LOG_MEMTABLE_BYTES, STATE_COLUMN_FAMILY, has_segments};
-    pub use crate::error::{CorruptionKind, ForeignKind, Reason, RocksOp};
+    pub use crate::error::{CorruptionKind, ForeignKind, PoisonCause, Reason, RocksOp};
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub use crate::node::{
         guards::{

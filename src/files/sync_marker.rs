@@ -40,7 +40,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 
 use crate::config::SyncMarkerPolicy;
-use crate::error::{CorruptionKind, Error, Reason, Result};
+use crate::error::{CorruptionKind, Error, Reason, Result, copy_io_error};
 use crate::files::fs::write_whole;
 use crate::format::record::STORE_VERSION;
 use crate::thread::spawn;
@@ -300,11 +300,7 @@ impl MarkerFile {
     /// cloned.
     #[cold]
     fn sync_error(&self, failure: &io::Error) -> Error {
-        let copy = match failure.raw_os_error() {
-            Some(code) => io::Error::from_raw_os_error(code),
-            None => failure.kind().into(),
-        };
-        self.error("sync", copy)
+        self.error("sync", copy_io_error(failure))
     }
 
     fn write(&self, record: &[u8; RECORD_LEN], slot: Slot) -> Result<()> {

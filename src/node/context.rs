@@ -269,7 +269,7 @@ impl<'a> Context<'a> {
             return Err(Error(Reason::Machine {
                 op: "change the store",
                 index: self.index,
-                cause: "its method location does not return DataLocation::Store".to_owned(),
+                cause: "its method location does not return DataLocation::Store".into(),
             }));
         }
 

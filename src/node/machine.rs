@@ -121,9 +121,6 @@ pub(super) fn sync(machine: &mut impl StateMachine, index: u64) -> Result<bool> 
 fn into_node_result<T>(result: MachineResult<T>, op: &'static str, index: u64) -> Result<T> {
     result.map_err(|error| match error.downcast::<Error>() {
         Ok(error) => *error,
-        Err(error) => {
-            let cause = error.to_string();
-            Error(Reason::Machine { op, index, cause })
-        }
+        Err(cause) => Error(Reason::Machine { op, index, cause }),
     })
 }

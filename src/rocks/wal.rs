@@ -45,7 +45,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rocksdb::properties::{self, PropName};
 use rocksdb::{FlushOptions, WriteBatch, WriteOptions};
 
-use crate::error::{Error, Reason, Result, RocksOp};
+use crate::error::{Error, PoisonCause, Reason, Result, RocksOp};
 use crate::files::incremental::WAL_ACTIVITY;
 use crate::files::presence::Presence;
 use crate::files::sync_marker::{SyncMarker, slot};
@@ -146,7 +146,7 @@ enum SwitchReason {
 /// The first failure of the store, if there was one (invariant 3 of [`Wal`]).
 #[derive(Default)]
 struct Poison {
-    cause: OnceLock<Arc<str>>,
+    cause: OnceLock<PoisonCause>,
     /// Whether a lack of space was found after the first failure.
     is_disk_full: OnceLock<bool>,
 }
@@ -160,7 +160,7 @@ impl Poison {
     }
 
     fn error(&self) -> Error {
-        let cause = self.cause.get().map(Arc::clone);
+        let cause = self.cause.get().cloned();
         let cause = cause.unwrap_or_else(|| "a write or sync failed".into());
         match self.is_disk_full.get() {
             Some(true) => Error(Reason::DiskFilled { cause }),
@@ -651,7 +651,7 @@ impl Wal {
         if let Some(own) = &self.own
             && let Err(e) = own.marker.check()
         {
-            self.poison_with(e.to_string().into());
+            self.poison_with(PoisonCause::from(&e));
         }
         self.poison.check()
     }
@@ -662,8 +662,8 @@ impl Wal {
     }
 
     /// Poisons the store. Only the first cause is kept, because later failures follow from it.
-    fn poison_with(&self, cause: Arc<str>) {
-        if self.poison.cause.set(Arc::clone(&cause)).is_ok() {
+    fn poison_with(&self, cause: PoisonCause) {
+        if self.poison.cause.set(cause.clone()).is_ok() {
             metrics::poisoned();
             if self.families.is_borrowed() {
                 claim::bar(&self.families.rocks, cause);
@@ -675,7 +675,7 @@ impl Wal {
     /// [`Reason::DiskFilled`] if a full disk has caused the first failure, and otherwise `error`
     /// itself.
     pub(super) fn fail(&self, error: Error) -> Error {
-        self.poison_with(error.to_string().into());
+        self.poison_with(PoisonCause::from(&error));
         if error.is_corruption() {
             // A background compaction has found the corruption, and the error does not name the
             // family. The next open therefore has to read all families.
@@ -744,9 +744,8 @@ impl Wal {
             "{lost} was deleted, moved or replaced while the store was open, and unless the same files \
              return, the node needs a new id"
         );
-        let cause: Arc<str> = cause.into();
         log::error!("the store refuses all further writes: {cause}");
-        self.poison_with(cause);
+        self.poison_with(cause.as_str().into());
         Err(self.poisoned())
     }
 

@@ -98,7 +98,7 @@ fn examples() -> Vec<(Error, &'static str)> {
         (Error(Reason::NotLeader { leader: Some(2) }), NOTHING),
         (Error(Reason::LeaderBusy { cause: "an election or an earlier configuration change is incomplete" }), NOTHING),
         (Error(Reason::FollowersFull { nodes: vec![2, 3] }), NOTHING),
-        (Error(Reason::Machine { op: "apply the command", index: 9, cause: text("permission denied") }), "the entry or snapshot, and perhaps parts of a restore, but no change of a failed command"),
+        (Error(Reason::Machine { op: "apply the command", index: 9, cause: "permission denied".into() }), "the entry or snapshot, and perhaps parts of a restore, but no change of a failed command"),
         (Error(Reason::NodeLostEntries { id: 2, last: 0, commit: 9 }), NOTHING),
         (Error(Reason::NodeStopped { cause: text("the first error") }), NOTHING),
         (Error(Reason::BatchRefused { group: 7, source: Error(Reason::Gap { last: 4, first: 9 }).into() }), "nothing; the kind is that of the part"),

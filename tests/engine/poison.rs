@@ -57,7 +57,13 @@ fn failed_write_poisons_the_store_until_it_is_reopened() {
     let Err(Error(Reason::Poisoned { cause })) = one.set_commit(2) else {
         panic!("the store is not poisoned");
     };
-    assert_eq!(*cause, *first.to_string(), "the first failure");
+    assert_eq!(cause.to_string(), first.to_string(), "the first failure");
+
+    let later = store.sync().unwrap_err();
+    assert_eq!(
+        later.rocksdb_error().unwrap(),
+        first.rocksdb_error().unwrap()
+    );
     drop((one, two, store));
 
     let storage = RaftMachineStorage::open(dir.path(), unsynced()).unwrap();

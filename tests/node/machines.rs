@@ -6,13 +6,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft::eraftpb::ConfChangeType::AddLearnerNode;
 use raft_rocks::ErrorKind::{Corruption, Failed, InvalidInput};
-use raft_rocks::RaftStore;
 use raft_rocks::node::{
-    Context, DataLocation, DurableNode, MachineResult, MachineTester, Outcome, StateMachine,
+    Context, DataLocation, DurableNode, MachineResult, MachineTester, NodeConfig, Outcome,
+    StateMachine,
 };
+use raft_rocks::{RaftMachineStorage, RaftStore};
 
 use crate::common::deadline::LoopDeadline;
-use crate::common::{assert_refused, snapshot_files};
+use crate::common::{assert_refused, snapshot_files, unsynced};
 use crate::harness::counters::{BALLAST_FAMILY, FAMILY, Place, ROW_BYTES};
 use crate::harness::setup::{MIB, Setup, scaled};
 use crate::harness::{Cluster, Node};
@@ -227,5 +228,47 @@ fn interrupted_restore_is_repeated_by_each_start_also_from_a_backup() {
     for id in [2, 3] {
         assert_eq!(cluster.count(id), 1);
         assert_eq!(stored_bytes(cluster.node(id)), state_bytes(0));
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the ledger is unreadable")]
+struct LedgerError(#[source] std::io::Error);
+
+/// A machine whose commands all fail with an error that has a source.
+struct BrokenLedger;
+
+impl StateMachine for BrokenLedger {
+    type Output = ();
+
+    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
+        Err(LedgerError(std::io::Error::other("bad sector")).into())
+    }
+
+    fn snapshot(&self, _: &mut dyn Write, _: &Context) -> MachineResult<()> {
+        Ok(())
+    }
+
+    fn restore(&mut self, _: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn error_of_the_machine_keeps_its_type_and_each_cause_is_reported_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::create(&dir, unsynced()).unwrap();
+    let config = NodeConfig::new("ledger", 1);
+    let mut node = DurableNode::bootstrap(storage, config, BrokenLedger, &[1]).unwrap();
+
+    node.propose("deposit").unwrap();
+    let error = node.handle_readies(drop).unwrap_err();
+    assert!(error.machine_error().unwrap().is::<LedgerError>());
+
+    let first: &dyn std::error::Error = &error;
+    let chain = std::iter::successors(Some(first), |error| error.source());
+    let report: String = chain.map(ToString::to_string).collect();
+    for cause in ["the ledger is unreadable", "bad sector"] {
+        assert_eq!(report.matches(cause).count(), 1, "{report}");
     }
 }

@@ -10,7 +10,7 @@ use super::{
     CHUNK_BYTES_MAX, CHUNK_HEADER_LEN, END_LEN, HEADER_LEN, SnapshotDir, SnapshotId,
     SnapshotReference, chunk_crc, encode_end, encode_header, reference_of,
 };
-use crate::error::{CorruptionKind, Error, Result};
+use crate::error::{CorruptionKind, Error, Result, copy_io_error};
 use crate::format::record;
 
 /// Reads a stored snapshot's data and verifies each chunk before returning its bytes. Reports
@@ -171,14 +171,7 @@ fn read_error(path: &Path, id: SnapshotId, e: &io::Error) -> Error {
         io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
             corrupt(path, id, "the written data", &e.to_string())
         }
-        kind => {
-            // `io::Error` cannot be cloned, so rebuild it from its code or kind.
-            let source = match e.raw_os_error() {
-                Some(code) => io::Error::from_raw_os_error(code),
-                None => kind.into(),
-            };
-            Error::io("read", path, source)
-        }
+        _ => Error::io("read", path, copy_io_error(e)),
     }
 }
 

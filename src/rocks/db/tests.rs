@@ -246,6 +246,10 @@ fn failed_write_of_sync_marker_poisons() {
         );
 
         assert!(matches!(db.wal.sync(), Err(Error(Reason::Poisoned { .. }))));
+
+        let number = |error: Error| error.io_error().unwrap().raw_os_error().unwrap();
+        assert_eq!(number(db.wal.sync().unwrap_err()), number(error));
+
         let nothing = BatchEncoder::default().finish();
         assert!(matches!(
             db.write(&[nothing]),

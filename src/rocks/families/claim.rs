@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use rocksdb::DB;
 
-use crate::error::{Error, Reason, Result};
+use crate::error::{Error, PoisonCause, Reason, Result};
 
 /// The column families that an open store is using.
 static CLAIMED_FAMILIES: Mutex<BTreeSet<FamilyId>> = Mutex::new(BTreeSet::new());
@@ -27,7 +27,7 @@ struct FamilyId {
 /// disk. A new store would take those for durable, because a later sync can still succeed.
 struct BarredDatabase {
     rocks: Weak<DB>,
-    cause: Arc<str>,
+    cause: PoisonCause,
 }
 
 /// Exclusive use of a column family in a caller's database: two stores on it could vote twice.
@@ -71,7 +71,7 @@ impl Drop for FamilyClaim {
 }
 
 /// Refuses later claims in a database until it is closed.
-pub(in crate::rocks) fn bar(rocks: &Arc<DB>, cause: Arc<str>) {
+pub(in crate::rocks) fn bar(rocks: &Arc<DB>, cause: PoisonCause) {
     let mut databases = BARRED_DATABASES.lock();
     // Forget the databases that have been closed meanwhile.
     databases.retain(|database| database.rocks.strong_count() > 0);
