@@ -276,13 +276,12 @@ impl Error {
     }
 
     /// Returns whether the same call can succeed later without repairing or reopening the store.
-    /// These are the kinds `Busy`, `Io`, `Locked`, `NotFound`, `NotLeader` and `StorageFull`.
+    /// These are the kinds `Busy`, `Io`, `Locked`, `NotLeader` and `StorageFull`.
+    ///
+    /// `NotFound` is not among them: a lost store does not return by itself, and needs an operator.
     pub fn is_retryable(&self) -> bool {
-        use ErrorKind::{Busy, Io, Locked, NotFound, NotLeader, StorageFull};
-        matches!(
-            self.kind(),
-            Busy | Io | Locked | NotFound | NotLeader | StorageFull
-        )
+        use ErrorKind::{Busy, Io, Locked, NotLeader, StorageFull};
+        matches!(self.kind(), Busy | Io | Locked | NotLeader | StorageFull)
     }
 
     /// Returns whether the node must stop acknowledging and voting with this store, because the

@@ -16,7 +16,7 @@ This table lists all errors of the engine with an example of each text. Code dec
 change. The column *written* says what the failed call has left on the disk. The classes are:
 
 - *retry*: the same call can succeed later (`Error::is_retryable`).
-- *refused*: the call is wrong or comes too late, and the store is sound.
+- *refused*: the call is wrong, comes too late, or does not find its store. Repeating it does not help.
 - *fatal*: the state on disk is unknown. The node must neither vote nor acknowledge until the store has been opened
   again (`Error::is_fatal`).
 - *corruption*: the error is fatal, and proves that stored data is corrupt or lost (`Error::is_corruption`).

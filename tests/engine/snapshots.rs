@@ -202,7 +202,7 @@ fn reference_payload_carries_a_descriptor_only() {
         ),
         "{missing}"
     );
-    assert!(missing.is_retryable());
+    assert!(!missing.is_retryable() && !missing.is_fatal());
 
     let receive = |bytes: &[u8]| {
         let mut writer = follower.stage_snapshot(7, 3, &conf_state(&[1, 2])).unwrap();

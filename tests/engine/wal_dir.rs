@@ -134,7 +134,7 @@ fn missing_empty_and_foreign_devices_are_refused() {
             panic!("{error}");
         };
         assert!(path.starts_with(&wal), "{error}");
-        assert!(error.is_retryable() && !error.is_corruption());
+        assert!(!error.is_retryable() && !error.is_corruption());
     };
 
     is_refused();
