@@ -358,8 +358,9 @@ pub(crate) const GROUP_ZERO_COLUMN_FAMILY: &str = "raft-rocks-entries";
 pub(crate) const SEGMENT_COLUMN_FAMILY: &str = "raft-rocks-segments";
 
 /// The column families that a store reserves in its own database: those of snapshots and metadata,
-/// of the small states, of the entries of group 0, and of the entries of all other groups.
-pub const COLUMN_FAMILIES: [&str; 4] = [
+/// of the small states, of the entries of group 0, and of the entries of all other groups. A later
+/// format may add others.
+pub const COLUMN_FAMILIES: &[&str] = &[
     RAFT_COLUMN_FAMILY,
     STATE_COLUMN_FAMILY,
     GROUP_ZERO_COLUMN_FAMILY,
@@ -654,7 +655,7 @@ mod tests {
             refused_field(|options| options.snapshot_inline_bytes_max = usize::MAX),
             "snapshot_inline_bytes_max"
         );
-        for name in COLUMN_FAMILIES {
+        for &name in COLUMN_FAMILIES {
             assert_eq!(
                 refused_field(|options| options.column_families = vec![name.to_owned()]),
                 "column_families"

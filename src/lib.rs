@@ -226,9 +226,9 @@ pub mod tools;
 pub use crate::files::snapshot::SnapshotReference;
 pub use crate::files::snapshot::reader::SnapshotReader;
 pub use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
-pub use crate::format::messages::RaftMessage;
 #[cfg(feature = "tools")]
-pub use crate::format::{keys, record};
+pub use crate::format::keys;
+pub use crate::format::messages::RaftMessage;
 pub use crate::rocks::db::reader::{DatabaseReader, Row};
 pub use crate::rocks::space::rule::BulkWrite;
 pub use config::{
@@ -245,12 +245,23 @@ pub use storage::stats::Stats;
 pub use storage::store_batch::StoreBatch;
 pub use storage::{Batch, RaftMachineStorage, RaftStore, SnapshotProducer, SnapshotRequest};
 
+/// Encodes and decodes the entries in the database (feature `tools`). The book describes their
+/// [format](crate::docs::format).
+#[cfg(feature = "tools")]
+pub mod entry_codec {
+    pub use crate::format::record::{
+        Corruption, EntryView, decode_entry, encode_entry, view_entry,
+    };
+}
+
 /// Types for the other crates of this project, which depend on an exact version of this one. They
 /// can change in any release, and so can the hidden methods.
 #[doc(hidden)]
 pub mod internal {
     pub use crate::config::{LOG_MEMTABLE_BYTES, STATE_COLUMN_FAMILY, has_segments};
     pub use crate::error::{CorruptionKind, ForeignKind, PoisonCause, Reason, RocksOp};
+    #[cfg(feature = "tools")]
+    pub use crate::format::record;
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub use crate::node::{
         guards::{

@@ -43,7 +43,7 @@ pub struct Metric {
 }
 
 /// All metrics that a store records.
-pub const METRICS: [Metric; 14] = [
+pub const METRICS: &[Metric] = &[
     APPENDED_ENTRIES,
     APPENDED_BYTES,
     BATCH_WRITES,
@@ -160,7 +160,7 @@ const BLOCK_CACHE_BYTES: Metric = Metric {
 
 /// Describes all metrics to the installed recorder.
 pub fn describe() {
-    for metric in METRICS {
+    for &metric in METRICS {
         let Metric {
             name,
             unit,

@@ -245,6 +245,7 @@ impl View {
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`]: the file is missing or corrupt. [`ErrorKind::Io`].
+    #[doc(hidden)]
     pub fn check_snapshot(&self, group: u64, record: &SnapshotRecord) -> Result<()> {
         reader::verify(&self.snapshots, group, record, true)
     }
@@ -253,6 +254,7 @@ impl View {
     ///
     /// # Errors
     /// As [`View::check_snapshot`].
+    #[doc(hidden)]
     pub fn open_snapshot(&self, group: u64, record: &SnapshotRecord) -> Result<SnapshotReader> {
         SnapshotReader::open(&self.snapshots, group, record)
     }
@@ -276,7 +278,7 @@ impl View {
 #[non_exhaustive]
 pub enum Change {
     /// Writes a key of [`keys`](crate::format::keys) and a value in the format of
-    /// [`record`](crate::format::record).
+    /// [the book](crate::docs::format).
     Put(Vec<u8>, Vec<u8>),
     /// Deletes a key.
     Delete(Vec<u8>),

@@ -5,11 +5,11 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use raft_rocks::raft::eraftpb::{Entry, EntryType};
-use raft_rocks::record::{
+use raft_rocks::internal::record::{
     self, AppliedConfState, ENVELOPE_LEN, FirstIndex, HardState, LastIndex, MetaRecord,
     SnapshotRecord, UncommitIndex,
 };
+use raft_rocks::raft::eraftpb::{Entry, EntryType};
 
 fuzz_target!(|bytes: &[u8]| {
     for place in [(0, 0), (0, 7), (u64::MAX, u64::MAX)] {

@@ -73,20 +73,29 @@ pub(crate) struct SnapshotId {
 /// The content of `Snapshot.data` under
 /// [`SnapshotPayload::Reference`](crate::SnapshotPayload::Reference). The receiver fetches the data
 /// from the sender and checks it against the reference.
-#[derive(Clone, PartialEq, Eq, Message)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotReference {
     /// The snapshot's index.
-    #[prost(uint64, tag = "1")]
     pub index: u64,
     /// The term at that index.
-    #[prost(uint64, tag = "2")]
     pub term: u64,
     /// The length of the data in bytes.
-    #[prost(uint64, tag = "3")]
     pub data_bytes: u64,
     /// The CRC-32C of the data.
-    #[prost(uint32, tag = "4")]
     pub data_crc: u32,
+}
+
+/// The encoding of a [`SnapshotReference`]. A separate type keeps prost out of the public API.
+#[derive(Message)]
+struct ReferenceMessage {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+    #[prost(uint64, tag = "3")]
+    data_bytes: u64,
+    #[prost(uint32, tag = "4")]
+    data_crc: u32,
 }
 
 const REFERENCE_MAGIC: &[u8] = b"RRSREF\0\x01";
@@ -94,9 +103,13 @@ const REFERENCE_MAGIC: &[u8] = b"RRSREF\0\x01";
 impl SnapshotReference {
     /// Encodes the reference for `Snapshot.data`.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut out = REFERENCE_MAGIC.to_vec();
-        out.extend_from_slice(&self.encode_to_vec());
-        out
+        let message = ReferenceMessage {
+            index: self.index,
+            term: self.term,
+            data_bytes: self.data_bytes,
+            data_crc: self.data_crc,
+        };
+        [REFERENCE_MAGIC, &message.encode_to_vec()].concat()
     }
 
     /// Decodes the data of a received snapshot.
@@ -105,9 +118,17 @@ impl SnapshotReference {
     /// [`ErrorKind::InvalidInput`]: `data` is not a reference, because the sender uses
     /// [`SnapshotPayload::Inline`](crate::SnapshotPayload::Inline).
     pub fn from_bytes(data: &[u8]) -> Result<Self> {
-        data.strip_prefix(REFERENCE_MAGIC)
-            .and_then(|rest| SnapshotReference::decode(rest).ok())
-            .ok_or(Error(Reason::SnapshotPayloadMismatch))
+        let encoded = data.strip_prefix(REFERENCE_MAGIC);
+        let Some(Ok(message)) = encoded.map(ReferenceMessage::decode) else {
+            return Err(Error(Reason::SnapshotPayloadMismatch));
+        };
+
+        Ok(SnapshotReference {
+            index: message.index,
+            term: message.term,
+            data_bytes: message.data_bytes,
+            data_crc: message.data_crc,
+        })
     }
 }
 

@@ -471,7 +471,7 @@ fn encode_compaction(
 /// Returns whether any file was corrupt.
 pub(super) fn replace_corrupt_sst_files(dir: &Path, db: Db) -> Result<bool> {
     let mut old_ssts = Vec::new();
-    for family in COLUMN_FAMILIES {
+    for &family in COLUMN_FAMILIES {
         match db.health.scrub_family(family) {
             Err(e) if e.is_corruption() => old_ssts.push(rewrite::current_ssts(&db, family)?),
             result => result?,

@@ -11,9 +11,10 @@ use std::path::{Path, PathBuf};
 use crate::common::{copy_store, database_dir, entries, hard_state, snapshot, unsynced};
 use raft::Storage;
 use raft::eraftpb::{ConfState, Entry, EntryType};
-use raft_rocks::record::{AppliedConfState, SnapshotRecord};
+use raft_rocks::internal::record;
+use raft_rocks::internal::record::{AppliedConfState, SnapshotRecord};
 use raft_rocks::rocksdb::{DB, Options as RocksOptions};
-use raft_rocks::{RaftStore, keys, record};
+use raft_rocks::{RaftStore, keys};
 use raft_rocks_testkit::Records;
 
 const LARGE: usize = 3000;

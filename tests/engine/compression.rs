@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use crate::common::{database_dir, entry, unsynced};
+use raft_rocks::internal::record;
 use raft_rocks::rocksdb::{DB, Options};
-use raft_rocks::{RaftMachineStorage, keys, record};
+use raft_rocks::{RaftMachineStorage, keys};
 
 /// Of three entries, one is below the threshold of 100 bytes, one is repetitive, and one is random.
 /// Only the second is stored compressed, and all read back unchanged.

@@ -16,7 +16,7 @@ use raft_rocks::tools::{Change, Locked, View};
 use raft_rocks::{Error, RaftStore};
 use raft_rocks_testkit::{Records, scratch, until_blocking};
 
-const FAMILIES: [&str; 4] = raft_rocks::COLUMN_FAMILIES;
+const FAMILIES: &[&str] = raft_rocks::COLUMN_FAMILIES;
 
 /// Group 1 has a log and a snapshot file; group 2 has only voted.
 fn make_store(dir: &Path) -> RaftStore {
@@ -55,7 +55,11 @@ fn counted(metric: PerfMetric, read: impl FnOnce()) -> u64 {
 fn destruction_deletes_the_records_of_both_families() {
     let dir = scratch().unwrap();
     let store = make_store(dir.path());
-    assert_eq!(FAMILIES.map(|of| keys_in(&store, of).len()), [2, 11, 0, 3]);
+    let key_counts: Vec<_> = FAMILIES
+        .iter()
+        .map(|family| keys_in(&store, family).len())
+        .collect();
+    assert_eq!(key_counts, [2, 11, 0, 3]);
 
     store.destroy_group(1).unwrap();
 

@@ -9,9 +9,9 @@ use crate::common::{
     conf_state, copy_store, entries, entry, hard_state, snapshot_files, tamper, unsynced,
 };
 use raft::eraftpb::Entry;
+use raft_rocks::internal::record::{self, LastIndex};
 use raft_rocks::internal::{EntryId, Reason, ScrubPosition, SuppliedEntries};
 use raft_rocks::keys::{self, Meta};
-use raft_rocks::record::{self, LastIndex};
 use raft_rocks::rocksdb::IteratorMode;
 use raft_rocks::tools::{HealError, Locked};
 use raft_rocks::{Error, RaftStore, StoreOptions};

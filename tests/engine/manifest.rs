@@ -205,7 +205,7 @@ fn manifest_without_the_flush_of_one_family_is_refused() {
         storage.sync().unwrap();
 
         let db = storage.store().raw_database();
-        for family in raft_rocks::COLUMN_FAMILIES {
+        for &family in raft_rocks::COLUMN_FAMILIES {
             db.flush_cf(&db.cf_handle(family).unwrap()).unwrap();
         }
         copy_live(storage.store(), live.path(), killed.path());

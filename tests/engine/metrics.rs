@@ -88,7 +88,10 @@ fn recorded_metrics_match_the_table() {
     memory(&recorded);
 
     let names: Vec<String> = recorded.take().into_keys().collect();
-    let mut expected = METRICS.map(|metric| metric.name.to_owned());
+    let mut expected: Vec<_> = METRICS
+        .iter()
+        .map(|metric| metric.name.to_owned())
+        .collect();
     expected.sort();
     assert_eq!(names, expected);
 }
@@ -262,7 +265,7 @@ fn memory(recorded: &Recorded) {
 #[test]
 fn reference_page_lists_every_metric() {
     let guide = include_str!("../../docs/reference/metrics.md");
-    for metric in METRICS {
+    for &metric in METRICS {
         let named = format!("`{}`", metric.name);
         let mut rows = guide.lines().filter(|line| line.starts_with('|'));
         assert!(

@@ -6,9 +6,9 @@ use crate::common::{
     self, conf_state, database_dir, entries, hard_state, snapshot, tamper, unsynced,
 };
 use raft::Storage;
+use raft_rocks::internal::record::{self, FirstIndex, HardState, LastIndex, UncommitIndex};
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::keys::{self, Meta};
-use raft_rocks::record::{self, FirstIndex, HardState, LastIndex, UncommitIndex};
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions, VerifyOnOpen};
 use raft_rocks_testkit::Records;
 

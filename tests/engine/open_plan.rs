@@ -4,8 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use raft_rocks::internal::Reason;
+use raft_rocks::internal::record;
 use raft_rocks::tools::{self, Locked, View};
-use raft_rocks::{Error, ErrorKind, RaftStore, StoreOptions, keys, record};
+use raft_rocks::{Error, ErrorKind, RaftStore, StoreOptions, keys};
 use raft_rocks_testkit::{SEGMENT_FAMILY, scratch, settle};
 
 use crate::common::{
@@ -266,7 +267,10 @@ fn store_opens_after_a_tool_of_an_older_rocksdb() {
     table.set_format_version(5);
     options.set_block_based_table_factory(&table);
     options.set_write_dbid_to_manifest(false);
-    let families = raft_rocks::COLUMN_FAMILIES.map(|name| (name, options.clone()));
+    let families = raft_rocks::COLUMN_FAMILIES
+        .iter()
+        .copied()
+        .map(|name| (name, options.clone()));
     drop(DB::open_cf_with_opts(&options, database_dir(dir.path()), families).unwrap());
 
     let store = RaftStore::open(&dir, unsynced()).unwrap();

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use raft_rocks::record::{
+use raft_rocks::internal::record::{
     self, AppliedConfState, FirstIndex, HardState, LastIndex, MetaRecord, SnapshotRecord,
     UncommitIndex,
 };

@@ -207,7 +207,7 @@ fn call_from_a_callback_succeeds_on_another_thread() {
 fn refused_column_family_is_renamed_and_listed_or_created() {
     let put = |storage: &RaftMachineStorage, family| storage.batch().put(family, "k", "v").write();
     let (dir, storage) = empty();
-    for family in raft_rocks::COLUMN_FAMILIES.into_iter().chain(["data"]) {
+    for family in raft_rocks::COLUMN_FAMILIES.iter().copied().chain(["data"]) {
         refused!(Error(Reason::ColumnFamily { .. }) = put(&storage, family));
     }
 

@@ -6,8 +6,9 @@ use crate::common::{
     self, append_mib, churn, compact_keeping, conf_state, copy_live, database_dir, entries, entry,
     hard_state, snapshot, table_bytes, tamper, unsynced,
 };
+use raft_rocks::internal::record;
 use raft_rocks::internal::{STATE_COLUMN_FAMILY, ScrubPosition};
-use raft_rocks::{MemoryBudget, RaftStore, StoreOptions, VerifyOnOpen, keys, record};
+use raft_rocks::{MemoryBudget, RaftStore, StoreOptions, VerifyOnOpen, keys};
 use raft_rocks_testkit::{GROUP_ZERO_FAMILY, SEGMENT_FAMILY, scratch, settle, until_blocking};
 
 const MIB: u64 = 1 << 20;

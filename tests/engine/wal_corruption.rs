@@ -286,7 +286,7 @@ fn open_refuses_a_short_log_before_another() {
     let db = DB::open_cf(
         &rocks_options,
         database,
-        raft_rocks::COLUMN_FAMILIES.into_iter().chain(["kv"]),
+        raft_rocks::COLUMN_FAMILIES.iter().copied().chain(["kv"]),
     )
     .unwrap();
 

@@ -826,7 +826,7 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
             let storage = open(2 << 20);
             append_mib(&storage, 20);
             // RocksDB then has no compaction of its own to do, in either family.
-            for family in raft_rocks::COLUMN_FAMILIES {
+            for &family in raft_rocks::COLUMN_FAMILIES {
                 let store = storage.store();
                 let all = None::<&[u8]>;
                 let db = store.raw_database();

@@ -193,7 +193,7 @@ fn families_share_a_block_cache_that_follows_the_memtables() {
         store.scrub(&Default::default(), u64::MAX).unwrap();
         assert_eq!(store.database().scan("a", ..).unwrap().count(), 200);
 
-        for family in families.iter().chain(&raft_rocks::COLUMN_FAMILIES) {
+        for family in families.iter().chain(raft_rocks::COLUMN_FAMILIES) {
             let usage = db
                 .property_int_value_cf(&db.cf_handle(family).unwrap(), "rocksdb.block-cache-usage");
             let usage = usage.unwrap().unwrap();

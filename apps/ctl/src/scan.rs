@@ -6,11 +6,11 @@ use std::fmt;
 
 use anyhow::Result;
 use raft_rocks::Error;
-use raft_rocks::keys::{self, Meta};
-use raft_rocks::record::{
+use raft_rocks::internal::record::{
     self, AppliedConfState, FirstIndex, HardState, LastIndex, MetaRecord, SnapshotRecord,
     UncommitIndex,
 };
+use raft_rocks::keys::{self, Meta};
 use raft_rocks::tools::View;
 
 use self::log::LogScan;

@@ -238,7 +238,7 @@ fn repair_by_rocksdb_is_recognised() {
     {
         let store = open(&store);
         let db = store.raw_database();
-        for family in raft_rocks::COLUMN_FAMILIES {
+        for &family in raft_rocks::COLUMN_FAMILIES {
             db.compact_range_cf(&db.cf_handle(family).unwrap(), None::<&[u8]>, None::<&[u8]>);
         }
         store.close().unwrap();

@@ -13,9 +13,9 @@ use std::path::{Path, PathBuf};
 
 use common::{contents, entries, entry, files, hard_state, members, on, open};
 use raft_rocks::internal::STATE_COLUMN_FAMILY;
+use raft_rocks::internal::record::{self, HardState, LastIndex};
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::raft::Storage;
-use raft_rocks::record::{self, HardState, LastIndex};
 use raft_rocks::rocksdb::{self, DB, WriteBatch};
 use raft_rocks::{RaftStore, StoreOptions};
 
@@ -36,7 +36,7 @@ fn open_without_flush(store: &Path, families: &[&str]) -> DB {
 /// Gives each family an unflushed record. [`open_without_flush`] would record an empty one as flushed.
 fn write_to_all_families(db: &DB) {
     let mut batch = WriteBatch::default();
-    for family in raft_rocks::COLUMN_FAMILIES {
+    for &family in raft_rocks::COLUMN_FAMILIES {
         batch.delete_cf(&db.cf_handle(family).unwrap(), "/no-such-key");
     }
     db.write(batch).unwrap();
@@ -177,7 +177,7 @@ fn families_flushed_apart(store: &Path) -> PathBuf {
     db.put_cf(&machine, "key", "never flushed").unwrap();
     (11..16).for_each(|index| append(&db, index));
     write_to_all_families(&db);
-    for family in raft_rocks::COLUMN_FAMILIES {
+    for &family in raft_rocks::COLUMN_FAMILIES {
         db.flush_cf(&db.cf_handle(family).unwrap()).unwrap();
     }
     append(&db, 16);

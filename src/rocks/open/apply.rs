@@ -288,11 +288,16 @@ impl PlannedOpen {
         let db_dir = &dir.join(DATABASE_DIR);
         change_files(dir, plan)?;
 
-        let store_families = COLUMN_FAMILIES.map(str::to_owned);
+        let store_families = COLUMN_FAMILIES.iter().map(ToString::to_string);
         let mut families = plan.families.clone();
-        for name in options.column_families.iter().chain(&store_families) {
-            if !plan.families.contains(name) {
-                families.push(name.clone());
+        for name in options
+            .column_families
+            .iter()
+            .cloned()
+            .chain(store_families)
+        {
+            if !plan.families.contains(&name) {
+                families.push(name);
             }
         }
 

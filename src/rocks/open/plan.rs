@@ -227,7 +227,7 @@ fn needed_wals<'a>(
 /// Checks that the database has all families of a store. The open would otherwise create a lost
 /// family again, without the votes or the entries that it held.
 fn check_families(families: &[String], db_dir: &Path) -> Result<()> {
-    for name in COLUMN_FAMILIES {
+    for &name in COLUMN_FAMILIES {
         if !families.iter().any(|family| family == name) {
             let expected = format!("the column family {name:?}");
             return Err(corrupt(CorruptionKind::Database, db_dir, &expected, "none"));

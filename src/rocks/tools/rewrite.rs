@@ -35,7 +35,7 @@ pub(crate) fn delete_ssts(dir: &Path, db: Db, old_ssts: &[OldSsts]) -> Result<()
 /// Writes the memtables of the store's own column families to SST files.
 fn flush(db: &Db) -> Result<()> {
     let rocks = db.families.rocks();
-    for name in COLUMN_FAMILIES {
+    for &name in COLUMN_FAMILIES {
         if let Some(family) = rocks.cf_handle(name) {
             rocks
                 .flush_cf(&family)

@@ -5,15 +5,17 @@ use std::ops::{Deref, Range};
 use std::path::Path;
 
 use raft_rocks::internal::STATE_COLUMN_FAMILY;
+use raft_rocks::internal::record::{self, ExtentRecord};
 use raft_rocks::keys::{self, Key};
-use raft_rocks::record::{self, ExtentRecord};
 use raft_rocks::rocksdb::{DB, Direction, Error, IteratorMode, Options};
 use raft_rocks::{COLUMN_FAMILIES, Row};
 
 /// The family of the entries of group 0.
+#[expect(clippy::indexing_slicing, reason = "evaluated at compile time")]
 pub const GROUP_ZERO_FAMILY: &str = COLUMN_FAMILIES[2];
 
 /// The family of the entries of all other groups.
+#[expect(clippy::indexing_slicing, reason = "evaluated at compile time")]
 pub const SEGMENT_FAMILY: &str = COLUMN_FAMILIES[3];
 
 /// Reads and changes records without the engine's checks, each in its column family and segment. An open store does not

@@ -6,8 +6,8 @@ use std::ops::ControlFlow;
 use anyhow::{Context as _, Result};
 use raft_rocks::Error;
 use raft_rocks::internal::Reason;
+use raft_rocks::internal::record::{self, EntryView};
 use raft_rocks::keys::{self, Key};
-use raft_rocks::record::{self, EntryView};
 use serde_json::{Value, json};
 
 use super::inspect::states_json;

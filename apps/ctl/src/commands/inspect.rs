@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
+use raft_rocks::internal::record;
 use raft_rocks::keys;
-use raft_rocks::record;
 use raft_rocks::tools::{View, wal_dir};
 use serde_json::{Value, json};
 

@@ -9,8 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use prost::Message as _;
 use protobuf::Message as _;
+use raft_rocks::internal::record::{ConfState, HardState, SnapshotRecord};
 use raft_rocks::raft::eraftpb::{self, Entry};
-use raft_rocks::record::{ConfState, HardState, SnapshotRecord};
 
 use crate::directory::check_destination;
 use crate::exit::Failure;

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use indicatif::ProgressBar;
-use raft_rocks::keys::{self, Meta};
-use raft_rocks::record::{
+use raft_rocks::internal::record::{
     self, AppliedConfState, FirstIndex, LastIndex, MetaRecord, UncommitIndex,
 };
+use raft_rocks::keys::{self, Meta};
 use raft_rocks::tools::{self, Change, Editor};
 use raft_rocks::{RaftMachineStorage, RaftStore};
 

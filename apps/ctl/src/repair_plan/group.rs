@@ -8,8 +8,8 @@
 
 use std::fmt;
 
+use raft_rocks::internal::record::{self, FirstIndex, LastIndex, MetaRecord, UncommitIndex};
 use raft_rocks::keys::{self, Meta};
-use raft_rocks::record::{self, FirstIndex, LastIndex, MetaRecord, UncommitIndex};
 use raft_rocks::tools::Change;
 
 use crate::scan::{GroupScan, RecordFault, States};

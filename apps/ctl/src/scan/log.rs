@@ -2,8 +2,8 @@
 
 use std::ops::ControlFlow;
 
+use raft_rocks::internal::record;
 use raft_rocks::keys::{self, Key};
-use raft_rocks::record;
 use raft_rocks::tools::View;
 
 /// Problems that are listed; further ones are only counted.

@@ -3,8 +3,10 @@
 use std::fs;
 use std::path::Path;
 
+use raft_rocks::internal::record::{
+    self, FirstIndex, LastIndex, MetaRecord, StoreFormat, UncommitIndex,
+};
 use raft_rocks::keys::{self, Meta};
-use raft_rocks::record::{self, FirstIndex, LastIndex, MetaRecord, StoreFormat, UncommitIndex};
 use raft_rocks_testkit::{Records, tamper};
 
 use super::{files, flip_bit, make_store};

@@ -8,8 +8,8 @@ use fastrand::Rng;
 use protobuf::Message as _;
 use protobuf::well_known_types::Empty;
 use raft_engine::{Command, Config, Engine, LogBatch, MessageExt, ReadableSize, Version};
+use raft_rocks::internal::record;
 use raft_rocks::raft::eraftpb::{ConfState, Entry, HardState};
-use raft_rocks::record;
 use serde_json::{Value, json};
 
 use crate::common::{self, entries, entries_of, hard_state, members, open};

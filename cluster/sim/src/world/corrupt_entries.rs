@@ -5,8 +5,8 @@
 
 use raft::GetEntriesContext;
 use raft::eraftpb::Entry;
+use raft_rocks::internal::record;
 use raft_rocks::internal::{EntryId, SuppliedEntries};
-use raft_rocks::record;
 use raft_rocks::tools::CorruptEntries;
 
 use super::{Step, World, io};

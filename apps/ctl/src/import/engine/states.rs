@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use raft_rocks::record::{ConfState, HardState};
+use raft_rocks::internal::record::{ConfState, HardState};
 use serde::Deserialize;
 
 use crate::import::layout::{decode_conf_state, decode_hard_state};
