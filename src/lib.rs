@@ -182,7 +182,7 @@
 //!   [Metrics] explains the metrics.
 //! - `docs`: adds the [book] to this documentation, as the module `docs`.
 //! - `fork-jopemachine`, `fork-rmqtt`: adapt the store to a fork of raft-rs; see [Dependencies and
-//!   forks].
+//!   forks]. The forks change the API of `RawNode`, so they have no `DurableNode`.
 //! - `tools`: reads and repairs stores that [`RaftStore::open`] refuses, for `raft-rocks-ctl`.
 //!
 //! [`DurableNode`]: node::DurableNode

@@ -323,8 +323,8 @@ impl RaftStore {
         self.inner.db.space.compactions.checkpoint.lock()
     }
 
-    /// Returns [`StoreOptions::write_queue_bytes`]: the bytes of the backlog at which writes wait.
-    #[doc(hidden)]
+    /// Returns [`StoreOptions::write_queue_bytes`], the size of the unacknowledged writes at which
+    /// [`Batch::submit`] blocks. A driver that must not block refuses proposals before that size.
     pub fn write_queue_bytes(&self) -> usize {
         self.inner.commits.bytes_max()
     }
@@ -610,9 +610,11 @@ impl RaftMachineStorage {
         log.submit_and_wait(Write::creating(snapshot))
     }
 
-    /// Turns off the warning of [`create_snapshot`](Self::create_snapshot) about unchanged members.
-    /// This is for drivers that always pass the configuration that raft-rs has returned.
-    #[doc(hidden)]
+    /// Turns off the warning that this group logs if an applied index or a snapshot passes a
+    /// configuration change with unchanged members. The setting lasts until the store is closed.
+    ///
+    /// Call it if you always record the result of `apply_conf_change`. The warning is then a false
+    /// alarm, caused by a change that raft-rs has rejected or that had no effect.
     pub fn trust_conf_states(&self) {
         self.group
             .log
@@ -661,10 +663,31 @@ impl RaftMachineStorage {
         self.store_own(snapshot)
     }
 
-    /// Deletes the stored snapshot if it has this index. Earlier writes to this store must contain
-    /// the state at that index or a later one.
-    #[doc(hidden)]
+    /// Deletes the stored snapshot if it has this index, which frees its disk space. Does nothing
+    /// for another index, so a newer snapshot that has arrived meanwhile stays.
+    ///
+    /// This is for a machine that keeps its data durable by itself, at `index` or later, and needs
+    /// snapshots only for followers. The [`SnapshotProducer`] is asked for the next one.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::InvalidInput`]: no producer is registered, or the snapshot may be the only
+    ///   copy of the state: no later index is recorded as applied, and the store has no
+    ///   [column families](StoreOptions::column_families) for data. Nothing was written.
+    /// - [`ErrorKind::OutOfDate`], [`ErrorKind::Failed`]: as for [`Batch::write`].
     pub fn discard_snapshot(&self, index: u64) -> Result<()> {
+        if !self.group.has_producer.load(Ordering::Acquire) {
+            let reason = "a lagging follower could get no other snapshot; call \
+                          set_snapshot_producer first";
+            return Err(Error::invalid("discard_snapshot", reason));
+        }
+
+        let can_hold_data = !self.store().options().column_families.is_empty();
+        if self.applied_index() <= index && !can_hold_data {
+            let reason = "the snapshot may be the only copy of the state; keep it, or make the \
+                          data durable and record a later applied index first";
+            return Err(Error::invalid("discard_snapshot", reason));
+        }
+
         let mut write = Write::default();
         write.rare_parts().discard = Some(index);
         self.group.log.submit_and_wait(write)
@@ -811,10 +834,11 @@ impl RaftMachineStorage {
         self.group.log.state(|state| state.term(index))
     }
 
-    /// Returns whether the entries from `index` on are all in memory, or there are none. Otherwise
-    /// `RawNode::ready` may wait for the disk when it reads them. A write of any group can evict
-    /// them later.
-    #[doc(hidden)]
+    /// Returns whether the entries from `index` on are all in memory, or there are none.
+    ///
+    /// If the first unapplied entry is not cached, `RawNode::ready` may wait for the disk. An async
+    /// driver can then move that call to a thread that may block. The result is a hint, because a
+    /// write of any group can evict the entries.
     pub fn is_cached_from(&self, index: u64) -> bool {
         self.group.log.is_cached_from(index)
     }

@@ -112,7 +112,6 @@ impl RaftStore {
 
     /// Returns the reports of [`Health::corruption`] that concern column families. This is cheaper
     /// than [`health`](Self::health), which visits each open group.
-    #[doc(hidden)]
     pub fn sst_corruption(&self) -> Vec<CorruptionReport> {
         let corrupt_families = self.inner.db.health.corruption().into_iter();
         corrupt_families
@@ -127,7 +126,6 @@ impl RaftStore {
     /// Reports corruption that the store may not have seen, for example in a read through RocksDB's
     /// own handle. Starts a full-speed scrub unless one is running, whereas
     /// [`request_scrub`](Self::request_scrub) would restart a running one.
-    #[doc(hidden)]
     pub fn suspect_corruption(&self) {
         self.inner.db.health.found_corruption(None, None, None);
     }
@@ -147,7 +145,6 @@ impl RaftStore {
 impl RaftMachineStorage {
     /// Returns a number that rises each time this group turns from intact to corrupt, or `None`
     /// while [`Health::corruption`] does not report the group.
-    #[doc(hidden)]
     pub fn corruption_episode(&self) -> Option<u64> {
         self.group.log.corruption_episode()
     }

@@ -110,9 +110,13 @@ impl RaftStore {
         self.inner.db.compact_application(family)
     }
 
-    /// Returns whether a log should be compacted now, because a snapshot might not fit later.
-    /// `new_bytes` is the size of the entries that were applied since the last snapshot.
-    #[doc(hidden)]
+    /// Returns whether to create a snapshot and compact the log now, because the snapshot might not
+    /// fit on the disk later. A driver asks this in addition to its own limits for the log.
+    ///
+    /// `new_bytes` is the size of the entries that were applied since the last snapshot. The result
+    /// is true if the disk lacks space for a snapshot that has grown by twice this size. It is false
+    /// while `new_bytes` is less than an eighth of the state, so that a tight disk does not cause a
+    /// snapshot after every few entries.
     pub fn may_outgrow_disk(&self, new_bytes: u64) -> bool {
         self.inner.db.space.may_outgrow(new_bytes)
     }

@@ -3,8 +3,11 @@
 use std::io::{Read, Write};
 use std::sync::{Arc, mpsc};
 
-use crate::common::{conf_state, entries, hard_state, snapshot, snapshot_files, unsynced};
+use crate::common::{
+    assert_refused, conf_state, entries, hard_state, snapshot, snapshot_files, unsynced,
+};
 use raft::{Storage, StorageError};
+use raft_rocks::ErrorKind::InvalidInput;
 use raft_rocks::internal::Reason;
 use raft_rocks::{
     Error, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotProducer, SnapshotReference,
@@ -537,4 +540,29 @@ fn snapshot_of_a_ready_replaces_a_matching_log() {
 
     storage.write_ready(&node.ready()).unwrap();
     assert_eq!(storage.log_range(), 8..8);
+}
+
+#[test]
+fn snapshot_is_discarded_only_with_a_producer_and_durable_data() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::create(&dir, unsynced()).unwrap();
+    let voters = conf_state(&[1]);
+    storage.append(&entries(1..5, 1)).unwrap();
+    storage.create_snapshot(2, &voters, &data(LARGE)).unwrap();
+
+    assert_refused(storage.discard_snapshot(2), InvalidInput, "producer");
+    storage.set_snapshot_producer(Some(Arc::new(drop)));
+    assert_refused(storage.discard_snapshot(2), InvalidInput, "only copy");
+
+    // A recorded applied index says that the machine's data is durable without the snapshot.
+    let applied = storage.batch().set_applied_and_conf_state(4, &voters);
+    applied.write().unwrap();
+    storage.discard_snapshot(1).unwrap();
+    assert_eq!(read_data(&storage), data(LARGE), "another index");
+
+    storage.discard_snapshot(2).unwrap();
+    drop(storage);
+    let storage = RaftMachineStorage::open(&dir, unsynced()).unwrap();
+    assert!(storage.open_snapshot().unwrap().is_none());
+    assert!(snapshot_files(dir.path()).is_empty());
 }
