@@ -168,9 +168,10 @@ pub enum SnapshotPayload {
 /// [`memtable_bytes`](Self::memtable_bytes) is the one size to choose. The caches and the reserve
 /// follow from it unless they are set.
 ///
-/// [`open_with_db`](crate::RaftStore::open_with_db) ignores `sync_marker`, `block_cache_bytes`,
-/// `open_files_max`, `memory`, `column_families`, `wal_dir` and `reserve_bytes`. It uses
-/// `memtable_bytes` only for the default size of the entry cache.
+/// [`open_with_db`](crate::RaftStore::open_with_db) refuses the options that it cannot honour:
+/// [`SyncMarkerPolicy::Strict`], `wal_dir`, `memory`, an explicit `reserve_bytes` above 0, and
+/// `column_families` that the database lacks. The database's own options take the place of
+/// `block_cache_bytes` and `open_files_max`, and `memtable_bytes` only sizes the entry cache.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct StoreOptions {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::backup::check_restored;
 use super::{RaftMachineStorage, RaftStore};
-use crate::config::StoreOptions;
+use crate::config::{StoreOptions, SyncMarkerPolicy};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
@@ -124,6 +124,8 @@ impl RaftStore {
     /// - [`ErrorKind::InvalidInput`]: the database has no such column family, one of its options is
     ///   refused, or a store was poisoned since the database was opened. The text says whether
     ///   [`StoreOptions::accepted_db_options`] can accept the option.
+    /// - [`ErrorKind::InvalidInput`]: `options` ask for something that needs a database of the
+    ///   store's own; [`StoreOptions`] lists these fields.
     ///
     /// [Durability]: crate::docs::durability
     pub fn open_with_db(
@@ -216,6 +218,7 @@ impl RaftStore {
         expected: Expected,
     ) -> Result<Self> {
         options.validate()?;
+        check_borrowed_options(&rocks, &options)?;
         if let Some(parent) = rocks.path().parent() {
             check_restored(parent)?;
         }
@@ -273,6 +276,38 @@ impl RaftMachineStorage {
     pub fn open_or_create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         open_group_zero(dir.as_ref(), options, Expected::Any)
     }
+}
+
+/// Refuses the options that a store cannot honour in a database that the caller has opened.
+fn check_borrowed_options(rocks: &Database, options: &StoreOptions) -> Result<()> {
+    let refuse = |field, remedy: &str| {
+        let reason = format!("a store in the application's database cannot honour it; {remedy}");
+        Err(Error::invalid(field, reason))
+    };
+
+    let use_own_database = "leave it unset, or give the store its own directory";
+    if options.sync_marker == SyncMarkerPolicy::Strict {
+        return refuse("sync_marker", use_own_database);
+    }
+    if options.reserve_bytes.is_some_and(|bytes| bytes > 0) {
+        return refuse("reserve_bytes", use_own_database);
+    }
+
+    let configure_rocksdb = "leave it unset, and configure this in the options of RocksDB";
+    if options.wal_dir.is_some() {
+        return refuse("wal_dir", configure_rocksdb);
+    }
+    if options.memory.is_some() {
+        return refuse("memory", configure_rocksdb);
+    }
+
+    for name in &options.column_families {
+        if rocks.cf_handle(name).is_none() {
+            let remedy = format!("create the family {name:?} when you open the database");
+            return refuse("column_families", &remedy);
+        }
+    }
+    Ok(())
 }
 
 /// Logs the outcome of an open. `database` says whether the database is the store's own.

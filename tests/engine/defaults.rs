@@ -242,3 +242,41 @@ fn write_of_four_memtables_succeeds_and_survives_a_kill() {
         }
     }
 }
+
+#[test]
+fn borrowed_database_refuses_the_options_that_it_cannot_honour() {
+    use raft_rocks::{ErrorKind, MemoryBudget, StoreOptions, SyncMarkerPolicy};
+
+    let dir = tempfile::tempdir().unwrap();
+    let db = crate::common::application_database(&dir.path().join("db"), &["raft", "kv"]);
+    let create = |options| RaftStore::create_with_db(Arc::clone(&db), "raft", options);
+    let defaults = StoreOptions::default;
+
+    for (field, options) in [
+        (
+            "sync_marker",
+            defaults().with_sync_marker(SyncMarkerPolicy::Strict),
+        ),
+        ("wal_dir", defaults().with_wal_dir(dir.path().join("wals"))),
+        (
+            "memory",
+            defaults().with_memory(MemoryBudget::new(1 << 20, 0)),
+        ),
+        ("reserve_bytes", defaults().with_reserve_bytes(1)),
+        (
+            "column_families",
+            defaults().with_column_families(["kv", "missing"]),
+        ),
+    ] {
+        crate::common::assert_refused(create(options), ErrorKind::InvalidInput, field);
+    }
+    assert_eq!(db.latest_sequence_number(), 0, "nothing was written");
+
+    create(defaults()).unwrap();
+    create(
+        defaults()
+            .with_reserve_bytes(0)
+            .with_column_families(["kv"]),
+    )
+    .unwrap();
+}

@@ -171,7 +171,8 @@ impl Play {
 
     /// Opens the store, or returns why its options are refused.
     fn open(&mut self) -> Checked<Option<Run>> {
-        let (path, options) = (self.dir.join("store"), self.options.clone());
+        let path = self.dir.join("store");
+        let mut options = self.options.clone();
         let Some(database) = &self.settings.database else {
             self.store = Some(self.must("open", RaftStore::open_or_create(path, options))?);
             return Ok(None);
@@ -180,6 +181,16 @@ impl Play {
             Ok(db) => db,
             Err(error) => return Ok(Some(Run::Unsupported(error))),
         };
+
+        // The store refuses these options in a borrowed database, which would end most scripts.
+        options.sync_marker = Default::default();
+        options.wal_dir = None;
+        options.memory = None;
+        options.reserve_bytes = None;
+        options
+            .column_families
+            .retain(|name| db.cf_handle(name).is_some());
+
         let before = db.latest_sequence_number();
         match RaftStore::open_or_create_with_db(Arc::clone(&db), LOG_FAMILY, options) {
             Err(error @ Error(Reason::InvalidArgument { .. }))
