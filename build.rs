@@ -1,5 +1,5 @@
 //! Tells the crate which RocksDB it is built for, and stops the build on an unsupported system with
-//! one error. With the feature `docs`, it also converts the book to the module `docs`.
+//! one error. It also converts the book to the module `docs`.
 
 use std::path::Path;
 use std::{env, fs, io};
@@ -10,14 +10,21 @@ const FORK: &str = "DEP_RUST_ROCKSDB_CARGO_MANIFEST_DIR";
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rustc-check-cfg=cfg(rocksdb_10, rust_rocksdb)");
+    println!("cargo::rustc-check-cfg=cfg(has_book, rocksdb_10, rust_rocksdb)");
+
+    // Only the feature watches the pages, because each change compiles the whole workspace again.
     if cfg!(feature = "docs") {
-        // Without the feature, a change of a page would compile the whole workspace again.
         println!("cargo::rerun-if-changed=docs");
-        if let Err(error) = write_docs_module() {
+    }
+    // Only rustdoc reads the module, so an ordinary build also works without the folder `docs`.
+    match write_docs_module() {
+        Ok(()) => println!("cargo::rustc-cfg=has_book"),
+        Err(error) if cfg!(feature = "docs") => {
             return println!("cargo::error=cannot convert the book in docs/: {error}");
         }
+        Err(_) => {}
     }
+
     let system = env::var("CARGO_CFG_TARGET_OS").unwrap_or_default();
     if !["linux", "macos"].contains(&system.as_str()) {
         return println!(

@@ -180,7 +180,7 @@
 //!   one. The format on disk is the same.
 //! - `metrics`: reports to the recorder of the [`metrics`](https://docs.rs/metrics) crate;
 //!   [Metrics] explains the metrics.
-//! - `docs`: adds the [book] to this documentation, as the module `docs`.
+//! - `docs`: updates the [book] in this documentation whenever one of its pages changes.
 //! - `fork-jopemachine`, `fork-rmqtt`: adapt the store to a fork of raft-rs; see [Dependencies and
 //!   forks]. The forks change the API of `RawNode`, so they have no `DurableNode`.
 //! - `tools`: reads and repairs stores that [`RaftStore::open`] refuses, for `raft-rocks-ctl`.
@@ -279,7 +279,7 @@ pub mod internal {
 
 // The module `docs`, which build.rs makes from the book. Its examples are compiled by `Pages`
 // below, or by the crate `raft-rocks-guide` if they need more than the engine.
-#[cfg(all(feature = "docs", doc, not(doctest)))]
+#[cfg(all(has_book, doc, not(doctest)))]
 include!(concat!(env!("OUT_DIR"), "/docs.rs"));
 
 /// Compiles the examples in these documents.
