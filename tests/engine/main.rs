@@ -21,6 +21,7 @@ mod contract;
 mod defaults;
 mod directories;
 mod errors;
+mod events;
 mod families;
 mod fsync;
 mod group_commit;
