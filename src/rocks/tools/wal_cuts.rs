@@ -56,12 +56,51 @@ pub(crate) fn consistent_prefix(
             next_sequence = Some(sequences.end);
         }
 
-        // The prefix extends into the next WAL only if this WAL is kept whole.
-        is_in_prefix &= is_valid && new_len == bytes.len();
+        // An intact WAL can end in zeros or in old records. If these bytes have replaced writes,
+        // the sequence numbers of the next WAL show the gap.
+        is_in_prefix &= is_valid;
     }
 
     Ok(ConsistentPrefix {
         cuts,
         next_sequence: next_sequence.unwrap_or(0),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    /// Zeros after the records of an older WAL ended the prefix, so that a repair deleted the
+    /// intact writes in the next WAL.
+    #[test]
+    fn prefix_continues_after_zeros_unless_they_replace_a_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = rocksdb::Options::default();
+        options.create_if_missing(true);
+        options.create_missing_column_families(true);
+        let rocks = rocksdb::DB::open_cf(&options, &dir, ["other"]).unwrap();
+
+        // Two writes go to the first WAL, which stays because only one family is flushed.
+        rocks
+            .put_cf(&rocks.cf_handle("other").unwrap(), "1", "")
+            .unwrap();
+        let (_, first_wal) = list(dir.path()).unwrap().remove(0);
+        let one_write = fs::read(&first_wal).unwrap();
+        rocks.put("2", "").unwrap();
+        let two_writes = fs::read(&first_wal).unwrap();
+        rocks.flush().unwrap();
+        rocks.put("3", "").unwrap();
+        drop(rocks);
+
+        for (mut bytes, next_sequence) in [(two_writes, 4), (one_write, 2), (Vec::new(), 0)] {
+            bytes.resize(4096, 0);
+            fs::write(&first_wal, bytes).unwrap();
+
+            let prefix = consistent_prefix(dir.path(), 0, Some(0)).unwrap();
+            assert_eq!(prefix.next_sequence, next_sequence);
+        }
+    }
 }
