@@ -259,8 +259,6 @@ impl ChunkReader {
     /// Checks the length and the checksum of the data against the totals in `end` and in the
     /// snapshot record, and checks that no bytes follow.
     fn check_end(&mut self, end: &[u8]) -> io::Result<()> {
-        self.is_at_end = true;
-
         let matches_end = end == encode_end(self.data_bytes, self.data_crc);
         let matches_record =
             self.file.data_bytes == self.data_bytes && self.file.data_crc == self.data_crc;
@@ -271,6 +269,8 @@ impl ChunkReader {
         if self.input.read(&mut [0])? != 0 {
             return Err(invalid("data after the end of the snapshot"));
         }
+
+        self.is_at_end = true;
         Ok(())
     }
 }
@@ -388,5 +388,17 @@ mod tests {
         record.index += 1;
         assert!(verify(&dir, 3, &record, false).is_err());
         assert!(verify(&dir, 4, &staged.record(), false).is_err());
+    }
+
+    #[test]
+    fn read_after_an_error_does_not_report_a_clean_end() {
+        let (_temp, dir) = temp();
+        let staged = staged(&dir, b"data");
+        let mut record = staged.record();
+        record.file.as_mut().unwrap().data_crc ^= 1;
+
+        let mut reader = SnapshotReader::open(&dir, 3, &record).unwrap();
+        reader.read_to_end(&mut Vec::new()).unwrap_err();
+        reader.read(&mut [0]).unwrap_err();
     }
 }
