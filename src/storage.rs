@@ -666,25 +666,37 @@ impl RaftMachineStorage {
     /// Deletes the stored snapshot if it has this index, which frees its disk space. Does nothing
     /// for another index, so a newer snapshot that has arrived meanwhile stays.
     ///
-    /// This is for a machine that keeps its data durable by itself, at `index` or later, and needs
-    /// snapshots only for followers. The [`SnapshotProducer`] is asked for the next one.
+    /// This is for a machine that keeps its data durable by itself, and needs snapshots only for
+    /// followers. The [`SnapshotProducer`] is asked for the next one.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: no producer is registered, or the snapshot may be the only
-    ///   copy of the state: no later index is recorded as applied, and the store has no
-    ///   [column families](StoreOptions::column_families) for data. Nothing was written.
+    ///   copy of the state, because no later index is recorded as applied. Nothing was written.
     /// - [`ErrorKind::OutOfDate`], [`ErrorKind::Failed`]: as for [`Batch::write`].
     pub fn discard_snapshot(&self, index: u64) -> Result<()> {
-        if !self.group.has_producer.load(Ordering::Acquire) {
-            let reason = "a lagging follower could get no other snapshot; call \
-                          set_snapshot_producer first";
+        let stored = self.snapshot_metadata();
+        if stored.is_none_or(|snapshot| snapshot.index != index) {
+            return Ok(());
+        }
+
+        // Storing a snapshot raises the applied index to the snapshot's own. Only a later index
+        // shows that the machine has made its data durable elsewhere.
+        if self.applied_index() <= index {
+            let reason = "the snapshot may be the only copy of the state; keep it, or make the \
+                          data durable and record a later applied index first";
             return Err(Error::invalid("discard_snapshot", reason));
         }
 
-        let can_hold_data = !self.store().options().column_families.is_empty();
-        if self.applied_index() <= index && !can_hold_data {
-            let reason = "the snapshot may be the only copy of the state; keep it, or make the \
-                          data durable and record a later applied index first";
+        self.discard_redundant_snapshot(index)
+    }
+
+    /// Discards a snapshot as [`discard_snapshot`](Self::discard_snapshot) does, but also one at
+    /// the applied index. The caller must know that its machine's data is durable at `index`.
+    #[doc(hidden)]
+    pub fn discard_redundant_snapshot(&self, index: u64) -> Result<()> {
+        if !self.group.has_producer.load(Ordering::Acquire) {
+            let reason = "a lagging follower could get no other snapshot; call \
+                          set_snapshot_producer first";
             return Err(Error::invalid("discard_snapshot", reason));
         }
 

@@ -542,21 +542,28 @@ fn snapshot_of_a_ready_replaces_a_matching_log() {
     assert_eq!(storage.log_range(), 8..8);
 }
 
+/// The store has a column family, which is no proof that the machine's data is in it.
 #[test]
 fn snapshot_is_discarded_only_with_a_producer_and_durable_data() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = RaftMachineStorage::create(&dir, unsynced()).unwrap();
+    let mut options = unsynced();
+    options.column_families = vec!["unrelated".into()];
+    let storage = RaftMachineStorage::create(&dir, options).unwrap();
     let voters = conf_state(&[1]);
     storage.append(&entries(1..5, 1)).unwrap();
     storage.create_snapshot(2, &voters, &data(LARGE)).unwrap();
 
-    assert_refused(storage.discard_snapshot(2), InvalidInput, "producer");
     storage.set_snapshot_producer(Some(Arc::new(drop)));
     assert_refused(storage.discard_snapshot(2), InvalidInput, "only copy");
 
     // A recorded applied index says that the machine's data is durable without the snapshot.
     let applied = storage.batch().set_applied_and_conf_state(4, &voters);
     applied.write().unwrap();
+    storage.set_snapshot_producer(None);
+    assert_refused(storage.discard_snapshot(2), InvalidInput, "producer");
+
+    storage.set_snapshot_producer(Some(Arc::new(drop)));
+    storage.discard_snapshot(9).unwrap();
     storage.discard_snapshot(1).unwrap();
     assert_eq!(read_data(&storage), data(LARGE), "another index");
 

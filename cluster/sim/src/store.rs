@@ -339,7 +339,7 @@ impl LogStore for DurableLog {
 
     fn discard_snapshot(&self, index: u64) -> Result<()> {
         self.check()?;
-        self.storage.discard_snapshot(index)
+        LogStore::discard_snapshot(&self.storage, index)
     }
 
     fn begin_with(&self, staged: StagedSnapshot) -> Result<()> {

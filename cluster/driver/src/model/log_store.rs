@@ -321,7 +321,7 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn discard_snapshot(&self, index: u64) -> Result<()> {
-        RaftMachineStorage::discard_snapshot(self, index)
+        self.discard_redundant_snapshot(index)
     }
 
     fn begin_with(&self, staged: StagedSnapshot) -> Result<()> {
