@@ -67,8 +67,8 @@ pub enum ErrorKind {
     /// RocksDB has failed to open, read, write or sync, or the store's files were deleted. Whether
     /// a failed write is on the disk is unknown, so the store is then *poisoned*: it refuses all
     /// later writes with this kind. Stop the node, drop all handles, and open the store again. A
-    /// `DurableNode` also returns this kind if its state machine has failed, and after it has
-    /// stopped.
+    /// `DurableNode` also returns this kind when another failure stops it, such as one of its
+    /// state machine, and for all later calls.
     Failed,
     /// Stored data is corrupt, or acknowledged writes are lost. The store has to be repaired or
     /// replaced.
@@ -230,6 +230,7 @@ impl Error {
             | Reason::Poisoned { .. }
             | Reason::DiskFilled { .. }
             | Reason::Machine { .. }
+            | Reason::NodeFailed { .. }
             | Reason::NodeStopped { .. } => ErrorKind::Failed,
 
             Reason::UnsupportedFormat { .. }
@@ -300,10 +301,15 @@ impl Error {
     }
 
     /// Returns whether a full disk or quota is the cause. This is always true for the kind
-    /// `StorageFull`. It is true for `Failed` if a flush has run out of space, or if the store
-    /// found its disk or quota full after the failed write.
+    /// `StorageFull`. It is true for `Failed` if a flush has run out of space, if the store found
+    /// its disk or quota full after the failed write, or if a lack of space has stopped a
+    /// `DurableNode` in this call.
     pub fn is_storage_full(&self) -> bool {
-        self.kind() == ErrorKind::StorageFull || matches!(self.0, Reason::DiskFilled { .. })
+        match &self.0 {
+            Reason::DiskFilled { .. } => true,
+            Reason::NodeFailed { source } => source.is_storage_full(),
+            _ => self.kind() == ErrorKind::StorageFull,
+        }
     }
 
     /// Returns the group whose data is corrupt, or whose part of a
@@ -336,7 +342,9 @@ impl Error {
             | Reason::Thread { source, .. }
             | Reason::RandomSource { source } => Some(source),
             Reason::Poisoned { cause } | Reason::DiskFilled { cause } => cause.io_error.as_deref(),
-            Reason::BatchRefused { source, .. } => source.io_error(),
+            Reason::BatchRefused { source, .. } | Reason::NodeFailed { source } => {
+                source.io_error()
+            }
             _ => None,
         }
     }
@@ -349,7 +357,9 @@ impl Error {
             Reason::Poisoned { cause } | Reason::DiskFilled { cause } => {
                 cause.rocksdb_error.as_ref()
             }
-            Reason::BatchRefused { source, .. } => source.rocksdb_error(),
+            Reason::BatchRefused { source, .. } | Reason::NodeFailed { source } => {
+                source.rocksdb_error()
+            }
             _ => None,
         }
     }
@@ -1045,6 +1055,13 @@ pub enum Reason {
         last: u64,
         /// The commit index in the leader's heartbeat.
         commit: u64,
+    },
+
+    /// An error has stopped a `DurableNode`, although the store itself could continue.
+    #[error("the node has stopped and needs a restart: {source}")]
+    NodeFailed {
+        /// The error of the store.
+        source: Box<Error>,
     },
 
     /// A `DurableNode` was called after a failure.

@@ -152,7 +152,7 @@ impl<M: StateMachine> DurableNode<M> {
             node.identity.admit(&envelope, node.raw.store())?;
 
             let result = node.receive(envelope.message, envelope.space);
-            result.inspect_err(|error| node.fuse.stop(error))
+            result.map_err(fuse::into_fatal)
         })
     }
 
@@ -341,20 +341,20 @@ impl<M: StateMachine> DurableNode<M> {
     /// messages. `send` should queue or drop each message without blocking.
     ///
     /// # Errors
-    /// The errors of the store; [`ErrorKind::StorageFull`] if a received snapshot or the machine's
-    /// changes do not fit after all; and [`ErrorKind::Failed`] if the machine has failed or an
-    /// earlier call has panicked. After any of them the node has stopped, and the outcomes of its
-    /// requests are unknown. Drop the node and all handles of its store, remove the cause, and
-    /// [`restart`](Self::restart) it.
+    /// - [`ErrorKind::Failed`]: the store or the machine has failed, or an earlier call has
+    ///   panicked. [`Error::is_storage_full`] is true if a received snapshot or the machine's
+    ///   changes did not fit after all.
+    /// - [`ErrorKind::Corruption`]: an entry or a snapshot is corrupt.
+    ///
+    /// After any error the node has stopped, and the outcomes of its requests are unknown. Drop the
+    /// node and all handles of its store, remove the cause, and [`restart`](Self::restart) it.
     pub fn handle_readies(
         &mut self,
         mut send: impl FnMut(Envelope),
     ) -> Result<Vec<(RequestId, Outcome<M::Output>)>> {
         self.guarded(|node| {
-            if let Err(error) = node.handle_pending_work(&mut send) {
-                node.fuse.stop(&error);
-                return Err(error);
-            }
+            node.handle_pending_work(&mut send)
+                .map_err(fuse::into_fatal)?;
 
             Ok(node.requests.take_ended(node.state.index()))
         })
@@ -429,11 +429,7 @@ impl<M: StateMachine> DurableNode<M> {
     fn guarded<T>(&mut self, call: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         self.fuse.begin_call()?;
         let result = call(self);
-
-        match &result {
-            Err(error) if error.is_fatal() => self.fuse.stop(error),
-            _ => self.fuse.end_call(),
-        }
+        self.fuse.end_call(result.as_ref().err());
         result
     }
 
@@ -457,12 +453,10 @@ impl<M: StateMachine> DurableNode<M> {
         let admission = self
             .space
             .admit(raft, &mut self.state, BulkWrite::Proposal, bytes);
-        if let Err(error) = &admission
-            && error.kind() != ErrorKind::StorageFull
-        {
-            self.fuse.stop(error);
-        }
-        admission?;
+        admission.map_err(|error| match error.kind() {
+            ErrorKind::StorageFull => error,
+            _ => fuse::into_fatal(error),
+        })?;
 
         if self.requests.is_overloaded() {
             return Err(Error::busy(

@@ -40,18 +40,23 @@ impl Fuse {
         !matches!(self, Fuse::Idle)
     }
 
-    pub(super) fn end_call(&mut self) {
-        if let Fuse::InCall = self {
-            *self = Fuse::Idle;
-        }
+    /// Marks the end of a call. A fatal error stops the node.
+    pub(super) fn end_call(&mut self, error: Option<&Error>) {
+        *self = match error {
+            Some(error) if error.is_fatal() => Fuse::Stopped {
+                cause: error.to_string(),
+            },
+            _ => Fuse::Idle,
+        };
+    }
+}
+
+/// Makes the error fatal, so that it stops the node and its caller does not try again.
+pub(super) fn into_fatal(error: Error) -> Error {
+    if error.is_fatal() {
+        return error;
     }
 
-    /// Stops the node within a call.
-    pub(super) fn stop(&mut self, error: &Error) {
-        if let Fuse::InCall = self {
-            *self = Fuse::Stopped {
-                cause: error.to_string(),
-            };
-        }
-    }
+    let source = Box::new(error);
+    Error(Reason::NodeFailed { source })
 }

@@ -244,7 +244,7 @@ fn restore_that_loses_its_space_stops_the_node_and_is_repeated() {
         }
         disk.make_room(disk.fill() - scaled(780 * MIB));
 
-        assert_refused(cluster.node(2).handle_readies(drop), StorageFull, "disk");
+        assert_stopped_by_full_disk(cluster.node(2).handle_readies(drop).unwrap_err());
         assert_refused(cluster.node(2).handle_readies(drop), Failed, "stopped");
         for _ in 0..3 {
             assert_refused(cluster.start(2, Node::restart), StorageFull, "disk");
@@ -334,7 +334,7 @@ fn changes_that_outgrow_the_disk_leave_a_store_that_opens() {
                 cluster.node(1).propose("large").unwrap();
             }
 
-            assert_refused(cluster.node(1).handle_readies(drop), StorageFull, "disk");
+            assert_stopped_by_full_disk(cluster.node(1).handle_readies(drop).unwrap_err());
             cluster.stop(1);
             cluster.storage(1).close().unwrap();
 
@@ -344,4 +344,11 @@ fn changes_that_outgrow_the_disk_leave_a_store_that_opens() {
             assert_eq!(cluster.count(1), 60);
         },
     );
+}
+
+/// Asserts that the error names the full disk, and invites no further call of the stopped node.
+fn assert_stopped_by_full_disk(error: raft_rocks::Error) {
+    assert!(error.is_storage_full(), "{error}");
+    assert!(!error.is_retryable(), "{error}");
+    assert_refused(Err::<(), _>(error), Failed, "disk");
 }
