@@ -200,7 +200,8 @@ impl RaftStore {
             let commits = Arc::clone(&self.inner.commits);
             let snapshots = Arc::clone(&self.inner.snapshots);
             let budget = Arc::clone(&self.inner.cache_budget);
-            let log = RaftLog::open(db, commits, budget, id, snapshots, &self.inner.options)?;
+            let log = RaftLog::open(db, commits, budget, id, snapshots, &self.inner.options)
+                .inspect_err(|error| log::debug!("group {id}: refused to load: {error}"))?;
 
             Ok(Group {
                 log: Arc::new(log),
@@ -595,7 +596,9 @@ impl RaftMachineStorage {
     pub fn create_snapshot(&self, index: u64, conf_state: &ConfState, data: &[u8]) -> Result<()> {
         let mut metadata = SnapshotMetadata::default();
         metadata.index = index;
-        metadata.term = self.snapshot_term(index)?;
+        metadata.term = self.snapshot_term(index).inspect_err(|error| {
+            log::debug!("group {}: refused a snapshot: {error}", self.group_id());
+        })?;
         metadata.set_conf_state(conf_state.clone());
 
         let snapshot = self.group.log.stage_incoming(&metadata, data)?;

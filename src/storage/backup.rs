@@ -57,11 +57,8 @@ impl RaftStore {
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: no backup was made, and its parts are deleted.
     pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
-        // This refuses a borrowed database, which has no sync marker.
-        self.inner.db.wal.synced()?;
-        check_destination("backup", dir)?;
-
-        create_whole(dir, "backup", |partial| self.copy_to(partial))?;
+        self.create_backup(dir)
+            .inspect_err(|error| log::debug!("made no backup in {}: {error}", dir.display()))?;
 
         if log::log_enabled!(log::Level::Debug) {
             log::debug!(
@@ -71,6 +68,14 @@ impl RaftStore {
             );
         }
         Ok(())
+    }
+
+    fn create_backup(&self, dir: &Path) -> Result<()> {
+        // This refuses a borrowed database, which has no sync marker.
+        self.inner.db.wal.synced()?;
+        check_destination("backup", dir)?;
+
+        create_whole(dir, "backup", |partial| self.copy_to(partial))
     }
 
     /// Restores a [backup](Self::backup) to `dir`, which must be missing or empty. The store gets a
@@ -86,8 +91,9 @@ impl RaftStore {
     /// - [`ErrorKind::Io`], [`ErrorKind::Failed`]: a file cannot be read or written.
     pub fn restore(backup: impl AsRef<Path>, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
-        check_destination("dir", dir)?;
-        create_whole(dir, "dir", |partial| restore_to(backup.as_ref(), partial))?;
+        check_destination("dir", dir)
+            .and_then(|()| create_whole(dir, "dir", |partial| restore_to(backup.as_ref(), partial)))
+            .inspect_err(|error| log::debug!("restored no backup to {}: {error}", dir.display()))?;
 
         if log::log_enabled!(log::Level::Debug) {
             log::debug!(

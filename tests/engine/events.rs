@@ -75,6 +75,16 @@ fn debug_messages_report_each_event() {
     store.backup(root.path().join("backup")).unwrap();
     wait_for_line("made a backup");
 
+    // Both destinations are taken.
+    store.backup(root.path().join("backup")).unwrap_err();
+    wait_for_line("made no backup");
+    RaftStore::restore(root.path().join("backup"), &dir).unwrap_err();
+    wait_for_line("restored no backup");
+
+    busy.create_snapshot(1, &busy.conf_state(), b"old")
+        .unwrap_err();
+    wait_for_line("group 2: refused a snapshot: outdated");
+
     drop((idle, busy, store));
     wait_for_line("closed the store");
 }

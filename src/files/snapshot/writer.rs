@@ -142,8 +142,14 @@ impl SnapshotWriter {
             // may keep this writer for a long time.
             self.out.get_ref().clear();
             self.failure = Some(error.kind());
-            self.data_bytes = 0;
+            let written_bytes = std::mem::take(&mut self.data_bytes);
             self.set_size(TMP_SUFFIX);
+
+            log::debug!(
+                "group {}: abandoned the snapshot at index {} after {written_bytes} bytes: {error}",
+                self.id.group,
+                self.id.index
+            );
         })
     }
 

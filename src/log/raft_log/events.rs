@@ -59,6 +59,11 @@ pub(super) fn state_replaced(
         });
     }
 
+    if old.snapshot.is_some() && next.snapshot.is_none() {
+        let index = old.snapshot_index();
+        ignore_panic(|| log::debug!("group {group}: discarded the snapshot at index {index}"));
+    }
+
     // An installed snapshot also raises the first index, but is not a compaction.
     if !effect.installs_snapshot && next.first_index() > old.first_index() {
         ignore_panic(|| {
