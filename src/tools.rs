@@ -8,6 +8,7 @@
 
 mod healing;
 
+use std::fmt;
 use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 
@@ -69,6 +70,14 @@ pub struct WalCut {
     pub kept: u64,
     /// The length of the file in bytes.
     pub len: u64,
+}
+
+impl fmt::Debug for View {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("View")
+            .field("dir", &self.dir)
+            .finish_non_exhaustive()
+    }
 }
 
 impl View {
@@ -292,6 +301,14 @@ pub struct Locked {
     lock: Lock,
 }
 
+impl fmt::Debug for Locked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Locked")
+            .field("dir", &self.dir)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Locked {
     /// Locks the store in `dir`.
     ///
@@ -382,6 +399,14 @@ pub struct Editor {
     dir: PathBuf,
     db: Db,
     snapshots: SnapshotDir,
+}
+
+impl fmt::Debug for Editor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Editor")
+            .field("dir", &self.dir)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Editor {

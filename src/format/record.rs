@@ -73,7 +73,8 @@ const KIND_EXTENT: u8 = 0x09;
 const KIND_ENTRY: u8 = 0x10;
 
 /// A mismatch between stored bytes and the expected record.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("corrupt record: expected {expected}, found {found}")]
 pub struct Corruption {
     /// The expected content.
     pub expected: String,
@@ -90,6 +91,7 @@ impl Corruption {
     }
 
     /// Returns the error for corruption of the record at `key`.
+    #[doc(hidden)]
     pub fn at(self, kind: CorruptionKind, key: impl Into<String>) -> Error {
         Error::corruption(kind, key, self.expected, self.found)
     }

@@ -1,5 +1,7 @@
 //! The options of a node.
 
+use std::fmt;
+
 use raft::{Config, ReadOnlyOption};
 
 use crate::config::{SnapshotPayload, StoreOptions};
@@ -38,6 +40,19 @@ pub struct NodeConfig {
     /// The bytes of unacknowledged entries at which a leader stops sending to a follower; the
     /// default is 8 MiB. The last message can exceed it, and 0 allows one message at a time.
     pub in_flight_bytes: u64,
+}
+
+/// Shows only the id of the options of raft-rs, whose `Config` is not `Debug`.
+impl fmt::Debug for NodeConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeConfig")
+            .field("cluster", &self.cluster)
+            .field("raft.id", &self.raft.id)
+            .field("kept_bytes", &self.kept_bytes)
+            .field("kept_entries", &self.kept_entries)
+            .field("in_flight_bytes", &self.in_flight_bytes)
+            .finish_non_exhaustive()
+    }
 }
 
 impl NodeConfig {

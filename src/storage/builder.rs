@@ -367,7 +367,8 @@ impl<'a> Batch<'a> {
     /// Entries that were not checked can fill the disk, which poisons the store.
     ///
     /// # Errors
-    /// As `submit_unbounded`, except that entries are not refused with `StorageFull`.
+    /// As `submit_unbounded`, except that entries are not refused with `StorageFull`. The file of a
+    /// snapshot still is.
     pub fn submit_checked(
         mut self,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,

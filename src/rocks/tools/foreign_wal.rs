@@ -1,5 +1,6 @@
 //! Checks that RocksDB reads all writes of another program's database.
 
+use std::fmt;
 use std::path::{Path, PathBuf};
 
 use rocksdb::DB;
@@ -32,6 +33,14 @@ pub struct WalTail {
     pub kept: u64,
     /// The length of the file in bytes.
     pub len: u64,
+}
+
+impl fmt::Debug for ForeignWal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ForeignWal")
+            .field("dir", &self.dir)
+            .finish_non_exhaustive()
+    }
 }
 
 impl ForeignWal {
