@@ -4,6 +4,18 @@
 //! the application has opened. Only an own database has segments, a sync marker and checks of its
 //! files at the open.
 //!
+//! # Terms
+//!
+//! - *Group 0* is the default group, for nodes with only one. Its keys have neither a group prefix
+//!   nor a segment number, so an own database keeps its entries in a separate column family.
+//! - The *states* are the small records of a group, such as its hard state and its last index.
+//! - The *raft family* is the column family of the format, snapshot and metadata records. In a
+//!   borrowed database, it also has the states and the entries.
+//! - A *segment* is the entries of one memtable, and later one SST file. To *seal* a segment is to
+//!   start its flush, so that later entries go to the next segment.
+//! - An *extent* is a run of consecutive entries of one group in one segment.
+//! - An entry is *live* while it belongs to a log, and *dead* once it is deleted or replaced.
+//!
 //! # The open database
 //!
 //! Start with [`db`]. Its `Db` consists of five parts, each of which uses only those above it:

@@ -58,8 +58,11 @@ mod tests {
     #[test]
     fn linked_rocksdb_states_its_checksums() {
         let dir = tempfile::tempdir().unwrap();
+
+        // There is no info log yet.
         assert_eq!(has_fast_crc(dir.path()), None);
 
+        // An open writes the info log. Its statement depends on the build, so accept either one.
         drop(rocksdb::DB::open_default(&dir).unwrap());
         assert!(has_fast_crc(dir.path()).is_some());
 

@@ -342,19 +342,21 @@ mod tests {
         let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
         let rocks = &db.families.rocks;
         let family = rocks.cf_handle(SEGMENT_COLUMN_FAMILY).unwrap();
-        let put = |key| rocks.put_cf(&family, [key; 32], vec![0; 1 << 20]).unwrap();
+        let put_one_mib = |key| rocks.put_cf(&family, [key; 32], vec![0; 1 << 20]).unwrap();
 
         // A record that is already flushed must not count.
-        put(9);
+        put_one_mib(9);
         rocks.flush_cf(&family).unwrap();
 
         // Write 5 MiB, and delete 3 MiB that a reader can still see.
-        (0..5).for_each(put);
+        (0..5).for_each(put_one_mib);
         let reader = rocks.snapshot();
         rocks.delete_range_cf(&family, [0; 32], [3; 32]).unwrap();
-        assert_eq!(db.families.measure_flush() >> 20, 5);
+        let flush_mib = || db.families.measure_flush() >> 20;
+        assert_eq!(flush_mib(), 5);
 
+        // Without the reader, a flush would write only the keys 3 and 4.
         drop(reader);
-        assert_eq!(db.families.measure_flush() >> 20, 2);
+        assert_eq!(flush_mib(), 2);
     }
 }

@@ -36,9 +36,19 @@ impl OldSsts {
         Ok(OldSsts { family, names })
     }
 
+    /// Returns the names and sizes of the old SST files that still exist.
+    pub(super) fn remaining_ssts(&self, rocks: &DB) -> Result<Vec<(String, usize)>> {
+        self.sizes(rocks, true)
+    }
+
+    /// Returns the names and sizes of the SST files that the family has gained since the listing.
+    pub(super) fn newer_ssts(&self, rocks: &DB) -> Result<Vec<(String, usize)>> {
+        self.sizes(rocks, false)
+    }
+
     /// Returns the names and sizes of the family's SST files: the remaining old ones if `are_old`,
     /// and otherwise the new ones.
-    pub(super) fn sizes(&self, rocks: &DB, are_old: bool) -> Result<Vec<(String, usize)>> {
+    fn sizes(&self, rocks: &DB, are_old: bool) -> Result<Vec<(String, usize)>> {
         let mut files = rocks.live_files().map_err(Error::rocks(RocksOp::Read))?;
         files.retain(|file| {
             file.column_family_name == self.family && self.names.contains(&file.name) == are_old
@@ -59,12 +69,12 @@ impl OldSsts {
         let rocks = open_fifo(path, wal_dir, self.family)?;
 
         // Limiting the family to the size of its new files makes RocksDB delete all old ones.
-        let new_ssts = self.sizes(&rocks, false)?;
+        let new_ssts = self.newer_ssts(&rocks)?;
         let new_bytes = new_ssts.iter().map(|(_, size)| size).sum();
         delete_oldest(&rocks, self.family, new_bytes)?;
 
         // Verify that no old file is left.
-        let Some((name, _)) = self.sizes(&rocks, true)?.pop() else {
+        let Some((name, _)) = self.remaining_ssts(&rocks)?.pop() else {
             return Ok(());
         };
         let key = path.display().to_string();

@@ -1,11 +1,10 @@
 //! Checks that the options of a caller's database are known to be safe for raft's records.
 //!
 //! RocksDB's C interface cannot read the options of an open database. But at each open and each
-//! change RocksDB writes them to a new `OPTIONS` file.
-//! The check parses the newest of these files, and looks each option up in [`table`]. An unsafe
-//! value fails the open at once. Doubtful values and unknown options are collected, and fail the
-//! open together unless the caller lists them in `StoreOptions::accepted_db_options`.
-//!
+//! change of an option, RocksDB writes them to a new `OPTIONS` file. The check parses the newest of
+//! these files, and looks each option up in [`table`]. An unsafe value fails the open at once.
+//! Doubtful values and unknown options are collected, and fail the open together unless the caller
+//! lists them in `StoreOptions::accepted_db_options`.
 //!
 //! Invariants:
 //! 1. An option passes only if [`table`] allows its value, or if the caller has accepted it by

@@ -9,8 +9,13 @@
 //! - They are *suspended* after a read has found corruption in the family, and resume when the
 //!   whole family has been read without an error. A file tells the next open of the corruption; see
 //!   [`suspensions`].
-//! - They are *deferred* in all families after an open with scarce disk space.
+//! - They are *deferred* after an open with scarce disk space, until their output fits or they are
+//!   overdue.
 //! - They are *paused* in the application's families while their output might not fit on the disk.
+//!
+//! There are two exceptions. In a family of segments, compactions can stay on as long as they only
+//! move files between levels; see [`SstHealth::set_compactions`]. In a borrowed database, the store
+//! never ends a suspension.
 
 pub(crate) mod scrub;
 pub(super) mod suspensions;
@@ -90,7 +95,8 @@ impl SstHealth {
     /// even if automatic compactions are off.
     pub(crate) fn is_compaction_suspended(&self, family: &str) -> bool {
         match &self.suspensions {
-            // Unlike a plain read lock, this lock waits until a change has taken effect in RocksDB.
+            // A thread that begins or ends a suspension holds the upgradable lock until it has
+            // changed RocksDB's option. Take the same lock to wait for that change.
             Some(suspensions) => suspensions.families.upgradable_read().contains_key(family),
             None => true,
         }
@@ -290,8 +296,10 @@ impl SstHealth {
         }
     }
 
-    /// Switches RocksDB's automatic compactions of a family on or off. They stay off while they
-    /// wait for disk space, and they can stay on where they only move files between levels.
+    /// Switches RocksDB's automatic compactions of a family on or off.
+    ///
+    /// The result can differ from `is_enabled`: compactions stay off while they wait for disk
+    /// space, and can stay on in a family of segments if they only move files between levels.
     pub(super) fn set_compactions(&self, family: &str, is_enabled: bool) {
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return;

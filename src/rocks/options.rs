@@ -115,8 +115,8 @@ fn with_common_settings(mut rocks: rocksdb::Options, options: &StoreOptions) -> 
     rocks.set_write_dbid_to_manifest(true);
     rocks.set_paranoid_checks(true);
 
-    // Halves the time to open a small store: no threads for its few files, and little preallocation
-    // for its MANIFEST.
+    // These two settings halve the time to open a small store: RocksDB starts no threads to open
+    // its few files, and preallocates little space for its MANIFEST.
     rocks.set_max_file_opening_threads(1);
     rocks.set_manifest_preallocation_size(64 << 10);
 
@@ -131,7 +131,9 @@ fn with_common_settings(mut rocks: rocksdb::Options, options: &StoreOptions) -> 
     rocks.set_stats_persist_period_sec(0);
     rocks.set_skip_stats_update_on_db_open(true);
 
-    // Checks and tools must not compact. Only `open` overrides this setting.
+    // Compactions are off by default, because checks and repairs may open corrupt SST files. They
+    // are switched on per family: by `open`, or later by `SstHealth::set_compactions` and
+    // `fifo::delete_oldest`.
     rocks.set_disable_auto_compactions(true);
     rocks
 }
@@ -178,6 +180,8 @@ fn application_options(options: &StoreOptions) -> rocksdb::Options {
 /// without a copy, and leaves it there.
 fn segment_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
+
+    // Let each file leave level 0 at once, because RocksDB cannot drop a file from that level.
     rocks.set_level_zero_file_num_compaction_trigger(1);
     rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_SSTS_MAX as i32);
     rocks.set_max_bytes_for_level_base(1 << 50);
@@ -342,10 +346,15 @@ mod tests {
 
     #[test]
     fn rocksdb_accepts_insert_hint() {
-        let hinted = compatibility::for_segments(&mut rocksdb::Options::default(), Some(8));
+        let prefix_len = 8;
+        let hinted =
+            compatibility::for_segments(&mut rocksdb::Options::default(), Some(prefix_len));
         assert_eq!(hinted.is_some(), cfg!(not(rocksdb_10)));
     }
 
+    /// In a family of the application, a Bloom filter answers the lookup of an absent key: first
+    /// the filter of the memtable, and after a flush that of the SST file.
+    ///
     /// Without filters, a server with a million keys answered 27,000 instead of 400,000 lookups of
     /// absent keys per second.
     #[test]
@@ -357,6 +366,8 @@ mod tests {
         let rocks = rocks_options(&options);
         let db = recover(dir.path(), &rocks, &options, [&"rows".to_owned()]).unwrap();
         let family = db.cf_handle("rows").unwrap();
+
+        // The absent key "b" lies between these two, so the key range alone cannot rule it out.
         db.put_cf(&family, b"a", b"1").unwrap();
         db.put_cf(&family, b"c", b"3").unwrap();
 

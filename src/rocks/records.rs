@@ -244,7 +244,7 @@ pub(super) fn learn_put_tag(rocks: &DB, column_family: &str) -> Result<PutTag> {
 /// from a batch.
 #[inline]
 pub(crate) fn check_len(what: &'static str, len: usize) -> Result<()> {
-    // RocksDB appends eight bytes to keys, a sequence number.
+    // RocksDB stores lengths in 32 bits, and appends 8 bytes with a sequence number to each key.
     if u32::try_from(len).is_ok_and(|len| len <= u32::MAX - 8) {
         return Ok(());
     }

@@ -134,6 +134,7 @@ impl Segments {
         self.latest.store(segment, Ordering::Relaxed);
 
         for batch in batches {
+            // `rest` is the part of the batch that has not been added to `out` yet.
             let mut rest = out.begin(batch);
             for change in batch.entries() {
                 let EntryChange {

@@ -11,6 +11,8 @@
 //!   for the recovery from a full disk ([`rule`]). [`budget`] supplies its inputs.
 //! - The *credit* is space that is promised in advance, so that most writes need not measure the
 //!   disk.
+//! - The *standing* promises are those that a store holds as long as it is open: for its queued
+//!   writes, the next flush and RocksDB's compactions.
 //! - *Dead* bytes belong to deleted or replaced records that are still in an SST file.
 //! - A *copy* writes live data again, so that its old SST files can be deleted. It is either a move
 //!   ([`steps`]) or a [`rewrite`].
@@ -152,8 +154,8 @@ impl Space {
         }
     }
 
-    /// Makes writes of snapshot files obey the rule, and creates the reserves. A database that a
-    /// tool has opened is never started.
+    /// Makes writes of snapshot files obey the rule, and creates the reserves. This is not called
+    /// if a tool has opened the database.
     pub(crate) fn start(&self, wal: &Wal, snapshots: &mut SnapshotDir) -> Result<()> {
         let files = snapshots.use_space(self.budget.clone());
         self.budget
@@ -193,6 +195,7 @@ impl Space {
     /// Accepts a write for which its caller has [checked](Self::check) the space. If other writes
     /// have taken that space since, this one uses the margin.
     pub(crate) fn admit_checked(&self, write: BulkWrite, bytes: u64) {
+        // Either call counts the write as queued if it succeeds. If both refuse, count it here.
         if !self.take_credit(bytes) && self.decide(write, bytes, bytes).is_err() {
             let mut standing = self.standing.lock();
             let queued_before = self.queued.fetch_add(bytes, Ordering::SeqCst);

@@ -295,7 +295,8 @@ impl Wal {
             own,
         };
 
-        // Remember the inode of the newest WAL, so that later checks notice its replacement.
+        // This first call records the inode of the newest WAL, so that later calls notice if the
+        // file is replaced.
         wal.lost_wals();
         wal
     }
@@ -495,7 +496,8 @@ impl Wal {
         self.sync()?;
         self.wait_while(|| switch.has_budget() && self.would_any_flush_wait());
 
-        // While a family lags, the sync above is enough until another whole segment is written.
+        // After a partial switch, every write comes here for the sync above. Do not seal a tiny
+        // segment each time: while a family still lags, wait until a whole segment is written.
         let bytes = switch.bytes.load(Ordering::Relaxed);
         let is_partial = self.would_any_flush_wait();
         let segment_bytes = bytes - switch.bytes_at_partial_flush.load(Ordering::Relaxed);
@@ -766,7 +768,8 @@ impl Wal {
         }
 
         // The listing has no live WAL, but it may have raced with RocksDB deleting or recycling
-        // one. RocksDB raises the number of the first live WAL before it does that.
+        // one. RocksDB raises the number of the first live WAL beforehand, so an unchanged number
+        // rules that race out.
         if min_wal_number(&self.families.rocks).ok()? != first_live_number {
             return None;
         }

@@ -98,7 +98,8 @@ impl Recovered {
         for family in [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY] {
             compatibility::complete_segment_options(&families.rocks, family);
             // Even with scarce space, new segments have to leave level 0, or they could not be
-            // dropped. `set_compactions` allows this only if it needs no copy.
+            // dropped. `set_compactions` switches the compactions on only if no files overlap, so
+            // that RocksDB can move the files without copying them.
             if is_store && start.is_scarce && !start.was_corrupt {
                 health.set_compactions(family, true);
             }

@@ -88,6 +88,7 @@ mod tests {
 
     #[test]
     fn union_joins_nested_and_overlapping_ranges() {
+        // The ranges are inclusive: 1..=4 contains 2..=2 and overlaps 4..=6, while 8..=8 is apart.
         let union = RangeUnion::of(vec![(8, 8), (2, 2), (1, 4), (4, 6)]);
 
         let contained = Vec::from_iter((0..10).filter(|key| union.contains(key)));

@@ -20,6 +20,7 @@ use crate::rocks::space::rule::Purpose;
 use crate::rocks::wal::OwnWal;
 use crate::rocks::wal::switch::WalSwitch;
 
+/// A length must fit into 32 bits together with the 8 bytes that RocksDB appends to a key.
 #[test]
 fn check_len_refuses_lengths_that_rocksdb_drops() {
     let check = |len: usize| check_len("key", len);
@@ -92,11 +93,13 @@ fn states_keep_no_old_logs_while_compactions_lag() {
         .unwrap();
 
     let wals = crate::rocks::wal::files::list(db.families.path()).unwrap();
+
+    // The writes have filled 40 memtables. The bound allows for a few live and recycled WALs.
     assert!(wals.len() <= 8, "{wals:?}");
 }
 
-/// Range deletions slow down reads (23 ms with 12,000 in the memtable), so many of them must cause
-/// a flush and a new WAL.
+/// `RANGE_DELETIONS_MAX` range deletions cause a flush and a new WAL, although they are far too
+/// small to fill the memtable. They would slow down reads: one took 23 ms with 12,000 of them.
 #[test]
 fn log_is_switched_after_many_range_deletions() {
     let dir = tempfile::tempdir().unwrap();
@@ -109,7 +112,9 @@ fn log_is_switched_after_many_range_deletions() {
     let first_wal = newest_wal();
 
     for count in 0..=WalSwitch::RANGE_DELETIONS_MAX {
-        assert!(count > WalSwitch::RANGE_DELETIONS_MAX / 2 || newest_wal() == first_wal);
+        let may_have_switched = count > WalSwitch::RANGE_DELETIONS_MAX / 2;
+        assert!(may_have_switched || newest_wal() == first_wal);
+
         let mut changes = BatchEncoder::default();
         db.records.delete_range(&mut changes, b"a", b"b").unwrap();
         db.write(&[changes.finish()]).unwrap();
@@ -127,12 +132,14 @@ fn batches_equal_those_of_rocksdb() {
     options.create_missing_column_families(true);
     let rocks = DB::open_cf(&options, dir.path(), ["default", "other"]).unwrap();
 
+    // RocksDB encodes changes of the default family without the id of the family.
     for family in ["default", "other"] {
         let tag = learn_put_tag(&rocks, family).unwrap();
         let handle = rocks.cf_handle(family).unwrap();
         let mut changes = BatchEncoder::default();
         let mut rocksdb_batch = WriteBatch::default();
 
+        // Lengths are varints: 127 is the last with one byte, and 70,000 needs three.
         for len in [0, 1, 127, 128, 300, 70_000] {
             let key = vec![b'k'; len / 7];
             let value = vec![b'v'; len];
@@ -164,6 +171,8 @@ fn failed_sync_is_not_recorded() {
     let rocks = DB::open_cf_for_read_only(&read_only, path, COLUMN_FAMILIES, false);
     let mut db = Db::read_only(rocks.unwrap()).unwrap();
 
+    // A read-only database has no sync marker. Give it a new one at sequence number 0, which a
+    // successful sync would advance.
     let other = tempfile::tempdir().unwrap();
     let policy = SyncMarkerPolicy::Strict;
     db.wal.own = Some(OwnWal {
@@ -191,6 +200,8 @@ fn failed_sync_is_not_recorded() {
 #[test]
 fn concurrent_syncs_do_not_repeat_a_failed_one() {
     const THREADS: usize = 8;
+
+    // Repeat the race, because its course depends on the scheduler.
     for _ in 0..10 {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default().with_reserve_bytes(0);
@@ -217,6 +228,8 @@ fn concurrent_syncs_do_not_repeat_a_failed_one() {
     }
 }
 
+/// The thread of the sync marker fails to sync its file. The next write must be refused with that
+/// cause, although no sync of the WAL has reported the failure.
 #[test]
 fn failed_background_sync_of_marker_poisons_without_another_sync() {
     let dir = tempfile::tempdir().unwrap();
@@ -224,6 +237,7 @@ fn failed_background_sync_of_marker_poisons_without_another_sync() {
     let marker = &mut db.wal.own.as_mut().unwrap().marker;
     *marker = SyncMarker::unsyncable(SyncMarkerPolicy::Background).unwrap();
 
+    // Give the marker's thread a new sequence number to sync.
     marker.record(1).unwrap();
     let cause = raft_rocks_testkit::until_blocking("the sync fails", || marker.check().err());
 
@@ -232,6 +246,8 @@ fn failed_background_sync_of_marker_poisons_without_another_sync() {
     assert!(error.to_string().contains(&cause.to_string()), "{error}");
 }
 
+/// A sync cannot write the sync marker, whose file is open only for reading. All later syncs and
+/// writes are refused, and a refused sync still reports the original error of the system.
 #[test]
 fn failed_write_of_sync_marker_poisons() {
     for policy in [SyncMarkerPolicy::Background, SyncMarkerPolicy::Strict] {
@@ -247,8 +263,8 @@ fn failed_write_of_sync_marker_poisons() {
 
         assert!(matches!(db.wal.sync(), Err(Error(Reason::Poisoned { .. }))));
 
-        let number = |error: Error| error.io_error().unwrap().raw_os_error().unwrap();
-        assert_eq!(number(db.wal.sync().unwrap_err()), number(error));
+        let errno = |error: Error| error.io_error().unwrap().raw_os_error().unwrap();
+        assert_eq!(errno(db.wal.sync().unwrap_err()), errno(error));
 
         let nothing = BatchEncoder::default().finish();
         assert!(matches!(
@@ -258,29 +274,35 @@ fn failed_write_of_sync_marker_poisons() {
     }
 }
 
-/// Writes a record, and returns whether all earlier writes had been synced before it.
-fn write_follows_sync(db: &Db) -> bool {
-    let before = db.families.rocks.latest_sequence_number();
+/// Writes a record and leaves it unsynced.
+fn write_unsynced(db: &Db) {
     let mut changes = BatchEncoder::default();
     db.records.put(&mut changes, b"key", b"value").unwrap();
     db.write(&[changes.finish()]).unwrap();
+}
+
+/// Writes a record, and returns whether all earlier writes had been synced before it.
+fn write_follows_sync(db: &Db) -> bool {
+    let before = db.families.rocks.latest_sequence_number();
+    write_unsynced(db);
     db.wal.synced().unwrap().sequence == before
 }
 
-/// While a compaction is about to flush, each write first syncs the earlier writes. If the store
-/// flushes too, writers cannot recognise the compaction's flush, and sync until the compaction
-/// ends.
+/// A manual compaction begins with a flush, which starts a new WAL without a sync of the old one.
+/// Until that flush, each write first syncs the earlier writes. If the store flushes too, writers
+/// cannot recognise the compaction's flush, and sync until the compaction ends.
 #[test]
 fn writes_follow_syncs_until_compaction_has_flushed() {
     for has_other_flush in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
-        write_follows_sync(&db);
+        write_unsynced(&db);
 
         // The compaction has not announced its flush yet.
         let running = db.space.compactions.start();
         assert!(!write_follows_sync(&db));
 
+        // After the announcement, every write syncs. A seal is a flush by the store itself.
         db.wal.expect_flush(RAFT_COLUMN_FAMILY).unwrap();
         if has_other_flush {
             db.wal.seal().unwrap();
@@ -292,16 +314,19 @@ fn writes_follow_syncs_until_compaction_has_flushed() {
         assert!(write_follows_sync(&db));
         assert_eq!(write_follows_sync(&db), has_other_flush);
 
+        // The end of the compaction ends the syncs in both cases.
         drop(running);
         assert!(!write_follows_sync(&db));
     }
 }
 
+/// During `with_flushes`, RocksDB may start a new WAL any number of times. Each write must
+/// therefore sync the earlier writes, even after a flush has happened.
 #[test]
 fn writes_follow_syncs_throughout_a_call_that_flushes() {
     let dir = tempfile::tempdir().unwrap();
     let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
-    write_follows_sync(&db);
+    write_unsynced(&db);
 
     let call = || {
         for _ in 0..3 {
@@ -312,6 +337,7 @@ fn writes_follow_syncs_throughout_a_call_that_flushes() {
     };
     db.with_flushes(call).unwrap();
 
+    // `with_flushes` has synced the last write of the call. Later writes stay unsynced again.
     assert!(write_follows_sync(&db));
     assert!(!write_follows_sync(&db));
 }
@@ -322,6 +348,8 @@ fn nearly_full_disk_refuses_a_call_that_flushes() {
     // This reserve can never be created, so space counts as scarce.
     let options = StoreOptions::default().with_reserve_bytes(1 << 60);
     let db = Db::open(dir.path(), &options).unwrap();
+
+    // A missing reserve counts only after `Space::start`.
     let mut snapshots = crate::files::snapshot::SnapshotDir::unlocked(dir.path().into());
     db.space.start(&db.wal, &mut snapshots).unwrap();
 
@@ -329,13 +357,19 @@ fn nearly_full_disk_refuses_a_call_that_flushes() {
         db.with_flushes(|| Ok(())),
         Err(Error(Reason::Io { .. }))
     ));
+
+    // The refusal leaves the store usable.
     db.wal.check_poison().unwrap();
 }
 
+/// The size and the purpose of a rewrite account for overlapping SST files, for readers that still
+/// see deleted records, and for hard links that keep the old files on the disk.
 #[test]
 fn estimates_include_pinned_linked_and_overlapping_tables() {
     let dir = tempfile::tempdir().unwrap();
     let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
+
+    // Write three SST files. The key range of the third overlaps those of the other two.
     for keys in [["/a", "/c"], ["b", "d"], ["/b", "c"]] {
         for key in keys {
             db.families.rocks.put(key, "").unwrap();
@@ -351,8 +385,12 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
     }
 
     // Normally, a rewrite copies only the live bytes and frees space.
-    let rewrite = Rewrite::of_family(RAFT_COLUMN_FAMILY, 10);
-    assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Reclaim, 10));
+    let live_bytes = 10;
+    let rewrite = Rewrite::of_family(RAFT_COLUMN_FAMILY, live_bytes);
+    assert_eq!(
+        db.estimate(&rewrite).unwrap(),
+        (Purpose::Reclaim, live_bytes)
+    );
 
     // With a pinned reader, it may copy everything.
     let pinned = db.families.rocks.snapshot();
@@ -364,7 +402,10 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
     for name in ssts.iter().map(|sst| &sst.name[1..]) {
         std::fs::hard_link(db.families.path().join(name), dir.path().join(name)).unwrap();
     }
-    assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Optional, 10));
+    assert_eq!(
+        db.estimate(&rewrite).unwrap(),
+        (Purpose::Optional, live_bytes)
+    );
 }
 
 /// The rewrite of a borrowed database needs space for all live records, because its owner may use
@@ -376,10 +417,12 @@ fn only_the_own_database_is_rewritten_in_parts() {
     let options = StoreOptions::default();
     let live = 20 << 30;
 
+    // An own database needs space for one part of the 20 GiB: `COMPACTION_BYTES_MAX`, or 2 GiB.
     let db = Db::open(own.path(), &options).unwrap();
     let rewrite = Rewrite::of_family(RAFT_COLUMN_FAMILY, live);
     assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Reclaim, 2 << 30));
 
+    // A borrowed database needs space for all 20 GiB.
     let mut rocks = rocksdb::Options::default();
     rocks.create_if_missing(true);
     let rocks = rocksdb::DB::open_cf(&rocks, other.path(), [RAFT_COLUMN_FAMILY]).unwrap();
@@ -402,6 +445,7 @@ fn records_outside_the_segments_are_measured_by_a_scan() {
     db.families.rocks.flush().unwrap();
     db.families.rocks.delete("lost").unwrap();
 
+    // Only the 100 kB of "kept" count. The division hides the keys and the format record.
     assert_eq!(db.scan_live_bytes(b"", None).unwrap() / 1000, 100);
 }
 
@@ -409,7 +453,7 @@ fn records_outside_the_segments_are_measured_by_a_scan() {
 fn rewrite_syncs_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
-    write_follows_sync(&db);
+    write_unsynced(&db);
 
     db.rewrite(&Rewrite::of_family(RAFT_COLUMN_FAMILY, 0))
         .unwrap();
@@ -441,6 +485,8 @@ fn with_sealed_entries(dir: &std::path::Path, group: u64) -> Db {
     let db = Db::open(dir, &StoreOptions::default().with_reserve_bytes(0)).unwrap();
     put_entries(&db, group, 1..10, b"old");
     db.wal.seal().unwrap();
+
+    // Wait until the file has left level 0, from which RocksDB cannot drop it.
     db.families
         .rocks
         .wait_for_compact(&Default::default())
@@ -450,6 +496,7 @@ fn with_sealed_entries(dir: &std::path::Path, group: u64) -> Db {
 
 #[test]
 fn table_is_dropped_only_after_its_last_deletion_is_durable() {
+    // Group 0 has another column family and key layout than all other groups.
     for group in [0, 1] {
         let dir = tempfile::tempdir().unwrap();
         let db = with_sealed_entries(dir.path(), group);
@@ -468,24 +515,29 @@ fn table_is_dropped_only_after_its_last_deletion_is_durable() {
 
 #[test]
 fn move_leaves_out_entries_that_have_changed_since_their_read() {
+    let group = 1;
     let dir = tempfile::tempdir().unwrap();
-    let db = with_sealed_entries(dir.path(), 1);
+    let db = with_sealed_entries(dir.path(), group);
     let segments = db.records.segments.as_ref().unwrap();
     let extents = segments.map.lock().live_in(&Span::Segments(1..=1));
 
     // Between the read and the write of the move, all entries but 3 and 4 are deleted or replaced.
     let step = db.read_moved(&mut extents.into_iter()).unwrap();
-    delete_entries(&db, 1, 1..3);
-    delete_entries(&db, 1, 5..10);
-    put_entries(&db, 1, 5..7, b"new");
+    delete_entries(&db, group, 1..3);
+    delete_entries(&db, group, 5..10);
+    put_entries(&db, group, 5..7, b"new");
     db.write_moved(&step).unwrap();
 
+    // Entries 3 and 4 have moved, so the old file has no live entry left.
     assert!(db.drop_sst(&db.entry_ssts().unwrap()[0]).unwrap());
     let records = (1..10).map(|index| {
         db.records
-            .get(&keys::entry(1, index))
+            .get(&keys::entry(group, index))
             .unwrap()
             .unwrap_or(b"-".to_vec())
     });
+
+    // The result lists the entries 1 to 9, with "-" for an absent one. The move has neither
+    // restored a deleted entry nor overwritten the new entries 5 and 6.
     assert_eq!(records.flatten().collect::<Vec<_>>(), b"--oldoldnewnew---");
 }

@@ -1,9 +1,13 @@
 //! Reads all SST files, a part at a time, to find corruption before the data is needed.
 //!
 //! The scrub iterates over all records, so that RocksDB verifies the checksum of each block. A
-//! *pass* visits the column families in the order of their names. It consists of *steps* of a
-//! limited size, each of which returns the position of the next. A failed read suspends the
-//! compactions of its family, and a complete read without a failure resumes them.
+//! *pass* visits the column families in the order of their names. It consists of *steps*, each of
+//! which reads about a given number of bytes and returns the position of the next. Only the family
+//! of the states is never split among steps. A read that finds corruption suspends the compactions
+//! of its family; other errors do not. In the store's own database, the compactions resume once the
+//! whole family has been read without corruption.
+//!
+//! A pass can skip the family of the states, which is costly to read; see [`SORT_INTERVAL`].
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -10,8 +10,8 @@ use crate::files::fs::{CORRUPTION_FILE, create_empty, remove_file};
 /// The column families whose compactions are suspended.
 ///
 /// Invariants, which hold from the return of the read that first found corruption in a family:
-/// 1. RocksDB starts no compaction in a listed family. The SST files that pile up there do not
-///    delay writes, because RocksDB ignores their number while compactions are off
+/// 1. RocksDB starts no compaction that reads the SST files of a listed family. The files that pile
+///    up there do not delay writes, because RocksDB ignores their number while compactions are off
 ///    (`GetWriteStallConditionAndCause`).
 /// 2. The corruption file exists while a family is listed, unless the disk refused it. An open that
 ///    finds it reads each family before compacting it. The file is empty, so it needs no free

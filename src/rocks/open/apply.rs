@@ -1,7 +1,7 @@
 //! The third step of an open: changes the files as planned, and lets RocksDB recover.
 //!
-//! [`PlannedOpen::new`] locks the store, inspects it and makes the plan. [`PlannedOpen::apply`]
-//! then
+//! [`PlannedOpen::new`] locks the store, inspects it and makes the plan. After that,
+//! [`PlannedOpen::apply`]
 //!
 //! 1. moves the WALs, if the options name another directory for them,
 //! 2. verifies the checksums of the SST files of the entries,

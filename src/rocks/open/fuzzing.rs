@@ -101,6 +101,8 @@ fn with_repaired_records(input: &[u8]) -> Vec<u8> {
     for mut rest in bytes.chunks_mut(BLOCK_LEN) {
         while let Some((header, after_header)) = rest.split_first_chunk_mut::<HEADER_LEN>() {
             let [stored_checksum @ .., len_low, len_high, kind] = header;
+
+            // These are the record types that `wal_scan::type_of` decodes as recyclable.
             let is_recyclable = matches!(kind, 5..=8 | 11 | 131);
             let number_len = if is_recyclable { WAL_NUMBER_LEN } else { 0 };
             let len = number_len + usize::from(u16::from_le_bytes([*len_low, *len_high]));

@@ -240,17 +240,25 @@ mod tests {
         add_sst, delete_sst, drop_family, min_wal, next_file, sync_wal, unflushed_wal,
     };
 
+    /// The numbers of the SST files on the disk.
+    struct Ssts<'a>(&'a [u64]);
+
+    /// The numbers of the WALs on the disk.
+    struct Wals<'a>(&'a [u64]);
+
     /// Returns the number of edits before the abandoned tail, if there is such a tail.
     ///
     /// Two initial edits precede `later_edits`: they add SST file 4, and let the recovery start
-    /// with WAL 5. `ssts` and `wals` are the numbers of the files on the disk.
-    fn tail_start(later_edits: &[&Vec<u8>], ssts: &[u64], wals: &[u64]) -> Option<usize> {
+    /// with WAL 5. A result of 2 thus means that all `later_edits` are abandoned.
+    fn tail_start(later_edits: &[&Vec<u8>], ssts: Ssts<'_>, wals: Wals<'_>) -> Option<usize> {
         let mut edits = vec![add_sst(4), [next_file(6), min_wal(5)].concat()];
         edits.extend(later_edits.iter().copied().cloned());
+
+        // Pretend that each edit is one byte long, so that an offset equals a number of edits.
         let edits = Vec::from_iter((1..).zip(edits).map(|(end, bytes)| Payload { bytes, end }));
 
-        let ssts = ssts.iter().copied().collect();
-        let wals = wals.iter().copied().collect();
+        let ssts = ssts.0.iter().copied().collect();
+        let wals = wals.0.iter().copied().collect();
         AbandonedTail::find(&edits, &ssts, &wals).map(|tail| tail.start)
     }
 
@@ -258,29 +266,44 @@ mod tests {
     fn edits_are_abandoned_only_if_their_inputs_exist_and_their_tables_do_not() {
         // A compaction of file 4 into file 7 is abandoned if only file 4 exists.
         let compaction = [delete_sst(4), add_sst(7)].concat();
-        assert_eq!(tail_start(&[&compaction], &[4], &[]), Some(2));
-        assert_eq!(tail_start(&[&compaction], &[4, 7], &[]), None);
-        assert_eq!(tail_start(&[&compaction], &[], &[5]), None);
+        assert_eq!(tail_start(&[&compaction], Ssts(&[4]), Wals(&[])), Some(2));
+        assert_eq!(tail_start(&[&compaction], Ssts(&[4, 7]), Wals(&[])), None);
+        assert_eq!(tail_start(&[&compaction], Ssts(&[]), Wals(&[5])), None);
 
         // A flush of WAL 5 into the missing file 7 is abandoned if that WAL exists.
         let flush = [unflushed_wal(6), add_sst(7)].concat();
         let release_wal = min_wal(6);
-        assert_eq!(tail_start(&[&flush, &release_wal], &[4], &[5, 6]), Some(2));
-        assert_eq!(tail_start(&[&flush, &release_wal], &[4], &[3, 6]), None);
+        assert_eq!(
+            tail_start(&[&flush, &release_wal], Ssts(&[4]), Wals(&[5, 6])),
+            Some(2)
+        );
+        assert_eq!(
+            tail_start(&[&flush, &release_wal], Ssts(&[4]), Wals(&[3, 6])),
+            None
+        );
 
         // A file that only changes its level counts neither as an output nor as an input.
         let level_change = [delete_sst(4), add_sst(4)].concat();
         let edits = [&flush, &release_wal, &level_change];
-        assert_eq!(tail_start(&edits, &[4], &[5, 6]), Some(2));
-        assert_eq!(tail_start(&edits, &[4], &[6]), None);
+        assert_eq!(tail_start(&edits, Ssts(&[4]), Wals(&[5, 6])), Some(2));
+        assert_eq!(tail_start(&edits, Ssts(&[4]), Wals(&[6])), None);
 
         // A WAL whose sync an earlier edit has recorded must exist.
-        assert_eq!(tail_start(&[&sync_wal(6), &flush], &[4], &[5, 6]), Some(3));
-        assert_eq!(tail_start(&[&sync_wal(6), &flush], &[4], &[5]), None);
+        assert_eq!(
+            tail_start(&[&sync_wal(6), &flush], Ssts(&[4]), Wals(&[5, 6])),
+            Some(3)
+        );
+        assert_eq!(
+            tail_start(&[&sync_wal(6), &flush], Ssts(&[4]), Wals(&[5])),
+            None
+        );
 
         // The flush is not abandoned if a later edit may have taken effect.
         for later_edit in [delete_sst(7), add_sst(8), drop_family(1)] {
-            assert_eq!(tail_start(&[&flush, &later_edit], &[4, 8], &[5, 6]), None);
+            assert_eq!(
+                tail_start(&[&flush, &later_edit], Ssts(&[4, 8]), Wals(&[5, 6])),
+                None
+            );
         }
     }
 }

@@ -144,11 +144,14 @@ mod tests {
         assert_eq!(last_version(dir.path()).unwrap(), parse(VERSION));
         assert_eq!(newer_version(dir.path(), dir.path()).unwrap(), None);
 
+        // The store's own reader understands the SST files of this version.
         let (number, sst) = list_numbered(dir.path(), ".sst").unwrap().remove(0);
         let origin = sst_file::read(&sst).unwrap().origin.unwrap();
         assert_eq!(origin.unwrap().number, number);
     }
 
+    /// RocksDB's error "not supported" stays as it is, until an `OPTIONS` file shows that a newer
+    /// version has opened the database. A merge without a merge operator provokes that error.
     #[test]
     fn explain_converts_unsupported_features_of_newer_version_only() {
         let dir = tempfile::tempdir().unwrap();

@@ -97,7 +97,8 @@ pub(super) fn read(path: &Path) -> Result<SstFile> {
     let file = File::open(path).map_err(read_error)?;
     let len = file.metadata().map_err(read_error)?.len();
 
-    // `verify` takes every failed read for corruption, so an I/O error is passed around it.
+    // `verify` takes every failed read for corruption, so keep an I/O error here, and return it in
+    // place of that result.
     let mut io_error = None;
     let origin = verify(len, |offset, count| {
         if offset.checked_add(count)? > len {
@@ -281,6 +282,9 @@ fn origin_of(properties: &[u8]) -> Option<Origin> {
 mod tests {
     use super::*;
 
+    /// Sets the checksum type, the first byte of the footer, to every value. Only the original may
+    /// pass: another valid type must not make the file count as that of another program, which this
+    /// module would accept without verifying it.
     #[test]
     fn corrupt_checksum_type_is_not_taken_for_a_foreign_file() {
         let mut file = include_bytes!("../../../tests/fixtures/format-7/db/000012.sst").to_vec();

@@ -358,6 +358,7 @@ pub(super) mod test_edits {
 
     /// Adds a file of 99 bytes to level 0, with the keys `a` to `z` and sequence numbers 4 to 5.
     pub(crate) fn add_sst(number: u8) -> Vec<u8> {
+        // Each key follows its length, and the last 1 ends the optional fields.
         vec![NEW_FILE_4, 0, number, 99, 1, b'a', 1, b'z', 4, 5, 1]
     }
 
@@ -385,6 +386,7 @@ pub(super) mod test_edits {
 
     /// Records that 99 bytes of a WAL are synced.
     pub(crate) fn sync_wal(number: u8) -> Vec<u8> {
+        // The value has 4 bytes, of which the last marks its end.
         [WAL_ADDITION, &[4, number, WAL_SYNCED_LEN, 99, 1]].concat()
     }
 
@@ -399,7 +401,8 @@ mod tests {
     use super::*;
     use crate::rocks::open::wal_scan;
 
-    /// A MANIFEST of RocksDB 11.8 with five families and three SST files.
+    /// A MANIFEST of RocksDB 11.8 with five families, the SST files 12 to 14, and writes up to
+    /// sequence number 35.
     const MANIFEST: &[u8] = include_bytes!("../../../tests/fixtures/format-6/db/MANIFEST-000022");
 
     fn edit(bytes: Vec<u8>) -> Payload {
@@ -421,6 +424,7 @@ mod tests {
             include_bytes!("../../../tests/fixtures/format-6/db/IDENTITY")
         );
 
+        // The first five edits are only a part of the initial state.
         let partial_state = ManifestState::from_edits(&edits[..5]).unwrap();
         assert!(!partial_state.is_complete, "some families are missing");
     }
@@ -461,6 +465,8 @@ mod tests {
         assert_eq!(ManifestState::from_edits(&edits), expected);
     }
 
+    /// Families are "flushed apart" while one has flushed later WALs than another. The arguments of
+    /// `flush` are the family and its first unflushed WAL.
     #[test]
     fn families_are_apart_until_each_is_flushed_idle_or_dropped() {
         // Both families have flushed the WALs below 5. Then family 0 alone flushes those below 9.
@@ -471,9 +477,11 @@ mod tests {
                 .are_families_flushed_apart()
         };
 
+        // Family 1 stays at WAL 5, or advances only to WAL 7.
         assert!(are_apart_after(Vec::new()));
         assert!(are_apart_after(flush(1, 7)));
 
+        // Family 1 catches up, has no writes in the WALs that RocksDB releases, or is dropped.
         assert!(!are_apart_after(flush(1, 9)));
         assert!(!are_apart_after(min_wal(9)));
         assert!(!are_apart_after(drop_family(1)));
@@ -490,8 +498,12 @@ mod tests {
         let varint = |bytes: &[u8]| Input::new(bytes).varint();
 
         assert_eq!(varint(&[0xac, 0x02]), Some(300));
+
+        // Nine bytes hold 63 bits, so the tenth may add only one more.
         assert_eq!(varint(&[&[0xff; 9][..], &[1]].concat()), Some(u64::MAX));
         assert_eq!(varint(&[&[0xff; 9][..], &[2]].concat()), None);
+
+        // The high bit announces another byte, which is missing.
         assert_eq!(varint(&[0x80]), None);
     }
 }

@@ -14,8 +14,8 @@ pub(crate) struct ApplicationPut {
 }
 
 impl ApplicationPut {
-    /// Returns the most bytes that the change takes in a batch, where it also has a tag and three
-    /// varints.
+    /// Returns the most bytes that the change takes in a batch, where it also has a tag of 1 byte
+    /// and three varints of up to 5: the id of the family and the lengths of key and value.
     pub(crate) fn len_max(&self) -> usize {
         16 + self.key.len() + self.value.as_ref().map_or(0, Vec::len)
     }

@@ -24,8 +24,9 @@ use crate::rocks::segments::{Segments, family_of, span_of};
 use crate::rocks::states::{StateRecords, States};
 use crate::rocks::wal::Writer;
 
-/// The size from which a read bypasses the block cache. Adjacent reads then have to fetch its first
-/// and last block from the file again, which adds at most two blocks to eight.
+/// The size from which a read bypasses the block cache. Such a read shares its first and last block
+/// with the adjacent reads, which have to fetch them from the file again. That costs at most two
+/// extra blocks for a read of eight or more.
 const LONG_READ_BYTES: u64 = 8 * BLOCK_LEN as u64;
 
 /// The assumed size of an entry in a caller's database, where no segment map records sizes.
@@ -78,6 +79,7 @@ impl Records {
             first,
             latest: first.into(),
             group_zero_tag: tag(0)?,
+            // All other groups share one family, so group 1 stands for any of them.
             segment_tag: tag(1)?,
         })
     }
@@ -221,7 +223,8 @@ impl Records {
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<ControlFlow<()>> {
         while !indexes.is_empty() {
-            // A move must not come between the lookup and the creation of the iterator.
+            // A move must not come between the lookup and the creation of the iterator. It could
+            // take the entries to another segment and let the old SST file be dropped.
             let not_moving = segments.moving.read();
             let Some(extent) = segments.map.lock().locate(group, indexes.clone()) else {
                 break;

@@ -4,7 +4,7 @@
 //! 1. Every iterator's status is checked at its end.
 //! 2. An iterator seeks in total order, or stays within one [`keys::filter_prefix`] after each
 //!    seek. Beyond that prefix, RocksDB may omit records or return deleted ones.
-//! 3. No iterator reads below a group's first entry (rule 20 of the contract).
+//! 3. No iterator reads below a group's first entry.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};

@@ -18,8 +18,8 @@ use crate::rocks::group_map::GroupMap;
 /// the size of its steps.
 pub(crate) const EXTENT_BYTES_MAX: u64 = 1 << 20;
 
-/// The drift that an extent may have in addition to a sixteenth of its size; see
-/// [`Extent::can_take`].
+/// The fixed part of the limit on an extent's *drift*, which measures how uneven the sizes of its
+/// entries are; see [`Extent::can_take`].
 const DRIFT_BYTES_MAX: u64 = 4 << 10;
 
 /// The bytes that an entry takes in an SST file besides its record: lengths, the end of its key, a
@@ -256,6 +256,9 @@ impl SegmentMap {
     pub(crate) fn insert(&mut self, group: u64, mut new: Extent, edits: &mut Vec<Edit>) {
         let mut log = self.logs.entry(group).or_default();
         let mut position = log.extents.len();
+
+        // Unless the new entries follow all others, remove those that they replace, and find their
+        // place among the remaining extents.
         if log.extents.last().is_some_and(|last| last.end > new.first) {
             self.remove(group, &(new.first..new.end), edits);
             log = self.logs.entry(group).or_default();
@@ -265,7 +268,8 @@ impl SegmentMap {
         }
 
         // A restart counts all keys after an open extent as live (invariant 2). The keys of group 0
-        // have no segment number, so dead keys of a truncated log may follow its last extent.
+        // have no segment number, so dead keys of a truncated log may follow its last extent. The
+        // extent then has to stay closed.
         let is_last = position == log.extents.len();
         new.is_open &= is_last && (group != 0 || new.end >= self.zero_dead_end);
 
@@ -438,6 +442,12 @@ fn close(extent: Option<&mut Extent>, edits: &mut Vec<Edit>) {
 mod tests {
     use super::*;
 
+    const GROUP: u64 = 1;
+    const GROUP_ZERO: u64 = 0;
+    const SEGMENT: u64 = 1;
+    const ENTRY_BYTES: u64 = 100;
+
+    /// Returns the extent of an append whose entries have `entry_bytes` each.
     fn appended(indexes: Range<u64>, segment: u64, entry_bytes: u64) -> Extent {
         let Range { start: first, end } = indexes;
         Extent {
@@ -456,18 +466,31 @@ mod tests {
 
         // Among entries of equal size, only the first writes a record.
         for index in 1..100 {
-            map.insert(1, appended(index..index + 1, 1, 100), &mut edits);
+            map.insert(
+                GROUP,
+                appended(index..index + 1, SEGMENT, ENTRY_BYTES),
+                &mut edits,
+            );
         }
         assert_eq!(edits.len(), 1);
 
         // A larger entry changes the mean size, so the record is updated.
-        map.insert(1, appended(100..101, 1, 4_000), &mut edits);
+        map.insert(
+            GROUP,
+            appended(100..101, SEGMENT, 40 * ENTRY_BYTES),
+            &mut edits,
+        );
         assert_eq!(edits.len(), 2);
 
-        // A much larger entry closes the extent and begins another.
-        map.insert(1, appended(101..102, 1, 10_000), &mut edits);
+        // A much larger entry exceeds the limit of the drift. It writes two more records: one
+        // closes the extent, and one begins the next.
+        map.insert(
+            GROUP,
+            appended(101..102, SEGMENT, 100 * ENTRY_BYTES),
+            &mut edits,
+        );
         assert_eq!(edits.len(), 4);
-        assert_eq!(map.extents(1).len(), 2);
+        assert_eq!(map.extents(GROUP).len(), 2);
     }
 
     /// A truncation leaves the dead keys 5 to 9. The last extent may be open again only when
@@ -476,12 +499,16 @@ mod tests {
     fn extent_of_group_zero_stays_closed_below_a_dead_tail() {
         let mut map = SegmentMap::default();
         let edits = &mut Vec::new();
-        map.insert(0, appended(1..10, 1, 100), edits);
-        map.remove(0, &(5..10), edits);
+        map.insert(GROUP_ZERO, appended(1..10, SEGMENT, ENTRY_BYTES), edits);
+        map.remove(GROUP_ZERO, &(5..10), edits);
 
         for index in 5..12 {
-            map.insert(0, appended(index..index + 1, 2, 100), edits);
-            assert_eq!(map.extents(0).last().unwrap().is_open, index >= 9);
+            map.insert(
+                GROUP_ZERO,
+                appended(index..index + 1, SEGMENT + 1, ENTRY_BYTES),
+                edits,
+            );
+            assert_eq!(map.extents(GROUP_ZERO).last().unwrap().is_open, index >= 9);
         }
     }
 
@@ -495,6 +522,8 @@ mod tests {
         let mut records = BTreeMap::new();
 
         for step in 0..5_000 {
+            // A new segment begins every 20 steps. Half of the changes start at the end of the log,
+            // and all start below index 60, so that they often hit existing extents.
             let segment = 1 + step / 20;
             let end = model.keys().next_back().map_or(1, |last| last + 1);
             let first = if random.bool() {
@@ -506,10 +535,14 @@ mod tests {
 
             let mut edits = Vec::new();
             if random.u8(..3) == 0 {
-                map.remove(1, &indexes, &mut edits);
+                map.remove(GROUP, &indexes, &mut edits);
                 model.retain(|index, _| !indexes.contains(index));
             } else {
-                map.insert(1, appended(indexes.clone(), segment, 100_000), &mut edits);
+                map.insert(
+                    GROUP,
+                    appended(indexes.clone(), segment, 100_000),
+                    &mut edits,
+                );
                 model.extend(indexes.map(|index| (index, segment)));
             }
 
@@ -530,10 +563,10 @@ mod tests {
                 } else {
                     record.end
                 };
-                assert!(loaded.load(1, record.resized(record.first..end)));
+                assert!(loaded.load(GROUP, record.resized(record.first..end)));
             }
 
-            assert_eq!(loaded.extents(1), map.extents(1));
+            assert_eq!(loaded.extents(GROUP), map.extents(GROUP));
             assert_eq!(loaded.live.0, map.live.0);
             let places = map.all().flat_map(|(_, extent)| {
                 (extent.first..extent.end).map(move |index| (index, extent.segment))

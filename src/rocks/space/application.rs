@@ -60,6 +60,8 @@ impl Db {
             [CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE]
                 .map(|size| families.property(family, size))
         });
+
+        // There is no sum, and nothing to plan, if the application has no families.
         let Some(bytes) = sizes.flatten().reduce(u64::saturating_add) else {
             return;
         };
@@ -87,6 +89,7 @@ impl Db {
             && !self.health.defers_compactions()
             && (any_family_has(NUM_IMMUTABLE_MEM_TABLE) || any_family_has(COMPACTION_PENDING));
 
+        // A compaction that is still running keeps its promise even if the new size does not fit.
         if !may_begin && !any_family_has(NUM_RUNNING_COMPACTIONS) {
             promise.resize(0);
         } else if fits {

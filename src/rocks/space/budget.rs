@@ -70,8 +70,8 @@ impl Budget {
     /// follows a compaction of the log therefore succeeds, and a refusal is rarely transient.
     pub(super) fn retry<T>(&self, purpose: Purpose, attempt: impl Fn() -> Result<T>) -> Result<T> {
         // Wait for two rounds of the reclaimer, because the first may have begun before this call.
-        // Entries wait for a third, so that they get the space of a snapshot that gives up after
-        // two.
+        // Entries wait for a third round: a snapshot that waits at the same time gives up after
+        // two, and the entries can then use the space of its partial file.
         let rounds = match purpose {
             Purpose::Write(BulkWrite::Entries) => 3,
             _ => 2,

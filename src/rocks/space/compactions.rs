@@ -119,8 +119,10 @@ impl Compactions {
 
     /// Runs a flush that the store itself starts.
     ///
-    /// This empties the memtable too, which writers would mistake for the awaited flush. The
-    /// awaited count therefore becomes 0, so that they keep syncing until the compaction ends.
+    /// Writers recognise a compaction's flush by a memtable with fewer records than the count in
+    /// `awaited_flush`. The store's own flush empties the memtable too, and would end their syncs
+    /// too early. This function therefore sets the count to 0, which no memtable can fall below, so
+    /// that writers keep syncing until the compaction ends.
     pub(crate) fn with_other_flush<T>(&self, flush: impl FnOnce() -> T) -> T {
         let mut awaited = self.awaited_flush.lock();
         if let Some((_, records)) = &mut *awaited {

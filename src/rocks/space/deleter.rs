@@ -60,6 +60,7 @@ impl Deletion {
             return None;
         }
 
+        // A reader of a snapshot holds the shared lock for as long as it needs the contents.
         match self.file.try_lock() {
             Err(TryLockError::WouldBlock) => return Some(BUSY_PAUSE),
             locked => locked.ok()?,
@@ -171,28 +172,29 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let deletion = large_file(dir.path());
         let backup = dir.path().join("backup");
-        let step = || {
-            let stays_queued = deletion.shorten().is_some();
-            let len = deletion.file.metadata().unwrap().len();
-            (stays_queued, len)
-        };
+        let stays_queued_after_step = || deletion.shorten().is_some();
+        let len = || deletion.file.metadata().unwrap().len();
 
         // The file is not deleted yet.
-        assert_eq!(step(), (true, LEN));
+        assert!(stays_queued_after_step());
+        assert_eq!(len(), LEN);
 
         // Only a backup has the file, so the deleter gives it up.
         std::fs::rename(&deletion.path, &backup).unwrap();
-        assert_eq!(step(), (false, LEN));
+        assert!(!stays_queued_after_step());
+        assert_eq!(len(), LEN);
 
         // The file is deleted, but has a reader.
         let reader = File::open(&backup).unwrap();
         reader.lock_shared().unwrap();
         std::fs::remove_file(backup).unwrap();
-        assert_eq!(step(), (true, LEN));
+        assert!(stays_queued_after_step());
+        assert_eq!(len(), LEN);
 
         // The reader has finished.
         reader.unlock().unwrap();
-        assert_eq!(step(), (true, LEN - PART_LEN));
+        assert!(stays_queued_after_step());
+        assert_eq!(len(), LEN - PART_LEN);
     }
 
     #[test]
@@ -201,6 +203,7 @@ mod tests {
         let deleter = Deleter::default();
         let queue = Arc::clone(&deleter.0);
 
+        // Offer one file too many. The path is never deleted, so the thread finishes no file.
         deleter.add((0..=FILES_MAX).map(|_| large_file(dir.path())));
         assert_eq!(queue.lock().files.len(), FILES_MAX);
 

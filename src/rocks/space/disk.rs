@@ -174,14 +174,19 @@ mod tests {
         fill(&file, 100_000, 100_000).unwrap();
         file.sync_all().unwrap();
 
+        // `blocks` counts the allocated space in units of 512 bytes.
         assert!(file.metadata().unwrap().blocks() * 512 >= 200_000);
     }
 
     #[test]
     fn probe_reports_only_a_shortage_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
-        for wanted in [0, 1, 200_000, 1 << 60] {
-            assert_eq!(probe(dir.path(), wanted).is_some(), wanted == 1 << 60);
+        let more_than_any_disk = 1 << 60;
+        for wanted in [0, 1, 200_000, more_than_any_disk] {
+            assert_eq!(
+                probe(dir.path(), wanted).is_some(),
+                wanted == more_than_any_disk
+            );
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }

@@ -132,6 +132,10 @@ mod tests {
     use super::*;
 
     const SEGMENT: u64 = 64 << 20;
+    const MIB: u64 = 1 << 20;
+    const GIB: u64 = 1 << 30;
+
+    /// The tests expect one result for each of these loads, in this order.
     const LOADS: [Load; 3] = [Load::Quiet, Load::Urgent, Load::Busy];
 
     /// Returns the position that the plan chooses under each of the `LOADS`, among SST files of 64
@@ -145,12 +149,15 @@ mod tests {
         LOADS.map(|load| next_step(&ssts, load, SEGMENT))
     }
 
+    /// Under every load, the plan chooses the file at position 2, which has no live entry.
     #[test]
     fn dead_table_is_dropped_before_any_entry_moves() {
-        assert_eq!(steps(&[1, 1, 0, 1], Method::Move), [Some(2); 3]);
+        let live_mib = [1, 1, 0, 1];
+        assert_eq!(steps(&live_mib, Method::Move), [Some(2); 3]);
     }
 
-    /// The two oldest files are partly dead, but within the allowance of a busy store.
+    /// The two oldest files have 59 + 24 dead MiB. A quiet or urgent store moves the entries of the
+    /// first file. A busy store waits, because it tolerates two segments (128 MiB) of dead bytes.
     #[test]
     fn busy_store_lets_the_start_of_its_logs_die_in_place() {
         let moved = Some(0);
@@ -159,11 +166,18 @@ mod tests {
 
     #[test]
     fn emptiest_table_moves_if_that_pays() {
+        // The file at position 1 has the fewest live bytes.
         assert_eq!(steps(&[9, 1, 20, 64], Method::Move), [Some(1); 3]);
+
+        // Only a quiet store copies more than it frees: here 40 MiB to free 24.
         assert_eq!(steps(&[40; 20], Method::Move), [Some(0), None, None]);
+
+        // Copying 50 MiB to free 14 exceeds even the limit of a quiet store, which is 3 to 1.
         assert_eq!(steps(&[50; 20], Method::Move), [None; 3]);
     }
 
+    /// A file of 64 MiB is rewritten with 32 live MiB, but not with 33. A busy store leaves it
+    /// alone in both cases, because it tolerates two segments of dead bytes.
     #[test]
     fn group_zero_is_copied_only_if_half_of_it_is_dead() {
         assert_eq!(
@@ -174,17 +188,31 @@ mod tests {
     }
 
     /// A log that is appended and compacted steadily always has some dead bytes. A busy store
-    /// rewrites it only if they grow far beyond that, and no store copies 100 GiB to free 120 MiB.
+    /// rewrites it only if they exceed two segments (128 MiB), and no store copies 100 GiB to free
+    /// 120 MiB.
     #[test]
     fn busy_store_leaves_a_sliding_log_to_rocksdb() {
-        let is_rewritten = |live, dead| {
-            let usage = Usage { live, dead };
+        let is_rewritten = |usage: Usage| {
             let method = Method::RewriteRecords;
             LOADS.map(|load| next_step(&[Candidate { usage, method }], load, SEGMENT).is_some())
         };
 
-        assert_eq!(is_rewritten(30 << 20, 120 << 20), [true, true, false]);
-        assert_eq!(is_rewritten(30 << 20, 2 << 30), [true; 3]);
-        assert_eq!(is_rewritten(100 << 30, 120 << 20), [false; 3]);
+        let steady_log = Usage {
+            live: 30 * MIB,
+            dead: 120 * MIB,
+        };
+        assert_eq!(is_rewritten(steady_log), [true, true, false]);
+
+        let mostly_dead_log = Usage {
+            live: 30 * MIB,
+            dead: 2 * GIB,
+        };
+        assert_eq!(is_rewritten(mostly_dead_log), [true; 3]);
+
+        let huge_log = Usage {
+            live: 100 * GIB,
+            dead: 120 * MIB,
+        };
+        assert_eq!(is_rewritten(huge_log), [false; 3]);
     }
 }

@@ -209,8 +209,9 @@ struct TargetKey {
     /// The name of the SST file or of the application's family. The other targets exist only once,
     /// so their method identifies them.
     name: Option<String>,
-    /// The leading zeros of the number of live bytes. A target that has shrunk to half thus counts
-    /// as new, because the entries that made an attempt fail may be deleted now.
+    /// The order of magnitude of the live bytes, as their number of leading zero bits. A target
+    /// that has shrunk to half thus counts as new, because the entries that made an attempt fail
+    /// may be deleted now.
     live_magnitude: u32,
 }
 
@@ -259,8 +260,8 @@ struct ReclaimWorker {
     next_measurement: Instant,
     /// The last measurement of each family of the application.
     application_usage: HashMap<String, Usage>,
-    /// The bytes that the store had written when [`Self::shrink_wals`] last used all its seals.
-    /// Another series of seals is tried only after further writes.
+    /// The bytes that the store had written when [`Self::shrink_wals`] last sealed [`WALS_MAX`]
+    /// segments in a row. Another series of seals is tried only after further writes.
     sealed_at_bytes: Option<u64>,
     /// Paces the merges of small SST files.
     merges: Backoff,
@@ -308,6 +309,7 @@ impl ReclaimWorker {
                 self.merge_small_ssts();
             }
 
+            // A drop may have deleted a corrupt SST file, so that its family is intact again.
             if self.rechecks.is_over() && std::mem::take(&mut self.has_dropped) {
                 self.rechecks.record(Ok(db.health.recheck_segments()));
             }
@@ -781,11 +783,14 @@ impl ReclaimWorker {
 mod tests {
     use super::*;
 
+    /// The pause begins at `TICK` (1 s), and doubles up to `RETRY_PAUSE_MAX` (600 s).
     #[test]
     fn pauses_grow_until_an_attempt_has_an_effect() {
         let mut backoff = Backoff::default();
+        let without_effect = || Ok(false);
+        let with_effect = Ok(true);
         for seconds in [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 600, 600] {
-            backoff.record(Ok(false));
+            backoff.record(without_effect());
             assert_eq!(backoff.last_failure.unwrap().pause.as_secs(), seconds);
         }
         assert!(!backoff.is_over());
@@ -793,7 +798,7 @@ mod tests {
         backoff.shorten();
         assert_eq!(backoff.last_failure.unwrap().pause, TICK);
 
-        backoff.record(Ok(true));
+        backoff.record(with_effect);
         assert!(backoff.is_over());
     }
 }

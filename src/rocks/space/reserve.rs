@@ -87,6 +87,8 @@ impl Reserve {
             ..Sizes::default()
         };
         let missing_reserve = self.bytes.saturating_sub(self.present_bytes());
+
+        // As in `is_scarce`, one more segment must fit twice: in the WAL and in an SST file.
         let promised_bytes = taken + 2 * sizes.segment;
 
         free_bytes(&self.disk.dir).saturating_add(freed)

@@ -71,6 +71,8 @@ pub(crate) fn rewrite_of_run(run: &[LiveFile], all_ssts: &[LiveFile]) -> Option<
         let low = inputs.clone().map(|sst| &sst.start_key).min()?;
         let high = inputs.clone().map(|sst| &sst.end_key).max()?;
         let live_bytes = size_of_ssts(inputs);
+
+        // Give up if the range has grown to more than twice the largest possible size of the run.
         if live_bytes > 2 * (run.len() * SMALL_SST_BYTES) as u64 {
             return None;
         }
@@ -95,8 +97,9 @@ fn level(sst: &LiveFile) -> (&str, i32) {
 impl Db {
     /// Returns a rewrite for each run of adjacent small SST files in the store's own database.
     ///
-    /// RocksDB never merges a file that overlaps no other. It moves the file to the last level as
-    /// it is and keeps it open, so small files would use more and more file descriptors.
+    /// RocksDB moves a file that overlaps no other to the next level as it is, instead of merging
+    /// it with its neighbours. Small files would therefore pile up. Each open of the store has to
+    /// check them all, and they compete for the limited number of files that RocksDB keeps open.
     pub(crate) fn small_sst_runs(&self) -> Result<Vec<Rewrite>> {
         if self.families.is_borrowed() {
             return Ok(Vec::new());
@@ -109,8 +112,8 @@ impl Db {
         });
         ssts.sort_by(|a, b| (level(a), &a.start_key).cmp(&(level(b), &b.start_key)));
 
-        // Segments have a lower limit, so that full segments of small memtables are not merged and
-        // each can still be dropped alone.
+        // A segment counts as small only if it is also far from full. With small memtables, even
+        // full segments would otherwise be merged, and could no longer be dropped one by one.
         let small_segment = (self.wal.segment_bytes_max() / 4).max(SMALL_SEGMENT_BYTES_MIN);
         let is_small = |sst: &LiveFile| {
             sst.size < SMALL_SST_BYTES
@@ -128,6 +131,7 @@ impl Db {
     /// [`Purpose::Reclaim`] only if the rewrite frees space at once. The size is the most
     /// additional disk space that it takes at any time.
     pub(crate) fn estimate(&self, rewrite: &Rewrite) -> Result<(Purpose, u64)> {
+        // A merge of small files serves to reduce their number, and may free nothing.
         if rewrite.keys.is_some() {
             return Ok((Purpose::Optional, rewrite.live_bytes));
         }
@@ -166,27 +170,33 @@ impl Db {
     pub(crate) fn rewrite(&self, rewrite: &Rewrite) -> Result<()> {
         self.wal.check_poison()?;
 
-        // A flush waits if compactions have fallen behind. In a borrowed database, assume so only
-        // while a compaction runs: its owner may have switched them off, and then no flush waits.
-        let would_wait = self.wal.would_any_flush_wait()
+        // A rewrite begins with a flush, which RocksDB stalls while level 0 has too many SST files,
+        // unless automatic compactions are off. The store does not know whether the owner of a
+        // borrowed database has switched them off, so there it expects a stall only while a
+        // compaction is running.
+        let would_flush_stall = self.wal.would_any_flush_wait()
             && (!self.families.is_borrowed() || self.families.sst_stats().is_compacting);
-        if would_wait || self.health.is_compaction_suspended(&rewrite.family) {
+        if would_flush_stall || self.health.is_compaction_suspended(&rewrite.family) {
             return Ok(());
         }
 
         let (purpose, bytes) = self.estimate(rewrite)?;
-        // The standing promise already covers one compaction of the store's own records, so only
-        // the excess needs a new promise.
+        // An own database always has space set aside for a compaction of the raft family, up to
+        // `COMPACTION_BYTES_MAX` (see `Space::own_compaction_bytes`). A rewrite that frees space in
+        // this family needs a new promise only for the bytes beyond that limit.
         let is_promised = rewrite.family == self.families.raft_family
             && !self.families.is_borrowed()
             && purpose == Purpose::Reclaim;
-        let bytes = if is_promised {
+        let unpromised_bytes = if is_promised {
             bytes.saturating_sub(COMPACTION_BYTES_MAX)
         } else {
             bytes
         };
-        let _promises = self.space.promise_copy(&self.wal, purpose, bytes, 0)?;
+        let _promises = self
+            .space
+            .promise_copy(&self.wal, purpose, unpromised_bytes, 0)?;
 
+        // While this guard lives, writes watch for the flush of the rewrite (precaution 1).
         let _running = self.space.compactions.start();
         self.verify_and_compact(rewrite)
     }
@@ -216,6 +226,8 @@ impl Db {
 
         // Drop the iterator now, or it would keep the inputs of the compaction on the disk.
         drop(rows);
+
+        // Another reader may have found corruption in this family meanwhile.
         if self.health.is_compaction_suspended(family) {
             return Ok(());
         }
@@ -232,6 +244,8 @@ impl Db {
         }
         self.wal.expect_flush(family)?;
 
+        // By default, a manual compaction does not rewrite the last level on its own. Both settings
+        // force it to; `ForceOptimized` skips the files that this compaction has just written.
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(match rewrite.keys {
             Some(_) => BottommostLevelCompaction::Force,
@@ -271,27 +285,35 @@ impl Db {
         );
     }
 
-    /// Writes tombstones for the entries before and after the log of group 0. Only the segment map
-    /// knows that they are dead, so RocksDB would otherwise copy them.
+    /// Writes tombstones for the dead entries of group 0, so that the rewrite leaves them out.
+    ///
+    /// The deletion of an entry that is already flushed only removes it from the segment map.
+    /// RocksDB still takes its key for live, and would copy it. Such keys lie before the first
+    /// index after a compaction of the log, and beyond the last index after a truncation.
     fn delete_dead_of_group_zero(&self) -> Result<()> {
         let Some(segments) = &self.records.segments else {
             return Ok(());
         };
 
+        // Keep other writes out until the tombstones are written. An append could otherwise reuse a
+        // dead index, and the tombstone would delete the new entry.
         let mut writer = self.wal.lock();
         let map = segments.map.lock();
-        let extents = map.extents(0);
+        let group = 0;
+        let extents = map.extents(group);
         let live_indexes = match (extents.first(), extents.last()) {
             (Some(first), Some(last)) => first.first..last.end,
+            // The log is empty, so the second range below covers all dead keys.
             _ => 0..0,
         };
-        let dead_end = map.zero_dead_end;
+        let dead_before_log = 0..live_indexes.start;
+        let dead_after_log = live_indexes.end..map.zero_dead_end;
         drop(map);
 
         // The keys of group 0 contain no segment number, so any segment will do.
         let mut batch = WriteBatch::default();
-        segments.delete(&mut batch, 0, segments.first, 0..live_indexes.start)?;
-        segments.delete(&mut batch, 0, segments.first, live_indexes.end..dead_end)?;
+        segments.delete(&mut batch, group, segments.first, dead_before_log)?;
+        segments.delete(&mut batch, group, segments.first, dead_after_log)?;
         self.records
             .write(&mut writer, &[BatchEncoder::of(batch.data()).finish()])
     }

@@ -115,6 +115,7 @@ mod tests {
     fn fill(purposes: &[Purpose], check: impl Fn(Model, Purpose)) {
         let mut random = fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed());
         for _ in 0..500 {
+            // Sizes are below 1 GiB. The random shift spreads them over many orders of magnitude.
             let mut size = || random.u64(..1 << 30) >> random.u32(..20);
             let sizes = Sizes {
                 segment: segment_bytes(size(), size(), size()),
@@ -140,6 +141,7 @@ mod tests {
                 }
             }
 
+            // The largest size must be refused, and not overflow into a small one.
             assert!(disk.accept(Write(Entries), u64::MAX).is_none());
         }
     }
@@ -152,6 +154,8 @@ mod tests {
         });
     }
 
+    /// After any accepted write of entries, the store can still free space: a snapshot fits even if
+    /// it has grown by half a segment, and so does the move of a whole segment after that snapshot.
     #[test]
     fn entries_leave_space_for_a_grown_snapshot_and_then_a_move() {
         fill(&[Optional, Write(Entries)], |disk, _| {
@@ -167,6 +171,8 @@ mod tests {
         });
     }
 
+    /// After any accepted write of entries, a copy of the application's families still fits. The
+    /// store requests the space of that copy with the purpose of a snapshot.
     #[test]
     fn entries_leave_space_for_a_compaction_of_the_application() {
         fill(&[Optional, Write(Entries)], |disk, _| {
@@ -178,6 +184,7 @@ mod tests {
         });
     }
 
+    /// Entries still fit after the last proposal or oversized snapshot that the rule accepts.
     #[test]
     fn proposals_and_snapshots_are_refused_before_entries() {
         fill(&[Write(Proposal), Write(Snapshot)], |disk, purpose| {
@@ -189,8 +196,11 @@ mod tests {
             } = disk.sizes;
 
             if purpose == Write(Proposal) {
+                // The margin of a proposal is one segment larger than that of entries.
                 assert!(disk.accept(Write(Entries), segment).is_some(), "{disk:?}");
             } else if new_snapshots >= largest_snapshot.max(application_copy) + segment {
+                // The snapshots have used up the space that entries leave for them. They still
+                // leave one segment free, of which the margin of entries is only three quarters.
                 assert!(
                     disk.accept(Write(Entries), segment / 4).is_some(),
                     "{disk:?}"

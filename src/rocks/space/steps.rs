@@ -29,9 +29,9 @@ use crate::rocks::records::entries::read_extent;
 use crate::rocks::segments::map::{EXTENT_BYTES_MAX, Extent, Span};
 use crate::rocks::segments::span_of;
 
-/// Moved entries get their own segment if they fill this fraction of one. Mixed with new
-/// entries,
-/// they would have to move again once those are compacted.
+/// Moved entries get a segment of their own if they have at least a memtable's size divided by this
+/// number. They are likely to outlive new entries, so in a shared segment they would have to move
+/// again once the new entries are compacted.
 const OWN_SEGMENT_DIVISOR: u64 = 16;
 
 /// An SST file of entries.
@@ -170,8 +170,9 @@ impl Db {
             return Ok(false);
         };
 
-        // A move frees nothing while a backup has a hard link to the SST file, so it needs the
-        // larger margin. The move is still useful, or each later backup would link that file again.
+        // A move frees nothing while a backup has a hard link to the SST file. It then counts as
+        // optional work, which has to leave more of the disk free. The move is still useful, or
+        // each later backup would link that file again.
         let is_linked = self.families.is_linked(&sst.file);
         let purpose = if is_linked {
             Purpose::Optional

@@ -65,6 +65,8 @@ mod tests {
             let rows = rocks.iterator(IteratorMode::Start);
             rows.map(std::result::Result::unwrap).collect()
         };
+
+        // Create a store, and reopen it as a tool does, so that RocksDB merges no SST files.
         let options = StoreOptions::default();
         drop(Db::open(dir.path(), &options).unwrap());
         let db = offline::open(dir.path(), offline::lock(dir.path()).unwrap()).unwrap();
@@ -75,7 +77,8 @@ mod tests {
         };
 
         // Each SST file overwrites some records of the earlier ones and deletes others.
-        for round in 0..6 {
+        let rounds: u8 = 6;
+        for round in 0..rounds {
             write(&|changes| {
                 for key in round..10 {
                     db.records.put(changes, &[key], &[round; 100]).unwrap();
@@ -99,15 +102,12 @@ mod tests {
 
         let path = dir.path().join(DATABASE_DIR);
         let rocks = open_fifo(&path, &path, RAFT_COLUMN_FAMILY).unwrap();
-        let sizes = || {
-            [true, false]
-                .map(|are_old| old_ssts.sizes(&rocks, are_old).unwrap())
-                .concat()
-        };
+        let old_sizes = || old_ssts.remaining_ssts(&rocks).unwrap();
+        let sizes = || [old_sizes(), old_ssts.newer_ssts(&rocks).unwrap()].concat();
 
         // A size limit just below the total size makes RocksDB delete the oldest file.
         let mut steps = 0;
-        while !old_ssts.sizes(&rocks, true).unwrap().is_empty() {
+        while !old_sizes().is_empty() {
             let sizes_before = sizes();
             let bytes: usize = sizes_before.iter().map(|(_, size)| size).sum();
             delete_oldest(&rocks, RAFT_COLUMN_FAMILY, bytes - 1).unwrap();
@@ -116,6 +116,6 @@ mod tests {
             assert_eq!(rows(&rocks), expected);
             steps += 1;
         }
-        assert!(steps >= 6, "{steps}");
+        assert!(steps >= rounds, "{steps}");
     }
 }

@@ -73,8 +73,8 @@ mod tests {
 
     use super::*;
 
-    /// Zeros after the records of an older WAL ended the prefix, so that a repair deleted the
-    /// intact writes in the next WAL.
+    /// The first of two WALs ends in zeros. If they only follow its writes, the prefix includes the
+    /// second WAL, so that a repair keeps it. If they replace a write, the prefix ends there.
     #[test]
     fn prefix_continues_after_zeros_unless_they_replace_a_write() {
         let dir = tempfile::tempdir().unwrap();
@@ -91,15 +91,21 @@ mod tests {
         let one_write = fs::read(&first_wal).unwrap();
         rocks.put("2", "").unwrap();
         let two_writes = fs::read(&first_wal).unwrap();
+
+        // The flush starts the second WAL. Each key equals the sequence number of its write.
         rocks.flush().unwrap();
         rocks.put("3", "").unwrap();
         drop(rocks);
 
+        // Each case has the intact start of the first WAL, and the sequence number after the
+        // prefix. The prefix has all three writes, only the first, or none.
         for (mut bytes, next_sequence) in [(two_writes, 4), (one_write, 2), (Vec::new(), 0)] {
             bytes.resize(4096, 0);
             fs::write(&first_wal, bytes).unwrap();
 
-            let prefix = consistent_prefix(dir.path(), 0, Some(0)).unwrap();
+            let min_wal = 0;
+            let flushed_sequence = Some(0);
+            let prefix = consistent_prefix(dir.path(), min_wal, flushed_sequence).unwrap();
             assert_eq!(prefix.next_sequence, next_sequence);
         }
     }

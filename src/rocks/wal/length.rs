@@ -57,19 +57,27 @@ impl WalLength {
         }
     }
 
-    /// Counts a record of `len` bytes that was written to the newest WAL in `dir`.
+    /// Counts a record of `len` bytes that was written to the newest WAL in `dir`, and lengthens
+    /// the file if the records have outgrown the last step.
+    ///
+    /// `switches` is the number of times that the store has started a new WAL since the open.
     #[inline]
     pub(in crate::rocks) fn add(&mut self, dir: &Path, switches: u64, len: u64) {
-        if switches != self.switches {
+        let is_new_wal = switches != self.switches;
+        if is_new_wal {
             self.switches = switches;
             self.written_bytes = 0;
             self.allocated_bytes = 0;
         }
 
+        // RocksDB splits a record at the end of each block, and gives each part a header.
         let headers = 1 + len / BLOCK_LEN;
         self.written_bytes += len + HEADER_LEN * headers;
 
-        if self.written_bytes > self.allocated_bytes.max(BLOCK_LEN) && self.step_max > 0 {
+        // A WAL is not lengthened until its records exceed the first block.
+        let is_step_due = self.written_bytes > self.allocated_bytes.max(BLOCK_LEN);
+        let is_enabled = self.step_max > 0;
+        if is_step_due && is_enabled {
             // A short WAL gets a short step, because an open after a crash has to read the unused
             // part of the file.
             let step = (4 * self.written_bytes).min(self.step_max);

@@ -7,6 +7,12 @@ const NUMBER: u64 = 12;
 /// The number that the file had before it was recycled.
 const OLD_NUMBER: u64 = 9;
 
+/// The sequence number with which a [`WalWriter`] begins the WAL under test.
+const FIRST_SEQUENCE: u64 = NUMBER * 1000;
+
+/// An arbitrary shift for [`recycled_wal`], which puts other old bytes after the new records.
+const OLD_RECORDS_SHIFT: usize = 113;
+
 // The types of plain records.
 const WHOLE: u8 = 1;
 const FIRST: u8 = 2;
@@ -42,7 +48,7 @@ impl WalWriter {
     }
 
     /// Appends a batch that takes three sequence numbers and has `len` bytes after its header.
-    fn batch(&mut self, len: usize) {
+    fn batch_of_len(&mut self, len: usize) {
         let mut batch = self.sequence.to_le_bytes().to_vec();
         batch.extend(3u32.to_le_bytes());
         batch.extend((0..len).map(|n| (n * 31 + len) as u8));
@@ -93,11 +99,11 @@ impl WalWriter {
 fn sample_wal(format: Format, number: u64) -> WalWriter {
     let mut wal = WalWriter::new(format, number);
     while wal.bytes.len() < BLOCK_LEN - 3000 {
-        wal.batch(997);
+        wal.batch_of_len(997);
     }
-    wal.batch(3300);
-    wal.batch(6);
-    wal.batch(13);
+    wal.batch_of_len(3300);
+    wal.batch_of_len(6);
+    wal.batch_of_len(13);
     wal
 }
 
@@ -105,10 +111,10 @@ fn sample_wal(format: Format, number: u64) -> WalWriter {
 /// moves the records of the older WAL by this many bytes.
 fn recycled_wal(live: &[u8], shift: usize) -> Vec<u8> {
     let mut stale = WalWriter::new(Format::Recyclable, OLD_NUMBER);
-    stale.batch(shift);
+    stale.batch_of_len(shift);
     while stale.bytes.len() < live.len() + 9000 {
-        stale.batch(100);
-        stale.batch(3000);
+        stale.batch_of_len(100);
+        stale.batch_of_len(3000);
     }
 
     stale.bytes[..live.len()].copy_from_slice(live);
@@ -124,10 +130,12 @@ fn check_returns_sequence_numbers_and_end() {
     for format in [Format::Plain, Format::Recyclable] {
         let wal = sample_wal(format, NUMBER);
         let whole = ValidPrefix {
-            sequences: Some(12_000..wal.sequence),
+            sequences: Some(FIRST_SEQUENCE..wal.sequence),
             end: wal.bytes.len(),
         };
         assert_eq!(check(&wal.bytes, NUMBER), Ok(whole));
+
+        // Old bytes may follow recyclable records, but are corruption after plain ones.
         assert_eq!(
             check(&recycled_wal(&wal.bytes, 0), NUMBER).is_ok(),
             format == Format::Recyclable
@@ -137,7 +145,7 @@ fn check_returns_sequence_numbers_and_end() {
     // The remains of an older WAL are not part of the result.
     let wal = sample_wal(Format::Recyclable, NUMBER);
     let whole = check(&recycled_wal(&wal.bytes, 0), NUMBER).unwrap();
-    assert_eq!(whole.sequences, Some(12_000..wal.sequence));
+    assert_eq!(whole.sequences, Some(FIRST_SEQUENCE..wal.sequence));
     assert_eq!(whole.end, wal.bytes.len(), "without the stale bytes");
 
     // A file with only old records, an empty file and a zeroed file have no batch.
@@ -146,6 +154,8 @@ fn check_returns_sequence_numbers_and_end() {
     assert_eq!(sequences(&[0; 70_000]), None);
 }
 
+/// Cuts a plain WAL at each offset near its start, and from shortly before its second block to its
+/// end. The missing part is either absent or zeroed, as after a crash.
 #[test]
 fn check_accepts_wal_torn_anywhere() {
     let wal = sample_wal(Format::Plain, NUMBER).bytes;
@@ -154,13 +164,16 @@ fn check_accepts_wal_torn_anywhere() {
 
         let mut zeroed = wal[..cut].to_vec();
         zeroed.resize(wal.len() + 5000, 0);
-        // A record that ends in zeros may be refused for its checksum, as RocksDB does.
+        // A record that ends in zeros may be refused for its checksum, as RocksDB does. But the
+        // scan must not claim that valid records follow it.
         let result = check(&zeroed, NUMBER).err();
         let is_torn = result.is_none_or(|result| result.reason != INVALID_BEFORE_VALID);
         assert!(is_torn, "cut at {cut}");
     }
 }
 
+/// Stops the overwriting of an old WAL at each of the first 60 and last 40 bytes, and at a sample
+/// of those between. The scan must accept the WAL, without the last batch, which is incomplete.
 #[test]
 fn check_accepts_recycled_wal_torn_anywhere() {
     let wal = sample_wal(Format::Recyclable, NUMBER);
@@ -171,7 +184,7 @@ fn check_accepts_recycled_wal_torn_anywhere() {
         .chain(sampled_cuts)
         .chain(tail_start..wal.bytes.len())
     {
-        for stale in [0, 113] {
+        for stale in [0, OLD_RECORDS_SHIFT] {
             let torn = recycled_wal(&wal.bytes[..cut], stale);
             let result = check(&torn, NUMBER);
             let whole = result.unwrap_or_else(|e| panic!("cut {cut}, stale {stale}: {e:?}"));
@@ -189,7 +202,7 @@ fn check_refuses_every_flipped_bit_of_header() {
         let wal = sample_wal(format, NUMBER);
         let mut images = vec![wal.bytes.clone()];
         if format == Format::Recyclable {
-            images.extend([0, 113].map(|stale| recycled_wal(&wal.bytes, stale)));
+            images.extend([0, OLD_RECORDS_SHIFT].map(|stale| recycled_wal(&wal.bytes, stale)));
         }
 
         // Test the first header, and the last five, which surround the end of the first block.
@@ -207,11 +220,12 @@ fn check_refuses_every_flipped_bit_of_header() {
     }
 }
 
-/// In a recycled WAL, a torn last write looks like a corrupt one.
+/// Flips a bit in the payload of each record in turn. The scan reports corruption except in the
+/// last record: in a recycled WAL, that record could be a torn write that ends in old bytes.
 #[test]
 fn check_refuses_corrupt_payload_except_last_of_recycled_wal() {
     let wal = sample_wal(Format::Recyclable, NUMBER);
-    let image = recycled_wal(&wal.bytes, 113);
+    let image = recycled_wal(&wal.bytes, OLD_RECORDS_SHIFT);
     let payload_bit = |header: usize| (header + RECYCLABLE_HEADER_LEN + 2) * 8;
 
     for header in &wal.headers {
@@ -223,6 +237,8 @@ fn check_refuses_corrupt_payload_except_last_of_recycled_wal() {
     }
 }
 
+/// Zeroes the header of the second to last record. Zeros normally end a WAL, but the valid record
+/// after them shows that data is missing.
 #[test]
 fn check_refuses_zeros_before_valid_record() {
     for format in [Format::Plain, Format::Recyclable] {
@@ -236,7 +252,7 @@ fn check_refuses_zeros_before_valid_record() {
             offset,
             reason: INVALID_BEFORE_VALID,
             prefix: ValidPrefix {
-                sequences: Some(12_000..wal.sequence - 6),
+                sequences: Some(FIRST_SEQUENCE..wal.sequence - 6),
                 end: offset,
             },
         };
@@ -251,7 +267,10 @@ fn check_accepts_wal_cut_after_valid_prefix() {
     for format in [Format::Plain, Format::Recyclable] {
         let wal = sample_wal(format, NUMBER);
         for header in &wal.headers[wal.headers.len() - 6..] {
-            for image in [wal.bytes.clone(), recycled_wal(&wal.bytes, 113)] {
+            for image in [
+                wal.bytes.clone(),
+                recycled_wal(&wal.bytes, OLD_RECORDS_SHIFT),
+            ] {
                 let mut corrupt = image;
                 corrupt[header + format.header_len() + 2] ^= 1;
 
@@ -268,11 +287,14 @@ fn check_accepts_wal_cut_after_valid_prefix() {
 #[test]
 fn check_refuses_missing_batch_and_fragment() {
     let mut wal = WalWriter::new(Format::Recyclable, NUMBER);
-    wal.batch(10);
+    wal.batch_of_len(10);
+
+    // Skip a sequence number, as if a batch were lost.
     wal.sequence += 1;
-    wal.batch(10);
+    wal.batch_of_len(10);
     assert_eq!(check(&wal.bytes, NUMBER).unwrap_err().reason, SEQUENCE_GAP);
 
+    // In these sequences of record types, a batch lacks its first or its last fragment.
     let fragments = [
         (&[LAST][..], "a batch without its beginning"),
         (&[FIRST, WHOLE], "a batch without its end"),
@@ -298,7 +320,7 @@ fn has_foreign_record_finds_valid_record_of_unknown_type() {
         assert!(is_foreign(&wal.bytes), "{format:?}");
         assert!(has_foreign_record(&wal.bytes, NUMBER, end));
 
-        wal.batch(10);
+        wal.batch_of_len(10);
         assert!(is_foreign(&wal.bytes), "{format:?}");
 
         // With a wrong checksum, the record no longer proves another version of RocksDB.
@@ -306,6 +328,7 @@ fn has_foreign_record_finds_valid_record_of_unknown_type() {
         assert!(!is_foreign(&wal.bytes), "{format:?}: corruption");
     }
 
+    // The types 0 and 9 are unknown too, but these bytes have no valid checksum.
     assert!(!has_foreign_record(&[0; 70_000], NUMBER, 0));
     assert!(!has_foreign_record(&[9; 12], NUMBER, 0));
 }
@@ -313,9 +336,9 @@ fn has_foreign_record_finds_valid_record_of_unknown_type() {
 #[test]
 fn torn_tail_ignores_corruption_before_valid_record() {
     let mut wal = WalWriter::new(Format::Plain, 0);
-    wal.batch(100);
+    wal.batch_of_len(100);
     let first_end = wal.bytes.len();
-    wal.batch(200);
+    wal.batch_of_len(200);
     let whole = wal.bytes.clone();
     assert_eq!(torn_tail(&whole), None);
 
@@ -325,21 +348,27 @@ fn torn_tail_ignores_corruption_before_valid_record() {
     assert_eq!(torn_tail(&torn), Some(first_end));
     assert_eq!(torn_tail(&whole[..whole.len() - 1]), Some(first_end));
 
+    // An invalid record is not torn if it is the first, or lies in the middle. Byte 20 of a record
+    // is in its payload.
     let mut corrupt = whole.clone();
     corrupt[20] ^= 1;
     assert_eq!(torn_tail(&corrupt), None, "no valid record before it");
 
-    wal.batch(50);
+    wal.batch_of_len(50);
     let mut corrupt = wal.bytes.clone();
     corrupt[first_end + 20] ^= 1;
     assert_eq!(torn_tail(&corrupt), None, "a valid record after it");
 }
 
+/// RocksDB loops forever on a recyclable header that follows plain records. The search must find
+/// that header, whether it starts at offset 0 or at the end of the valid records.
 #[test]
 fn hangs_rocksdb_at_finds_recycled_record_after_valid_records_and_corruption() {
     let mut wal = WalWriter::new(Format::Plain, NUMBER);
-    wal.batch(100);
+    wal.batch_of_len(100);
     let end = wal.bytes.len();
+
+    // The header has an arbitrary checksum, the length 0, and the recyclable type 5.
     let recyclable_header = [7, 7, 7, 7, 0, 0, 5];
 
     let mut bytes = wal.bytes.clone();
@@ -357,13 +386,14 @@ fn hangs_rocksdb_at_finds_recycled_record_after_valid_records_and_corruption() {
     // A WAL that begins with such a record is a recycled one.
     assert_eq!(hangs_rocksdb_at(&recyclable_header, 0), None);
     let mut wal = WalWriter::new(Format::Recyclable, NUMBER);
-    wal.batch(100);
+    wal.batch_of_len(100);
     wal.bytes.extend(recyclable_header);
     assert_eq!(hangs_rocksdb_at(&wal.bytes, end), None);
 }
 
 /// The payloads of the older WAL consist of bytes that are valid record types, so each offset looks
-/// like a header. With a checksum for each offset, the open after a kill took over a minute.
+/// like a header. The scan must not compute a checksum for each offset, which can delay an open by
+/// over a minute.
 #[test]
 fn check_computes_no_checksums_within_old_payloads() {
     let mut old_wal = WalWriter::new(Format::Recyclable, OLD_NUMBER);
@@ -391,6 +421,8 @@ fn check_searches_only_the_old_payload_that_a_torn_first_record_has_corrupted() 
     for _ in 0..8 {
         old_wal.record(WHOLE, &[1; BLOCK_LEN - RECYCLABLE_HEADER_LEN]);
     }
+
+    // Only the first 512 bytes of the first new record, about half of it, have reached the disk.
     old_wal.bytes[..512].copy_from_slice(&sample_wal(Format::Recyclable, NUMBER).bytes[..512]);
 
     CHECKSUMS.set(0);
@@ -413,6 +445,8 @@ fn check_finds_plain_records_after_a_misdirected_write_of_a_recycled_log() {
     }
 }
 
+/// Puts 1 to 39 invalid bytes between two valid records. The search jumps from one occurrence of
+/// the WAL number to the next, and must find the second record after every such gap.
 #[test]
 fn check_finds_a_recyclable_record_at_every_distance_from_the_end() {
     // The bytes of the second number equal those of the gap and the record type, so the search for
@@ -420,6 +454,8 @@ fn check_finds_a_recyclable_record_at_every_distance_from_the_end() {
     for number in [NUMBER, 0x0505_0505] {
         for gap in 1..40 {
             let mut wal = WalWriter::new(Format::Recyclable, number);
+
+            // The shortest valid batch is its header of 12 bytes.
             wal.record(WHOLE, &[0; 12]);
             wal.bytes.extend(vec![5; gap]);
             wal.record(WHOLE, &[]);
@@ -432,6 +468,8 @@ fn check_finds_a_recyclable_record_at_every_distance_from_the_end() {
     }
 }
 
+/// The first block is replaced by zeros, by bytes that look like a recyclable header (type 5), or
+/// by the block of an older WAL. The WAL then seems empty, but its later records reveal the loss.
 #[test]
 fn check_finds_valid_record_after_lost_first_block() {
     // Each case has the format of the WAL, and the bytes that replace its first block.
