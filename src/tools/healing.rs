@@ -146,6 +146,7 @@ impl CorruptEntries {
         commit: u64,
         term: impl Fn(u64) -> u64,
     ) -> Self {
+        // The anchor is the entry after the corrupt ones, unless they reach the end of the log.
         let index = indexes.end.min(last_index);
         CorruptEntries {
             group,
@@ -405,8 +406,9 @@ pub(super) fn discard_unneeded(
 ) -> Result<bool> {
     let (state, corrupt_ranges) = scan(db, group)?;
 
-    // A machine in the store does not need the snapshot once it has applied a later entry. If the
-    // applied index is the snapshot's, the snapshot may be installed but not yet restored.
+    // A state machine that keeps its data in the store does not need the snapshot once it has
+    // applied a later entry. If the applied index is the snapshot's, the snapshot may be installed
+    // but not yet restored.
     let needs_snapshot = !is_machine_in_store || state.snapshot_index() == state.applied;
     let is_snapshot_corrupt = match check_snapshot(snapshots, group, &state) {
         Ok(()) => false,
