@@ -271,6 +271,8 @@ pub(crate) fn create_whole<E: From<Error>>(
         return Err(e);
     }
 
+    // Move the contents up. The temporary directory marks `dir` as incomplete, so it is deleted
+    // only after the moves are durable.
     if dir_exists {
         for path in list(&partial_dir)? {
             rename(&path, &dir.join(path.file_name().unwrap_or_default()))?;
@@ -399,8 +401,7 @@ mod tests {
     use super::*;
 
     /// A forked child process has a copy of the lock's descriptor until its exec. If that copy kept
-    /// the
-    /// lock, a store could not be reopened while its process starts another program.
+    /// the lock, a store could not be reopened while its process starts another program.
     #[test]
     fn copy_of_the_open_file_does_not_keep_the_lock() {
         let dir = tempfile::tempdir().unwrap();
@@ -413,6 +414,8 @@ mod tests {
         Lock::exclusive(&path).unwrap();
     }
 
+    /// The directory's name ends with the family's name. Dots and slashes are percent-encoded, so
+    /// that a name cannot lead to another directory.
     #[test]
     fn snapshot_directories_differ_between_families() {
         let dir_of = |family| snapshot_dir_of_family(Path::new("/data/db"), family);

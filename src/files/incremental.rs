@@ -126,6 +126,7 @@ impl IncrementalFile {
     fn sync_part(&mut self) -> io::Result<()> {
         WAL_ACTIVITY.wait_until_idle(self.deadline);
 
+        // The duration of this sync limits how long the next part may wait.
         let start = Instant::now();
         self.file.sync_data()?;
         self.deadline = Instant::now() + start.elapsed();
@@ -194,6 +195,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let from = dir.path().join("from");
         let to = dir.path().join("to");
+
+        // The file has about 7/3 parts. The pattern's length does not divide `PART_LEN`, so each
+        // part has different bytes.
         let bytes = b"abcdefg".repeat(PART_LEN / 3);
         std::fs::write(&from, &bytes).unwrap();
 

@@ -516,7 +516,7 @@ fn encode_end(data_bytes: u64, data_crc: u32) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::writer::tests::{staged, temp};
+    use super::writer::tests::{ID, staged, temp};
     use super::*;
 
     /// Of four files, the orphan and the unfinished snapshot are deleted. The file that the caller
@@ -527,21 +527,26 @@ mod tests {
         let staged_snapshot = staged(&dir, b"kept");
         let kept = staged_snapshot.record().file.unwrap();
 
+        // `keep` leaves the file on the disk, although no record names it.
         let orphan = staged(&dir, b"orphan");
         let orphan_path = dir.file_path(&orphan.record().file.unwrap());
         orphan.keep();
 
-        let unfinished = dir.path.join(format!("{:016x}-1-1-9{TMP_SUFFIX}", 3));
+        let unfinished = dir
+            .path
+            .join(format!("{:016x}-1-1-9{TMP_SUFFIX}", ID.group));
         let foreign = dir.path.join("README.snap");
         std::fs::write(&unfinished, b"").unwrap();
         std::fs::write(&foreign, b"").unwrap();
 
+        // List the files in memory, as an open does, but delete none of them yet.
         dir.load(|_, _| false).unwrap();
-        dir.remove_of_group(3, Some(&kept));
+        dir.remove_of_group(ID.group, Some(&kept));
 
         assert!(!orphan_path.exists() && !unfinished.exists());
         assert!(foreign.exists() && dir.file_path(&kept).exists());
 
+        // Dropping the handle deletes the last snapshot file, so no name may remain in memory.
         drop(staged_snapshot);
         assert!(dir.files.0.lock().is_empty());
     }

@@ -353,7 +353,7 @@ impl MarkerFile {
 mod tests {
     use super::*;
 
-    const ID: [u8; 16] = [9; 16];
+    const STORE_ID: [u8; 16] = [9; 16];
 
     fn read_slots(dir: &Path) -> Vec<u8> {
         fs::read(path(dir)).unwrap()
@@ -366,7 +366,7 @@ mod tests {
         for policy in [SyncMarkerPolicy::Background, SyncMarkerPolicy::Strict] {
             let dir = tempfile::tempdir().unwrap();
             assert_eq!(read(dir.path()).unwrap(), None);
-            let mut marker = SyncMarker::create(dir.path(), ID, policy).unwrap();
+            let mut marker = SyncMarker::create(dir.path(), STORE_ID, policy).unwrap();
 
             for round in 1..4 {
                 for sequence in [round * 10, round * 10 + 5, round * 10 + 3] {
@@ -375,7 +375,8 @@ mod tests {
 
                 // Read before closing, as after a kill.
                 let (record, _) = read(dir.path()).unwrap().unwrap();
-                assert_eq!((record.store_id, record.sequence), (ID, round * 10 + 5));
+                assert_eq!(record.store_id, STORE_ID);
+                assert_eq!(record.sequence, round * 10 + 5);
 
                 drop(marker);
                 let (after_close, slot) = read(dir.path()).unwrap().unwrap();
@@ -385,10 +386,12 @@ mod tests {
         }
     }
 
+    /// Each round writes three records, which must all go to the unsynced slot (invariant 2). A
+    /// sync then swaps the roles of the slots for the next round.
     #[test]
     fn synced_slot_is_unchanged_until_other_slot_is_synced() {
         let dir = tempfile::tempdir().unwrap();
-        drop(SyncMarker::create(dir.path(), ID, SyncMarkerPolicy::Strict).unwrap());
+        drop(SyncMarker::create(dir.path(), STORE_ID, SyncMarkerPolicy::Strict).unwrap());
         let newest = read(dir.path()).unwrap().unwrap();
 
         // Build the marker without its background thread, so that only the test syncs the file.
@@ -431,21 +434,23 @@ mod tests {
     #[test]
     fn strict_policy_syncs_each_record_once() {
         let dir = tempfile::tempdir().unwrap();
-        let strict = SyncMarker::create(dir.path(), ID, SyncMarkerPolicy::Strict).unwrap();
+        let strict = SyncMarker::create(dir.path(), STORE_ID, SyncMarkerPolicy::Strict).unwrap();
 
-        for sequence in 1..20 {
+        let last_sequence = 19;
+        for sequence in 1..=last_sequence {
             strict.record(sequence).unwrap();
         }
         // A repeated sequence number needs no sync.
-        strict.record(19).unwrap();
+        strict.record(last_sequence).unwrap();
 
-        assert_eq!(strict.syncs(), 19);
+        assert_eq!(strict.syncs(), last_sequence);
     }
 
     #[test]
     fn record_reports_failed_write_and_earlier_failed_background_sync() {
         let dir = tempfile::tempdir().unwrap();
         for policy in [SyncMarkerPolicy::Background, SyncMarkerPolicy::Strict] {
+            // A failed write is reported by the same call, under both policies.
             let marker = SyncMarker::read_only(dir.path(), policy).unwrap();
             assert!(matches!(
                 marker.record(1),
@@ -453,6 +458,7 @@ mod tests {
             ));
         }
 
+        // A background sync fails only after `record` has returned, so later calls report it.
         let marker = SyncMarker::unsyncable(SyncMarkerPolicy::Background).unwrap();
         marker.record(1).unwrap();
         raft_rocks_testkit::until_blocking("the sync fails", || marker.check().err());
@@ -466,6 +472,7 @@ mod tests {
         assert_keeps_failing(&SyncMarker::unsyncable(SyncMarkerPolicy::Strict).unwrap());
     }
 
+    /// Asserts that `record` reports a failed sync, for a repeated sequence number and a new one.
     fn assert_keeps_failing(marker: &SyncMarker) {
         for sequence in [1, 1, 2] {
             assert!(matches!(
@@ -493,6 +500,8 @@ mod tests {
         );
     }
 
+    /// A marker of the future version 9 has no slot that this version can decode. The error must
+    /// name that version instead of reporting corruption.
     #[test]
     fn read_reports_newer_format_without_corruption() {
         let dir = tempfile::tempdir().unwrap();

@@ -314,12 +314,17 @@ mod tests {
     use std::fs;
 
     use super::super::CHUNK_BYTES;
-    use super::super::writer::tests::{noise, staged, temp};
+    use super::super::writer::tests::{ID, noise, staged, temp};
     use super::*;
     use crate::error::Reason;
 
+    // The values of the last argument of `verify`.
+    const ALL_DATA: bool = true;
+    const HEADER_ONLY: bool = false;
+
     #[test]
     fn file_cannot_be_pinned_after_its_deletion() {
+        // `tempfile` returns an open file that has no name, like one that was deleted.
         let deleted = tempfile::tempfile().unwrap();
         assert_eq!(pin(deleted).unwrap_err().kind(), io::ErrorKind::NotFound);
     }
@@ -331,7 +336,7 @@ mod tests {
         for len in [0, 1, full - 1, full, full + 1, 3 * full + 5] {
             let data = noise(len);
             let staged = staged(&dir, &data);
-            assert_eq!(read_all(&dir, 3, &staged.record()).unwrap(), data);
+            assert_eq!(read_all(&dir, ID.group, &staged.record()).unwrap(), data);
         }
     }
 
@@ -348,7 +353,7 @@ mod tests {
             corrupt[bit / 8] ^= 1 << (bit % 8);
             fs::write(&path, &corrupt).unwrap();
 
-            let error = verify(&dir, 3, &record, true).unwrap_err();
+            let error = verify(&dir, ID.group, &record, ALL_DATA).unwrap_err();
             let is_corruption = matches!(error, Error(Reason::Corruption { .. }));
             assert!(is_corruption, "bit {bit}: {error}");
         }
@@ -362,16 +367,23 @@ mod tests {
         let path = dir.file_path(record.file.as_ref().unwrap());
         let whole = fs::read(&path).unwrap();
 
+        // Truncate the file: to nothing, in and after the header, in the first chunk, and by its
+        // last byte.
         for cut in [0, 1, HEADER_LEN, HEADER_LEN + CHUNK_BYTES, whole.len() - 1] {
             fs::write(&path, &whole[..cut]).unwrap();
-            assert!(verify(&dir, 3, &record, true).is_err(), "cut at {cut}");
+            assert!(
+                verify(&dir, ID.group, &record, ALL_DATA).is_err(),
+                "cut at {cut}"
+            );
         }
 
+        // Add a byte after the end.
         fs::write(&path, [&whole[..], b"x"].concat()).unwrap();
-        assert!(verify(&dir, 3, &record, true).is_err());
+        assert!(verify(&dir, ID.group, &record, ALL_DATA).is_err());
 
+        // A missing file is corruption too, and not an I/O error.
         fs::remove_file(&path).unwrap();
-        let error = verify(&dir, 3, &record, false).unwrap_err();
+        let error = verify(&dir, ID.group, &record, HEADER_ONLY).unwrap_err();
         let kind = CorruptionKind::SnapshotFile;
         assert!(
             matches!(error, Error(Reason::Corruption { kind: found, .. }) if found == kind),
@@ -379,6 +391,7 @@ mod tests {
         );
     }
 
+    /// The header names the snapshot, so the file is refused under another index or group.
     #[test]
     fn verify_refuses_file_of_another_snapshot() {
         let (_temp, dir) = temp();
@@ -386,10 +399,12 @@ mod tests {
 
         let mut record = staged.record();
         record.index += 1;
-        assert!(verify(&dir, 3, &record, false).is_err());
-        assert!(verify(&dir, 4, &staged.record(), false).is_err());
+        assert!(verify(&dir, ID.group, &record, HEADER_ONLY).is_err());
+        assert!(verify(&dir, ID.group + 1, &staged.record(), HEADER_ONLY).is_err());
     }
 
+    /// The record has a wrong checksum, which the reader notices at the end of the file. A further
+    /// read must fail too, because `Ok(0)` would tell the caller that the data is complete.
     #[test]
     fn read_after_an_error_does_not_report_a_clean_end() {
         let (_temp, dir) = temp();
@@ -397,7 +412,7 @@ mod tests {
         let mut record = staged.record();
         record.file.as_mut().unwrap().data_crc ^= 1;
 
-        let mut reader = SnapshotReader::open(&dir, 3, &record).unwrap();
+        let mut reader = SnapshotReader::open(&dir, ID.group, &record).unwrap();
         reader.read_to_end(&mut Vec::new()).unwrap_err();
         reader.read(&mut [0]).unwrap_err();
     }

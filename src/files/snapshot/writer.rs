@@ -337,7 +337,8 @@ impl Drop for StagedSnapshot {
 pub(super) mod tests {
     use super::*;
 
-    const ID: SnapshotId = SnapshotId {
+    /// The identity of every snapshot that these helpers write. The numbers are arbitrary.
+    pub(in crate::files::snapshot) const ID: SnapshotId = SnapshotId {
         group: 3,
         index: 40,
         term: 5,
@@ -347,18 +348,21 @@ pub(super) mod tests {
         SnapshotWriter::create(dir, ID, record::ConfState::default()).unwrap()
     }
 
+    /// Writes `data` to a complete snapshot file, which exists until the result is dropped.
     pub(in crate::files::snapshot) fn staged(dir: &SnapshotDir, data: &[u8]) -> StagedSnapshot {
         let mut writer = writer(dir);
         writer.write_all(data).unwrap();
         writer.finish().unwrap()
     }
 
+    /// Returns an empty snapshot directory, and the guard that deletes it.
     pub(in crate::files::snapshot) fn temp() -> (tempfile::TempDir, SnapshotDir) {
         let temp = tempfile::tempdir().unwrap();
         let dir = SnapshotDir::open(&temp.path().join("snapshots")).unwrap();
         (temp, dir)
     }
 
+    /// Returns `len` random bytes, which are the same in each run.
     pub(in crate::files::snapshot) fn noise(len: usize) -> Vec<u8> {
         let mut noise = vec![0; len];
         fastrand::Rng::with_seed(len as u64).fill(&mut noise);
@@ -378,6 +382,7 @@ pub(super) mod tests {
             std::mem::replace(&mut writer.out, BufWriter::with_capacity(0, read_only));
         assert!(writer.write_all(&noise(2 * CHUNK_BYTES)).is_err());
 
+        // Give the writer its working file back. It must still fail, and delete its file.
         writer.out = working_out;
         assert!(writer.write(&noise(CHUNK_BYTES)).is_err());
         assert!(writer.finish().is_err());
@@ -400,6 +405,7 @@ pub(super) mod tests {
         assert_eq!(destroyed.finish().unwrap_err().kind(), ErrorKind::OutOfDate);
     }
 
+    /// After a writer and a staged snapshot are dropped, the directory has only its lock file.
     #[test]
     fn drop_deletes_unfinished_and_staged_files() {
         let (_temp, dir) = temp();

@@ -148,6 +148,8 @@ impl MarkerRecord {
 mod tests {
     use super::*;
 
+    /// Returns a record with this counter. Of two records, the one with the higher counter is
+    /// newer.
     fn record(counter: u64) -> MarkerRecord {
         MarkerRecord {
             counter,
@@ -156,6 +158,7 @@ mod tests {
         }
     }
 
+    /// Returns the bytes of a marker file with these records in its two slots.
     fn file(first: MarkerRecord, second: MarkerRecord) -> Vec<u8> {
         let mut file = vec![0; FILE_LEN];
         for (slot, record) in [(Slot::First, first), (Slot::Second, second)] {
@@ -186,6 +189,7 @@ mod tests {
         }
     }
 
+    /// The file is cut at each length. The result must be the newest record that is still complete.
     #[test]
     fn newest_ignores_truncated_and_empty_slots() {
         let whole = file(record(7), record(8));
@@ -218,6 +222,8 @@ mod tests {
         let mut expected = b"RRSYNC\0\x07".to_vec();
         expected.extend([0x11; 16]);
         expected.extend([0x22; 36]);
+
+        // The counter 2 and the sequence number 300 (0x012c), in eight big-endian bytes each.
         expected.extend([0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 1, 0x2c]);
         let crc = crc32c::crc32c(&expected);
         expected.extend(crc.to_be_bytes());
