@@ -28,6 +28,8 @@ pub(crate) fn append(crc: u32, bytes: &[u8]) -> u32 {
 mod tests {
     use super::*;
 
+    /// The starts cover each offset in a word of 8 bytes. The lengths reach beyond 768 bytes, from
+    /// which `append` always calls the library. The contents are arbitrary.
     #[test]
     fn append_equals_the_library_at_each_length_and_alignment() {
         let bytes: Vec<u8> = (0..800_u32).map(|n| ((n * n) >> 3) as u8).collect();

@@ -428,7 +428,7 @@ mod tests {
         assert_eq!(meta(0, Meta::ConfState), b"/raft/conf_state");
         assert_eq!(meta(0, Meta::UncommitIndex), b"/raft/uncommit_index");
         assert_eq!(meta(0, Meta::Snapshot), b"/raft/snapshot");
-        assert_eq!(entry(0, 258), b"/raft/entry/\0\0\0\0\0\0\x01\x02");
+        assert_eq!(entry(0, 0x0102), b"/raft/entry/\0\0\0\0\0\0\x01\x02");
     }
 
     #[test]
@@ -440,6 +440,7 @@ mod tests {
         assert_eq!(entry(u64::MAX, 7).len(), KEY_LEN_MAX);
     }
 
+    /// Decimal indexes would sort 10 before 9, and little-endian ones 256 before 255.
     #[test]
     fn entry_keys_sort_by_index_below_their_upper_bound() {
         for group in [0, 1, 255, 256, u64::MAX] {
@@ -448,6 +449,7 @@ mod tests {
             assert!(entry(group, u64::MAX) < entries_end(group));
 
             for kind in Meta::ALL {
+                // No state record lies among the entries (invariant 3).
                 let key = meta(group, kind);
                 assert!(key < entry(group, 0) || key > entries_end(group));
             }
@@ -459,7 +461,10 @@ mod tests {
         assert!(entries_end(1) < group_floor(2));
         assert!(meta(1, Meta::UncommitIndex) < group_floor(2));
         assert!(entries_end(0) > entry(0, u64::MAX));
-        assert!(group_floor(1).as_slice() > FORMAT && entry(u64::MAX, 0) < entry(0, 0));
+
+        // The format record comes first, then the groups from 1 on, and group 0 last.
+        assert!(group_floor(1).as_slice() > FORMAT);
+        assert!(entry(u64::MAX, 0) < entry(0, 0));
     }
 
     #[test]
@@ -475,6 +480,8 @@ mod tests {
         }
 
         assert_eq!(parse(FORMAT), Some(Key::Format));
+
+        // Invalid keys: group 0 with a prefix, an empty key, and a prefix without an id.
         assert_eq!(parse(b"/group/\0\0\0\0\0\0\0\0/raft/snapshot"), None);
         assert_eq!(parse(b""), None);
         assert_eq!(parse(b"/group/"), None);

@@ -261,6 +261,7 @@ mod tests {
             .filter(|message| message.encoded_len() > 0)
     }
 
+    /// Each number is the count of that message's fields in raft-rs 0.7.
     #[test]
     fn every_field_of_raft_rs_is_decoded() {
         assert_same_fields!(Entry: 6, HardState: 3, ConfState: 5, SnapshotMetadata: 3, Snapshot: 2);

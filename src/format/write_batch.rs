@@ -593,6 +593,7 @@ pub(super) fn for_varint(mut value: u64, mut push: impl FnMut(u8)) {
 mod tests {
     use super::*;
 
+    /// Adds a put whose tag is the single byte 1, and returns the position of its value.
     fn put(changes: &mut BatchEncoder, key: &[u8], value: &[u8]) -> Range<usize> {
         let tag = PutTag(vec![1]);
         let encode = |out: &mut Vec<u8>| {
@@ -612,8 +613,11 @@ mod tests {
         let batch = changes.finish();
 
         assert_eq!(batch.bytes()[place], [7; 300]);
-        // The count in the header, the first put, and the second put up to its value.
+        // The header ends with the count of records.
         assert_eq!(batch.bytes()[8..12], [2, 0, 0, 0]);
+
+        // Each put begins with tag, key length, key and value length. The varint of 300 is
+        // `0xac, 0x02`.
         assert_eq!(batch.bytes()[12..16], [1, 1, b'a', 0]);
         assert_eq!(batch.bytes()[16..23], [1, 3, b'k', b'e', b'y', 0xac, 0x02]);
     }
@@ -648,14 +652,15 @@ mod tests {
     /// writing it to segment 5 gives the same bytes as encoding it for segment 5.
     #[test]
     fn entries_are_copied_only_to_correct_their_segment() {
+        let group = 7;
         let encoded = |segment| {
             let mut changes = BatchEncoder::default();
             for index in 1..3 {
-                let key = keys::entry_in_segment(segment, 7, index);
+                let key = keys::entry_in_segment(segment, group, index);
                 let start = changes.position();
                 put(&mut changes, &key, b"entry");
                 let key_end = PutTag(vec![1]).with_key(&key).key_end();
-                changes.list_entries(7, index..index + 1, EntryOp::Append { key_end }, start);
+                changes.list_entries(group, index..index + 1, EntryOp::Append { key_end }, start);
             }
             put(&mut changes, b"state", b"v");
             changes.finish()
@@ -675,6 +680,8 @@ mod tests {
         }
     }
 
+    /// Groups 1 and 3 put a state record, and group 2 deletes one. The joined batch must list the
+    /// same changes, although the records have moved to other positions.
     #[test]
     fn join_keeps_the_changed_states() {
         let meta = Meta::LastIndex;
@@ -705,6 +712,7 @@ mod tests {
         assert_eq!(PutTag::learn(batch.bytes(), b"kez"), None);
         assert_eq!(PutTag::learn(&batch.bytes()[..11], b"key"), None);
 
+        // A sample with more than one record is refused too.
         let mut two_puts = BatchEncoder::default();
         two_puts.append(batch.bytes());
         two_puts.append(batch.bytes());

@@ -23,9 +23,15 @@ fn encoded(group: u64, entry: &eraftpb::Entry) -> Vec<u8> {
 
 #[test]
 fn encoded_entry_has_the_documented_layout() {
-    let bytes = encoded(0, &entry(7, 5, b"cx", b"data"));
+    let group = 0;
+    let index = 7;
+    let term = 5;
+    let bytes = encoded(group, &entry(index, term, b"cx", b"data"));
 
+    // Format 1, the kind of a normal entry, and no flags.
     assert_eq!(&bytes[..4], [1, 0x10, 0, 0]);
+
+    // After the checksum: the term, the length of the context, the context and the data.
     assert_eq!(&bytes[8..16], 5u64.to_be_bytes());
     assert_eq!(&bytes[16..20], 2u32.to_be_bytes());
     assert_eq!(&bytes[20..], b"cxdata");
@@ -37,6 +43,9 @@ fn encoded_entry_has_the_documented_layout() {
 
 #[test]
 fn decoded_entry_equals_the_encoded_one() {
+    let group = 3;
+    let index = 9;
+
     for entry_type in [0u8, 1, 2].map(|code| entry_type_of(code).unwrap()) {
         for sync_log in [false, true] {
             for (context, data) in [
@@ -45,12 +54,12 @@ fn decoded_entry_equals_the_encoded_one() {
                 (b"", b"d"),
                 (b"cc", b"dd"),
             ] {
-                let mut original = entry(9, u64::MAX, context, data);
+                let mut original = entry(index, u64::MAX, context, data);
                 original.set_entry_type(entry_type);
                 set_sync_log(&mut original, sync_log);
 
-                let bytes = encoded(3, &original);
-                assert_eq!(decode_entry(3, 9, &bytes), Ok(original));
+                let bytes = encoded(group, &original);
+                assert_eq!(decode_entry(group, index, &bytes), Ok(original));
             }
         }
     }
@@ -58,20 +67,25 @@ fn decoded_entry_equals_the_encoded_one() {
 
 #[test]
 fn compressed_entry_is_decoded_from_disk_and_memory() {
-    let original = entry(9, 2, b"context", &[b'x'; 3000]);
+    let group = 3;
+    let index = 9;
+    let term = 2;
+
+    let original = entry(index, term, b"context", &[b'x'; 3000]);
     let compressed = compress(&original.data).unwrap();
 
     let mut bytes = Vec::new();
-    append_entry(3, &original, Some(&compressed), &mut bytes).unwrap();
+    append_entry(group, &original, Some(&compressed), &mut bytes).unwrap();
     assert_eq!(bytes.len(), entry_len(&original, Some(&compressed)));
     assert!(bytes.len() < 100, "{} bytes", bytes.len());
 
-    assert_eq!(decode_entry(3, 9, &bytes).as_ref(), Ok(&original));
+    assert_eq!(decode_entry(group, index, &bytes).as_ref(), Ok(&original));
 
     let len = bytes.len();
-    let recalled = decode_cached_entry(9, &bytes.into(), &(0..len));
+    let recalled = decode_cached_entry(index, &bytes.into(), &(0..len));
     assert_eq!(recalled.as_ref(), Some(&original));
 
+    // Data that would not shrink is not compressed.
     assert_eq!(compress(b"short"), None);
 }
 
@@ -79,34 +93,45 @@ fn compressed_entry_is_decoded_from_disk_and_memory() {
 /// check the data itself.
 #[test]
 fn invalid_compressed_data_is_refused() {
+    let group = 3;
+    let index = 9;
+    let term = 2;
+
     let whole = compress(&[b'x'; 3000]).unwrap();
+
+    // The first four bytes state the original length. Make it impossibly large, or wrong by one.
     let mut too_long = whole.clone();
     too_long[..4].copy_from_slice(&u32::MAX.to_le_bytes());
     let mut other_length = whole.clone();
     other_length[0] += 1;
 
+    // The first three cases are truncated: to nothing, within the length, and within the LZ4 block.
     for data in [&[][..], &whole[..3], &whole[..9], &too_long, &other_length] {
         let mut bytes = Vec::new();
-        append_entry(3, &entry(9, 2, b"", b""), Some(data), &mut bytes).unwrap();
-        assert!(decode_entry(3, 9, &bytes).is_err(), "{data:?}");
+        append_entry(group, &entry(index, term, b"", b""), Some(data), &mut bytes).unwrap();
+        assert!(decode_entry(group, index, &bytes).is_err(), "{data:?}");
     }
 }
 
 #[test]
 fn decode_refuses_every_flipped_bit_of_an_entry() {
-    let bytes = encoded(1, &entry(7, 5, b"context", b"some data"));
+    let group = 1;
+    let index = 7;
+    let term = 5;
+    let bytes = encoded(group, &entry(index, term, b"context", b"some data"));
 
     for bit in 0..bytes.len() * 8 {
         let mut corrupt = bytes.clone();
         corrupt[bit / 8] ^= 1 << (bit % 8);
-        assert!(decode_entry(1, 7, &corrupt).is_err(), "bit {bit}");
+        assert!(decode_entry(group, index, &corrupt).is_err(), "bit {bit}");
     }
 }
 
 #[test]
 fn decode_refuses_every_flipped_bit_of_a_state_record() {
+    let group = 4;
     let bytes = encode_meta(
-        4,
+        group,
         &HardState {
             term: 7,
             vote: 2,
@@ -117,39 +142,58 @@ fn decode_refuses_every_flipped_bit_of_a_state_record() {
     for bit in 0..bytes.len() * 8 {
         let mut corrupt = bytes.clone();
         corrupt[bit / 8] ^= 1 << (bit % 8);
-        assert!(decode_meta::<HardState>(4, &corrupt).is_err(), "bit {bit}");
+        assert!(
+            decode_meta::<HardState>(group, &corrupt).is_err(),
+            "bit {bit}"
+        );
     }
 }
 
 #[test]
 fn decode_refuses_a_record_of_another_key() {
-    let bytes = encoded(1, &entry(7, 5, b"", b"x"));
-    assert!(decode_entry(1, 8, &bytes).is_err());
-    assert!(decode_entry(2, 7, &bytes).is_err());
+    let group = 1;
+    let index = 7;
+    let term = 5;
+    let bytes = encoded(group, &entry(index, term, b"", b"x"));
+    assert!(decode_entry(group, index + 1, &bytes).is_err());
+    assert!(decode_entry(group + 1, index, &bytes).is_err());
 
-    let uncommit_record = encode_meta(1, &UncommitIndex { uncommit_index: 4 });
-    assert!(decode_meta::<UncommitIndex>(0, &uncommit_record).is_err());
-    assert!(decode_meta::<FirstIndex>(1, &uncommit_record).is_err());
+    // A state record is refused in another group, and as a record of another kind.
+    let uncommit_record = encode_meta(group, &UncommitIndex { uncommit_index: 4 });
+    assert!(decode_meta::<UncommitIndex>(group - 1, &uncommit_record).is_err());
+    assert!(decode_meta::<FirstIndex>(group, &uncommit_record).is_err());
 }
 
 #[test]
 fn decode_refuses_truncated_entries() {
-    let bytes = encoded(0, &entry(7, 5, b"context", b""));
+    let group = 0;
+    let index = 7;
+    let term = 5;
+
+    let bytes = encoded(group, &entry(index, term, b"context", b""));
     for len in 0..bytes.len() {
-        assert!(decode_entry(0, 7, &bytes[..len]).is_err(), "{len} bytes");
+        assert!(
+            decode_entry(group, index, &bytes[..len]).is_err(),
+            "{len} bytes"
+        );
     }
 }
 
 #[test]
 fn decode_refuses_a_context_longer_than_its_entry() {
-    // Give the wrong length a matching checksum, as a faulty writer would. Otherwise the decoder
-    // would refuse the checksum and never look at the length.
-    let mut bytes = encoded(0, &entry(7, 5, b"context", b""));
+    let group = 0;
+    let index = 7;
+    let term = 5;
+
+    // The bytes 16..20 hold the length of the context, and 4..8 the checksum. Give the wrong length
+    // a matching checksum, as a faulty writer would. Otherwise the decoder would refuse the
+    // checksum and never look at the length.
+    let mut bytes = encoded(group, &entry(index, term, b"context", b""));
     bytes[16..20].copy_from_slice(&u32::MAX.to_be_bytes());
-    let crc = checksum([1, 0x10, 0, 0], 0, 7, &bytes[8..]).to_be_bytes();
+    let crc = checksum([1, 0x10, 0, 0], group, index, &bytes[8..]).to_be_bytes();
     bytes[4..8].copy_from_slice(&crc);
 
-    let corruption = decode_entry(0, 7, &bytes).unwrap_err();
+    let corruption = decode_entry(group, index, &bytes).unwrap_err();
     assert!(corruption.expected.contains("context"), "{corruption:?}");
 }
 
@@ -184,6 +228,8 @@ fn state_records_share_the_wire_format_of_raft_rs() {
     assert_eq!(eraftpb::ConfState::from(&record), message);
 }
 
+/// The encoder written by hand must produce the same bytes as prost. The values cover an omitted
+/// field (0), and varints of one, two, six and ten bytes.
 #[test]
 fn last_index_on_the_stack_equals_that_of_prost() {
     let values = [0, 1, 127, 128, 1 << 35, u64::MAX];
