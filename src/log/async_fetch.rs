@@ -1,5 +1,6 @@
 //! Asynchronous reads: a thread of the store reads entries that the cache has dropped, so that
-//! raft's thread need not wait for the disk (rule 6 of the contract).
+//! raft's thread need not wait for the disk (rule 6 of the storage contract in
+//! docs/internals/testing.md).
 //!
 //! 1. raft-rs asks for uncached entries. [`Fetches::read`] starts a *fetch* and defers the read.
 //! 2. The [`Fetcher`] thread reads the entries. It then passes the *context*, with which raft-rs
@@ -23,11 +24,14 @@ use crate::error::Result;
 use crate::log::raft_log::RaftLog;
 use crate::thread::{join, spawn};
 
-/// The most fetches per group, and thus the most followers that can catch up from different
-/// indexes.
+/// The maximum number of fetches that a group keeps, whether they are running or finished.
+/// Followers that need entries from the same index share a fetch, and each other follower needs its
+/// own. While this many fetches are running, a read from a further index is synchronous.
 const FETCHES_MAX: usize = 16;
 
-/// The most deferred reads whose contexts one fetch keeps.
+/// The maximum number of deferred reads that can wait for one fetch. raft-rs repeats a read while
+/// it waits, so the list would otherwise grow for as long as the fetch runs. At the limit, the
+/// oldest read is forgotten; [`Fetch`] explains why that is harmless.
 const FETCH_WAITERS_MAX: usize = 16;
 
 /// Work for the fetching thread.
@@ -54,6 +58,7 @@ impl Fetcher {
         })
     }
 
+    /// Returns a sender through which a group passes its jobs to the thread.
     pub(crate) fn jobs(&self) -> Sender<Option<Job>> {
         self.jobs.clone()
     }

@@ -8,7 +8,8 @@
 //! [`Staged`] write: the *changes*, which are the bytes for RocksDB, and the [`Effect`] on the
 //! state in memory. Plain appends skip the draft; see [`extension`].
 //!
-//! Numbered rules are those of the storage contract in docs/internals/testing.md.
+//! A *contract rule* is one of the numbered rules of the storage contract in
+//! docs/internals/testing.md.
 //!
 //! The parts of a write take effect in a fixed order: initial configuration, installed snapshot,
 //! truncation, entries, hard state, commit index, configuration and applied index, created
@@ -427,8 +428,8 @@ impl Staged {
 /// The errors with which [`RaftMachineStorage`](crate::RaftMachineStorage) refuses operations.
 /// Nothing was written.
 pub(crate) fn stage(db: &Db, group: u64, state: &GroupState, write: &Write<'_>) -> Result<Staged> {
-    let no_rest = RareParts::default();
-    let rare_parts = write.rare_parts.as_deref().unwrap_or(&no_rest);
+    let no_rare_parts = RareParts::default();
+    let rare_parts = write.rare_parts.as_deref().unwrap_or(&no_rare_parts);
     let estimated_len = write.estimated_len();
 
     let mut draft = Draft::new(db, group, state, estimated_len);
@@ -511,7 +512,8 @@ fn check_keeps_acknowledged(
         return Err(invalid_snapshot(record));
     }
 
-    // If the old log contains the new last entry, the write conflicts with nothing.
+    // If the old log has the new last entry with the same term, both logs are equal up to that
+    // entry. The write would then delete the later entries although none of its own conflicts.
     let index = next.last_index();
     let last = old.last_index();
     if index < last && old.terms.term(index) == Some(next.terms.last_term()) {
@@ -543,6 +545,8 @@ fn sync_needed(old: &GroupState, draft: &Draft<'_>, write: &Write<'_>) -> Sync {
     let same_log_end = !draft.installs_snapshot
         && old.terms.last() == next.terms.last()
         && draft.unchanged_up_to == old.last_index();
+
+    // A group without a creation id is new, and the write that creates it is never safe to lose.
     let is_safe_to_lose = old.creation_id.is_some()
         && same_snapshot
         && same_log_end
@@ -685,6 +689,8 @@ impl<'a> Draft<'a> {
         if let Some(snapshot) = &rare_parts.create {
             self.create_snapshot(snapshot.record.clone())?;
         }
+
+        // Discard the stored snapshot only if it is the one that the caller has named.
         self.next
             .snapshot
             .take_if(|stored| Some(stored.index) == rare_parts.discard);
@@ -722,7 +728,7 @@ impl<'a> Draft<'a> {
         check_members(conf_state)
     }
 
-    /// Installs a snapshot and deletes all entries, also those after its index (rule 9).
+    /// Installs a snapshot and deletes all entries, also those after its index (contract rule 9).
     fn install_snapshot(&mut self, record: SnapshotRecord) -> Result<()> {
         if !(1..=INDEX_MAX).contains(&record.index) || record.term == 0 {
             return Err(invalid_snapshot(&record));
@@ -823,12 +829,14 @@ impl<'a> Draft<'a> {
             places.push(self.changes.put(&key, len, encode)?);
         }
 
+        // List the new entries in the batch, so that the writer can update the segment map.
         let op = EntryOp::Append {
             key_end: key.key_end(),
         };
         self.changes
             .list_entries(self.group, first.index..last + 1, op, start);
 
+        // Add the entries' terms to the state, with one call for each term.
         for run in entries.chunk_by(|a, b| a.term == b.term) {
             if let Some(last) = run.last() {
                 self.next.terms.push_run(last.term, last.index);
@@ -843,7 +851,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Refuses entries that start before the log or leave a gap after it (rule 11).
+    /// Refuses entries that start before the log or leave a gap after it (contract rule 11).
     fn check_follows(&self, index: u64) -> Result<()> {
         let first = self.next.first_index();
         let last = self.next.last_index();
@@ -894,7 +902,7 @@ impl<'a> Draft<'a> {
         self.raise_commit(new.commit)
     }
 
-    /// Raises the commit index. A lower one is outdated and ignored (rule 13).
+    /// Raises the commit index. A lower one is outdated and ignored (contract rule 13).
     fn raise_commit(&mut self, commit: u64) -> Result<()> {
         self.check_in_log(commit)?;
         self.next.hard_state.commit = commit.max(self.next.commit());
@@ -906,7 +914,7 @@ impl<'a> Draft<'a> {
     /// That change is committed, because a leader appends a change only after it has applied the
     /// previous one (`Raft::step_leader` of raft-rs 0.7). But raft may have reported the commit
     /// only in a `LightReady`, which need not be stored. A node that restarted without that commit
-    /// index could be elected by outdated voters (rule 16).
+    /// index could be elected by outdated voters (contract rule 16).
     fn commit_earlier_changes(&mut self) -> Result<()> {
         match self.next.unapplied_changes[..] {
             [.., previous, _] => self.raise_commit(previous),
@@ -914,8 +922,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Sets the applied index together with the result of the configuration changes up to it (rule
-    /// 14).
+    /// Sets the applied index together with the result of the configuration changes up to it
+    /// (contract rule 14).
     fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Result<()> {
         let applies_conf_change = self
             .next
@@ -940,7 +948,7 @@ impl<'a> Draft<'a> {
         self.set_applied(applied)
     }
 
-    /// Sets the applied index, and raises the commit index to it if necessary (rule 13).
+    /// Sets the applied index, and raises the commit index to it if necessary (contract rule 13).
     fn set_applied(&mut self, applied: u64) -> Result<()> {
         if applied < self.next.applied {
             let current = self.next.applied;
@@ -969,6 +977,7 @@ impl<'a> Draft<'a> {
 
     /// Stores a snapshot of the group's own state machine, and keeps the log.
     fn create_snapshot(&mut self, record: SnapshotRecord) -> Result<()> {
+        // The new snapshot must not be older than the stored one, and no snapshot has index 0.
         let current = self.next.snapshot_index().max(1);
         if record.index < current {
             return Err(Error(Reason::SnapshotOutOfDate {
@@ -992,7 +1001,8 @@ impl<'a> Draft<'a> {
     }
 
     /// Deletes the entries before `compact.to`, which must be applied. The stored snapshot must
-    /// also cover them, unless a snapshot producer can create a newer one on demand (rule 5).
+    /// also cover them, unless a snapshot producer can create a newer one on demand (contract rule
+    /// 5).
     fn compact(&mut self, compact: Compact) -> Result<()> {
         let Compact { to, has_producer } = compact;
         let first = self.next.first_index();
@@ -1016,7 +1026,7 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Deletes the old entries after the new last index, in the same write (rule 11).
+    /// Deletes the old entries after the new last index, in the same write (contract rule 11).
     fn delete_tail(&mut self) -> Result<()> {
         let last = self.next.last_index();
         if last == self.highest_stored_index {

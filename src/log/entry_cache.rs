@@ -307,6 +307,13 @@ mod tests {
     use super::*;
     use crate::format::write_batch::{BatchEncoder, PutTag};
 
+    // The bytes of data in each entry of a chunk.
+    const DATA_LEN: usize = 100;
+    const TINY_DATA_LEN: usize = 1;
+
+    /// A budget under which these tests evict nothing.
+    const AMPLE_BUDGET_BYTES: usize = 1 << 20;
+
     type SharedCache = Arc<Mutex<EntryCache>>;
 
     impl CacheOwner for Mutex<EntryCache> {
@@ -315,12 +322,14 @@ mod tests {
         }
     }
 
+    /// Returns an empty cache that shares `budget` with other caches.
     fn cache_in(budget: &Arc<CacheBudget>) -> SharedCache {
         Arc::new_cyclic(|owner: &Weak<Mutex<EntryCache>>| {
             Mutex::new(EntryCache::new(Arc::clone(budget), owner.clone()))
         })
     }
 
+    /// Returns an empty cache with a new budget of `bytes_max` bytes.
     fn cache_of(bytes_max: usize) -> (SharedCache, Arc<CacheBudget>) {
         let budget = Arc::new(CacheBudget::new(bytes_max));
         (cache_in(&budget), budget)
@@ -386,60 +395,60 @@ mod tests {
 
     #[test]
     fn oldest_chunks_of_all_caches_are_evicted_first() {
-        let chunk_cost = chunk(1..2, 100).cost();
+        let chunk_cost = chunk(1..2, DATA_LEN).cost();
         let (a, budget) = cache_of(4 * chunk_cost + chunk_cost / 2);
         let b = cache_in(&budget);
 
         // The budget holds four chunks, so the fifth evicts the oldest, which belongs to `a`.
         for (cache, index) in [(&a, 1), (&b, 1), (&a, 2), (&a, 3), (&a, 4)] {
-            append(cache, chunk(index..index + 1, 100));
+            append(cache, chunk(index..index + 1, DATA_LEN));
         }
-        assert_eq!(
-            (cached_indexes(&a), cached_indexes(&b)),
-            (vec![2, 3, 4], vec![1])
-        );
+        assert_eq!(cached_indexes(&a), vec![2, 3, 4]);
+        assert_eq!(cached_indexes(&b), vec![1]);
 
         // The oldest chunk now belongs to `b`, and an append to `a` evicts it.
-        append(&a, chunk(5..6, 100));
-        assert_eq!(
-            (cached_indexes(&a), cached_indexes(&b)),
-            (vec![2, 3, 4, 5], vec![])
-        );
+        append(&a, chunk(5..6, DATA_LEN));
+        assert_eq!(cached_indexes(&a), vec![2, 3, 4, 5]);
+        assert_eq!(cached_indexes(&b), [] as [u64; 0]);
         assert_eq!(budget.used(), 4 * chunk_cost);
     }
 
     /// A busy log that is compacted after each append never evicts the entry of an idle log.
     #[test]
     fn compacted_entries_leave_their_room_to_other_caches() {
-        let chunk_cost = chunk(1..2, 100).cost();
+        let chunk_cost = chunk(1..2, DATA_LEN).cost();
         let (busy, budget) = cache_of(3 * chunk_cost);
         let idle = cache_in(&budget);
-        append(&idle, chunk(1..2, 100));
+        append(&idle, chunk(1..2, DATA_LEN));
 
         for index in 1..100 {
-            append(&busy, chunk(index..index + 1, 100));
+            append(&busy, chunk(index..index + 1, DATA_LEN));
             busy.lock().compact(index);
         }
-        assert_eq!((cached_indexes(&idle), budget.listed()), (vec![1], 2));
+        assert_eq!(cached_indexes(&idle), vec![1]);
+        assert_eq!(budget.listed(), 2);
 
+        // Dropped caches return their bytes, and leave the budget's list of caches.
         drop((idle, busy));
-        assert_eq!((budget.used(), budget.listed()), (0, 0));
+        assert_eq!(budget.used(), 0);
+        assert_eq!(budget.listed(), 0);
     }
 
+    /// Two entries of 4096 bytes exceed the whole budget of 1000 bytes. Their cache drops them, and
+    /// also its older entry, because a cache must end at the last index. The other cache is
+    /// unchanged.
     #[test]
     fn chunk_above_the_budget_empties_only_its_own_cache() {
         let (cache, budget) = cache_of(1000);
         let other = cache_in(&budget);
-        append(&other, chunk(1..2, 1));
+        append(&other, chunk(1..2, TINY_DATA_LEN));
         let used = budget.used();
 
-        append(&cache, chunk(1..2, 1));
+        append(&cache, chunk(1..2, TINY_DATA_LEN));
         append(&cache, chunk(2..4, 4096));
 
-        assert_eq!(
-            (cached_indexes(&cache), cached_indexes(&other)),
-            (vec![], vec![1])
-        );
+        assert_eq!(cached_indexes(&cache), [] as [u64; 0]);
+        assert_eq!(cached_indexes(&other), vec![1]);
         assert_eq!(budget.used(), used);
     }
 
@@ -447,10 +456,10 @@ mod tests {
     /// the allocation of its long list of chunks.
     #[test]
     fn evicted_cache_returns_the_room_of_its_chunks() {
-        let (first, budget) = cache_of(1000 * chunk(1..2, 1).cost());
+        let (first, budget) = cache_of(1000 * chunk(1..2, TINY_DATA_LEN).cost());
 
         for cache in [&first, &cache_in(&budget)] {
-            (1..=1100).for_each(|index| append(cache, chunk(index..index + 1, 1)));
+            (1..=1100).for_each(|index| append(cache, chunk(index..index + 1, TINY_DATA_LEN)));
         }
 
         assert!(first.lock().chunks.capacity() <= 2 * CHUNKS_KEPT);
@@ -461,19 +470,22 @@ mod tests {
         // With a budget of 0, the cache keeps nothing but pinned entries.
         let (cache, _) = cache_of(0);
         cache.lock().pin(3);
-        append(&cache, chunk(1..3, 100));
+        append(&cache, chunk(1..3, DATA_LEN));
         assert_eq!(cached_indexes(&cache), [] as [u64; 0]);
 
-        append(&cache, chunk(3..6, 100));
-        append(&cache, chunk(6..8, 100));
+        append(&cache, chunk(3..6, DATA_LEN));
+        append(&cache, chunk(6..8, DATA_LEN));
         assert_eq!(cached_indexes(&cache), [3, 4, 5, 6, 7]);
 
+        // A chunk stays whole while any of its entries is pinned, so entry 5 keeps 3 and 4.
         cache.lock().pin(5);
         assert_eq!(
             cached_indexes(&cache),
             [3, 4, 5, 6, 7],
             "the chunk is pinned"
         );
+
+        // Each chunk is dropped once its last entry is unpinned.
         cache.lock().pin(6);
         assert_eq!(cached_indexes(&cache), [6, 7]);
 
@@ -483,10 +495,12 @@ mod tests {
 
     #[test]
     fn append_replaces_the_old_tail() {
-        let (cache, _) = cache_of(1 << 20);
-        append(&cache, chunk(1..6, 1));
+        let (cache, _) = cache_of(AMPLE_BUDGET_BYTES);
+        append(&cache, chunk(1..6, TINY_DATA_LEN));
 
-        append(&cache, chunk(3..4, 9));
+        // Replace the entries 3 to 5 by a new entry 3, which is recognizable by its length.
+        let new_data_len = 9;
+        append(&cache, chunk(3..4, new_data_len));
         assert_eq!(cached_indexes(&cache), [1, 2, 3]);
 
         let mut third = Entry::default();
@@ -494,35 +508,42 @@ mod tests {
             third = entry;
             false
         }));
-        assert_eq!((third.index, third.data.len()), (3, 9));
+        assert_eq!(third.index, 3);
+        assert_eq!(third.data.len(), new_data_len);
 
-        append(&cache, chunk(9..10, 1));
+        // An entry that does not continue the cached ones replaces them all.
+        append(&cache, chunk(9..10, TINY_DATA_LEN));
         assert_eq!(cached_indexes(&cache), [9], "the cache has no gaps");
     }
 
     #[test]
     fn visit_starts_at_cached_indexes_only() {
-        let (cache, budget) = cache_of(1 << 20);
+        let (cache, budget) = cache_of(AMPLE_BUDGET_BYTES);
         assert_eq!(cached_from(&cache, 1), None);
 
-        append(&cache, chunk(4..6, 1));
-        append(&cache, chunk(6..8, 1));
-        assert_eq!(
-            (cached_from(&cache, 3), cached_from(&cache, 8)),
-            (None, None)
-        );
+        // With the entries 4 to 7 in two chunks, a visit can start within a chunk or at its first
+        // entry, but not before or after the cached entries.
+        append(&cache, chunk(4..6, TINY_DATA_LEN));
+        append(&cache, chunk(6..8, TINY_DATA_LEN));
+        assert_eq!(cached_from(&cache, 3), None);
+        assert_eq!(cached_from(&cache, 8), None);
         assert_eq!(cached_from(&cache, 5), Some(vec![5, 6, 7]));
         assert_eq!(cached_from(&cache, 6), Some(vec![6, 7]));
 
+        // Compact a part of the first chunk, and then the rest of it.
         cache.lock().compact(5);
         assert_eq!(cached_indexes(&cache), [5, 6, 7]);
         cache.lock().compact(6);
         assert_eq!(cached_indexes(&cache), [6, 7]);
 
+        // Truncating all entries returns all bytes to the budget.
         cache.lock().truncate_from(0);
-        assert_eq!((cached_indexes(&cache).len(), budget.used()), (0, 0));
+        assert_eq!(cached_indexes(&cache).len(), 0);
+        assert_eq!(budget.used(), 0);
     }
 
+    /// Three caches share a budget, which holds no chunk, some chunks or all of them. After each
+    /// random change, the invariants of the caches and of the budget must hold.
     #[test]
     fn random_changes_keep_pinned_entries_and_the_budget() {
         let mut random = fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed());
@@ -571,6 +592,7 @@ mod tests {
             }
             2 => cache.lock().pin(u64::MAX),
             kind => {
+                // An append replaces up to two entries at the end of the log.
                 let from = index.max(log.end.saturating_sub(2));
                 log.end = from + random.u64(1..5);
 

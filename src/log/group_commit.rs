@@ -176,8 +176,8 @@ impl Journal for DatabaseJournal {
     }
 }
 
-/// The group commit of one store. Dropped after all other handles: the drop acknowledges the
-/// writes that are still queued, syncs the unsynced ones and ends the threads.
+/// The group commit of one store. Dropping it acknowledges the writes that are still queued, syncs
+/// the unsynced ones and ends the threads.
 pub(crate) struct GroupCommit {
     queue: Arc<CommitQueue<DatabaseJournal>>,
     fsync: FsyncPolicy,
@@ -252,8 +252,12 @@ impl GroupCommit {
         barrier(&self.queue, self.needs_sync(sync))
     }
 
-    /// Reserves queue capacity for changes of this size, and disk space if they are a `bulk` write.
-    /// This is the first step of every write, before it locks a group.
+    /// Reserves the resources for a write of about `bytes` bytes. Every write calls this before it
+    /// locks a group, because the call can block.
+    ///
+    /// Each write needs capacity in the queue, and `submission` says whether the caller waits for
+    /// it. `bulk` is set if the write has entries or snapshot data that could fill the disk. Such a
+    /// write also needs disk space, and is refused without it unless it is [`Submission::Checked`].
     ///
     /// # Errors
     /// [`Reason::NoSpaceForWrite`], [`Reason::Poisoned`], [`Reason::CalledFromCallback`]: nothing
@@ -268,8 +272,9 @@ impl GroupCommit {
     ) -> Result<Reserved<'a>> {
         self.check_thread()?;
 
-        // Reserve disk space first. A write that held queue capacity while it waits for disk space
-        // could block a write that needs no such space, such as a vote.
+        // Reserve disk space first, which may wait until the store has reclaimed some. If the write
+        // held queue capacity during that wait, it could block writes that need no reservation of
+        // disk space, such as votes.
         let disk_bytes = if bulk.is_some() { bytes as u64 } else { 0 };
         match bulk {
             Some(bulk) if submission == Submission::Checked => {
@@ -279,6 +284,7 @@ impl GroupCommit {
             None => {}
         }
 
+        // Then reserve queue capacity. If that fails, give the disk space back.
         let size = Size {
             bytes: bytes + WRITE_OVERHEAD_BYTES,
             is_bounded: !matches!(submission, Submission::Unbounded | Submission::Checked),
@@ -366,6 +372,8 @@ impl Reserved<'_> {
         changes: Option<Arc<EncodedBatch>>,
         sync: Sync,
     ) -> Request<DatabaseJournal> {
+        // Skip `drop`, which would return both at once. A request without changes writes nothing,
+        // so its disk space has to be returned here.
         let reserved = ManuallyDrop::new(self);
         if changes.is_none() {
             reserved.db.space.release(reserved.disk_bytes);
@@ -592,6 +600,7 @@ mod tests {
         }
     }
 
+    /// Reserves capacity for a request, queues the request and returns its ticket.
     fn enqueue(
         queue: &CommitQueue<SteppedJournal>,
         request: Request<SteppedJournal>,
@@ -705,6 +714,8 @@ mod tests {
             // The committer writes the requests that were queued once more, then syncs.
             assert_eq!(next_event(&events), Event::Write(vec!["later"; 4]));
             writers.extend((0..2).map(|_| start_writer(&queue, "latest")));
+
+            // The backlog has the seven requests from above, and these two.
             wait_until(&|| queue.backlog().writes == 9);
             end_write.send(()).unwrap();
         }
@@ -714,7 +725,8 @@ mod tests {
         let next_two = [next_event(&events), next_event(&events)];
         assert!(next_two.contains(&Event::Sync), "{next_two:?}");
 
-        // Let all remaining writes end.
+        // Let all remaining writes end. There is at most one for each of the four "later" and the
+        // two "latest" callers.
         for _ in 0..6 {
             end_write.send(()).unwrap();
         }

@@ -9,7 +9,7 @@ use crate::log::term_index::TermIndex;
 /// The state of one group after its last accepted write.
 ///
 /// Cheap to clone: a write changes a copy, which replaces the original only if the write is not
-/// refused (rule 19 of the contract).
+/// refused (rule 19 of the storage contract in docs/internals/testing.md).
 ///
 /// Invariants, checked by [`GroupState::check`] before every write and at open:
 /// 1. `first_index - 1 <= applied <= commit <= last_index` (rules 12 and 13).
@@ -153,50 +153,78 @@ impl GroupState {
 mod tests {
     use super::*;
 
-    /// Returns a state whose log has one entry for each of `terms`. `truncated` is the index and
-    /// the term before the first entry.
-    fn state(truncated: (u64, u64), terms: &[u64], commit: u64, applied: u64) -> GroupState {
-        let (truncated_index, truncated_term) = truncated;
+    /// The index and the term before the first entry of a log.
+    struct Truncated {
+        index: u64,
+        term: u64,
+    }
+
+    /// The start of a compacted log, whose first entry has index 5.
+    const AFTER_ENTRY_4: Truncated = Truncated { index: 4, term: 2 };
+
+    struct Commit(u64);
+    struct Applied(u64);
+
+    /// Returns a state whose log follows `truncated`, and has one entry for each of `terms`.
+    fn state(truncated: Truncated, terms: &[u64], commit: Commit, applied: Applied) -> GroupState {
         let mut state = GroupState::fresh();
-        state.terms = TermIndex::new(truncated_index, truncated_term);
+        state.terms = TermIndex::new(truncated.index, truncated.term);
         terms.iter().for_each(|term| state.terms.push(*term));
-        state.hard_state.commit = commit;
-        state.applied = applied;
+        state.hard_state.commit = commit.0;
+        state.applied = applied.0;
         state
     }
 
     #[test]
     fn check_accepts_valid_states() {
         assert_eq!(GroupState::fresh().check(), Ok(()));
-        assert_eq!(state((4, 2), &[2, 3], 5, 4).check(), Ok(()));
+        assert_eq!(
+            state(AFTER_ENTRY_4, &[2, 3], Commit(5), Applied(4)).check(),
+            Ok(())
+        );
     }
 
     #[test]
     fn check_refuses_each_violated_invariant() {
         assert!(
-            state((4, 2), &[2], 3, 4).check().is_err(),
+            state(AFTER_ENTRY_4, &[2], Commit(3), Applied(4))
+                .check()
+                .is_err(),
             "commit before the log"
         );
         assert!(
-            state((4, 2), &[2], 6, 4).check().is_err(),
+            state(AFTER_ENTRY_4, &[2], Commit(6), Applied(4))
+                .check()
+                .is_err(),
             "commit past the log"
         );
         assert!(
-            state((4, 2), &[2], 5, 3).check().is_err(),
+            state(AFTER_ENTRY_4, &[2], Commit(5), Applied(3))
+                .check()
+                .is_err(),
             "applied before the log"
         );
         assert!(
-            state((0, 0), &[2, 2], 1, 2).check().is_err(),
+            state(
+                Truncated { index: 0, term: 0 },
+                &[2, 2],
+                Commit(1),
+                Applied(2)
+            )
+            .check()
+            .is_err(),
             "applied past commit"
         );
         assert!(
-            state((4, 0), &[2], 5, 4).check().is_err(),
+            state(Truncated { index: 4, term: 0 }, &[2], Commit(5), Applied(4))
+                .check()
+                .is_err(),
             "truncated without a term"
         );
 
         // This log has the entries 5 and 6 of term 3, and only entry 5 is applied.
         let with_snapshot = |index, term| {
-            let mut state = state((4, 2), &[3, 3], 6, 5);
+            let mut state = state(AFTER_ENTRY_4, &[3, 3], Commit(6), Applied(5));
             let record = SnapshotRecord {
                 index,
                 term,

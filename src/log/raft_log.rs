@@ -432,8 +432,8 @@ impl RaftLog {
             Err(error) => return Err(events::write_refused(self.group, error)),
         };
 
-        // Even a write that changes nothing goes through the queue. It repeats the current state,
-        // which an earlier write may have submitted without being durable yet.
+        // Even a write that changes nothing goes through the queue. The state that it repeats may
+        // stem from a submitted write that is not durable yet, so it has to wait for that write.
         let committed = reserved.commit(staged.to_commit(), staged.sync)?;
         if !staged.is_empty {
             self.publish_committed(staged, committed);
@@ -482,6 +482,7 @@ impl RaftLog {
             return wait_for_result();
         }
 
+        // Write on this thread if possible. If that fails, `wait_for_result` returns the error.
         let (ticket, wait_for_result) = self.enqueue_awaited(write, Submission::CallerWrites)?;
         self.commits.wait_written(ticket);
         wait_for_result()
@@ -639,6 +640,7 @@ impl RaftLog {
         let unchanged_up_to = staged.unchanged_up_to;
         let last = staged.last_index();
 
+        // A durable write makes all earlier ones durable too, so nothing is left to track.
         memory.persisted = if committed.durable {
             PersistedTracker::default()
         } else {
@@ -737,9 +739,10 @@ impl RaftLog {
         }
 
         self.db.wal.check_poison()?;
+        let waits_for_space = true;
         self.db
             .space
-            .check(BulkWrite::Snapshot, data.len() as u64, true)
+            .check(BulkWrite::Snapshot, data.len() as u64, waits_for_space)
             .map_err(|error| events::write_refused(self.group, error))?;
 
         let conf_state = metadata.get_conf_state().into();

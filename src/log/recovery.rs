@@ -81,8 +81,9 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
     if let Some(record) = &state.snapshot {
         // If no later entry is applied, the state machine is restored from the snapshot, so even a
         // quick load verifies the data.
-        let is_needed = record.index == state.applied;
-        reader::verify(dir, group, record, depth != Depth::Quick || is_needed)?;
+        let is_needed_for_restore = record.index == state.applied;
+        let verifies_all_data = depth != Depth::Quick || is_needed_for_restore;
+        reader::verify(dir, group, record, verifies_all_data)?;
     }
 
     let level = if decoded < LONG_SCAN_ENTRIES {
@@ -279,6 +280,7 @@ pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
         }
     }
 
+    // Both scans must find nothing, so each fails at its first key.
     let group_keys = keys::group_range(group);
     let records = &db.records;
     records.scan_records(&group_keys.start, Some(&group_keys.end), 0, |key, _| {

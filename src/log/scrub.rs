@@ -1,13 +1,21 @@
 //! The thread that reads the store in the background, to find corruption while other nodes still
 //! have the data.
 //!
-//! A pass reads all SST files, whose blocks RocksDB checks, and then the log and the snapshot file
-//! of each open group, with the checks that a quick open leaves out.
+//! A *pass* is one round through the whole store. It reads all SST files, whose blocks RocksDB
+//! checks, and then the log and the snapshot file of each open group, with the checks that a quick
+//! open leaves out.
 //!
 //! A pass advances in *steps* of about [`STEP_BYTES`], with pauses that keep it at the configured
-//! rate. An *urgent* pass makes no pauses. A failed step is tried again. If it fails a second time,
-//! the pass reports the error in its [`ScrubStatus`] and skips that part of the store. The thread
-//! saves its position and ends when the store is closed or poisoned.
+//! rate. An *urgent* pass leaves out these pauses. It begins on request, or when a read has found
+//! corruption.
+//!
+//! A failed step is tried again. If it fails a second time, the pass reports the error in its
+//! [`ScrubStatus`], and skips the rest of that group or column family. If it cannot tell which
+//! family has failed, it skips all remaining SST files. Once corruption is confirmed, further
+//! corrupt data is skipped without a second attempt.
+//!
+//! The thread saves its position at intervals, and when it ends because the store is closed or
+//! poisoned.
 //!
 //! Invariants:
 //! 1. Corruption is confirmed only by a second read, from the disk instead of the page cache,
@@ -399,6 +407,8 @@ impl ScrubWorker {
             let check = match &mut self.check {
                 Some(check) => check,
                 None => {
+                    // Begin the check of the next open group. After a restart, first give the
+                    // application time to open the group at the saved position.
                     let log = (self.next_log)(group);
                     let is_open = log.as_ref().is_some_and(|log| log.group() == group);
                     if !is_open && self.is_awaiting_group() {
@@ -532,6 +542,7 @@ impl ScrubWorker {
         self.last_failure_at = None;
         self.horizon = None;
 
+        // Confirmed corruption is over if no column family and no open group is corrupt any more.
         let log_after = |log: &Arc<RaftLog>| (self.next_log)(log.group().checked_add(1)?);
         let mut logs = std::iter::successors((self.next_log)(0), log_after);
         let is_repaired = self.has_confirmed_corruption()
@@ -591,7 +602,8 @@ mod tests {
         let dir = raft_rocks_testkit::scratch().unwrap();
         let db = Db::open(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
 
-        // Write 40 SST files, with entries of 1 KiB to 1 MiB.
+        // Fill 40 segments, each with one entry for each of two groups. The size of the entries
+        // doubles from 1 KiB to 1 MiB, and then begins again.
         for sst in 0..40 {
             let mut changes = BatchEncoder::default();
             let record = vec![7; 1 << (10 + sst % 11)];
@@ -614,6 +626,7 @@ mod tests {
         let total_bytes = bytes_read() - bytes_before;
         let allowed_bytes = (pauses.as_secs_f64() * RATE as f64) as u64;
 
+        // The entries have a little more than 12 MiB in total, and the pass must have read them.
         // The margin of 64 KiB is for the calls of `bytes_read`, which itself reads a file.
         assert!(
             (12 << 20..allowed_bytes + (64 << 10)).contains(&total_bytes),

@@ -1,8 +1,8 @@
 //! The terms of a log in memory, as runs of equal terms. Does no I/O.
 //!
-//! raft-rs finds conflicts by reading the term of one index after another (rule 18 of the
-//! contract), which must not need I/O. A log has one run per term, so the index stays small for
-//! logs of any length.
+//! raft-rs finds conflicts by reading the term of one index after another (rule 18 of the storage
+//! contract in docs/internals/testing.md), which must not need I/O. A log has one run per term, so
+//! the index stays small for logs of any length.
 
 use std::sync::Arc;
 
@@ -152,14 +152,15 @@ mod tests {
     #[test]
     fn term_of_an_empty_log_is_known_at_zero_only() {
         let index = TermIndex::new(0, 0);
-        assert_eq!(
-            (index.term(0), index.term(1), index.last()),
-            (Some(0), None, 0)
-        );
+        assert_eq!(index.term(0), Some(0));
+        assert_eq!(index.term(1), None);
+        assert_eq!(index.last(), 0);
     }
 
     #[test]
     fn term_is_found_in_each_run() {
+        // The log is compacted up to entry 4 of term 1, and has the entries 5 to 8. The indexes 3
+        // and 9 lie outside, and the terms 1, 2 and 5 are one run each.
         let index = index_of((4, 1), &[1, 2, 2, 5]);
 
         let terms: Vec<_> = (3..=9).map(|i| index.term(i)).collect();
@@ -170,18 +171,20 @@ mod tests {
         assert_eq!(index.runs(), 3);
     }
 
+    /// The entries 1 to 4 have the terms 1, 1, 2 and 3. The last two are replaced by one entry of
+    /// term 4, and then all entries are removed.
     #[test]
     fn truncated_suffix_can_be_replaced() {
         let mut index = index_of((0, 0), &[1, 1, 2, 3]);
 
         index.truncate_suffix(2);
-        assert_eq!(
-            (index.last(), index.last_term(), index.term(3)),
-            (2, 1, None)
-        );
+        assert_eq!(index.last(), 2);
+        assert_eq!(index.last_term(), 1);
+        assert_eq!(index.term(3), None);
 
         index.push(4);
-        assert_eq!((index.term(2), index.term(3)), (Some(1), Some(4)));
+        assert_eq!(index.term(2), Some(1));
+        assert_eq!(index.term(3), Some(4));
 
         index.truncate_suffix(0);
         assert_eq!(index, TermIndex::new(0, 0));
@@ -191,19 +194,25 @@ mod tests {
     fn compaction_keeps_the_term_before_the_first_entry() {
         let mut index = index_of((0, 0), &[1, 1, 2, 3]);
 
+        // Delete the entries 1 and 2. The term of entry 2 stays known.
         index.compact(2);
-        assert_eq!(
-            (index.term(1), index.term(2), index.term(3)),
-            (None, Some(1), Some(2))
-        );
+        assert_eq!(index.term(1), None);
+        assert_eq!(index.term(2), Some(1));
+        assert_eq!(index.term(3), Some(2));
 
+        // Delete the remaining entries. Only the run of the last term, 3, is left.
         index.compact(4);
-        assert_eq!((index.term(4), index.last(), index.runs()), (Some(3), 4, 1));
+        assert_eq!(index.term(4), Some(3));
+        assert_eq!(index.last(), 4);
+        assert_eq!(index.runs(), 1);
 
+        // A new entry of that term continues the run.
         index.push(3);
-        assert_eq!((index.term(5), index.runs()), (Some(3), 1));
+        assert_eq!(index.term(5), Some(3));
+        assert_eq!(index.runs(), 1);
     }
 
+    /// Random truncations, compactions and appends give the same terms as in a plain list.
     #[test]
     fn random_changes_match_a_list_of_terms() {
         let mut random = fastrand::Rng::with_seed(7);
@@ -226,6 +235,7 @@ mod tests {
                     base = to;
                 }
                 _ => {
+                    // One in four appends begins a new term.
                     let term = index.last_term() + u64::from(random.u8(..4) == 0);
                     index.push(term);
                     terms.push(term);

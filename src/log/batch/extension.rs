@@ -140,8 +140,8 @@ pub(crate) fn stage(
         bytes += keys.entry.put_len(len);
     }
 
-    // The second pass encodes them. The buffer gets the exact size, because `finish` can take over
-    // a buffer without spare capacity without another allocation.
+    // The second pass encodes them. The buffer gets the exact size, because `finish` would need
+    // another allocation for a buffer with spare capacity.
     let mut changes = BatchEncoder::with_capacity(bytes);
     let mut places = Places::with_capacity(entries.len());
     db.records.update_entry_key(&mut keys.entry, group);
@@ -162,6 +162,7 @@ pub(crate) fn stage(
         HEADER_LEN,
     );
 
+    // The state records follow the entries, in the same order as on the general path.
     let mut put = |key, meta, record| {
         let place = changes.put_bytes(key, record);
         db.records.list_meta(&mut changes, group, meta, place);
@@ -234,7 +235,8 @@ pub(crate) fn equals_general(
         && effect.appended.as_slice() == [run]
 }
 
-/// Returns the bytes of a write after the keys of all its entries were set to `segment`.
+/// Returns the bytes that RocksDB would get for a write if its entries went to `segment`, whose
+/// number is a part of their keys. Without a segment, returns the bytes unchanged.
 fn bytes_in_segment(staged: &Staged, segment: Option<u64>) -> Vec<u8> {
     let Some(segment) = segment else {
         return staged.changes.bytes().to_vec();
@@ -242,10 +244,11 @@ fn bytes_in_segment(staged: &Staged, segment: Option<u64>) -> Vec<u8> {
 
     let mut buffer = Vec::new();
     let mut joined = BatchJoiner::new(&mut buffer);
-    let mut rare_parts = joined.begin(&staged.changes);
+    let mut cursor = joined.begin(&staged.changes);
     for change in staged.changes.entries() {
-        joined.add_through(&mut rare_parts, change, segment, drop);
+        // The callback gets the length of each entry, which is not needed here.
+        joined.add_through(&mut cursor, change, segment, drop);
     }
-    joined.finish(rare_parts);
+    joined.finish(cursor);
     joined.bytes().to_vec()
 }

@@ -32,9 +32,9 @@
 //! # Invariants
 //! 1. Tickets are assigned in the order of submission; writes reach the journal in that order.
 //! 2. `durable <= written`: a sync covers the writes that ended before it began, and no others.
-//! 3. A request that needs a sync is acknowledged after a sync that covers it. A request that
-//!    needs none is acknowledged after all earlier requests: it saves its own sync only (rule 16
-//!    of the contract).
+//! 3. A request that needs a sync is acknowledged after a sync that covers it. A request that needs
+//!    none is acknowledged after all earlier requests, and so still waits for their syncs (rule 16
+//!    of the storage contract in docs/internals/testing.md).
 //! 4. Requests are acknowledged in the order of their tickets, by one thread at a time: the
 //!    committer, a blocking caller that took both roles because the queue was idle, or the writer
 //!    of requests that no caller waits for, if no earlier one is unacknowledged.
@@ -45,8 +45,8 @@
 //!    submitters wait for capacity. Unbounded requests are exempt: their caller has a limit of its
 //!    own. They take capacity from later requests. [`Waiters`] defines the order in which capacity
 //!    is granted.
-//! 8. [`CommitQueue::wait_written`] returns once the write and all earlier ones are in the journal. It
-//!    acknowledges nothing: syncs of earlier writes may still be running, or fail.
+//! 8. [`CommitQueue::wait_written`] returns once the write and all earlier ones are in the journal.
+//!    That is not an acknowledgement: syncs of earlier writes may still be running, or fail.
 //! 9. A sync that is due during a write begins after that write or after one more: callers that
 //!    write by themselves yield to the committer, which writes the queue at most once before it.
 
@@ -548,6 +548,8 @@ impl<J: Journal> CommitQueue<J> {
                 self.write_ended.notify_all();
             }
 
+            // Take the first step that is possible: acknowledge, wait for more requests to share
+            // the sync, write, sync, end, or sleep.
             let completed = state.take_completed(self.durable());
             if !completed.is_empty() {
                 state = self.acknowledge(state, completed);
@@ -568,6 +570,7 @@ impl<J: Journal> CommitQueue<J> {
             }
         }
 
+        // The queue is closed and empty. Sync the writes that were acknowledged without a sync.
         if state.failed || !self.is_dirty() {
             return Ok(());
         }
@@ -599,6 +602,7 @@ impl<J: Journal> CommitQueue<J> {
         state.unsynced_bytes >= self.limits.merge_bytes_max
     }
 
+    /// Returns whether a sync is needed and can begin. The committer begins none during a write.
     fn may_sync(&self, state: &QueueState<J>) -> bool {
         state.wants_sync(self.durable()) && !state.writing
     }
@@ -708,6 +712,8 @@ impl<J: Journal> CommitQueue<J> {
 
         let mut state = self.state.lock();
         state.writing = false;
+
+        // If no sync follows, the inline commit ends here, and later requests may be completed.
         if written.is_err() || !request.sync {
             state.inline = false;
         }

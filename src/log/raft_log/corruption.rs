@@ -37,6 +37,7 @@ impl RaftLog {
             return;
         }
 
+        // Count every failed read, but log the corruption and mark the group only at the first one.
         let mut corruption = self.corruption.upgradable_read();
         corruption.with_upgraded(|corruption| corruption.findings += 1);
         let is_new = corruption.cause.is_none();
@@ -98,18 +99,24 @@ impl LogCheck {
         }
     }
 
+    /// Returns the index of the next entry to read, from which a later check can resume.
     pub(crate) fn next_index(&self) -> u64 {
         self.next
     }
 
-    /// Reads about `bytes_max` bytes and returns their number, or `None` at the end. After an
-    /// error, the next call reads the same entries, or the whole file, again.
+    /// Verifies about `bytes_max` more bytes: of the entries as long as any are left, and then of
+    /// the snapshot. Returns the number of bytes read, or `None` if the check is complete or the
+    /// group was destroyed.
+    ///
+    /// After an error, the next call repeats the failed read. It begins at the same entry, or at
+    /// the start of the snapshot file.
     pub(crate) fn advance(&mut self, bytes_max: u64) -> Result<Option<u64>> {
         let read = match self.read_entries(bytes_max) {
             Ok(None) => self.read_snapshot(bytes_max),
             read => read,
         };
 
+        // A complete check may prove the group intact, and a failed read may prove it corrupt.
         match read {
             Ok(None) => self.clear_corruption_if_intact(),
             Err(Error(Reason::GroupDestroyed { .. })) => return Ok(None),
