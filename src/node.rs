@@ -189,6 +189,8 @@ impl<M: StateMachine> DurableNode<M> {
             // would forward them to the leader.
             MessageType::MsgPropose | MessageType::MsgTransferLeader if !is_leader => return Ok(()),
             MessageType::MsgTimeoutNow => {
+                // The leader asks this node to campaign, which has to wait until its log is written
+                // and applied.
                 self.pending_campaign = Some(message);
                 return Ok(());
             }
@@ -375,7 +377,8 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Returns the leader that raft-rs knows. Unlike [`leader`](Self::leader), this method also
-    /// works within a guarded call, during which the fuse looks stopped.
+    /// works within [`guarded`](Self::guarded), where the [`Fuse`] cannot tell the running call
+    /// from one that has panicked.
     fn known_leader(&self) -> Option<u64> {
         match self.raw.raft.leader_id {
             INVALID_ID => None,

@@ -25,7 +25,8 @@ const FRAMING_LEN: usize = 18;
 /// The most data in a snapshot. The codec `protobuf` counts a message's bytes in 32 bits.
 const SNAPSHOT_LEN_MAX: usize = u32::MAX as usize - (1 << 20);
 
-/// The writes for which a node has disk space, in ascending order.
+/// The writes for which a node has disk space. Each variant includes the earlier ones, so a greater
+/// value means more space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SpaceFor {
     /// The node can store its votes, but no commands.

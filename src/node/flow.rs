@@ -56,13 +56,14 @@ pub(super) struct Flow {
     in_flight_bytes: u64,
     /// The commit index in the last append.
     sent_commit: u64,
-    /// The ticks for which the follower has lacked entries and acknowledged no new one. Each probe
-    /// restarts the count.
+    /// The ticks since the follower last acknowledged a new entry or was probed. The count stays 0
+    /// while the follower has the whole log. It decides when the next probe is due.
     stalled_ticks: usize,
-    /// The ticks since the last snapshot was sent.
+    /// The ticks for which the leader has waited for the acknowledgement of the current snapshot.
     snapshot_ticks: usize,
-    /// The length of the last wait for a snapshot's acknowledgement that timed out, in election
-    /// timeouts. It is 0 if no wait has timed out since the last acknowledgement.
+    /// How long the leader last waited in vain for the follower to acknowledge a snapshot, in
+    /// election timeouts. The next wait is twice as long, up to [`SNAPSHOT_PAUSE_MAX`]. The value
+    /// is 0 at first, and again whenever the follower acknowledges a new index.
     snapshot_pause: usize,
 }
 
@@ -97,6 +98,8 @@ impl Flow {
 
         self.snapshot_ticks += 1;
         let pause = (2 * self.snapshot_pause).clamp(SNAPSHOT_PAUSE_MIN, SNAPSHOT_PAUSE_MAX);
+
+        // Keep waiting while the follower's disk is full, because it would drop another snapshot.
         let is_full = follower_space == SpaceFor::Votes;
         if self.snapshot_ticks >= pause * raft.election_timeout() && !is_full {
             self.snapshot_ticks = 0;
@@ -118,6 +121,8 @@ impl Flow {
             return;
         };
 
+        // raft-rs ignores an accepted probe that acknowledges nothing new, so resume the
+        // replication here. A response that does acknowledge something new restarts all timers.
         if accepts_empty_probe(progress, &response) {
             progress.become_replicate();
         } else if !response.reject && response.index > progress.matched {

@@ -194,6 +194,9 @@ impl Followers {
     /// Returns whether a follower is live, and lags by at most half an election timeout.
     pub(super) fn is_caught_up<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
         let has_small_lag = |follower: &Follower| follower.lag.ticks <= raft.election_timeout() / 2;
+
+        // A follower with all committed entries has no lag, even before a tick has measured it. The
+        // minimum of 1 excludes a follower that has acknowledged nothing.
         let has_committed_entries = matched_index(raft, id) >= raft.raft_log.committed.max(1);
         self.is_live(raft, id)
             && (has_committed_entries || self.by_id.get(&id).is_some_and(has_small_lag))

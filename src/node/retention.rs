@@ -164,23 +164,41 @@ impl LogRetention {
 mod tests {
     use super::*;
 
+    const FLOOR_BYTES: u64 = 100;
+    const ENTRY_BYTES: u64 = 10;
+    const FIRST_INDEX: u64 = 1;
+    const NO_ENTRY_LIMIT: Option<u64> = None;
+    const NO_FOLLOWER: Option<u64> = None;
+    const FOLLOWER_NEEDS_ENTRY_3: Option<u64> = Some(3);
+
+    /// The numbers of entries in a log before and after a compaction.
+    struct EntryCounts {
+        before: u64,
+        after: u64,
+    }
+
     /// Adds entries of 10 bytes to an empty log with a floor of 100 bytes, until a compaction is
-    /// due. Returns the numbers of entries before and after it.
+    /// due. Returns the numbers of entries before and after it. `needed_index` is the first entry
+    /// that a follower still needs.
     fn first_compaction(
         state: StateSize,
         kept_entries: Option<u64>,
         needed_index: Option<u64>,
-    ) -> (u64, u64) {
-        let mut retention = LogRetention::new(100, kept_entries, 1);
+    ) -> EntryCounts {
+        let mut retention = LogRetention::new(FLOOR_BYTES, kept_entries, FIRST_INDEX);
         for end in 2..10_000 {
-            retention.add(end, 10);
+            retention.add(end, ENTRY_BYTES);
             if let Some(first) = retention.due_compaction(state, || needed_index) {
-                return (end - 1, end - first);
+                return EntryCounts {
+                    before: end - 1,
+                    after: end - first,
+                };
             }
         }
         panic!("no compaction became due");
     }
 
+    /// Describes a machine in memory, whose last snapshot has `bytes` bytes.
     fn in_memory(bytes: u64) -> StateSize {
         StateSize {
             bytes,
@@ -188,11 +206,17 @@ mod tests {
         }
     }
 
-    /// A state of 5 bytes is below the floor, so 100 bytes remain. With a state of 500, 500 remain.
+    /// A state of 5 bytes is below the floor, so the log keeps 100 bytes, or 10 entries, and is
+    /// compacted when it exceeds 20. With a state of 500 bytes, these numbers are 50 and 100.
     #[test]
     fn log_is_halved_at_twice_the_larger_of_state_and_floor() {
-        assert_eq!(first_compaction(in_memory(5), None, None), (21, 10));
-        assert_eq!(first_compaction(in_memory(500), None, None), (101, 50));
+        let entries = first_compaction(in_memory(5), NO_ENTRY_LIMIT, NO_FOLLOWER);
+        assert_eq!(entries.before, 21);
+        assert_eq!(entries.after, 10);
+
+        let entries = first_compaction(in_memory(500), NO_ENTRY_LIMIT, NO_FOLLOWER);
+        assert_eq!(entries.before, 101);
+        assert_eq!(entries.after, 50);
     }
 
     /// A durable state needs no snapshot, so the floor alone limits the log. While a follower needs
@@ -204,23 +228,35 @@ mod tests {
             compaction_needs_snapshot: false,
         };
 
-        assert_eq!(first_compaction(state, None, None), (21, 10));
-        assert_eq!(first_compaction(state, None, Some(3)), (401, 10));
+        let entries = first_compaction(state, NO_ENTRY_LIMIT, NO_FOLLOWER);
+        assert_eq!(entries.before, 21);
+        assert_eq!(entries.after, 10);
+
+        let entries = first_compaction(state, NO_ENTRY_LIMIT, FOLLOWER_NEEDS_ENTRY_3);
+        assert_eq!(entries.before, 401);
+        assert_eq!(entries.after, 10);
     }
 
     /// With 4 kept entries, the ninth entry causes a compaction. A follower that needs entry 3 does
     /// not delay the compaction, but the entries 3 to 9 remain.
     #[test]
     fn limit_of_entries_is_on_time_but_spares_a_follower() {
-        assert_eq!(first_compaction(in_memory(5), Some(4), None), (9, 4));
-        assert_eq!(first_compaction(in_memory(5), Some(4), Some(3)), (9, 7));
+        let kept_entries = Some(4);
+
+        let entries = first_compaction(in_memory(5), kept_entries, NO_FOLLOWER);
+        assert_eq!(entries.before, 9);
+        assert_eq!(entries.after, 4);
+
+        let entries = first_compaction(in_memory(5), kept_entries, FOLLOWER_NEEDS_ENTRY_3);
+        assert_eq!(entries.before, 9);
+        assert_eq!(entries.after, 7);
     }
 
     /// The log has one entry of 150 bytes and then 98 entries of 1 byte. Deleting only the first
     /// entry brings it below the floor.
     #[test]
     fn half_of_a_mixed_log_is_counted_in_bytes() {
-        let mut retention = LogRetention::new(100, None, 1);
+        let mut retention = LogRetention::new(FLOOR_BYTES, NO_ENTRY_LIMIT, FIRST_INDEX);
         retention.add(2, 150);
         for end in 3..=100 {
             retention.add(end, 1);

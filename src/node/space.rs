@@ -151,7 +151,8 @@ impl NodeSpace {
     }
 
     /// Makes space for a write of `bytes`, in addition to the data that raft-rs has accepted and
-    /// the node has yet to write. Records the size of a refused write, for the invariant.
+    /// the node has yet to write. Records the size of a refused write, so that the node reports
+    /// space again only once such a write fits.
     ///
     /// # Errors
     /// As [`AppliedState::make_space`].

@@ -229,10 +229,15 @@ impl<M: StateMachine> DurableNode<M> {
             fixed_election_timeout: None,
         };
 
-        // Apply the committed entries in batches now, because a campaign would read them all at
-        // once. The node has had no input yet, so there are no messages to send.
+        // Apply the entries that were committed before this start. Readies deliver them in batches
+        // of limited size. A campaign must not come first: raft-rs would load all of them into
+        // memory at once, to look for configuration changes.
+        //
+        // `drop` stands in for the transport. The node has had no input yet, so it has no messages
+        // to send.
         node.drain_readies(&mut drop)?;
 
+        // The only voter of a group needs no other vote, so it need not wait for a timeout.
         let is_sole_voter = node.raw.raft.promotable() && node.raw.raft.prs().is_singleton();
         if is_sole_voter {
             node.raw.campaign().map_err(invalid_config)?;
@@ -307,7 +312,8 @@ fn check_recoverable(storage: &RaftMachineStorage, config: &NodeConfig) -> Resul
     Ok(stored.unwrap_or_default())
 }
 
-/// The contents of a store, in ascending order. They decide how its node has to start.
+/// The contents of a store, which decide how its node has to start. The variants are ordered from
+/// an empty store to a fully initialized one.
 #[derive(Clone, Copy, PartialEq, PartialOrd)]
 enum StoreContents {
     /// The store is empty, as `bootstrap` and `join` expect.

@@ -42,7 +42,8 @@ pub(super) struct AppliedState<M> {
     election_ticks: usize,
     /// The shortage of disk space, if any, that has prevented this node's last snapshot.
     pub shortage: Shortage,
-    /// The bytes of the entries that were applied since the last compaction.
+    /// The bytes of the entries that were applied since the start of the node or the last call of
+    /// `compact`, even if that call could delete nothing.
     bytes_since_compaction: u64,
     /// The value of `bytes_since_compaction` at the last check of the free disk space.
     bytes_at_space_check: u64,
@@ -55,6 +56,8 @@ impl<M: StateMachine> AppliedState<M> {
         config: &NodeConfig,
         applier: Applier<M>,
     ) -> Result<Self> {
+        // The store calls the producer from within raft-rs, without access to the machine. The
+        // producer therefore only sets a flag, and `snapshot_and_compact` creates the snapshot.
         let needs_snapshot = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&needs_snapshot);
         let producer = move |_: SnapshotRequest| flag.store(true, Ordering::Relaxed);
@@ -173,7 +176,9 @@ impl<M: StateMachine> AppliedState<M> {
 
     /// Returns whether the state may soon be too large for a snapshot to fit on the disk.
     ///
-    /// Asks the store only once per [`SPACE_CHECK_INTERVAL_BYTES`], and returns `false` in between.
+    /// The entries that were applied since the last call of [`compact`](Self::compact) serve as an
+    /// estimate of the state's growth. To keep the call cheap, it asks the store only once per
+    /// [`SPACE_CHECK_INTERVAL_BYTES`] of these entries, and returns `false` in between.
     fn may_outgrow_disk(&mut self) -> bool {
         if self.bytes_since_compaction < self.bytes_at_space_check + SPACE_CHECK_INTERVAL_BYTES {
             return false;
