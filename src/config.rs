@@ -289,10 +289,9 @@ pub struct StoreOptions {
     /// Whether old WAL files are reused. Their blocks are already allocated, so a sync need not
     /// write the file system's journal.
     ///
-    /// A recycled WAL ends in old records, so only the sync marker distinguishes a corrupt
-    /// last write from an interrupted one. It has no effect if disk space is scarce
-    /// when the store is opened. Default: on.
-    /// Only the tests of this project change it.
+    /// A recycled WAL ends in old records, so only the sync marker distinguishes a corrupt last
+    /// write from an interrupted one. This option has no effect if disk space is scarce when the
+    /// store is opened. Default: on. Only the tests of this project change it.
     #[doc(hidden)]
     pub recycle_wal: bool,
 
@@ -384,6 +383,7 @@ pub(crate) const ROCKSDB_MEMTABLE_BYTES: usize = 64 << 20;
 /// files, so frequent flushes cause no additional compactions.
 pub const LOG_MEMTABLE_BYTES: usize = 16 << 20;
 
+/// The default rate of the scrub under [`CorruptionPolicy::Continue`].
 const SCRUB_BYTES_PER_SECOND: u64 = 1 << 20;
 const WRITE_QUEUE_BYTES_MIN: usize = 64 << 10;
 const MEMTABLE_BYTES_MIN: usize = 64 << 10;
@@ -613,6 +613,7 @@ mod tests {
     use super::*;
     use crate::error::Reason;
 
+    /// Applies `change` to the default options, and returns the field that `validate` refuses.
     fn refused_field(change: impl FnOnce(&mut StoreOptions)) -> &'static str {
         let mut options = StoreOptions::default();
         change(&mut options);
@@ -634,6 +635,7 @@ mod tests {
         assert!(StoreOptions::default().validate().is_ok());
     }
 
+    /// Each case puts one option out of its range, and the error must name that option.
     #[test]
     fn validate_names_the_invalid_field() {
         assert_eq!(
@@ -656,6 +658,8 @@ mod tests {
             refused_field(|options| options.snapshot_inline_bytes_max = usize::MAX),
             "snapshot_inline_bytes_max"
         );
+
+        // The application must not use the names of the store's own column families.
         for &name in COLUMN_FAMILIES {
             assert_eq!(
                 refused_field(|options| options.column_families = vec![name.to_owned()]),

@@ -250,7 +250,8 @@ impl RaftStore {
     ///   synced, and the store is closed when the last of them is dropped.
     /// - [`ErrorKind::Failed`]: a write or sync has failed, or the files of the store were deleted.
     pub fn close(self) -> Result<()> {
-        // Note the number of writes that the sync covers. The sync itself counts as one more.
+        // Note the value that the counter of writes will have after the sync, which itself counts
+        // as a write. A higher value further down reveals a write that the sync may have missed.
         let synced_writes = self.stats().writes + 1;
         self.sync()?;
         self.inner.db.wal.check_presence()?;
@@ -277,12 +278,14 @@ impl RaftStore {
         }
 
         // The reclaimer writes too, and no write may follow the flush.
-        inner.reclaimer.stop(true);
+        let have_writes_ended = true;
+        inner.reclaimer.stop(have_writes_ended);
         if let Err(e) = inner.db.flush_for_close() {
             log::warn!("the next open will replay the WAL: {e}");
         }
         drop(inner);
 
+        // The store is closed, but a staged snapshot may still keep its directory locked.
         let handles = OpenHandles {
             stores: 0,
             groups: 0,
@@ -556,10 +559,9 @@ impl RaftMachineStorage {
     /// changes, can take itself for the only voter, and commits other entries than the group.
     /// [`write_ready`](Self::write_ready) refuses that log on a node without a configuration
     /// ([`ErrorKind::InvalidInput`]), and after [`append`](Self::append) the store refuses to
-    /// record
-    /// the result of its first change. If a group began this way,
-    /// create a snapshot and [`compact`](Self::compact) at least entry 1 on every member
-    /// before you add a node.
+    /// record the result of the log's first configuration change. If a group began this way, create
+    /// a snapshot and [`compact`](Self::compact) at least entry 1 on every member before you add a
+    /// node.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]: the group has a configuration or a log. Nothing was written.
@@ -970,6 +972,8 @@ impl SnapshotRequest {
 
 impl Drop for SnapshotRequest {
     fn drop(&mut self) {
+        // A group has at most one request at a time. This one is over, whether or not the producer
+        // has stored a snapshot, so allow the group to make the next one.
         self.producing.store(false, Ordering::Release);
     }
 }
@@ -979,6 +983,9 @@ mod tests {
     use super::*;
     use crate::files::fs::default_snapshot_dir;
     use std::path::Path;
+
+    /// The bytes of a snapshot that gets a file, because it exceeds the 64 KiB of a record.
+    const SNAPSHOT_LEN: usize = 100_000;
 
     /// Returns a store whose group 1 has two entries and a snapshot file, and whose next sync
     /// fails.
@@ -995,10 +1002,11 @@ mod tests {
 
         group.append(&entries).unwrap();
         let voters = ConfState::from(([1], []));
-        let data = vec![7; 100_000];
+        let data = vec![7; SNAPSHOT_LEN];
         group.create_snapshot(1, &voters, &data).unwrap();
         drop((group, store));
 
+        // Open the store again step by step, to make its sync marker unwritable before it starts.
         let mut db = Db::open(dir, &options).unwrap();
         db.wal.break_sync_marker(dir);
         let snapshots = SnapshotDir::open(&default_snapshot_dir(dir)).unwrap();
@@ -1015,7 +1023,7 @@ mod tests {
         store.destroy_group(1).unwrap_err();
 
         store.group(1).unwrap();
-        assert!(store.disk_usage().unwrap().snapshot_bytes > 100_000);
+        assert!(store.disk_usage().unwrap().snapshot_bytes > SNAPSHOT_LEN as u64);
     }
 
     /// RocksDB applies the truncation before its sync fails, so entry 2 is gone although the state

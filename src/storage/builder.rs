@@ -362,8 +362,8 @@ impl<'a> Batch<'a> {
     /// Submits as [`submit_unbounded`](Self::submit_unbounded) does, but neither waits for disk
     /// space nor fails for lack of it.
     ///
-    /// This is for a driver that has called [`check_space`](crate::RaftStore::check_space) before it
-    /// passed these entries to raft-rs, and that must now write their `Ready` without blocking.
+    /// This is for a driver that has called [`check_space`](crate::RaftStore::check_space) before
+    /// it passed these entries to raft-rs, and that must now write their `Ready` without blocking.
     /// Entries that were not checked can fill the disk, which poisons the store.
     ///
     /// # Errors

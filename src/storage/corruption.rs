@@ -70,6 +70,7 @@ impl RaftStore {
             .map(Scrubber::status)
             .unwrap_or_default();
 
+        // Visit the open groups in the order of their ids.
         let groups = &self.inner.groups;
         let first_log_from = |id| groups.read_next(id, |group| Arc::clone(&group.log));
         let open_logs = std::iter::successors(first_log_from(0), |log| {
@@ -97,10 +98,12 @@ impl RaftStore {
         }
     }
 
-    /// Reads about `bytes_max` bytes of the SST files of all column families, starting at `from`.
-    /// Returns the position for the next call, or `None` at the end. RocksDB compares each block
-    /// with its checksum. The [background scrub](crate::StoreOptions::scrub_bytes_per_second) calls
-    /// this at intervals.
+    /// Checks a part of the SST files for corruption: reads about `bytes_max` bytes at `from`,
+    /// while RocksDB compares each block with its checksum.
+    ///
+    /// To check all column families, begin with the default position, and pass each returned
+    /// position to the next call until the result is `None`. The [background
+    /// scrub](crate::StoreOptions::scrub_bytes_per_second) reads the files in the same way.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): an SST file is corrupt.

@@ -108,6 +108,7 @@ impl<G> Groups<G> {
 mod tests {
     use super::*;
 
+    /// The test runs on one thread, so it would deadlock if group 2 had to wait for another group.
     #[test]
     fn other_groups_are_usable_while_one_is_opened_or_destroyed() {
         let groups = Groups::<()>::new();

@@ -146,8 +146,8 @@ impl RaftMachineStorage {
         log.fetch(low, high, max_size).map(Some)
     }
 
-    /// Returns the index that a new snapshot needs if the stored one lacks the node `to` in its
-    /// configuration. Returns 0 otherwise.
+    /// Returns the index to request for a new snapshot, if the node `to` would ignore the stored
+    /// one because its configuration lacks that node. Otherwise returns 0, which excludes no index.
     fn first_snapshot_for(&self, to: u64) -> u64 {
         self.group.log.state(|state| match &state.snapshot {
             Some(stored) if !is_receiver(&stored.conf_state, to) => {

@@ -76,7 +76,8 @@ impl RaftStore {
     /// space. [`ErrorKind::Failed`](crate::ErrorKind::Failed): it is poisoned.
     pub fn check_space(&self, write: BulkWrite, bytes: u64) -> Result<()> {
         self.inner.db.wal.check_poison()?;
-        self.inner.db.space.check(write, bytes, false)
+        let waits_for_space = false;
+        self.inner.db.space.check(write, bytes, waits_for_space)
     }
 
     /// Checks the space as [`check_space`](Self::check_space) does, but first lets the store
@@ -86,7 +87,8 @@ impl RaftStore {
     /// As `check_space`.
     pub fn wait_for_space(&self, write: BulkWrite, bytes: u64) -> Result<()> {
         self.inner.db.wal.check_poison()?;
-        self.inner.db.space.check(write, bytes, true)
+        let waits_for_space = true;
+        self.inner.db.space.check(write, bytes, waits_for_space)
     }
 
     /// Frees the disk space of the deleted and replaced values in one of the application's
@@ -113,10 +115,14 @@ impl RaftStore {
     /// Returns whether to create a snapshot and compact the log now, because the snapshot might not
     /// fit on the disk later. A driver asks this in addition to its own limits for the log.
     ///
-    /// `new_bytes` is the size of the entries that were applied since the last snapshot. The result
-    /// is true if the disk lacks space for a snapshot that has grown by twice this size. It is false
-    /// while `new_bytes` is less than an eighth of the state, so that a tight disk does not cause a
-    /// snapshot after every few entries.
+    /// `new_bytes` estimates the growth of the state. Pass the size of the entries that were
+    /// applied since the driver last stored its state in order to compact the log.
+    ///
+    /// The store takes its largest snapshot file plus the SST files of the application as the size
+    /// of the state. The result is true if the disk lacks space for a snapshot of that size plus
+    /// twice `new_bytes`, which allows for the same growth again. It is false while `new_bytes` is
+    /// less than an eighth of the state, so that a tight disk does not cause a snapshot after every
+    /// few entries.
     pub fn may_outgrow_disk(&self, new_bytes: u64) -> bool {
         self.inner.db.space.may_outgrow(new_bytes)
     }
