@@ -1,4 +1,7 @@
 //! The limit of the write queue: which writers wait for capacity, and what may happen meanwhile.
+//!
+//! `hold_up` keeps all later writes in the queue until its result is dropped. A *stall* is a
+//! writer's wait for capacity. An *unbounded* submission enters the queue even if it is full.
 
 use std::sync::mpsc;
 use std::thread;
@@ -41,10 +44,12 @@ fn submitters_block_while_the_queue_is_full() {
     submitter.join().unwrap();
     store.sync().unwrap();
 
-    assert_eq!(queued(&store), (0, 0));
+    assert_eq!(store.stats().queued_writes, 0);
+    assert_eq!(store.stats().queued_bytes, 0);
     assert_eq!(store.group(1).unwrap().last_index().unwrap(), 8);
 }
 
+/// Returns options with a write queue of 64 KiB, which a single write of 100 KiB overfills.
 fn small_queue() -> StoreOptions {
     let mut options = unsynced();
     options.write_queue_bytes = 64 << 10;
@@ -57,7 +62,9 @@ fn until_stalls(store: &RaftStore, stalls: u64) {
     until_blocking("a stall", || (store.stats().stalls == stalls).then_some(()));
 }
 
-/// Runs `write` until it waits in a full queue, then `meanwhile`. The log ends at 3, after a snapshot at 1.
+/// Runs `write` until it waits in a full queue, and then runs `meanwhile` to its end. Lets the
+/// queue drain, and returns the result of `write`. Beforehand, the group gets entries 1 to 3 of
+/// term 1 and a snapshot at index 1.
 fn write_in_full_queue(
     storage: &RaftMachineStorage,
     write: fn(&RaftMachineStorage) -> Result<()>,
@@ -114,6 +121,8 @@ fn unbounded_submission_passes_the_writers_that_wait_in_a_full_queue() {
         let dir = tempfile::tempdir().unwrap();
         let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
 
+        // `write_in_full_queue` writes the entries up to 3, so the unbounded append adds only entry
+        // 4.
         let log = entries(2..5, 1);
         let append = storage.batch().append(&log[2..]);
         write_in_full_queue(&storage, write, || append.submit_unbounded(drop).unwrap()).unwrap();
@@ -175,9 +184,12 @@ fn write_that_grows_during_its_wait_deletes_the_new_tail() {
 
     drop(storage);
     let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
-    assert_eq!((storage.last_index(), storage.term(4)), (Ok(4), Ok(2)));
+    assert_eq!(storage.last_index(), Ok(4));
+    assert_eq!(storage.term(4), Ok(2));
 }
 
+/// The destruction of a group waits in a full queue, and an append to this group waits behind it.
+/// The append must be refused, and the group must be empty after a restart.
 #[test]
 fn write_does_not_revive_a_group_that_is_destroyed_during_its_wait() {
     let dir = tempfile::tempdir().unwrap();
@@ -251,11 +263,14 @@ fn write_larger_than_the_queue_is_accepted() {
 fn large_write_does_not_wait_for_later_unbounded_submissions() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
-    // Too large to be merged, so each has its own acknowledgement.
+    // These writes are too large to share a batch, so each has its own acknowledgement.
     let large = || storage.batch().put("data", "key", vec![7; 2 << 20]);
 
     thread::scope(|scope| {
         let release = hold_up(&storage);
+
+        // The earlier write fills the queue. Its callback blocks until the end of the test, so the
+        // writes after it stay queued.
         let (_release_later, released) = mpsc::channel::<()>();
         let hold_up_later = move |_| released.recv().unwrap_or_default();
         large().submit(hold_up_later).unwrap();
@@ -266,6 +281,8 @@ fn large_write_does_not_wait_for_later_unbounded_submissions() {
 
         drop(release);
         until_blocking("room", || writer.is_finished().then_some(()));
+
+        // The write has joined the unbounded submission, which is still in the queue.
         assert_eq!(storage.store().stats().queued_writes, 2);
     });
 }
@@ -286,6 +303,7 @@ fn small_write_leaves_the_room_that_a_large_one_waits_for() {
 
     thread::scope(|scope| {
         let _release = hold_up(&storage);
+        // An empty queue would accept a write of any size, so put a small one in first.
         submit(1);
         scope.spawn(|| submit(100_000));
         until_stalls(storage.store(), 1);
@@ -314,9 +332,10 @@ fn waiting_writes_of_one_group_do_not_deadlock() {
         let dir = tempfile::tempdir().unwrap();
         let storage = RaftMachineStorage::open_or_create(dir.path(), small_queue()).unwrap();
         let release = hold_up(&storage);
+        // An empty queue would accept a write of any size, so put a small one in first.
         storage.batch().submit(drop).unwrap();
 
-        // A scope would turn a deadlock into a test that never ends.
+        // The threads are not scoped, because a scope would wait forever after a deadlock.
         let first = storage.clone();
         let second = storage.clone();
         let large = thread::spawn(move || {
@@ -345,6 +364,7 @@ fn large_write_precedes_later_writers_of_its_group() {
 
     thread::scope(|scope| {
         let _release = hold_up(&storage);
+        // An empty queue would accept a write of any size, so put a small one in first.
         storage.batch().submit(drop).unwrap();
 
         scope.spawn(|| {
@@ -379,6 +399,7 @@ fn sync_enters_a_full_queue() {
         let large = storage.batch().put("data", "key", vec![7; 100 << 10]);
         large.submit_unbounded(drop).unwrap();
 
+        // The sync must become the second write in the queue, instead of waiting for capacity.
         scope.spawn(|| storage.sync().unwrap());
         until_queued(storage.store(), 2);
     });
@@ -401,6 +422,7 @@ fn write_of_keys_does_not_lock_a_group_that_does_not_exist_yet() {
     });
 }
 
+/// Returns the number of writes in the queue, and their bytes.
 fn queued(store: &RaftStore) -> (usize, usize) {
     let stats = store.stats();
     (stats.queued_writes, stats.queued_bytes)

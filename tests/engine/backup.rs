@@ -10,11 +10,16 @@ use raft::Storage;
 use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
 
+/// The number of pairs of groups, each of which has one `Writer`.
 const PAIRS: u64 = 2;
+
+// The values of the argument `recycle_wal`.
+const RECYCLED_WALS: bool = true;
+const FRESH_WALS: bool = false;
 
 fn options(recycle_wal: bool) -> StoreOptions {
     let mut options = StoreOptions::default();
-    // So small that logs are switched, flushed and recycled all the time.
+    // The memtables are so small that flushes and switches of the WAL happen all the time.
     options.memtable_bytes = Some(64 << 10);
     options.recycle_wal = recycle_wal;
     options.column_families = vec!["machine".to_owned()];
@@ -101,7 +106,8 @@ fn backups_under_load(recycle_wal: bool) {
         });
 
         let take = |number: u64| {
-            // Some writes between two backups.
+            // Spread the backups out: each waits until the writers have passed the next multiple of
+            // 20 entries.
             let goal = number * 20;
             let deadline = LoopDeadline::start("the writers make progress");
             while acknowledged().iter().any(|done| *done < goal) {
@@ -120,7 +126,8 @@ fn backups_under_load(recycle_wal: bool) {
         (0..8).map(take).collect()
     });
 
-    // The snapshot files kept for the backups are deleted.
+    // A running backup delays the deletion of replaced snapshot files. By now, only the newest file
+    // of each pair may remain.
     assert_eq!(snapshot_files(live.path()).len() as u64, PAIRS);
     for (number, bounds) in taken.iter().enumerate() {
         check_backup(
@@ -141,15 +148,21 @@ fn check_backup(dir: &Path, recycle_wal: bool, bounds: &Bounds) {
         let [first, second] = [0, 1].map(|n| store.group(2 * pair as u64 + n).unwrap());
         let ahead = first.last_index().unwrap();
         let behind = second.last_index().unwrap();
+
+        // At any moment, the first group is at most one entry ahead of the second.
         assert!(
             behind <= ahead && ahead <= behind + 1,
             "inconsistent groups: {ahead}, {behind}"
         );
+
+        // The backup has all entries that were acknowledged before it began. At its end, the writer
+        // may have written one entry that it had not counted yet.
         assert!(
             *before <= behind && behind <= after + 1,
             "{before} <= {behind} <= {after} + 1"
         );
 
+        // Each entry was written atomically with the applied index and the application's value.
         assert_eq!(first.applied_index(), ahead);
         let key = first.group_id().to_be_bytes();
         let applied = store.database().get("machine", key).unwrap();
@@ -161,10 +174,8 @@ fn check_backup(dir: &Path, recycle_wal: bool, bounds: &Bounds) {
 
         let from = first.log_range().start;
         for entry in first.read_entries(from..ahead + 1, None).unwrap() {
-            assert_eq!(
-                (entry.term, &entry.data[..]),
-                (entry.index, &[entry.index as u8; 2000][..])
-            );
+            assert_eq!(entry.term, entry.index);
+            assert_eq!(&entry.data[..], &[entry.index as u8; 2000][..]);
         }
 
         snapshots += usize::from(first.snapshot_metadata().is_some());
@@ -175,12 +186,12 @@ fn check_backup(dir: &Path, recycle_wal: bool, bounds: &Bounds) {
 
 #[test]
 fn backup_under_load_is_consistent_across_groups() {
-    backups_under_load(false);
+    backups_under_load(FRESH_WALS);
 }
 
 #[test]
 fn backup_under_load_is_consistent_with_recycled_logs() {
-    backups_under_load(true);
+    backups_under_load(RECYCLED_WALS);
 }
 
 /// A backup links to the store's SST files, but copies its WALs. A write to the store must not
@@ -191,12 +202,13 @@ fn backup_and_store_share_no_logs() {
     let live = tempfile::tempdir().unwrap();
     let backups = tempfile::tempdir().unwrap();
     let backup = backups.path().join("backup");
-    let storage = RaftMachineStorage::open_or_create(live.path(), options(false)).unwrap();
+    let storage = RaftMachineStorage::open_or_create(live.path(), options(FRESH_WALS)).unwrap();
     for index in 1..200 {
         storage.append(&[entry(index, 1, vec![1; 2000])]).unwrap();
     }
 
-    // One family is not flushed, so the log before the newest one is still needed.
+    // Flush only the entries. This begins a new WAL, while the unflushed key of the application
+    // still needs the previous one.
     let machine = [0_u8; 8];
     let batch = storage.batch().put("machine", machine, machine);
     batch.must_sync().write().unwrap();
@@ -209,6 +221,8 @@ fn backup_and_store_share_no_logs() {
 
     // With rocksdb 0.24 the backup flushes all families.
     assert!(wal_files(&backup).len() > 1 || cfg!(rocksdb_10));
+
+    // A file with a single link is a copy.
     for log in wal_files(&backup) {
         assert_eq!(
             std::fs::metadata(&log).unwrap().nlink(),
@@ -218,9 +232,10 @@ fn backup_and_store_share_no_logs() {
         );
     }
 
-    // A repair writes to the backup in place, as this open does.
+    // Remove the marker that forbids an open, in order to write to the backup in place, as a repair
+    // would.
     std::fs::remove_file(backup.join("unrestored-backup")).unwrap();
-    let copy = RaftMachineStorage::open_or_create(&backup, options(false)).unwrap();
+    let copy = RaftMachineStorage::open_or_create(&backup, options(FRESH_WALS)).unwrap();
     assert_eq!(
         copy.store().store_id().unwrap(),
         storage.store().store_id().unwrap()
@@ -231,15 +246,13 @@ fn backup_and_store_share_no_logs() {
     drop((storage, copy));
 
     let data = |dir: &Path| {
-        let storage = RaftMachineStorage::open_or_create(dir, options(false)).unwrap();
+        let storage = RaftMachineStorage::open_or_create(dir, options(FRESH_WALS)).unwrap();
         storage.read_entries(200..201, None).unwrap()[0]
             .data
             .to_vec()
     };
-    assert_eq!(
-        (data(live.path()), data(&backup)),
-        (b"store".to_vec(), b"copy".to_vec())
-    );
+    assert_eq!(data(live.path()), b"store".to_vec());
+    assert_eq!(data(&backup), b"copy".to_vec());
 }
 
 /// A store that never syncs is backed up, and the backup's WAL loses its last byte. The restore
@@ -271,8 +284,9 @@ fn sync_marker_covers_the_whole_backup() {
 #[test]
 fn failed_backup_overwrites_and_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let store = RaftStore::open_or_create(dir.path().join("store"), options(false)).unwrap();
+    let store = RaftStore::open_or_create(dir.path().join("store"), options(FRESH_WALS)).unwrap();
 
+    // The destination is not empty.
     let taken = dir.path().join("taken");
     std::fs::create_dir_all(taken.join("other")).unwrap();
     let error = store.backup(&taken).unwrap_err();
@@ -287,11 +301,12 @@ fn failed_backup_overwrites_and_leaves_nothing() {
         "{error}"
     );
 
-    // A file in place of a directory.
+    // The parent of the destination is a file.
     let file = dir.path().join("file");
     std::fs::write(&file, b"").unwrap();
     assert!(store.backup(file.join("below")).is_err());
 
+    // Only `store`, `taken` and `file` exist, and the store still accepts writes.
     let names = std::fs::read_dir(dir.path()).unwrap().count();
     assert_eq!(names, 3, "files were left");
     store

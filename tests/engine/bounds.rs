@@ -12,14 +12,26 @@ use raft_rocks::{BulkWrite, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::{scratch, settle, until_blocking};
 
 const FAMILY: &str = "application";
+
+/// The approximate size of all logs of a test before it deletes entries.
 const LOG_MIB: u64 = 32;
+
+/// The number of entries that `append_mib` writes per MiB.
+const ENTRIES_PER_MIB: u64 = 64;
+
+/// A limit on the size of all SST files, in percent of `LOG_MIB`.
+struct PercentLeft(u64);
+
+/// The number of groups in a store. Their ids begin at 0.
+struct Groups(u64);
 
 fn options() -> StoreOptions {
     unsynced().with_column_families([FAMILY])
 }
 
-/// Returns a store whose groups share their tables.
-fn filled(dir: &Path, groups: u64) -> RaftStore {
+/// Returns a store with `LOG_MIB + 1` MiB of entries in term 1. The groups take turns to append 1
+/// MiB, so an SST file can have entries of several groups.
+fn filled(dir: &Path, Groups(groups): Groups) -> RaftStore {
     let store = RaftStore::open_or_create(dir, options()).unwrap();
     for id in (0..groups).cycle().take(LOG_MIB as usize + 1) {
         let group = store.group(id).unwrap();
@@ -31,7 +43,7 @@ fn filled(dir: &Path, groups: u64) -> RaftStore {
 }
 
 /// Waits until the SST files hold at most `percent` of `LOG_MIB`.
-fn wait_for_tables(database: &Path, percent: u64) {
+fn wait_for_tables(database: &Path, PercentLeft(percent): PercentLeft) {
     let bytes_max = (LOG_MIB << 20) * percent / 100;
     until_blocking("the space returns", || {
         (table_bytes(database) <= bytes_max).then_some(())
@@ -40,10 +52,10 @@ fn wait_for_tables(database: &Path, percent: u64) {
 
 /// Checks that the SST files shrink to `percent` of the log after `delete`, and that a kill then
 /// loses nothing.
-fn check_space_returns(groups: u64, percent: u64, delete: impl Fn(&RaftStore)) {
+fn check_space_returns(Groups(groups): Groups, percent: PercentLeft, delete: impl Fn(&RaftStore)) {
     let dir = scratch().unwrap();
     let killed = scratch().unwrap();
-    let store = filled(dir.path(), groups);
+    let store = filled(dir.path(), Groups(groups));
 
     delete(&store);
     let logs = |store: &RaftStore| -> Vec<_> {
@@ -55,6 +67,7 @@ fn check_space_returns(groups: u64, percent: u64, delete: impl Fn(&RaftStore)) {
 
     wait_for_tables(&database_dir(dir.path()), percent);
 
+    // A write after the space has returned, here to a new group, must survive the kill too.
     store.group(99).unwrap().append(&entries(1..3, 1)).unwrap();
     copy_live(&store, dir.path(), killed.path());
     let store = RaftStore::open_or_create(&killed, options()).unwrap();
@@ -62,15 +75,20 @@ fn check_space_returns(groups: u64, percent: u64, delete: impl Fn(&RaftStore)) {
     assert_eq!(store.group(99).unwrap().log_range(), 1..3);
 }
 
+/// All but 10 entries are compacted. The SST files must shrink without any further write.
+///
 /// Regression: the SST files of a compacted log of 2 GiB stayed until another 64 MiB were written.
 #[test]
 fn space_returns_after_compaction() {
-    check_space_returns(1, 5, |store| compact_keeping(&store.group(0).unwrap(), 10));
+    check_space_returns(Groups(1), PercentLeft(5), |store| {
+        compact_keeping(&store.group(0).unwrap(), 10)
+    });
 }
 
+/// The log is compacted in steps of 8 entries (128 KiB), which are far smaller than an SST file.
 #[test]
 fn space_returns_after_compactions_of_few_entries() {
-    check_space_returns(1, 5, |store| {
+    check_space_returns(Groups(1), PercentLeft(5), |store| {
         let group = store.group(0).unwrap();
         for kept in (0..group.log_range().end).rev().step_by(8) {
             compact_keeping(&group, kept);
@@ -80,12 +98,16 @@ fn space_returns_after_compactions_of_few_entries() {
 
 #[test]
 fn space_returns_after_destroy() {
-    check_space_returns(1, 5, |store| store.destroy_group(0).unwrap());
+    check_space_returns(Groups(1), PercentLeft(5), |store| {
+        store.destroy_group(0).unwrap()
+    });
 }
 
+/// A received snapshot at index 700 has another term than the entry there, so it replaces the whole
+/// log.
 #[test]
 fn space_returns_after_snapshot_install() {
-    check_space_returns(1, 5, |store| {
+    check_space_returns(Groups(1), PercentLeft(5), |store| {
         let group = store.group(0).unwrap();
         group
             .apply_snapshot(&snapshot(700, 2, &[1], "state"))
@@ -93,9 +115,10 @@ fn space_returns_after_snapshot_install() {
     });
 }
 
+/// Four entries of a newer term replace all entries from index 5 on.
 #[test]
 fn space_returns_after_truncation() {
-    check_space_returns(1, 5, |store| {
+    check_space_returns(Groups(1), PercentLeft(5), |store| {
         store.group(0).unwrap().append(&entries(5..9, 2)).unwrap();
     });
 }
@@ -103,7 +126,7 @@ fn space_returns_after_truncation() {
 /// Half of 16 interleaved groups are compacted or destroyed, so the SST files must shrink to 60 %.
 #[test]
 fn space_returns_from_tables_that_groups_share() {
-    check_space_returns(16, 60, |store| {
+    check_space_returns(Groups(16), PercentLeft(60), |store| {
         for id in (0..16).step_by(4) {
             compact_keeping(&store.group(id).unwrap(), 1);
             store.destroy_group(id + 2).unwrap();
@@ -114,31 +137,34 @@ fn space_returns_from_tables_that_groups_share() {
 #[test]
 fn space_returns_after_restart_without_opening_a_group() {
     let dir = scratch().unwrap();
-    let store = filled(dir.path(), 2);
+    let store = filled(dir.path(), Groups(2));
 
     compact_keeping(&store.group(0).unwrap(), 10);
     store.destroy_group(1).unwrap();
     store.close().unwrap();
 
     let _store = RaftStore::open_or_create(&dir, options()).unwrap();
-    wait_for_tables(&database_dir(dir.path()), 5);
+    wait_for_tables(&database_dir(dir.path()), PercentLeft(5));
 }
 
+/// A pinned reader holds a RocksDB snapshot while the only group is destroyed. All space must
+/// return at the latest when the reader is dropped.
 #[test]
 fn space_returns_after_pinned_reader_is_dropped() {
     let dir = scratch().unwrap();
-    let store = filled(dir.path(), 1);
+    let store = filled(dir.path(), Groups(1));
     let database = database_dir(dir.path());
     let reader = store.database().pinned();
     let old = tables(&database);
 
+    // Keep the reader until the store has begun to reclaim the space.
     store.destroy_group(0).unwrap();
     until_blocking("a compaction", || {
         old.iter().any(|(path, _)| !path.exists()).then_some(())
     });
 
     drop(reader);
-    wait_for_tables(&database, 5);
+    wait_for_tables(&database, PercentLeft(5));
 }
 
 /// One group keeps a few entries in every SST file, another compacts its large log, and each backup
@@ -163,14 +189,15 @@ fn rolling_backups_leave_the_store_bounded() {
         settle(&store);
         store.backup(backup(round)).unwrap();
         let _ = std::fs::remove_dir_all(backup(round - 1));
-        compact_keeping(&sliding, 2 * 64);
+        compact_keeping(&sliding, 2 * ENTRIES_PER_MIB);
     }
 
-    wait_for_tables(&database_dir(dir.path()), 25);
+    // Of the 32 MiB written, about 2 MiB are still live.
+    wait_for_tables(&database_dir(dir.path()), PercentLeft(25));
 }
 
-/// An SST file has 16 MiB of group 0. The file stays while 9 MiB are live, and is rewritten when
-/// 7 MiB are.
+/// One SST file holds 16 MiB of entries of group 0. To free a part of this file, the store has to
+/// copy its live entries to a new one. It must do so only once half of the file is compacted.
 ///
 /// Regression: an idle store copied three quarters of the log to free one quarter.
 #[test]
@@ -179,22 +206,32 @@ fn group_zero_is_copied_only_if_half_of_the_input_is_deleted() {
     let store = RaftStore::create(&dir, options().with_memtable_bytes(32 << 20)).unwrap();
     let database = database_dir(dir.path());
     let log = store.group(0).unwrap();
+
+    // The entries fit in one memtable, which the seal flushes to one SST file.
     append_mib(&log, 16);
     store.seal_segment().unwrap();
 
-    for (kept_mib, left_mib) in [(9, 16), (7, 7)] {
-        compact_keeping(&log, kept_mib * 64);
+    let reclaim_until_sst_mib = |expected_mib: u64| {
         until_blocking("the expected size", || {
             // A request that can never be met makes the store reclaim all that it can.
             store
                 .wait_for_space(BulkWrite::Entries, u64::MAX)
                 .unwrap_err();
-            (table_bytes(&database) >> 20 == left_mib).then_some(())
+            (table_bytes(&database) >> 20 == expected_mib).then_some(())
         });
-    }
+    };
+
+    // Only 7 of the 16 MiB are compacted, so the file keeps its size.
+    compact_keeping(&log, 9 * ENTRIES_PER_MIB);
+    reclaim_until_sst_mib(16);
+
+    // Now 9 of the 16 MiB are compacted, so the store copies the other 7 and deletes the file.
+    compact_keeping(&log, 7 * ENTRIES_PER_MIB);
+    reclaim_until_sst_mib(7);
 }
 
-/// Reopens one store with different options, and checks the size of its reserve in MiB.
+/// Reopens one store with different options, and checks the size of its reserve: the file that sets
+/// disk space aside for an open on a full disk.
 #[test]
 fn reserve_follows_the_memtable_unless_it_is_set() {
     let dir = scratch().unwrap();
@@ -202,9 +239,12 @@ fn reserve_follows_the_memtable_unless_it_is_set() {
         let store = RaftStore::open_or_create(&dir, options).unwrap();
         store.disk_usage().unwrap().reserve_bytes >> 20
     };
-    let sized = |mib: usize| StoreOptions::default().with_memtable_bytes(mib << 20);
+    let with_memtable_mib = |mib: usize| StoreOptions::default().with_memtable_bytes(mib << 20);
 
-    assert_eq!([1, 24, 4].map(|mib| reserve_mib(sized(mib))), [4, 51, 10]);
+    // The default is two memtables plus a margin of an eighth of a memtable, but at least 2 MiB.
+    assert_eq!(reserve_mib(with_memtable_mib(1)), 2 + 2);
+    assert_eq!(reserve_mib(with_memtable_mib(24)), 2 * 24 + 3);
+    assert_eq!(reserve_mib(with_memtable_mib(4)), 2 * 4 + 2);
 
     // The reserve is replaced by a sparse file, whose space the next open must allocate.
     std::fs::File::create(dir.path().join("reserve"))
@@ -212,10 +252,14 @@ fn reserve_follows_the_memtable_unless_it_is_set() {
         .set_len(10 << 20)
         .unwrap();
 
-    // A smaller reserve stays until the larger one fits.
-    let set =
-        [10, 3, 1 << 40, 0].map(|mib: u64| reserve_mib(sized(1).with_reserve_bytes(mib << 20)));
-    assert_eq!(set, [10, 3, 3, 0]);
+    // An explicit size overrides the default.
+    let with_reserve_mib = |mib: u64| with_memtable_mib(1).with_reserve_bytes(mib << 20);
+    assert_eq!(reserve_mib(with_reserve_mib(10)), 10);
+    assert_eq!(reserve_mib(with_reserve_mib(3)), 3);
+
+    // A size that does not fit on the disk leaves the previous reserve, and 0 deletes it.
+    assert_eq!(reserve_mib(with_reserve_mib(1 << 40)), 3);
+    assert_eq!(reserve_mib(with_reserve_mib(0)), 0);
 }
 
 /// A snapshot file of 6 MiB is replaced while a reader has it open. The reader must get all data.
@@ -229,7 +273,8 @@ fn deleted_snapshots_are_freed_in_parts() {
     let voters = conf_state(&[1]);
     let data = vec![7; 6 << 20];
 
-    // The second file needs a new thread.
+    // The thread that frees files ends when it has no work. The second round checks that it starts
+    // again.
     for index in [1, 3] {
         log.create_snapshot(index, &voters, &data).unwrap();
         let path = dir
@@ -244,6 +289,7 @@ fn deleted_snapshots_are_freed_in_parts() {
         reader.read_to_end(&mut read).unwrap();
         assert!(read == data);
 
+        // The store truncates the file in steps of 1 MiB, until less than one step is left.
         drop(reader);
         until_blocking("the last part", || {
             (file.metadata().unwrap().len() < 1 << 20).then_some(())
@@ -259,12 +305,21 @@ fn deleted_snapshots_are_freed_in_parts() {
 /// family.
 #[test]
 fn compactions_of_the_application_do_not_delay_drops() {
+    let live_mib_max = 4;
+    let memtable_mib = 2;
+
     let mut sizes = log_mib_next_to_application_writes();
+
+    // Ignore the 19 largest sizes, because the space returns in the background and can lag.
     sizes.sort_unstable();
-    assert!(sizes[100] <= 2 * 4 + 8 * 2, "{sizes:?} MiB");
+    assert!(
+        sizes[100] <= 2 * live_mib_max + 8 * memtable_mib,
+        "{sizes:?} MiB"
+    );
 }
 
-/// Returns the size of a sliding log after each of 120 rounds.
+/// Returns the log's disk usage in MiB after each of 120 rounds. A round appends 1 MiB, puts about
+/// 1 MB under random keys of the application, and compacts the log to at most 3 MiB.
 fn log_mib_next_to_application_writes() -> Vec<u64> {
     let dir = scratch().unwrap();
     let store = RaftStore::create(&dir, options().with_memtable_bytes(2 << 20)).unwrap();
@@ -278,7 +333,7 @@ fn log_mib_next_to_application_writes() -> Vec<u64> {
             raft_rocks::Batch::put(batch, FAMILY, random.u64(..).to_be_bytes(), [7; 1000])
         };
         (0..1000).fold(log.batch(), put).write().unwrap();
-        compact_keeping(&log, 64 * round.min(3));
+        compact_keeping(&log, ENTRIES_PER_MIB * round.min(3));
         sizes.push(store.disk_usage().unwrap().log_bytes >> 20);
     }
 
@@ -287,21 +342,28 @@ fn log_mib_next_to_application_writes() -> Vec<u64> {
 
 #[test]
 fn space_returns_in_database_of_the_application() {
-    space_returns_with_db(false);
+    let disable_auto_compactions = false;
+    space_returns_with_db(disable_auto_compactions);
 }
 
+/// The application has switched off RocksDB's compactions, so 32 SST files pile up. Their space
+/// must still return when the log is compacted.
+///
 /// Regression: with 19 SST files or more, the store waited for compactions that never came.
 #[test]
 fn space_returns_in_database_without_automatic_compactions() {
-    space_returns_with_db(true);
+    let disable_auto_compactions = true;
+    space_returns_with_db(disable_auto_compactions);
 }
 
+/// Flushes a log MiB by MiB in a database of the application, compacts it, and checks that the SST
+/// files shrink.
 fn space_returns_with_db(disable_auto_compactions: bool) {
     let dir = scratch().unwrap();
     let path = database_dir(dir.path());
     let mut rocks = rocksdb::Options::default();
     rocks.set_disable_auto_compactions(disable_auto_compactions);
-    // RocksDB preallocates a log of this size.
+    // RocksDB preallocates a WAL of this size.
     rocks.set_max_total_wal_size(4 << 20);
     rocks.create_if_missing(true);
     rocks.create_missing_column_families(true);
@@ -317,11 +379,12 @@ fn space_returns_with_db(disable_auto_compactions: bool) {
     }
 
     compact_keeping(&store.group(3).unwrap(), 10);
-    wait_for_tables(&path, 5);
+    wait_for_tables(&path, PercentLeft(5));
 
     append_mib(&store.group(3).unwrap(), 1);
     store.close().unwrap();
-    // The store leaves the background work of this database running.
+
+    // The closed store must leave the database able to flush, and keep no reference to it.
     flush();
     assert_eq!(Arc::strong_count(&db), 1);
 }
@@ -337,6 +400,7 @@ fn corruption_in_deleted_entries_does_not_stop_writes() {
     append_mib(&store.group(0).unwrap(), 8);
     store.seal_segment().unwrap();
 
+    // The largest SST file is the one with the entries.
     let tables = tables(&database_dir(dir.path())).into_iter();
     let (path, len) = tables.max_by_key(|(_, len)| *len).unwrap();
     let file = std::fs::File::options().write(true).open(path).unwrap();
@@ -345,6 +409,8 @@ fn corruption_in_deleted_entries_does_not_stop_writes() {
     let group = store.group(0).unwrap();
     compact_keeping(&group, 10);
     until_blocking("the corruption is found", || store.sst_corruption().pop());
+
+    // Writes must still succeed, even enough of them to need a flush.
     append_mib(&group, LOG_MIB);
 }
 
@@ -366,6 +432,7 @@ fn rising_keys_leave_few_tables_and_a_short_manifest() {
         compact_keeping(&group, 0);
     }
 
+    // The limit of 50 is far below the 400 files that one file per flush would leave.
     let database = database_dir(dir.path());
     until_blocking("few tables", || {
         (tables(&database).len() < 50).then_some(())
@@ -377,6 +444,7 @@ fn rising_keys_leave_few_tables_and_a_short_manifest() {
         (open.filter(|file| file.starts_with(&dir)).count() < 50).then_some(())
     });
 
+    // Each flush adds to the MANIFEST, which must stay short too. `CURRENT` contains its name.
     drop((group, store));
     let manifest = std::fs::read_to_string(database.join("CURRENT")).unwrap();
     let len = database.join(manifest.trim()).metadata().unwrap().len();
@@ -430,12 +498,14 @@ fn groups_are_opened_and_destroyed_without_listing_snapshot_files() {
 
     let store = open();
     for id in 0..20 {
+        // Half of the groups are open when they are destroyed.
         if id % 2 == 0 {
             store.group(id).unwrap();
         }
         store.destroy_group(id).unwrap();
     }
 
+    // An event without a file name is an access to the directory itself, which is a listing.
     let events = std::iter::from_fn(|| watch.read_events().ok()).flatten();
     assert_eq!(events.filter(|event| event.name.is_none()).count(), 1);
     assert!(snapshot_files(dir.path()).is_empty());
@@ -493,13 +563,18 @@ fn opening_all_groups_reads_the_tables_a_few_times() {
     assert!(times < 20, "the tables were read {times} times");
 }
 
+/// Writes 2 GiB of entries with the default options, and then destroys each group or compacts it to
+/// 10 entries. The SST files must shrink to about the size of those entries. Prints how long that
+/// takes, for 1 and for 256 groups.
 #[test]
 #[ignore = "writes 8 GiB"]
 fn space_of_2_gib_returns_with_default_sizes() {
+    const TOTAL_MIB: usize = 2048;
+
     for (groups, is_destroyed) in [(1, false), (1, true), (256, false), (256, true)] {
         let dir = scratch().unwrap();
         let store = RaftStore::open_or_create(&dir, StoreOptions::default()).unwrap();
-        for id in (0..groups).cycle().take(2048) {
+        for id in (0..groups).cycle().take(TOTAL_MIB) {
             append_mib(&store.group(id).unwrap(), 1);
         }
         settle(&store);
@@ -512,17 +587,22 @@ fn space_of_2_gib_returns_with_default_sizes() {
             }
         }
 
+        // A compacted group keeps 10 entries of 16 KiB, which is just under 1/6 MiB. The other 4
+        // MiB are a tolerance.
+        let left_mib_max = 4 + groups / 6;
         let start = std::time::Instant::now();
         let left = until_blocking("the space returns", || {
-            Some(table_bytes(&database_dir(dir.path())) >> 20).filter(|mib| *mib <= 4 + groups / 6)
+            let mib = table_bytes(&database_dir(dir.path())) >> 20;
+            (mib <= left_mib_max).then_some(mib)
         });
         let took = start.elapsed();
         eprintln!("{groups} groups, destroyed: {is_destroyed}: {left} MiB after {took:?}");
     }
 }
 
-/// One compaction frees 32 SST files, more than the deleter has descriptors for. Each file must
-/// still be truncated in steps, because a plain deletion would free all its space at once.
+/// One compaction frees 32 SST files, but the deleter, which truncates deleted files in steps, can
+/// queue only 16. Each file must still be truncated, because freeing all its space at once could
+/// delay the syncs of the WAL.
 #[test]
 fn large_compaction_frees_each_sst_file_part_by_part() {
     let dir = scratch().unwrap();
@@ -533,6 +613,7 @@ fn large_compaction_frees_each_sst_file_part_by_part() {
     }
     settle(group.store());
 
+    // Open the files with the entries, so that their lengths stay visible after their deletion.
     let large = tables(&database_dir(dir.path()))
         .into_iter()
         .filter(|(_, len)| *len > 2 << 20);
@@ -542,10 +623,13 @@ fn large_compaction_frees_each_sst_file_part_by_part() {
     // The locks hold the deleter back, as a slow disk would.
     files.iter().for_each(|file| file.lock_shared().unwrap());
     compact_keeping(&group, 0);
+
+    // The store delays further drops once 8 files are queued. Wait until it is past that point.
     until_blocking("drops", || {
         (group.store().stats().segments_dropped >= 9).then_some(())
     });
 
+    // The deleter leaves less than its step of 1 MiB. A file that it has missed would keep 2 MiB.
     files.iter().for_each(|file| file.unlock().unwrap());
     until_blocking("each file shrinks", || {
         files
@@ -562,6 +646,8 @@ fn recovery_with_smaller_memtables_keeps_a_segment_in_one_sst_file() {
     let dir = scratch().unwrap();
     let store = RaftStore::create(&dir, unsynced()).unwrap();
     (1..=3).for_each(|id| append_mib(&store.group(id).unwrap(), 1));
+
+    // Unlike `close`, a drop leaves the entries in the WAL.
     drop(store);
 
     let _store = RaftStore::open(&dir, unsynced().with_memtable_bytes(256 << 10)).unwrap();

@@ -12,7 +12,11 @@ use crate::common::{conf_state, copy_store, entry, logging, snapshot_files};
 
 const ENTRIES_PER_FILE: u64 = 100;
 
-/// Creates an applied log in three SST files, and returns these from the oldest.
+/// The bytes of data in an entry, unless a test needs large files.
+const ENTRY_LEN: usize = 1000;
+
+/// Creates a group with the applied entries 1 to 300 in three SST files, and a snapshot file at
+/// index 200. Returns the store and these SST files, oldest first.
 fn create(dir: &Path, group: u64, entry_len: usize) -> (RaftStore, Vec<LiveFile>) {
     let store = RaftStore::create(dir, small_files().with_memtable_bytes(32 << 20)).unwrap();
     let log = store.group(group).unwrap();
@@ -29,6 +33,7 @@ fn create(dir: &Path, group: u64, entry_len: usize) -> (RaftStore, Vec<LiveFile>
     log.set_applied(300).unwrap();
     settle(&store);
 
+    // The last two of the store's column families hold the entries.
     let mut files = store.raw_database().live_files().unwrap();
     files.retain(|file| COLUMN_FAMILIES[2..].contains(&&*file.column_family_name));
     files.sort_by_key(|file| file.start_key.clone());
@@ -61,6 +66,7 @@ fn open_copy(dir: &Path, group: u64, verify: VerifyOnOpen) -> Result<String> {
     opened.map(|()| lines.join("\n"))
 }
 
+/// Asserts that the default open reports corruption in `group`, at the same index as a full scan.
 #[track_caller]
 fn assert_refused_like_full(dir: &Path, group: u64) {
     let [default, full] = [VerifyOnOpen::default(), VerifyOnOpen::Full]
@@ -70,20 +76,20 @@ fn assert_refused_like_full(dir: &Path, group: u64) {
         default.is_corruption() && default.index().is_some(),
         "{default}"
     );
-    assert_eq!(
-        (default.group(), default.index()),
-        (Some(group), full.index())
-    );
+    assert_eq!(default.group(), Some(group));
+    assert_eq!(default.index(), full.index());
 }
 
 #[test]
 fn intact_log_opens_without_a_scan_if_its_files_have_checksums() {
     for group in [0, 1] {
         let dir = scratch().unwrap();
-        drop(create(dir.path(), group, 1000));
+        drop(create(dir.path(), group, ENTRY_LEN));
 
         let lines = open_copy(dir.path(), group, VerifyOnOpen::default()).unwrap();
 
+        // The debug messages tell how many entries the open has scanned. With RocksDB 10 the files
+        // have no checksums, so it scans all 300.
         let expected = if cfg!(rocksdb_10) {
             ["has no checksum", "replayed", "and 300 entries"]
         } else {
@@ -98,7 +104,7 @@ fn intact_log_opens_without_a_scan_if_its_files_have_checksums() {
 /// verified by several threads.
 #[test]
 fn each_altered_file_is_refused_with_the_location_of_a_full_scan() {
-    for (group, entry_len) in [(0, 1000), (1, 1000), (1, 120_000)] {
+    for (group, entry_len) in [(0, ENTRY_LEN), (1, ENTRY_LEN), (1, 120_000)] {
         let dir = scratch().unwrap();
         let (store, files) = create(dir.path(), group, entry_len);
         store.close().unwrap();
@@ -119,12 +125,12 @@ fn each_altered_file_is_refused_with_the_location_of_a_full_scan() {
     }
 }
 
-/// A bit flips near entry 50, after a compaction to index 90. The open falls back to a scan of the
-/// 211 live entries, and succeeds.
+/// A bit flips near entry 50, after a compaction to index 90. The file no longer matches its
+/// checksum, so the open scans the 211 live entries (90 to 300), and succeeds.
 #[test]
 fn corruption_of_compacted_entries_is_harmless() {
     let dir = scratch().unwrap();
-    let (store, files) = create(dir.path(), 1, 1000);
+    let (store, files) = create(dir.path(), 1, ENTRY_LEN);
     store.group(1).unwrap().compact(90).unwrap();
     store.close().unwrap();
     flip(&path_of(dir.path(), &files[0]));
@@ -134,13 +140,14 @@ fn corruption_of_compacted_entries_is_harmless() {
     assert!(lines.contains("and 211 entries"), "{lines}");
 }
 
-/// The middle SST file or its extent record is deleted through RocksDB, so all checksums stay
-/// valid. Both the default and the full open must report the missing entries.
+/// Entries 101 to 200 are lost through RocksDB, so all checksums stay valid: either their SST file
+/// is deleted, or the extent record that tells the store where they are. Both the default and the
+/// full open must report the missing entries.
 #[test]
 fn file_or_extent_that_was_deleted_through_rocksdb_is_missed_by_no_open() {
     for (group, drops_file) in [(0, true), (1, true), (1, false)] {
         let dir = scratch().unwrap();
-        let (store, files) = create(dir.path(), group, 1000);
+        let (store, files) = create(dir.path(), group, ENTRY_LEN);
 
         let paused = store.pause_reclaiming();
         let rocks = store.raw_database();
@@ -169,7 +176,7 @@ fn file_or_extent_that_was_deleted_through_rocksdb_is_missed_by_no_open() {
 #[test]
 fn applied_entry_that_was_changed_through_rocksdb_is_found_by_a_read_or_a_full_open() {
     let dir = scratch().unwrap();
-    let (store, files) = create(dir.path(), 0, 1000);
+    let (store, files) = create(dir.path(), 0, ENTRY_LEN);
     let rocks = store.raw_database();
     rocks
         .put_cf(

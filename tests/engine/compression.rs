@@ -26,6 +26,7 @@ fn entries_are_compressed_if_that_makes_them_shorter() {
     storage.append(&entries).unwrap();
     assert_eq!(storage.read_entries(1..4, None).unwrap(), entries);
 
+    // Make a restored backup, whose format version is checked like that of the store.
     let backup = dir.path().join("backup");
     let restored = dir.path().join("restored");
     storage.store().backup(&backup).unwrap();
@@ -40,8 +41,9 @@ fn entries_are_compressed_if_that_makes_them_shorter() {
             false,
         )
         .unwrap();
+
+        // The format version makes releases that do not know compression refuse the store.
         let format = db.get(keys::FORMAT).unwrap().unwrap();
-        // Versions that do not know compression refuse the store.
         assert_eq!(
             record::decode_format(&format).unwrap().version,
             record::STORE_VERSION
@@ -58,12 +60,20 @@ fn entries_are_compressed_if_that_makes_them_shorter() {
             .unwrap()
             .len()
     });
-    assert!(lens[0] > 99 && lens[1] < 100 && lens[2] > 1000, "{lens:?}");
+
+    // An uncompressed record is longer than its data, because it also has a header.
+    let [short_len, repetitive_len, random_len] = lens;
+    assert!(short_len > 99, "{lens:?}");
+    assert!(repetitive_len < 100, "{lens:?}");
+    assert!(random_len > 1000, "{lens:?}");
     drop(db);
 
+    // Without a cache, the read has to decompress the stored record.
     let options = unsynced().with_entry_cache_bytes(0);
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     assert_eq!(storage.read_entries(1..4, None).unwrap(), entries);
+
+    // A limit of 500 bytes excludes the second entry, because its uncompressed size counts.
     assert_eq!(
         storage.read_entries(1..4, 500).unwrap(),
         entries[..1],

@@ -14,13 +14,18 @@ use tempfile::TempDir;
 use crate::common::{conf_state, entries, entry, hard_state, snapshot, start_node, unsynced};
 use crate::scenarios::cluster::{Cluster, count};
 
+// The arguments with which `Storage::snapshot` demands no minimum index, and checks no receiver.
+const ANY_INDEX: u64 = 0;
+const ANY_NODE: u64 = 0;
+
 pub fn empty() -> (TempDir, RaftMachineStorage) {
     let dir = scratch().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     (dir, storage)
 }
 
-/// Returns a member of three with committed entries of term 2 up to index 10.
+/// Returns the storage of one of the voters 1, 2 and 3. It has the bootstrap snapshot at index 1,
+/// and the committed entries 2 to 10 of term 2.
 pub fn member() -> (TempDir, RaftMachineStorage) {
     let (dir, storage) = empty();
     storage.bootstrap(([1, 2, 3], []), b"initial").unwrap();
@@ -39,6 +44,7 @@ fn joiner_learns_the_initial_members_from_an_uncompacted_log() {
     cluster.increment(2);
     cluster.change(ConfChangeType::AddNode, 4);
 
+    // Node 4 accepts only a snapshot that lists it as a member, so create one.
     let leader = &cluster.leader().storage;
     let index = leader.applied_index();
     let data = count(leader).to_le_bytes();
@@ -59,6 +65,8 @@ fn joiner_learns_the_initial_members_from_an_uncompacted_log() {
 #[test]
 fn bootstrap_refuses_invalid_members_and_used_groups() {
     let (_dir, storage) = empty();
+
+    // The pairs of voters and learners have no voter, the invalid id 0, and one node in both roles.
     for members in [(vec![], vec![1]), (vec![0], vec![]), (vec![1], vec![1])] {
         let error = storage.bootstrap(members, b"").unwrap_err();
         assert!(
@@ -67,13 +75,18 @@ fn bootstrap_refuses_invalid_members_and_used_groups() {
         );
     }
 
+    // A snapshot at index 0 cannot set the initial members. The error recommends `bootstrap`.
     let error = storage
         .apply_snapshot(&snapshot(0, 0, &[1], ""))
         .unwrap_err();
     assert!(error.to_string().contains("bootstrap"), "{error}");
 
+    // A valid bootstrap stores a snapshot at index 1 of term 1, and cannot be repeated.
     storage.bootstrap(([1], []), b"initial").unwrap();
-    assert_eq!(storage.snapshot(0, 1), Ok(snapshot(1, 1, &[1], "initial")));
+    assert_eq!(
+        storage.snapshot(ANY_INDEX, 1),
+        Ok(snapshot(1, 1, &[1], "initial"))
+    );
 
     let error = storage.bootstrap(([2], []), b"").unwrap_err();
     assert!(
@@ -92,17 +105,21 @@ fn snapshot_without_its_receiver_is_requested_from_the_producer() {
         move |request: SnapshotRequest| sender.send((request.to(), request.index())).unwrap();
     storage.set_snapshot_producer(Some(Arc::new(producer)));
 
+    // From index 7 on, nodes 1 and 2 are voters, 4 is a learner, and 5 is only an outgoing voter.
     let mut joint = ConfState::from(([1, 2], [4]));
     joint.voters_outgoing = vec![1, 5];
     storage.set_applied_and_conf_state(7, &joint).unwrap();
 
-    storage.snapshot(0, 0).unwrap();
-    storage.snapshot(0, 4).unwrap_err();
+    // The stored snapshot is available, but not for node 4. The producer gets one request, for node
+    // 4 and index 7.
+    storage.snapshot(ANY_INDEX, ANY_NODE).unwrap();
+    storage.snapshot(ANY_INDEX, 4).unwrap_err();
     assert_eq!(Vec::from_iter(requests.try_iter()), [(4, 7)]);
 
     storage.create_snapshot(7, &joint, b"").unwrap();
     for to in [2, 4, 5] {
-        assert_eq!(storage.snapshot(0, to).unwrap().get_metadata().index, 7);
+        let served = storage.snapshot(ANY_INDEX, to).unwrap();
+        assert_eq!(served.get_metadata().index, 7);
     }
 }
 
@@ -110,8 +127,9 @@ fn snapshot_without_its_receiver_is_requested_from_the_producer() {
 /// refused, and succeed once the entries are added to the batch.
 #[test]
 fn ready_without_its_taken_entries_is_refused() {
-    // The store must notice from either clue alone. In term 3, the Ready needs a sync anyway, so
-    // only its response shows the loss. In term 2, the response is taken too, which leaves only
+    // Two clues reveal missing entries: a response that acknowledges them, and a `must_sync`
+    // without another reason. Each must suffice alone. The new term 3 needs a sync anyway, which
+    // leaves only the response. In term 2, the test takes the response too, which leaves only
     // `must_sync`.
     for term in [2, 3] {
         let (_dir, storage) = member();
@@ -150,6 +168,8 @@ fn ready_without_its_taken_entries_is_refused() {
     }
 }
 
+/// A single voter wins its election, and appends the empty entry of a new leader. The caller takes
+/// this entry out of the Ready, so `write_ready` must refuse it.
 #[test]
 fn ready_of_a_new_leader_without_its_entry_is_refused() {
     let (_dir, storage) = empty();
@@ -185,6 +205,8 @@ fn snapshots_agree_with_configuration_and_committed_terms() {
     );
 }
 
+/// A group applies its own snapshot as if it had received it, and must keep its log. The first
+/// snapshot is stored inline, and the second is large enough for a file.
 #[test]
 fn applying_the_stored_snapshot_changes_nothing() {
     let (_dir, storage) = member();
@@ -193,12 +215,10 @@ fn applying_the_stored_snapshot_changes_nothing() {
             .create_snapshot(index, &storage.conf_state(), &vec![7; bytes])
             .unwrap();
         storage
-            .apply_snapshot(&storage.snapshot(0, 0).unwrap())
+            .apply_snapshot(&storage.snapshot(ANY_INDEX, ANY_NODE).unwrap())
             .unwrap();
-        assert_eq!(
-            (storage.log_range(), storage.applied_index()),
-            (2..11, index)
-        );
+        assert_eq!(storage.log_range(), 2..11);
+        assert_eq!(storage.applied_index(), index);
     }
 }
 
@@ -227,6 +247,7 @@ fn applied_index_does_not_skip_a_configuration_change() {
     let mut quick = unsynced();
     quick.verify = VerifyOnOpen::Quick;
     for options in [unsynced(), quick, unsynced()] {
+        // A configuration for index 10 does not help, because it precedes the change.
         let outdated = storage
             .batch()
             .set_applied_and_conf_state(10, &storage.conf_state());
@@ -243,7 +264,7 @@ fn applied_index_does_not_skip_a_configuration_change() {
         storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     }
 
-    // The remedy in the error text.
+    // The remedy that the error recommends works: apply the change, and store its result.
     let mut node = start_node(2, &storage).unwrap();
     assert_eq!(node.ready().committed_entries(), &[added]);
     let members = node.apply_conf_change(&change).unwrap();
@@ -268,20 +289,22 @@ fn ready_with_a_configuration_change_commits_the_previous_one() {
         node.advance_apply();
     };
 
+    // The bootstrap snapshot has index 1, and the empty entry of the new leader gets index 2.
     node.campaign().unwrap();
     persist(&mut node);
 
-    let first = addition(3, 2).0;
-    let second = addition(4, 3).0;
+    // The leader commits the first change alone, but the stored commit index stays at 1.
+    let (first, _) = addition(3, 2);
+    let (second, _) = addition(4, 3);
     node.propose_conf_change(vec![], first.clone()).unwrap();
     persist(&mut node);
     assert_eq!(storage.hard_state().commit, 1);
 
+    // raft-rs accepts a change only after the previous one is applied. The second change therefore
+    // proves to the store that the first is committed.
     node.apply_conf_change(&first).unwrap();
     node.propose_conf_change(vec![], second).unwrap();
     persist(&mut node);
-    assert_eq!(
-        (storage.hard_state().commit, storage.last_index()),
-        (3, Ok(4))
-    );
+    assert_eq!(storage.hard_state().commit, 3);
+    assert_eq!(storage.last_index(), Ok(4));
 }

@@ -16,6 +16,8 @@ use crate::common::{
     append_mib, assert_refused, conf_state, copy_live, entries, entry, hard_state, snapshot,
 };
 
+/// `open` gets an empty and a missing directory. It must recommend `create`, and write nothing.
+///
 /// Regression: after the loss of its directory, a node started on a new store and had forgotten its
 /// vote.
 #[test]
@@ -33,6 +35,8 @@ fn open_never_creates_a_store() {
     assert_eq!(root.path().read_dir().unwrap().count(), 0);
 }
 
+/// An interrupted first start must be able to call `create` again. Once any group has a vote, an
+/// entry, members or a snapshot, `create` must be refused and leave this state unchanged.
 #[test]
 fn create_can_be_repeated_until_a_group_has_raft_state() {
     let writes: [fn(&RaftMachineStorage) -> Result<()>; 4] = [
@@ -47,6 +51,8 @@ fn create_can_be_repeated_until_a_group_has_raft_state() {
     for (id, write) in (0..).zip(writes) {
         let dir = scratch().unwrap();
         let create = || RaftMachineStorage::create(&dir, small_files());
+
+        // Neither an empty store nor metadata counts as Raft state.
         create().unwrap();
         create()
             .unwrap()
@@ -79,13 +85,16 @@ fn constructors_for_a_borrowed_database_name_each_other() {
     let open = || RaftStore::open_with_db(Arc::clone(&db), "default", small_files());
     let create = || RaftStore::create_with_db(Arc::clone(&db), "default", small_files());
 
+    // Without a store, the open recommends the creation and writes nothing.
     assert_refused(open(), ErrorKind::NotFound, "`create_with_db`");
     assert_eq!(db.latest_sequence_number(), 0);
 
+    // The creation refuses a column family that has keys of the application.
     db.put("key", "value").unwrap();
     assert_refused(create(), ErrorKind::InvalidInput, "empty column family");
     db.delete("key").unwrap();
 
+    // The creation can be repeated until a group has voted. After that it recommends the open.
     create().unwrap();
     let vote = hard_state(3, 2, 0);
     create()
@@ -99,7 +108,8 @@ fn constructors_for_a_borrowed_database_name_each_other() {
     assert_eq!(open().unwrap().group(4).unwrap().hard_state(), vote);
 }
 
-/// The leader sends snapshots as references, but the follower expects their data inline.
+/// The leader sends snapshots as references, but the follower expects their data inline. The
+/// follower must refuse the snapshot, and store nothing.
 ///
 /// Regression: the follower stored the reference as its state, and acknowledged the snapshot.
 #[test]
@@ -112,9 +122,13 @@ fn inline_store_refuses_a_snapshot_reference() {
 
     let applied = follower.apply_snapshot(&leader.snapshot(0, 2).unwrap());
     assert_refused(applied, ErrorKind::InvalidInput, "snapshot_payload");
+    // A group gets its creation id with its first record.
     assert_eq!(follower.creation_id(), None);
 }
 
+/// A snapshot file is staged in the store `other`. The store `own` must refuse it, both as a
+/// received snapshot and as one that it creates.
+///
 /// Regression: the record named a file in the other store's directory, so the next open reported
 /// corruption.
 #[test]
@@ -142,6 +156,8 @@ fn store_refuses_a_snapshot_that_another_store_has_staged() {
     assert_eq!(own.snapshot_metadata(), None);
 }
 
+/// A directory that the store creates for data is accessible only to its owner. Parent directories
+/// and those that existed before have the mode that the umask gives them.
 #[test]
 fn new_data_directories_are_private_and_others_keep_their_mode() {
     let root = scratch().unwrap();
@@ -189,6 +205,7 @@ fn unchanged_members_after_a_configuration_change_cause_a_warning() {
     storage.append(&log).unwrap();
     let stored = storage.conf_state();
 
+    // Index 2 is no change, and at index 5 the members differ, so these two calls do not warn.
     let lines = warnings(|| {
         storage.create_snapshot(2, &stored, b"").unwrap();
         storage.create_snapshot(3, &stored, b"").unwrap();
@@ -206,6 +223,8 @@ fn unchanged_members_after_a_configuration_change_cause_a_warning() {
 /// families. The reserve grows with the memtable.
 #[test]
 fn only_a_store_with_application_families_has_large_memtables() {
+    // The memtable has 16 MiB without application families, and 64 MiB with them. The reserve is
+    // two memtables and an eighth. A full memtable seals one segment.
     for (families, reserve_mib, segments) in [(vec![], 34, 1), (vec!["rows"], 136, 0)] {
         let dir = scratch().unwrap();
         let options = StoreOptions::default().with_column_families(families);
@@ -219,7 +238,8 @@ fn only_a_store_with_application_families_has_large_memtables() {
     }
 }
 
-/// One append has 64 MiB, either as a single entry or as 4,096 entries.
+/// One append has 64 MiB, four times the default memtable, either as a single entry or as 4,096
+/// entries. Both the running store and a killed copy must return it, and accept a further entry.
 #[test]
 fn write_of_four_memtables_succeeds_and_survives_a_kill() {
     for (id, count) in [(0, 1), (1, 4096)] {
@@ -272,6 +292,7 @@ fn borrowed_database_refuses_the_options_that_it_cannot_honour() {
     }
     assert_eq!(db.latest_sequence_number(), 0, "nothing was written");
 
+    // The defaults are accepted, and so are a disabled reserve and a family that exists.
     create(defaults()).unwrap();
     create(
         defaults()

@@ -20,10 +20,18 @@ use crate::common::{
 };
 use crate::process::{test_name, test_process};
 
-/// Is set in a process that a test has started.
+/// The environment variable that tells a test that it runs in a child process.
 const CHILD: &str = "RAFT_ROCKS_DIRECTORY_CHILD";
 
-/// The blocks of a file with the number of their repetitions. The reserve takes one block.
+/// The node for which `fill` votes.
+const VOTED_FOR: u64 = 3;
+
+// The values of the argument `is_flushed` of `foreign_database`.
+const FLUSHED: bool = true;
+const ONLY_IN_WAL: bool = false;
+
+/// The contents of a file as blocks, each with the number of its consecutive repetitions. This
+/// keeps the store's reserve, a large file of zeros, small in memory.
 type Runs = Vec<(Vec<u8>, usize)>;
 
 /// Reads a file. Returns no blocks for anything else.
@@ -55,7 +63,7 @@ fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, (Runs, SystemTime)> {
     found
 }
 
-/// Returns the error of a call that changes nothing in `root`.
+/// Asserts that `call` fails and changes nothing in `root`, and returns its error.
 pub fn refusal<T>(root: &Path, call: impl FnOnce() -> raft_rocks::Result<T>) -> Error {
     let before = fingerprint(root);
     let error = call().map(drop).expect_err("the call was not refused");
@@ -63,7 +71,8 @@ pub fn refusal<T>(root: &Path, call: impl FnOnce() -> raft_rocks::Result<T>) -> 
     error
 }
 
-/// Asserts that every way into `dir` refuses it for `expected`.
+/// Asserts that the opens, the restore and the tools all refuse `dir` as foreign data of the kind
+/// `expected`, and change nothing in `root`.
 fn assert_foreign(root: &Path, dir: &Path, expected: ForeignKind) {
     let scratch = tempfile::tempdir().unwrap();
     for error in [
@@ -83,6 +92,7 @@ fn assert_foreign(root: &Path, dir: &Path, expected: ForeignKind) {
     }
 }
 
+/// Asserts that `error` rejects the argument or option with the name `expected`.
 fn assert_invalid(error: &Error, expected: &str) {
     assert!(
         matches!(error, Error(Reason::InvalidArgument { field, .. }) if *field == expected),
@@ -92,7 +102,10 @@ fn assert_invalid(error: &Error, expected: &str) {
 
 /// Creates a database of an application, with a vote in `family` if there is one.
 fn foreign_database(path: &Path, family: Option<&str>, is_flushed: bool) -> Arc<DB> {
-    let db = database(path, &Vec::from_iter(family.filter(|of| *of != "default")));
+    let db = database(
+        path,
+        &Vec::from_iter(family.filter(|name| *name != "default")),
+    );
     if let Some(handle) = family.and_then(|family| db.cf_handle(family)) {
         db.put_cf(&handle, "/raft/hard_state", "term 2").unwrap();
         if is_flushed {
@@ -111,7 +124,9 @@ fn with_snapshot_files() -> StoreOptions {
 /// Writes a vote, entries and a snapshot.
 fn fill(storage: &RaftMachineStorage) {
     storage.append(&entries(1..6, 2)).unwrap();
-    storage.set_hard_state(&hard_state(2, 3, 5)).unwrap();
+    storage
+        .set_hard_state(&hard_state(2, VOTED_FOR, 5))
+        .unwrap();
     let voters = conf_state(&[1]);
     storage.create_snapshot(4, &voters, b"state").unwrap();
 }
@@ -122,9 +137,10 @@ fn make_store(dir: &Path, options: StoreOptions) {
     storage.close().unwrap();
 }
 
+/// Asserts that the store in `dir` opens, and still has the vote that `fill` has written.
 fn assert_has_vote(dir: &Path, options: StoreOptions) {
     let storage = RaftMachineStorage::open(dir, options).unwrap();
-    assert_eq!(storage.hard_state().vote, 3);
+    assert_eq!(storage.hard_state().vote, VOTED_FOR);
 }
 
 /// A foreign RocksDB lies in the directory or one level below it, with various column families,
@@ -136,13 +152,14 @@ fn assert_has_vote(dir: &Path, options: StoreOptions) {
 fn another_rocksdb_is_refused_without_changes() {
     let families = [None, Some("default"), Some("kv"), Some(STATE_COLUMN_FAMILY)];
     for (place, family) in ["", "db", "raft-log"]
-        .map(|of| families.map(|to| (of, to)))
+        .map(|place| families.map(|family| (place, family)))
         .concat()
     {
         for (is_flushed, is_open) in [(false, false), (true, false), (false, true)] {
             let root = raft_rocks_testkit::scratch().unwrap();
             let dir = root.path().join("data");
             let db = foreign_database(&dir.join(place), family, is_flushed);
+            // This closes the database unless `is_open` is set.
             let _db = is_open.then_some(db);
 
             assert_foreign(root.path(), &dir, ForeignKind::RocksDb);
@@ -227,6 +244,8 @@ fn other_logs_and_taken_names_are_refused_without_changes() {
     }
 }
 
+/// A directory has files whose names only resemble those of a store, and the RocksDB of a state
+/// machine. A store must be created next to them, and delete none of the files.
 #[test]
 fn files_of_the_application_are_accepted() {
     let dir = tempfile::tempdir().unwrap();
@@ -243,22 +262,29 @@ fn files_of_the_application_are_accepted() {
     for file in files {
         fs::write(dir.path().join(file), "of the application").unwrap();
     }
-    let machine = foreign_database(&dir.path().join("state"), Some("kv"), true);
+    let machine = foreign_database(&dir.path().join("state"), Some("kv"), FLUSHED);
 
     assert_eq!(tools::classify(dir.path()).unwrap(), Contents::Nothing);
     make_store(dir.path(), unsynced());
 
-    // Anything may be added next to a store.
-    drop(foreign_database(&dir.path().join("raft"), None, false));
+    // Once the store exists, even a database that is named like a Raft log does not prevent an
+    // open.
+    drop(foreign_database(
+        &dir.path().join("raft"),
+        None,
+        ONLY_IN_WAL,
+    ));
     assert_has_vote(dir.path(), unsynced());
     assert!(files.iter().all(|file| dir.path().join(file).exists()));
     drop(machine);
 }
 
+/// The open refuses a database of the application, and recommends an import or a `with_db`
+/// constructor. That constructor must work, and keep the application's data.
 #[test]
 fn database_of_the_application_can_be_shared_as_the_error_says() {
     let dir = tempfile::tempdir().unwrap();
-    drop(foreign_database(dir.path(), Some("kv"), false));
+    drop(foreign_database(dir.path(), Some("kv"), ONLY_IN_WAL));
 
     let text = RaftStore::open_or_create(&dir, unsynced())
         .unwrap_err()
@@ -274,6 +300,7 @@ fn database_of_the_application_can_be_shared_as_the_error_says() {
     let store = RaftStore::open_or_create_with_db(db, "raft", options).unwrap();
     fill(&store.group(0).unwrap());
 
+    // `foreign_database` has written this key.
     assert!(
         store
             .database()
@@ -318,7 +345,7 @@ fn database_in_the_place_of_that_of_a_store_is_not_written() {
         make_store(dir.path(), unsynced());
         fs::remove_dir_all(dir.path().join("db")).unwrap();
 
-        let db = foreign_database(&dir.path().join("db"), Some("default"), false);
+        let db = foreign_database(&dir.path().join("db"), Some("default"), ONLY_IN_WAL);
         (0..100).for_each(|key| db.put([key], "value").unwrap());
         if is_flushed {
             db.flush().unwrap();
@@ -391,7 +418,7 @@ fn with_existing_db_creates_nothing() {
 fn options_and_destinations_that_name_other_data_are_refused_without_changes() {
     let root = tempfile::tempdir().unwrap();
     let path = |name: &str| root.path().join(name);
-    drop(foreign_database(&path("old"), Some("kv"), false));
+    drop(foreign_database(&path("old"), Some("kv"), ONLY_IN_WAL));
     make_store(&path("other"), with_snapshot_files());
     make_store(&path("own"), unsynced());
 
@@ -405,6 +432,7 @@ fn options_and_destinations_that_name_other_data_are_refused_without_changes() {
         assert_invalid(&restored, "dir");
     }
 
+    // An unused path is accepted as `wal_dir`.
     assert_has_vote(&path("own"), unsynced().with_wal_dir(path("wal")));
 }
 
@@ -425,14 +453,19 @@ fn snapshot_directory_of_another_store_is_refused() {
     }
     assert!(fingerprint(&path("snapshots")) == before);
 
-    // As after a change of the store's id.
+    // The file `store-id` names the owner of the directory. The first store must still open if this
+    // file no longer has its id, as after a change of the id.
     fs::write(path("snapshots/store-id"), "").unwrap();
     assert_has_vote(&path("first"), options());
 
+    // Without the snapshot file of the first store, the second may take the directory.
     fs::remove_file(snapshot_files(root.path()).pop().unwrap()).unwrap();
     RaftStore::open_or_create(path("second"), options()).unwrap();
 }
 
+/// A store in a borrowed database derives its snapshot directory from the path of the database. A
+/// snapshot that was written under the path `s` must be found under all equivalent paths.
+///
 /// Regression: the snapshot directory was `s.raft-snapshots-raft` for one spelling, and in `s/` for
 /// another.
 #[test]
@@ -469,6 +502,8 @@ fn run_child(test: &str, variables: &[(&str, &str)], dir: &Path) {
 #[test]
 fn store_keeps_its_files_after_changes_of_the_working_directory_and_of_links() {
     let options = with_snapshot_files().with_memtable_bytes(64 << 10);
+
+    // The parent process runs the child, and checks where its files are.
     if std::env::var_os(CHILD).is_none() {
         let root = tempfile::tempdir().unwrap();
         run_child(test_name!(), &[], root.path());
@@ -479,6 +514,8 @@ fn store_keeps_its_files_after_changes_of_the_working_directory_and_of_links() {
         return;
     }
 
+    // The rest runs in the child, because the working directory is shared by all tests of a
+    // process.
     ["one", "two"]
         .into_iter()
         .for_each(|dir| fs::create_dir(dir).unwrap());
@@ -576,8 +613,7 @@ fn delete_refuses_an_open_store_and_a_directory_without_one() {
     assert!(!dir.path().exists());
 }
 
-/// Tries a backup to an empty path, restores from a missing, open or incomplete source and into the
-/// source itself, and a snapshot directory that is the store's own directory.
+/// Backups, restores and opens must refuse paths that they cannot use.
 #[test]
 fn copies_refuse_wrong_sources_and_destinations() {
     let root = tempfile::tempdir().unwrap();
@@ -585,20 +621,25 @@ fn copies_refuse_wrong_sources_and_destinations() {
     make_store(&live, with_snapshot_files());
     let store = RaftStore::open(&live, unsynced()).unwrap();
 
+    // The destination is an empty path, or the source does not exist.
     assert_invalid(&store.backup("").unwrap_err(), "backup");
     assert_invalid(&RaftStore::restore(&backup, &new).unwrap_err(), "backup");
 
+    // The source is an open store.
     let error = RaftStore::restore(&live, &new).unwrap_err();
     assert!(matches!(error, Error(Reason::Locked { .. })), "{error}");
 
+    // The destination lies inside the source.
     store.backup(&backup).unwrap();
     let inside = refusal(&backup, || RaftStore::restore(&backup, backup.join("a/b")));
     assert_invalid(&inside, "dir");
 
+    // The source has lost its snapshot file.
     fs::remove_dir_all(backup.join("snapshots")).unwrap();
     let error = RaftStore::restore(&backup, &new).unwrap_err().to_string();
     assert!(error.contains("/backup/snapshots/"), "{error}");
 
+    // The snapshot directory is the store's own directory, directly or through a link.
     let same = RaftStore::open_or_create(&new, unsynced().with_snapshot_dir(&new));
     assert_invalid(&same.unwrap_err(), "snapshot_dir");
     assert!(!new.exists());
@@ -608,6 +649,9 @@ fn copies_refuse_wrong_sources_and_destinations() {
     assert_invalid(&linked.unwrap_err(), "snapshot_dir");
 }
 
+/// Each kind of open must refuse a backup, or a copy of it. A restore makes it a store with the
+/// same vote and a new id.
+///
 /// Regression: a node on the backup had the id of its store, and voted a second time in a term.
 #[test]
 fn backup_opens_only_after_a_restore() {
@@ -645,6 +689,7 @@ fn backup_opens_only_after_a_restore() {
     assert_ne!(store.store_id().unwrap(), id);
 }
 
+/// Waits until the store is poisoned, and asserts that a vote, a snapshot and the close all fail.
 fn assert_poisoned(storage: RaftMachineStorage) {
     until_blocking("the store is poisoned", || storage.store().health().failure);
     for result in [
@@ -667,17 +712,24 @@ fn assert_poisoned(storage: RaftMachineStorage) {
 /// Regression: such a store kept acknowledging votes that no restart would have found.
 #[test]
 fn store_is_poisoned_when_its_files_disappear() {
+    // The positions in `losses` of the cases that need further steps.
+    const DELETED: usize = 0;
+    const MOVED: usize = 4;
+    const WAL_DIR_DELETED: usize = 6;
+
     let losses: [fn(&Path); 9] = [
         |dir| fs::remove_dir_all(dir).unwrap(),
         |dir| fs::remove_dir_all(dir.join("db")).unwrap(),
         |dir| fs::remove_file(sync_marker_file(dir)).unwrap(),
         |dir| wal_files(dir).iter().try_for_each(fs::remove_file).unwrap(),
         |dir| fs::rename(dir, dir.with_extension("moved")).unwrap(),
+        // A copy takes the place of the whole store.
         |dir| {
             fs::rename(dir, dir.with_extension("moved")).unwrap();
             copy_store(&dir.with_extension("moved"), dir);
         },
         |dir| fs::remove_dir_all(dir.with_extension("wal")).unwrap(),
+        // A copy takes the place of the newest WAL.
         |dir| {
             let wal = wal_files(dir).pop().unwrap();
             let copy = dir.with_extension("copy");
@@ -692,7 +744,7 @@ fn store_is_poisoned_when_its_files_disappear() {
     let mut stores = Vec::new();
     for (case, lose) in losses.into_iter().enumerate() {
         let mut options = unsynced();
-        options.wal_dir = (case == 6).then(|| dir(case).with_extension("wal"));
+        options.wal_dir = (case == WAL_DIR_DELETED).then(|| dir(case).with_extension("wal"));
         let storage = RaftMachineStorage::open_or_create(dir(case), options).unwrap();
         fill(&storage);
         assert!(storage.store().health().failure.is_none());
@@ -704,16 +756,19 @@ fn store_is_poisoned_when_its_files_disappear() {
 
     // `open`, which the error recommends, creates no empty store, and finds a store that was moved
     // back.
-    let reopened = RaftStore::open(dir(0), unsynced());
+    let reopened = RaftStore::open(dir(DELETED), unsynced());
     assert!(matches!(reopened, Err(Error(Reason::StoreMissing { .. }))));
-    fs::rename(dir(4).with_extension("moved"), dir(4)).unwrap();
-    assert_has_vote(&dir(4), unsynced());
+    fs::rename(dir(MOVED).with_extension("moved"), dir(MOVED)).unwrap();
+    assert_has_vote(&dir(MOVED), unsynced());
 }
 
 #[test]
 fn close_reports_a_deletion_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(&dir, unsynced()).unwrap();
+
+    // Delete the directory, and close the store without waiting for its periodic check of the
+    // files.
     dir.close().unwrap();
     assert!(matches!(
         storage.close(),
@@ -734,6 +789,7 @@ fn store_in_a_moved_database_is_poisoned_until_the_database_is_opened_again() {
 
     fill(&storage);
 
+    // The path now leads to a copy, while the open database still writes to the moved files.
     fs::rename(&path, &moved).unwrap();
     copy_store(&moved, &path);
 
@@ -745,5 +801,5 @@ fn store_in_a_moved_database_is_poisoned_until_the_database_is_opened_again() {
         .unwrap()
         .group(0)
         .unwrap();
-    assert_eq!(storage.hard_state().vote, 3);
+    assert_eq!(storage.hard_state().vote, VOTED_FOR);
 }

@@ -110,7 +110,7 @@ fn examples() -> Vec<(Error, &'static str)> {
 fn error_table_matches_the_errors() {
     let mut table = HEAD.to_owned();
     let examples = examples();
-    let mut names: Vec<_> = Vec::new();
+    let mut covered_variants: Vec<_> = Vec::new();
 
     for (error, written) in &examples {
         let class = match (
@@ -124,7 +124,7 @@ fn error_table_matches_the_errors() {
             (false, true, true) => "corruption",
             classes => panic!("{error} has contradicting classes: {classes:?}"),
         };
-        names.push(std::mem::discriminant(&error.0));
+        covered_variants.push(std::mem::discriminant(&error.0));
         assert!(error.source().is_none(), "a report would repeat the cause");
         assert!(format!("{error:?}").contains(&error.to_string()));
 
@@ -142,11 +142,13 @@ fn error_table_matches_the_errors() {
         writeln!(table, "| `{kind:?}` | {class} | {written} | {text} |").unwrap();
     }
 
-    names.dedup();
+    // Each variant has one `#[error(..)]` attribute. Examples of the same variant are adjacent, so
+    // `dedup` leaves one of each.
+    covered_variants.dedup();
     let variants = include_str!("../../src/error.rs")
         .matches("#[error(")
         .count();
-    assert_eq!(names.len(), variants, "a variant has no example");
+    assert_eq!(covered_variants.len(), variants, "a variant has no example");
 
     expect_file!["../../docs/reference/errors.md"].assert_eq(&table);
 }
@@ -168,6 +170,8 @@ fn error_texts_have_the_same_form() {
     }
 }
 
+/// A write to several groups fails because the part of group 7 has met a full disk. The error of
+/// the batch must name this group, and pass on the kind and the I/O error of the part.
 #[test]
 fn refused_batch_has_the_group_kind_and_system_error_of_its_part() {
     let op = "create";
@@ -177,9 +181,7 @@ fn refused_batch_has_the_group_kind_and_system_error_of_its_part() {
     assert_eq!(source.group(), None);
 
     let error = Error(Reason::BatchRefused { group: 7, source });
-    assert_eq!(
-        (error.group(), error.kind()),
-        (Some(7), raft_rocks::ErrorKind::StorageFull)
-    );
+    assert_eq!(error.group(), Some(7));
+    assert_eq!(error.kind(), raft_rocks::ErrorKind::StorageFull);
     assert_eq!(error.io_error().unwrap().kind(), io::ErrorKind::StorageFull);
 }

@@ -16,9 +16,12 @@ use raft_rocks::tools::{Change, Locked, View};
 use raft_rocks::{Error, RaftStore};
 use raft_rocks_testkit::{Records, scratch, until_blocking};
 
+/// The store's column families, in this order: `default` (format, snapshots and metadata), the
+/// states (small records such as the hard state), the entries of group 0, and all other entries.
 const FAMILIES: &[&str] = raft_rocks::COLUMN_FAMILIES;
 
-/// Group 1 has a log and a snapshot file; group 2 has only voted.
+/// Returns a store in which group 1 has entries 1 to 3 and a snapshot file. Group 2 has only voted,
+/// for node 3 in term 7.
 fn make_store(dir: &Path) -> RaftStore {
     let store =
         RaftStore::open_or_create(dir, crate::common::with_snapshot_files(unsynced())).unwrap();
@@ -55,6 +58,9 @@ fn counted(metric: PerfMetric, read: impl FnOnce()) -> u64 {
 fn destruction_deletes_the_records_of_both_families() {
     let dir = scratch().unwrap();
     let store = make_store(dir.path());
+
+    // `default` has the format record and the snapshot. The states are five records per group, and
+    // one that locates the entries of group 1. Group 0 has no entries, and group 1 has three.
     let key_counts: Vec<_> = FAMILIES
         .iter()
         .map(|family| keys_in(&store, family).len())
@@ -63,10 +69,12 @@ fn destruction_deletes_the_records_of_both_families() {
 
     store.destroy_group(1).unwrap();
 
+    // Only the format record and the five states of group 2 remain.
     assert_eq!(keys_in(&store, "default"), ["/format"]);
     assert!(keys_in(&store, raft_rocks_testkit::SEGMENT_FAMILY).is_empty());
     let states = keys_in(&store, STATE_COLUMN_FAMILY);
-    assert!(states.len() == 5 && states.iter().all(|key| key.starts_with("/group/2/")));
+    assert_eq!(states.len(), 5);
+    assert!(states.iter().all(|key| key.starts_with("/group/2/")));
     assert_eq!(store.groups().unwrap(), [2]);
     assert_eq!(store.group(1).unwrap().log_range(), 1..1);
 }
@@ -107,14 +115,21 @@ fn open_store_reads_no_state_from_rocksdb() {
     }
 
     assert_eq!(store.group(2).unwrap().hard_state(), hard_state(7, 3, 0));
+
+    // The copy also serves the lists of groups, and includes a group that is created later.
     store.group(3).unwrap().append(&entries(1..9, 1)).unwrap();
     assert_eq!(store.groups().unwrap(), [1, 2, 3]);
     let sizes = store.largest_groups(9).unwrap();
-    assert!(sizes.iter().any(|of| (of.group, of.entries) == (3, 8)));
+    assert!(
+        sizes
+            .iter()
+            .any(|size| size.group == 3 && size.entries == 8)
+    );
 }
 
-/// The scrub reads the column family of the states while its memtable is small. After about 4,200
-/// votes the next pass skips this family, because a read would sort the memtable.
+/// The scrub verifies the column families by reading them. The memtable of the states is unsorted,
+/// so each read has to sort it. Once it has more than 4,096 records, the scrub must skip this
+/// family if it has read it recently.
 #[test]
 fn scrub_does_not_sort_many_states_in_each_pass() {
     let dir = scratch().unwrap();
@@ -125,10 +140,17 @@ fn scrub_does_not_sort_many_states_in_each_pass() {
         family: STATE_COLUMN_FAMILY.to_owned(),
         key: Vec::new(),
     };
-    let scrub = || assert_eq!(store.scrub(&from, 1).unwrap(), None);
+    let bytes_max = 1;
+    // `None` means that the pass has reached its end.
+    let scrub = || assert_eq!(store.scrub(&from, bytes_max).unwrap(), None);
     let reads_states = || counted(PerfMetric::BlockReadCount, scrub) > 0;
-    assert!(reads_states() && reads_states());
 
+    // While the memtable is small, even two passes in a row both read the states.
+    assert!(reads_states());
+    assert!(reads_states());
+
+    // Group 2 is in term 7. Each vote in a later term adds to the memtable, which ends up with more
+    // than 4,096 records.
     let two = store.group(2).unwrap();
     for term in 8..4200 {
         two.set_hard_state(&hard_state(term, 3, 0)).unwrap();
@@ -136,10 +158,12 @@ fn scrub_does_not_sort_many_states_in_each_pass() {
     assert!(!reads_states());
 }
 
-/// Each column family but the default one is dropped in turn. An open that recreated the family of
-/// the states would let group 2 vote twice in a term.
+/// One of the store's column families is dropped through RocksDB. The open must report corruption
+/// instead of creating the family again: with an empty family of the states, for example, group 2
+/// would forget its vote and could vote twice in a term.
 #[test]
 fn open_refuses_a_database_without_the_family_of_the_states() {
+    // Skip the first family, `default`, which RocksDB cannot drop.
     for family in &FAMILIES[1..] {
         let dir = scratch().unwrap();
         make_store(dir.path()).close().unwrap();
@@ -160,10 +184,11 @@ fn corrupt_table_of_the_states_is_refused_by_open_and_view() {
     let copies = scratch().unwrap();
     make_store(dir.path()).close().unwrap();
 
+    // Flip a bit in an SST file of the states. RocksDB reports file names with a leading slash.
     let tables = tamper(dir.path(), |db| db.live_files().unwrap());
     let table = tables
         .iter()
-        .find(|of| of.column_family_name == STATE_COLUMN_FAMILY);
+        .find(|file| file.column_family_name == STATE_COLUMN_FAMILY);
     let path = database_dir(dir.path()).join(&table.unwrap().name[1..]);
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[100] ^= 1;
@@ -174,10 +199,14 @@ fn corrupt_table_of_the_states_is_refused_by_open_and_view() {
             .unwrap_err()
             .is_corruption()
     );
+
+    // The read-only view of the tools still opens, and reports why the store does not.
     let view = View::open(dir.path(), None, copies.path()).unwrap();
     assert!(view.refusal().is_some_and(Error::is_corruption));
 }
 
+/// All state records of group 1 are deleted, but its entries and snapshot remain. The store must
+/// treat the group as corrupt rather than new, and must not delete its snapshot file.
 #[test]
 fn group_without_any_state_is_refused_and_keeps_its_snapshot_file() {
     let dir = scratch().unwrap();
@@ -199,14 +228,17 @@ fn group_without_any_state_is_refused_and_keeps_its_snapshot_file() {
     assert_eq!(view.groups().unwrap(), [1, 2]);
 }
 
-/// Writes through a borrowed handle would bypass the sync marker. The borrowing store would also
-/// miss the family of the states, and could vote twice.
+/// The application opens a store's own database with RocksDB, and passes it to
+/// `open_or_create_with_db`. The call must be refused without a write. Such a store would bypass
+/// the sync marker, and could vote twice because it would not read the family of the states.
 #[test]
 fn own_database_of_a_store_cannot_be_borrowed() {
     let dir = scratch().unwrap();
     drop(make_store(dir.path()));
     let options = Options::default();
     let path = database_dir(dir.path());
+
+    // One handle has only `default`. The other has all families, and a new one of the application.
     let part = DB::open_cf_for_read_only(&options, &path, ["default"], false).unwrap();
     let whole = crate::common::application_database(&path, &[&FAMILIES[1..], &["kv"]].concat());
 
@@ -242,6 +274,8 @@ fn tools_read_and_delete_ranges_of_both_families() {
     let copies = scratch().unwrap();
     drop(make_store(dir.path()));
 
+    // In key order, the range covers entry 3 and all later keys of group 1, and the keys of group 2
+    // before `last_index`.
     let low = keys::entry(1, 3);
     let range = Change::DeleteRange(low, keys::meta(2, Meta::LastIndex));
     let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
@@ -256,6 +290,8 @@ fn tools_read_and_delete_ranges_of_both_families() {
         "/group/2/raft/last_index",
         "/group/2/raft/uncommit_index",
     ];
+
+    // The visitor stops after `count` keys. With 6, the scan reaches its end first.
     for count in 1..=6 {
         let mut found = Vec::new();
         let visit = |key: &[u8], _: &[u8]| {
@@ -265,8 +301,10 @@ fn tools_read_and_delete_ranges_of_both_families() {
                 false => ControlFlow::Continue(()),
             })
         };
+
+        // These bounds include all keys that begin with `/group/`.
         view.scan(b"/g", b"/h", visit).unwrap();
-        assert_eq!(found, expected[..count.min(5)]);
+        assert_eq!(found, expected[..count.min(expected.len())]);
     }
 }
 
@@ -277,6 +315,9 @@ fn rewrite_flushes_the_states() {
     let dir = scratch().unwrap();
     let store = RaftStore::open_or_create(&dir, unsynced().with_memtable_bytes(16 << 20)).unwrap();
     append_mib(&store.group(0).unwrap(), 8);
+
+    // The close flushes the entries to an SST file, which the compaction below leaves almost
+    // unused.
     store.close().unwrap();
 
     let store = RaftStore::open_or_create(&dir, unsynced()).unwrap();
@@ -289,13 +330,17 @@ fn rewrite_flushes_the_states() {
     assert_eq!(property(&store, STATE_COLUMN_FAMILY, unflushed), 0);
 }
 
-/// Three groups share 30 SST files, and nothing is cached. Reads must return the latest version of
-/// each entry, and a short read may load only a few blocks instead of one per file.
+/// The logs of three groups are spread over 30 segments (SST files of entries), which also contain
+/// outdated versions of entries. Reads must return the latest version of each entry, and a short
+/// read may load only a few blocks instead of one per segment.
 #[test]
 fn reads_skip_the_segments_without_their_entries() {
-    const TABLES: u64 = 30;
-    const PER_TABLE: u64 = 200;
+    const SEGMENTS: u64 = 30;
+    const ENTRIES_PER_SEGMENT: u64 = 200;
+    const REPLACED_TAIL: u64 = 9;
 
+    // The memtable is so large that only `seal_segment` ends a segment. Without caches, each read
+    // has to load its blocks from the files.
     let dir = scratch().unwrap();
     let options = || {
         unsynced()
@@ -305,22 +350,30 @@ fn reads_skip_the_segments_without_their_entries() {
     let store = RaftStore::open_or_create(&dir, options().with_entry_cache_bytes(0)).unwrap();
     let groups = [0, 1, 2].map(|id| store.group(id).unwrap());
 
-    // Deleted entries, and in each table a tail that the next one replaces.
+    // Give group 1 a segment of outdated entries: a snapshot at index 1 of term 2 discards them.
     groups[1].append(&entries(1..900, 1)).unwrap();
     store.seal_segment().unwrap();
     groups[1].apply_snapshot(&snapshot(1, 2, &[1], "")).unwrap();
+
+    // The other groups get an entry instead, so that all three logs continue at index 2.
     for group in [&groups[0], &groups[2]] {
         group.append(&entries(1..2, 2)).unwrap();
     }
 
-    let term_at = |index: u64| 2 + (index - 2) / PER_TABLE;
-    for first in (2..).step_by(PER_TABLE as usize).take(TABLES as usize) {
-        let run = entries(first..first + PER_TABLE + 9, term_at(first));
+    // Each segment has its own term, from term 2 on. It ends with a tail of extra entries, which
+    // the first entries of the next segment replace.
+    let term_at = |index: u64| 2 + (index - 2) / ENTRIES_PER_SEGMENT;
+    for segment in 0..SEGMENTS {
+        let first = 2 + segment * ENTRIES_PER_SEGMENT;
+        let tail_end = first + ENTRIES_PER_SEGMENT + REPLACED_TAIL;
+        let run = entries(first..tail_end, term_at(first));
         groups.iter().for_each(|group| group.append(&run).unwrap());
         store.seal_segment().unwrap();
     }
 
-    let end = 2 + TABLES * PER_TABLE;
+    // Read all segments, two ranges at index 256, where the last byte of the key wraps around, and
+    // a range across the start of a segment at index 3002.
+    let end = 2 + SEGMENTS * ENTRIES_PER_SEGMENT;
     for group in &groups {
         for range in [2..end, 255..257, 256..257, 3000..3100] {
             let at = |index| entries(index..index + 1, term_at(index));
@@ -329,10 +382,12 @@ fn reads_skip_the_segments_without_their_entries() {
         }
     }
 
+    // These ten entries lie in two segments. A search of all segments would load 30 blocks or more.
     let read = || drop(groups[1].read_entries(3000..3010, None).unwrap());
     let blocks = counted(PerfMetric::BlockReadCount, read);
     assert!((1..=6).contains(&blocks), "{blocks}");
 
+    // A scan of the group's metadata must not search the segments either.
     let read = || assert!(groups[1].metadata_with_prefix("").unwrap().is_empty());
     assert!(counted(PerfMetric::BlockReadCount, read) <= 2);
 }

@@ -1,5 +1,5 @@
-//! The number of syncs under each policy. A process kill would prove nothing, because the page cache
-//! survives it. `tests/conformance/database_options.rs` compares the count with that of RocksDB.
+//! The number of syncs under each policy. A process kill would prove nothing, because the page
+//! cache survives it. `tests/conformance/database_options.rs` compares the count with RocksDB's.
 
 use std::time::{Duration, Instant};
 
@@ -15,15 +15,21 @@ fn open(dir: &std::path::Path, fsync: FsyncPolicy) -> RaftMachineStorage {
     RaftMachineStorage::open_or_create(dir, options).unwrap()
 }
 
+struct Cost {
+    syncs: u64,
+    /// The bytes written to the WAL.
+    logged: u64,
+}
+
 /// Returns the number of syncs and logged bytes during `run`.
-fn cost(storage: &RaftMachineStorage, run: impl FnOnce()) -> (u64, u64) {
+fn cost(storage: &RaftMachineStorage, run: impl FnOnce()) -> Cost {
     let before = storage.store().stats();
     run();
     let after = storage.store().stats();
-    (
-        after.wal_syncs - before.wal_syncs,
-        after.wal_bytes - before.wal_bytes,
-    )
+    Cost {
+        syncs: after.wal_syncs - before.wal_syncs,
+        logged: after.wal_bytes - before.wal_bytes,
+    }
 }
 
 #[test]
@@ -34,33 +40,34 @@ fn write_is_synced_before_it_returns_under_always() {
     for index in 1..50 {
         let batch = entries(index..index + 1, 1);
         let bytes = batch.iter().map(|e| e.data.len() as u64).sum::<u64>();
-        let (syncs, logged) = cost(&storage, || storage.append(&batch).unwrap());
-        // With a single writer the sync follows the counted bytes.
+        let Cost { syncs, logged } = cost(&storage, || storage.append(&batch).unwrap());
+        // There is no other writer, so the sync and the bytes belong to this append.
         assert_eq!(syncs, 1, "append {index}");
         assert!(logged > bytes, "append {index} logged {logged} bytes");
         assert_eq!(storage.persisted_index(), index);
     }
 
+    // Each of these other changes of Raft state costs one sync too.
     let truncate = || storage.batch().truncate(45).write().unwrap();
-    assert_eq!(cost(&storage, truncate).0, 1, "a truncation");
+    assert_eq!(cost(&storage, truncate).syncs, 1, "a truncation");
 
     let vote = hard_state(2, 3, 10);
     assert_eq!(
-        cost(&storage, || storage.set_hard_state(&vote).unwrap()).0,
+        cost(&storage, || storage.set_hard_state(&vote).unwrap()).syncs,
         1,
         "a vote"
     );
 
     let received = snapshot(60, 2, &[1, 2], "state");
     assert_eq!(
-        cost(&storage, || storage.apply_snapshot(&received).unwrap()).0,
+        cost(&storage, || storage.apply_snapshot(&received).unwrap()).syncs,
         1,
         "a snapshot"
     );
 
     let voters = conf_state(&[1, 2, 3]);
     let set = || storage.set_applied_and_conf_state(60, &voters).unwrap();
-    assert_eq!(cost(&storage, set).0, 1, "a configuration");
+    assert_eq!(cost(&storage, set).syncs, 1, "a configuration");
 }
 
 /// A commit index and application data need no sync, because Raft can commit and apply the entries
@@ -72,9 +79,10 @@ fn commit_and_applied_index_alone_need_no_sync() {
     storage.append(&entries(1..10, 1)).unwrap();
     storage.set_hard_state(&hard_state(1, 1, 0)).unwrap();
 
+    // Term and vote stay the same, and the commit index rises to 4.
     let commit_only = hard_state(1, 1, 4);
     assert_eq!(
-        cost(&storage, || storage.set_hard_state(&commit_only).unwrap()).0,
+        cost(&storage, || storage.set_hard_state(&commit_only).unwrap()).syncs,
         0
     );
 
@@ -86,7 +94,7 @@ fn commit_and_applied_index_alone_need_no_sync() {
             .write()
             .unwrap()
     };
-    let (syncs, logged) = cost(&storage, put);
+    let Cost { syncs, logged } = cost(&storage, put);
     assert_eq!(syncs, 0);
     assert!(logged > 0);
 
@@ -99,12 +107,11 @@ fn commit_and_applied_index_alone_need_no_sync() {
             .write()
             .unwrap()
     };
-    assert_eq!(cost(&storage, forced).0, 1, "on request");
-    assert_eq!(
-        cost(&storage, || storage.append(&[]).unwrap()),
-        (0, 0),
-        "nothing to write"
-    );
+    assert_eq!(cost(&storage, forced).syncs, 1, "on request");
+
+    let empty = cost(&storage, || storage.append(&[]).unwrap());
+    assert_eq!(empty.syncs, 0, "nothing to write");
+    assert_eq!(empty.logged, 0, "nothing to write");
 }
 
 #[test]
@@ -113,25 +120,21 @@ fn never_policy_syncs_on_request_and_at_close() {
     let storage = open(dir.path(), FsyncPolicy::Never);
 
     let append = || storage.append(&entries(1..10, 1)).unwrap();
-    assert_eq!(cost(&storage, append).0, 0);
-    assert_eq!(
-        (storage.last_index().unwrap(), storage.persisted_index()),
-        (9, 0)
-    );
+    assert_eq!(cost(&storage, append).syncs, 0);
+    assert_eq!(storage.last_index().unwrap(), 9);
+    assert_eq!(storage.persisted_index(), 0);
 
-    assert_eq!(cost(&storage, || storage.sync().unwrap()).0, 1);
+    assert_eq!(cost(&storage, || storage.sync().unwrap()).syncs, 1);
     assert_eq!(storage.persisted_index(), 9);
 
     storage.append(&entries(7..8, 2)).unwrap();
-    assert_eq!(
-        (storage.last_index().unwrap(), storage.persisted_index()),
-        (7, 6),
-        "entry 7 was replaced"
-    );
+    assert_eq!(storage.last_index().unwrap(), 7, "entry 7 was replaced");
+    assert_eq!(storage.persisted_index(), 6, "entry 7 was replaced");
 
+    // The close fails because `storage` is still open, but it must sync nevertheless.
     let store = storage.store().clone();
     let close = || drop(store.close().unwrap_err());
-    assert_eq!(cost(&storage, close).0, 1, "with open handles");
+    assert_eq!(cost(&storage, close).syncs, 1, "with open handles");
     assert_eq!(storage.persisted_index(), 7);
 }
 
@@ -143,16 +146,20 @@ fn snapshot_file_is_synced_under_every_policy() {
     let storage = open(dir.path(), FsyncPolicy::Never);
     storage.append(&entries(1..10, 1)).unwrap();
     let voters = conf_state(&[1]);
-    let create = |at: u64, len: usize| {
+
+    // `open` keeps snapshots of up to 1,024 bytes inline, and larger ones in files.
+    let inline_len = 10;
+    let file_len = 5000;
+    let syncs_of_snapshot = |at: u64, len: usize| {
         cost(&storage, || {
             storage.create_snapshot(at, &voters, &vec![1; len]).unwrap()
         })
-        .0
+        .syncs
     };
 
-    assert_eq!(create(3, 10), 0, "inline");
-    assert_eq!(create(4, 5000), 1, "with a file");
-    assert_eq!(create(5, 10), 1, "deletes the file");
+    assert_eq!(syncs_of_snapshot(3, inline_len), 0, "inline");
+    assert_eq!(syncs_of_snapshot(4, file_len), 1, "with a file");
+    assert_eq!(syncs_of_snapshot(5, inline_len), 1, "deletes the file");
 }
 
 #[test]
@@ -179,16 +186,18 @@ fn interval_policy_syncs_in_the_background() {
 fn persisted_index_advances_under_constant_writes() {
     let dir = tempfile::tempdir().unwrap();
     let storage = open(dir.path(), FsyncPolicy::Never);
-    let mut floor = 0;
+    let mut previous_persisted = 0;
     for round in 1..20u64 {
         let last = storage.last_index().unwrap();
         storage.append(&entries(last + 1..last + 3, round)).unwrap();
         storage.sync().unwrap();
         storage.append(&entries(last + 3..last + 5, round)).unwrap();
 
+        // The persisted index covers all earlier rounds, never falls, and stays within the log.
         assert!(storage.persisted_index() >= last, "round {round}");
-        assert!(storage.persisted_index() >= floor && storage.persisted_index() < last + 5);
-        floor = storage.persisted_index();
+        assert!(storage.persisted_index() >= previous_persisted);
+        assert!(storage.persisted_index() < last + 5);
+        previous_persisted = storage.persisted_index();
     }
 }
 

@@ -23,20 +23,23 @@ pub fn report() -> (
     (callback, reports)
 }
 
-/// Blocks acknowledgements until the returned sender is dropped.
+/// Blocks acknowledgements until the returned sender is dropped. It submits one empty write whose
+/// callback waits. Callbacks run in order, so later writes of all groups stay in the queue.
 pub fn hold_up(storage: &RaftMachineStorage) -> Sender<()> {
     let (release, released) = mpsc::channel::<()>();
-    let (reached, at_it) = mpsc::channel();
+    let (reached, in_callback) = mpsc::channel();
     let held = move |_: Result<()>| {
         reached.send(()).unwrap();
         // Fails as soon as the sender is dropped.
         let _ = released.recv();
     };
     storage.batch().must_sync().submit(held).unwrap();
-    at_it.recv_timeout(DEADLINE).unwrap();
+    in_callback.recv_timeout(DEADLINE).unwrap();
     release
 }
 
+/// Without other writers, each of ten appends is a batch with its own sync. The caller writes it
+/// inline, which means on its own thread.
 #[test]
 fn single_caller_writes_and_syncs_inline() {
     let dir = tempfile::tempdir().unwrap();
@@ -47,15 +50,10 @@ fn single_caller_writes_and_syncs_inline() {
     }
 
     let stats = storage.store().stats();
-    assert_eq!(
-        (
-            stats.writes,
-            stats.batches,
-            stats.inline_batches,
-            stats.syncs
-        ),
-        (10, 10, 10, 10)
-    );
+    assert_eq!(stats.writes, 10);
+    assert_eq!(stats.batches, 10);
+    assert_eq!(stats.inline_batches, 10);
+    assert_eq!(stats.syncs, 10);
 }
 
 /// Sixteen threads append to a group each, in rounds of 20 entries, until there have been fewer
@@ -101,6 +99,8 @@ fn blocking_writes_of_many_groups_share_batches_and_syncs() {
     }
 }
 
+/// Entries 1 to 3 of term 1 are submitted, and a blocking append of term 2 then replaces entry 3.
+/// The later write must win, both in memory and after a restart.
 #[test]
 fn blocking_and_submitted_writes_keep_their_order() {
     let dir = tempfile::tempdir().unwrap();
@@ -164,9 +164,11 @@ fn queued_writes_share_a_batch_and_a_sync() {
             assert_eq!(group, expected, "in the order of submission");
         }
 
-        // One round is enough in practice; the scheduler decides which writes share a batch.
+        // The count includes the one write of `hold_up`.
         let stats = store.stats();
         assert_eq!(stats.writes, 1 + 100 * index);
+
+        // One round is enough in practice; the scheduler decides which writes share a batch.
         if stats.batches < stats.writes && stats.syncs < stats.writes {
             break;
         }
@@ -194,6 +196,8 @@ fn submitted_write_is_synced_before_its_callback() {
     }
 }
 
+/// Entries 1 to 5 are durable, and a submitted write replaces them from index 4 on. Reads must show
+/// that write at once, while the persisted index falls to 3 until the acknowledgement.
 #[test]
 fn submitted_write_is_readable_before_it_is_persisted() {
     let dir = tempfile::tempdir().unwrap();
@@ -210,10 +214,8 @@ fn submitted_write_is_readable_before_it_is_persisted() {
     let batch = storage.batch().append(&tail).set_hard_state(&state);
     batch.submit(callback).unwrap();
 
-    assert_eq!(
-        (storage.last_index().unwrap(), storage.persisted_index()),
-        (8, 3)
-    );
+    assert_eq!(storage.last_index().unwrap(), 8);
+    assert_eq!(storage.persisted_index(), 3);
     assert_eq!(storage.term_at(5).unwrap(), 2);
     assert_eq!(storage.hard_state(), state);
     let read = storage.read_entries(1..9, None).unwrap();
@@ -222,10 +224,8 @@ fn submitted_write_is_readable_before_it_is_persisted() {
 
     drop(release);
     reports.recv_timeout(DEADLINE).unwrap().unwrap();
-    assert_eq!(
-        (storage.last_index().unwrap(), storage.persisted_index()),
-        (8, 8)
-    );
+    assert_eq!(storage.last_index().unwrap(), 8);
+    assert_eq!(storage.persisted_index(), 8);
     assert_eq!(storage.read_entries(1..9, None).unwrap(), read, "from disk");
 }
 
@@ -240,10 +240,8 @@ fn submitted_truncation_is_effective_before_it_is_persisted() {
     let release = hold_up(&storage);
     let (callback, reports) = report();
     storage.batch().truncate(3).submit(callback).unwrap();
-    assert_eq!(
-        (storage.last_index().unwrap(), storage.persisted_index()),
-        (2, 2)
-    );
+    assert_eq!(storage.last_index().unwrap(), 2);
+    assert_eq!(storage.persisted_index(), 2);
 
     // The new entry has the same term as the removed one, which is still on disk.
     let new = [entry(3, 1, "new")];
@@ -292,6 +290,7 @@ fn write_without_sync_is_acknowledged_in_order() {
     assert_eq!(order, ["entries", "commit", "nothing"]);
     assert_eq!(store.stats().syncs - syncs, 1);
 
+    // A commit index that is submitted to an empty queue adds no sync either.
     storage
         .batch()
         .set_commit(4)
@@ -301,6 +300,8 @@ fn write_without_sync_is_acknowledged_in_order() {
     assert_eq!(store.stats().syncs - syncs, 1, "no sync for a commit index");
 }
 
+/// An append to group 0 awaits its acknowledgement. Meanwhile, `write_unsynced` must return and be
+/// readable, both for another group and for group 0 itself.
 #[test]
 fn unsynced_write_returns_before_earlier_syncs() {
     let dir = tempfile::tempdir().unwrap();
@@ -336,7 +337,8 @@ fn unsynced_write_returns_before_earlier_syncs() {
         "the entries are not synced yet"
     );
     let read = |key: &str| store.database().get("application", key).unwrap().unwrap();
-    assert_eq!((read("k"), read("key")), (b"v".to_vec(), b"value".to_vec()));
+    assert_eq!(read("k"), b"v".to_vec());
+    assert_eq!(read("key"), b"value".to_vec());
 
     drop(release);
     reports.recv_timeout(DEADLINE).unwrap().unwrap();
@@ -365,10 +367,8 @@ fn unsynced_write_refuses_raft_state() {
     for result in refused {
         assert!(matches!(result.unwrap_err(), Error(Reason::SyncRequired)));
     }
-    assert_eq!(
-        (storage.last_index().unwrap(), storage.hard_state().term),
-        (0, 0)
-    );
+    assert_eq!(storage.last_index().unwrap(), 0);
+    assert_eq!(storage.hard_state().term, 0);
 }
 
 #[test]
@@ -400,6 +400,9 @@ fn failed_unsynced_write_poisons_the_store() {
     );
 }
 
+/// A vote is submitted, and a blocking call stores the same vote again. This call changes nothing,
+/// but must not return before the first write is durable.
+///
 /// Regression: `set_hard_state` returned at once if memory already held the vote, although the
 /// submitted write that put it there was not synced. The vote could be sent too early.
 #[test]
@@ -477,7 +480,7 @@ fn pending_writes_fail_in_order_after_a_write_error() {
     let store = with_failing_wal(dir.path(), options);
 
     let (sender, reports) = mpsc::channel();
-    // An empty write, which cannot fail.
+    // The write of `hold_up` is empty, so it succeeds despite the failing WAL.
     let release = hold_up(&store.group(0).unwrap());
     let mut accepted = 0;
     for group in 1..20 {
@@ -495,6 +498,7 @@ fn pending_writes_fail_in_order_after_a_write_error() {
         }
     }
 
+    // Collect the results until the last callback has dropped its sender.
     drop((release, sender));
     let results: Vec<_> = std::iter::from_fn(|| reports.recv_timeout(DEADLINE).ok()).collect();
     assert_eq!(
@@ -522,8 +526,10 @@ fn pending_writes_fail_in_order_after_a_write_error() {
     let late = store.group(1).unwrap().append(&entries(2..3, 1));
     assert!(matches!(late.unwrap_err(), Error(Reason::Poisoned { .. })));
 
+    // Group 1 submitted first, so its entry was accepted, but never became durable.
     let one = store.group(1).unwrap();
-    assert_eq!((one.last_index().unwrap(), one.persisted_index()), (1, 0));
+    assert_eq!(one.last_index().unwrap(), 1);
+    assert_eq!(one.persisted_index(), 0);
     let read = one.read_entries(1..2, None).unwrap();
     assert_eq!(read, entries(1..2, 1), "unpersisted entries stay readable");
 }
@@ -605,6 +611,9 @@ fn drop_of_the_last_handle_completes_writes_and_unlocks() {
     }
 }
 
+/// A callback owns the last handle of a store, and drops it. Under each policy, the callback must
+/// finish and the store must close.
+///
 /// Regression: under `Interval` this deadlocked. The sync timer waited for the committer, whose
 /// callback waited for the timer thread to end.
 #[test]
@@ -635,6 +644,7 @@ fn drop_in_callback(policy: FsyncPolicy) {
     };
     storage.batch().must_sync().submit(hold).unwrap();
 
+    // Drop this handle before the callback continues, so that `inside` is the last one.
     drop(storage);
     drop(release);
     reports.recv_timeout(DEADLINE).unwrap().unwrap();
@@ -651,6 +661,9 @@ fn drop_in_callback(policy: FsyncPolicy) {
     reopened.unwrap();
 }
 
+/// An append and then a new snapshot wait in the queue. The old snapshot file must outlast the
+/// acknowledgement of the append, because a crash could still need it. It must be gone when the new
+/// snapshot is acknowledged.
 #[test]
 fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
     let dir = tempfile::tempdir().unwrap();
@@ -667,10 +680,12 @@ fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
         let names = listing.map(|file| file.unwrap().file_name().into_string().unwrap());
         names.filter(|name| name != "lock").count()
     };
-    let one = files();
+    let files_before = files();
 
     let release = hold_up(&storage);
     let (callback, reports) = report();
+
+    // The callback of the append counts the snapshot files.
     let (sender, seen) = mpsc::channel();
     let path = dir.path().to_owned();
     let count = move |_| sender.send(common::snapshot_files(&path).len()).unwrap();
@@ -687,7 +702,7 @@ fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
         .submit(callback)
         .unwrap();
     assert_eq!(storage.log_range(), 10..10);
-    assert_eq!(files(), one + 1, "old and new");
+    assert_eq!(files(), files_before + 1, "old and new");
 
     drop(release);
     assert_eq!(
@@ -696,15 +711,17 @@ fn old_snapshot_file_is_deleted_after_the_sync_of_the_new_record() {
         "after the earlier write"
     );
     reports.recv_timeout(DEADLINE).unwrap().unwrap();
-    assert_eq!(files(), one);
+    assert_eq!(files(), files_before);
 }
 
-/// Each refused write would qualify for the fast path of appends but for one fault: its commit
-/// index, vote or term, a gap, or the index or term of its middle entry.
+/// Appends in the term of the last entry take a fast path with its own checks. Each refused write
+/// would qualify for this path but for one fault.
 #[test]
 fn append_with_one_invalid_part_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
+
+    // The log has entries 1 and 2 of term 2, in which the node has voted for node 1.
     let log = entries(1..3, 2);
     let next = entries(3..6, 2);
     let voted = hard_state(2, 1, 0);
@@ -715,19 +732,24 @@ fn append_with_one_invalid_part_is_refused() {
     let with_middle =
         |index, term| storage.append(&[next[0].clone(), entry(index, term, ""), next[2].clone()]);
     let refusals = [
+        // A commit index beyond the new last entry 5, alone or in a hard state.
         append().set_commit(6).write(),
         append().set_hard_state(&hard_state(2, 1, 6)).write(),
+        // A second vote in term 2, for node 3.
         append().set_hard_state(&hard_state(2, 3, 0)).write(),
+        // A return to term 1.
         append().set_hard_state(&hard_state(1, 1, 0)).write(),
+        // A gap at index 3.
         storage.append(&next[1..]),
+        // Index 5 in the place of 4.
         with_middle(5, 2),
+        // Term 1 between entries of term 2.
         with_middle(4, 1),
     ];
     assert!(refusals.iter().all(Result::is_err), "{refusals:?}");
 
+    // Without a fault, the same append succeeds.
     append().set_commit(5).write().unwrap();
-    assert_eq!(
-        (storage.log_range(), storage.hard_state().commit),
-        (1..6, 5)
-    );
+    assert_eq!(storage.log_range(), 1..6);
+    assert_eq!(storage.hard_state().commit, 5);
 }

@@ -1,4 +1,8 @@
 //! Corrupt entries are replaced by those of another node, and by no others.
+//!
+//! The *anchor* of corrupt entries is the index and term of the first intact entry after them. If
+//! the log of the other node, the *supplier*, has the anchor too, Raft guarantees that both logs
+//! agree up to there.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,12 +23,25 @@ use raft_rocks_testkit::Records;
 
 const GROUP: u64 = 7;
 
-/// Creates a group with the log `entries`, of which the first 3 are compacted.
-fn make_store(dir: &Path, entries: &[Entry], commit: u64) -> RaftStore {
+/// The commit index of a node.
+struct Commit(u64);
+
+fn anchor_at(index: u64, term: u64) -> EntryId {
+    EntryId { index, term }
+}
+
+/// Creates a store in which `GROUP` has the log `entries`, applied index 5 and a snapshot at index
+/// 4. Entries 1 to 3 are compacted. Group 0 exists too, without a log.
+fn make_store(dir: &Path, entries: &[Entry], commit: Commit) -> RaftStore {
     make_store_with(dir, unsynced(), entries, commit)
 }
 
-fn make_store_with(dir: &Path, options: StoreOptions, entries: &[Entry], commit: u64) -> RaftStore {
+fn make_store_with(
+    dir: &Path,
+    options: StoreOptions,
+    entries: &[Entry],
+    Commit(commit): Commit,
+) -> RaftStore {
     let store = RaftStore::open_or_create(dir, options).unwrap();
     let storage = store.group(GROUP).unwrap();
     storage
@@ -52,6 +69,7 @@ fn records(dir: &Path) -> BTreeMap<Box<[u8]>, Box<[u8]>> {
     tamper(dir, |db| db.all().unwrap().into_iter().collect())
 }
 
+/// Corrupts the entry of `GROUP` at `index` by flipping one bit.
 fn flip(db: &Records, index: u64) {
     let key = keys::entry(GROUP, index);
     let mut value = db.get(&key).unwrap().unwrap();
@@ -65,19 +83,28 @@ fn log() -> Vec<Entry> {
     [entries(1..5, 1), entries(5..9, 2), entries(9..13, 4)].concat()
 }
 
-/// Returns entries as another node would supply them. `anchor` is an index and its term in that
-/// node's log; a match with the local log proves that both agree up to there.
-fn supplied(first: u64, entries: &[Entry], anchor: (u64, u64), commit: u64) -> SuppliedEntries {
+/// Returns the entries of [`log`] with these indexes.
+fn log_entries(indexes: std::ops::Range<usize>) -> Vec<Entry> {
+    log()[indexes.start - 1..indexes.end - 1].to_vec()
+}
+
+/// Returns a supplier's answer: `entries` for the indexes from `first` on, with the anchor and the
+/// commit index that the supplier has in its own log.
+fn supplied(
+    first: u64,
+    entries: &[Entry],
+    anchor: EntryId,
+    Commit(commit): Commit,
+) -> SuppliedEntries {
     let encode = |entry: &Entry| {
         let mut bytes = Vec::new();
         record::encode_entry(GROUP, entry, &mut bytes).unwrap();
         bytes
     };
-    let (index, term) = anchor;
     SuppliedEntries {
         first,
         records: entries.iter().map(encode).collect(),
-        anchor: EntryId { index, term },
+        anchor,
         commit,
     }
 }
@@ -85,7 +112,7 @@ fn supplied(first: u64, entries: &[Entry], anchor: (u64, u64), commit: u64) -> S
 /// Corrupts these entries of [`log`] in a new store with commit index 6, and heals it.
 fn heal(corrupt: &[u64], supplied: &[SuppliedEntries]) -> Result<(), HealError> {
     let dir = tempfile::tempdir().unwrap();
-    drop(make_store(dir.path(), &log(), 6));
+    drop(make_store(dir.path(), &log(), Commit(6)));
     let original = records(dir.path());
 
     tamper(dir.path(), |db| corrupt.iter().for_each(|at| flip(db, *at)));
@@ -95,6 +122,7 @@ fn heal(corrupt: &[u64], supplied: &[SuppliedEntries]) -> Result<(), HealError> 
     let healed = editor.heal(GROUP, supplied);
     drop(editor);
 
+    // A success must restore the original records, and a refusal must change none.
     let now = records(dir.path());
     assert!(now == if healed.is_ok() { original } else { before });
     let opened = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
@@ -103,12 +131,11 @@ fn heal(corrupt: &[u64], supplied: &[SuppliedEntries]) -> Result<(), HealError> 
     healed
 }
 
-/// Entries 8 and 12 are corrupt. The supplied entries end before a corrupt one, and an unreadable
-/// anchor has term 0. The term of entry 12 is still known from the record of the last index.
+/// A closed store whose entries 8 and 12 are corrupt acts as the supplier.
 #[test]
 fn closed_store_supplies_only_intact_entries_and_anchors() {
     let dir = tempfile::tempdir().unwrap();
-    drop(make_store(dir.path(), &log(), 6));
+    drop(make_store(dir.path(), &log(), Commit(6)));
     tamper(dir.path(), |db| {
         [8, 12].into_iter().for_each(|at| flip(db, at))
     });
@@ -119,16 +146,30 @@ fn closed_store_supplies_only_intact_entries_and_anchors() {
 
     let supply =
         |indexes, anchor, bytes_max| editor.supply(GROUP, indexes, anchor, bytes_max).unwrap();
+
+    // The answer ends before the corrupt entry 8.
     assert_eq!(
         supply(6..10, 10, u64::MAX),
-        supplied(6, &log()[5..7], (10, 4), 6)
+        supplied(6, &log_entries(6..8), anchor_at(10, 4), Commit(6))
     );
-    assert_eq!(supply(6..8, 8, 1), supplied(6, &log()[5..6], (8, 0), 6));
+
+    // A limit of one byte still yields one entry. The anchor 8 is corrupt, so its term is 0.
+    assert_eq!(
+        supply(6..8, 8, 1),
+        supplied(6, &log_entries(6..7), anchor_at(8, 0), Commit(6))
+    );
+
+    // The anchor 12 is corrupt too, but the record of the last index has its term.
     assert_eq!(
         supply(11..13, 12, u64::MAX),
-        supplied(11, &log()[10..11], (12, 4), 6)
+        supplied(11, &log_entries(11..12), anchor_at(12, 4), Commit(6))
     );
-    assert_eq!(supply(3..5, 13, u64::MAX), supplied(3, &[], (13, 0), 6));
+
+    // Entry 3 is compacted, and the anchor 13 is beyond the log.
+    assert_eq!(
+        supply(3..5, 13, u64::MAX),
+        supplied(3, &[], anchor_at(13, 0), Commit(6))
+    );
 }
 
 /// About a third of a random log is corrupted or deleted, and healed from a node whose uncommitted
@@ -139,6 +180,8 @@ fn healed_log_equals_original() {
     let seed = std::env::var("RAFT_ROCKS_SEED").map_or(1, |seed| seed.parse().unwrap());
     for seed in seed..seed + 20 {
         let mut random = fastrand::Rng::with_seed(seed);
+
+        // The log has 59 entries, of which about every fifth begins a new term.
         let mut term = 1;
         let mut next = |index| {
             term += u64::from(random.u8(..5) == 0);
@@ -160,11 +203,13 @@ fn healed_log_equals_original() {
         let dir = tempfile::tempdir().unwrap();
         let own = dir.path().join("own");
         let other = dir.path().join("other");
-        drop(make_store(&own, &log, commit));
+        drop(make_store(&own, &log, Commit(commit)));
         let original = records(&own);
-        let other = make_store(&other, &others, random.u64(commit..others.len() as u64 + 1));
+        let other_commit = random.u64(commit..others.len() as u64 + 1);
+        let other = make_store(&other, &others, Commit(other_commit));
         let supplier = other.group(GROUP).unwrap().entry_supplier();
 
+        // Entry 4 is the first one that is not compacted.
         let corrupt: Vec<u64> = (4..60).filter(|_| random.u8(..3) == 0).collect();
         tamper(&own, |db| {
             for index in &corrupt {
@@ -178,6 +223,7 @@ fn healed_log_equals_original() {
             continue;
         }
 
+        // Fetch each corrupt range in parts of about 500 bytes, until the logs turn out to differ.
         let editor = Locked::take(&own).unwrap().edit(None).unwrap();
         let mut healing = Vec::new();
         let mut found = Vec::new();
@@ -192,7 +238,8 @@ fn healed_log_equals_original() {
                 };
                 match accepted {
                     Some((Ok(()), read)) => healing.push(read),
-                    // The same index may have another entry there, or none.
+                    // A refusal is right only if the supplier has another term at the anchor, or no
+                    // entry.
                     refused => {
                         let index = place.indexes.start;
                         let theirs = others.get(place.anchor.index as usize - 1);
@@ -228,12 +275,11 @@ fn healed_log_equals_original() {
 /// each case supplies a wrong anchor, too few or too many entries, or an invalid entry.
 #[test]
 fn heal_refuses_entries_that_are_not_proven() {
-    let log = log();
-    let right = supplied(8, &log[7..8], (9, 4), 12);
+    let right = supplied(8, &log_entries(8..9), anchor_at(9, 4), Commit(12));
     heal(&[8], std::slice::from_ref(&right)).unwrap();
 
-    // A log with another entry at the anchor: its entry 8 may be of another branch.
-    let other = supplied(8, &[entry(8, 3, "other")], (9, 5), 7);
+    // The supplier has another term at the anchor, so its entry 8 may differ from the lost one.
+    let other = supplied(8, &[entry(8, 3, "other")], anchor_at(9, 5), Commit(7));
     let refused = heal(&[8], &[other]).unwrap_err();
     let expected = EntryId { index: 9, term: 4 };
     let found = EntryId { index: 9, term: 5 };
@@ -242,17 +288,26 @@ fn heal_refuses_entries_that_are_not_proven() {
         "{refused}"
     );
 
-    // The right term at another index proves nothing, nor does the commit of only one node.
-    for (anchor, commit) in [((10, 4), 12), ((9, 0), 12), ((9, 0), 5)] {
-        let refused = heal(&[8], &[supplied(8, &log[7..8], anchor, commit)]).unwrap_err();
+    // The right term at another index proves nothing, nor does an unknown term (0). The supplier's
+    // commit index does not help, because the local node has committed only up to 6.
+    for (anchor, commit) in [
+        (anchor_at(10, 4), Commit(12)),
+        (anchor_at(9, 0), Commit(12)),
+        (anchor_at(9, 0), Commit(5)),
+    ] {
+        let answer = supplied(8, &log_entries(8..9), anchor, commit);
+        let refused = heal(&[8], &[answer]).unwrap_err();
         assert!(matches!(refused, HealError::Anchor { .. }), "{refused}");
     }
 
+    // No entry is supplied.
     let refused = heal(&[8], &[]).unwrap_err();
     assert!(matches!(refused, HealError::Empty), "{refused}");
-    let refused = heal(&[8], &[supplied(8, &[], (9, 4), 12)]).unwrap_err();
+    let answer = supplied(8, &[], anchor_at(9, 4), Commit(12));
+    let refused = heal(&[8], &[answer]).unwrap_err();
     assert!(matches!(refused, HealError::Empty), "{refused}");
 
+    // A second corrupt entry, after or before entry 8, gets no replacement.
     let refused = heal(&[8, 10], std::slice::from_ref(&right)).unwrap_err();
     assert!(
         matches!(refused, HealError::Missing { index: 10 }),
@@ -264,7 +319,9 @@ fn heal_refuses_entries_that_are_not_proven() {
         "{refused}"
     );
 
-    let refused = heal(&[8], &[supplied(8, &log[7..9], (9, 4), 12)]).unwrap_err();
+    // Too much is supplied: the intact entry 9, entry 8 twice, or entry 8 for an intact log.
+    let answer = supplied(8, &log_entries(8..10), anchor_at(9, 4), Commit(12));
+    let refused = heal(&[8], &[answer]).unwrap_err();
     assert!(
         matches!(refused, HealError::NotCorrupt { index: 9 }),
         "{refused}"
@@ -280,8 +337,9 @@ fn heal_refuses_entries_that_are_not_proven() {
         "{refused}"
     );
 
+    // The term of entry 8 must lie between those of its neighbours, which are 2 and 4.
     for term in [0, 1, 5] {
-        let wrong = supplied(8, &[entry(8, term, "x")], (9, 4), 12);
+        let wrong = supplied(8, &[entry(8, term, "x")], anchor_at(9, 4), Commit(12));
         let refused = heal(&[8], &[wrong]).unwrap_err();
         assert!(
             matches!(refused, HealError::Term { index: 8, .. }),
@@ -289,8 +347,9 @@ fn heal_refuses_entries_that_are_not_proven() {
         );
     }
 
-    // An entry under another index has a wrong checksum.
-    let refused = heal(&[8], &[supplied(8, &log[6..7], (9, 4), 12)]).unwrap_err();
+    // Entry 7 is supplied as entry 8. Its checksum covers its key, and therefore does not match.
+    let answer = supplied(8, &log_entries(7..8), anchor_at(9, 4), Commit(12));
+    let refused = heal(&[8], &[answer]).unwrap_err();
     assert!(
         matches!(refused, HealError::Corrupt { index: 8, .. }),
         "{refused}"
@@ -302,8 +361,10 @@ fn heal_refuses_entries_that_are_not_proven() {
 /// one.
 #[test]
 fn entry_that_both_nodes_committed_needs_no_anchor() {
-    heal(&[6], &[supplied(6, &log()[5..6], (7, 3), 6)]).unwrap();
-    let refused = heal(&[6], &[supplied(6, &log()[5..6], (7, 3), 5)]).unwrap_err();
+    let answer = supplied(6, &log_entries(6..7), anchor_at(7, 3), Commit(6));
+    heal(&[6], &[answer]).unwrap();
+    let answer = supplied(6, &log_entries(6..7), anchor_at(7, 3), Commit(5));
+    let refused = heal(&[6], &[answer]).unwrap_err();
     assert!(matches!(refused, HealError::Anchor { .. }), "{refused}");
 }
 
@@ -311,10 +372,13 @@ fn entry_that_both_nodes_committed_needs_no_anchor() {
 /// the last index takes that role.
 #[test]
 fn record_of_last_index_proves_last_entry() {
-    heal(&[11, 12], &[supplied(11, &log()[10..], (12, 4), 12)]).unwrap();
+    let answer = supplied(11, &log_entries(11..13), anchor_at(12, 4), Commit(12));
+    heal(&[11, 12], &[answer]).unwrap();
 
+    // The supplied entry 12 has term 5, which contradicts the term 4 in that record.
     let others = [entries(11..12, 4), entries(12..13, 5)].concat();
-    let refused = heal(&[11, 12], &[supplied(11, &others, (12, 4), 12)]).unwrap_err();
+    let answer = supplied(11, &others, anchor_at(12, 4), Commit(12));
+    let refused = heal(&[11, 12], &[answer]).unwrap_err();
     assert!(
         matches!(refused, HealError::Term { index: 12, .. }),
         "{refused}"
@@ -324,8 +388,9 @@ fn record_of_last_index_proves_last_entry() {
 /// The snapshot has index 4 and term 1, so a replacement of entry 4 with term 2 is refused.
 #[test]
 fn entry_at_index_of_snapshot_has_its_term() {
-    heal(&[4], &[supplied(4, &log()[3..4], (5, 2), 12)]).unwrap();
-    let other = supplied(4, &[entry(4, 2, "x")], (5, 2), 12);
+    let answer = supplied(4, &log_entries(4..5), anchor_at(5, 2), Commit(12));
+    heal(&[4], &[answer]).unwrap();
+    let other = supplied(4, &[entry(4, 2, "x")], anchor_at(5, 2), Commit(12));
     let refused = heal(&[4], &[other]).unwrap_err();
     assert!(
         matches!(refused, HealError::Store(Error(Reason::Corruption { .. }))),
@@ -338,25 +403,35 @@ fn entry_at_index_of_snapshot_has_its_term() {
 /// 5 and that of the snapshot 4.
 #[test]
 fn corruption_is_deleted_if_machine_does_not_need_it() {
-    // Each case has the corrupt entries, whether the snapshot is corrupt, whether the machine's
-    // data is in the store, and the expected first index (`None` for a refusal).
+    const SNAPSHOT_CORRUPT: bool = true;
+    const SNAPSHOT_INTACT: bool = false;
+    const MACHINE_IN_STORE: bool = true;
+    const MACHINE_ELSEWHERE: bool = false;
+
+    // Each case begins with the corrupt entries, and ends with the expected first index of the log
+    // (`None` for a refusal).
     let cases = [
-        (vec![4], false, true, Some(6)),
-        (vec![], true, true, Some(4)),
-        (vec![4], true, true, Some(6)),
-        (vec![], true, false, None),
+        // The log is compacted up to and including the anchor, which is entry 5 here.
+        (vec![4], SNAPSHOT_INTACT, MACHINE_IN_STORE, Some(6)),
+        (vec![], SNAPSHOT_CORRUPT, MACHINE_IN_STORE, Some(4)),
+        (vec![4], SNAPSHOT_CORRUPT, MACHINE_IN_STORE, Some(6)),
+        // A machine outside the store needs the snapshot.
+        (vec![], SNAPSHOT_CORRUPT, MACHINE_ELSEWHERE, None),
         // The term before entry 6, the first one left, is unknown.
-        (vec![5], false, true, None),
-        (vec![4, 8], false, true, None),
-        (vec![4], false, false, None),
-        (vec![], false, true, Some(4)),
+        (vec![5], SNAPSHOT_INTACT, MACHINE_IN_STORE, None),
+        // Entry 8 is not applied yet.
+        (vec![4, 8], SNAPSHOT_INTACT, MACHINE_IN_STORE, None),
+        // A machine outside the store needs all entries after the snapshot, including the anchor.
+        (vec![4], SNAPSHOT_INTACT, MACHINE_ELSEWHERE, None),
+        // Nothing is corrupt, so nothing is deleted.
+        (vec![], SNAPSHOT_INTACT, MACHINE_IN_STORE, Some(4)),
     ];
 
     for (corrupt, snapshot, is_machine_in_store, first) in cases {
         let dir = tempfile::tempdir().unwrap();
         let mut options = unsynced();
         options.snapshot_inline_bytes_max = 0;
-        let store = make_store_with(dir.path(), options, &log(), 6);
+        let store = make_store_with(dir.path(), options, &log(), Commit(6));
         drop(store);
 
         tamper(dir.path(), |db| corrupt.iter().for_each(|at| flip(db, *at)));
@@ -408,7 +483,7 @@ fn other_corruption_cannot_be_healed_with_entries() {
 
     let refused = |corruption: &dyn Fn(&Records)| {
         let dir = tempfile::tempdir().unwrap();
-        drop(make_store(dir.path(), &log(), 6));
+        drop(make_store(dir.path(), &log(), Commit(6)));
         tamper(dir.path(), |db| {
             flip(db, 8);
             corruption(db);
@@ -417,7 +492,7 @@ fn other_corruption_cannot_be_healed_with_entries() {
         let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
         let refused = editor.corrupt_entries(GROUP).unwrap_err();
         assert!(refused.is_corruption(), "{refused}");
-        let right = supplied(8, &log()[7..8], (9, 4), 12);
+        let right = supplied(8, &log_entries(8..9), anchor_at(9, 4), Commit(12));
         assert!(matches!(
             editor.heal(GROUP, &[right]),
             Err(HealError::Store(_))
@@ -427,6 +502,8 @@ fn other_corruption_cannot_be_healed_with_entries() {
     corruptions
         .iter()
         .for_each(|corruption| refused(corruption));
+
+    // The record says that the log ends at 11, although entry 12 exists.
     let shorter = record::encode_meta(GROUP, &last(11));
     refused(&|db| {
         db.put(keys::meta(GROUP, Meta::LastIndex), &shorter)
@@ -439,7 +516,7 @@ fn other_corruption_cannot_be_healed_with_entries() {
 #[test]
 fn supplied_entries_and_anchor_are_of_one_state() {
     let dir = tempfile::tempdir().unwrap();
-    let store = make_store(dir.path(), &entries(1..13, 1), 5);
+    let store = make_store(dir.path(), &entries(1..13, 1), Commit(5));
     let storage = store.group(GROUP).unwrap();
     let supplier = storage.entry_supplier();
 
@@ -459,9 +536,12 @@ fn supplied_entries_and_anchor_are_of_one_state() {
             }
             terms.insert(read.anchor.term);
         }
+
+        // The test proves something only if the reads have overlapped with many writes.
         assert!(terms.len() > 10, "{} states", terms.len());
     });
 
+    // The supplier does not keep the store open, and returns `None` once the store is closed.
     drop((storage, store));
     assert!(supplier.read(6..12, 12, 1).unwrap().is_none());
 }
@@ -471,17 +551,21 @@ fn supplied_entries_and_anchor_are_of_one_state() {
 #[test]
 fn supplier_returns_entries_before_its_own_corruption() {
     let dir = tempfile::tempdir().unwrap();
-    drop(make_store(dir.path(), &log(), 6));
+    drop(make_store(dir.path(), &log(), Commit(6)));
 
-    // Reads the entries from the disk.
+    // After a new open the cache is empty, so the supplier reads the entries from RocksDB.
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let supplier = store.group(GROUP).unwrap().entry_supplier();
     flip(&Records(store.raw_database()), 8);
 
     let read = |indexes| supplier.read(indexes, 12, u64::MAX);
+
+    // A read from index 6 returns at most entries 6 and 7, and a read from index 8 fails.
     let before = read(6..13).unwrap().unwrap().records.len();
     assert!((1..=2).contains(&before), "{before}");
     assert!(read(8..13).unwrap_err().is_corruption());
+
+    // Entries 9 to 12, the rest of the log, are readable again.
     assert_eq!(read(9..99).unwrap().unwrap().records.len(), 4);
 
     for beyond in [13, u64::MAX] {
@@ -493,8 +577,8 @@ fn supplier_returns_entries_before_its_own_corruption() {
     }
 }
 
-/// Creates a store with three tables of the log. The newer ones contain deletions and later values of
-/// records in the older ones.
+/// Creates a store whose logs are flushed to SST files in three rounds. The newer files contain
+/// deletions and later values of records in the older ones.
 fn make_tables(dir: &Path, options: &StoreOptions) {
     for round in 0..3 {
         let store = RaftStore::open_or_create(dir, options.clone()).unwrap();
@@ -506,6 +590,7 @@ fn make_tables(dir: &Path, options: &StoreOptions) {
                     .unwrap();
             }
 
+            // Each round appends 200 entries, which replace all but 80 of the previous round.
             let first = 1 + 80 * round;
             let long = |index| entry(index, round + 1, vec![index as u8; 1000]);
             let entries: Vec<Entry> = (first..first + 200).map(long).collect();
@@ -520,7 +605,8 @@ fn make_tables(dir: &Path, options: &StoreOptions) {
             // Each segment keeps live entries, so none is dropped.
             storage.compact(21 + 20 * round).unwrap();
         }
-        // The next open writes the data to a table.
+
+        // The close flushes this round to SST files.
         store.close().unwrap();
     }
     drop(RaftStore::open_or_create(dir, options.clone()).unwrap());
@@ -571,6 +657,7 @@ fn corrupt_table_of_log_is_replaced() {
     make_tables(&other, &options);
     let others = RaftStore::open_or_create(&other, options.clone()).unwrap();
 
+    // Returns all records of a store, and the names and sizes of its SST files with entries.
     // Returns `None` if something cannot be read.
     let rows = |dir: &Path| {
         let store = RaftStore::open_or_create(dir, options.clone()).ok()?;
@@ -598,6 +685,7 @@ fn corrupt_table_of_log_is_replaced() {
     let mut healed = 0;
     let mut refused = 0;
     for (name, size) in &tables {
+        // Spare the end of the file, where RocksDB keeps its index and footer.
         for place in (1000..size - 3000).step_by(size / 8) {
             let store = dir.path().join("corrupt");
             copy_store(&sound, &store);
@@ -606,13 +694,16 @@ fn corrupt_table_of_log_is_replaced() {
                 .open(store.join(format!("db{name}")));
             table.unwrap().write_all_at(&[7; 50], place as u64).unwrap();
 
-            // Only compactions read deleted entries.
+            // If the bytes hit only deleted entries, all records may still be readable. Such a case
+            // does not count as healed.
             let is_corrupt = rows(&store).is_none();
             match heal_from(&others, &store) {
                 Some(had_corrupt_table) => {
                     assert!(had_corrupt_table || !is_corrupt);
                     let (now, _) = rows(&store).unwrap();
                     assert!(now == original, "{name} at {place}");
+
+                    // A second repair finds no corrupt file.
                     assert_eq!(heal_from(&others, &store), Some(false));
                     healed += u32::from(is_corrupt);
                 }
@@ -648,7 +739,7 @@ fn corrupt_record_that_was_deleted_is_found_and_replaced() {
     drop(storage);
     store.close().unwrap();
 
-    // The open writes a table, and the next one another with the deletion.
+    // The entries are in an SST file now, which still contains them after this compaction.
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let storage = store.group(0).unwrap();
     storage.batch().set_applied(95).write().unwrap();
@@ -667,6 +758,7 @@ fn corrupt_record_that_was_deleted_is_found_and_replaced() {
         .join(largest.name.trim_start_matches('/'));
     store.close().unwrap();
 
+    // Each entry has 1,000 bytes, so this offset is near entry 50, which is compacted.
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[50_000] ^= 1;
     std::fs::write(&path, bytes).unwrap();
@@ -678,6 +770,7 @@ fn corrupt_record_that_was_deleted_is_found_and_replaced() {
     assert!(found.is_corruption(), "{found}");
     store.close().unwrap();
 
+    // No live entry is corrupt, so the repair needs no other node.
     let editor = || Locked::take(dir.path()).unwrap().edit(None).unwrap();
     assert_eq!(editor().corrupt_entries(0).unwrap(), []);
     assert!(editor().replace_corrupt_sst_files().unwrap());

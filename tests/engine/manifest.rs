@@ -13,6 +13,13 @@ use raft_rocks::{Error, ErrorKind, FsyncPolicy, RaftMachineStorage, Result, Stor
 
 const FAMILY: &str = "application";
 
+// The values of the argument `recycle_wal`.
+const RECYCLED_WALS: bool = true;
+const FRESH_WALS: bool = false;
+
+/// The header of a MANIFEST record: a checksum (4 bytes), the payload's length (2) and a type (1).
+const HEADER_LEN: usize = 7;
+
 fn options(recycle_wal: bool, families: &[&str]) -> StoreOptions {
     let mut options = StoreOptions::default();
     options.recycle_wal = recycle_wal;
@@ -26,6 +33,9 @@ fn options(recycle_wal: bool, families: &[&str]) -> StoreOptions {
 /// The log's range, the term of the hard state, and the number of the application's keys.
 type State = (Range<u64>, u64, usize);
 
+/// The number of WALs that must begin during a call of `write`.
+struct NewWals(usize);
+
 fn state(storage: &RaftMachineStorage, options: &StoreOptions) -> State {
     let database = storage.store().database();
     let keys = options.column_families.first().map_or(0, |name| {
@@ -38,9 +48,14 @@ fn state(storage: &RaftMachineStorage, options: &StoreOptions) -> State {
     (range, storage.hard_state().term, keys)
 }
 
-/// Writes entries, and then votes until `logs` new WALs have begun. The loss of votes is the hard
-/// case to detect, because it leaves no gap in the log.
-fn write(storage: &RaftMachineStorage, dir: &Path, logs: usize, options: &StoreOptions) {
+/// Writes entries, and then votes at least once, until `new_wals` WALs have begun. The loss of
+/// votes is the hard case to detect, because it leaves no gap in the log.
+fn write(
+    storage: &RaftMachineStorage,
+    dir: &Path,
+    NewWals(new_wals): NewWals,
+    options: &StoreOptions,
+) {
     let newest = || common::wal_files(dir).pop().unwrap();
     let next = storage.log_range().end;
     storage.append(&entries(next..next + 3, 1)).unwrap();
@@ -57,7 +72,7 @@ fn write(storage: &RaftMachineStorage, dir: &Path, logs: usize, options: &StoreO
         }
         batch.write().unwrap();
         seen.insert(newest());
-        if seen.len() > logs {
+        if seen.len() > new_wals {
             break;
         }
     }
@@ -71,26 +86,26 @@ fn manifest_of(dir: &Path) -> PathBuf {
     database.join(current.trim_end())
 }
 
-/// Returns the offsets of the records: a checksum (4 bytes), a length (2), a type (1), the payload.
+/// Returns the offset of each record in a MANIFEST.
 fn records(manifest: &[u8]) -> Vec<usize> {
     let mut begins = Vec::new();
     let mut at = 0;
     while at < manifest.len() {
         begins.push(at);
-        at += 7 + usize::from(u16::from_le_bytes([manifest[at + 4], manifest[at + 5]]));
+        at += HEADER_LEN + usize::from(u16::from_le_bytes([manifest[at + 4], manifest[at + 5]]));
     }
     assert_eq!(at, manifest.len());
     begins
 }
 
-/// Truncates the MANIFEST at and within each record, and checks that no open loses data silently.
-/// Returns the number of refused opens.
+/// Truncates copies of the MANIFEST at and within each record. Each open must find the state
+/// `held`, or report a loss. Returns the number of refused opens.
 fn truncate_everywhere(dir: &Path, options: &StoreOptions, held: &State) -> usize {
     let manifest = std::fs::read(manifest_of(dir)).unwrap();
     let mut refused = 0;
     let mut lost = Vec::new();
     for begin in records(&manifest) {
-        for cut in [begin, begin + 9] {
+        for cut in [begin, begin + HEADER_LEN + 2] {
             let copied = raft_rocks_testkit::scratch().unwrap();
             copy_store(dir, copied.path());
             std::fs::write(manifest_of(copied.path()), &manifest[..cut]).unwrap();
@@ -135,26 +150,27 @@ fn truncate_in_every_round(recycle_wal: bool, families: &[&str]) {
     let live = tempfile::tempdir().unwrap();
     let mut refused = 0;
     let mut held = None;
-    for logs in [0, 0, 1, 0, 3] {
+    for new_wals in [0, 0, 1, 0, 3] {
         let storage = open(live.path(), &options).unwrap();
         if let Some(held) = held {
             assert_eq!(state(&storage, &options), held);
         }
 
-        write(&storage, live.path(), logs, &options);
+        write(&storage, live.path(), NewWals(new_wals), &options);
         let now = state(&storage, &options);
 
         let killed = tempfile::tempdir().unwrap();
         copy_live(storage.store(), live.path(), killed.path());
         drop(storage);
 
-        // Opening these directories would flush their WALs.
+        // Only copies of these directories are opened here, because an open flushes the WALs.
         for dir in [killed.path(), live.path()] {
             refused += truncate_everywhere(dir, &options, &now);
         }
         held = Some(now);
     }
 
+    // The test proves something only if many cuts have removed a record that the store needs.
     assert!(refused > 20, "{refused}");
 }
 
@@ -167,16 +183,19 @@ fn recovered_writes_survive_a_truncated_manifest() {
         let live = tempfile::tempdir().unwrap();
         let killed = tempfile::tempdir().unwrap();
         let storage = open(live.path(), &options).unwrap();
-        write(&storage, live.path(), 1, &options);
+        write(&storage, live.path(), NewWals(1), &options);
         drop(storage);
 
         // The new MANIFEST starts with all synced data in tables.
         drop(open(live.path(), &options).unwrap());
         let storage = open(live.path(), &options).unwrap();
+
+        // This vote is not synced. Its term is above all terms that `write` has used.
         storage.set_hard_state(&hard_state(9_999, 3, 0)).unwrap();
         copy_live(storage.store(), live.path(), killed.path());
         let held = state(&storage, &options);
 
+        // Recover the vote, and kill the store again.
         let storage = open(killed.path(), &options).unwrap();
         assert_eq!(state(&storage, &options), held);
         let killed_again = tempfile::tempdir().unwrap();
@@ -221,12 +240,13 @@ fn manifest_without_the_flush_of_one_family_is_refused() {
     }
 }
 
-/// Removes the edits with the tag `kWalAddition2` of `db/version_edit.h`.
+/// Removes the edits that list a WAL from the MANIFEST. They have the tag `kWalAddition2` of
+/// RocksDB's `db/version_edit.h`, which is `0x87 0x40` as a varint.
 fn remove_listed_logs(dir: &Path) {
     let bytes = std::fs::read(manifest_of(dir)).unwrap();
     let bounds = [records(&bytes), vec![bytes.len()]].concat();
-    let edits = bounds.windows(2).map(|of| &bytes[of[0]..of[1]]);
-    let kept = edits.filter(|edit| !edit[7..].windows(2).any(|tag| tag == [0x87, 0x40]));
+    let edits = bounds.windows(2).map(|pair| &bytes[pair[0]..pair[1]]);
+    let kept = edits.filter(|edit| !edit[HEADER_LEN..].windows(2).any(|tag| tag == [0x87, 0x40]));
     let kept = kept.collect::<Vec<_>>().concat();
     assert!(kept.len() < bytes.len());
     std::fs::write(manifest_of(dir), kept).unwrap();
@@ -234,30 +254,30 @@ fn remove_listed_logs(dir: &Path) {
 
 #[test]
 fn truncated_manifest_is_refused_or_harmless() {
-    truncate_in_every_round(false, &[]);
+    truncate_in_every_round(FRESH_WALS, &[]);
 }
 
 #[test]
 fn truncated_manifest_is_refused_or_harmless_with_recycled_logs() {
-    truncate_in_every_round(true, &[]);
+    truncate_in_every_round(RECYCLED_WALS, &[]);
 }
 
 #[test]
 fn truncated_manifest_keeps_application_data_or_is_refused() {
-    truncate_in_every_round(false, &[FAMILY]);
-    truncate_in_every_round(true, &[FAMILY]);
+    truncate_in_every_round(FRESH_WALS, &[FAMILY]);
+    truncate_in_every_round(RECYCLED_WALS, &[FAMILY]);
 }
 
 /// The open compares the last record of a WAL with the SST files. If that record deletes a key or a
 /// group, the open must not report a loss.
 #[test]
 fn log_that_ends_with_a_deletion_opens() {
-    let options = options(true, &[FAMILY]);
+    let options = options(RECYCLED_WALS, &[FAMILY]);
     let dir = tempfile::tempdir().unwrap();
     for round in 1..4 {
         for removes_a_key in [false, true] {
             let storage = open(dir.path(), &options).unwrap();
-            write(&storage, dir.path(), 0, &options);
+            write(&storage, dir.path(), NewWals(0), &options);
             if removes_a_key {
                 storage.batch().delete(FAMILY, "none").write().unwrap();
             } else {
@@ -269,7 +289,8 @@ fn log_that_ends_with_a_deletion_opens() {
 
             storage.sync().unwrap();
             drop(storage);
-            // First from the WALs, then from tables alone.
+
+            // The first open recovers from the WALs, and the second from the SST files alone.
             drop(open(dir.path(), &options).unwrap());
             drop(open(dir.path(), &options).unwrap());
         }
@@ -281,7 +302,7 @@ fn log_that_ends_with_a_deletion_opens() {
 #[test]
 fn refused_open_keeps_the_tables_that_the_manifest_has_lost() {
     let dir = tempfile::tempdir().unwrap();
-    let options = options(true, &[]);
+    let options = options(RECYCLED_WALS, &[]);
     let open = || RaftMachineStorage::open_or_create(dir.path(), options.clone());
     let storage = open().unwrap();
     let manifest = manifest_of(dir.path());
@@ -314,6 +335,8 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
         let all = None::<&[u8]>;
         let family = store.raw_database().cf_handle(FAMILY).unwrap();
 
+        // Each round flushes the writes of the previous one. All rounds put "key", so the SST files
+        // overlap and a compaction has to merge them.
         for term in 1..=3 {
             store.seal_segment().unwrap();
             raft_rocks_testkit::settle(store);
@@ -322,11 +345,13 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
             storage.set_hard_state(&hard_state(term, 1, 0)).unwrap();
         }
 
+        // `failed` gets the files from before the flush or compaction.
         if is_compaction {
             store.seal_segment().unwrap();
         }
         copy_live(store, &live, &failed);
 
+        // It then gets the MANIFEST from afterwards, which names an SST file that it lacks.
         if is_compaction {
             store.raw_database().compact_range_cf(&family, all, all);
         } else {
@@ -334,6 +359,7 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
         }
         std::fs::copy(manifest_of(&live), manifest_of(&failed)).unwrap();
 
+        // `corrupt` also loses the inputs, which are the merged SST files or the WAL.
         copy_store(&failed, &corrupt);
         if is_compaction {
             for file in std::fs::read_dir(database_dir(&corrupt)).unwrap() {
@@ -353,8 +379,13 @@ fn last_edit_without_its_table_is_undone_if_its_inputs_exist() {
         }
         assert_refused_for_a_table(&corrupt, &options);
 
+        // `failed` still has the inputs, and so keeps its last vote and the keys "key", "1", "2"
+        // and "3".
         let opened = RaftMachineStorage::open_or_create(&failed, options.clone()).unwrap();
-        assert_eq!(state(&opened, &options), (1..1, 3, 4));
+        let (log_range, term, key_count) = state(&opened, &options);
+        assert_eq!(log_range, 1..1);
+        assert_eq!(term, 3);
+        assert_eq!(key_count, 4);
     }
 }
 
@@ -389,6 +420,7 @@ fn flushes_are_not_undone_if_only_the_last_log_exists() {
     }
     copy_live(storage.store(), &live, &killed);
 
+    // Sort the newest file first. Each name is a rising number after a slash.
     let mut tables = storage.store().raw_database().live_files().unwrap();
     tables.sort_by(|a, b| b.name.cmp(&a.name));
     let move_newest = |from: &Path, to: &Path| {

@@ -18,6 +18,7 @@ fn metadata_and_creation_id_end_with_their_group_only() {
     let all = [0, 1, 255, 256, u64::MAX];
     let store = open();
 
+    // A deletion does not create a group, but the first put does.
     let created = all.map(|id| {
         let group = store.group(id).unwrap();
         group.batch().delete_metadata("vote").write().unwrap();
@@ -35,6 +36,7 @@ fn metadata_and_creation_id_end_with_their_group_only() {
         assert_eq!(old.creation_id(), Some(created[at]));
         assert_eq!(old.metadata("vote").unwrap().unwrap(), b"value");
 
+        // A new group with the same id inherits nothing, and the old handle cannot read from it.
         store.destroy_group(id).unwrap();
         let new = store.group(id).unwrap();
         put(&new, b"other");
@@ -53,10 +55,13 @@ fn prefix_selects_metadata_and_refused_write_changes_none() {
     let all: [&[u8]; 5] = [b"", b"a\xff", b"a\xff\xff", b"b", b"\xff"];
     all.iter().for_each(|name| put(&group, name));
 
+    // The append leaves a gap, so the deletion of "b" in the same batch must have no effect.
     let gap = entries(5..6, 1);
     let refused = group.batch().delete_metadata("b").append(&gap).write();
     assert!(matches!(refused, Err(Error(Reason::Gap { .. }))));
 
+    // The prefixes are empty or end in 0xff. For these, the end of the scan cannot be found by just
+    // incrementing the last byte.
     for (prefix, expected) in [
         (all[0], &all[..]),
         (all[1], &all[1..3]),

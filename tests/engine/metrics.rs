@@ -64,6 +64,7 @@ fn histogram(recorded: &BTreeMap<String, DebugValue>, name: &str) -> Vec<f64> {
     }
 }
 
+/// The environment variable that tells the test that it runs in the child process.
 const CHILD: &str = "RAFT_ROCKS_METRICS_CHILD";
 
 /// Triggers every metric in `METRICS`, and checks its values. Runs in a child process, because
@@ -96,6 +97,7 @@ fn recorded_metrics_match_the_table() {
     assert_eq!(names, expected);
 }
 
+/// Checks the metrics of three writes: two appends with eight entries in total, and a commit index.
 fn appends_batches_and_syncs(recorded: &Recorded) {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
@@ -118,26 +120,31 @@ fn appends_batches_and_syncs(recorded: &Recorded) {
     assert!(syncs.iter().all(|seconds| (0.0..60.0).contains(seconds)));
 
     let stats = storage.store().stats();
-    assert_eq!((stats.writes, stats.batches, stats.syncs), (3, 3, 2));
+    assert_eq!(stats.writes, 3);
+    assert_eq!(stats.batches, 3);
+    assert_eq!(stats.syncs, 2);
 }
 
+/// Checks the metrics of the write queue while it is full, and after it has drained.
 fn queue(recorded: &Recorded) {
     let dir = tempfile::tempdir().unwrap();
     let mut options = unsynced();
     options.write_queue_bytes = 64 << 10;
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
 
+    // A callback that waits keeps all later writes in the queue.
     let (release, released) = mpsc::channel::<()>();
-    let (reached, at_it) = mpsc::channel();
+    let (reached, in_callback) = mpsc::channel();
     let held = move |_: Result<()>| {
         reached.send(()).unwrap();
         // Fails as soon as the sender is dropped.
         let _ = released.recv();
     };
     storage.batch().submit(held).unwrap();
-    at_it.recv_timeout(DEADLINE).unwrap();
+    in_callback.recv_timeout(DEADLINE).unwrap();
     recorded.take();
 
+    // Eight writes of 16 KiB are twice the capacity of the queue.
     let submitter = thread::spawn({
         let storage = storage.clone();
         move || {
@@ -175,6 +182,8 @@ fn queue(recorded: &Recorded) {
     assert_eq!(gauge(&taken, "raft_rocks_queue_bytes"), 0.0);
 }
 
+/// Checks the counts of `[hits, misses, deferred reads]` for cached, uncached and asynchronous
+/// reads.
 fn reads(recorded: &Recorded) {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
@@ -210,6 +219,7 @@ fn reads(recorded: &Recorded) {
     assert_eq!(counts(), [0, 1, 1], "one deferred read");
 }
 
+/// Checks that three failed appends count as one poisoning, and not as entries or batches.
 fn poisoning(recorded: &Recorded) {
     let dir = tempfile::tempdir().unwrap();
     let store = crate::common::with_failing_wal(dir.path(), unsynced());
@@ -226,6 +236,8 @@ fn poisoning(recorded: &Recorded) {
     assert_eq!(histogram(&taken, "raft_rocks_batch_writes"), [0.0; 0]);
 }
 
+/// Checks the gauge of the memtables, and that stores share a budget of 512 KiB for them. A store
+/// begins a new memtable and a new WAL when it has used up its share.
 fn memory(recorded: &Recorded) {
     let dir = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
@@ -238,25 +250,27 @@ fn memory(recorded: &Recorded) {
             storage.append(&entries).unwrap();
         }
     };
-    let newest_log = || crate::common::wal_files(dir.path()).pop();
-    let first = newest_log();
+    let newest_wal = || crate::common::wal_files(dir.path()).pop();
+    let first = newest_wal();
 
+    // About 300 KiB fit in the budget.
     write(1..300);
-    assert_eq!(newest_log(), first);
+    assert_eq!(newest_wal(), first);
     let used = gauge(&recorded.take(), "raft_rocks_memtable_bytes");
     assert!(used > 200_000.0 && used <= f64::from(1 << 20), "{used}");
 
-    // A second store halves the share.
+    // A second store halves the share to 256 KiB, which the first store has already exceeded.
     let second = RaftMachineStorage::open_or_create(other.path(), options).unwrap();
     assert_eq!(budget.usage().stores, 2);
     write(300..301);
-    let next = newest_log();
+    let next = newest_wal();
     assert!(next > first);
 
+    // With the whole budget back, the new memtable can take 300 KiB again.
     drop(second);
     assert_eq!(budget.usage().stores, 1);
     write(301..600);
-    assert_eq!(newest_log(), next);
+    assert_eq!(newest_wal(), next);
 
     drop(storage);
     assert_eq!(gauge(&recorded.take(), "raft_rocks_memtable_bytes"), 0.0);
@@ -276,6 +290,7 @@ fn reference_page_lists_every_metric() {
     }
 }
 
+/// A recorder whose metrics panic at every update.
 struct Panics;
 
 impl metrics::CounterFn for Panics {
@@ -328,6 +343,9 @@ impl metrics::Recorder for Panics {
     }
 }
 
+/// The application's recorder panics at every update. Blocking, unsynced and submitted writes, and
+/// reads, must still succeed.
+///
 /// Regression: the panicking thread kept the writer's role, which blocked all later writes.
 #[test]
 fn panic_in_the_recorder_leaves_writes_running() {
