@@ -12,7 +12,9 @@ use raft_rocks::keys::{self, Meta};
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, Result, StoreOptions, VerifyOnOpen};
 use raft_rocks_testkit::Records;
 
-/// Entries 3..=9 after a compaction to 3, with terms 2, 2, 2, 3, 3, 3, 3; commit 6, applied 5.
+/// Creates a store with the entries 3 to 5 of term 2 and 6 to 9 of term 3. The entries 1 and 2 of
+/// term 1 are compacted. The snapshot is at index 4, the applied index is 5, and the commit index
+/// is 6.
 fn make_store(dir: &Path) {
     let storage = RaftMachineStorage::open_or_create(dir, unsynced()).unwrap();
     storage
@@ -35,10 +37,10 @@ fn open(dir: &Path, verify: VerifyOnOpen) -> Result<RaftMachineStorage> {
     RaftMachineStorage::open_or_create(dir, options)
 }
 
-/// Corrupts a new store, and asserts that its open names `key`.
-fn refused(key: &[u8], corruption: impl FnOnce(&Records)) {
+/// Corrupts the store of `make_store`, and asserts that a full open reports corruption at `key`.
+fn assert_refused_at(key: &[u8], corruption: impl FnOnce(&Records)) {
     let error =
-        corrupt(VerifyOnOpen::Full, corruption).expect_err("the corruption was not noticed");
+        open_tampered(VerifyOnOpen::Full, corruption).expect_err("the corruption was not noticed");
     let named = keys::display(key);
     assert!(
         matches!(&error, Error(Reason::Corruption { key, .. }) if *key == named),
@@ -46,14 +48,19 @@ fn refused(key: &[u8], corruption: impl FnOnce(&Records)) {
     );
 }
 
-fn corrupt(verify: VerifyOnOpen, corruption: impl FnOnce(&Records)) -> Result<RaftMachineStorage> {
+/// Creates the store of `make_store`, lets `corruption` change its records, and opens it.
+fn open_tampered(
+    verify: VerifyOnOpen,
+    corruption: impl FnOnce(&Records),
+) -> Result<RaftMachineStorage> {
     let dir = tempfile::tempdir().unwrap();
     make_store(dir.path());
     tamper(dir.path(), corruption);
     open(dir.path(), verify)
 }
 
-fn encoded(index: u64, term: u64) -> Vec<u8> {
+/// Returns the stored form of an entry of group 0, with a valid checksum.
+fn encoded_entry(index: u64, term: u64) -> Vec<u8> {
     let mut out = Vec::new();
     record::encode_entry(0, &common::entry(index, term, "x"), &mut out).unwrap();
     out
@@ -62,12 +69,12 @@ fn encoded(index: u64, term: u64) -> Vec<u8> {
 #[test]
 fn open_restores_an_intact_store() {
     for verify in [VerifyOnOpen::Full, VerifyOnOpen::Quick] {
-        let storage = corrupt(verify, |_| {}).unwrap();
+        let storage = open_tampered(verify, |_| {}).unwrap();
         assert_eq!(storage.log_range(), 3..10);
-        assert_eq!(
-            (storage.applied_index(), storage.hard_state().commit),
-            (5, 6)
-        );
+        assert_eq!(storage.applied_index(), 5);
+        assert_eq!(storage.hard_state().commit, 6);
+
+        // The store also keeps the term of entry 2, the last compacted one.
         let terms: Vec<u64> = (2..=9).map(|i| storage.term_at(i).unwrap()).collect();
         assert_eq!(terms, [1, 2, 2, 2, 3, 3, 3, 3], "{verify:?}");
         assert_eq!(storage.read_entries(3..10, None).unwrap().len(), 7);
@@ -82,7 +89,7 @@ fn open_refuses_any_record_with_a_flipped_bit() {
         .chain((3..10).map(|index| keys::entry(0, index)));
 
     for key in all {
-        refused(&key, |db| {
+        assert_refused_at(&key, |db| {
             let mut value = db.get(&key).unwrap().unwrap();
             let middle = value.len() / 2;
             value[middle] ^= 0x10;
@@ -101,43 +108,49 @@ fn open_refuses_missing_records() {
         Meta::UncommitIndex,
     ];
     for key in required.map(|meta| keys::meta(0, meta)) {
-        refused(&key, |db| db.delete(&key).unwrap());
+        assert_refused_at(&key, |db| db.delete(&key).unwrap());
     }
 }
 
 #[test]
 fn open_names_the_index_of_a_missing_entry() {
+    // The first, a middle and the last entry of the log.
     for index in [3, 6, 9] {
-        refused(&keys::entry(0, index), |db| {
+        assert_refused_at(&keys::entry(0, index), |db| {
             db.delete(keys::entry(0, index)).unwrap()
         });
     }
 }
 
+/// The log ends at index 9. A stray entry is stored directly after it, or far after it.
 #[test]
 fn open_refuses_entries_after_the_last_index() {
-    refused(&keys::entry(0, 10), |db| {
-        db.put(keys::entry(0, 10), encoded(10, 3)).unwrap()
+    assert_refused_at(&keys::entry(0, 10), |db| {
+        db.put(keys::entry(0, 10), encoded_entry(10, 3)).unwrap()
     });
-    refused(&keys::entry(0, 400), |db| {
-        db.put(keys::entry(0, 400), encoded(400, 3)).unwrap()
+    assert_refused_at(&keys::entry(0, 400), |db| {
+        db.put(keys::entry(0, 400), encoded_entry(400, 3)).unwrap()
     });
 }
 
+/// The key of entry 7 holds an intact record of entry 8.
 #[test]
 fn open_refuses_an_entry_under_the_key_of_another() {
-    refused(&keys::entry(0, 7), |db| {
-        db.put(keys::entry(0, 7), encoded(8, 3)).unwrap()
+    assert_refused_at(&keys::entry(0, 7), |db| {
+        db.put(keys::entry(0, 7), encoded_entry(8, 3)).unwrap()
     });
 }
 
+/// Entry 7 is rewritten with term 2, although entry 6 has term 3.
 #[test]
 fn open_refuses_decreasing_terms() {
-    refused(&keys::entry(0, 7), |db| {
-        db.put(keys::entry(0, 7), encoded(7, 2)).unwrap()
+    assert_refused_at(&keys::entry(0, 7), |db| {
+        db.put(keys::entry(0, 7), encoded_entry(7, 2)).unwrap()
     });
 }
 
+/// The log has the entries 3 to 9, and ends in term 3. Each case stores a wrong first or last index
+/// record with a valid checksum.
 #[test]
 fn open_refuses_bounds_that_contradict_the_log() {
     let last = |last_index, last_term| {
@@ -151,25 +164,33 @@ fn open_refuses_bounds_that_contradict_the_log() {
         )
     };
 
-    refused(&keys::entry(0, 10), |db| {
+    // The last index is too high, so entry 10 seems to be missing.
+    assert_refused_at(&keys::entry(0, 10), |db| {
         db.put(keys::meta(0, Meta::LastIndex), last(10, 3)).unwrap();
     });
-    refused(&keys::entry(0, 9), |db| {
+
+    // The last index is too low, so entry 9 lies after the end.
+    assert_refused_at(&keys::entry(0, 9), |db| {
         db.put(keys::meta(0, Meta::LastIndex), last(8, 3)).unwrap();
     });
-    refused(&keys::meta(0, Meta::LastIndex), |db| {
+
+    // The last term is not the term of entry 9.
+    assert_refused_at(&keys::meta(0, Meta::LastIndex), |db| {
         db.put(keys::meta(0, Meta::LastIndex), last(9, 4)).unwrap();
     });
-    refused(&keys::meta(0, Meta::LastIndex), |db| {
+
+    // The log would end before its first index.
+    assert_refused_at(&keys::meta(0, Meta::LastIndex), |db| {
         db.put(keys::meta(0, Meta::LastIndex), last(1, 1)).unwrap();
     });
 
+    // The last compacted index must directly precede the first index, so it should be 2.
     let first = FirstIndex {
         first_index: 3,
         truncated_index: 1,
         truncated_term: 1,
     };
-    refused(&keys::meta(0, Meta::FirstIndex), |db| {
+    assert_refused_at(&keys::meta(0, Meta::FirstIndex), |db| {
         db.put(
             keys::meta(0, Meta::FirstIndex),
             record::encode_meta(0, &first),
@@ -178,6 +199,8 @@ fn open_refuses_bounds_that_contradict_the_log() {
     });
 }
 
+/// Writes `commit` to all three records that hold the commit index, so that they agree. Their other
+/// fields keep the values of `make_store`.
 fn put_commit(db: &Records, commit: u64) {
     let state = HardState {
         term: 3,
@@ -213,7 +236,7 @@ fn put_commit(db: &Records, commit: u64) {
 #[test]
 fn open_refuses_a_commit_index_outside_the_log() {
     for commit in [0, 1, 10, u64::MAX - 1] {
-        let error = corrupt(VerifyOnOpen::Full, |db| put_commit(db, commit)).unwrap_err();
+        let error = open_tampered(VerifyOnOpen::Full, |db| put_commit(db, commit)).unwrap_err();
         assert!(
             matches!(
                 error,
@@ -227,9 +250,10 @@ fn open_refuses_a_commit_index_outside_the_log() {
     }
 }
 
+/// The commit index is lowered to 4, which is in the log but below the applied index 5.
 #[test]
 fn open_refuses_a_commit_index_below_the_applied_index() {
-    let error = corrupt(VerifyOnOpen::Full, |db| put_commit(db, 4)).unwrap_err();
+    let error = open_tampered(VerifyOnOpen::Full, |db| put_commit(db, 4)).unwrap_err();
     assert!(
         matches!(
             error,
@@ -242,9 +266,10 @@ fn open_refuses_a_commit_index_below_the_applied_index() {
     );
 }
 
+/// The record `uncommit_index` implies a commit index of 8, while the other records say 6.
 #[test]
 fn open_refuses_contradicting_commit_records() {
-    refused(&keys::meta(0, Meta::UncommitIndex), |db| {
+    assert_refused_at(&keys::meta(0, Meta::UncommitIndex), |db| {
         let wrong = UncommitIndex { uncommit_index: 9 };
         db.put(
             keys::meta(0, Meta::UncommitIndex),
@@ -258,15 +283,17 @@ fn open_refuses_contradicting_commit_records() {
 #[test]
 fn quick_open_detects_corruption_at_the_end_of_the_log() {
     let at_the_end = |db: &Records| db.delete(keys::entry(0, 9)).unwrap();
-    assert!(corrupt(VerifyOnOpen::Quick, at_the_end).is_err());
+    assert!(open_tampered(VerifyOnOpen::Quick, at_the_end).is_err());
 
-    let past_the_end = |db: &Records| db.put(keys::entry(0, 10), encoded(10, 3)).unwrap();
-    assert!(corrupt(VerifyOnOpen::Quick, past_the_end).is_err());
+    let past_the_end = |db: &Records| db.put(keys::entry(0, 10), encoded_entry(10, 3)).unwrap();
+    assert!(open_tampered(VerifyOnOpen::Quick, past_the_end).is_err());
 
-    let far_past = |db: &Records| db.put(keys::entry(0, 400), encoded(400, 3)).unwrap();
-    assert!(corrupt(VerifyOnOpen::Quick, far_past).is_err());
+    let far_past = |db: &Records| db.put(keys::entry(0, 400), encoded_entry(400, 3)).unwrap();
+    assert!(open_tampered(VerifyOnOpen::Quick, far_past).is_err());
 }
 
+/// Entry 77 of 1,000 applied entries is missing. A quick open succeeds, and only a read that
+/// includes this entry fails. A full open is refused.
 #[test]
 fn read_detects_corruption_that_the_quick_open_skips() {
     let dir = tempfile::tempdir().unwrap();
@@ -282,7 +309,8 @@ fn read_detects_corruption_that_the_quick_open_skips() {
         storage.read_entries(70..80, None),
         Err(Error(Reason::Corruption { .. }))
     ));
-    assert_eq!(storage.read_entries(78..1001, None).unwrap().len(), 923);
+    let after_gap = storage.read_entries(78..1001, None).unwrap();
+    assert_eq!(after_gap.len(), 1001 - 78);
 
     drop(storage);
     assert!(open(dir.path(), VerifyOnOpen::Full).is_err());
@@ -316,7 +344,7 @@ fn open_refuses_a_newer_format_record() {
 
 #[test]
 fn open_refuses_records_without_a_format() {
-    refused(keys::FORMAT, |db| db.delete(keys::FORMAT).unwrap());
+    assert_refused_at(keys::FORMAT, |db| db.delete(keys::FORMAT).unwrap());
 }
 
 #[test]
@@ -352,6 +380,7 @@ fn invalid_options_create_no_directory() {
     assert!(!path.exists());
 }
 
+/// Group 1 loses its entry 2. Group 2 must still open, and group 1 can be destroyed to start empty.
 #[test]
 fn corrupt_group_leaves_other_groups_usable() {
     let dir = tempfile::tempdir().unwrap();
@@ -375,6 +404,7 @@ fn corrupt_group_leaves_other_groups_usable() {
     );
 }
 
+/// The snapshot record claims term 9 for index 4, but entry 4 has term 2.
 #[test]
 fn open_refuses_a_snapshot_that_contradicts_the_log() {
     let dir = tempfile::tempdir().unwrap();
@@ -406,10 +436,13 @@ fn open_refuses_a_snapshot_that_contradicts_the_log() {
     );
 }
 
+/// A full open must notice a flipped bit in the snapshot file, and even a quick open must notice
+/// that the file is missing.
 #[test]
 fn open_refuses_a_corrupt_snapshot_file() {
     let dir = tempfile::tempdir().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
+    // A snapshot of more than 64 KiB is stored in a file.
     storage
         .apply_snapshot(&snapshot(5, 2, &[1, 2], vec![7; 300_000]))
         .unwrap();
@@ -439,6 +472,9 @@ fn open_refuses_a_corrupt_snapshot_file() {
     );
 }
 
+/// RocksDB's file `CURRENT`, which names the MANIFEST, is deleted, alone or with the WALs. The open
+/// must report the missing file.
+///
 /// Regression: RocksDB created a new database over the remains of the old one.
 #[test]
 fn open_refuses_a_database_without_current() {
@@ -477,13 +513,13 @@ fn open_completes_an_interrupted_creation() {
         .unwrap();
 }
 
+/// Groups 0, 3 and 4 each have a snapshot file, and group 3 or group 0 loses its first index
+/// record. The store must still list all three groups, and keep all three files.
+///
 /// Regression: the open deleted the files of a corrupt group as unreferenced.
 #[test]
 fn open_keeps_the_snapshot_files_of_a_corrupt_group() {
-    for corruption in [
-        keys::meta(3, Meta::FirstIndex),
-        keys::meta(0, Meta::FirstIndex),
-    ] {
+    for corrupt_group in [3, 0] {
         let dir = tempfile::tempdir().unwrap();
         let mut options = unsynced();
         options.snapshot_inline_bytes_max = 0;
@@ -498,29 +534,25 @@ fn open_keeps_the_snapshot_files_of_a_corrupt_group() {
         drop(store);
 
         tamper(dir.path(), |db| {
-            db.delete(&corruption).unwrap();
-            // Regression: an unknown key hid the groups after it.
-            db.put(
-                [&keys::meta(3, Meta::FirstIndex)[..15], b"/a"].concat(),
-                "x",
-            )
-            .unwrap();
+            db.delete(keys::meta(corrupt_group, Meta::FirstIndex))
+                .unwrap();
+
+            // An unknown key in group 3 must not hide group 4. Each key of group 3 begins with
+            // "/group/" and the id.
+            let prefix_len = "/group/".len() + size_of::<u64>();
+            let unknown_key = [&keys::meta(3, Meta::FirstIndex)[..prefix_len], b"/a"].concat();
+            db.put(unknown_key, "x").unwrap();
         });
 
         let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
         assert_eq!(store.groups().unwrap(), [0, 3, 4]);
-        let corrupt = if corruption.starts_with(b"/raft") {
-            0
-        } else {
-            3
-        };
-        assert!(store.group(corrupt).is_err());
+        assert!(store.group(corrupt_group).is_err());
         assert_eq!(common::snapshot_files(dir.path()).len(), 3);
     }
 }
 
-/// RocksDB 11.8 hangs on a record header of the recycled format in a file that began in the
-/// ordinary format.
+/// The MANIFEST ends with a record header in the format of recycled WALs. RocksDB 11.8 hangs on
+/// such a header in a file that began in the ordinary format, so the store must refuse it first.
 ///
 /// Regression: the open looked for such headers in WALs, but not in the MANIFEST.
 #[test]
@@ -532,10 +564,11 @@ fn open_refuses_a_manifest_that_hangs_rocksdb() {
     let current = std::fs::read_to_string(database.join("CURRENT")).unwrap();
     let manifest = database.join(current.trim_end());
     let mut bytes = std::fs::read(&manifest).unwrap();
-    // Checksum, length and type.
+    // An arbitrary checksum (4 bytes), the length 0 (2 bytes), and the recycled record type 5.
     bytes.extend([7, 7, 7, 7, 0, 0, 5]);
     std::fs::write(&manifest, bytes).unwrap();
 
+    // The open runs on another thread, so that a hang fails the test.
     let (opened, outcome) = std::sync::mpsc::channel();
     let path = dir.path().to_owned();
     std::thread::spawn(move || opened.send(open(&path, VerifyOnOpen::Full).map(|_| ())));
@@ -570,16 +603,20 @@ fn manifest_of(dir: &Path) -> std::path::PathBuf {
     database.join(current.trim_end())
 }
 
-/// Appends a torn write to the MANIFEST: a header without its payload.
+/// Appends a torn write to the MANIFEST: a header with zeros in place of its payload. Returns the
+/// path and the new contents of the file.
 fn tear_manifest(dir: &Path) -> (std::path::PathBuf, Vec<u8>) {
     let manifest = manifest_of(dir);
     let mut bytes = std::fs::read(&manifest).unwrap();
+    // An arbitrary checksum (4 bytes), the length 40 (2 bytes), and type 1, a whole record.
     bytes.extend([7, 7, 7, 7, 40, 0, 1]);
     bytes.extend([0; 40]);
     std::fs::write(&manifest, &bytes).unwrap();
     (manifest, bytes)
 }
 
+/// The last record of the MANIFEST is torn. The store must open with its whole log.
+///
 /// Regression: a power cut during a write to the MANIFEST left the new length, but only one of two
 /// pages. RocksDB 11.8 refused the store, although nothing was lost.
 #[test]
@@ -592,6 +629,8 @@ fn open_truncates_a_torn_write_at_the_end_of_the_manifest() {
     assert_eq!(storage.log_range(), 3..10);
 }
 
+/// The MANIFEST ends in a torn write, which a successful open would cut off. The WALs are emptied
+/// so that the open is refused, and the torn write must then remain.
 #[test]
 fn refused_open_leaves_a_torn_manifest_unchanged() {
     let dir = tempfile::tempdir().unwrap();
@@ -618,6 +657,7 @@ fn open_refuses_corruption_in_the_middle_of_the_manifest() {
     make_store(dir.path());
     let manifest = manifest_of(dir.path());
     let mut bytes = std::fs::read(&manifest).unwrap();
+    // Byte 9 is in the payload of the first record, after its header of 7 bytes.
     bytes[9] ^= 1;
     std::fs::write(&manifest, &bytes).unwrap();
 

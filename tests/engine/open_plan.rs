@@ -1,4 +1,5 @@
-//! An open that its plan refuses has written nothing, and tools show the same plan.
+//! An open first inspects the files and plans its changes. If it refuses the store at this stage,
+//! it has written nothing. The tools show the same plan.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,7 +31,14 @@ fn newest_wal(dir: &Path) -> PathBuf {
     wal_files_in(&tools::wal_dir(dir).unwrap()).pop().unwrap()
 }
 
-/// Creates a store with a reserve, SST files, synced and torn writes in its WAL, and an orphan.
+/// Appends a torn write of 3 bytes to the MANIFEST, which is less than a record header.
+fn tear_manifest(dir: &Path) {
+    change(&manifest(dir), |bytes| bytes.extend([7, 7, 7]));
+}
+
+/// Creates a store with a reserve, as a crash leaves it. Group 1 has the entries 1 to 4 in an SST
+/// file, and 5 to 8 in the WAL, which ends in a torn write of 30 bytes. The store also has an
+/// orphan: an SST file that the MANIFEST does not list.
 fn make_crashed(dir: &Path, options: StoreOptions) {
     let store = RaftStore::create(dir, options.with_reserve_bytes(64 << 10)).unwrap();
     let log = store.group(1).unwrap();
@@ -58,13 +66,18 @@ fn refusal_changes_no_file_and_equals_that_of_the_tools() {
     let faults: [fn(&Path); 9] = [
         |dir| fs::remove_file(sync_marker_file(dir)).unwrap(),
         |dir| change(&sync_marker_file(dir), |bytes| bytes.fill(0)),
-        // A newer format.
+        // A newer format: byte 7 of each of the marker's two slots is the format version.
         |dir| change(&sync_marker_file(dir), |of| (of[7], of[4096 + 7]) = (8, 8)),
+        // The WAL loses synced writes.
         |dir| change(&newest_wal(dir), |bytes| bytes.truncate(50)),
+        // A wrong length in the first record header of the WAL.
         |dir| change(&newest_wal(dir), |bytes| bytes[5] ^= 1),
+        // A flipped bit in the first payload of the MANIFEST.
         |dir| change(&manifest(dir), |bytes| bytes[9] ^= 1),
+        // The oldest SST file is missing.
         |dir| fs::remove_file(&tables(&database_dir(dir)).iter().min().unwrap().0).unwrap(),
         |dir| fs::remove_file(dir.join("db/CURRENT")).unwrap(),
+        // `CURRENT` lacks its final newline.
         |dir| {
             change(&dir.join("db/CURRENT"), |name| {
                 name.truncate(name.len() - 1)
@@ -77,7 +90,7 @@ fn refusal_changes_no_file_and_equals_that_of_the_tools() {
         let copies = scratch().unwrap();
         let dir = root.path().canonicalize().unwrap().join("store");
         make_crashed(&dir, unsynced());
-        change(&manifest(&dir), |bytes| bytes.extend([7, 7, 7]));
+        tear_manifest(&dir);
         fault(&dir);
 
         let options = without_reserve().with_wal_dir(root.path().join("wal"));
@@ -111,13 +124,15 @@ fn create_changes_no_file_of_an_existing_store() {
     let dir = scratch().unwrap();
     make_crashed(dir.path(), unsynced());
 
+    // The first round finds the crashed store, and closes it cleanly for the second round.
     for _ in ["crashed", "closed"] {
         let error = refusal(dir.path(), || RaftStore::create(&dir, without_reserve()));
         assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
         RaftStore::open(&dir, unsynced()).unwrap().close().unwrap();
     }
 
-    change(&manifest(dir.path()), |bytes| bytes.extend([7, 7, 7]));
+    // A torn MANIFEST must not hide that the store exists.
+    tear_manifest(dir.path());
     let error = RaftStore::create(&dir, unsynced()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{error}");
 }
@@ -128,7 +143,7 @@ fn create_changes_no_file_of_an_existing_store() {
 fn tools_show_the_plan_that_the_open_carries_out() {
     let dir = scratch().unwrap();
     make_crashed(dir.path(), unsynced());
-    change(&manifest(dir.path()), |bytes| bytes.extend([7, 7, 7]));
+    tear_manifest(dir.path());
     let plan = || {
         let copies = scratch().unwrap();
         let view = View::open(dir.path(), None, copies.path()).unwrap();
@@ -147,7 +162,7 @@ fn tools_show_the_plan_that_the_open_carries_out() {
 }
 
 /// A MANIFEST edit that crosses a block has two fragments, and a power cut can leave only the first
-/// (record type 2).
+/// (record type 2). The open must treat it as a torn write, and find the whole log.
 ///
 /// Regression: the open refused such a store.
 #[test]
@@ -176,7 +191,8 @@ fn marker_of_the_original_is_refused_by_the_plan_of_a_restored_store() {
     assert!(refusal(&copy, || RaftStore::open(&copy, unsynced())).is_corruption());
 }
 
-/// Creates a store with more SST files of entries than RocksDB opens at its start, and returns them.
+/// Creates a store with more SST files of entries than RocksDB opens at its start, and returns
+/// them.
 fn make_many_tables(dir: &Path) -> Vec<PathBuf> {
     let live = scratch().unwrap();
     let store = RaftStore::create(&live, without_reserve()).unwrap();
@@ -201,12 +217,14 @@ fn make_many_tables(dir: &Path) -> Vec<PathBuf> {
 /// another intact file. The open must name that file and change nothing.
 #[test]
 fn plan_checks_every_sst_file() {
+    // The second store only supplies twins: foreign SST files with the same names.
     let roots = [(); 2].map(|()| scratch().unwrap());
     let [files, twins] = roots.each_ref().map(|root| make_many_tables(root.path()));
     let dir = roots[0].path();
     let read = |file: &PathBuf| fs::read(file).unwrap();
     assert!(files.len() >= 24);
 
+    // Counts the swaps with a file of this store, and those with a twin.
     let mut swaps = [0; 2];
     for file in &files {
         let whole = read(file);
@@ -222,13 +240,17 @@ fn plan_checks_every_sst_file() {
         fs::remove_file(file).unwrap();
         assert_refused();
 
+        // The file is one byte too short or too long.
         let mut variants = vec![
             whole[..whole.len() - 1].to_vec(),
             [&whole[..], &[0]].concat(),
         ];
-        // The index ends before the properties, whose first name follows three lengths.
+
+        // The first "rocksdb." is the name of the first property. Only three lengths and the 5
+        // bytes of a block trailer separate it from the index block, so 12 bytes earlier is in the
+        // index.
         let properties = whole.windows(8).position(|of| of == b"rocksdb.").unwrap();
-        // The index, the properties, the metaindex, the footer and the magic number.
+        // A bit flips in the index, the properties, the metaindex, the footer or the magic number.
         let len = whole.len();
         for at in [properties - 12, properties, len - 70, len - 30, len - 1] {
             variants.push(whole.clone());
@@ -255,7 +277,9 @@ fn plan_checks_every_sst_file() {
     assert_eq!(store.group(1).unwrap().log_range(), 1..25);
 }
 
-/// The tools of RocksDB before 9.0 write SST files of format 5, and no id to the MANIFEST.
+/// The tools of RocksDB before 9.0 write SST files of format 5, and no database id to the MANIFEST.
+/// The test imitates such a tool by opening the database with these settings. The store must then
+/// open with its whole log.
 #[test]
 fn store_opens_after_a_tool_of_an_older_rocksdb() {
     use raft_rocks::rocksdb::{BlockBasedOptions, DB, Options};
@@ -281,6 +305,8 @@ fn assert_outdated(error: &Error) {
     assert!(matches!(error.0, Reason::OutdatedFormat), "{error}");
 }
 
+/// The fixture is a store of the outdated format 6. Opens, tools and a restore must all refuse it
+/// without changing a file.
 #[test]
 fn store_of_an_earlier_build_is_refused_unchanged() {
     let dir = scratch().unwrap();
@@ -300,8 +326,8 @@ fn store_of_an_earlier_build_is_refused_unchanged() {
         RaftStore::restore(dir, copies.join("new"))
     }));
 
-    // The store is refused even without its old sync marker, because a repair would otherwise give
-    // it the present version.
+    // Format 6 called its sync marker `witness`. The store must count as outdated even without that
+    // file, because a repair would otherwise mark the store with the current format version.
     fs::remove_file(dir.join("witness")).unwrap();
     assert_outdated(View::open(dir, None, copies).unwrap().refusal().unwrap());
 }

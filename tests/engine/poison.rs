@@ -16,6 +16,7 @@ fn failed_write_poisons_the_store_until_it_is_reopened() {
     let one = store.group(0).unwrap();
     let two = store.group(2).unwrap();
 
+    // The first failure is RocksDB's own error, and the log still ends at entry 3.
     let first = one.append(&entries(4..6, 1)).unwrap_err();
     assert!(
         matches!(
@@ -38,6 +39,7 @@ fn failed_write_poisons_the_store_until_it_is_reopened() {
         "reads still work"
     );
 
+    // All later writes and syncs are refused, in every group.
     let poisoned = |error: Error| matches!(error, Error(Reason::Poisoned { .. }));
     assert!(
         poisoned(one.append(&entries(4..6, 1)).unwrap_err()),
@@ -54,6 +56,7 @@ fn failed_write_poisons_the_store_until_it_is_reopened() {
     assert!(poisoned(store.sync().unwrap_err()), "a sync");
     assert!(poisoned(store.destroy_group(2).unwrap_err()));
 
+    // Each refusal carries the first failure as its cause.
     let Err(Error(Reason::Poisoned { cause })) = one.set_commit(2) else {
         panic!("the store is not poisoned");
     };

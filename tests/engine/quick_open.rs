@@ -18,10 +18,14 @@ use crate::common::deadline::LoopDeadline;
 use crate::common::{self, conf_state, entries, entry, snapshot_files, tamper, unsynced};
 use crate::scenarios::cluster::{self, Cluster, Node, count};
 
+/// The applied index of each log that `create` writes.
 const APPLIED: u64 = 900;
+/// The index after the last entry of these logs.
 const END: u64 = 1001;
 
-/// Adds a corruption callback, and a scrub that runs only when asked or after corruption.
+/// Returns options for a quick open, and the receiver of their corruption reports. The policy
+/// `Continue` makes the open quick, and at a rate of 0 the scrub runs only on request or after a
+/// read has found corruption.
 fn watched(options: StoreOptions) -> (StoreOptions, Receiver<CorruptionReport>) {
     let (sender, reports) = mpsc::channel();
     let options = options.with_on_corruption(move |report| drop(sender.send(report.clone())));
@@ -50,10 +54,12 @@ fn lose_entry(dir: &Path, group: u64, index: u64) {
     tamper(dir, |db| db.delete(keys::entry(group, index)).unwrap());
 }
 
+/// Returns the path of the file that makes later opens of a group verify it in full.
 fn corruption_mark(dir: &Path, group: u64) -> PathBuf {
     dir.join(format!("snapshots/{group:016x}.corrupt"))
 }
 
+/// Flips a bit in a file. `offset` computes the position from the length of the file.
 fn flip_bit(path: &Path, offset: impl Fn(usize) -> usize) {
     let mut bytes = std::fs::read(path).unwrap();
     let offset = offset(bytes.len());
@@ -64,6 +70,7 @@ fn flip_bit(path: &Path, offset: impl Fn(usize) -> usize) {
 /// Waits for the end of a pass that begins after the call.
 fn scrub(store: &RaftStore) -> Health {
     let mut status = store.health();
+    // The first pass that ends may have begun before the call.
     for _ in 0..2 {
         assert!(store.request_scrub());
         let later = || Some(store.health()).filter(|s| s.scrub_passes > status.scrub_passes);
@@ -72,6 +79,7 @@ fn scrub(store: &RaftStore) -> Health {
     status
 }
 
+/// Opens a group, and returns the kind of corruption for which it is refused, if any.
 fn refusal(dir: &Path, group: u64, options: StoreOptions) -> Option<CorruptionKind> {
     match RaftStore::open_or_create(dir, options)
         .unwrap()
@@ -83,6 +91,8 @@ fn refusal(dir: &Path, group: u64, options: StoreOptions) -> Option<CorruptionKi
     }
 }
 
+/// One entry is missing. A quick open overlooks the applied entry 77, but notices an entry after
+/// the applied index. A full open notices each of them.
 #[test]
 fn quick_open_verifies_only_unapplied_entries() {
     let refused = Some(CorruptionKind::Entry);
@@ -118,9 +128,13 @@ fn corruption_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() 
     let (options, reports) = watched(unsynced());
     let store = RaftStore::open_or_create(dir.path(), options.clone()).unwrap();
     let group = store.group(1).unwrap();
-    assert_eq!(group.read_entries(78..END, None).unwrap().len(), 923);
+    assert_eq!(
+        group.read_entries(78..END, None).unwrap().len() as u64,
+        END - 78
+    );
     assert_eq!(group.corruption_episode(), None);
 
+    // A read across the gap fails if raft-rs needs the entries at once (`can_async` is false).
     let read = |can_async| group.entries(70, 80, None, GetEntriesContext::empty(can_async));
     let Err(raft::Error::Store(StorageError::Other(_))) = read(false) else {
         panic!("the corruption is hidden from a read that cannot wait");
@@ -130,9 +144,11 @@ fn corruption_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() 
     assert_eq!(report.cause, store.health().corruption[0].cause);
     assert_eq!(group.corruption_episode(), Some(1));
 
+    // If raft-rs can wait, as for a follower, the entries are only "temporarily unavailable".
     let later = raft::Error::Store(StorageError::LogTemporarilyUnavailable);
     assert_eq!(read(true), Err(later));
 
+    // The failed read has started the scrub, which must not report the same gap again.
     let confirmed = || store.health().confirmed_corruption;
     until_blocking("the scrub confirms the corruption", confirmed);
     assert!(reports.try_recv().is_err());
@@ -164,6 +180,7 @@ fn corruption_is_an_error_without_a_callback() {
         read,
         Err(raft::Error::Store(StorageError::Other(_)))
     ));
+    // These options start no background scrub either.
     assert!(!storage.store().request_scrub());
 }
 
@@ -202,6 +219,7 @@ fn scrub_finds_corruption_in_each_group_and_clears_it_after_a_compaction() {
 
     drop(groups);
     store.close().unwrap();
+    // The compaction has kept this entry and marked it as applied, so a quick open skips it.
     lose_entry(dir.path(), 0, END - 5);
     assert_eq!(refusal(dir.path(), 0, options), None, "quick again");
 }
@@ -214,7 +232,8 @@ fn corrupt_table_makes_the_next_open_full() {
     create(dir.path(), 0..1);
     let tables = common::tables(&common::database_dir(dir.path())).into_iter();
     let (table, _) = tables.max_by_key(|(_, len)| *len).unwrap();
-    // Entry 90 or so, which the search for terms does not read.
+    // An eleventh into the file is near entry 90 of 1,000. A quick open reads a few applied entries
+    // to find where each term begins, but none in that block.
     flip_bit(&table, |len| len / 11);
 
     let (options, reports) = watched(unsynced());
@@ -237,7 +256,7 @@ fn corrupt_table_makes_the_next_open_full() {
     // released the lock.
     if Path::new("/proc/locks").exists() {
         let inode = dir.path().join("db/LOCK").metadata().unwrap().ino();
-        // A read can skip lines while other locks are released.
+        // A read of `/proc/locks` can skip lines while other locks are released, so retry it.
         raft_rocks_testkit::until_blocking("the lock of RocksDB", || {
             let locks = std::fs::read_to_string("/proc/locks").unwrap();
             let mut own = locks.lines().filter(|lock| lock.contains("POSIX"));
@@ -312,6 +331,9 @@ fn reader_of_a_snapshot_reports_corruption_and_records_io_errors() {
     assert_eq!(reports.try_recv().unwrap().group, Some(1));
 }
 
+/// The log grows as fast as possible while the scrub reads only 4 MiB/s. The first pass must still
+/// end before the log reaches index 100,000.
+///
 /// Regression: the scrub kept following the newest entries of a busy group, and never ended its
 /// pass.
 #[test]
@@ -345,9 +367,12 @@ fn scrub_skips_cached_entries() {
 
     let passes = || storage.store().health().scrub_passes;
     let before = passes();
+    // The next pass to end may have begun before the append, so wait for two.
     until_blocking("a whole pass", || (passes() >= before + 2).then_some(()));
 }
 
+/// The scrub skips the ten new entries, which are cached. It must still read the older ones, and
+/// find that entry 77 is missing.
 #[test]
 fn scrub_finds_corruption_before_cached_entries() {
     let dir = tempfile::tempdir().unwrap();
@@ -373,15 +398,20 @@ fn scrub_continues_after_a_restart() {
     // The bytes encode the position `{ group: 0, index: 852 }`.
     let position = dir.path().join("snapshots/scrub-position");
     std::fs::write(&position, [0x18, 0, 0x20, 0xd4, 0x06]).unwrap();
-    // The pass waits for its group, and the close stores the position again.
+
+    // First restart: group 0 stays closed, so even a fast scrub must wait at the stored position.
+    // Opening other groups gives the scrub time to go wrong.
     let eager = options.clone().with_scrub_bytes_per_second(Some(1 << 30));
     let reopened = RaftStore::open_or_create(dir.path(), eager).unwrap();
     (1..2_000).for_each(|id| drop(reopened.group(id).unwrap()));
     assert_eq!(reopened.health().scrub_passes, 0);
+
+    // Deleting the file shows that the store writes the position again when it is dropped.
     std::fs::remove_file(&position).unwrap();
     drop(reopened);
 
-    // The callback runs on the thread of the scrub, which has counted its passes by then.
+    // Second restart: the callback sends the number of passes that ended before the gap was found.
+    // It runs on the thread of the scrub, so that number cannot change meanwhile.
     let slot = Arc::new(Mutex::new(None::<RaftStore>));
     let (sender, passes) = mpsc::channel();
     let store = Arc::clone(&slot);
@@ -391,6 +421,7 @@ fn scrub_continues_after_a_restart() {
         sender.send(status.unwrap().scrub_passes).unwrap();
     });
 
+    // The lock makes an early callback wait until the slot holds the store.
     let mut opening = slot.lock().unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     *opening = Some(storage.store().clone());
@@ -435,6 +466,7 @@ fn scrub_reports_nothing_while_groups_change() {
 #[test]
 fn leader_with_a_corrupt_entry_survives_a_lagging_follower_and_hands_over() {
     for is_async in [false, true] {
+        // Node 3 misses 50 increments.
         let mut cluster = Cluster::new(&[1, 2, 3]);
         cluster.stop(3);
         cluster.increment(50);
@@ -442,6 +474,7 @@ fn leader_with_a_corrupt_entry_survives_a_lagging_follower_and_hands_over() {
             c.nodes.values().all(|node| count(&node.storage) == 50)
         });
 
+        // Node 1 loses entry 7, restarts with a quick open, and becomes the leader.
         [1, 2].into_iter().for_each(|id| cluster.stop(id));
         let lose = |db: &raft_rocks_testkit::Records| db.delete(keys::entry(0, 7)).unwrap();
         common::tamper(&cluster.dir(1), lose);
@@ -458,6 +491,7 @@ fn leader_with_a_corrupt_entry_survives_a_lagging_follower_and_hands_over() {
         cluster.nodes.get_mut(&1).unwrap().campaign();
         cluster.increment(1);
 
+        // Node 3 returns. The leader reports the gap once, however often it tries to send entries.
         cluster.start(3, &[]).unwrap();
         let mut replicate = || {
             let leader = cluster.leader();
@@ -471,6 +505,7 @@ fn leader_with_a_corrupt_entry_survives_a_lagging_follower_and_hands_over() {
         assert_eq!(until_blocking("the report", &mut replicate).group, Some(0));
         assert!((0..20).all(|_| replicate().is_none()));
 
+        // Nodes 1 and 2 still commit, for a count of 50 + 1 + 5. Node 3 cannot pass the gap.
         cluster.increment(5);
         assert!(cluster.nodes[&1].is_leader());
         assert_eq!(count(&cluster.nodes[&1].storage), 56);
@@ -483,6 +518,9 @@ fn leader_with_a_corrupt_entry_survives_a_lagging_follower_and_hands_over() {
     }
 }
 
+/// With a corruption callback and otherwise default options, the store must start no scrub, and
+/// must refuse a group with a corrupt applied entry.
+///
 /// Regression: setting the callback made the open quick, and started the scrub.
 #[test]
 fn corruption_callback_does_not_weaken_the_open() {
@@ -495,7 +533,7 @@ fn corruption_callback_does_not_weaken_the_open() {
     let largest = files
         .max_by_key(|file| file.metadata().unwrap().len())
         .unwrap();
-    // The search for the terms does not read this block.
+    // The bit is near entry 50 of 1,000, in a block that a quick open would not read.
     flip_bit(&largest.path(), |len| len / 20);
 
     let store = RaftStore::open_or_create(&dir, StoreOptions::default().with_on_corruption(|_| {}))
@@ -515,6 +553,7 @@ fn health_names_the_corrupt_groups_without_a_callback() {
     let options = StoreOptions::default().with_corruption_policy(CorruptionPolicy::Continue);
     let store = RaftStore::open_or_create(&dir, options).unwrap();
     assert!(store.health().is_ok());
+    // The scrub verifies only the logs of open groups. Group 1 is intact, and the last is empty.
     let _groups = [0, 1, 2, u64::MAX].map(|id| store.group(id).unwrap());
 
     let health = scrub(&store);
@@ -528,7 +567,7 @@ fn health_names_the_corrupt_groups_without_a_callback() {
 }
 
 /// Group 1 lacks entry 77, group 2 has an invalid entry 78, group 3 a corrupt snapshot, and group 4
-/// an invalid hard state.
+/// an invalid hard state. Each error must name its group, and the index of the entry or snapshot.
 #[test]
 fn corruption_error_has_group_and_index() {
     let dir = tempfile::tempdir().unwrap();
@@ -545,7 +584,8 @@ fn corruption_error_has_group_and_index() {
     }
     flip_bit(&snapshot_files(dir.path())[0], |len| len / 2);
 
-    // The open finds the entries under the first options, and the read under the second.
+    // With the first options, `group` finds the corrupt entries. The second options make the open
+    // quick, so only `read_entries` finds them.
     for options in [unsynced(), watched(unsynced()).0] {
         let store = RaftStore::open(&dir, options).unwrap();
         for (id, index) in (1..).zip([Some(77), Some(78), Some(APPLIED), None]) {

@@ -39,6 +39,7 @@ fn append(log: &RaftMachineStorage, commit: u64) -> Result<()> {
     log.batch().append(&new).set_hard_state(&state).write()
 }
 
+/// Returns the value of a key from whichever column family has it.
 fn raw(db: &DB, key: &[u8]) -> Option<Vec<u8>> {
     let mut families = COLUMN_FAMILIES.iter().filter_map(|of| db.cf_handle(of));
     families.find_map(|family| db.get_cf(&family, key).unwrap())
@@ -48,6 +49,7 @@ fn read<R: MetaRecord>(db: &DB, key: &str) -> R {
     record::decode_meta(0, &raw(db, key.as_bytes()).unwrap()).unwrap()
 }
 
+/// Asserts that the records in `db` match the state that `log` reports.
 fn assert_keys(db: &DB, log: &RaftMachineStorage) {
     let range = log.log_range();
     let state = log.hard_state();
@@ -56,10 +58,9 @@ fn assert_keys(db: &DB, log: &RaftMachineStorage) {
     assert_eq!(first.first_index..last.last_index + 1, range);
 
     let uncommit: UncommitIndex = read(db, "/raft/uncommit_index");
-    assert_eq!(
-        [uncommit.uncommit_index - 1, last.commit],
-        [state.commit; 2]
-    );
+    assert_eq!(uncommit.uncommit_index - 1, state.commit);
+    assert_eq!(last.commit, state.commit);
+
     let hard: HardState = read(db, "/raft/hard_state");
     assert_eq!((hard.term, hard.vote), (state.term, state.vote));
     assert_eq!(hard.commit, state.commit);
@@ -129,6 +130,8 @@ fn new_commit_index_costs_two_records_in_the_wal() {
 
     for (group, cost) in [(0, 68), (1, 98)] {
         let log = store.group(group).unwrap();
+        // Measures the WAL bytes of three appends. The first also creates the group, the second
+        // keeps the commit index, and the third raises it.
         let [_, unchanged, raised] = [1, 1, 2].map(|commit| {
             let before = wal.metadata().unwrap().len();
             append(&log, commit).unwrap();

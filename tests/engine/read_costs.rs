@@ -7,6 +7,8 @@ use raft_rocks_testkit::{scratch, settle};
 use crate::common::{application_database, bytes_read, entry};
 
 const LOG_BYTES: usize = 2 << 20;
+/// Limits for the bytes of one read, which raft-rs passes as `max_size`. With 0, a read returns one
+/// entry.
 const MAX_SIZES: [u64; 8] = [
     0,
     1000,
@@ -24,8 +26,9 @@ fn options() -> StoreOptions {
         .with_entry_cache_bytes(0)
 }
 
+/// Appends about `bytes` bytes in one write, as entries of `entry_len` bytes each.
 fn append(group: &RaftMachineStorage, bytes: usize, entry_len: usize) {
-    // A caller's database may compress its blocks.
+    // The data is random, because a caller's database may compress its blocks.
     let mut random = fastrand::Rng::with_seed(1);
     let entries = (group.log_range().end..)
         .take(bytes / entry_len)
@@ -50,11 +53,13 @@ fn check_catch_up(group: &RaftMachineStorage, max_size: u64, read_per_byte_max: 
             .entries(lacking.start, lacking.end, Some(max_size), context)
             .unwrap();
         assert!(!entries.is_empty(), "the read makes no progress");
+        // A read of a single entry must not allocate memory for more.
         assert!(max_size > 0 || entries.capacity() == 1);
         lacking.start += entries.len() as u64;
         sent += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
     }
 
+    // The lower bound shows that the entries came from files, and not from a cache.
     let per_byte = (bytes_read() - before) as f64 / sent as f64;
     assert!(
         (0.5..=read_per_byte_max).contains(&per_byte),
@@ -71,6 +76,7 @@ fn follower_costs_about_its_entries_at_every_max_size() {
     for (entry_len, segments) in [(256, 1), (4096, 7), (1024, 14)] {
         let dir = scratch().unwrap();
         let store = RaftStore::create(&dir, options()).unwrap();
+        // Each limit has its own group, so that it does not profit from blocks cached earlier.
         let groups = Vec::from_iter(
             (0..)
                 .zip(MAX_SIZES)
@@ -86,11 +92,14 @@ fn follower_costs_about_its_entries_at_every_max_size() {
         settle(&store);
 
         for (group, max_size) in groups {
-            check_catch_up(&group, max_size, if max_size == 0 { 1.3 } else { 1.7 });
+            let read_per_byte_max = if max_size == 0 { 1.3 } else { 1.7 };
+            check_catch_up(&group, max_size, read_per_byte_max);
         }
     }
 }
 
+/// In a database that the caller has configured, sending a log may also read at most 1.7 times its
+/// bytes.
 #[test]
 fn follower_costs_about_its_entries_in_the_database_of_the_caller() {
     let dir = scratch().unwrap();
@@ -112,7 +121,7 @@ fn follower_costs_about_its_entries_in_the_database_of_the_caller() {
 }
 
 /// Entries of 1 MiB are too large for the block cache. If each read also loaded the next entry, the
-/// log would be read twice.
+/// log would be read twice. Sending eight such entries may read at most 1.3 times their bytes.
 #[test]
 fn full_message_ends_the_read_before_the_next_entry() {
     let dir = scratch().unwrap();
@@ -126,7 +135,8 @@ fn full_message_ends_the_read_before_the_next_entry() {
     }
 }
 
-/// Runs of 80 small entries alternate with entries of 1 MiB.
+/// Runs of 80 small entries alternate with entries of 1 MiB. Sending the log may read at most 2.1
+/// times its bytes.
 ///
 /// Regression: a large entry shared its block with the small ones before it, and was read again for
 /// each of them.

@@ -23,14 +23,18 @@ macro_rules! refused {
 #[test]
 fn refused_entries_are_written_after_their_remedies() {
     let (_dir, storage) = member();
+
+    // The log ends at 10, so entry 13 would leave a gap. One remedy is to add the missing entries.
     refused!(Error(Reason::Gap { last, first }) = storage.append(&entries(13..15, 2)));
     storage.append(&entries(last + 1..first + 2, 2)).unwrap();
 
+    // The other remedy for a gap is a snapshot that ends directly before the new entries.
     refused!(Error(Reason::Gap { first, .. }) = storage.append(&entries(21..25, 2)));
     storage
         .apply_snapshot(&snapshot(first - 1, 2, &[1], ""))
         .unwrap();
 
+    // Entries need `write` instead of `write_unsynced`.
     let later = entries(first..25, 2);
     refused!(Error(Reason::SyncRequired) = storage.batch().append(&later).write_unsynced());
     storage
@@ -40,10 +44,12 @@ fn refused_entries_are_written_after_their_remedies() {
         .write()
         .unwrap();
 
+    // The snapshot at 20 has replaced entry 5, so the caller reads the snapshot and the rest.
     refused!(Error(Reason::Compacted { first, .. }) = storage.read_entries(5..25, None));
     assert_eq!(storage.read_entries(first..25, None).unwrap(), later);
     assert_eq!(storage.snapshot(5, 1).unwrap().get_metadata().index, 20);
 
+    // Repeating the entries 21 and 22 would delete 23 and 24, which needs an explicit `truncate`.
     refused!(Error(Reason::AlreadyInLog { index, .. }) = storage.append(&later[..2]));
     storage
         .batch()
@@ -52,6 +58,7 @@ fn refused_entries_are_written_after_their_remedies() {
         .write()
         .unwrap();
 
+    // Entry 21 is committed, so a truncation can only begin after it.
     refused!(Error(Reason::Inconsistent { .. }) = storage.batch().truncate(21).write());
     storage.batch().truncate(22).write().unwrap();
     assert_eq!(storage.log_range(), 21..22);
@@ -62,9 +69,13 @@ fn refused_entries_are_written_after_their_remedies() {
 /// rejects that candidate.
 #[test]
 fn node_with_a_refused_vote_starts_again_from_the_store() {
+    // The second request is for an earlier term than the stored vote, or for the same term.
     for term in [3, 4] {
         let (_dir, storage) = member();
         let mut nodes = [(); 2].map(|()| start_node(2, &storage).unwrap());
+
+        // Asks `node` to vote for the candidate `from`, whose log is as long as its own. Writes the
+        // Ready, and returns whether the vote was granted.
         let grants = |node: &mut raft::RawNode<_>, from, term| {
             let mut request = Message::default();
             request.set_msg_type(MessageType::MsgRequestVote);
@@ -94,10 +105,14 @@ fn node_with_a_refused_vote_starts_again_from_the_store() {
 fn refused_snapshots_and_compactions_succeed_after_their_remedies() {
     let (_dir, storage) = member();
     let members = storage.conf_state();
+
+    // The log is committed up to its last entry, 10. A compaction first needs a snapshot.
     refused!(Error(Reason::CompactUnsafe { to, .. }) = storage.compact(4));
     storage.create_snapshot(to - 1, &members, b"three").unwrap();
     storage.compact(to).unwrap();
 
+    // The applied index cannot go back. A state machine that is behind it restores the snapshot,
+    // and replays the entries up to that index.
     storage.set_applied(5).unwrap();
     refused!(Error(Reason::AppliedOutOfDate { current, .. }) = storage.set_applied(2));
     let restored = read_to_string(storage.open_snapshot().unwrap().unwrap());
@@ -113,12 +128,15 @@ fn refused_snapshots_and_compactions_succeed_after_their_remedies() {
     storage.set_applied(to - 1).unwrap();
     storage.compact(to).unwrap();
 
+    // A snapshot of term 1 contradicts the committed entry 10 of term 2. A snapshot of the node's
+    // own state needs `create_snapshot`, which looks up the term.
     refused!(
         Error(Reason::InvalidSnapshot { index, .. }) =
             storage.apply_snapshot(&snapshot(10, 1, &[1], ""))
     );
     storage.create_snapshot(index, &members, b"").unwrap();
 
+    // Installing a snapshot at 11 would delete the entries 12 and 13. `create_snapshot` keeps them.
     storage.append(&entries(11..14, 2)).unwrap();
     refused!(
         Error(Reason::AlreadyInLog { index, .. }) =
@@ -126,12 +144,14 @@ fn refused_snapshots_and_compactions_succeed_after_their_remedies() {
     );
     storage.create_snapshot(index, &members, b"").unwrap();
 
+    // A new snapshot must not be older than the stored one at 11.
     refused!(
         Error(Reason::SnapshotOutOfDate { current, .. }) =
             storage.create_snapshot(9, &members, b"")
     );
     storage.create_snapshot(current + 1, &members, b"").unwrap();
-    assert_eq!((storage.log_range(), storage.applied_index()), (8..14, 12));
+    assert_eq!(storage.log_range(), 8..14);
+    assert_eq!(storage.applied_index(), 12);
 }
 
 #[test]
@@ -147,6 +167,7 @@ fn referenced_snapshot_is_installed_after_its_remedies() {
     let leader = open("leader", SnapshotPayload::Inline);
     leader.bootstrap(members.clone(), b"state").unwrap();
 
+    // The leader sends the data, but the follower expects a reference. Both need the same option.
     refused!(
         Error(Reason::SnapshotPayloadMismatch) =
             follower.apply_snapshot(&leader.snapshot(0, 2).unwrap())
@@ -156,6 +177,7 @@ fn referenced_snapshot_is_installed_after_its_remedies() {
         .snapshot(0, 2)
         .unwrap();
 
+    // A reference has no data, so the follower must first receive the data into a staged file.
     refused!(Error(Reason::SnapshotNotStaged { index, term }) = follower.apply_snapshot(&sent));
     let receive = |data: &[u8]| {
         let mut file = follower.stage_snapshot(index, term, &members)?;
@@ -167,6 +189,7 @@ fn referenced_snapshot_is_installed_after_its_remedies() {
             .write()
     };
 
+    // An incomplete transfer must be repeated.
     refused!(Error(Reason::StagedSnapshotMismatch { .. }) = receive(b"sta"));
     receive(b"state").unwrap();
     assert_eq!(follower.conf_state(), members);
@@ -206,6 +229,9 @@ fn call_from_a_callback_succeeds_on_another_thread() {
 #[test]
 fn refused_column_family_is_renamed_and_listed_or_created() {
     let put = |storage: &RaftMachineStorage, family| storage.batch().put(family, "k", "v").write();
+
+    // A store with its own database refuses its internal families, and any that it does not have.
+    // The remedy is another name, which the options list.
     let (dir, storage) = empty();
     for family in raft_rocks::COLUMN_FAMILIES.iter().copied().chain(["data"]) {
         refused!(Error(Reason::ColumnFamily { .. }) = put(&storage, family));
@@ -219,6 +245,7 @@ fn refused_column_family_is_renamed_and_listed_or_created() {
     )
     .unwrap();
 
+    // In a borrowed database, the application must create the family itself.
     let dir = scratch().unwrap();
     let mut options = rocksdb::Options::default();
     options.create_if_missing(true);
@@ -246,6 +273,7 @@ fn joiner_is_refused_until_the_first_entry_is_compacted() {
     let mut leader = start_node(1, &first).unwrap();
     leader.campaign().unwrap();
 
+    // Starts node 2, exchanges ten rounds of messages, and returns the members that it has stored.
     let mut join = || {
         let mut joiner = start_node(2, &second).unwrap();
         let mut messages = Vec::new();
@@ -264,6 +292,7 @@ fn joiner_is_refused_until_the_first_entry_is_compacted() {
 
     refused!(Error(Reason::ConfStateMissing { .. }) = join());
 
+    // Without entry 1, the leader has to send a snapshot, which names the members.
     first.create_snapshot(1, &first.conf_state(), b"").unwrap();
     first.compact(2).unwrap();
     assert_eq!(join().unwrap(), first.conf_state());

@@ -11,13 +11,15 @@ fn open(dir: &Path) -> Result<RaftMachineStorage> {
     RaftMachineStorage::open_or_create(dir, unsynced())
 }
 
-/// Writes a store with a table and, after a kill, a write-ahead log.
+/// Creates a store as a kill leaves it, with the entries 1 to 5 in an SST file and 6 to 8 in the
+/// WAL.
 fn make_store(dir: &Path) {
     let live = tempfile::tempdir().unwrap();
     let storage = open(live.path()).unwrap();
     storage.append(&entries(1..6, 1)).unwrap();
     drop(storage);
 
+    // This open flushes the recovered entries to an SST file.
     let storage = open(live.path()).unwrap();
     storage.append(&entries(6..9, 1)).unwrap();
     storage.sync().unwrap();
@@ -48,9 +50,15 @@ fn set_newer_version(dir: &Path) {
     });
 }
 
-/// Returns a record of a log or MANIFEST (`db/log_format.h`).
+/// The type of a record that is not split into fragments.
+const FULL_RECORD: u8 = 1;
+/// A record type that RocksDB does not define.
+const UNKNOWN_RECORD: u8 = 60;
+
+/// Returns a record of a WAL or MANIFEST with a valid checksum (RocksDB's `db/log_format.h`).
 pub fn record(kind: u8, payload: &[u8]) -> Vec<u8> {
     let crc = crc32c::crc32c_append(crc32c::crc32c(&[kind]), payload);
+    // RocksDB stores each CRC in this masked form (`util/crc32c.h`).
     let masked = crc.rotate_right(15).wrapping_add(0xa282_ead8);
     let mut record = masked.to_le_bytes().to_vec();
     record.extend((payload.len() as u16).to_le_bytes());
@@ -62,24 +70,24 @@ pub fn record(kind: u8, payload: &[u8]) -> Vec<u8> {
 fn add_unknown_edit(dir: &Path) {
     // The tag 12 does not exist in RocksDB 11.8.
     change(&file(dir, "MANIFEST-"), |bytes| {
-        bytes.extend(record(1, &[12, 1, 1]))
+        bytes.extend(record(FULL_RECORD, &[12, 1, 1]))
     });
 }
 
 fn add_unknown_record_to_manifest(dir: &Path) {
     change(&file(dir, "MANIFEST-"), |bytes| {
-        bytes.extend(record(60, b"later"))
+        bytes.extend(record(UNKNOWN_RECORD, b"later"))
     });
 }
 
 fn add_unknown_record_to_log(dir: &Path) {
     let log = wal_files(dir).pop().unwrap();
-    change(&log, |bytes| bytes.extend(record(60, b"later")));
+    change(&log, |bytes| bytes.extend(record(UNKNOWN_RECORD, b"later")));
 }
 
 fn raise_table_format(dir: &Path) {
     change(&file(dir, ".sst"), |bytes| {
-        // The format precedes the magic number.
+        // An SST file ends with its format version (4 bytes) and a magic number (8 bytes).
         let at = bytes.len() - 12;
         bytes[at..at + 4].copy_from_slice(&8_u32.to_le_bytes());
     });
@@ -127,6 +135,7 @@ fn open_reports_content_of_newer_version_without_corruption() {
             );
             assert!(error.is_fatal() && !error.is_corruption(), "{number}");
 
+            // The refused open must leave the WALs unchanged.
             let after: Vec<_> = wal_files(dir.path()).iter().map(std::fs::read).collect();
             assert_eq!(format!("{logs:?}"), format!("{after:?}"), "{number}");
         }
@@ -178,6 +187,7 @@ fn empty_current_is_treated_like_missing_one() {
         let missing = open(dir.path()).map(drop).unwrap_err();
         assert_eq!(empty.to_string(), missing.to_string());
 
+        // A directory with nothing but an empty `CURRENT` becomes a new store.
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(database_dir(dir.path())).unwrap();
         std::fs::write(database_dir(dir.path()).join("CURRENT"), content).unwrap();
@@ -185,6 +195,8 @@ fn empty_current_is_treated_like_missing_one() {
     }
 }
 
+/// `CURRENT` or the MANIFEST exists, but cannot be read. The open must report an I/O error.
+///
 /// Regression: a file that could not be examined counted as missing, which looks like corruption.
 #[test]
 fn unreadable_file_is_no_corruption() {
@@ -193,7 +205,7 @@ fn unreadable_file_is_no_corruption() {
         make_store(dir.path());
         let path = file(dir.path(), name);
         std::fs::remove_file(&path).unwrap();
-        // Every access fails, also for root: too many levels of symbolic links.
+        // A link to itself makes every access fail, even for root, which ignores permissions.
         std::os::unix::fs::symlink(&path, &path).unwrap();
 
         let error = open(dir.path()).map(drop).unwrap_err();

@@ -38,7 +38,7 @@ fn scenario_1_follower_without_acknowledged_entries_is_replaced() {
     );
     assert!(refused.is_fatal() && !refused.is_retryable());
 
-    // The remedy in the error text.
+    // As the error advises, the follower is removed, and a node with a new id joins.
     cluster.change(ConfChangeType::RemoveNode, follower);
     cluster.change(ConfChangeType::AddLearnerNode, 4);
     cluster.leader().snapshot();
@@ -82,6 +82,7 @@ fn group(store: &RaftStore) -> RaftMachineStorage {
 /// any point, the log, states and snapshot files must be either all old or all new.
 #[test]
 fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
+    // The numbers of crash states that have recovered the old log and the new log.
     let old = Cell::new(0);
     let new = Cell::new(0);
     let before = |store: &RaftStore| {
@@ -120,11 +121,17 @@ fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
         let files = common::snapshot_files(dir).len();
         let metadata = storage.snapshot_metadata().unwrap();
         if metadata.index == 10 {
-            assert_eq!((first, last, applied, files), (1, 140, 15, 0));
+            assert_eq!(first..=last, 1..=140);
+            assert_eq!(applied, 15);
+            // The old snapshot is small enough to be stored in the database.
+            assert_eq!(files, 0);
             assert_eq!(storage.hard_state(), hard_state(1, 2, 20));
             old.set(old.get() + 1);
         } else {
-            assert_eq!((first, last, applied, files), (101, 104, 100, 1));
+            assert_eq!(first..=last, 101..=104);
+            assert_eq!(applied, 100);
+            assert_eq!(files, 1);
+            // The snapshot raises the term and the commit index. The new term has no vote yet.
             assert_eq!(storage.hard_state(), hard_state(7, 0, 100));
             assert_eq!(storage.term_at(100).unwrap(), 7);
             new.set(new.get() + 1);
@@ -134,6 +141,7 @@ fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
         assert_eq!(read.len() as u64, last + 1 - first, "missing entries");
     });
 
+    // Both outcomes must have occurred. Only a complete write gives the new log, so that is rare.
     assert!(old.get() > 10 && new.get() > 0, "{old:?} {new:?}");
 }
 
@@ -141,6 +149,7 @@ fn scenario_5_crash_during_snapshot_install_leaves_the_old_or_the_new_log() {
 /// log must end at 140 or at 12, without old entries after the new ones.
 #[test]
 fn scenario_6_crash_during_conflict_truncation_restores_no_old_entries() {
+    // The numbers of crash states that have recovered the old log and the new log.
     let old = Cell::new(0);
     let new = Cell::new(0);
     let before = |store: &RaftStore| {
@@ -149,7 +158,7 @@ fn scenario_6_crash_during_conflict_truncation_restores_no_old_entries() {
         batch.append(&entries(1..141, 1)).write().unwrap();
     };
 
-    // Enough entries for a range deletion.
+    // This write removes so many entries that the store deletes them as a range.
     let conflict = |store: &RaftStore| {
         let storage = group(store);
         let batch = storage.batch().set_hard_state(&hard_state(2, 2, 5));
@@ -180,6 +189,7 @@ fn scenario_6_crash_during_conflict_truncation_restores_no_old_entries() {
         seen.set(seen.get() + 1);
     });
 
+    // Both outcomes must have occurred. Only a complete write gives the new log, so that is rare.
     assert!(old.get() > 5 && new.get() > 0, "{old:?} {new:?}");
 }
 
@@ -205,6 +215,7 @@ fn scenario_7_crash_while_applying_repeats_no_entry() {
         assert_eq!(count(&node.storage), INCREMENTS);
     };
 
+    // The number of all crash states, and of those with increments that are not yet applied.
     let states = Cell::new(0);
     let partly = Cell::new(0);
     let mut options = cluster::options();

@@ -1,4 +1,5 @@
-//! Corrupt tables that an open does not read.
+//! Corrupt SST files (tables) that an open does not read: how the scrub finds them, and how the
+//! store keeps writing afterwards.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,7 +38,7 @@ fn make_store(dir: &Path) {
     batch.write().unwrap();
     storage.close().unwrap();
 
-    // Recovery writes the tables.
+    // An open flushes any rows that are still in the WAL to an SST file.
     RaftMachineStorage::open_or_create(dir, options()).unwrap();
 }
 
@@ -76,7 +77,7 @@ fn scrub_reads_everything_once() {
         keys.extend(found.map(|next| next.key.clone()));
     }
 
-    // 108 bytes per row.
+    // A row has a key of 8 bytes and a value of 100, so all rows take 108,000 / 10,000 steps.
     assert!((9..=12).contains(&keys.len()), "{}", keys.len());
     assert!(keys.is_sorted_by(|a, b| a < b));
 }
@@ -119,8 +120,9 @@ fn write_after_failed_compaction_reports_corruption() {
 
     drop(storage);
     let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
+    // Six flushes would normally start a compaction, which would fail again.
     fill_memtables(&storage, 6);
-    assert_eq!(corrupt(&storage), [FAMILY]);
+    assert_eq!(corrupt_families(&storage), [FAMILY]);
 }
 
 /// Fills memtables whose keys overlap all tables, and lets RocksDB finish its work after each.
@@ -135,14 +137,17 @@ fn fill_memtables(storage: &RaftMachineStorage, count: usize) {
     }
 }
 
-fn corrupt(storage: &RaftMachineStorage) -> Vec<String> {
+/// Returns the column families that the store reports as corrupt.
+fn corrupt_families(storage: &RaftMachineStorage) -> Vec<String> {
     let corruption = storage.store().health().corruption.into_iter();
     corruption
         .filter_map(|corruption| corruption.family)
         .collect()
 }
 
-fn tables(storage: &RaftMachineStorage, family: &str) -> usize {
+/// Returns the number of SST files in a column family. It keeps growing with each flush if the
+/// compactions of the family are suspended.
+fn table_count(storage: &RaftMachineStorage, family: &str) -> usize {
     let files = storage.store().raw_database().live_files().unwrap();
     files
         .iter()
@@ -185,8 +190,9 @@ fn known_corruption_does_not_stop_writes() {
 
         fill_memtables(&storage, 31);
         // The SST files pile up beyond the number at which RocksDB would normally delay writes.
-        assert!(tables(&storage, FAMILY) > 30);
-        assert!(tables(&storage, "default") < 10);
+        assert!(table_count(&storage, FAMILY) > 30);
+        // An intact family is still compacted, so it has far fewer files than flushes.
+        assert!(table_count(&storage, "default") < 10);
         let database = storage.store().raw_database();
         let delay = database.property_int_value("rocksdb.actual-delayed-write-rate");
         assert_eq!(delay.unwrap(), Some(0));
@@ -195,26 +201,32 @@ fn known_corruption_does_not_stop_writes() {
         drop(storage);
         for dir in [store, crate::common::restored(&backup)] {
             let storage = RaftMachineStorage::open_or_create(dir, options()).unwrap();
-            assert_eq!(corrupt(&storage), [FAMILY]);
+            assert_eq!(corrupt_families(&storage), [FAMILY]);
             fill_memtables(&storage, 11);
-            assert!(tables(&storage, "default") < 10);
+            assert!(table_count(&storage, "default") < 10);
         }
     }
 }
 
+/// A read finds a corrupt SST file of entries. The store must report only that column family, and
+/// accept 31 more memtables of writes, which the application's family compacts to a few files.
 #[test]
 fn corrupt_table_of_the_log_does_not_stop_writes() {
     let dir = tempfile::tempdir().unwrap();
     let open = || RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
     open().append(&entries(1..3_000, 1)).unwrap();
+    // The second open flushes the recovered entries to an SST file.
     let storage = open();
 
     corrupt_largest_table(dir.path());
     assert!(storage.read_entries(1..3_000, None).is_err());
 
     fill_memtables(&storage, 31);
-    assert_eq!(corrupt(&storage), [raft_rocks_testkit::GROUP_ZERO_FAMILY]);
-    assert!(tables(&storage, FAMILY) < 10);
+    assert_eq!(
+        corrupt_families(&storage),
+        [raft_rocks_testkit::GROUP_ZERO_FAMILY]
+    );
+    assert!(table_count(&storage, FAMILY) < 10);
 }
 
 /// A scrub of only the rows after the corruption must not resume compactions. After the file is
@@ -233,8 +245,10 @@ fn compactions_resume_once_the_whole_family_is_intact() {
             key: (ROWS - 1).to_be_bytes().to_vec(),
         };
         storage.store().scrub(&after_corruption, u64::MAX).unwrap();
+        // A compaction after any of these flushes would meet the corruption, and fail a write.
         fill_memtables(&storage, 11);
 
+        // Flipping the same bit again repairs the file.
         flip_bit(&table);
         if reopens {
             drop(storage);
@@ -249,12 +263,14 @@ fn compactions_resume_once_the_whole_family_is_intact() {
         }
 
         fill_memtables(&storage, 1);
-        assert!(corrupt(&storage).is_empty());
-        assert!(tables(&storage, FAMILY) < 10);
+        assert!(corrupt_families(&storage).is_empty());
+        assert!(table_count(&storage, FAMILY) < 10);
         assert!(!dir.path().join("corrupt").exists());
     }
 }
 
+/// The scrub finds a corrupt SST file in a borrowed database. Writes must continue while 40 more
+/// files pile up in that column family.
 #[test]
 fn known_corruption_does_not_stop_writes_to_a_callers_database() {
     let dir = tempfile::tempdir().unwrap();
@@ -290,10 +306,12 @@ fn query_of_corruption_does_not_wait_for_its_record() {
     corrupt_largest_table(dir.path());
     let storage = RaftMachineStorage::open_or_create(dir.path(), options()).unwrap();
 
-    // The creation of this file blocks until the pipe has a reader.
+    // The scrub records corruption in the file `corrupt`. A named pipe in its place blocks the
+    // scrub until the test reads from the pipe.
     let record = dir.path().join("corrupt");
     nix::unistd::mkfifo(&record, nix::sys::stat::Mode::S_IRWXU).unwrap();
 
+    // The scrub first suspends the compactions, for which RocksDB writes a new `OPTIONS` file.
     let latest_options = || {
         let files = std::fs::read_dir(database_dir(dir.path())).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
@@ -307,10 +325,12 @@ fn query_of_corruption_does_not_wait_for_its_record() {
         until_blocking("the suspension", || {
             (latest_options() != before).then_some(())
         });
-        scope.spawn(|| sender.send(corrupt(&storage)));
+        scope.spawn(|| sender.send(corrupt_families(&storage)));
         let answer = answer.recv_timeout(DEADLINE);
+
+        // Unblock the scrub before the assertion, so that a failure does not hang the test.
         std::fs::read(&record).unwrap();
         assert_eq!(answer.unwrap(), [FAMILY]);
     });
-    assert_eq!(corrupt(&storage), [FAMILY]);
+    assert_eq!(corrupt_families(&storage), [FAMILY]);
 }

@@ -1,4 +1,6 @@
-//! Space returns by drops of segments, and corruption of one stays local.
+//! Segments are the SST files that hold entries. The store *seals* a segment by flushing the
+//! memtable, *moves* the live entries out of a mostly dead segment, and *drops* a dead one to free
+//! its disk space. Corruption of a segment must affect only the groups in it.
 
 use std::path::{Path, PathBuf};
 
@@ -56,7 +58,8 @@ fn copies(dir: &Path) -> usize {
         .count()
 }
 
-/// Opens a store that lacks its reserve, and so returns all space that it can before its close ends.
+/// Makes the store free all the disk space that it can. No disk can hold the requested reserve, so
+/// the store is short of space, and reclaims it before the close returns.
 fn reclaim_all(dir: &Path) {
     RaftStore::open_or_create(dir, options().with_reserve_bytes(1 << 60))
         .unwrap()
@@ -74,23 +77,23 @@ fn sliding_logs_return_their_space_without_a_copy() {
     for round in 0..16 {
         for group in [0, 1].map(|id| store.group(id).unwrap()) {
             append_mib(&group, 1);
+            // One MiB is 64 entries.
             compact_keeping(&group, 64 * (round + 1).min(4));
         }
-        // The release of a snapshot used to make RocksDB rewrite the last level.
+        // Releasing a RocksDB snapshot must not start a compaction of the last level either.
         drop(store.database().pinned());
     }
 
+    // A memtable holds one round, so all rounds but the last are sealed. The 12 compacted rounds
+    // have two files each, because group 0 has its own column family.
     until_blocking("the drops", || {
-        (churn::counts(&store) == [15, 0, 24]).then_some(())
+        let [sealed, moved, dropped] = churn::counts(&store);
+        (sealed == 15 && moved == 0 && dropped == 24).then_some(())
     });
     store.close().unwrap();
-    assert_eq!(
-        (
-            table_bytes(&database_dir(dir.path())) / MIB,
-            copies(dir.path())
-        ),
-        (8, 0)
-    );
+
+    assert_eq!(table_bytes(&database_dir(dir.path())) / MIB, 2 * 4);
+    assert_eq!(copies(dir.path()), 0);
 }
 
 /// Entries that are compacted while they are still in the memtable are not flushed.
@@ -105,10 +108,12 @@ fn short_logs_reach_no_table() {
     }
     seal(&store);
 
+    // Of the 2 MiB, only one entry of 16 KiB per group is left, plus the small records.
     assert!(table_bytes(&database_dir(dir.path())) < 64 << 10);
 }
 
-/// Creates a store in which group `id` has an entry after its last index, and group 2 a long log. Returns the entry's key.
+/// Creates a store in which group `id` has an entry after its last index, and group 2 a long log.
+/// Returns the key of the surplus entry, as errors print it.
 fn store_with_a_wrong_last_index(dir: &Path, id: u64) -> String {
     let store = RaftStore::open_or_create(dir, options()).unwrap();
     store.group(id).unwrap().append(&entries(1..10, 1)).unwrap();
@@ -132,6 +137,7 @@ fn entries_after_a_wrong_last_index_are_kept_and_reported() {
         let dir = scratch().unwrap();
         let key = store_with_a_wrong_last_index(dir.path(), id);
 
+        // Compacting the long log of group 2 gives the store space to reclaim.
         let store = RaftStore::open_or_create(&dir, options()).unwrap();
         compact_keeping(&store.group(2).unwrap(), 0);
         settle(&store);
@@ -155,6 +161,7 @@ fn wrong_last_index_is_reported_after_a_failed_read_at_the_open_of_the_store() {
     let table = tables_of(&store, SEGMENT_FAMILY).pop().unwrap();
     store.close().unwrap();
 
+    // Byte 10 is in the first data block. The second flip restores it.
     flip(&table, 10);
     let store = RaftStore::open_or_create(&dir, options()).unwrap();
     settle(&store);
@@ -165,7 +172,8 @@ fn wrong_last_index_is_reported_after_a_failed_read_at_the_open_of_the_store() {
 }
 
 /// Entries from index 5 on are replaced after their segment was sealed. Old and new entries have
-/// the same term, so only the segment map tells them apart.
+/// the same term, so only the segment map tells them apart. Reads must return the new entries, in
+/// the running store and after a kill.
 #[test]
 fn replaced_entries_are_not_read_from_an_older_segment() {
     for id in [0, 1] {
@@ -194,6 +202,8 @@ fn replaced_entries_are_not_read_from_an_older_segment() {
     }
 }
 
+/// One thread writes until the store has moved the live entries out of 20 segments. Meanwhile,
+/// every read of the group that owns these entries must succeed.
 #[test]
 fn reads_find_entries_while_they_move() {
     let dir = scratch().unwrap();
@@ -204,7 +214,7 @@ fn reads_find_entries_while_they_move() {
         let writer = scope.spawn(|| {
             until_blocking("many moves", || {
                 (0..8).for_each(|_| churn::step(&store).unwrap());
-                (churn::counts(&store)[1] >= 20).then_some(())
+                (store.stats().segments_moved >= 20).then_some(())
             });
         });
         while !writer.is_finished() {
@@ -229,20 +239,15 @@ fn idle_log_moves_once() {
         seal(&store);
         store.destroy_group(2).unwrap();
         until_blocking("a drop", || {
-            (churn::counts(&store)[2] == turn).then_some(())
+            (store.stats().segments_dropped == turn).then_some(())
         });
     }
 
-    assert_eq!(churn::counts(&store)[1], 1);
-    assert_eq!(
-        store
-            .group(1)
-            .unwrap()
-            .read_entries(1..65, None)
-            .unwrap()
-            .len(),
-        64
-    );
+    assert_eq!(store.stats().segments_moved, 1);
+
+    // The MiB of the idle group consists of 64 entries.
+    let idle = store.group(1).unwrap();
+    assert_eq!(idle.read_entries(1..65, None).unwrap().len(), 64);
 }
 
 /// All data of 1,500 small groups is live, so reclaiming must keep every SST file.
@@ -253,6 +258,9 @@ fn idle_log_moves_once() {
 fn store_of_many_idle_groups_is_not_rewritten() {
     let dir = scratch().unwrap();
     let store = RaftStore::open_or_create(&dir, options()).unwrap();
+
+    // The groups take turns to append three entries each. A third of them also get a snapshot,
+    // which is small enough to be stored in the database.
     for (index, id) in (1..=3).flat_map(|index| (0..1_500).map(move |id| (index, id))) {
         let group = store.group(id).unwrap();
         group.append(&[entry(index, 1, vec![7; 4 << 10])]).unwrap();
@@ -294,11 +302,12 @@ fn size_of_a_compacted_log_with_mixed_entries_is_known() {
 
             log.chunks(per_write)
                 .for_each(|write| group.append(write).unwrap());
-            compact_keeping(&group, kept.0 as u64);
+            let (kept_count, kept_size) = kept;
+            compact_keeping(&group, kept_count as u64);
 
             let found = store.largest_groups(1).unwrap()[0].sst_bytes;
             assert!(
-                found.abs_diff((kept.0 * kept.1) as u64) < 100_000,
+                found.abs_diff((kept_count * kept_size) as u64) < 100_000,
                 "{found} bytes for {kept:?}"
             );
             store.destroy_group(id).unwrap();
@@ -306,6 +315,8 @@ fn size_of_a_compacted_log_with_mixed_entries_is_known() {
     }
 }
 
+/// A compaction deletes 499 small entries, and keeps one of 3 MiB. The reported size must be 3 MiB
+/// to the KiB, before and after a reopen.
 #[test]
 fn size_of_a_log_with_one_large_entry_is_known() {
     let dir = scratch().unwrap();
@@ -319,7 +330,8 @@ fn size_of_a_log_with_one_large_entry_is_known() {
             compact_keeping(&group, 1);
         }
 
-        assert_eq!(store.largest_groups(1).unwrap()[0].sst_bytes >> 10, 3 << 10);
+        let size_kib = store.largest_groups(1).unwrap()[0].sst_bytes / 1024;
+        assert_eq!(size_kib, 3 * 1024);
     }
 }
 
@@ -351,21 +363,21 @@ fn running_store_replaces_a_corrupt_table_of_the_states() {
             drop(store);
         }
 
+        // A dropped store has not replaced the file yet, so the following close must do that.
         let store = RaftStore::open_or_create(&dir, options()).unwrap();
         assert_eq!(store.sst_corruption().is_empty(), is_closed);
         store.close().unwrap();
 
         let store = RaftStore::open_or_create(&dir, options()).unwrap();
-        assert!(
-            churn::is_intact(&store).unwrap()
-                && store.sst_corruption().is_empty()
-                && !table.exists()
-        );
+        assert!(churn::is_intact(&store).unwrap());
+        assert!(store.sst_corruption().is_empty());
+        assert!(!table.exists());
         assert_eq!(store.group(2).unwrap().hard_state(), hard_state(7, 3, 0));
     }
 }
 
-/// Returns the table that has the entries of group 100 alone.
+/// Creates the groups 1 to 100 with the entries 1 to 8. The first 99 groups share a segment.
+/// Returns the SST file of the second segment, which has only group 100.
 fn make_hundred_groups(dir: &Path) -> PathBuf {
     let store = RaftStore::open_or_create(dir, options()).unwrap();
     for id in 1..=100 {
@@ -399,6 +411,8 @@ fn corrupt_segment_refuses_only_its_groups_and_ends_with_them() {
     });
 }
 
+/// The segment of group 100 is deleted, or the magic number at its end is corrupt. The open must
+/// fail, and name the entries that the file held.
 #[test]
 fn lost_segment_is_reported_with_its_groups_and_indexes() {
     let losses: [fn(&Path); 2] = [
@@ -418,6 +432,9 @@ fn lost_segment_is_reported_with_its_groups_and_indexes() {
     }
 }
 
+/// The segment map stores which segment has which entries, in records called extents. The extent of
+/// group 100 is overwritten with that of group 99. The open must name the record, and keep the
+/// segment of group 100.
 #[test]
 fn corrupt_record_of_the_map_is_refused() {
     let dir = scratch().unwrap();
@@ -441,6 +458,8 @@ fn corrupt_record_of_the_map_is_refused() {
 fn corrupt_live_entry_keeps_only_its_own_segment() {
     let dir = scratch().unwrap();
     let store = RaftStore::open_or_create(&dir, options()).unwrap();
+
+    // Each segment begins with a few entries of group 1 or 2, followed by 2 MiB of group 3.
     for id in [1, 2] {
         store.group(id).unwrap().append(&entries(1..9, 1)).unwrap();
         append_mib(&store.group(3).unwrap(), 2);
@@ -449,7 +468,7 @@ fn corrupt_live_entry_keeps_only_its_own_segment() {
 
     let tables = tables_of(&store, SEGMENT_FAMILY);
     flip(&tables[0], 100);
-    // Only dead entries are corrupt here.
+    // This offset is among the entries of group 3, which is destroyed next.
     flip(&tables[1], 1 << 20);
 
     store.destroy_group(3).unwrap();
@@ -462,11 +481,13 @@ fn corrupt_live_entry_keeps_only_its_own_segment() {
         store.group(2).unwrap().read_entries(1..9, None).unwrap(),
         entries(1..9, 1)
     );
+
+    // The store still accepts writes.
     append_mib(&store.group(3).unwrap(), 1);
 }
 
-/// The application writes 47 MiB under a memtable budget of 1 MiB, of which the store may use twice
-/// as much.
+/// The application writes 3,000 rows of 16 KiB (47 MiB) while its compactions lag. Under a memtable
+/// budget of 1 MiB, the memtables must never exceed 2 MiB.
 ///
 /// Regression: the memtable of the application grew to 96 MiB while its compactions lagged.
 #[test]
@@ -487,6 +508,7 @@ fn writes_wait_for_compactions_within_a_memory_budget() {
     .unwrap();
 
     for number in 0..3_000u64 {
+        // Sixteen groups take turns to append their next entry.
         let group = store.group(number % 16).unwrap();
         let entries = entries(number / 16 + 1..number / 16 + 2, 1);
         group
@@ -510,6 +532,8 @@ fn quick_open_of_many_groups_reads_little() {
     let dir = scratch().unwrap();
     let mut ids = Vec::from_iter(0..600);
     let store = RaftStore::open_or_create(&dir, options().with_memtable_bytes(1 << 20)).unwrap();
+
+    // Each group gets 12 entries, of which 6 are applied.
     for index in 1..=12 {
         for group in ids.iter().map(|id| store.group(*id).unwrap()) {
             let entries = [entry(index, 1, vec![7; 1 << 10])];
@@ -525,7 +549,8 @@ fn quick_open_of_many_groups_reads_little() {
 
     fastrand::Rng::with_seed(raft_rocks_testkit::environment::seed()).shuffle(&mut ids);
     let before = common::bytes_read();
-    // Small groups share blocks. This is the cache of the default memtables.
+    // Small groups share blocks, so the result depends on the block cache. Use the size that a
+    // store with default memtables has.
     let cached = options().with_block_cache_bytes(32 << 20);
     let store = RaftStore::open_or_create(&dir, cached.with_verify(VerifyOnOpen::Quick)).unwrap();
     ids.iter()
@@ -536,8 +561,8 @@ fn quick_open_of_many_groups_reads_little() {
     assert!(read <= 3 * size, "{read} of {size} bytes");
 }
 
-/// 100 rounds of installing a snapshot and compacting may leave two tombstones each; pinned readers
-/// keep them all countable.
+/// A group installs a snapshot, appends and compacts, 100 times. Each round may leave at most two
+/// tombstones, which are RocksDB's records of deletions.
 ///
 /// Regression: the tombstones overlapped, so the memory for their fragments grew quadratically.
 #[test]
@@ -551,6 +576,7 @@ fn installations_between_compactions_leave_few_tombstones() {
         group.apply_snapshot(&snapshot(index, 1, &[1], "")).unwrap();
         group.append(&entries(index + 1..index + 30, 1)).unwrap();
         compact_keeping(&group, 10);
+        // A pinned reader keeps the flush from discarding the tombstones of this round.
         readers.push(store.database().pinned());
     }
     seal(&store);
@@ -563,7 +589,8 @@ fn installations_between_compactions_leave_few_tombstones() {
     assert!((100..=200).contains(&tombstones), "{tombstones}");
 }
 
-/// Under a memory budget of 2 MiB, even full segments are small files.
+/// Under a memory budget of 2 MiB, even full segments are small files. After 32 MiB of appends, no
+/// file may have reached 2 MiB, because that would show a merge.
 ///
 /// Regression: the store merged them, which wrote each entry a third time.
 #[test]

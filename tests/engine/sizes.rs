@@ -19,6 +19,8 @@ fn disk_usage_equals_the_lengths_of_the_files() {
     row.write().unwrap();
     drop((group, store));
 
+    // The open flushes the 2 MiB of entries and the row to SST files. The next MiB stays in the
+    // WAL.
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     let group = store.group(1).unwrap();
     let voters = conf_state(&[1]);
@@ -28,12 +30,19 @@ fn disk_usage_equals_the_lengths_of_the_files() {
     let usage = store.disk_usage().unwrap();
     let tables = common::table_bytes(&common::database_dir(dir.path()));
     assert_eq!(usage.log_bytes + usage.application_bytes, tables);
+
+    // The divisions round away the overhead of the file formats.
     assert_eq!(usage.application_bytes / 10_000, 30);
     assert_eq!(usage.snapshot_bytes / 1000, 100);
-    assert_eq!((usage.wal_bytes / MIB, usage.reserve_bytes), (1, 2 * MIB));
+    assert_eq!(usage.wal_bytes / MIB, 1);
+    // The store's directory and the WAL directory each have a reserve.
+    assert_eq!(usage.reserve_bytes, 2 * MIB);
+    // 2 MiB of flushed entries, 1 MiB of WAL and 2 MiB of reserves; the rest is below 1 MiB.
     assert_eq!(usage.total_bytes() / MIB, 5);
 }
 
+/// Groups 6 and 7 have written the most, but are compacted or destroyed, and must not be listed.
+/// Group 8 has the most entries, but they are tiny, so it comes last.
 #[test]
 fn largest_groups_are_those_with_the_most_live_bytes() {
     let dir = tempfile::tempdir().unwrap();
@@ -52,6 +61,8 @@ fn largest_groups_are_those_with_the_most_live_bytes() {
         let mib = |bytes: u64| (bytes + MIB / 2) / MIB;
         Vec::from_iter(sizes.map(|size| (size.group, size.entries, mib(size.sst_bytes))))
     };
+
+    // Each row is (group, entries, rounded MiB). `append_mib` writes 64 entries per MiB.
     assert_eq!(largest(9), [(5, 128, 2), (0, 64, 1), (8, 998, 0)]);
     assert_eq!(largest(1), [(5, 128, 2)]);
 }

@@ -14,6 +14,7 @@ use raft_rocks::{
     SnapshotRequest, StoreOptions,
 };
 
+/// The length of a snapshot that gets a file. Snapshots of up to 64 KiB are stored in the database.
 const LARGE: usize = 700_000;
 
 fn by_reference() -> StoreOptions {
@@ -22,6 +23,7 @@ fn by_reference() -> StoreOptions {
     options
 }
 
+/// Returns random bytes, which are the same in each call with the same length.
 fn data(len: usize) -> Vec<u8> {
     let mut data = vec![0; len];
     fastrand::Rng::with_seed(len as u64).fill(&mut data);
@@ -78,6 +80,7 @@ fn newer_snapshot_replaces_the_older_and_its_file() {
         .unwrap();
     let first = snapshot_files(dir.path());
 
+    // A snapshot at a later index replaces the file.
     storage
         .create_snapshot(5, &conf_state(&[1]), &data(LARGE + 1))
         .unwrap();
@@ -85,11 +88,13 @@ fn newer_snapshot_replaces_the_older_and_its_file() {
     assert_eq!((first.len(), second.len()), (1, 1));
     assert_ne!(first, second);
 
+    // A small snapshot at the same index replaces it too, and needs no file.
     storage
         .create_snapshot(5, &conf_state(&[1]), b"small")
         .unwrap();
     assert!(snapshot_files(dir.path()).is_empty());
 
+    // A snapshot at an earlier index is refused.
     let older = storage
         .create_snapshot(4, &conf_state(&[1]), b"")
         .unwrap_err();
@@ -112,6 +117,7 @@ fn refused_snapshot_leaves_no_file() {
     storage.append(&entries(1..10, 1)).unwrap();
     storage.set_hard_state(&hard_state(1, 1, 8)).unwrap();
 
+    // Index 5 is below the commit index 8.
     let old = storage
         .apply_snapshot(&snapshot(5, 1, &[1], data(LARGE)))
         .unwrap_err();
@@ -126,6 +132,7 @@ fn refused_snapshot_leaves_no_file() {
         "{old}"
     );
 
+    // Index 10 is after the end of the log.
     let ahead = storage
         .create_snapshot(10, &conf_state(&[1]), &data(LARGE))
         .unwrap_err();
@@ -134,6 +141,7 @@ fn refused_snapshot_leaves_no_file() {
         "{ahead}"
     );
 
+    // The staged snapshot claims term 9 for entry 6, which has term 1.
     let mut staged = storage.stage_snapshot(6, 9, &conf_state(&[1])).unwrap();
     staged.write_all(b"of another term").unwrap();
     assert!(
@@ -158,14 +166,16 @@ fn open_deletes_unreferenced_snapshot_files() {
 
     // Leftovers of crashes: before the rename, before the record, and after the destruction of a
     // group.
-    for name in [(0, 7, ".snap.tmp"), (0, 8, ".snap"), (77, 1, ".snap")] {
-        let name = format!("{:016x}-{:016x}-{:016x}-0{}", name.0, name.1, 1, name.2);
+    let term = 1;
+    for (group, index, suffix) in [(0, 7, ".snap.tmp"), (0, 8, ".snap"), (77, 1, ".snap")] {
+        let name = format!("{group:016x}-{index:016x}-{term:016x}-0{suffix}");
         std::fs::write(dir.path().join("snapshots").join(name), "").unwrap();
     }
     let foreign = dir.path().join("snapshots/notes.snap");
     std::fs::write(&foreign, "foreign").unwrap();
     assert_eq!(snapshot_files(dir.path()).len(), 5);
 
+    // The open keeps only the current snapshot, and the file whose name is not one of the store's.
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(
         snapshot_files(dir.path()).len(),
@@ -196,6 +206,7 @@ fn reference_payload_carries_a_descriptor_only() {
     let reference = SnapshotReference::from_bytes(&message.data).unwrap();
     assert_eq!((reference.index, reference.data_bytes), (7, LARGE as u64));
 
+    // The follower has no staged file yet.
     let follower = RaftMachineStorage::open_or_create(to.path(), by_reference()).unwrap();
     let missing = follower.apply_snapshot(&message).unwrap_err();
     assert!(
@@ -213,6 +224,7 @@ fn reference_payload_carries_a_descriptor_only() {
         writer.finish().unwrap()
     };
 
+    // The staged file has other data than the reference describes.
     let wrong = receive(&data(LARGE - 1));
     assert!(
         follower
@@ -222,15 +234,10 @@ fn reference_payload_carries_a_descriptor_only() {
             .write()
             .is_err()
     );
-    assert_eq!(
-        (
-            follower.last_index().unwrap(),
-            snapshot_files(to.path()).len()
-        ),
-        (0, 0),
-        "files were left"
-    );
+    assert_eq!(follower.last_index().unwrap(), 0);
+    assert_eq!(snapshot_files(to.path()).len(), 0, "files were left");
 
+    // The staged file is a copy of the leader's data.
     let mut sent = leader.open_snapshot().unwrap().unwrap();
     assert_eq!(*sent.reference(), reference);
     let mut writer = follower.stage_snapshot(7, 3, &conf_state(&[1, 2])).unwrap();
@@ -281,6 +288,7 @@ fn producer_gets_one_request_at_a_time() {
     storage.append(&entries(1..10, 1)).unwrap();
     storage.set_applied(8).unwrap();
 
+    // Without a snapshot or a producer, nothing could replace compacted entries.
     assert_unavailable(&storage, 0);
     assert!(matches!(
         storage.compact(6),
@@ -295,14 +303,12 @@ fn producer_gets_one_request_at_a_time() {
     storage.set_snapshot_producer(Some(Arc::new(move |request| sender.send(request).unwrap())));
     storage.compact(6).unwrap();
 
+    // Two calls for node 2 cause one request.
     assert_unavailable(&storage, 0);
     assert_unavailable(&storage, 0);
     let request = requests.try_recv().unwrap();
-    assert_eq!(
-        (request.index(), request.to()),
-        (5, 2),
-        "the log starts after index 5"
-    );
+    assert_eq!(request.index(), 5, "the log starts after index 5");
+    assert_eq!(request.to(), 2);
     assert!(requests.try_recv().is_err(), "one request at a time");
 
     request
@@ -312,6 +318,7 @@ fn producer_gets_one_request_at_a_time() {
     drop(request);
     assert_eq!(storage.snapshot(8, 2).unwrap().get_metadata().index, 8);
 
+    // The first request is answered, so a call for a newer snapshot causes another one.
     assert_unavailable(&storage, 9);
     assert_eq!(requests.try_recv().unwrap().index(), 9);
 
@@ -322,6 +329,7 @@ fn producer_gets_one_request_at_a_time() {
     );
 }
 
+/// Asks for a snapshot for node 2 at `request_index` or later, and asserts that none is ready.
 fn assert_unavailable(storage: &RaftMachineStorage, request_index: u64) {
     let error = storage.snapshot(request_index, 2).unwrap_err();
     assert_eq!(
@@ -330,7 +338,8 @@ fn assert_unavailable(storage: &RaftMachineStorage, request_index: u64) {
     );
 }
 
-/// Regression: after a compaction past the stored snapshot, sending it would leave a gap.
+/// The stored snapshot is at index 3, and a producer allows a compaction to index 7. The snapshot
+/// must then be unavailable, because a follower could not get the entries 4 to 6 after it.
 #[test]
 fn snapshot_older_than_the_log_is_not_sent() {
     let dir = tempfile::tempdir().unwrap();
@@ -347,7 +356,7 @@ fn snapshot_older_than_the_log_is_not_sent() {
     assert_unavailable(&storage, 0);
 }
 
-/// One thread keeps replacing the snapshot file while another reads it.
+/// One thread keeps replacing the snapshot file while another reads it. Every read must succeed.
 ///
 /// Regression: the old file was deleted while the state in memory still named it, and the read
 /// reported corruption.
@@ -376,7 +385,8 @@ fn read_finds_a_snapshot_during_its_replacement() {
     });
 }
 
-/// A snapshot is staged, and its group is then destroyed and created again.
+/// A snapshot is staged, and its group is then destroyed and created again. The new group must
+/// refuse the staged snapshot.
 ///
 /// Regression: the file was deleted with the group, and a record that named it prevented the next
 /// open.
@@ -439,6 +449,8 @@ impl Drop for CompactsOnDrop {
     }
 }
 
+/// Removing a producer drops it, and this producer then calls `compact`. That must not deadlock.
+///
 /// Regression: the producer was dropped under the lock that its last call needs.
 #[test]
 fn producer_can_use_the_storage_in_its_drop() {
@@ -470,6 +482,7 @@ fn stand_alone_writes_keep_entries_without_a_conflict() {
     let storage = follower_with_tail(dir.path());
     let own = |index| snapshot(index, 1, &[1, 2], data(LARGE));
 
+    // Each write agrees with the log, but ends before its last entry, 10.
     for result in [
         storage.apply_snapshot(&own(7)),
         storage.apply_snapshot(&own(9)),
@@ -507,19 +520,22 @@ fn stand_alone_writes_keep_entries_without_a_conflict() {
         "{error}"
     );
 
+    // The refused writes have changed nothing.
     assert_eq!(
         storage.read_entries(1..11, None).unwrap(),
         entries(1..11, 1)
     );
     assert!(snapshot_files(dir.path()).is_empty());
 
+    // Entry 8 is not committed, so a snapshot of another term there does replace the log.
     storage
         .apply_snapshot(&snapshot(8, 2, &[1, 2], "conflict"))
         .unwrap();
     assert_eq!(storage.log_range(), 9..9);
 }
 
-/// A follower that has requested a snapshot restores it even if its log matches.
+/// A follower that has requested a snapshot restores it even if its log matches. `write_ready` must
+/// therefore accept the snapshot at index 7, and delete the whole log, which reached index 10.
 #[test]
 fn snapshot_of_a_ready_replaces_a_matching_log() {
     use raft::eraftpb::{Message, MessageType};
@@ -527,14 +543,16 @@ fn snapshot_of_a_ready_replaces_a_matching_log() {
     let storage = follower_with_tail(dir.path());
     let logger = slog::Logger::root(slog::Discard, slog::o!());
     let mut node = raft::RawNode::new(&raft::Config::new(1), storage.clone(), &logger).unwrap();
-    node.raft.become_follower(1, 2);
+    let term = 1;
+    let leader = 2;
+    node.raft.become_follower(term, leader);
     node.request_snapshot().unwrap();
 
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgSnapshot);
-    message.from = 2;
+    message.from = leader;
     message.to = 1;
-    message.term = 1;
+    message.term = term;
     message.set_snapshot(snapshot(7, 1, &[1, 2], "state"));
     node.step(message).unwrap();
 

@@ -28,7 +28,8 @@ fn receive_entry(node: &mut RawNode<RaftMachineStorage>) {
     node.step(message).unwrap();
 }
 
-/// The submitted write of an entry fails, so the entry exists only in memory.
+/// The submitted write of an entry fails, so the entry exists only in memory. No node may start on
+/// any group of this store. After a reopen, the node receives the entry again and persists it.
 ///
 /// Regression: the new node found the entry in memory, and acknowledged it without another write.
 #[test]
@@ -54,10 +55,8 @@ fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
     drop((node, storage));
 
     let storage = store.group(1).unwrap();
-    assert_eq!(
-        (storage.last_index(), storage.persisted_index()),
-        (Ok(1), 0)
-    );
+    assert_eq!(storage.last_index(), Ok(1));
+    assert_eq!(storage.persisted_index(), 0);
     assert!(matches!(refusal(&storage), Error(Reason::Poisoned { .. })));
     assert!(matches!(refusal(&other), Error(Reason::Poisoned { .. })));
 
@@ -70,6 +69,8 @@ fn node_does_not_start_after_a_failed_write_until_the_store_is_reopened() {
     assert_eq!(storage.persisted_index(), 1);
 }
 
+/// Group 1 has three submitted entries whose write is held up. A node of group 2 must start at
+/// once, and a node of group 1 only after these entries are persisted.
 #[test]
 fn start_waits_for_the_submitted_writes_of_its_group_only() {
     let dir = scratch().unwrap();
@@ -84,6 +85,7 @@ fn start_waits_for_the_submitted_writes_of_its_group_only() {
 
     std::thread::scope(|scope| {
         let start = scope.spawn(|| start_node(2, &storage).map(|_| storage.persisted_index()));
+        // The start waits by queuing a request for a sync, which counts as a write.
         until_blocking("the start waits or has ended", || {
             (start.is_finished() || store.stats().writes > writes).then_some(())
         });
@@ -93,6 +95,7 @@ fn start_waits_for_the_submitted_writes_of_its_group_only() {
     });
 }
 
+/// The first start of a node must sync the three unsynced entries. The second has nothing to sync.
 #[test]
 fn start_syncs_unsynced_writes_once() {
     let dir = scratch().unwrap();
@@ -121,7 +124,7 @@ fn node_does_not_start_on_a_destroyed_group() {
 }
 
 /// Each invalid configuration has no voter, id 0, a repeated id, or inconsistent fields for joint
-/// consensus.
+/// consensus. Each call that stores a configuration must refuse it, and change nothing.
 ///
 /// Regression: after a snapshot with an empty configuration, the restarted node was no member of
 /// its group.
@@ -139,9 +142,13 @@ fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
     storage.set_applied(2).unwrap();
 
     let [mut joint, mut demoting, mut leaving] = [(); 3].map(|()| members.clone());
+    // These two fields are valid only in a joint configuration, which has outgoing voters.
     demoting.learners_next = vec![3];
     leaving.auto_leave = true;
+    // Node 2 cannot be both a learner and an outgoing voter.
     joint.voters_outgoing = vec![1, 2];
+
+    // The pairs are (voters, learners).
     let invalid = [
         ConfState::default(),
         ([], [1]).into(),
@@ -162,15 +169,15 @@ fn writes_refuse_a_configuration_that_a_node_cannot_start_with() {
             assert_eq!(result.map_err(|e| e.kind()), Err(InvalidInput), "{conf:?}");
         }
     }
+
+    // The initialization of a group is checked with all but the empty configuration.
     for conf in &invalid[1..] {
         let result = empty.initialize_with_conf_state(conf.clone());
         assert_eq!(result.map_err(|e| e.kind()), Err(InvalidInput), "{conf:?}");
     }
 
-    assert_eq!(
-        (storage.conf_state(), storage.applied_index()),
-        (members, 2)
-    );
+    assert_eq!(storage.conf_state(), members);
+    assert_eq!(storage.applied_index(), 2);
     assert_eq!(store.groups().unwrap(), [1]);
 }
 
@@ -186,6 +193,7 @@ fn first_configuration_cannot_follow_from_a_log_without_the_initial_members() {
     addition.set_entry_type(raft::eraftpb::EntryType::EntryConfChange);
     storage.append(&[entry(1, 1, ""), addition]).unwrap();
 
+    // Adding node 4 to an empty configuration would make it the only voter.
     let alone = ([4], []).into();
     let applied = storage.set_applied_and_conf_state(2, &alone);
     assert_refused(applied, ErrorKind::InvalidInput, "compact entry 1");
@@ -195,6 +203,7 @@ fn first_configuration_cannot_follow_from_a_log_without_the_initial_members() {
         "compact entry 1",
     );
 
+    // Once the initial members are stored, the addition is accepted.
     storage
         .set_applied_and_conf_state(1, &([1, 2, 3], []).into())
         .unwrap();

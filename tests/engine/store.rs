@@ -22,6 +22,8 @@ fn groups_are_independent_and_listed() {
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     assert_eq!(store.groups().unwrap(), [0_u64; 0]);
 
+    // The groups get logs of different lengths, and vote for their own id. Group 0 votes for node
+    // 1, because 0 means no vote.
     for (nth, id) in GROUPS.into_iter().enumerate() {
         let group = store.group(id).unwrap();
         assert_eq!(group.last_index().unwrap(), 0, "group {id} is not empty");
@@ -34,14 +36,13 @@ fn groups_are_independent_and_listed() {
     assert_eq!(store.groups().unwrap(), GROUPS);
     for (nth, id) in GROUPS.into_iter().enumerate() {
         let group = store.group(id).unwrap();
-        assert_eq!(
-            (group.group_id(), group.last_index().unwrap()),
-            (id, 2 + nth as u64)
-        );
+        assert_eq!(group.group_id(), id);
+        assert_eq!(group.last_index().unwrap(), 2 + nth as u64);
         assert_eq!(group.hard_state().vote, id.max(1));
     }
 }
 
+/// Small rows must take less than three times their own size in the memtable.
 #[test]
 fn rows_of_the_application_take_little_memory_beside_their_bytes() {
     const ROWS: u64 = 10_000;
@@ -51,6 +52,7 @@ fn rows_of_the_application_take_little_memory_beside_their_bytes() {
 
     let mut batch = storage.batch();
     for number in 0..ROWS {
+        // A key of 5 + 35 digits and an empty value add up to `ROW_BYTES`.
         batch = batch.put("rows", format!("{number:05}{:035}", 0), "");
     }
     batch.write().unwrap();
@@ -88,6 +90,7 @@ fn destroyed_group_is_deleted_and_its_handles_fail() {
     for id in GROUPS {
         let group = store.group(id).unwrap();
         group.append(&entries(1..100, 1)).unwrap();
+        // A snapshot of more than 64 KiB is stored in a file.
         group
             .create_snapshot(50, &conf_state(&[1]), &[1; 100_000])
             .unwrap();
@@ -108,17 +111,15 @@ fn destroyed_group_is_deleted_and_its_handles_fail() {
 
     assert_eq!(store.groups().unwrap(), [1, 2]);
     assert_eq!(snapshot_files(dir.path()).len(), 2);
+
+    // Destroying a group that never existed is no error.
     store.destroy_group(77).unwrap();
 
+    // The id of a destroyed group can be used again, and the new group starts empty.
     let recreated = store.group(0).unwrap();
-    assert_eq!(
-        (
-            recreated.log_range().start,
-            recreated.last_index().unwrap(),
-            recreated.hard_state().term
-        ),
-        (1, 0, 0)
-    );
+    assert_eq!(recreated.log_range().start, 1);
+    assert_eq!(recreated.last_index().unwrap(), 0);
+    assert_eq!(recreated.hard_state().term, 0);
     recreated.append(&entries(1..3, 1)).unwrap();
 
     drop((recreated, store));
@@ -147,6 +148,7 @@ fn application_data_and_applied_index_are_one_write() {
         .write()
         .unwrap();
 
+    // Index 9 is after the end of the log, so the row of this batch must not be written either.
     let refused = storage
         .batch()
         .put("kv", "x", "lost")
@@ -158,15 +160,14 @@ fn application_data_and_applied_index_are_one_write() {
     ));
     drop(storage);
 
-    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     // The options need not name an existing column family.
+    let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
     let db = storage.store().database();
     assert_eq!(db.get("kv", "x").unwrap().unwrap(), b"1");
     assert_eq!(db.get("kv", "y").unwrap(), None);
-    assert_eq!(
-        (storage.applied_index(), storage.hard_state().commit),
-        (3, 3)
-    );
+    assert_eq!(storage.applied_index(), 3);
+    // An applied entry is committed, so `set_applied` has raised the commit index too.
+    assert_eq!(storage.hard_state().commit, 3);
 }
 
 #[test]
@@ -191,17 +192,22 @@ fn application_cannot_write_to_the_raft_family() {
     );
 }
 
+/// Opens a database of the application with the column families `raft` and `mine`.
 fn foreign_database(dir: &std::path::Path) -> Arc<DB> {
     let mut options = rocksdb::Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
-    // This extractor and filter make a plain seek skip keys.
+    // With a prefix extractor and its filter, a plain seek can skip keys with another prefix. The
+    // store must find all its records nevertheless.
     options.set_prefix_extractor(rocksdb::SliceTransform::create_fixed_prefix(15));
     options.set_memtable_prefix_bloom_ratio(0.2);
     let families = ["raft", "mine"].map(|name| (name, options.clone()));
     Arc::new(DB::open_cf_with_opts(&options, dir, families).unwrap())
 }
 
+/// The store uses the family `raft` of the application's database; a family that does not exist is
+/// refused. Each group appends 99 entries, applies and compacts 40, and writes one row to the
+/// family `mine`. All of this must survive a reopen.
 #[test]
 fn store_works_in_a_family_of_the_application() {
     let dir = tempfile::tempdir().unwrap();
@@ -244,20 +250,15 @@ fn store_works_in_a_family_of_the_application() {
     assert_eq!(store.groups().unwrap(), GROUPS);
     for id in GROUPS {
         let group = store.group(id).unwrap();
-        assert_eq!(
-            (
-                group.log_range().start,
-                group.last_index().unwrap(),
-                group.applied_index()
-            ),
-            (41, 99, 40)
-        );
-        assert_eq!(group.read_entries(41..100, None).unwrap().len(), 59);
+        assert_eq!(group.log_range().start, 41);
+        assert_eq!(group.last_index().unwrap(), 99);
+        assert_eq!(group.applied_index(), 40);
+        assert_eq!(group.read_entries(41..100, None).unwrap().len(), 100 - 41);
     }
     assert_eq!(
         db.iterator_cf(&db.cf_handle("mine").unwrap(), rocksdb::IteratorMode::Start)
             .count(),
-        5
+        GROUPS.len()
     );
 }
 
@@ -339,6 +340,8 @@ fn open_refuses_a_family_with_other_data() {
     assert!(found.contains("foreign key"), "{error}");
 }
 
+/// Four groups replace their entries from index 150 on. Reads must return the same log whether the
+/// cache holds none, some or all of the entries.
 #[test]
 fn reads_are_independent_of_the_cache_budget() {
     for budget in [0, 10_000, 1 << 20] {
@@ -364,6 +367,7 @@ fn reads_are_independent_of_the_cache_budget() {
                 expected,
                 "budget {budget}"
             );
+            // Entry 170 is at position 169, because the log starts at index 1.
             assert_eq!(group.read_entries(170..180, None).unwrap(), expected[169..]);
         }
     }
@@ -387,8 +391,11 @@ fn readers_see_whole_states_during_writes() {
     });
 }
 
+/// Replaces the uncommitted end of the log in each round, with the round as the term. Some rounds
+/// also compact the log or install a snapshot.
 fn replace_tails(storage: &RaftMachineStorage) {
     for round in 2..400u64 {
+        // The remainders only vary the start and the length of the new entries.
         let from = storage.hard_state().commit + 1 + round % 40;
         storage
             .append(&entries(from..from + 50 + round % 20, round))
@@ -409,6 +416,7 @@ fn replace_tails(storage: &RaftMachineStorage) {
     }
 }
 
+/// Reads the log, and asserts that its indexes are consecutive and its terms never decrease.
 fn read_whole_log(storage: &RaftMachineStorage) {
     let range = storage.log_range();
     match storage.read_entries(range.clone(), None) {
@@ -430,6 +438,9 @@ fn read_whole_log(storage: &RaftMachineStorage) {
     }
 }
 
+/// Two stores use different column families of one database. The second must start empty, and keep
+/// the snapshot file of the first.
+///
 /// Regression: two stores in one database shared a snapshot directory and deleted each other's
 /// files.
 #[test]
@@ -448,6 +459,7 @@ fn families_of_a_database_are_separate_stores() {
     assert_eq!(two.last_index().unwrap(), 0);
     assert!(one.open_snapshot().unwrap().is_some());
 
+    // A family that is in use cannot be opened again, whatever the snapshot directory.
     let mut with_other_dir = options.clone();
     with_other_dir.snapshot_dir = Some(dir.path().join("other"));
     let other_dir =
@@ -464,7 +476,8 @@ fn families_of_a_database_are_separate_stores() {
     );
 }
 
-/// Appends of other groups evict the entries of group 0 from the cache while they are read.
+/// Appends of other groups evict the entries of group 0 from the cache while they are read. Each
+/// read must still return all 5,000 entries.
 ///
 /// Regression: a read reported corruption if the cache shrank between its steps.
 #[test]
@@ -494,7 +507,7 @@ fn destroy_group_ignores_files_it_cannot_delete() {
     let store = RaftStore::open_or_create(dir.path(), unsynced()).unwrap();
     let held = store.group(5).unwrap();
     held.append(&entries(1..10, 1)).unwrap();
-    // A directory of that name cannot be deleted as a file.
+    // The name is that of a snapshot file of group 5, but a directory cannot be deleted as a file.
     std::fs::create_dir(dir.path().join("snapshots/0000000000000005-1-1-9.snap")).unwrap();
 
     store.destroy_group(5).unwrap();
@@ -502,13 +515,8 @@ fn destroy_group_ignores_files_it_cannot_delete() {
         held.append(&entries(10..11, 1)),
         Err(Error(Reason::GroupDestroyed { group: 5 }))
     ));
-    assert_eq!(
-        (
-            store.groups().unwrap(),
-            store.group(5).unwrap().last_index().unwrap()
-        ),
-        (vec![], 0)
-    );
+    assert!(store.groups().unwrap().is_empty());
+    assert_eq!(store.group(5).unwrap().last_index().unwrap(), 0);
 }
 
 #[test]
@@ -528,6 +536,8 @@ fn store_reopens_right_after_close() {
     }
 }
 
+/// `close` fails while other handles exist, and its error counts them. Even a staged snapshot alone
+/// keeps the store locked.
 #[test]
 fn close_names_open_handles_and_staged_snapshots() {
     let dir = tempfile::tempdir().unwrap();
@@ -546,6 +556,8 @@ fn close_names_open_handles_and_staged_snapshots() {
     let two = store.group(2).unwrap();
     let staged = one.stage_snapshot(1, 1, &conf_state(&[1])).unwrap();
 
+    // The counts are (store handles, group handles, staged snapshots). A failed `close` still
+    // consumes its own handle.
     assert_eq!(left(store.clone().close()), (1, 2, 1));
     assert_eq!(left(two.close()), (1, 1, 1));
     drop(one);
@@ -556,6 +568,8 @@ fn close_names_open_handles_and_staged_snapshots() {
     open().unwrap().close().unwrap();
 }
 
+/// The row `a3` is written after two readers were created. Only the reader that is not pinned may
+/// see it.
 #[test]
 fn pinned_reader_sees_one_moment() {
     let dir = tempfile::tempdir().unwrap();

@@ -12,6 +12,7 @@ use crate::common::{
 };
 use crate::group_commit::{hold_up, report};
 
+/// Opens the groups 0 to `N - 1`.
 fn groups<const N: usize>(store: &RaftStore) -> [RaftMachineStorage; N] {
     std::array::from_fn(|id| store.group(id as u64).unwrap())
 }
@@ -22,6 +23,8 @@ fn push_next(batch: StoreBatch, group: &RaftMachineStorage) -> StoreBatch {
     batch.push(group.batch().append(&entries(next..next + 1, 1)))
 }
 
+/// Eight threads each fill a batch with two parts for their own group; the second part replaces
+/// entry 3 of the first. The merged batch must take one write and one sync.
 #[test]
 fn batches_of_threads_are_merged_into_one_write_and_one_sync() {
     let dir = tempfile::tempdir().unwrap();
@@ -38,11 +41,15 @@ fn batches_of_threads_are_merged_into_one_write_and_one_sync() {
     for thread in filling {
         merged = merged.merge(thread.join().unwrap());
     }
-    assert_eq!((merged.len(), store.groups().unwrap()), (16, vec![]));
+    assert_eq!(merged.len(), 8 * 2);
+    // Nothing is stored before the write.
+    assert!(store.groups().unwrap().is_empty());
 
     merged.write().unwrap();
     let stats = store.stats();
-    assert_eq!((stats.writes, stats.batches, stats.syncs), (1, 1, 1));
+    assert_eq!(stats.writes, 1);
+    assert_eq!(stats.batches, 1);
+    assert_eq!(stats.syncs, 1);
     store.close().unwrap();
 
     let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
@@ -62,6 +69,7 @@ fn batch_is_synced_if_any_part_needs_it() {
     let [a, b] = groups(&store);
     a.append(&entries(1..9, 1)).unwrap();
 
+    // `syncs` is the total so far, which includes one sync for the append above.
     for (applied, syncs) in [(1, 1), (2, 2), (3, 3)] {
         let mut batch = store.batch();
         if applied == 2 {
@@ -99,10 +107,14 @@ fn invalid_part_refuses_the_batch_and_names_its_group() {
     let Error(Reason::BatchRefused { group: 1, source }) = &error else {
         panic!("{error}");
     };
-    assert!(matches!(**source, Error(Reason::Gap { last: 0, first: 2 })) && !error.is_fatal());
+    assert!(matches!(**source, Error(Reason::Gap { last: 0, first: 2 })));
+    assert!(!error.is_fatal());
 
-    assert_eq!((a.log_range(), store.groups().unwrap()), (1..1, vec![2]));
+    assert_eq!(a.log_range(), 1..1);
+    assert_eq!(store.groups().unwrap(), [2]);
     assert!(snapshot_files(dir.path()).is_empty());
+
+    // Group 2 was not destroyed, so its handle still works.
     c.append(&entries(3..4, 1)).unwrap();
     assert_eq!(store.group(2).unwrap().log_range(), 1..4);
 }
@@ -130,6 +142,8 @@ fn batch_does_not_restore_a_group_that_was_destroyed_meanwhile() {
     assert!(store.groups().unwrap().is_empty());
 }
 
+/// One batch gets a part of another store through `push`, and one through `merge`. Both must be
+/// refused, and both stores must stay empty.
 #[test]
 fn parts_of_another_store_refuse_the_batch() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
@@ -143,6 +157,7 @@ fn parts_of_another_store_refuse_the_batch() {
     merged = merged.merge(theirs);
     assert!(!pushed.is_empty() && !merged.is_empty());
 
+    // The foreign part also invalidates a valid batch into which it is merged.
     let mut outer = own.batch();
     outer = push_next(outer, &own.group(1).unwrap());
     outer = outer.merge(pushed);
@@ -159,6 +174,8 @@ fn parts_of_another_store_refuse_the_batch() {
     assert!(own.groups().unwrap().is_empty() && other.groups().unwrap().is_empty());
 }
 
+/// While the write of a submitted batch is held up, both groups must return its entries 1 to 4,
+/// even without a cache budget. Their persisted index rises from 0 to 4 only after the write.
 #[test]
 fn submitted_batch_is_readable_before_it_is_persisted() {
     let dir = tempfile::tempdir().unwrap();
@@ -198,6 +215,7 @@ fn group_is_opened_again_only_after_its_destruction_is_durable() {
     let data = vec![7; 100_000];
     b.create_snapshot(2, &conf_state(&[1]), &data).unwrap();
 
+    // The destruction of group 1, which is `b`, stays queued until `release` is dropped.
     let release = hold_up(&a);
     let mut batch = store.batch();
     batch = batch.destroy_group(1);
@@ -212,7 +230,7 @@ fn group_is_opened_again_only_after_its_destruction_is_durable() {
 
     thread::scope(|scope| {
         let opening = scope.spawn(|| store.group(1).unwrap());
-        // Other groups open meanwhile, which also gives that thread time.
+        // Other groups must open meanwhile. This also gives the thread time to reach its wait.
         (2..200).for_each(|id| drop(store.group(id).unwrap()));
         assert_eq!(snapshot_files(dir.path()).len(), 1);
         drop(release);
@@ -223,6 +241,8 @@ fn group_is_opened_again_only_after_its_destruction_is_durable() {
     assert!(snapshot_files(dir.path()).is_empty());
 }
 
+/// RocksDB fails a batch that appends to group 1 and destroys group 0. Both logs must stay as they
+/// were, and the store must refuse the next batch as poisoned.
 #[test]
 fn failed_batch_changes_no_group() {
     let dir = tempfile::tempdir().unwrap();
@@ -232,7 +252,7 @@ fn failed_batch_changes_no_group() {
     storage.append(&entries(1..4, 1)).unwrap();
     drop(storage);
 
-    // Unlike a failing WAL, this database refuses a write before its memtable has it.
+    // A read-only database refuses a write before it changes the memtable. A failing WAL would not.
     let read_only = DB::open_cf_for_read_only(&Options::default(), path, ["default"], false);
     let store = open(read_only.unwrap().into());
     let [a, b] = groups(&store);
@@ -269,6 +289,7 @@ fn batches_with_any_order_of_groups_do_not_block_each_other() {
             let mut batch = store.batch();
             for _ in 0..4 {
                 let group = store.group(random.u64(..6)).unwrap();
+                // One part in twelve destroys its group, and the others replace the whole log.
                 match random.u8(..12) {
                     0 => batch = batch.destroy_group(group.group_id()),
                     _ => {
@@ -281,6 +302,7 @@ fn batches_with_any_order_of_groups_do_not_block_each_other() {
                 true => batch.write(),
                 false => batch.submit(Result::unwrap),
             };
+            // A batch may be refused, because one of its groups may have been destroyed.
             assert!(matches!(
                 result,
                 Ok(()) | Err(Error(Reason::BatchRefused { .. }))

@@ -21,6 +21,12 @@ use raft_rocks::{
 use raft_rocks_testkit::environment::some_of;
 
 const PAGE: usize = 4096;
+/// A WAL consists of blocks of this length, and no record header crosses a block boundary.
+const BLOCK: usize = 32 << 10;
+/// A record header has a checksum (4 bytes), the payload's length (2) and a type (1).
+const PLAIN_HEADER_LEN: usize = 7;
+/// With recycling, the header also has the number of its WAL (4 bytes).
+const RECYCLED_HEADER_LEN: usize = 11;
 const BOTH: [bool; 2] = [false, true];
 
 fn options(recycle_wal: bool) -> StoreOptions {
@@ -30,12 +36,20 @@ fn options(recycle_wal: bool) -> StoreOptions {
     options
 }
 
+/// The numbers of writes in the newest WAL before and after its last sync.
+struct Writes {
+    synced: usize,
+    unsynced: usize,
+}
+
 /// A crashed store. Some writes of its newest WAL were synced; each fills several pages and
 /// increments the term.
 struct Crashed {
     dir: tempfile::TempDir,
     recycle_wal: bool,
+    /// The path of the newest WAL.
     log: PathBuf,
+    /// The intact contents of that WAL.
     bytes: Vec<u8>,
     /// The end of each write in the WAL, and its term.
     ends: Vec<(usize, u64)>,
@@ -44,7 +58,7 @@ struct Crashed {
 }
 
 impl Crashed {
-    fn new(recycle_wal: bool, synced: usize, unsynced: usize) -> Self {
+    fn new(recycle_wal: bool, Writes { synced, unsynced }: Writes) -> Self {
         let live = tempfile::tempdir().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let storage =
@@ -59,7 +73,8 @@ impl Crashed {
             (used(&log), index, log)
         };
 
-        // Enough WALs for a recycled one.
+        // Write until at least the fifth WAL has all requested writes. The first WALs are new files
+        // even with recycling.
         let mut newest = PathBuf::new();
         let mut logs = 0;
         let mut ends = Vec::new();
@@ -90,21 +105,34 @@ impl Crashed {
         }
     }
 
-    /// Returns the end of the synced writes, and their last term.
-    fn synced(&self) -> (usize, u64) {
-        self.ends[self.synced - 1]
+    /// Returns the offset in the WAL at which the synced writes end.
+    fn synced_end(&self) -> usize {
+        self.ends[self.synced - 1].0
     }
 
-    fn last(&self) -> (usize, u64) {
-        self.ends[self.ends.len() - 1]
+    /// Returns the term of the last synced write.
+    fn synced_term(&self) -> u64 {
+        self.ends[self.synced - 1].1
     }
 
+    /// Returns the offset in the WAL at which the last write ends.
+    fn last_end(&self) -> usize {
+        self.ends[self.ends.len() - 1].0
+    }
+
+    /// Returns the term of the last write.
+    fn last_term(&self) -> u64 {
+        self.ends[self.ends.len() - 1].1
+    }
+
+    /// Opens the store with these bytes as its newest WAL.
     fn open_with(&self, log: &[u8]) -> Result<RaftMachineStorage> {
         fs::write(&self.log, log).unwrap();
         RaftMachineStorage::open_or_create(self.dir.path(), options(self.recycle_wal))
     }
 
-    /// Opens a copy and returns its term.
+    /// Opens a copy of the store with these bytes as its newest WAL. Returns the recovered term,
+    /// which identifies the last write that has survived.
     fn term_with(&self, log: &[u8]) -> Result<u64> {
         fs::write(&self.log, log).unwrap();
         let copied = raft_rocks_testkit::scratch().unwrap();
@@ -125,10 +153,8 @@ impl Crashed {
 
         drop(storage);
         let storage = open()?;
-        assert_eq!(
-            (storage.last_index().unwrap(), storage.hard_state().term),
-            (next + 2, term)
-        );
+        assert_eq!(storage.last_index().unwrap(), next + 2);
+        assert_eq!(storage.hard_state().term, term);
         Ok(term)
     }
 
@@ -160,20 +186,26 @@ fn used(log: &Path) -> usize {
     let number: u32 = log.file_stem().unwrap().to_str().unwrap().parse().unwrap();
     let mut at = 0;
     loop {
-        let block_left = 32768 - at % 32768;
-        let Some(header) = bytes.get(at..at + 11) else {
+        let block_left = BLOCK - at % BLOCK;
+        let Some(header) = bytes.get(at..at + RECYCLED_HEADER_LEN) else {
             return at;
         };
 
+        // Byte 6 is the record type. The types 5 to 8 have the longer header, and 0 is unused
+        // space.
         let recyclable = (5..=8).contains(&header[6]);
-        let header_len = if recyclable { 11 } else { 7 };
+        let header_len = if recyclable {
+            RECYCLED_HEADER_LEN
+        } else {
+            PLAIN_HEADER_LEN
+        };
         if block_left < header_len {
             at += block_left;
             continue;
         }
 
         let is_own = if recyclable {
-            header[7..11] == number.to_le_bytes()
+            header[PLAIN_HEADER_LEN..] == number.to_le_bytes()
         } else {
             header[6] != 0
         };
@@ -184,7 +216,7 @@ fn used(log: &Path) -> usize {
     }
 }
 
-/// Returns all files of a store except one, and RocksDB's text logs.
+/// Returns the contents of a store's files, without the file `but` and RocksDB's `LOG` files.
 fn files(store: &Path, but: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     let mut pending = vec![store.to_path_buf()];
@@ -201,20 +233,31 @@ fn files(store: &Path, but: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
+/// All six writes in the newest WAL were synced. The open must report lost writes if any of them is
+/// missing from the end, or if the whole file is missing.
 #[test]
 fn open_refuses_a_log_without_its_synced_end() {
     for recycle_wal in BOTH {
-        let crashed = Crashed::new(recycle_wal, 6, 0);
-        assert_eq!(crashed.term_with(&crashed.bytes).unwrap(), crashed.last().1);
+        let writes = Writes {
+            synced: 6,
+            unsynced: 0,
+        };
+        let crashed = Crashed::new(recycle_wal, writes);
+        assert_eq!(
+            crashed.term_with(&crashed.bytes).unwrap(),
+            crashed.last_term()
+        );
 
-        // Truncated or zeroed from the end of a record on.
+        // The WAL is truncated or zeroed from its start, after the first write, or after the fifth.
         for (end, _) in [(0, 0), crashed.ends[0], crashed.ends[4]] {
             crashed.assert_lost(&crashed.bytes[..end]);
             let mut zeroed = crashed.bytes.clone();
             zeroed[end..].fill(0);
             crashed.assert_lost(&zeroed);
         }
-        crashed.assert_lost(&crashed.bytes[..crashed.last().0 - 9]);
+
+        // The WAL ends within the last write.
+        crashed.assert_lost(&crashed.bytes[..crashed.last_end() - 9]);
 
         fs::remove_file(&crashed.log).unwrap();
         let error = RaftMachineStorage::open_or_create(crashed.dir.path(), options(recycle_wal));
@@ -226,35 +269,44 @@ fn open_refuses_a_log_without_its_synced_end() {
     }
 }
 
+/// A bit flips in the last of six writes to a recycled WAL. If that write was synced, the open must
+/// report its loss. Otherwise the store opens with the first five.
 #[test]
 fn corrupt_last_write_is_refused_if_it_was_synced() {
     for (synced, unsynced) in [(6, 0), (5, 1)] {
-        let crashed = Crashed::new(true, synced, unsynced);
+        let recycle_wal = true;
+        let crashed = Crashed::new(recycle_wal, Writes { synced, unsynced });
         let mut corrupt = crashed.bytes.clone();
-        corrupt[crashed.last().0 - 100] ^= 1;
+        corrupt[crashed.last_end() - 100] ^= 1;
 
         if unsynced == 0 {
             crashed.assert_lost(&corrupt);
         } else {
-            assert_eq!(crashed.term_with(&corrupt).unwrap(), crashed.synced().1);
+            assert_eq!(crashed.term_with(&corrupt).unwrap(), crashed.synced_term());
         }
     }
 }
 
 /// A power cut can persist some pages of a large write and lose others, with later writes intact.
+/// If the hole is among the unsynced writes, the store must open with exactly the writes before it.
 ///
-/// Regression: when RocksDB 11.8 skips corruption, it adds the last fragment before it to the checksum
-/// of the next fragmented write (`hash_state_` in `db/log_reader.cc`), and refused sound stores: 1
-/// of about 6,000 power cuts.
+/// Regression: RocksDB 11.8 refused such a store after 1 of about 6,000 power cuts. When it skips
+/// corruption, it adds the preceding fragment to the checksum of the next fragmented write
+/// (`hash_state_` in `db/log_reader.cc`).
 #[test]
 fn pages_missing_after_the_marker_truncate_the_log() {
     for recycle_wal in BOTH {
-        let crashed = Crashed::new(recycle_wal, 3, 7);
-        let synced = crashed.synced().0;
-        let end = crashed.last().0;
+        let writes = Writes {
+            synced: 3,
+            unsynced: 7,
+        };
+        let crashed = Crashed::new(recycle_wal, writes);
+        let synced = crashed.synced_end();
+        let end = crashed.last_end();
 
         for missing in some_of(synced.div_ceil(PAGE)..end / PAGE) {
-            let whole = crashed.ends.iter().rfind(|(end, _)| *end <= missing * PAGE);
+            let last_intact = crashed.ends.iter().rfind(|(end, _)| *end <= missing * PAGE);
+            let (_, expected_term) = *last_intact.unwrap();
             for pages in [1, 2, 5] {
                 let mut torn = crashed.bytes.clone();
                 let hole = missing * PAGE..((missing + pages) * PAGE).min(torn.len());
@@ -262,8 +314,7 @@ fn pages_missing_after_the_marker_truncate_the_log() {
 
                 let found = crashed.term_with(&torn).unwrap();
                 assert_eq!(
-                    found,
-                    whole.unwrap().1,
+                    found, expected_term,
                     "{pages} pages missing from page {missing} on"
                 );
             }
@@ -271,13 +322,19 @@ fn pages_missing_after_the_marker_truncate_the_log() {
     }
 }
 
+/// Each page of the synced writes is zeroed in turn. The open must report a corrupt WAL, and change
+/// no file.
 #[test]
 fn pages_missing_before_the_marker_are_refused_without_changes() {
     for recycle_wal in BOTH {
-        let crashed = Crashed::new(recycle_wal, 6, 2);
+        let writes = Writes {
+            synced: 6,
+            unsynced: 2,
+        };
+        let crashed = Crashed::new(recycle_wal, writes);
         let others = files(crashed.dir.path(), &crashed.log);
 
-        for missing in 0..crashed.synced().0 / PAGE {
+        for missing in 0..crashed.synced_end() / PAGE {
             let mut corrupt = crashed.bytes.clone();
             corrupt[missing * PAGE..(missing + 1) * PAGE].fill(0);
 
@@ -312,7 +369,8 @@ fn newest_log_corrupt_at_its_start_is_truncated_or_refused() {
         for index in 50..55 {
             let large = [entry(index, 2, vec![7; 5 * PAGE])];
             storage.append(&large).unwrap();
-            if index - 49 == synced {
+            let written = index - 49;
+            if written == synced {
                 storage.store().sync().unwrap();
             }
         }
@@ -335,12 +393,17 @@ fn newest_log_corrupt_at_its_start_is_truncated_or_refused() {
 }
 
 /// The WAL is already cut to its synced end, as if an earlier open had crashed right after the cut.
+/// The next open must recover all synced writes.
 #[test]
 fn truncated_log_opens_after_a_second_crash() {
     for recycle_wal in BOTH {
-        let crashed = Crashed::new(recycle_wal, 3, 3);
-        let (end, term) = crashed.synced();
-        assert_eq!(crashed.term_with(&crashed.bytes[..end]).unwrap(), term);
+        let writes = Writes {
+            synced: 3,
+            unsynced: 3,
+        };
+        let crashed = Crashed::new(recycle_wal, writes);
+        let cut = &crashed.bytes[..crashed.synced_end()];
+        assert_eq!(crashed.term_with(cut).unwrap(), crashed.synced_term());
     }
 }
 
@@ -370,6 +433,7 @@ fn open_refuses_a_missing_marker() {
     let dir = closed_store();
     fs::remove_file(sync_marker_file(dir.path())).unwrap();
     assert_marker_refused(dir.path(), CorruptionKind::SyncMarkerMissing);
+    // The second attempt shows that the refused open has not created a new marker.
     assert_marker_refused(dir.path(), CorruptionKind::SyncMarkerMissing);
 }
 
@@ -381,6 +445,8 @@ fn open_refuses_the_marker_of_another_store() {
     assert_marker_refused(one.path(), CorruptionKind::SyncMarkerForeign);
 }
 
+/// The sync marker has two slots of one page each. The open must fail if both are corrupt, and find
+/// all 12 entries if only one is.
 #[test]
 fn open_uses_the_other_slot_if_one_is_torn() {
     let dir = closed_store();
@@ -389,6 +455,7 @@ fn open_uses_the_other_slot_if_one_is_torn() {
         .append(&entries(11..13, 1))
         .unwrap();
     let whole = fs::read(sync_marker_file(dir.path())).unwrap();
+    // Overwrites five of the bytes that the checksum of each given slot covers.
     let torn = |slots: &[usize]| {
         let mut bytes = whole.clone();
         slots
@@ -445,9 +512,12 @@ fn open_refuses_a_marker_without_its_database() {
 
 /// Writes the marker with which a creation begins, in the layout of `docs/internals/format.md`.
 fn write_marker_of_creation(dir: &Path) {
+    // The magic bytes and format version 7, then zeros for the store id and the database id.
     let mut slot = [&b"RRSYNC\0\x07"[..], &[0; 16 + 36]].concat();
-    slot.extend(1u64.to_be_bytes());
-    slot.extend(0u64.to_be_bytes());
+    let counter = 1u64;
+    let sequence_number = 0u64;
+    slot.extend(counter.to_be_bytes());
+    slot.extend(sequence_number.to_be_bytes());
     slot.extend(crc32c::crc32c(&slot).to_be_bytes());
     slot.resize(2 * PAGE, 0);
     fs::write(sync_marker_file(dir), slot).unwrap();
@@ -461,6 +531,7 @@ fn creation_continues_before_and_after_its_format_record() {
     for has_record in BOTH {
         let dir = tempfile::tempdir().unwrap();
         if has_record {
+            // This leaves a database with its format record, but no snapshot directory yet.
             drop(RaftStore::create(&dir, unsynced()).unwrap());
             fs::remove_dir_all(dir.path().join("snapshots")).unwrap();
         }
@@ -469,6 +540,7 @@ fn creation_continues_before_and_after_its_format_record() {
         let error = RaftStore::open(&dir, unsynced()).unwrap_err();
         assert!(matches!(error.0, Reason::StoreMissing { .. }), "{error}");
 
+        // The first round completes the creation. The others must keep the entries so far.
         for last in [0, 1, 2] {
             let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
             assert_eq!(storage.last_index().unwrap(), last);
@@ -492,9 +564,9 @@ fn strict_policy_syncs_the_marker_with_each_write() {
     };
 
     for index in 1..20 {
-        let before = syncs();
+        let (wal_syncs, marker_syncs) = syncs();
         storage.append(&entries(index..index + 1, 1)).unwrap();
-        assert_eq!(syncs(), (before.0 + 1, before.1 + 1), "append {index}");
+        assert_eq!(syncs(), (wal_syncs + 1, marker_syncs + 1), "append {index}");
     }
 
     let before = syncs();

@@ -9,7 +9,14 @@ use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::rocksdb::{self, DB};
 use raft_rocks::{Error, RaftMachineStorage, StoreOptions};
 
+/// The length of a block of a WAL. A write that crosses blocks is split into several records.
 const BLOCK: usize = 32 << 10;
+/// A record header has a checksum (4 bytes), the payload's length (2, little-endian) and a type
+/// (1).
+const HEADER_LEN: usize = 7;
+/// The offset of the type in a record header.
+const TYPE_OFFSET: usize = 6;
+/// The term of the last entries that `fill` writes. Its last hard state has the term before.
 const TERMS: u64 = 10_000;
 /// Record types: a whole write, or its first fragment.
 const STARTS: [u8; 2] = [1, 2];
@@ -20,7 +27,7 @@ fn unsynced() -> StoreOptions {
     options
 }
 
-/// Creates a synced store. Its WAL holds entries, several blocks of hard states, and entries again.
+/// Creates a synced store with the writes of `fill`, and returns the path of its WAL.
 fn store_with_blocks_of_hard_states(dir: &Path) -> PathBuf {
     let storage = fill(dir);
     common::stop_without_flush(storage);
@@ -38,6 +45,8 @@ fn unsynced_store_with_blocks_of_hard_states() -> (tempfile::TempDir, PathBuf) {
     (dir, wal)
 }
 
+/// Writes the entries 1 to 100, several WAL blocks of hard states, and then the entries 101 to 999,
+/// each in its own write.
 fn fill(dir: &Path) -> RaftMachineStorage {
     let storage = RaftMachineStorage::open_or_create(dir, unsynced()).unwrap();
     storage.append(&entries(1..101, 1)).unwrap();
@@ -51,12 +60,14 @@ fn fill(dir: &Path) -> RaftMachineStorage {
             .unwrap()
     };
 
+    // Measure how many bytes a padding write takes in the WAL in addition to its value.
     let before = len();
     pad(200);
     let overhead = len() - before - 200;
 
     for term in 2..TERMS {
-        // The fourth block ends with a whole record.
+        // Pad the fourth block to its exact end, so that at least one later block begins with a new
+        // write. The tests of holes need such a block.
         if (4 * BLOCK - 1000..4 * BLOCK - 500).contains(&len()) {
             pad(4 * BLOCK - len() - overhead);
         }
@@ -72,14 +83,18 @@ fn fill(dir: &Path) -> RaftMachineStorage {
     storage
 }
 
-/// Returns the start of a record, at least `skip` bytes into the block at `block`. A record has a
-/// checksum (4 bytes), a length (2, little-endian), a type (1) and the payload.
+/// Returns the start of the first record that is at least `skip` bytes into the block at `block`.
 fn record_boundary(log: &[u8], block: usize, skip: usize) -> usize {
     let mut at = block;
     while at < block + skip {
-        at += 7 + usize::from(u16::from_le_bytes([log[at + 4], log[at + 5]]));
+        at += record_len(log, at);
     }
     at
+}
+
+/// Returns the length of the record at offset `at`, including its header.
+fn record_len(log: &[u8], at: usize) -> usize {
+    HEADER_LEN + usize::from(u16::from_le_bytes([log[at + 4], log[at + 5]]))
 }
 
 fn open_error(dir: &Path) -> Error {
@@ -102,24 +117,23 @@ fn open_recovers_an_intact_log() {
     store_with_blocks_of_hard_states(dir.path());
 
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
-    assert_eq!(
-        (storage.last_index().unwrap(), storage.hard_state().term),
-        (999, TERMS - 1)
-    );
+    assert_eq!(storage.last_index().unwrap(), 999);
+    assert_eq!(storage.hard_state().term, TERMS - 1);
 }
 
-/// The second half of a WAL block with hard states is zeroed. RocksDB takes zeros for the unused
-/// end of a block. If the next block starts with a whole record, it opens silently without the lost
-/// hard states, and entries and sequence numbers still match.
+/// The second half of a WAL block with hard states is zeroed, and the store must refuse to open.
+/// RocksDB alone would not notice: it takes zeros for the unused end of a block, and continues if
+/// the next block begins with a new write. The entries and the last sequence number still match.
 #[test]
 fn open_refuses_a_hole_among_hard_states() {
     let dir = tempfile::tempdir().unwrap();
     let wal = store_with_blocks_of_hard_states(dir.path());
 
     let mut bytes = std::fs::read(&wal).unwrap();
+    // Find a block of hard states whose successor begins with a new write.
     let block = (2..15)
         .map(|n| n * BLOCK)
-        .find(|at| STARTS.contains(&bytes[at + BLOCK + 6]));
+        .find(|at| STARTS.contains(&bytes[at + BLOCK + TYPE_OFFSET]));
     let block = block.expect("no block ends with a whole record");
     let hole = record_boundary(&bytes, block, BLOCK / 2)..block + BLOCK;
     bytes[hole].fill(0);
@@ -130,7 +144,8 @@ fn open_refuses_a_hole_among_hard_states() {
 
 #[test]
 fn open_refuses_a_flipped_bit_in_the_middle() {
-    for at in [BLOCK + 77, 2 * BLOCK + 1003, 3 * BLOCK + 6] {
+    // Two arbitrary bytes among the hard states, and the type of a block's first record.
+    for at in [BLOCK + 77, 2 * BLOCK + 1003, 3 * BLOCK + TYPE_OFFSET] {
         let dir = tempfile::tempdir().unwrap();
         let wal = store_with_blocks_of_hard_states(dir.path());
 
@@ -143,6 +158,8 @@ fn open_refuses_a_flipped_bit_in_the_middle() {
     }
 }
 
+/// The last write, which holds entry 999, loses its last 3 bytes. If it was synced, the open must
+/// report the loss. Otherwise the store opens with 998 entries.
 #[test]
 fn torn_last_record_is_truncated_unless_it_was_synced() {
     let dir = tempfile::tempdir().unwrap();
@@ -167,7 +184,7 @@ fn torn_last_record_is_truncated_unless_it_was_synced() {
 }
 
 /// The first of four WALs reappears, intact or corrupt, as a power cut can undo any of RocksDB's
-/// deletions.
+/// deletions. The open must delete it again, and find all 40 entries.
 ///
 /// Regression: the gap between this WAL and the current one was taken for corruption.
 #[test]
@@ -199,6 +216,9 @@ fn open_ignores_obsolete_logs() {
     }
 }
 
+/// The first blocks of the WAL are zeroed, up to a block that begins with a new write. The rest
+/// looks like an intact WAL, but the open must refuse it.
+///
 /// Regression: recovery started at the first readable block, without the votes before it.
 #[test]
 fn open_refuses_a_log_with_a_hole_at_its_start() {
@@ -208,7 +228,7 @@ fn open_refuses_a_log_with_a_hole_at_its_start() {
     let mut bytes = std::fs::read(&wal).unwrap();
     let block = (2..15)
         .map(|n| n * BLOCK)
-        .find(|at| STARTS.contains(&bytes[at + 6]));
+        .find(|at| STARTS.contains(&bytes[at + TYPE_OFFSET]));
     bytes[..block.unwrap()].fill(0);
     std::fs::write(&wal, bytes).unwrap();
 
@@ -216,9 +236,11 @@ fn open_refuses_a_log_with_a_hole_at_its_start() {
 }
 
 /// A new WAL is cut within its first, unsynced record, so no acknowledged write is lost.
+/// The store must open without entry 1000, which that record held.
 #[test]
 fn log_torn_in_its_first_record_opens_without_it() {
-    for cut in [1, 7, 20] {
+    // The cut is within the header, directly after it, or within the payload.
+    for cut in [1, HEADER_LEN, 20] {
         let live = tempfile::tempdir().unwrap();
         let dir = tempfile::tempdir().unwrap();
         store_with_blocks_of_hard_states(live.path());
@@ -235,12 +257,15 @@ fn log_torn_in_its_first_record_opens_without_it() {
     }
 }
 
+/// Each bit of each record header in a synced WAL is flipped in turn, and the open must fail.
+///
 /// RocksDB's checksum does not cover the length of a record, and its reader does not expect a
 /// recycled type in a plain WAL. Without the store's check, one flip in six silently drops the
 /// later records, and a few hang the open.
 #[test]
 fn open_refuses_every_flipped_bit_of_a_record_header() {
     let dir = tempfile::tempdir().unwrap();
+    // The second open starts a new WAL, which gets the entries 6 to 10 and votes for nodes 2 and 3.
     for from in [1, 6] {
         let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
         storage.append(&entries(from..from + 5, 1)).unwrap();
@@ -252,22 +277,21 @@ fn open_refuses_every_flipped_bit_of_a_record_header() {
     let whole = std::fs::read(&log).unwrap();
     let mut header = 0;
     while header < whole.len() {
-        for bit in header * 8..(header + 7) * 8 {
+        for bit in header * 8..(header + HEADER_LEN) * 8 {
             let mut corrupt = whole.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);
             std::fs::write(&log, corrupt).unwrap();
             let error = open_error(dir.path());
             assert!(error.is_fatal(), "header at {header}, bit {bit}: {error}");
         }
-        header += 7 + usize::from(u16::from_le_bytes([whole[header + 4], whole[header + 5]]));
+        header += record_len(&whole, header);
     }
 
+    // With the intact WAL, the store opens: the refused opens have destroyed nothing.
     std::fs::write(&log, &whole).unwrap();
     let storage = RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
-    assert_eq!(
-        (storage.last_index().unwrap(), storage.hard_state().vote),
-        (10, 3)
-    );
+    assert_eq!(storage.last_index().unwrap(), 10);
+    assert_eq!(storage.hard_state().vote, 3);
 }
 
 /// The end of a WAL is truncated or zeroed, and another WAL follows. The writes bypass the store,
@@ -297,6 +321,7 @@ fn open_refuses_a_short_log_before_another() {
         for n in 0..1000u64 {
             db.put_cf(&family(), n.to_le_bytes(), [7; 90]).unwrap();
         }
+        // Flushing the default family starts a new WAL, but only if that family has a write.
         db.put("key", "value").unwrap();
         db.flush_wal(true).unwrap();
         db.flush().unwrap();
@@ -309,6 +334,7 @@ fn open_refuses_a_short_log_before_another() {
     assert!(logs.len() >= 3, "{logs:?}");
     let log = &logs[1];
     let whole = std::fs::read(log).unwrap();
+    // Cut at the first record that begins in the last 160 bytes, so that no partial record is left.
     let last_block = (whole.len() - 1) / BLOCK * BLOCK;
     let cut = record_boundary(&whole, last_block, whole.len() - last_block - 160);
 

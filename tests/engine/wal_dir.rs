@@ -16,6 +16,7 @@ struct Devices {
 }
 
 impl Devices {
+    /// Creates a store whose entries 1 to 5 and vote for node 1 are only in its WAL.
     fn new() -> Self {
         let devices = Devices {
             dir: tempfile::tempdir().unwrap(),
@@ -54,7 +55,7 @@ impl Devices {
         error
     }
 
-    /// Returns the directories of stores in `wal_dir`.
+    /// Returns the subdirectories of `wal_dir`. Each store keeps its WALs in one of its own.
     fn log_dirs(&self, wal_dir: &str) -> Vec<PathBuf> {
         let listing = std::fs::read_dir(self.path(wal_dir)).unwrap();
         listing.map(|file| file.unwrap().path()).collect()
@@ -75,7 +76,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-/// Returns the only WAL of a closed store.
+/// Asserts that `dir` has exactly one WAL, and returns its path.
 fn log_file(dir: &Path) -> PathBuf {
     let files = std::fs::read_dir(dir).unwrap();
     let files = files.map(|file| file.unwrap().path());
@@ -85,7 +86,8 @@ fn log_file(dir: &Path) -> PathBuf {
     log
 }
 
-fn check(storage: &RaftMachineStorage) {
+/// Asserts that the store has the last index and the vote that `Devices::new` wrote.
+fn assert_intact(storage: &RaftMachineStorage) {
     assert_eq!(storage.last_index().unwrap(), 5);
     assert_eq!(storage.hard_state().vote, 1);
 }
@@ -93,11 +95,14 @@ fn check(storage: &RaftMachineStorage) {
 #[test]
 fn logs_move_to_the_named_directory_and_back() {
     let devices = Devices::new();
-    let itself = devices.log_dirs("wal")[0].clone();
-    check(&devices.open(itself.to_str()));
 
+    // The option may also name the store's own subdirectory of `wal`.
+    let itself = devices.log_dirs("wal")[0].clone();
+    assert_intact(&devices.open(itself.to_str()));
+
+    // The WALs stay in `wal` twice, move to `other`, and move back.
     for wal_dir in ["wal", "wal", "other", "wal"] {
-        check(&devices.open(Some(wal_dir)));
+        assert_intact(&devices.open(Some(wal_dir)));
         log_file(&devices.log_dirs(wal_dir)[0]);
         assert_eq!(wal_files(&devices.path("store")), [] as [PathBuf; 0]);
     }
@@ -116,9 +121,10 @@ fn logs_move_to_the_named_directory_and_back() {
         "{error}"
     );
 
-    check(&devices.open(Some("store/db")));
+    // Naming the database's directory moves the WALs there, and the option is no longer needed.
+    assert_intact(&devices.open(Some("store/db")));
     assert_eq!(devices.log_dirs("wal"), [] as [PathBuf; 0]);
-    check(&devices.open(None));
+    assert_intact(&devices.open(None));
     log_file(&devices.path("store/db"));
 }
 
@@ -137,24 +143,26 @@ fn missing_empty_and_foreign_devices_are_refused() {
         assert!(!error.is_retryable() && !error.is_corruption());
     };
 
+    // The mount point is missing, and the open must not create it.
     is_refused();
     assert!(!wal.exists());
 
+    // The mount point is empty.
     std::fs::create_dir(&wal).unwrap();
     is_refused();
 
-    // The WALs of another store.
+    // The device has only the WALs of another store.
     let mut options = unsynced();
     options.wal_dir = Some(wal.clone());
     let other = RaftMachineStorage::open_or_create(devices.path("another"), options).unwrap();
     is_refused();
 
     // Mounted elsewhere, the device is found.
-    check(&devices.open(Some("unmounted")));
+    assert_intact(&devices.open(Some("unmounted")));
 
     // Both stores can use one device.
     let storage = devices.open(Some("wal"));
-    check(&storage);
+    assert_intact(&storage);
     assert_eq!(other.last_index().unwrap(), 0);
     assert_eq!(devices.log_dirs("wal").len(), 2);
 }
@@ -173,13 +181,13 @@ fn copy_of_the_store_cannot_use_its_logs() {
     assert!(!devices.path("other").exists());
 
     raft_rocks::tools::delete(&devices.path("copy")).unwrap();
-    check(&devices.open(Some("wal")));
+    assert_intact(&devices.open(Some("wal")));
 
-    // A renamed store is the same.
+    // A renamed store is not a copy: it keeps its WALs, and deleting it deletes them too.
     std::fs::rename(devices.path("store"), devices.path("renamed")).unwrap();
     let renamed =
         RaftMachineStorage::open_or_create(devices.path("renamed"), devices.options(Some("wal")));
-    check(&renamed.unwrap());
+    assert_intact(&renamed.unwrap());
 
     raft_rocks::tools::delete(&devices.path("renamed")).unwrap();
     assert_eq!(devices.log_dirs("wal"), [] as [PathBuf; 0]);
@@ -194,7 +202,7 @@ fn operator_can_give_the_logs_to_a_copy() {
 
     let copy =
         RaftMachineStorage::open_or_create(devices.path("copy"), devices.options(Some("wal")));
-    check(&copy.unwrap());
+    assert_intact(&copy.unwrap());
     let error = devices.refusal(Some("wal"));
     assert!(error.to_string().contains("this is a copy"), "{error}");
 }
@@ -222,6 +230,7 @@ fn corrupt_name_of_the_store_is_refused() {
 }
 
 /// A bit flips in the files that link a store and its WAL directory, or the database is deleted.
+/// The open must report each case as corruption.
 ///
 /// Regression: the errors named a missing device or a copy, so a server did not replace its store.
 #[test]
@@ -248,14 +257,17 @@ fn changed_bit_and_lost_database_are_corruption() {
     assert!(devices.refusal(Some("wal")).is_corruption());
 }
 
+/// While a store is open, a copy of it can neither take over nor delete its WAL directory.
 #[test]
 fn logs_in_use_are_private_and_locked() {
     let devices = Devices::new();
     let logs = &devices.log_dirs("wal")[0];
+    // The group and other users have no permissions.
     assert_eq!(logs.metadata().unwrap().mode() & 0o077, 0);
 
     copy_store(&devices.path("store"), &devices.path("copy"));
     let original = devices.open(Some("wal"));
+    // Without the file `owner`, only the lock keeps the copy out.
     std::fs::remove_file(logs.join("owner")).unwrap();
 
     let copy =
@@ -268,10 +280,11 @@ fn logs_in_use_are_private_and_locked() {
 
     raft_rocks::tools::delete(&devices.path("copy")).unwrap();
     drop(original);
-    check(&devices.open(Some("wal")));
+    assert_intact(&devices.open(Some("wal")));
 }
 
-/// The WAL directory is moved, and a symbolic link takes its place.
+/// The WAL directory is moved, and a symbolic link takes its place. An open through the link must
+/// recognize the directory, and leave the WALs in it.
 ///
 /// Regression: the open moved the WALs into a subdirectory of their own directory, and then deleted
 /// both.
@@ -282,7 +295,7 @@ fn logs_stay_when_their_path_becomes_a_link() {
     std::fs::rename(devices.path("wal"), devices.path("moved")).unwrap();
     std::os::unix::fs::symlink("moved", devices.path("wal")).unwrap();
 
-    check(&devices.open(logs[0].to_str()));
+    assert_intact(&devices.open(logs[0].to_str()));
     assert_eq!(devices.log_dirs("wal"), logs);
 }
 
@@ -321,7 +334,7 @@ fn copies_contain_the_logs() {
     raft_rocks::RaftStore::restore(devices.path("backup"), devices.path("restored")).unwrap();
 
     for name in ["copy", "restored"] {
-        check(&RaftMachineStorage::open_or_create(devices.path(name), unsynced()).unwrap());
+        assert_intact(&RaftMachineStorage::open_or_create(devices.path(name), unsynced()).unwrap());
     }
 }
 
@@ -336,6 +349,7 @@ fn corrupt_log_is_cut_where_it_is() {
 
     let log = log_file(&devices.log_dirs("wal")[0]);
     let mut bytes = std::fs::read(&log).unwrap();
+    // The last byte that is not zero belongs to the write of the entries 6 to 8.
     let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();
     bytes[used] ^= 1;
     std::fs::write(&log, bytes).unwrap();
@@ -347,5 +361,6 @@ fn corrupt_log_is_cut_where_it_is() {
     locked.accept_loss(&view).unwrap();
     drop((view, locked));
 
-    check(&devices.open(Some("wal")));
+    // The log ends at entry 5 again.
+    assert_intact(&devices.open(Some("wal")));
 }

@@ -1,5 +1,6 @@
-//! Recycled WALs, whose ends hold remains of older WALs. A torn last write is
-//! truncated; corruption before it is refused.
+//! Recycled WALs. RocksDB overwrites the file of an obsolete WAL from its start, so *stale bytes*
+//! of the older WAL follow the new records. An open truncates a torn last write, and refuses
+//! corruption before that write.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -15,10 +16,13 @@ use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOption
 use raft_rocks_testkit::environment::some_of;
 use raft_rocks_testkit::{DEADLINE, settle};
 
+/// The length of a record header in a recycled WAL; `own_records` describes its fields.
 const HEADER_LEN: usize = 11;
 /// Hard states in the recycled WAL, each in its own write.
 const STATES: u64 = 5;
 
+/// Returns options with tiny memtables. Each full memtable starts a new WAL, so a few thousand
+/// entries are enough to reuse a file.
 fn options() -> StoreOptions {
     let mut options = StoreOptions::default();
     options.recycle_wal = true;
@@ -31,22 +35,32 @@ fn open(dir: &Path) -> Result<RaftMachineStorage> {
     RaftMachineStorage::open_or_create(dir, options())
 }
 
+/// Whether the last write before a crash was synced. All earlier writes were.
+#[derive(PartialEq)]
+enum LastWrite {
+    Synced,
+    Unsynced,
+}
+
 /// A crashed store. Its newest WAL is recycled, with a few records before the remains of an older
 /// WAL.
 struct Crashed {
     dir: tempfile::TempDir,
+    /// The path of the newest WAL.
     log: PathBuf,
+    /// The intact contents of that WAL.
     bytes: Vec<u8>,
-    /// The offsets of its own record headers.
+    /// The offsets of the record headers before the stale bytes.
     headers: Vec<usize>,
+    /// The offset at which the stale bytes begin.
     end: usize,
     last_index: u64,
+    /// The term of the last write. Each of the last `STATES` writes raises the term by one.
     term: u64,
 }
 
 impl Crashed {
-    /// Syncs all writes, or all but the last.
-    fn new(last_is_synced: bool) -> Self {
+    fn new(last_write: LastWrite) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let live = tempfile::tempdir().unwrap();
         let storage = open(live.path()).unwrap();
@@ -54,24 +68,25 @@ impl Crashed {
         let newest = || wal_files(live.path()).pop().unwrap();
         let mut logs = std::collections::BTreeSet::from([newest()]);
         let deadline = LoopDeadline::start("six WALs have begun");
-        // The third WAL is the first to reuse a file.
+        // The third WAL is the first that can reuse a file, so six leave a margin.
         while logs.len() < 6 {
             deadline.check();
             let next = storage.log_range().end;
             storage.append(&entries(next..next + 20, 1)).unwrap();
-            // A WAL is reused only after the flushes of both families.
+            // A WAL is reused only after its entries and states are flushed, so wait for that.
             settle(storage.store());
             logs.insert(newest());
         }
 
         let last_index = storage.last_index().unwrap();
-        for term in 2..2 + STATES {
-            if term == 1 + STATES && !last_is_synced {
+        let last_term = 1 + STATES;
+        for term in 2..=last_term {
+            if term == last_term && last_write == LastWrite::Unsynced {
                 storage.store().sync().unwrap();
             }
             storage.set_hard_state(&hard_state(term, 1, 0)).unwrap();
         }
-        if last_is_synced {
+        if last_write == LastWrite::Synced {
             storage.store().sync().unwrap();
         }
 
@@ -87,7 +102,7 @@ impl Crashed {
             headers,
             end,
             last_index,
-            term: 1 + STATES,
+            term: last_term,
         }
     }
 
@@ -125,7 +140,7 @@ fn own_records(log: &Path, bytes: &[u8]) -> (Vec<usize>, usize) {
 
 #[test]
 fn open_recovers_a_recycled_log() {
-    let crashed = Crashed::new(true);
+    let crashed = Crashed::new(LastWrite::Synced);
 
     let storage = crashed.open_with(&crashed.bytes).unwrap();
     assert_eq!(storage.last_index().unwrap(), crashed.last_index);
@@ -139,7 +154,7 @@ fn open_recovers_a_recycled_log() {
 
 #[test]
 fn open_refuses_flipped_bits_of_recycled_record_headers() {
-    let crashed = Crashed::new(true);
+    let crashed = Crashed::new(LastWrite::Synced);
     for header in &crashed.headers {
         for bit in some_of(header * 8..(header + HEADER_LEN) * 8) {
             let mut corrupt = crashed.bytes.clone();
@@ -151,6 +166,7 @@ fn open_refuses_flipped_bits_of_recycled_record_headers() {
         }
     }
 
+    // With the intact WAL, the store opens: the refused opens have destroyed nothing.
     assert!(crashed.open_with(&crashed.bytes).is_ok());
 }
 
@@ -158,36 +174,36 @@ fn open_refuses_flipped_bits_of_recycled_record_headers() {
 /// WAL after the tear. The store must open without that write.
 #[test]
 fn torn_write_over_stale_bytes_is_truncated() {
-    let crashed = Crashed::new(false);
+    let crashed = Crashed::new(LastWrite::Unsynced);
     let last = crashed.headers[crashed.headers.len() - 1];
+    // Every third offset of the write, plus the last bytes of its header and of its payload.
     let cuts = (last..crashed.end)
         .step_by(3)
-        .chain([last + 10, crashed.end - 1]);
+        .chain([last + HEADER_LEN - 1, crashed.end - 1]);
 
     for cut in cuts {
         // The bytes that the write replaced are gone, so other stale bytes stand in for them.
         let mut torn = crashed.bytes.clone();
-        torn.copy_within(
-            crashed.end + 1000..crashed.end + 1000 + (crashed.end - cut),
-            cut,
-        );
+        let stale_start = crashed.end + 1000;
+        let unwritten_len = crashed.end - cut;
+        torn.copy_within(stale_start..stale_start + unwritten_len, cut);
 
-        let found = crashed.state_with(&torn);
-        assert_eq!(
-            found,
-            (crashed.last_index, crashed.term - 1),
-            "cut at {cut}"
-        );
+        let (last_index, term) = crashed.state_with(&torn);
+        assert_eq!(last_index, crashed.last_index, "cut at {cut}");
+        assert_eq!(term, crashed.term - 1, "cut at {cut}");
     }
 }
 
+/// Only the last write is unsynced. A flipped bit in any earlier record therefore hits a synced
+/// write, and the open must fail.
 #[test]
 fn open_refuses_a_corrupt_payload_before_the_last_write() {
-    let crashed = Crashed::new(false);
+    let crashed = Crashed::new(LastWrite::Unsynced);
     let before_last = &crashed.headers[..crashed.headers.len() - 1];
 
     for header in before_last {
         let mut corrupt = crashed.bytes.clone();
+        // Byte 14 of the payload is in the first operation, after the batch header of 12 bytes.
         corrupt[header + HEADER_LEN + 14] ^= 4;
         let error = crashed.open_with(&corrupt).err();
         assert!(error.is_some_and(|e| e.is_fatal()), "record at {header}");
@@ -198,10 +214,11 @@ fn open_refuses_a_corrupt_payload_before_the_last_write() {
 /// obsolete number then holds records of a later WAL, and the open must ignore it.
 #[test]
 fn open_ignores_an_overwritten_log_with_its_old_name() {
-    let crashed = Crashed::new(true);
+    let crashed = Crashed::new(LastWrite::Synced);
     let first = wal_files(crashed.dir.path()).swap_remove(0);
     let old = first.with_file_name("000002.log");
 
+    // The obsolete file is a copy of the newest WAL, intact or with garbage in its first 500 bytes.
     for from in [0, 500] {
         let mut torn = crashed.bytes.clone();
         torn[..from].fill(7);
@@ -219,6 +236,7 @@ fn open_ignores_an_overwritten_log_with_its_old_name() {
 fn new_log_follows_a_sync_of_the_old_one() {
     for recycle_wal in [false, true] {
         let events = write_and_check_switches(recycle_wal, |_| {});
+        // RocksDB's `LOG` confirms that files were reused only with the option.
         assert_eq!(events.contains("reusing log"), recycle_wal);
     }
 }
@@ -235,6 +253,7 @@ fn new_log_follows_a_sync_of_the_old_one_while_compactions_lag() {
                 .unwrap();
         });
 
+        // RocksDB gives this reason for the flushes that it starts by itself.
         let own = r#""flush_reason": "Write Buffer Full""#;
         assert!(events.matches(own).count() > 5);
     }
@@ -244,6 +263,9 @@ fn new_log_follows_a_sync_of_the_old_one_while_compactions_lag() {
 /// the sync marker must cover everything before the newest WAL.
 #[test]
 fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
+    const GROUPS: u64 = 4;
+    const WRITES_PER_GROUP: u64 = 499;
+
     for recycle_wal in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let mut options = options();
@@ -255,7 +277,8 @@ fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
         let (sender, observed) = std::sync::mpsc::channel();
         let submit = |group| {
             let storage = store.group(group).unwrap();
-            for index in 1..500 {
+            for index in 1..=WRITES_PER_GROUP {
+                // Most writes are small; some exceed the memtable, and so force a new WAL.
                 let len = if index % 50 == 0 { 200_000 } else { 600 };
                 let entries = [entry(index, 1, vec![7; len])];
                 let batch = storage.batch().append(&entries).put("kv", "key", "value");
@@ -270,29 +293,30 @@ fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
         };
 
         std::thread::scope(|threads| {
-            for group in 1..=4 {
+            for group in 1..=GROUPS {
                 threads.spawn(move || submit(group));
             }
         });
         drop(sender);
 
         let mut logs = std::collections::BTreeSet::new();
-        // Each of the four groups has submitted 499 writes.
-        for _ in 0..4 * 499 {
+        for _ in 0..GROUPS * WRITES_PER_GROUP {
             let (is_written, first, synced) = observed.recv_timeout(DEADLINE).unwrap();
             assert!(is_written);
-            // The open has written the first records.
+            // The WAL that begins at sequence number 1 has no predecessor to check.
             if let Some(first) = first.filter(|first| *first > 1) {
                 assert!(synced + 1 >= first, "{first} follows a sync of {synced}");
                 logs.insert(first);
             }
         }
 
+        // The callbacks must have seen enough different WALs for the test to be meaningful.
         assert!(logs.len() > 10, "{} logs", logs.len());
     }
 }
 
-/// Returns the sequence number of the first batch in the newest WAL, unless that is just being written.
+/// Returns the sequence number of the first batch in the newest WAL, or `None` if that batch is not
+/// completely readable yet.
 fn first_sequence(store: &Path, is_recycled: bool) -> Option<u64> {
     let log = std::fs::File::open(wal_files(store).pop()?).ok()?;
     // The header of a plain WAL lacks the WAL's number.
@@ -302,17 +326,20 @@ fn first_sequence(store: &Path, is_recycled: bool) -> Option<u64> {
         log.read_exact_at(&mut bytes, header_len as u64).ok()?;
         Some(u64::from_le_bytes(bytes))
     };
+    // A concurrent write can tear a read, so two reads must agree.
     read().filter(|first| read() == Some(*first))
 }
 
-/// Returns the last sequence number that a sync has covered; docs/internals/format.md has the layout.
+/// Returns the last sequence number that a sync has covered, according to the sync marker.
 fn synced_sequence(store: &Path) -> u64 {
     let marker = std::fs::read(sync_marker_file(store)).unwrap();
+    // Each slot of 4096 bytes has a sequence number at offset 68 (docs/internals/format.md).
     let sequence = |slot: &[u8]| u64::from_be_bytes(slot[68..76].try_into().unwrap());
     marker.chunks(4096).map(sequence).max().unwrap()
 }
 
-/// Writes without asking for a sync, and returns RocksDB's text log.
+/// Makes 2,000 writes without asking for a sync. Whenever a write starts a new WAL, asserts that
+/// exactly the writes before it are synced. Returns the text of RocksDB's `LOG` files.
 fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore)) -> String {
     let dir = tempfile::tempdir().unwrap();
     let mut options = options();
@@ -320,7 +347,7 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
     options.column_families = vec!["kv".to_owned()];
     let store = RaftStore::open_or_create(dir.path(), options).unwrap();
     prepare(&store);
-    // A merge of small SST files syncs too, at any moment.
+    // A background merge of small SST files would add syncs at unpredictable moments.
     let _paused = store.pause_reclaiming();
     let groups = [1, 2, 3, 4].map(|group| store.group(group).unwrap());
 
@@ -339,7 +366,8 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
         batch.write().unwrap();
 
         let log = wal_files(dir.path()).pop();
-        if std::mem::replace(&mut newest, log) != newest {
+        if log != newest {
+            newest = log;
             switches += 1;
             assert_eq!(synced_sequence(dir.path()), earlier, "write {count}");
         }
@@ -355,16 +383,22 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
         .collect()
 }
 
-/// Only the column family of the entries is flushed before a kill. The other families still need
-/// the older WAL, which ends in stale bytes, and the newer WAL is empty.
+/// The process is killed after RocksDB has flushed the entries, but not the other column families.
+/// The store must reopen with all its entries.
+///
+/// The flush starts a new, empty WAL, but the unflushed families still need the previous one. That
+/// WAL is recycled, so stale bytes follow its records. The open must not take them for corruption,
+/// although they are not in the newest WAL.
 #[test]
 fn crash_between_flushes_of_two_families_loses_nothing() {
     let live = tempfile::tempdir().unwrap();
-    let dir = tempfile::tempdir().unwrap();
+    let killed = tempfile::tempdir().unwrap();
     let mut options = options();
     options.column_families = vec!["kv".to_owned()];
     let storage = RaftMachineStorage::open_or_create(live.path(), options.clone()).unwrap();
 
+    // These 4,000 entries fill the memtable several times, so that WAL files are reused. Each write
+    // also changes the family `kv`, which thus has unflushed data in the current WAL.
     for _ in 0..200 {
         let next = storage.log_range().end;
         let entries = entries(next..next + 20, 1);
@@ -373,16 +407,21 @@ fn crash_between_flushes_of_two_families_loses_nothing() {
     }
     storage.sync().unwrap();
 
-    // A manual flush of the raft family alone.
+    // Flush only the entries, and copy the files as a kill at this moment would leave them.
     let db = storage.store().raw_database();
     db.flush_cf(&db.cf_handle(raft_rocks_testkit::GROUP_ZERO_FAMILY).unwrap())
         .unwrap();
-    copy_live(storage.store(), live.path(), dir.path());
+    copy_live(storage.store(), live.path(), killed.path());
 
-    let found = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
-    assert_eq!(found.last_index().unwrap(), storage.last_index().unwrap());
+    let recovered = RaftMachineStorage::open_or_create(killed.path(), options).unwrap();
+    assert_eq!(
+        recovered.last_index().unwrap(),
+        storage.last_index().unwrap()
+    );
 }
 
+/// Six opens switch recycling on and off in turn. Each appends 100 times 20 entries, and must keep
+/// those of the earlier rounds.
 #[test]
 fn recycling_can_change_between_opens() {
     let dir = tempfile::tempdir().unwrap();
@@ -399,8 +438,9 @@ fn recycling_can_change_between_opens() {
     }
 }
 
-/// An ingested file takes a sequence number that no WAL holds. Recovery of recycled WALs would stop
-/// there and drop the synced writes after it. The store never ingests files.
+/// An SST file is ingested between two writes, which the store itself never does. The file takes a
+/// sequence number that no WAL holds. RocksDB's recovery of recycled WALs would stop at this gap
+/// and drop the synced write after it, so the open must report a corrupt WAL.
 #[test]
 #[expect(
     clippy::disallowed_methods,
@@ -422,6 +462,7 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
     };
     put(1);
 
+    // The file overwrites an existing key, so RocksDB has to give it a new sequence number.
     let file = live.path().join("file.sst");
     let rocks_options = rocksdb::Options::default();
     let mut writer = rocksdb::SstFileWriter::create(&rocks_options);
@@ -440,7 +481,8 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
         "no sequence number was used"
     );
 
-    // The open would refuse the ingested file itself.
+    // The open would refuse the ingested file itself, but the test is about the gap in the WALs. A
+    // compaction replaces that file with an ordinary one.
     let mut rewrite = rocksdb::CompactOptions::default();
     rewrite.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::Force);
     database.compact_range_cf_opt(&family, None::<&[u8]>, None::<&[u8]>, &rewrite);
@@ -456,6 +498,9 @@ fn open_refuses_a_sequence_number_missing_from_the_logs() {
     );
 }
 
+/// A store writes enough to recycle WALs, with and without column families of the application. Each
+/// clean close must leave a single WAL of length 0, and lose no entry.
+///
 /// Regression: an open after a clean close read all recycled WALs and replayed the newest, up to
 /// three memtables of data.
 #[test]
@@ -484,6 +529,7 @@ fn close_leaves_one_empty_log() {
         }
 
         let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
+        // Two rounds of 200 writes with 20 entries each.
         assert_eq!(storage.log_range(), 1..8001);
     }
 }

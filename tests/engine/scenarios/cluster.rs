@@ -38,7 +38,8 @@ pub fn count(storage: &RaftMachineStorage) -> u64 {
 }
 
 impl Node {
-    /// Opens a node. The initial nodes of a group get its voters.
+    /// Opens a node, and bootstraps an empty store with `voters`. A node that restarts or joins
+    /// passes no voters.
     pub fn open(id: u64, dir: &Path, voters: &[u64], options: StoreOptions) -> Result<Node> {
         let storage = RaftMachineStorage::open_or_create(dir, options)?;
         let fresh =
@@ -49,6 +50,7 @@ impl Node {
         Ok(Node::on(id, storage))
     }
 
+    /// Starts a node on an open storage, at its stored applied index.
     pub fn on(id: u64, storage: RaftMachineStorage) -> Node {
         let config = Config {
             applied: storage.applied_index(),
@@ -65,7 +67,7 @@ impl Node {
         self.raft.raft.state == StateRole::Leader
     }
 
-    /// A single voter commits at once.
+    /// Starts an election, which a single voter wins at once.
     pub fn campaign(&mut self) {
         self.raft.campaign().unwrap();
     }
@@ -185,6 +187,7 @@ impl Cluster {
         self.root.path().join(id.to_string())
     }
 
+    /// Starts a node. `voters` is empty unless this is the first start of an initial member.
     pub fn start(&mut self, id: u64, voters: &[u64]) -> Result<()> {
         let node = Node::open(id, &self.dir(id), voters, options())?;
         self.nodes.insert(id, node);
@@ -240,10 +243,10 @@ impl Cluster {
     }
 
     /// Ticks all nodes until the condition holds.
-    pub fn until(&mut self, what: &str, so: impl Fn(&Cluster) -> bool) {
+    pub fn until(&mut self, what: &str, condition: impl Fn(&Cluster) -> bool) {
         for _ in 0..TICKS_MAX {
             self.settle();
-            if so(self) {
+            if condition(self) {
                 return;
             }
             for node in self.nodes.values_mut() {
@@ -253,6 +256,7 @@ impl Cluster {
         panic!("timed out after {TICKS_MAX} ticks: {what}");
     }
 
+    /// Ticks until a node is the leader, and returns that node.
     pub fn leader(&mut self) -> &mut Node {
         self.until("a leader", |c| c.nodes.values().any(Node::is_leader));
         self.nodes
@@ -268,6 +272,7 @@ impl Cluster {
         }
     }
 
+    /// Proposes a configuration change, and waits until the leader has applied it.
     pub fn change(&mut self, kind: ConfChangeType, id: u64) {
         let mut change = ConfChange::default();
         change.set_change_type(kind);

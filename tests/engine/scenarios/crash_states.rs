@@ -8,12 +8,13 @@ use crate::common::{copy_live, copy_store, wal_files};
 use raft_rocks_testkit::environment::var;
 use raft_rocks_testkit::scratch;
 
-/// Longer WALs are sampled evenly. `RAFT_ROCKS_CRASH_STATES` replaces this number.
+/// The most offsets at which the new bytes of the WAL are cut; they are spread evenly.
+/// `RAFT_ROCKS_CRASH_STATES` replaces this number.
 const STATES_MAX: usize = 40;
 
 /// Runs `before`, syncs it, and runs `writes` without syncs. Calls `check` with a copy of the store
-/// for each state that a crash can leave. Half of them include the new snapshot files, which may
-/// exist without a record.
+/// for each state that a crash can leave. Each cut of the WAL is checked with and without the new
+/// snapshot files, because a file is written before the record that names it.
 pub fn each(
     options: &StoreOptions,
     before: impl FnOnce(&RaftStore),
@@ -46,7 +47,8 @@ pub fn each(
 
     for end in ends {
         for with_files in [false, true] {
-            // A complete record implies its file.
+            // A snapshot file is durable before its record is written, so no crash leaves the
+            // complete WAL without the file.
             if !with_files && end == bytes.len() {
                 continue;
             }
