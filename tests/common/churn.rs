@@ -1,22 +1,28 @@
 //! Writes that make a store with small memtables seal, move and drop segments.
+//!
+//! A segment is an SST file of entries, and here two groups share each one. One group soon compacts
+//! its entries, and the other never does. To drop a segment, the store therefore has to move the
+//! remaining entries out of it first.
 
 use raft::eraftpb::Entry;
 use raft_rocks::{RaftStore, Result};
 
 use super::{conf_state, entry};
 
-/// This group keeps its small entries, which therefore have to move.
+/// The id of the group that never compacts its small entries, so that the store has to move them.
 pub const KEPT: u64 = 500;
-/// This group keeps only its last entries.
+/// The id of the group that keeps only the last few of its large entries.
 pub const SLIDING: u64 = 501;
 
+/// Returns the entry that [`step`] appends to a group at this index.
 pub fn entry_of(group: u64, index: u64) -> Entry {
     let mut data = vec![0; if group == KEPT { 100 } else { 24 << 10 }];
     fastrand::Rng::with_seed(index).fill(&mut data);
     entry(index, 1, data)
 }
 
-/// Appends an entry to both groups at once, and compacts the sliding one without a sync.
+/// Appends an entry to both groups in one atomic write. Every fourth call also compacts the log of
+/// [`SLIDING`] to four entries.
 pub fn step(store: &RaftStore) -> Result<()> {
     let kept = store.group(KEPT)?;
     let sliding = store.group(SLIDING)?;
@@ -33,7 +39,7 @@ pub fn step(store: &RaftStore) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the groups have exactly the entries of some number of steps.
+/// Returns whether both logs end at the same index, and have the entries that [`step`] wrote.
 pub fn is_intact(store: &RaftStore) -> Result<bool> {
     let end = store.group(KEPT)?.log_range().end;
     for (id, first) in [
@@ -53,7 +59,7 @@ pub fn is_intact(store: &RaftStore) -> Result<bool> {
     Ok(true)
 }
 
-/// Returns the segments that a store has sealed, moved and dropped.
+/// Returns how many segments a store has sealed, moved and dropped, in this order.
 pub fn counts(store: &RaftStore) -> [u64; 3] {
     let counters = store.stats();
     [

@@ -5,19 +5,21 @@ use raft_rocks::{RaftStore, Result};
 
 use super::workload::{Expected, Workload};
 
-/// A group and the number of its writes.
+/// The model of a group, against which a test compares the store.
 #[derive(Clone)]
 pub struct Group {
     pub id: u64,
+    /// The number of writes that `workload` has generated so far.
     pub done: u64,
     pub workload: Workload,
 }
 
-/// The state in which a group was found.
+/// The position in its workload at which a group was found after a fault.
 pub struct Place {
-    /// The number of its writes.
+    /// The number of writes that the store has.
     pub done: u64,
-    /// The number of writes up to the last acknowledged and synced one.
+    /// The number of writes that a power cut must leave: all up to the last one that was both
+    /// acknowledged and synced.
     pub synced: u64,
 }
 
@@ -30,8 +32,10 @@ impl Group {
         }
     }
 
-    /// Advances to the write after which the group is as `found`. Returns `None` if no state up to
-    /// write `at_most` matches.
+    /// Advances the model to the last write after which its state equals `found`.
+    ///
+    /// `acknowledged` and `at_most` count writes from the start of the workload. Returns `None` if
+    /// no state from the current one up to write `at_most` matches.
     pub fn go_to(&mut self, found: &Expected, acknowledged: u64, at_most: u64) -> Option<Place> {
         let mut synced = self.done;
         let mut at = None;
@@ -39,6 +43,8 @@ impl Group {
         let mut done = self.done;
 
         loop {
+            // The search continues after a match, because a later write can restore an earlier
+            // state, as a truncation after an append does.
             if workload.expected == *found {
                 at = Some(done);
                 self.workload = workload.clone();
@@ -72,11 +78,15 @@ impl Group {
         synced
     }
 
-    /// Reads the group and advances to its state.
+    /// Reads the group from the store, and advances the model to the state that it has there.
+    ///
+    /// The store may have up to `under_way_max` writes more than the `acknowledged` ones. It may
+    /// also have fewer, so the caller has to check the returned [`Place`] for lost writes.
     ///
     /// # Errors
     ///
-    /// The inner error describes a state that the group never had.
+    /// The outer error means that the group does not open. The inner error describes a state that
+    /// the group never had.
     pub fn check(
         &mut self,
         store: &RaftStore,

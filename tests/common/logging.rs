@@ -17,7 +17,7 @@ impl Log for ToListener {
     }
 
     fn log(&self, record: &Record<'_>) {
-        // A thread that ends has no listener any more.
+        // `try_with` fails if the thread is exiting, and has already destroyed its listener.
         let _ = LISTENER.try_with(|listener| listener.borrow().as_ref().map(|call| call(record)));
     }
 

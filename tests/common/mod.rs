@@ -25,6 +25,7 @@ use raft_rocks::{ErrorKind, FsyncPolicy, RaftMachineStorage, RaftStore, StoreOpt
 pub use raft_rocks_testkit::tamper;
 use raft_rocks_testkit::{settle, small_files};
 
+/// Asserts that `result` is an error of this kind whose message contains `advice`.
 #[track_caller]
 pub fn assert_refused<T>(result: raft_rocks::Result<T>, kind: ErrorKind, advice: &str) {
     let error = result.map(drop).unwrap_err();
@@ -40,7 +41,7 @@ pub fn entry(index: u64, term: u64, data: impl Into<Vec<u8>>) -> Entry {
     entry
 }
 
-/// Returns entries of one term, with their index as data.
+/// Returns entries of one term, each with a text that names its index and term.
 pub fn entries(range: Range<u64>, term: u64) -> Vec<Entry> {
     range
         .map(|index| entry(index, term, format!("entry {index} of term {term}")))
@@ -87,7 +88,7 @@ pub fn with_snapshot_files(mut options: StoreOptions) -> StoreOptions {
     options
 }
 
-/// Options without syncs, for small files.
+/// Returns options with `FsyncPolicy::Never`, small memtables and no reserve.
 pub fn unsynced() -> StoreOptions {
     let mut options = small_files();
     options.fsync = FsyncPolicy::Never;
@@ -159,17 +160,21 @@ pub fn copy_store(from: &Path, to: &Path) {
     }
 }
 
-/// Makes the copy of a store in `root/store` use the copy of its logs, if they are in another directory of
-/// `root`.
+/// Makes the copied store in `root/store` use the copy of its separate WAL directory.
+///
+/// A copied store still names the WAL directory of the original in its file `wal-dir`. Does nothing
+/// if the store has no such file.
 pub fn mount_logs(root: &Path) {
     let file = root.join("store/wal-dir");
     if let Ok(text) = std::fs::read_to_string(&file) {
-        // The last two parts are names in the root.
+        // The stored path is `<original root>/<directory>/<subdirectory>`. Replace its root.
         let parts: Vec<&str> = text.lines().next().unwrap().rsplitn(3, '/').collect();
         let path = root.join(parts[1]).join(parts[0]);
         let text = path.to_str().unwrap();
         let checksum = crc32c::crc32c(text.as_bytes());
         std::fs::write(file, format!("{text}\n{checksum:08x}\n")).unwrap();
+
+        // This file names the original store as the owner of the WALs.
         let _ = std::fs::remove_file(path.join("owner"));
     }
 }
@@ -183,7 +188,7 @@ pub fn snapshot_files(store: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Returns the paths and lengths of the tables in the directory of a database, which may be open.
+/// Returns the paths and lengths of the SST files of a database, which may be open.
 pub fn tables(database: &Path) -> Vec<(PathBuf, u64)> {
     let listing = std::fs::read_dir(database).unwrap();
     let paths = listing.map(|file| file.unwrap().path());
@@ -193,6 +198,7 @@ pub fn tables(database: &Path) -> Vec<(PathBuf, u64)> {
         .collect()
 }
 
+/// Returns the total length of the SST files of a database.
 pub fn table_bytes(database: &Path) -> u64 {
     tables(database).iter().map(|(_, len)| len).sum()
 }
@@ -214,7 +220,8 @@ pub fn compact_keeping(storage: &RaftMachineStorage, kept: u64) {
     storage.compact(end - kept).unwrap();
 }
 
-/// Ends a store with its latest writes in the write-ahead log, where `close` would write them to tables.
+/// Syncs and drops a storage. Its latest writes stay in the WAL, whereas `close` would flush them
+/// to SST files.
 pub fn stop_without_flush(storage: RaftMachineStorage) {
     storage.sync().unwrap();
 }

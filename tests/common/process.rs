@@ -5,6 +5,7 @@ use std::process::Command;
 /// Returns the name of the calling test, as `--exact` takes it.
 macro_rules! test_name {
     () => {{
+        // The type name of this function is `<crate>::<modules>::<test>::here`.
         fn here() {}
         let path = std::any::type_name_of_val(&here);
         let (_, path) = path.split_once("::").unwrap();

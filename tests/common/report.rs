@@ -1,4 +1,4 @@
-//! Progress and figures for `make crash`. Tests that run alone report nothing.
+//! Progress and figures for `make crash`. Tests report nothing unless `RAFT_ROCKS_REPORT` is set.
 #![allow(
     dead_code,
     clippy::unwrap_used,
@@ -7,16 +7,17 @@
 
 use std::io::Write as _;
 
+/// The environment variable with the path of the report file.
 const REPORT: &str = "RAFT_ROCKS_REPORT";
 
-/// Reports progress.
+/// Prints how many rounds or cases are `done`, out of the total `of`.
 pub fn progress(done: u64, of: u64) {
     if std::env::var_os(REPORT).is_some() {
         eprintln!("progress: {}/{of}", done.min(of));
     }
 }
 
-/// Appends figures as a line of JSON.
+/// Appends named counts to the report file, as a line of JSON.
 pub fn figures(figures: &[(&str, u64)]) {
     let Some(path) = std::env::var_os(REPORT) else {
         return;

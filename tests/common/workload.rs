@@ -15,13 +15,16 @@ use raft_rocks::{RaftMachineStorage, Result};
 
 use super::{conf_state, entry, hard_state, snapshot};
 
+/// The byte of which the data of each snapshot consists.
 const FILL: u8 = 7;
-/// Too large for the snapshot record, so it needs a file.
+/// The length of a snapshot that gets its own file, because it exceeds the default limit of 64 KiB
+/// for snapshots in the database.
 const FILE_LEN: usize = 100_000;
 
 /// The expected state of a group.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Expected {
+    /// The first index of the log.
     pub first: u64,
     pub entries: Vec<Entry>,
     pub hard_state: HardState,
@@ -30,36 +33,48 @@ pub struct Expected {
     pub snapshot: (u64, usize),
 }
 
+/// A generator of valid random writes.
 #[derive(Clone)]
 pub struct Workload {
     random: fastrand::Rng,
+    /// The state of the group after all writes that were generated so far.
     pub expected: Expected,
     pub snapshot_files: bool,
 }
 
+/// One write of a workload.
 pub enum Op {
+    /// Writes entries and a hard state atomically.
     Ready(Vec<Entry>, HardState),
+    /// Votes in a new term.
     Vote(HardState),
+    /// Sets the applied index.
     Applied(u64),
+    /// Creates a snapshot with this index and length.
     Snapshot(u64, usize),
+    /// Installs a leader's snapshot with this index, term and length.
     Install(u64, u64, usize),
+    /// Deletes the entries from this index on.
     Truncate(u64),
+    /// Deletes the entries before this index.
     Compact(u64),
 }
 
 impl Op {
-    /// Returns whether `FsyncPolicy::Always` syncs the write. A commit or applied index alone and a
-    /// compaction can be repeated.
+    /// Returns whether `FsyncPolicy::Always` syncs the write. An applied index and a compaction
+    /// need no sync, because a node can repeat them after a power cut.
     pub fn is_synced(&self) -> bool {
         !matches!(self, Op::Applied(_) | Op::Compact(_))
     }
 
-    /// Returns whether any policy may sync the write: one that creates or deletes a snapshot file.
+    /// Returns whether the write stores a snapshot. It may then create or delete a snapshot file,
+    /// which causes a sync under every policy.
     pub fn concerns_snapshots(&self) -> bool {
         matches!(self, Op::Snapshot(..) | Op::Install(..))
     }
 
-    /// Submits the write, or performs it if it can only block, and then calls `on_durable`.
+    /// Submits the write, and has `on_durable` called with its result. The creation of a snapshot
+    /// and a compaction use the blocking calls instead.
     pub fn submit(
         &self,
         storage: &RaftMachineStorage,
@@ -75,7 +90,8 @@ impl Op {
             Op::Applied(index) if index % 2 == 0 => batch.set_applied(*index).submit(on_durable),
             Op::Applied(index) => {
                 batch.set_applied(*index).write_unsynced()?;
-                // An empty submission keeps the order of acknowledgements.
+                // A direct call of `on_durable` could overtake the callbacks of earlier writes, so
+                // queue it behind them with an empty batch.
                 storage.batch().submit(on_durable)
             }
             Op::Install(index, term, len) => batch
@@ -90,6 +106,7 @@ impl Op {
         }
     }
 
+    /// Performs the write with a blocking call.
     pub fn perform(&self, storage: &RaftMachineStorage) -> Result<()> {
         match self {
             Op::Ready(entries, state) => storage
@@ -98,7 +115,7 @@ impl Op {
                 .set_hard_state(state)
                 .write(),
             Op::Vote(state) => storage.set_hard_state(state),
-            // Both forms may be lost alone.
+            // Cover both ways to set the applied index. Neither waits for a sync.
             Op::Applied(index) if index % 2 == 0 => storage.set_applied(*index),
             Op::Applied(index) => storage.batch().set_applied(*index).write_unsynced(),
             Op::Snapshot(index, len) => {
@@ -114,8 +131,8 @@ impl Op {
 }
 
 impl Workload {
-    /// `snapshot_files` makes some snapshots so large that they get a file, which every policy
-    /// syncs.
+    /// Returns the workload of an empty group. With `snapshot_files`, about half of the snapshots
+    /// are so large that they get a file, which every policy syncs.
     pub fn new(seed: u64, snapshot_files: bool) -> Self {
         let expected = Expected {
             first: 1,
@@ -138,13 +155,15 @@ impl Workload {
         workload
     }
 
-    /// Continues after `writes` more writes.
+    /// Generates and discards `writes` writes, which advances the expected state.
     pub fn skip(&mut self, writes: u64) {
         (0..writes).for_each(|_| drop(self.next()));
     }
 
+    /// Returns the next write, and applies it to the expected state.
     pub fn next(&mut self) -> Op {
         let commit = self.expected.hard_state.commit;
+        // If the drawn kind of write is impossible in this state, the last arm appends entries.
         let op = match self.random.u8(..20) {
             0..2 if commit > self.expected.applied => Op::Applied(commit),
             2..4 if self.expected.applied > self.expected.snapshot.0 => {
@@ -183,8 +202,8 @@ impl Workload {
         }
     }
 
-    /// Returns entries after the log or, from a new leader, in place of its uncommitted end, with
-    /// their hard state.
+    /// Returns a write of entries and a hard state. One in four comes from a new leader, and may
+    /// replace uncommitted entries. The others continue the log.
     fn next_ready(&mut self) -> Op {
         let commit = self.expected.hard_state.commit;
         let last = self.expected.last();
@@ -208,6 +227,7 @@ impl Workload {
         Op::Ready(entries, in_term(term, commit))
     }
 
+    /// Applies a write to the expected state.
     fn expect(&mut self, op: &Op) {
         let expected = &mut self.expected;
         match op {
@@ -240,6 +260,7 @@ impl Expected {
         self.first + self.entries.len() as u64 - 1
     }
 
+    /// Reads the state of a group, and panics if a read fails.
     pub fn found_in(storage: &RaftMachineStorage) -> Expected {
         Expected::read_from(storage).unwrap()
     }
@@ -261,11 +282,12 @@ fn installed(index: u64, term: u64, len: usize) -> Snapshot {
     snapshot(index, term, &[1, 2, 3], vec![FILL; len])
 }
 
-/// A node votes once in a term.
+/// Returns a hard state whose vote depends only on the term, so that it never changes within one.
 fn in_term(term: u64, commit: u64) -> HardState {
     hard_state(term, term % 3 + 1, commit)
 }
 
+/// Verifies the data of the stored snapshot, and returns its index and length, or zeros.
 fn found_snapshot(storage: &RaftMachineStorage) -> Result<(u64, usize)> {
     let Some(metadata) = storage.snapshot_metadata() else {
         return Ok((0, 0));
