@@ -1,6 +1,6 @@
-//! Corruption of every kind of file. The store must open with all its data, or fail with an error that
-//! names the corruption. A torn write that was never synced is no corruption, and must not prevent the
-//! open.
+//! Corruption of every kind of file. The store must open with all its data, or fail with an error
+//! that names the corruption. A torn write that was never synced is no corruption, and must not
+//! prevent the open.
 //!
 //! `RAFT_ROCKS_CORRUPTION_CASES` sets the number of cases (300, and a tenth as many torn writes),
 //! `RAFT_ROCKS_SEED` repeats a run, and `RAFT_ROCKS_CORRUPTION_CASE` a single case of it.
@@ -23,8 +23,9 @@ use raft_rocks::internal::{Reason, RocksOp};
 use raft_rocks_testkit::Corruption;
 use raft_rocks_testkit::environment::{seed, var};
 
-/// Cases per store.
+/// The number of cases that each corrupt a copy of the same store, which is their [`Base`].
 const CASES_PER_BASE: u64 = 100;
+/// The number of cases that each tear a write in a copy of the same store.
 const TEARS_PER_BASE: u64 = 25;
 
 /// The result of a case.
@@ -40,7 +41,7 @@ enum End {
     Nothing,
 }
 
-/// Opens a corrupt store, and describes any difference.
+/// Opens a corrupt copy of `base`. Returns the result, with the error or the difference as text.
 fn open(dir: &Path, base: &Base) -> (End, String) {
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let store = base.open(dir)?;
@@ -48,7 +49,7 @@ fn open(dir: &Path, base: &Base) -> (End, String) {
             store.group(group)?;
         }
 
-        // The default open has to refuse all that a read of each entry would find.
+        // The default open must find any corruption that a read would, so this read may not fail.
         let state = read(&store).expect("the open has missed the corruption");
         store.close()?;
         Ok(state)
@@ -61,13 +62,13 @@ fn open(dir: &Path, base: &Base) -> (End, String) {
     }
 }
 
-/// Returns the variant of an error that names the corruption.
+/// Returns `Refused` for an error that is a fitting report of corruption, and otherwise `Silent`.
 fn named(error: &Error) -> End {
     End::Refused(match error {
         Error(Reason::Corruption { .. }) => "Corruption",
         Error(Reason::AcknowledgedWritesLost { .. }) => "AcknowledgedWritesLost",
         Error(Reason::UnsupportedFormat { .. }) => "UnsupportedFormat",
-        // The format of a table has no checksum.
+        // The format version of an SST file has no checksum, so a corrupt one looks unsupported.
         Error(Reason::UnsupportedRocksDb { .. }) => "UnsupportedRocksDb",
         Error(Reason::Rocks {
             op: RocksOp::Open, ..
@@ -78,6 +79,7 @@ fn named(error: &Error) -> End {
     })
 }
 
+/// Describes the first group in which `found` differs from the newest allowed state.
 fn difference(found: &State, allowed: &[State]) -> String {
     let last = allowed.last().unwrap();
     let groups: Vec<_> = found.keys().copied().collect();
@@ -108,7 +110,8 @@ fn difference(found: &State, allowed: &[State]) -> String {
     )
 }
 
-/// Returns a random file, with all kinds of files equally likely.
+/// Chooses a file to corrupt, with all kinds of files equally likely. Returns its kind, its path,
+/// and the other files of that kind.
 fn victim(
     dir: &Path,
     only_kind: Option<&str>,
@@ -136,6 +139,8 @@ fn victim(
     (kind, file, files)
 }
 
+/// Returns the kind of a file: its extension, or else the leading letters of its name. RocksDB's
+/// old text logs (`LOG.old.<time>`) count as `LOG`.
 fn kind(file: &Path) -> String {
     let name = file.file_name().unwrap().to_string_lossy().into_owned();
     if let Some((_, extension)) = name.rsplit_once('.')
@@ -191,7 +196,8 @@ impl Seen {
     }
 }
 
-/// Runs a case, which depends on the store and its number only.
+/// Corrupts one file in a copy of `base`, opens the copy, and records the result. `number` seeds
+/// all choices, so that the case can be repeated alone.
 fn corruption_case(base: &Base, number: u64, seen: &Mutex<Seen>) {
     let mut random = fastrand::Rng::with_seed(number);
     let dir = base.copy();
@@ -223,6 +229,8 @@ fn corruption_case(base: &Base, number: u64, seen: &Mutex<Seen>) {
     *ends.entry(end).or_default() += 1;
 }
 
+/// Tears the unsynced end of the WAL in a copy of `base`, and records a failure unless the copy
+/// opens with an allowed state.
 fn torn_case(base: &Base, number: u64, seen: &Mutex<Seen>) {
     let Some(unsynced) = &base.unsynced else {
         return;
@@ -247,10 +255,10 @@ fn torn_case(base: &Base, number: u64, seen: &Mutex<Seen>) {
     }
 }
 
-/// A case that hangs is a failure.
+/// The time after which a running case counts as hung, and fails the test.
 const HANGS_AFTER: Duration = Duration::from_secs(100);
 
-/// The current case of each thread, and its start.
+/// The start time and the number of each thread's current case.
 type UnderWay = Mutex<BTreeMap<usize, (Instant, u64)>>;
 
 /// Exits the process if a case hangs; returns when `done` is closed.
@@ -282,6 +290,7 @@ fn run(
     let next = AtomicU64::new(0);
     let bases = cases.div_ceil(per_base);
 
+    // Each worker owns a sender, so `watch` returns when the last worker has ended or panicked.
     let work = |thread: usize, _done: Sender<()>| {
         loop {
             let number = next.fetch_add(1, Ordering::Relaxed);
@@ -327,6 +336,8 @@ fn corruption_is_refused_or_harmless() {
     let only = var::<u64>("RAFT_ROCKS_CORRUPTION_CASE");
     let wanted = |number: u64| only.is_none_or(|only| only == number);
 
+    // Random stores seldom have a snapshot file and never a long log, so add such stores on
+    // purpose. Of the others, those with even numbers have crashed.
     let any = |number: u64| match number {
         1 => Base::with_snapshot_file(seed),
         _ if number % 5 == 2 => Base::with_long_logs(seed.wrapping_add(number)),
@@ -338,6 +349,7 @@ fn corruption_is_refused_or_harmless() {
         }
     });
 
+    // `Base::torn` tries up to 1,000 consecutive seeds, so keep the ranges of the stores apart.
     let torn = |number: u64| Base::torn(seed.wrapping_add(number * 1_000));
     let torn = run(
         seed,
@@ -366,6 +378,8 @@ fn corruption_is_refused_or_harmless() {
     report::figures(&all.figures());
 
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
+
+    // Only a long run can be expected to cover all kinds of files.
     if only.is_none() && cases >= 1_000 {
         check_variety(&all);
     }
@@ -376,12 +390,16 @@ fn check_variety(seen: &Seen) {
     let kinds: std::collections::BTreeSet<_> =
         seen.ends.keys().map(|(_, corruption)| corruption).collect();
     assert!(kinds.len() >= 10, "{kinds:?}");
+
+    // As `kind` names them, "log" is a WAL, "sync" the sync marker, and "wal" the file `wal-dir`.
     for file in ["log", "sst", "MANIFEST", "CURRENT", "sync", "snap", "wal"] {
         let refused = seen.ends.iter().filter(|((kind, _), _)| kind == file);
         let refused = refused.flat_map(|(_, ends)| ends.keys());
         let refused = refused.filter(|end| matches!(end, End::Refused(_))).count();
         assert!(refused > 0, "no refused corruption of a {file}");
     }
+
+    // More than a quarter of the cases must be refused, or too many hit only unused bytes.
     let refused = seen.count(|end| matches!(end, End::Refused(_)));
     assert!(
         refused * 4 > seen.count(|end| *end != End::Nothing),

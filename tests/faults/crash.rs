@@ -16,21 +16,25 @@ use raft_rocks_testkit::environment::{seed, var};
 
 const CHILD_DIR: &str = "RAFT_ROCKS_CRASH_CHILD_DIR";
 const CHILD_SEED: &str = "RAFT_ROCKS_CRASH_CHILD_SEED";
+/// The variable that tells the child how many writes the store already has.
 const CHILD_DONE: &str = "RAFT_ROCKS_CRASH_CHILD_DONE";
-/// Kills per directory.
+/// The number of kills after which the test starts over with a new store.
 const ROUNDS_PER_STORE: u64 = 20;
+/// The workloads include snapshots that are large enough for a file.
+const SNAPSHOT_FILES: bool = true;
 
 fn open(dir: &Path) -> RaftMachineStorage {
     let mut options = StoreOptions::default();
-    // So small that kills also hit flushes and log switches.
+    // So small that kills also hit flushes and WAL switches.
     options.memtable_bytes = Some(64 << 10);
     RaftMachineStorage::open_or_create(dir, options).unwrap()
 }
 
+/// Continues the workload until the kill, and prints the number of each acknowledged write.
 fn child(dir: &Path) {
     let number = |name| std::env::var(name).unwrap().parse::<u64>().unwrap();
     let mut done = number(CHILD_DONE);
-    let mut workload = Workload::after(number(CHILD_SEED), true, done);
+    let mut workload = Workload::after(number(CHILD_SEED), SNAPSHOT_FILES, done);
 
     let storage = open(dir);
     let mut out = std::io::stdout().lock();
@@ -62,11 +66,12 @@ fn run_and_kill(test: &str, dir: &Path, seed: u64, done: u64, random: &mut fastr
         acknowledged = number_in(&line).unwrap_or(acknowledged);
     }
 
-    // A random moment within the next two writes.
+    // Wait for a short random time, so that kills hit different phases of a write.
     (0..random.u32(..100_000)).for_each(|_| std::hint::spin_loop());
     child.kill().unwrap();
     child.wait().unwrap();
 
+    // The pipe still has the acknowledgements from just before the kill.
     lines
         .filter_map(|line| number_in(&line.ok()?))
         .fold(acknowledged, u64::max)
@@ -76,8 +81,11 @@ fn number_in(line: &str) -> Option<u64> {
     line.split("acknowledged ").nth(1)?.parse().ok()
 }
 
+/// A process that writes to one group is killed repeatedly. The group must then be in the state
+/// after its last acknowledged write, or after the next one.
 #[test]
 fn acknowledged_writes_survive_a_kill() {
+    // The child process runs this same test, with the variable set.
     if let Some(dir) = std::env::var_os(CHILD_DIR) {
         return child(Path::new(&dir));
     }
@@ -90,7 +98,7 @@ fn acknowledged_writes_survive_a_kill() {
     for store in 0..u64::div_ceil(rounds, ROUNDS_PER_STORE) {
         let dir = tempfile::tempdir().unwrap();
         let workload_seed = random.u64(..);
-        let mut workload = Workload::new(workload_seed, true);
+        let mut workload = Workload::new(workload_seed, SNAPSHOT_FILES);
         let mut done = 0;
 
         for round in 0..ROUNDS_PER_STORE.min(rounds - store * ROUNDS_PER_STORE) {
@@ -102,6 +110,8 @@ fn acknowledged_writes_survive_a_kill() {
             total += acknowledged - done;
             done = acknowledged;
 
+            // The kill may have come after a write reached the store, but before the child reported
+            // it.
             if found != workload.expected {
                 workload.next();
                 assert_eq!(

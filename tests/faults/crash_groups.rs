@@ -16,16 +16,19 @@ use raft_rocks_testkit::environment::{seed, var};
 
 const CHILD_DIR: &str = "RAFT_ROCKS_CRASH_CHILD_DIR";
 const CHILD_SEED: &str = "RAFT_ROCKS_CRASH_CHILD_SEED";
+/// The variable that tells the child how many writes each group already has.
 const CHILD_DONE: &str = "RAFT_ROCKS_CRASH_CHILD_DONE";
 const GROUPS: u64 = 24;
-/// Pending writes per group.
+/// The most writes per group that are submitted but not yet reported as acknowledged.
 const UNDER_WAY_MAX: u64 = 3;
-/// Kills per directory.
+/// The number of kills after which the test starts over with a new store.
 const ROUNDS_PER_STORE: u64 = 20;
+/// The workloads include snapshots that are large enough for a file.
+const SNAPSHOT_FILES: bool = true;
 
 fn open(dir: &Path) -> RaftStore {
     let mut options = StoreOptions::default();
-    // So small that kills also hit flushes and log switches.
+    // So small that kills also hit flushes and WAL switches.
     options.memtable_bytes = Some(64 << 10);
     RaftStore::open_or_create(dir, options).unwrap()
 }
@@ -34,7 +37,7 @@ fn seed_of(seed: u64, group: u64) -> u64 {
     seed.wrapping_add(group)
 }
 
-/// Submits writes to all groups, and the next one after each acknowledgement.
+/// Keeps [`UNDER_WAY_MAX`] writes pending in each group, and prints each acknowledgement.
 fn child(dir: &Path) {
     let text = |name| std::env::var(name).unwrap();
     let seed = text(CHILD_SEED).parse().unwrap();
@@ -48,7 +51,7 @@ fn child(dir: &Path) {
     let mut groups: Vec<_> = (0..GROUPS)
         .map(|group| {
             let done = done[group as usize];
-            let workload = Workload::after(seed_of(seed, group), true, done);
+            let workload = Workload::after(seed_of(seed, group), SNAPSHOT_FILES, done);
             (store.group(group).unwrap(), workload, done)
         })
         .collect();
@@ -79,6 +82,7 @@ fn child(dir: &Path) {
     }
 }
 
+/// Returns the group and the number of the write that a line of the child acknowledges.
 fn parse(line: &str) -> Option<(u64, u64)> {
     let (group, done) = line.split("acknowledged ").nth(1)?.split_once(' ')?;
     Some((group.parse().ok()?, done.parse().ok()?))
@@ -114,12 +118,17 @@ fn run_and_kill(
 
     child.kill().unwrap();
     child.wait().unwrap();
+
+    // The pipe still has the acknowledgements from just before the kill.
     lines.map_while(Result::ok).for_each(|line| take(&line));
     acknowledged
 }
 
+/// A process that submits writes to many groups is killed repeatedly. Each group must then be in
+/// the state after its last acknowledged write, or after one of its pending writes.
 #[test]
 fn acknowledged_writes_of_all_groups_survive_a_kill() {
+    // The child process runs this same test, with the variable set.
     if let Some(dir) = std::env::var_os(CHILD_DIR) {
         return child(Path::new(&dir));
     }
@@ -133,7 +142,7 @@ fn acknowledged_writes_of_all_groups_survive_a_kill() {
         let dir = tempfile::tempdir().unwrap();
         let workload_seed = random.u64(..);
         let mut workloads: Vec<_> = (0..GROUPS)
-            .map(|group| Workload::new(seed_of(workload_seed, group), true))
+            .map(|group| Workload::new(seed_of(workload_seed, group), SNAPSHOT_FILES))
             .collect();
         let mut done = vec![0; GROUPS as usize];
 
@@ -149,6 +158,7 @@ fn acknowledged_writes_of_all_groups_survive_a_kill() {
                 let done = &mut done[group as usize];
                 workload.skip(acknowledged - *done);
 
+                // Pending writes may have reached the store, so advance the model until it matches.
                 let mut beyond = 0;
                 while found != workload.expected {
                     assert!(

@@ -16,10 +16,11 @@ const PAGE: u64 = 4096;
 const UNMOUNT_PATIENCE: Duration = Duration::from_secs(20);
 /// `_IOR('X', 125, __u32)`: `XFS_IOC_GOINGDOWN`, and `EXT4_IOC_SHUTDOWN` with the same flags.
 const IOC_GOING_DOWN: libc::c_ulong = (2 << 30) | (4 << 16) | ((b'X' as libc::c_ulong) << 8) | 125;
-/// Does not even write the journal.
+/// The flag for a shutdown that writes neither dirty data nor the journal.
 const GOING_FLAGS_NO_LOG_FLUSH: u32 = 2;
 
-/// Runs before `main`: a mount namespace belongs to a thread, and RocksDB's threads serve all tests of a process.
+/// Enters the mount namespace before `main`, so that all threads inherit it. A later call would
+/// affect only one test's thread and its children, but all tests share RocksDB's threads.
 #[used]
 #[expect(
     unsafe_code,
@@ -28,8 +29,10 @@ const GOING_FLAGS_NO_LOG_FLUSH: u32 = 2;
 #[unsafe(link_section = ".init_array")]
 static BEFORE_MAIN: extern "C" fn() = enter_private_namespace;
 
-/// Hides the mounts from other processes. One that copied the namespace would keep a file system alive after
-/// its power cut, and the next mount would get that one again. The mounts also end with a killed test.
+/// Hides the mounts of this process from others, and makes them end with it even after a kill.
+///
+/// Otherwise another process could copy a mount into its own namespace. That copy would keep the
+/// file system alive after its power cut, and the next mount would get the dead file system again.
 #[expect(
     unsafe_code,
     reason = "no other thread exists yet, and the string is static"
@@ -105,7 +108,7 @@ impl FileSystem {
 pub struct Disk {
     dir: TempDir,
     system: FileSystem,
-    /// The disk that holds the image, if power cuts need one that can copy it atomically.
+    /// For power cuts of btrfs, the xfs disk that holds the image and can copy it atomically.
     host: Option<Box<Disk>>,
     mounted: bool,
     has_quota: bool,
@@ -129,7 +132,7 @@ impl Disk {
     pub fn with_power_switch(system: FileSystem, bytes: u64) -> Result<Disk, String> {
         let host = match system {
             FileSystem::Ext4 | FileSystem::Xfs => None,
-            // It has no ioctl for a shutdown before Linux 6.19.
+            // btrfs has no ioctl for a shutdown before Linux 6.19, so `cut` copies its image.
             FileSystem::Btrfs => Some(Box::new(Disk::new(FileSystem::Xfs, 4 * bytes)?)),
         };
         Disk::on(host, system, bytes)
@@ -245,7 +248,7 @@ impl Disk {
         self.has_quota
     }
 
-    /// Fills the disk with a file, and returns its length.
+    /// Extends the [filling file](Disk::filling) until the disk is full, and returns its length.
     pub fn fill(&self) -> u64 {
         let mut options = File::options();
         let options = options.create(true).truncate(false).write(true);
@@ -253,7 +256,7 @@ impl Disk {
 
         let mut len = file.metadata().unwrap().len();
         let mut synced = None;
-        // A sync frees the space of deleted files.
+        // A sync can free the space of deleted files, so repeat until the file no longer grows.
         while synced != Some(len) {
             synced = Some(len);
             let mut piece = vec![7; 1 << 20];
@@ -269,12 +272,16 @@ impl Disk {
         len
     }
 
-    /// Truncates the filling file to `left` bytes.
+    /// Frees disk space by truncating the filling file to `left` bytes.
+    ///
+    /// `make_room(0)` thus frees all that [`Disk::fill`] took, and `make_room(fill() - n)` leaves
+    /// `n` bytes free.
     pub fn make_room(&self, left: u64) {
         if self.has_quota {
-            // btrfs truncates no file while the quota is full, but deletes it.
+            // btrfs refuses a truncation while the quota is full, so delete and rewrite the file.
             std::fs::remove_file(self.filling()).unwrap();
-            // It can free the space later than the next sync.
+
+            // The space of the deleted file may return only after several syncs.
             let deadline = Instant::now() + Duration::from_secs(60);
             let file = loop {
                 File::open(self.store()).unwrap().sync_all().unwrap();
@@ -299,6 +306,7 @@ impl Disk {
         file.sync_all().unwrap();
     }
 
+    /// Returns the path of the file that fills the disk, or the quota if there is one.
     pub fn filling(&self) -> PathBuf {
         let limited = if self.has_quota {
             self.store()
@@ -310,8 +318,9 @@ impl Disk {
 
     /// Cuts the power: after [`Disk::remount`] all unsynced data is gone.
     ///
-    /// Without an ioctl for that, copies the image, which lacks the data in the page cache. The copy
-    /// shares all blocks and contains no write that began after an absent one had ended.
+    /// ext4 and xfs are shut down by an ioctl. For btrfs, this function copies the image, which
+    /// lacks the data that is only in the page cache. The copy is an atomic reflink: if it contains
+    /// a write, it also contains all writes that had ended before that one began.
     pub fn cut(&self) -> Result<(), String> {
         if self.host.is_none() {
             let root = File::open(self.mount_point());
@@ -343,7 +352,8 @@ impl Disk {
         Ok(())
     }
 
-    /// A process that another test has just forked keeps our files open until its `exec`.
+    /// Unmounts the disk, and retries while it is busy. A process that another test has just forked
+    /// keeps our files open until its `exec`.
     #[expect(
         clippy::disallowed_methods,
         reason = "between two attempts; no event announces it"

@@ -1,5 +1,8 @@
-//! Disks that another program or a quota fills. A failed write is not acknowledged. The store opens on the full disk, votes and
-//! compacts, and continues when there is free space.
+//! Disks that another program or a quota fills. A failed write is not acknowledged. The store opens
+//! on the full disk, votes and compacts, and continues when there is free space.
+//!
+//! The *reserve* makes this possible: a file that only occupies space. The store deletes it when it
+//! needs that space, and creates it again when the disk has enough.
 //!
 //! `RAFT_ROCKS_FULL_ROUNDS` sets the number of rounds per file system (1), and `RAFT_ROCKS_SEED`
 //! repeats a run. Needs root, loop devices, ext4, and btrfs for quotas.
@@ -21,6 +24,10 @@ use raft_rocks_testkit::{settle, until_blocking};
 
 const GROUPS: u64 = 3;
 const FAMILY: &str = "application";
+/// `append_mib` and `next_mib` use entries of 16 KiB.
+const ENTRIES_PER_MIB: u64 = 64;
+/// A group may have one write more than was acknowledged: the failed one.
+const UNDER_WAY_MAX: u64 = 1;
 
 /// The sizes of memtables and reserve. Small ones fill the disk at more different moments.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +37,7 @@ enum Sizes {
 }
 
 impl Sizes {
+    /// Returns the options of a store. Only `Small` uses `small_memtable`, which is in bytes.
     fn options(self, small_memtable: usize) -> StoreOptions {
         let options = StoreOptions::default().with_column_families([FAMILY]);
         match self {
@@ -41,13 +49,15 @@ impl Sizes {
     }
 
     fn reserve_bytes(self) -> u64 {
+        // With a column family, the default is two memtables of 64 MiB and an eighth of one.
         self.options(0).reserve_bytes.unwrap_or(136 << 20)
     }
 
     fn disk_bytes(self) -> u64 {
         match self {
             Sizes::Small => 64 << 20,
-            // Twice the reserve must be free next to a preallocated log and the tables of three memtables.
+            // The store creates the reserve only if twice its size is free, here in addition to a
+            // preallocated WAL and the SST files of three memtables.
             Sizes::Default => 768 << 20,
         }
     }
@@ -59,8 +69,13 @@ pub fn reserved(disk: &Disk) -> u64 {
     file.map_or(0, |file| file.blocks() * 512)
 }
 
+/// Fills the disk as another program would, except for `bytes`.
+pub fn leave_free(disk: &Disk, bytes: u64) {
+    disk.make_room(disk.fill() - bytes);
+}
+
 fn groups(seed: u64) -> Vec<Group> {
-    // No snapshot files: they can fail without harm, before the log is full.
+    // No snapshot files: their writes could fail without harm before a write to the WAL does.
     let workload = |id: u64| Workload::new(seed ^ (id << 32), false);
     (0..GROUPS).map(|id| Group::new(id, workload(id))).collect()
 }
@@ -81,6 +96,8 @@ fn write_until_full(store: &RaftStore, sizes: Sizes, seed: u64) -> Vec<u64> {
         }
 
         for (group, count) in groups.iter_mut().zip(&mut acknowledged) {
+            // A workload cannot continue after a failed write, because its later writes build on
+            // that one. Only the application's writes go on.
             if is_refused {
                 break;
             }
@@ -105,6 +122,7 @@ fn write_until_full(store: &RaftStore, sizes: Sizes, seed: u64) -> Vec<u64> {
     acknowledged
 }
 
+/// Checks that a sync and a vote in each group all fail with the error of a filled disk.
 fn check_poisoned(store: &RaftStore) {
     let poisoned =
         |result: raft_rocks::Result<()>| matches!(result, Err(Error(Reason::DiskFilled { .. })));
@@ -138,7 +156,10 @@ fn vote_and_compact(storage: &RaftMachineStorage) {
 /// Checks that each group has its acknowledged writes, and can vote and compact.
 fn check_vote_and_compact(store: &RaftStore, seed: u64, acknowledged: Vec<u64>) {
     for (mut group, acknowledged) in groups(seed).into_iter().zip(acknowledged) {
-        let place = group.check(store, acknowledged, 1).unwrap().unwrap();
+        let place = group
+            .check(store, acknowledged, UNDER_WAY_MAX)
+            .unwrap()
+            .unwrap();
         assert!(place.done >= acknowledged, "group {}: lost", group.id);
         vote_and_compact(&store.group(group.id).unwrap());
     }
@@ -149,9 +170,9 @@ fn contents(store: &RaftStore) -> Vec<Expected> {
     (0..GROUPS).map(found).collect()
 }
 
-/// Fills the disk and opens the store until that is refused. The first opens may succeed with space that they free
-/// themselves. They delete the reserve and unfinished tables, and RocksDB 11.8 overwrites its text log if a quota
-/// refuses to rename that file.
+/// Fills the disk and opens the store until that is refused. The first opens may succeed with space
+/// that they free themselves. They delete the reserve and unfinished tables, and RocksDB 11.8
+/// overwrites its text log if a quota refuses to rename that file.
 fn fill_until_open_is_refused(disk: &Disk, options: &StoreOptions) {
     let fill_and_open = |_| {
         disk.fill();
@@ -165,12 +186,14 @@ fn fill_until_open_is_refused(disk: &Disk, options: &StoreOptions) {
     assert!(error.is_retryable());
 }
 
-/// Fills the disk, opens the store on it, and frees space again.
-fn live(disk: &Disk, sizes: Sizes, seed: u64) {
+/// Takes a store through a full disk: failed writes, an open that uses the reserve, a refused open,
+/// and the return of free space. No acknowledged write may be lost.
+fn fill_and_recover(disk: &Disk, sizes: Sizes, seed: u64) {
     let mut random = fastrand::Rng::with_seed(seed);
     let options = sizes.options([64 << 10, 512 << 10, 1 << 20][random.usize(..3)]);
     let open = || RaftStore::open_or_create(disk.store(), options.clone());
 
+    // Leave a random amount of up to 1.5 reserves free, and write until the store is poisoned.
     let store = open().unwrap();
     assert!(reserved(disk) >= sizes.reserve_bytes());
     let filled = disk.fill();
@@ -178,13 +201,14 @@ fn live(disk: &Disk, sizes: Sizes, seed: u64) {
     let acknowledged = write_until_full(&store, sizes, seed);
     drop(store);
 
+    // On the full disk, the open deletes the reserve, whose space suffices to vote and compact.
     disk.fill();
     assert!(
         reserved(disk) >= sizes.reserve_bytes(),
         "the reserve was deleted too early"
     );
     let store = open().unwrap();
-    // On btrfs the recovered logs free several times their length, which restores the reserve.
+    // On btrfs the recovered WALs free several times their length, which restores the reserve.
     assert!(
         reserved(disk) == 0 || disk.has_quota(),
         "the open kept the reserve"
@@ -193,8 +217,10 @@ fn live(disk: &Disk, sizes: Sizes, seed: u64) {
     let before = contents(&store);
     drop(store);
 
+    // If the space of the reserve is taken too, the store cannot open.
     fill_until_open_is_refused(disk, &options);
 
+    // With free space, the store has its reserve and its data again, and accepts entries.
     disk.make_room(0);
     let store = open().unwrap();
     assert!(
@@ -212,13 +238,20 @@ fn live(disk: &Disk, sizes: Sizes, seed: u64) {
     store.close().unwrap();
 }
 
-fn on(name: &str, disk: impl Fn(Sizes) -> Result<Disk, String>, check: impl Fn(&Disk, Sizes, u64)) {
+/// Runs `check` with the small and with the default sizes, and passes it a new disk and a seed.
+fn on_both_sizes(
+    name: &str,
+    disk: impl Fn(Sizes) -> Result<Disk, String>,
+    check: impl Fn(&Disk, Sizes, u64),
+) {
     for sizes in [Sizes::Small, Sizes::Default] {
         let name = format!("{name}, {sizes:?}");
         run_rounds(&name, || disk(sizes), |disk, seed| check(disk, sizes, seed));
     }
 }
 
+/// Runs `check` once per round, with a new disk and a new seed. Skips the test if the machine
+/// cannot create the disk. `name` labels the printed counts.
 pub fn run_rounds(name: &str, disk: impl Fn() -> Result<Disk, String>, check: impl Fn(&Disk, u64)) {
     let seed = seed();
     let rounds = var("RAFT_ROCKS_FULL_ROUNDS").unwrap_or(1);
@@ -229,7 +262,7 @@ pub fn run_rounds(name: &str, disk: impl Fn() -> Result<Disk, String>, check: im
             Err(error) => return skip("a full disk needs root and loop devices", &error),
         }
     }
-    // A violation has ended the test before.
+    // A violation would have panicked in `check`, so there were none.
     report::figures(&[("disk_full_runs", rounds), ("disk_full_violations", 0)]);
     eprintln!("{name}: disk_full_runs={rounds} disk_full_violations=0");
 }
@@ -239,26 +272,36 @@ fn on_quota(check: impl Fn(&Disk, Sizes, u64)) {
     if !FileSystem::Btrfs.is_in_kernel() {
         return skip("quotas need btrfs", "the kernel lacks it");
     }
-    on("quota", |sizes| Disk::with_quota(sizes.disk_bytes()), check);
+    on_both_sizes("quota", |sizes| Disk::with_quota(sizes.disk_bytes()), check);
 }
 
+/// Writes fail on a full ext4. The store must reopen there with its acknowledged writes, vote and
+/// compact, and accept entries when space is freed.
 #[test]
 fn store_recovers_from_a_full_ext4() {
-    on(
+    on_both_sizes(
         "ext4",
         |sizes| Disk::new(FileSystem::Ext4, sizes.disk_bytes()),
-        live,
+        fill_and_recover,
     );
 }
 
+/// Writes fail on a full tmpfs. The store must reopen there with its acknowledged writes, vote and
+/// compact, and accept entries when space is freed.
 #[test]
 fn store_recovers_from_a_full_tmpfs() {
-    on("tmpfs", |sizes| Disk::tmpfs(sizes.disk_bytes()), live);
+    on_both_sizes(
+        "tmpfs",
+        |sizes| Disk::tmpfs(sizes.disk_bytes()),
+        fill_and_recover,
+    );
 }
 
+/// Writes fail at a quota, although `statvfs` shows free space. The store must reopen with its
+/// acknowledged writes, vote and compact, and accept entries when space is freed.
 #[test]
 fn store_recovers_from_a_full_quota() {
-    on_quota(live);
+    on_quota(fill_and_recover);
 }
 
 /// A reserve of 16 MiB may reduce the free quota by less than 24 MiB.
@@ -273,6 +316,7 @@ fn reserve_takes_only_its_size_of_a_quota() {
     }
 
     let check = |disk: &Disk, _| {
+        // Measure the free quota without and with a reserve, by filling it.
         let [without, with] = [0, RESERVE_BYTES].map(|bytes| {
             let options = Sizes::Small.options(64 << 10).with_reserve_bytes(bytes);
             drop(RaftStore::open_or_create(disk.store(), options).unwrap());
@@ -313,12 +357,15 @@ fn full_disk_without_a_reserve_loses_nothing() {
         disk.make_room(0);
         let store = RaftStore::open_or_create(disk.store(), options).unwrap();
         for (mut group, acknowledged) in groups(seed).into_iter().zip(acknowledged) {
-            let place = group.check(&store, acknowledged, 1).unwrap().unwrap();
+            let place = group
+                .check(&store, acknowledged, UNDER_WAY_MAX)
+                .unwrap()
+                .unwrap();
             assert!(place.done >= acknowledged, "group {}: lost", group.id);
         }
     };
 
-    on(
+    on_both_sizes(
         "ext4",
         |sizes| Disk::new(FileSystem::Ext4, sizes.disk_bytes()),
         check,
@@ -353,7 +400,7 @@ fn compaction_restores_the_reserve() {
         });
     };
 
-    on(
+    on_both_sizes(
         "ext4",
         |sizes| Disk::new(FileSystem::Ext4, sizes.disk_bytes()),
         check,
@@ -376,7 +423,7 @@ fn nearly_full_disk_gets_no_reserve() {
             .unwrap();
     };
 
-    on("tmpfs", |sizes| Disk::tmpfs(sizes.disk_bytes()), check);
+    on_both_sizes("tmpfs", |sizes| Disk::tmpfs(sizes.disk_bytes()), check);
     on_quota(check);
 }
 
@@ -400,7 +447,8 @@ fn store_recovers_from_a_full_disk_of_its_logs() {
         disk.fill();
         assert!(reserve.exists());
         let store = open();
-        assert!(!reserve.exists() && dir.path().join("reserve").exists());
+        assert!(!reserve.exists());
+        assert!(dir.path().join("reserve").exists());
         check_vote_and_compact(&store, seed, acknowledged);
         let before = contents(&store);
         drop(store);
@@ -410,7 +458,7 @@ fn store_recovers_from_a_full_disk_of_its_logs() {
         assert!(reserve.exists(), "the reserve was not restored");
     };
 
-    on(
+    on_both_sizes(
         "logs",
         |sizes| Disk::new(FileSystem::Ext4, sizes.disk_bytes()),
         check,
@@ -433,18 +481,21 @@ fn open_default(disk: &Disk) -> RaftStore {
     RaftStore::open_or_create(disk.store(), StoreOptions::default()).unwrap()
 }
 
+/// Reopens the store on a completely full disk, which makes the open delete the reserve.
 fn reopen_full(disk: &Disk, store: RaftStore) -> RaftStore {
     drop(store);
     disk.fill();
     open_default(disk)
 }
 
+/// Returns whether the SST files have shrunk to less than 10 MiB in total.
 fn has_space_returned(disk: &Disk) -> bool {
     table_bytes(&database_dir(&disk.store())) < 10 << 20
 }
 
-/// A store opens on a full disk, and then compacts and appends 300 times. With a log of 250 MiB,
-/// the open writes an SST file that could make RocksDB copy the whole log.
+/// A store opens on a full disk, and then compacts and appends 300 times. No write may fail, and
+/// the space of the old log and the reserve must return. With a log of 250 MiB, the open writes an
+/// SST file that could make RocksDB copy the whole log.
 ///
 /// Regression: the new WAL preallocated the space of the deleted reserve, and the compaction freed
 /// nothing.
@@ -470,9 +521,14 @@ fn full_disk_is_left_by_compacting() {
 /// Appends entries to group 0.
 type Append = fn(&RaftStore, &[Entry]) -> raft_rocks::Result<()>;
 
-/// The three routes of a write.
+/// Appends entries to group 0 with a blocking call.
+fn append_blocking(store: &RaftStore, entries: &[Entry]) -> raft_rocks::Result<()> {
+    store.group(0)?.append(entries)
+}
+
+/// The three ways to append: a blocking call, a submitted batch, and a batch of the whole store.
 const APPENDS: [Append; 3] = [
-    |store, entries| store.group(0)?.append(entries),
+    append_blocking,
     |store, entries| store.group(0)?.batch().append(entries).submit(drop),
     |store, entries| {
         let group = store.group(0)?;
@@ -480,17 +536,22 @@ const APPENDS: [Append; 3] = [
     },
 ];
 
+/// Returns 1 MiB of entries that continue the log of group 0.
 fn next_mib(store: &RaftStore) -> Vec<Entry> {
     let next = store.group(0).unwrap().log_range().end;
-    let entries = (next..next + 64).map(|index| entry(index, 1, vec![7; 16 << 10]));
+    let entries = (next..next + ENTRIES_PER_MIB).map(|index| entry(index, 1, vec![7; 16 << 10]));
     entries.collect()
 }
 
-/// Checks that the refusal changes nothing, and returns the end of the log.
+/// Appends to group 0 until the store refuses for lack of space, and returns the end of the log.
+/// Checks that the refusal neither poisons the store nor changes the log.
 fn append_until_refused(store: &RaftStore, append: Append) -> u64 {
     loop {
         let entries = next_mib(store);
-        assert!(entries[0].index < 64 << 10, "1 GiB was accepted");
+        assert!(
+            entries[0].index < 1024 * ENTRIES_PER_MIB,
+            "1 GiB was accepted"
+        );
         if let Err(error) = append(store, &entries) {
             assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
             store.sync().unwrap();
@@ -500,7 +561,8 @@ fn append_until_refused(store: &RaftStore, append: Append) -> u64 {
     }
 }
 
-/// A store on a full disk appends until it is refused and reopens, ten times.
+/// A store on a full disk appends until it is refused and reopens, ten times. Each open must
+/// succeed, and find all accepted entries.
 ///
 /// Regression: a node that only restarted after each error filled the space of the reserve with
 /// entries, and then did not open.
@@ -517,10 +579,11 @@ fn entries_leave_the_space_that_the_next_open_needs() {
                 assert_eq!(store.group(0).unwrap().log_range(), 1..end);
             }
 
+            // The full store can still vote and compact, and then accepts entries again.
             append_until_refused(&store, append);
             let storage = store.group(0).unwrap();
             storage.set_hard_state(&hard_state(1, 2, 0)).unwrap();
-            compact_keeping(&storage, 64);
+            compact_keeping(&storage, ENTRIES_PER_MIB);
 
             until_blocking("the reserve", || (reserved(disk) > 0).then_some(()));
             append_mib(&storage, 70);
@@ -538,6 +601,7 @@ fn entries_leave_the_space_that_a_move_needs() {
     let disk = || Disk::new(FileSystem::Ext4, 1 << 30);
     run_rounds("idle group", disk, |disk, _| {
         let mut store = open_default(disk);
+        // Interleave 80 MiB of group 1 with 120 MiB of group 2.
         for _ in 0..40 {
             append_mib(&store.group(1).unwrap(), 2);
             append_mib(&store.group(2).unwrap(), 3);
@@ -545,7 +609,7 @@ fn entries_leave_the_space_that_a_move_needs() {
 
         store = reopen_full(disk, store);
         for _ in 0..10 {
-            append_until_refused(&store, APPENDS[0]);
+            append_until_refused(&store, append_blocking);
             drop(store);
             store = open_default(disk);
         }
@@ -556,7 +620,9 @@ fn entries_leave_the_space_that_a_move_needs() {
         until_blocking("the moves", || {
             (tables() + (100 << 20) < before).then_some(())
         });
-        until_blocking("an append", || APPENDS[0](&store, &next_mib(&store)).ok());
+        until_blocking("an append", || {
+            append_blocking(&store, &next_mib(&store)).ok()
+        });
     });
 }
 
@@ -569,7 +635,7 @@ fn compaction_of_unflushed_entries_ends_the_refusal() {
         let storage = store.group(0).unwrap();
 
         for _ in 0..5 {
-            append_until_refused(&store, APPENDS[0]);
+            append_until_refused(&store, append_blocking);
             compact_keeping(&storage, 0);
             until_blocking("an append", || storage.append(&next_mib(&store)).ok());
         }
@@ -586,19 +652,24 @@ fn deleted_entries_need_no_space_for_their_flush() {
         on_long_log(0, |disk, store| {
             let store = reopen_full(disk, store);
             // Enough for the entries, but not for the reserve.
-            disk.make_room(disk.fill() - (70 << 20));
+            leave_free(disk, 70 << 20);
 
             let storage = store.group(group).unwrap();
             append_mib(&storage, 12);
-            disk.make_room(disk.fill() - (8 << 20));
+            leave_free(disk, 8 << 20);
 
-            append_until_refused(&store, APPENDS[0]);
-            compact_keeping(&storage, 64);
-            until_blocking("an append", || APPENDS[0](&store, &next_mib(&store)).ok());
+            append_until_refused(&store, append_blocking);
+            compact_keeping(&storage, ENTRIES_PER_MIB);
+            until_blocking("an append", || {
+                append_blocking(&store, &next_mib(&store)).ok()
+            });
         });
     }
 }
 
+/// Entries fill a disk of 72 MiB, on which the store creates no reserve. After a compaction, the
+/// store must accept another 25 MiB without a reopen.
+///
 /// Regression: a recycled WAL kept its space, so the refusal lasted until the next open.
 #[test]
 fn compaction_ends_the_refusal_on_a_disk_too_small_for_the_reserve() {
@@ -609,7 +680,7 @@ fn compaction_ends_the_refusal_on_a_disk_too_small_for_the_reserve() {
         let storage = store.group(0).unwrap();
 
         for _ in 0..2 {
-            append_until_refused(&store, APPENDS[0]);
+            append_until_refused(&store, append_blocking);
             compact_keeping(&storage, 0);
             for _ in 0..25 {
                 until_blocking("an append", || storage.append(&next_mib(&store)).ok());
@@ -632,19 +703,21 @@ fn entries_leave_space_on_the_disk_of_the_logs() {
         let store = open();
 
         // Less than a memtable suffices, because the store flushes early to delete its WAL.
-        disk.make_room(disk.fill() - (14 << 20));
+        leave_free(disk, 14 << 20);
         append_mib(&store.group(0).unwrap(), 50);
         store.seal_segment().unwrap();
         settle(&store);
 
-        disk.make_room(disk.fill() - (3 << 20));
-        let end = append_until_refused(&store, APPENDS[0]);
+        leave_free(disk, 3 << 20);
+        let end = append_until_refused(&store, append_blocking);
 
         drop(store);
         assert_eq!(open().group(0).unwrap().log_range(), 1..end);
     });
 }
 
+/// A group with a log of 200 MiB is destroyed on a full disk. By the end of the close, the store
+/// must have freed that space and restored the reserve.
 #[test]
 fn full_disk_is_left_by_destroying_a_group_before_the_close() {
     on_long_log(200, |disk, store| {
@@ -669,7 +742,7 @@ fn open_frees_the_tables_of_killed_opens_before_it_needs_their_space() {
         disk.fill();
 
         let storage = open_default(disk).group(0).unwrap();
-        assert_eq!(storage.log_range(), 1..641);
+        assert_eq!(storage.log_range(), 1..10 * ENTRIES_PER_MIB + 1);
         vote_and_compact(&storage);
     });
 }
@@ -679,12 +752,14 @@ fn open_frees_the_tables_of_killed_opens_before_it_needs_their_space() {
 #[test]
 fn enlarged_reserve_covers_a_write_larger_than_a_memtable() {
     const WRITE_MIB: u64 = 64;
+    // Twice the log, plus 648 MiB for eight memtables of 64 MiB and the reserve of 136 MiB.
     let disk = || Disk::new(FileSystem::Ext4, (2 * (15 + WRITE_MIB) + 648) << 20);
     run_rounds("large write", disk, |disk, _| {
         let options = StoreOptions::default().with_reserve_bytes(136 << 20);
         let open = || RaftMachineStorage::open_or_create(disk.store(), options.clone()).unwrap();
 
         let storage = open();
+        // Almost fill the memtable of 16 MiB before the large write.
         append_mib(&storage, 15);
         let next = storage.log_range().end;
         let entries = (next..next + WRITE_MIB).map(|index| entry(index, 1, vec![7; 1 << 20]));
@@ -709,6 +784,7 @@ fn default_reserve_covers_two_wals_of_writes_up_to_a_memtable() {
     let disk = || Disk::new(FileSystem::Ext4, 512 << 20);
     run_rounds("large writes", disk, |disk, _| {
         let storage = open_default(disk).group(0).unwrap();
+        // Each write fits into a memtable, but no two of the large ones fit together.
         for (index, kib) in (1..).zip([12_000, 12_000, 1, 15_000, 15_000, 400, 16_384]) {
             storage
                 .append(&[entry(index, 1, vec![7; kib << 10])])
@@ -717,13 +793,15 @@ fn default_reserve_covers_two_wals_of_writes_up_to_a_memtable() {
         storage.store().seal_segment().unwrap();
 
         for (_, len) in crate::common::tables(&database_dir(&disk.store())) {
+            // An open also needs 1 MiB for the MANIFEST and other small files.
             assert!(2 * len + (1 << 20) <= reserved(disk), "{len}");
         }
     });
 }
 
-/// A recycled WAL has its space already, so the compaction can be written although the disk is
-/// full.
+/// The disk fills while the store is open. A compaction must free the space of the log, so that
+/// appends succeed again. The store can write the compaction, because a recycled WAL has its space
+/// already.
 #[test]
 fn full_disk_is_left_without_a_restart() {
     on_long_log(200, |disk, store| {
@@ -758,6 +836,8 @@ fn reserve_returns_when_deleted_tables_are_closed_later() {
     });
 }
 
+/// An open on a full disk deletes the reserve. When another program frees space, the idle store
+/// must restore the reserve by itself.
 #[test]
 fn reserve_returns_when_other_files_are_deleted() {
     on_long_log(200, |disk, store| {
@@ -777,7 +857,7 @@ fn tables_are_not_compacted_until_the_disk_has_room() {
     run_rounds("no room", disk, |disk, _| {
         let open =
             || RaftStore::open_or_create(disk.store(), Sizes::Small.options(1 << 20)).unwrap();
-        // One table has all entries, so no drop returns any space.
+        // One SST file has all entries, so only a rewrite of that file can free space.
         let large =
             RaftStore::open_or_create(disk.store(), Sizes::Small.options(32 << 20)).unwrap();
         append_mib(&large.group(0).unwrap(), 24);
@@ -787,9 +867,10 @@ fn tables_are_not_compacted_until_the_disk_has_room() {
 
         disk.fill();
         let storage = open().group(0).unwrap();
-        compact_keeping(&storage, 11 * 64);
+        compact_keeping(&storage, 11 * ENTRIES_PER_MIB);
         storage.close().unwrap();
 
+        // A rewrite is a compaction by RocksDB, which its text log would mention.
         let database = database_dir(&disk.store());
         let events = || std::fs::read_to_string(database.join("LOG")).unwrap();
         assert!(!events().contains("compaction_started"));
@@ -803,7 +884,8 @@ fn tables_are_not_compacted_until_the_disk_has_room() {
     });
 }
 
-/// Only 4 MiB of a quota are free, which `statvfs` does not show.
+/// Only 4 MiB of a quota are free, which `statvfs` does not show. An open that asks for a reserve
+/// of 8 MiB must keep the old one of 2 MiB, and a compaction of the log must start no rewrite.
 ///
 /// Regression: the attempt to enlarge the reserve lost the old one, and a rewrite poisoned the
 /// store.
@@ -825,7 +907,7 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
 
             let storage = open(2 << 20);
             append_mib(&storage, 20);
-            // RocksDB then has no compaction of its own to do, in either family.
+            // Compact all families now, so that RocksDB has no reason of its own to compact later.
             for &family in raft_rocks::COLUMN_FAMILIES {
                 let store = storage.store();
                 let all = None::<&[u8]>;
@@ -834,11 +916,11 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
             }
             storage.close().unwrap();
 
-            disk.make_room(disk.fill() - (4 << 20));
+            leave_free(disk, 4 << 20);
             let storage = open(8 << 20);
             assert!(reserved(disk) >= 2 << 20);
 
-            compact_keeping(&storage, 9 * 64);
+            compact_keeping(&storage, 9 * ENTRIES_PER_MIB);
             storage.close().unwrap();
 
             let events = std::fs::read_to_string(database_dir(&disk.store()).join("LOG"));
@@ -853,7 +935,8 @@ fn quota_stops_a_larger_reserve_and_a_rewrite_without_harm() {
 
 const REWRITE_RESERVE_BYTES: u64 = 16 << 20;
 
-/// Compacts a log of `log_mib` to 4 MiB while 3 MiB are free, so that a rewrite would need the reserve.
+/// Compacts a log of `log_mib` to 4 MiB while 3 MiB are free, so that a rewrite would need the
+/// reserve.
 fn compact_without_room(disk: &Disk, log_mib: u64) -> RaftMachineStorage {
     let open = |memtable_bytes| {
         let options = Sizes::Small
@@ -861,7 +944,7 @@ fn compact_without_room(disk: &Disk, log_mib: u64) -> RaftMachineStorage {
             .with_reserve_bytes(REWRITE_RESERVE_BYTES);
         RaftMachineStorage::open_or_create(disk.store(), options).unwrap()
     };
-    // One table has all entries, so no drop returns any space.
+    // One SST file has all entries, so only a rewrite of that file can free space.
     let storage = open(32 << 20);
     append_mib(&storage, log_mib);
     storage.store().seal_segment().unwrap();
@@ -870,8 +953,8 @@ fn compact_without_room(disk: &Disk, log_mib: u64) -> RaftMachineStorage {
 
     let storage = open(1 << 20);
     settle(storage.store());
-    disk.make_room(disk.fill() - (3 << 20));
-    compact_keeping(&storage, 4 * 64);
+    leave_free(disk, 3 << 20);
+    compact_keeping(&storage, 4 * ENTRIES_PER_MIB);
     storage
 }
 
@@ -888,7 +971,8 @@ fn rewrite_never_uses_the_reserve() {
             .store()
             .wait_for_space(BulkWrite::Entries, u64::MAX)
             .unwrap_err();
-        assert!(reserved(disk) >= REWRITE_RESERVE_BYTES && !has_space_returned(disk));
+        assert!(reserved(disk) >= REWRITE_RESERVE_BYTES);
+        assert!(!has_space_returned(disk));
 
         disk.make_room(0);
         until_blocking("the rewrite", || has_space_returned(disk).then_some(()));
@@ -906,6 +990,7 @@ fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
         "sliding",
         || Disk::new(FileSystem::Ext4, disk_mib << 20),
         |disk, _| {
+            // The number of entries of 64 KiB in each of the 16 logs.
             let kept = (live_mib << 20) / 16 / (64 << 10);
             for _restart in 0..2 {
                 let store = RaftStore::open_or_create(disk.store(), options.clone()).unwrap();
@@ -913,20 +998,25 @@ fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
                     let group = store.group(id).unwrap();
                     let index = group.log_range().end;
                     group.append(&[entry(index, 1, vec![7; 64 << 10])]).unwrap();
+                    // Compact a tenth of a log at a time. Adding the id staggers the groups.
                     if index > kept && (index + id).is_multiple_of(kept / 10) {
                         compact_keeping(&group, kept - kept / 10);
                     }
                 }
+                // The default reserve has 34 MiB.
                 assert!(reserved(disk) >= options.reserve_bytes.unwrap_or(34 << 20));
             }
         },
     );
 }
 
-/// The disk has the size that docs/reference/stores.md asks for: twice the logs, eight memtables and the reserve.
+/// The disk has the size that docs/reference/stores.md asks for: twice the logs, eight memtables
+/// and the reserve.
 #[test]
 fn sliding_logs_fit_the_documented_disk() {
-    slide(&Sizes::Small.options(2 << 20), 20, 2 * 20 + 8 * 2 + 4);
+    let live_mib = 20;
+    let disk_mib = 2 * live_mib + 8 * 2 + 4;
+    slide(&Sizes::Small.options(2 << 20), live_mib, disk_mib);
 }
 
 /// The disk has twice the size of the logs, plus 162 MiB for eight memtables and the reserve.
@@ -936,14 +1026,18 @@ fn sliding_logs_fit_the_documented_disk() {
 #[ignore = "writes 9 GiB"]
 fn sliding_logs_fit_the_documented_disk_with_default_sizes() {
     let options = StoreOptions::default();
-    slide(&options, 1100, 2 * 1100 + 162);
+    let live_mib = 1100;
+    let disk_mib = 2 * live_mib + 162;
+    slide(&options, live_mib, disk_mib);
 }
 
 /// With logs of only 10 MiB, this checks the fixed part of the rule: 162 MiB for eight memtables
 /// and the reserve.
 #[test]
 fn short_sliding_logs_fit_the_documented_disk_with_default_sizes() {
-    slide(&StoreOptions::default(), 10, 2 * 10 + 162);
+    let live_mib = 10;
+    let disk_mib = 2 * live_mib + 162;
+    slide(&StoreOptions::default(), live_mib, disk_mib);
 }
 
 /// The store extends a new WAL ahead of its records, so 50 appends may see at most six different

@@ -8,7 +8,8 @@ use crate::common::entries;
 use crate::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::skip;
 
-/// A snapshot of a store's disk still names the WAL directory on another disk.
+/// A store has its WALs on another disk, so a snapshot of its own disk names the same WALs. The
+/// store in the snapshot must refuse to open.
 ///
 /// Regression: the store in the snapshot recovered the last writes of the original, and deleted
 /// their WAL.
@@ -31,6 +32,7 @@ fn snapshot_of_a_disk_cannot_use_the_logs() {
         "{error}"
     );
 
+    // Deleting the copy must not delete the WALs of the original either.
     tools::delete(&snapshot.store()).unwrap();
     assert_eq!(open(&disk).unwrap().log_range(), 1..6);
 }

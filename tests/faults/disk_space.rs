@@ -1,4 +1,5 @@
-//! Disks that the store's own writes fill. They are refused, and the store needs no reopen.
+//! Disks that the store's own writes fill. The store must refuse such writes before they can fail,
+//! and accept them again without a reopen when space is free.
 //!
 //! Needs root, loop devices and ext4.
 
@@ -13,7 +14,7 @@ use raft_rocks_testkit::{DEADLINE, until_blocking};
 
 use crate::common::{append_mib, compact_keeping, conf_state, entry, hard_state, snapshot_files};
 use crate::disk::{Disk, FileSystem};
-use crate::disk_full::{reserved, run_rounds};
+use crate::disk_full::{leave_free, reserved, run_rounds};
 use crate::harness::setup::is_full_size;
 
 const MIB: u64 = 1 << 20;
@@ -22,6 +23,7 @@ fn options() -> StoreOptions {
     StoreOptions::default().with_memtable_bytes(4 << 20)
 }
 
+/// Runs a check on a tmpfs and on an ext4, each with about `mib` MiB of usable space.
 fn on_disks(mib: u64, check: impl Fn(&Disk)) {
     run_rounds("tmpfs", || Disk::tmpfs(mib * MIB), |disk, _| check(disk));
     // ext4 takes some of the image for itself.
@@ -32,7 +34,7 @@ fn on_disks(mib: u64, check: impl Fn(&Disk)) {
     );
 }
 
-/// Returns false after a refusal for lack of space, and fails after any other error.
+/// Returns true after a success, and false after a refusal for lack of space. Panics otherwise.
 #[track_caller]
 fn fits<T>(result: Result<T>) -> bool {
     let Err(error) = result else { return true };
@@ -48,6 +50,7 @@ fn free_mib(disk: &Disk) -> u64 {
     found.blocks_available() * found.fragment_size() / MIB
 }
 
+/// Appends one entry of `kib` KiB, and returns whether the store had the space for it.
 fn append_kib(log: &RaftMachineStorage, kib: usize) -> bool {
     let next = log.log_range().end;
     let is_written = fits(log.append(&[entry(next, 1, vec![7; kib << 10])]));
@@ -60,6 +63,8 @@ fn fill(log: &RaftMachineStorage) -> u64 {
     (0..).take_while(|_| append_kib(log, 256)).count() as u64 / 4
 }
 
+/// Two groups take turns in filling a disk of 64 MiB with entries. The full store must report its
+/// state, still accept a vote and a compaction, and then be healthy again.
 #[test]
 fn own_entries_are_refused_until_a_compaction() {
     on_disks(64, |disk| {
@@ -68,10 +73,14 @@ fn own_entries_are_refused_until_a_compaction() {
         for round in 0..4 {
             let log = store.group(round % 2).unwrap();
             let mib = fill(&log);
+            // The reserve, the WALs and the store's safety margin may take the rest of the disk.
             assert!(mib >= 28, "only {mib} MiB fit");
 
+            // The store is full, but not poisoned.
             let health = store.health();
-            assert!(!health.is_ok() && health.failure.is_none() && health.storage_full.is_some());
+            assert!(!health.is_ok());
+            assert!(health.failure.is_none());
+            assert!(health.storage_full.is_some());
             assert!(!fits(store.check_space(BulkWrite::Proposal, 1)));
 
             log.set_hard_state(&hard_state(round + 2, 1, log.hard_state().commit))
@@ -80,6 +89,7 @@ fn own_entries_are_refused_until_a_compaction() {
             until_blocking("health", || store.health().is_ok().then_some(()));
         }
 
+        // The store still has its whole reserve: two memtables of 4 MiB, plus 2 MiB.
         assert!(reserved(disk) >= 10 * MIB);
     });
 }
@@ -126,6 +136,7 @@ fn writes_of_many_memtables_leave_a_way_out() {
                     .unwrap();
                 let log = store.group(1).unwrap();
                 let append = || {
+                    // 64 entries of 16 KiB make a MiB.
                     let indexes = (log.log_range().end..).take(64 * write_mib);
                     fits(log.append(&Vec::from_iter(
                         indexes.map(|index| entry(index, 1, vec![7; 16 << 10])),
@@ -134,13 +145,16 @@ fn writes_of_many_memtables_leave_a_way_out() {
 
                 for _ in 0..2 {
                     until_blocking("a large write", || append().then_some(()));
-                    // The flush of that write is still to come.
+
+                    // The flush of that write will take another `write_mib`. The store must refuse
+                    // even a third of the space that remains after it.
                     let free = disk_mib * MIB - store.disk_usage().unwrap().total_bytes();
                     assert!(!fits(store.check_space(
                         BulkWrite::Entries,
                         (free - write_mib as u64 * MIB) / 3
                     )));
 
+                    // Fill the disk, and then free it by a snapshot and a compaction.
                     while append() {}
                     let end = log.log_range().end;
                     log.create_snapshot(end - 1, &conf_state(&[1]), &[7; 1 << 20])
@@ -173,6 +187,7 @@ fn many_groups_replace_their_inline_snapshots_on_a_full_disk() {
                 }
             };
 
+            // Each group needs two entries, one for the index of each snapshot.
             assert!(
                 logs.iter()
                     .all(|log| append_kib(log, 1) && append_kib(log, 1))
@@ -192,7 +207,7 @@ fn small_writes_of_elections_are_exempt() {
     on_disks(64, |disk| {
         let log = RaftMachineStorage::create(disk.store(), options()).unwrap();
         log.initialize_with_conf_state(([1], [])).unwrap();
-        disk.make_room(disk.fill() - 2 * MIB);
+        leave_free(disk, 2 * MIB);
 
         assert!(!append_kib(&log, 1));
         let mut change = entry(2, 1, "change");
@@ -211,6 +226,8 @@ fn small_writes_of_elections_are_exempt() {
     });
 }
 
+/// A snapshot is too large for the disk of 64 MiB. The store must refuse it while entries still
+/// fit, stay healthy, and leave no snapshot file behind.
 #[test]
 fn snapshot_that_does_not_fit_fails_while_appends_continue() {
     on_disks(64, |disk| {
@@ -218,8 +235,10 @@ fn snapshot_that_does_not_fit_fails_while_appends_continue() {
         append_mib(&log, 3);
         let voters = conf_state(&[1]);
 
+        // A snapshot whose size is known is refused at once.
         assert!(!fits(log.create_snapshot(1, &voters, &vec![7; 70 << 20])));
 
+        // A streamed snapshot grows until it is refused. All appends in between must succeed.
         let mut writer = log.stage_snapshot(1, 1, &voters).unwrap();
         let error = loop {
             assert!(append_kib(&log, 64));
@@ -231,7 +250,8 @@ fn snapshot_that_does_not_fit_fails_while_appends_continue() {
         assert_eq!(error.kind(), std::io::ErrorKind::StorageFull, "{error}");
         append_mib(&log, 8);
         assert!(!fits(writer.finish()));
-        assert!(log.store().health().is_ok() && snapshot_files(&disk.store()).is_empty());
+        assert!(log.store().health().is_ok());
+        assert!(snapshot_files(&disk.store()).is_empty());
     });
 }
 
@@ -256,6 +276,8 @@ fn entries_leave_space_for_the_next_snapshot() {
     });
 }
 
+/// The backup of a full store fits neither on its own disk nor on another one of 16 MiB. Both
+/// attempts must leave no directory. After a compaction, a backup must succeed.
 #[test]
 fn backup_that_does_not_fit_is_refused() {
     on_disks(64, |disk| {
@@ -264,13 +286,15 @@ fn backup_that_does_not_fit_is_refused() {
         let small = Disk::tmpfs(16 * MIB).unwrap();
 
         for backup in [disk, &small].map(|disk| disk.mount_point().join("backup")) {
-            assert!(!fits(store.backup(&backup)) && !backup.exists());
+            assert!(!fits(store.backup(&backup)));
+            assert!(!backup.exists());
         }
 
         compact_keeping(&store.group(1).unwrap(), 0);
         until_blocking("the backup", || {
             let is_made = fits(store.backup(disk.mount_point().join("backup")));
-            // The older versions flush, and so refuse a backup for as long as space is scarce.
+            // Only with RocksDB 10 may an attempt fail: a backup flushes there, and is refused for
+            // as long as space is scarce.
             assert!(is_made || cfg!(rocksdb_10));
             is_made.then_some(())
         });
@@ -288,9 +312,12 @@ fn writes_continue_when_the_moves_have_caught_up() {
         let mut paused = Some(store.pause_reclaiming());
 
         for round in 0..400 {
+            // The slow log keeps 240 entries of 64 KiB (15 MiB), the fast one 16 of 320 KiB (5
+            // MiB).
             for (log, kib, kept) in [(&slow, 64, 240), (&fast, 320, 16)] {
                 until_blocking("an append", || {
                     let is_written = append_kib(log, kib);
+                    // The first refusal drops the guard, which resumes reclaiming.
                     paused.take_if(|_| !is_written);
                     is_written.then_some(())
                 });
@@ -312,7 +339,8 @@ fn stores_of_a_process_share_the_promises_of_their_disk() {
             RaftStore::create(disk.store().join(name), options.with_reserve_bytes(0)).unwrap()
         });
 
-        // Each store flushes when it is refused, so it is the last one that has to leave the space.
+        // Only the last store writes until it is refused. A refusal makes a store flush, and the
+        // others have to keep their entries in their memtables.
         let [others @ .., last] = &stores;
         for store in others {
             append_mib(&store.group(1).unwrap(), 14);
@@ -320,6 +348,8 @@ fn stores_of_a_process_share_the_promises_of_their_disk() {
         fill(&last.group(1).unwrap());
 
         assert!(free_mib(disk) > 2 * 14, "the other memtables have no space");
+
+        // Each store can flush, and still vote afterwards.
         for store in &stores {
             store.seal_segment().unwrap();
             store
@@ -331,7 +361,8 @@ fn stores_of_a_process_share_the_promises_of_their_disk() {
     });
 }
 
-/// Eight threads create three stores each, whose reserves together exceed the disk of 1 GiB.
+/// Eight threads create three stores each, whose reserves together exceed the disk of 1 GiB. Each
+/// store must open and accept an entry, and at least 64 MiB must be free at all times.
 ///
 /// Regression: the concurrent reserves took all free space for a moment.
 #[test]
@@ -368,6 +399,9 @@ fn concurrent_opens_leave_each_other_space() {
     );
 }
 
+/// A flush of 2 MiB fails with 1 MiB free, and the space returns before the next write. The error
+/// must still name the full disk as its cause.
+///
 /// Regression: the store measured the space only at the next write, and so reported a broken disk.
 #[test]
 fn flush_that_failed_on_a_full_disk_is_reported_as_such_after_space_has_returned() {
@@ -376,10 +410,11 @@ fn flush_that_failed_on_a_full_disk_is_reported_as_such_after_space_has_returned
         let _paused = log.store().pause_reclaiming();
         assert!(append_kib(&log, 2048));
 
-        disk.make_room(disk.fill() - MIB);
+        leave_free(disk, MIB);
         let sealed = log.store().seal_segment();
         disk.make_room(0);
 
+        // The failure appears either in the seal itself or in the next write.
         let error = sealed
             .and_then(|()| log.append(&[entry(2, 1, "x")]))
             .unwrap_err();
@@ -387,7 +422,7 @@ fn flush_that_failed_on_a_full_disk_is_reported_as_such_after_space_has_returned
     });
 }
 
-/// Each start adds an SST file.
+/// Each of at least 60 starts adds a small SST file. The store must merge them to fewer than 30.
 ///
 /// Regression: a store with little free space never merged them.
 #[test]

@@ -1,12 +1,16 @@
-//! Faults at every I/O point. A process writes to a few groups under a shim that counts the calls
-//! which open or change files. Further runs fail one of these calls with EIO or ENOSPC, fill the
-//! disk from there on, or kill the process before or within the call. Each resulting store is
-//! opened as the kill left it, and as a power cut would have. Every group must hold its
-//! acknowledged writes, and nothing may be acknowledged after the failure.
+//! Faults at every I/O point, which is a call that opens, changes or syncs a file.
+//!
+//! 1. A child process writes to a few groups without a fault, and the shim lists its points.
+//! 2. The child runs again for each *case*, which is one fault at one point.
+//! 3. The test opens each resulting store as the child left it, and as a power cut would have.
+//!
+//! A fault fails the call with EIO or ENOSPC, fills the disk from there on, or kills the process
+//! before or within the call. Every group must keep its acknowledged writes. After a failed write
+//! or sync of the WAL or the sync marker, the store must acknowledge no further write.
 //!
 //! `RAFT_ROCKS_IO_POINTS=n|all` sets the number of points (12), and `RAFT_ROCKS_SEED` repeats their
-//! choice. `RAFT_ROCKS_IO_CASE=fdatasync:wal:17:eio` runs a single case; with
-//! `RAFT_ROCKS_IO_STATE=write:table:3:die/cut`, during the recovery from that crash.
+//! choice. `RAFT_ROCKS_IO_CASE=fdatasync:wal:17:eio` runs a single case. For the tests of
+//! recovery, `RAFT_ROCKS_IO_STATE=write:table:3:die/cut` also selects the crash to recover from.
 
 mod child;
 mod recovery;
@@ -25,11 +29,13 @@ use child::{Job, Setup, Task};
 use raft_rocks_testkit::environment::{seed, skip, var};
 use run::{CHILD, Left, run};
 
+/// The default number of points at which a test injects faults.
 const POINTS: usize = 12;
-/// Percentage of cases whose point may not be reached: thread schedules differ between runs.
+/// The largest share of runs that may end without reaching their point. Some do, because the calls
+/// of a process depend on the schedule of its threads.
 const MISSED_MAX_PERCENT: usize = 40;
 
-/// The child process; passes if run directly.
+/// Serves as the entry point of the child process. Does nothing in a normal test run.
 #[test]
 fn process_under_the_shim() {
     if let Ok(job) = std::env::var(CHILD) {
@@ -46,6 +52,7 @@ fn points_wanted(all: usize) -> usize {
     }
 }
 
+/// Compiles the shim, or reports the test as skipped and returns `None`.
 fn shim() -> Option<Shim> {
     match Shim::compile() {
         Ok(shim) => Some(shim),
@@ -56,7 +63,8 @@ fn shim() -> Option<Shim> {
     }
 }
 
-/// Returns `wanted` points. Half of them are of different kinds, which covers the rare ones.
+/// Returns `wanted` random points. As far as possible, those in the first half all differ in their
+/// function or kind of file, so that frequent calls do not crowd out the rare ones.
 fn sample(mut points: Vec<Point>, wanted: usize, random: &mut fastrand::Rng) -> Vec<Point> {
     if wanted >= points.len() {
         return points;
@@ -82,6 +90,8 @@ struct Seen {
 }
 
 /// Runs `check` for each case, on all processors.
+///
+/// `check` returns whether the run has reached its point, or the description of a violation.
 fn try_all<T: Sync>(cases: &[T], check: impl Fn(&T) -> Result<bool, String> + Sync) -> Seen {
     let next = AtomicUsize::new(0);
     let seen = Mutex::new(Seen::default());
@@ -111,6 +121,7 @@ fn try_all<T: Sync>(cases: &[T], check: impl Fn(&T) -> Result<bool, String> + Sy
     seen.into_inner().unwrap()
 }
 
+/// Reports the counts, and fails the test after a violation or too many missed points.
 fn report(what: &str, points: usize, seen: &Seen) {
     eprintln!(
         "{what}: io_points={points} io_point_runs={} io_point_violations={} missed={}",
@@ -137,6 +148,8 @@ fn describe(case: &Case, ran: run::Ran) {
     eprintln!("kept in {}", ran.places.keep().display());
 }
 
+/// Runs the writes with one fault, and checks the child's report and its store. Returns whether the
+/// run has reached the point of the fault.
 fn try_case(shim: &Shim, setup: &Setup, case: &Case) -> Result<bool, String> {
     let ran = run(shim, setup, Task::Write, None, Some(case));
     let happened = ran.places.happened();
@@ -158,33 +171,31 @@ fn try_case(shim: &Shim, setup: &Setup, case: &Case) -> Result<bool, String> {
     Ok(happened)
 }
 
+/// Returns the points of a finished run. Panics if they are so few that the shim must have missed
+/// calls.
 fn points_of(places: &Places) -> Vec<Point> {
     let points = places.points();
     assert!(points.len() > 50, "the shim saw {} points", points.len());
     points
 }
 
-fn every_point(recycle_wal: bool, strict: bool, has_wal_dir: bool) {
+/// Runs the three steps of this module's description on a store with these settings.
+fn every_point(setup: Setup) {
     let Some(shim) = shim() else { return };
-    let setup = Setup {
-        seed: seed(),
-        recycle_wal,
-        strict,
-        has_wal_dir,
-    };
 
     if let Some(case) = var::<Case>("RAFT_ROCKS_IO_CASE") {
         assert_eq!(try_case(&shim, &setup, &case), Ok(true));
         return;
     }
 
-    let counted = run(&shim, &setup, Task::Write, None, None);
-    counted.check_end(None).unwrap();
+    // A run without a fault lists the points, and has to pass the checks too.
+    let undisturbed = run(&shim, &setup, Task::Write, None, None);
+    undisturbed.check_end(None).unwrap();
     for left in Left::ALL {
-        counted.check_store(&setup, left).unwrap();
+        undisturbed.check_store(&setup, left).unwrap();
     }
 
-    let points = points_of(&counted.places);
+    let points = points_of(&undisturbed.places);
     let wanted = points_wanted(points.len());
     let mut random = fastrand::Rng::with_seed(setup.seed);
     let chosen = sample(points, wanted, &mut random);
@@ -193,19 +204,32 @@ fn every_point(recycle_wal: bool, strict: bool, has_wal_dir: bool) {
     report("writes", chosen.len(), &seen);
 }
 
+/// One file operation fails or kills the process while three groups write. The store must reopen
+/// with every acknowledged write, or after a power cut with every synced one.
 #[test]
 fn failure_at_any_io_point_loses_no_acknowledged_write() {
-    every_point(false, false, false);
+    every_point(Setup::plain(seed()));
 }
 
+/// Injects faults while groups write to recycled WALs, which still contain old records, and while
+/// the sync marker is synced before each acknowledgement.
 #[test]
 fn failure_at_any_io_point_loses_no_acknowledged_write_with_recycled_logs() {
-    every_point(true, true, false);
+    every_point(Setup {
+        recycle_wal: true,
+        strict: true,
+        ..Setup::plain(seed())
+    });
 }
 
+/// Injects faults while groups write to recycled WALs in a directory outside the store.
 #[test]
 fn failure_at_any_io_point_loses_no_acknowledged_write_with_wal_dir() {
-    every_point(true, false, true);
+    every_point(Setup {
+        recycle_wal: true,
+        has_wal_dir: true,
+        ..Setup::plain(seed())
+    });
 }
 
 /// The process dies during the creation of a store. The next open must not take the remains for
@@ -222,6 +246,8 @@ fn failure_at_any_io_point_of_moves_and_drops_loses_no_entry() {
     every_point_of("segments", Task::Reclaim, |_| true);
 }
 
+/// Runs `task` once for each sampled case that `is_wanted` accepts, and checks the store after each
+/// run. `name` labels the printed counts.
 fn every_point_of(name: &str, task: Task, is_wanted: impl Fn(&Case) -> bool) {
     let Some(shim) = shim() else { return };
     let setup = Setup {
@@ -231,16 +257,16 @@ fn every_point_of(name: &str, task: Task, is_wanted: impl Fn(&Case) -> bool) {
         has_wal_dir: false,
     };
 
-    let counted = run(&shim, &setup, task, None, None);
-    counted.check_end(None).unwrap();
+    let undisturbed = run(&shim, &setup, task, None, None);
+    undisturbed.check_end(None).unwrap();
 
-    let points = points_of(&counted.places);
+    let points = points_of(&undisturbed.places);
     let wanted = points_wanted(points.len());
     let chosen = sample(points, wanted, &mut fastrand::Rng::with_seed(setup.seed));
-    let mut stops = cases(&chosen);
-    stops.retain(is_wanted);
+    let mut wanted_cases = cases(&chosen);
+    wanted_cases.retain(is_wanted);
 
-    let seen = try_all(&stops, |case| {
+    let seen = try_all(&wanted_cases, |case| {
         let ran = run(&shim, &setup, task, None, Some(case));
         let check = |left| ran.check_store(&setup, left);
         let checked = ran.check_end(Some(case));

@@ -62,10 +62,11 @@ impl Fault {
     }
 }
 
-/// A call: its function, the kind of file, and its number among such calls.
+/// An I/O point, which is one call of a run. `fdatasync:wal:17` is the 17th `fdatasync` of a WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Point {
     pub function: String,
+    /// The kind of file, as `kind_of` in `shim.c` names it.
     pub kind: String,
     pub number: u32,
 }
@@ -145,9 +146,11 @@ pub enum Thread {
 }
 
 impl Thread {
-    /// Reads the file [`Places::mark`]. Returns `None` until the shim has written it.
+    /// Classifies the thread whose name the shim has written to the file [`Places::mark`]. Returns
+    /// `None` until the name is there.
     pub fn from_mark(mark: &Path) -> Option<Thread> {
-        // Linux keeps 15 bytes of a thread's name.
+        // Linux truncates names to 15 bytes, here those of the reclaimer and the sync marker's
+        // thread.
         match std::fs::read_to_string(mark).ok()?.as_str() {
             "" => None,
             "raft-rocks-recl" | "raft-rocks-mark" => Some(Thread::Background),
@@ -163,6 +166,8 @@ pub struct Shim {
 }
 
 impl Shim {
+    /// Compiles the shim into a temporary directory.
+    ///
     /// # Errors
     ///
     /// Names what the machine lacks.
@@ -191,7 +196,7 @@ impl Shim {
         self.dir.path().join("shim.so")
     }
 
-    /// Runs `command` under the shim.
+    /// Sets the environment of `command` so that it will run under the shim.
     pub fn preload(&self, command: &mut Command, run: &ShimRun<'_>) {
         let Places { root, outside, .. } = run.places;
         command
@@ -242,6 +247,7 @@ impl Places {
         self.outside.join("mark")
     }
 
+    /// Returns whether the process has reached the point of its fault.
     pub fn happened(&self) -> bool {
         self.mark().exists()
     }

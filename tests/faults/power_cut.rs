@@ -1,9 +1,14 @@
 //! Power cuts. A child process writes to many groups on the image of a file system, and reports
 //! acknowledged writes outside of it. Some dirty pages are written back; then the file system is
-//! shut down without the rest, and mounted again. Every group must hold its acknowledged writes, and
-//! at most some pending ones. The child then continues there. The write-ahead logs may have a second image,
-//! which loses power with the first one, before it, or alone. One more thread writes batches of several groups,
-//! which must be whole. Another keeps the store sealing, moving and dropping segments.
+//! shut down without the rest, and mounted again. Every group must hold its acknowledged writes,
+//! and at most some pending ones. The next child continues with the same store.
+//!
+//! The WALs may be on a second image, and then either or both images lose power. One more thread of
+//! the child writes batches of several groups, which must stay atomic. Another keeps the store
+//! sealing, moving and dropping segments.
+//!
+//! The *control* is the same experiment without syncs. It must lose writes, which proves that the
+//! simulated cuts do discard unsynced data.
 //!
 //! `RAFT_ROCKS_CUT_ROUNDS` sets the number of cuts (5; at least 20 for the control), and
 //! `RAFT_ROCKS_SEED` repeats the random choices.
@@ -34,7 +39,7 @@ const CHILD: &str = "RAFT_ROCKS_CUT_CHILD";
 const DISK_BYTES: u64 = 320 << 20;
 /// Power cuts per file system.
 const CUTS_PER_DISK: u64 = 20;
-/// Pending writes per group, which may exceed the reported ones.
+/// The most pending writes per group. The store may have so many more than the child has reported.
 const UNDER_WAY_MAX: u64 = 8;
 /// The fewest cuts with a loss that the control has to see.
 const CONTROL_LOSSES_MIN: u64 = 20;
@@ -45,7 +50,8 @@ const CONTROL_CUTS_PER_LOSS_MAX: u64 = 5;
 const BULK: u64 = 600;
 /// The groups that every batch of several groups appends to.
 const TWINS: [u64; 2] = [1_000, 1_001];
-/// The first of the groups that these batches create and destroy.
+/// The base of the ids of short-lived groups: batch `n` creates group `TOKEN + n`, and destroys the
+/// group of the batch before it.
 const TOKEN: u64 = 2_000;
 
 /// When a write is synced.
@@ -67,13 +73,23 @@ impl Syncs {
     }
 }
 
+/// Whether the store reuses its WAL files, and where they are.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wals {
+    NotRecycled,
+    Recycled,
+    RecycledOnOwnDisk,
+}
+
 /// The settings for one disk, passed to the child as text.
 #[derive(Clone, Debug)]
 struct Setup {
     store: PathBuf,
-    /// Empty if the logs are on the same disk.
+    /// Empty if the WALs are on the same disk.
     wal_dir: PathBuf,
-    /// A file with the number of acknowledged writes of each group, in eight bytes.
+    /// The file in which the child reports its counts, in slots of eight bytes: the acknowledged
+    /// writes of each group, then the acknowledged batches, then the sealed, moved and dropped
+    /// segments.
     acknowledged: PathBuf,
     seed: u64,
     groups: u64,
@@ -85,9 +101,9 @@ struct Setup {
     strict: bool,
     /// Whether the application has a column family, with its own memtable.
     application: bool,
-    /// Whether another group keeps the store rewriting its tables, which switches logs.
+    /// Whether another group keeps the store rewriting its SST files, which switches WALs.
     rewrites: bool,
-    /// Whether a thread writes batches of several groups; their number follows those of the groups.
+    /// Whether a thread writes batches of several groups.
     batches: bool,
     /// The child asks for the cut after so many acknowledgements; 0: before it opens the store.
     cut_after: u64,
@@ -154,11 +170,12 @@ impl Setup {
         options.recycle_wal = self.recycle_wal;
         if self.memtable_bytes > 0 {
             options.memtable_bytes = Some(self.memtable_bytes);
-            // An existing file needs little writeback.
+            // A small reserve leaves `write_back_some` few pages to visit.
             options.reserve_bytes = Some(1 << 20);
         }
         if self.rewrites {
-            // A store without its reserve rewrites tables directly after a deletion.
+            // This reserve never fits. A store that lacks its reserve rewrites SST files directly
+            // after a deletion.
             options.reserve_bytes = Some(DISK_BYTES);
         }
         if self.strict {
@@ -200,13 +217,14 @@ impl Setup {
     }
 }
 
+/// Opens the store, and writes to it until the power is cut. Prints "cut me" to ask for the cut.
 fn child(setup: &Setup) {
     if setup.cut_after == 0 {
         println!("cut me");
     }
     let store = setup.open().unwrap();
     if setup.cut_after == 0 {
-        // The child must not write without the parent's knowledge.
+        // This cut is meant for the recovery, and the parent expects no new writes.
         std::thread::park();
     }
 
@@ -225,7 +243,8 @@ fn child(setup: &Setup) {
 
     std::thread::scope(|threads| {
         if setup.memtable_bytes == 0 {
-            // The cut then comes near the end of the first or second WAL, or of a recycled one.
+            // A default WAL holds 16 MiB. Write 13 to 16 MiB after zero, one or two whole WALs, so
+            // that the cut comes near the end of the first or second WAL, or of a recycled one.
             let mib = 13 + 16 * (setup.cut_after % 3) + setup.cut_after % 4;
             (0..mib).for_each(|_| slide_bulk(&store).unwrap());
             threads.spawn(|| while slide_bulk(&store).is_ok() {});
@@ -256,6 +275,7 @@ fn child(setup: &Setup) {
 /// Appends 1 MiB to a log that keeps 12 MiB.
 fn slide_bulk(store: &RaftStore) -> Result<()> {
     let storage = store.group(BULK)?;
+    // With a producer, even one that does nothing, the log can be compacted without a snapshot.
     storage.set_snapshot_producer(Some(Arc::new(drop)));
     let index = storage.log_range().end;
     storage.append(&[common::entry(index, 1, vec![index as u8; 1 << 20])])?;
@@ -266,7 +286,8 @@ fn slide_bulk(store: &RaftStore) -> Result<()> {
         .write_unsynced()
 }
 
-/// Leaves tables of deleted entries, whose rewrite then runs next to the writes of the other groups.
+/// Writes 5 MiB to a group and destroys it. The store then has SST files of deleted entries to
+/// rewrite while the other groups write.
 fn delete_a_long_log(store: &RaftStore, id: u64) -> Result<()> {
     let storage = store.group(id)?;
     storage.append(&[common::entry(
@@ -276,7 +297,7 @@ fn delete_a_long_log(store: &RaftStore, id: u64) -> Result<()> {
     )])?;
     storage.batch().put_metadata("switch", "the log").write()?;
     let wait = raft_rocks::rocksdb::WaitForCompactOptions::default();
-    // After a cut, the next write fails too.
+    // An error after a cut can be ignored here, because the next write fails too.
     drop(store.raw_database().wait_for_compact(&wait));
     store.destroy_group(id)
 }
@@ -288,6 +309,7 @@ fn write_batch(setup: &Setup, store: &RaftStore, to: &Reports) -> Result<()> {
     let entries = [common::entry(number, 1, random_bytes(100))];
     batch = batch.push(store.group(TWINS[0])?.batch().append(&entries));
     batch = batch.destroy_group(TOKEN + number - 1);
+    // Every eighth snapshot exceeds 64 KiB, and so gets a file.
     let len = if number.is_multiple_of(8) { 70_000 } else { 1 };
     let snapshot = common::snapshot(number, 1, &[1], random_bytes(len));
     batch = batch.push(
@@ -361,8 +383,9 @@ fn write_group(setup: &Setup, store: &RaftStore, group: u64, mut done: u64, to: 
     let mut under_way = 0;
 
     loop {
-        // Further writes of the control would lead to a WAL switch, which syncs under every policy.
-        // So would the close that follows a return.
+        // The control stops writing once it has asked for the cut, because further writes would
+        // lead to a WAL switch, which syncs under every policy. The thread parks and does not
+        // return, because the close of the store would sync too.
         while setup.syncs.may_lose() && to.has_asked_for_cut() {
             std::thread::park();
         }
@@ -404,7 +427,8 @@ fn write_group(setup: &Setup, store: &RaftStore, group: u64, mut done: u64, to: 
         });
 
         if let Err(e) = result {
-            // The expected error of a power cut; the parent detects any other end.
+            // Writes are expected to fail after the cut. The parent notices a child that exits
+            // before it has asked for the cut.
             eprintln!("group {group}, write {done}: {e}");
             return;
         }
@@ -430,13 +454,14 @@ impl Child {
     }
 
     /// Waits until the child asks for the power cut.
-    fn wait_for_its_word(&mut self) {
+    fn wait_for_cut_request(&mut self) {
         let mut lines = BufReader::new(self.process.stdout.take().unwrap()).lines();
         let said = lines.any(|line| line.is_ok_and(|line| line.contains("cut me")));
         let stderr = || std::fs::read_to_string(&self.stderr).unwrap();
         assert!(said, "the child exited: {}", stderr());
     }
 
+    /// Stops the child with SIGSTOP, and waits until the signal has taken effect.
     fn pause(&self) {
         let pid = self.process.id().to_string();
         let paused = Command::new("sh")
@@ -444,8 +469,9 @@ impl Child {
             .status();
         assert!(paused.unwrap().success());
 
-        // Linux gives the signal to one thread, and the others keep running while that one waits for a disk. After the
-        // first thread has stopped, the others only complete their system calls.
+        // Linux gives the signal to one thread, and the others keep running while that one waits
+        // for a disk. After the first thread has stopped, the others only complete their system
+        // calls.
         let has_stopped = |thread: std::fs::DirEntry| {
             let status = std::fs::read_to_string(thread.path().join("status")).unwrap_or_default();
             status.contains("State:\tT") || status.contains("State:\tZ")
@@ -551,11 +577,13 @@ impl Disks {
         }
     }
 
-    /// Cuts the power of at least one disk, and returns these.
+    /// Cuts the power of at least one disk, and returns the disks that were cut.
     ///
-    /// A running sync can succeed on a disk that has just been cut, although its data is lost
-    /// (`findings/shutdown-keeps-acknowledging-syncs.sh`). The sync marker must not record it on the other disk.
-    /// So the logs lose power first, or alone, only if the process is paused.
+    /// Unlike in a real power cut, a running sync can succeed on a disk that has just been cut,
+    /// although its data is lost (`findings/shutdown-keeps-acknowledging-syncs.sh`). A running
+    /// child would record such a sync of a WAL in the sync marker on the other disk, and the next
+    /// open would report lost writes. The disk of the WALs therefore loses power first, or alone,
+    /// only if the child is paused.
     fn cut(&mut self, random: &mut fastrand::Rng, is_paused: bool) -> Vec<&mut Disk> {
         let mut disks: Vec<&mut Disk> = vec![&mut self.store];
         disks.extend(&mut self.wal);
@@ -582,7 +610,9 @@ struct Run {
 }
 
 impl Run {
-    fn new(test: &'static str, syncs: Syncs, recycle_wal: bool, has_wal_disk: bool) -> Run {
+    fn new(test: &'static str, syncs: Syncs, wals: Wals) -> Run {
+        let recycle_wal = wals != Wals::NotRecycled;
+        let has_wal_disk = wals == Wals::RecycledOnOwnDisk;
         Run {
             test,
             syncs,
@@ -596,6 +626,7 @@ impl Run {
         }
     }
 
+    /// Cuts the power until the run has had at least `cuts` cuts in total.
     fn cut_many(&mut self, cuts: u64) -> std::result::Result<(), String> {
         while self.seen.cuts < cuts {
             let disks = Disks::new(self.system, self.has_wal_disk)?;
@@ -621,7 +652,8 @@ impl Run {
         Ok(())
     }
 
-    /// Cuts the power of the disks repeatedly, until their store is refused.
+    /// Runs `cuts` rounds of writes, a power cut and a check on one store with random settings.
+    /// Ends early if the store refuses to open.
     fn use_up(&mut self, mut disks: Disks, cuts: u64) {
         // Small memtables cause flushes, which would sync the writes of a control.
         let sizes: &[usize] = if self.syncs.may_lose() {
@@ -648,7 +680,7 @@ impl Run {
             strict: varies_options && self.random.u8(..4) == 0,
             application: varies_options && self.random.bool(),
             rewrites: varies_options && !self.syncs.may_lose() && self.random.u8(..4) == 0,
-            // A destruction is synced under every policy.
+            // The control has no batches, because they destroy groups, which every policy syncs.
             batches: !self.syncs.may_lose() && self.random.bool(),
             cut_after: 0,
         };
@@ -658,11 +690,12 @@ impl Run {
             .collect();
         for _ in 0..cuts {
             setup.write_acknowledged(&groups.iter().map(|group| group.done).collect::<Vec<_>>());
-            // A control needs so many dirty pages that `write_back_some` cannot draw them all.
+            // The control needs so many dirty pages that `write_back_some` is unlikely to save all.
             let at_least = if self.syncs.may_lose() { 100 } else { 1 };
             setup.cut_after = at_least + self.random.u64(..40 * (1 + setup.groups / 2));
 
             let (acknowledged, reported) = self.cut(&mut disks, &setup);
+            // One round in four cuts the power again, while the next child recovers the store.
             if self.random.u8(..4) == 0 {
                 setup.cut_after = 0;
                 self.seen.cuts_in_recovery += 1;
@@ -684,16 +717,19 @@ impl Run {
         }
     }
 
-    /// Returns the acknowledged writes of each group before the cut, and the reported ones after
-    /// it. A running sync may still succeed on a dead journal.
+    /// Starts a child, cuts the power when the child asks for it, and mounts the disks again.
+    ///
+    /// Returns the child's counts from just before the cut, and from after its end. Only the former
+    /// writes have to survive, because a running sync may report success after the cut. The latter
+    /// counts limit how many writes the store can have.
     fn cut(&mut self, disks: &mut Disks, setup: &Setup) -> (Vec<u64>, Vec<u64>) {
         self.seen.cuts += 1;
         let mut child = Child::start(setup, self.test);
-        child.wait_for_its_word();
+        child.wait_for_cut_request();
         (0..self.random.u32(..1_000_000)).for_each(|_| std::hint::spin_loop());
 
-        // Half of the cuts hit a paused process, whose unsynced writes are not synced by later
-        // ones.
+        // Half of the cuts pause the child first. A running child would soon sync the writes that
+        // are unsynced now, while the test is still writing pages back.
         let is_paused = self.random.bool();
         if is_paused {
             child.pause();
@@ -711,6 +747,8 @@ impl Run {
         (acknowledged, reported)
     }
 
+    /// Compares the reopened store with the two counts from [`Run::cut`], and adds the findings to
+    /// `self.seen`.
     fn check(
         &mut self,
         store: &RaftStore,
@@ -755,6 +793,7 @@ impl Run {
             }
         }
 
+        // The counts of segments follow the slots of the groups and the slot of the batches.
         for (sum, count) in self
             .seen
             .segments
@@ -786,13 +825,13 @@ impl Run {
 
 /// Runs a test, or its child process. Returns `None` in the child, and on machines without loop
 /// devices.
-fn run(test: &'static str, syncs: Syncs, recycle_wal: bool, has_wal_disk: bool) -> Option<Seen> {
+fn run(test: &'static str, syncs: Syncs, wals: Wals) -> Option<Seen> {
     if let Ok(setup) = std::env::var(CHILD) {
         child(&Setup::from_text(&setup));
         return None;
     }
 
-    let mut run = Run::new(test, syncs, recycle_wal, has_wal_disk);
+    let mut run = Run::new(test, syncs, wals);
     let cuts = var("RAFT_ROCKS_CUT_ROUNDS").unwrap_or(5);
     let ran = if syncs.may_lose() {
         run.cut_until_losses(CONTROL_LOSSES_MIN.max(cuts))
@@ -811,52 +850,60 @@ fn run(test: &'static str, syncs: Syncs, recycle_wal: bool, has_wal_disk: bool) 
     Some(run.seen)
 }
 
-/// Defines a test that must neither lose writes nor refuse a store.
-macro_rules! nothing_is_lost {
-    ($test:ident, $syncs:expr, $recycle_wal:expr, $has_wal_disk:expr) => {
-        #[test]
-        fn $test() {
-            if let Some(seen) = run(test_name!(), $syncs, $recycle_wal, $has_wal_disk) {
-                let found = [
-                    seen.refused,
-                    seen.lost,
-                    seen.wrong,
-                    seen.regressed,
-                    seen.holes,
-                ];
-                assert_eq!(found, [0; 5], "{seen:?}");
-            }
-        }
-    };
+/// Cuts the power repeatedly, and checks that the store always opens with its synced writes.
+fn check_nothing_is_lost(test: &'static str, syncs: Syncs, wals: Wals) {
+    if let Some(seen) = run(test, syncs, wals) {
+        assert_eq!(seen.refused, 0, "{seen:?}");
+        assert_eq!(seen.lost, 0, "{seen:?}");
+        assert_eq!(seen.wrong, 0, "{seen:?}");
+        assert_eq!(seen.regressed, 0, "{seen:?}");
+        assert_eq!(seen.holes, 0, "{seen:?}");
+    }
 }
 
-nothing_is_lost!(synced_writes_survive, Syncs::Always, false, false);
-nothing_is_lost!(
-    synced_writes_survive_in_recycled_logs,
-    Syncs::Always,
-    true,
-    false
-);
-nothing_is_lost!(submitted_writes_survive, Syncs::Submitted, false, false);
-nothing_is_lost!(
-    submitted_writes_survive_in_recycled_logs,
-    Syncs::Submitted,
-    true,
-    false
-);
-nothing_is_lost!(
-    submitted_writes_survive_with_logs_on_another_disk,
-    Syncs::Submitted,
-    true,
-    true
-);
+/// The power is cut during blocking writes. The store must open with each synced write whose call
+/// had returned.
+#[test]
+fn synced_writes_survive() {
+    check_nothing_is_lost(test_name!(), Syncs::Always, Wals::NotRecycled);
+}
+
+/// The power is cut during blocking writes to recycled WALs, which still contain old records. The
+/// store must open with each synced write whose call had returned.
+#[test]
+fn synced_writes_survive_in_recycled_logs() {
+    check_nothing_is_lost(test_name!(), Syncs::Always, Wals::Recycled);
+}
+
+/// The power is cut during submitted writes. The store must open with each synced write whose
+/// callback had reported success.
+#[test]
+fn submitted_writes_survive() {
+    check_nothing_is_lost(test_name!(), Syncs::Submitted, Wals::NotRecycled);
+}
+
+/// The power is cut during submitted writes to recycled WALs, which still contain old records. The
+/// store must open with each synced write whose callback had reported success.
+#[test]
+fn submitted_writes_survive_in_recycled_logs() {
+    check_nothing_is_lost(test_name!(), Syncs::Submitted, Wals::Recycled);
+}
+
+/// The power is cut during submitted writes, for the disk of the database, that of the WALs, or
+/// both. The store must open with each synced write whose callback had reported success.
+#[test]
+fn submitted_writes_survive_with_logs_on_another_disk() {
+    check_nothing_is_lost(test_name!(), Syncs::Submitted, Wals::RecycledOnOwnDisk);
+}
 
 /// The control experiment: without syncs, power cuts must lose writes. Otherwise the simulated cuts
 /// are too weak for the tests above to prove anything.
 #[test]
 fn unsynced_writes_are_lost() {
-    if let Some(seen) = run(test_name!(), Syncs::Never, false, false) {
-        assert_eq!((seen.wrong, seen.refused), (0, 0), "{seen:?}");
+    if let Some(seen) = run(test_name!(), Syncs::Never, Wals::NotRecycled) {
+        // Even without syncs, the store must open, and be in a state that it once had.
+        assert_eq!(seen.wrong, 0, "{seen:?}");
+        assert_eq!(seen.refused, 0, "{seen:?}");
         assert!(!seen.is_weak_control, "too few losses: {seen:?}");
     }
 }

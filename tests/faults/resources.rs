@@ -59,6 +59,7 @@ fn append(group: &RaftMachineStorage, len: usize) -> Result<()> {
     group.append(&[entry(group.log_range().end, 1, vec![7; len])])
 }
 
+/// Requests a pass of the scrub, which verifies the stored data, and waits until a pass has ended.
 fn scrub(store: &RaftStore) {
     let passes = store.health().scrub_passes;
     assert!(store.request_scrub());
@@ -67,7 +68,8 @@ fn scrub(store: &RaftStore) {
     });
 }
 
-/// Three stores with more than 120 SST files each share a limit of 120 descriptors.
+/// Three stores with more than 120 SST files each share a limit of 120 descriptors. Writes,
+/// opens, reads, scrubs, a backup and the tools must all work.
 ///
 /// Regression: a store with more SST files than descriptors was poisoned, and did not open again.
 #[test]
@@ -81,7 +83,7 @@ fn stores_and_tools_work_with_more_files_than_descriptors() {
         let stores = dirs.each_ref().map(open);
 
         for (id, store) in (0..).zip(&stores) {
-            // The store would merge smaller SST files.
+            // Each entry exceeds the memtable, and gets an SST file that is too large to be merged.
             for _ in 0..LIMIT + 5 {
                 append(&store.group(id).unwrap(), 256 << 10).unwrap();
                 settle(store);
@@ -89,6 +91,7 @@ fn stores_and_tools_work_with_more_files_than_descriptors() {
             assert!(common::tables(store.database().path()).len() as u64 > LIMIT);
         }
 
+        // The first store also gets as many snapshot files as there are descriptors.
         for group in (10..10 + LIMIT).map(|id| stores[0].group(id).unwrap()) {
             append(&group, 1).unwrap();
             group
@@ -96,6 +99,7 @@ fn stores_and_tools_work_with_more_files_than_descriptors() {
                 .unwrap();
         }
 
+        // The stores reopen, and read all their files.
         drop(stores);
         let stores = dirs.each_ref().map(open);
         for store in &stores {
@@ -107,6 +111,7 @@ fn stores_and_tools_work_with_more_files_than_descriptors() {
             assert!(store.health().is_ok(), "{:?}", store.health());
         }
 
+        // A backup, its restore and the checks of the tools work under the same limit.
         stores[0].backup(root.join("backup")).unwrap();
         let restored = common::restored(&root.join("backup"));
         fs::create_dir(root.join("view")).unwrap();
@@ -129,9 +134,11 @@ fn lack_of_descriptors_names_the_limit_and_loses_nothing() {
         let open = || RaftMachineStorage::open_or_create(root.join("store"), options());
         let mut end = 1;
 
-        // Each step runs with ever more free descriptors, until it succeeds.
+        // The steps are an open (0), a snapshot (1), a backup (2) and a seal (3). Each runs with
+        // ever more free descriptors, until it succeeds.
         for step in 0..4 {
             for free in 0.. {
+                // The previous failure must have lost no synced entry.
                 let group = open().unwrap();
                 assert!(group.log_range().end >= end);
                 append(&group, 100).unwrap();
@@ -139,7 +146,10 @@ fn lack_of_descriptors_names_the_limit_and_loses_nothing() {
                 end = group.log_range().end;
                 settle(group.store());
 
+                // Step 0 tests the open, so it closes the store here.
                 let group = (step > 0).then_some(group);
+
+                // Take all descriptors, and give `free` of them back.
                 let mut taken: Vec<_> =
                     std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
                 taken.truncate(taken.len() - free);
@@ -184,12 +194,14 @@ fn families_share_a_block_cache_that_follows_the_memtables() {
         let store = group.store();
         let db = group.store().raw_database();
 
+        // 800 KiB of values exceed both capacities.
         for key in 0..200 {
             group.batch().put("a", [key], [key; 4096]).write().unwrap();
         }
         store.seal_segment().unwrap();
 
-        // The scrub empties the cache by a change of its capacity.
+        // The scrub empties the cache by changing its capacity for a moment. Run it first, so that
+        // the test also notices if the capacity is not restored.
         store.scrub(&Default::default(), u64::MAX).unwrap();
         assert_eq!(store.database().scan("a", ..).unwrap().count(), 200);
 
@@ -206,7 +218,7 @@ fn families_share_a_block_cache_that_follows_the_memtables() {
 }
 
 /// In each of six stores, a flush and a compaction block forever on named pipes in place of their
-/// output files.
+/// output files. The flushes and the compaction of each further store must still start.
 ///
 /// Regression: all stores of a process shared one thread for flushes and one for compactions.
 #[test]
@@ -221,13 +233,16 @@ fn stalled_flushes_and_compactions_stop_no_other_store() {
         for number in 0..6 {
             let options = options().with_column_families([FAMILY, "other"]);
             let group = RaftMachineStorage::create(root.join(number.to_string()), options).unwrap();
+            // Leak the store, because its close would wait for the blocked jobs.
             let group: &RaftMachineStorage = Box::leak(Box::new(group));
             let db = group.store().raw_database();
 
+            // Two overlapping SST files give the compaction below some work.
             let writer = thread::spawn(move || (0..2).for_each(|_| flush(group, FAMILY)));
             until_blocking("two flushes", || writer.is_finished().then_some(()));
 
-            // The open of a pipe waits for a reader.
+            // Put pipes at the names of the next SST files. RocksDB blocks when it opens one for
+            // writing, because the pipe never gets a reader.
             for file in 0..200 {
                 let _ = nix::unistd::mkfifo(
                     &db.path().join(format!("{file:06}.sst")),
@@ -261,7 +276,8 @@ fn stalled_flushes_and_compactions_stop_no_other_store() {
 #[expect(unsafe_code, reason = "the calls take no pointers")]
 fn backup_that_outlasts_its_wal_needs_one_attempt() {
     isolated(test_name!(), |backups| {
-        // The holder of a lease gets this signal.
+        // The test pauses the backup with a file lease. The holder of a lease gets SIGIO when the
+        // file is opened, which would end the process.
         unsafe { libc::signal(libc::SIGIO, libc::SIG_IGN) };
         for has_wal_dir in [false, true] {
             let root = tempfile::tempdir().unwrap();
@@ -279,7 +295,8 @@ fn backup_that_outlasts_its_wal_needs_one_attempt() {
             };
             fill_wals();
 
-            // A lease holds the backup up when it opens this file, after it has listed the WALs.
+            // The backup opens the newest OPTIONS file after it has listed the WALs. A write lease
+            // on that file blocks this open until the test releases the lease.
             let files = fs::read_dir(store.database().path())
                 .unwrap()
                 .map(|file| file.unwrap().path());
@@ -298,6 +315,7 @@ fn backup_that_outlasts_its_wal_needs_one_attempt() {
 
             thread::scope(|scope| {
                 scope.spawn(|| store.backup(&backup).unwrap());
+                // The reported kind of the lease changes as soon as the backup waits for the file.
                 until_blocking("the backup", || {
                     (lease(libc::F_GETLEASE, 0) != libc::F_WRLCK).then_some(())
                 });
@@ -305,7 +323,8 @@ fn backup_that_outlasts_its_wal_needs_one_attempt() {
                 lease(libc::F_SETLEASE, libc::F_UNLCK);
             });
 
-            // A second attempt would have the later entries.
+            // The backup has the five entries from before the pause. A second attempt would have
+            // ten.
             let restored = RaftMachineStorage::open(common::restored(&backup), options()).unwrap();
             assert_eq!(restored.log_range(), 1..6);
         }
@@ -313,7 +332,8 @@ fn backup_that_outlasts_its_wal_needs_one_attempt() {
 }
 
 /// Data is corrupted directly in the disk image, while the page cache and the block cache still
-/// have intact copies.
+/// have intact copies. The next pass of the scrub must find the corruption, whether it is in an
+/// entry, a row of the application or a snapshot.
 ///
 /// Regression: the scrub verified only these copies.
 #[test]
@@ -329,6 +349,7 @@ fn one_pass_of_the_scrub_finds_corruption_behind_the_caches() {
     let places = ["group 0", "group 1", "row", "snapshot"];
     let mut missed = Vec::new();
 
+    // Each round fills the data at one place with its own byte, `mark`, to find it in the image.
     for (place, mark) in places.into_iter().zip(0xa1_u8..) {
         let store = RaftStore::create(disk.store(), options()).unwrap();
         let data =
@@ -351,10 +372,12 @@ fn one_pass_of_the_scrub_finds_corruption_behind_the_caches() {
             .unwrap();
         settle(&store);
 
+        // Read the data while it is intact, so that the caches have it.
         scrub(&store);
         store.database().get(FAMILY, [2]).unwrap();
         assert!(store.health().is_ok());
 
+        // Change one byte in each sector of the marked data, bypassing the file system.
         for (number, sector) in (0..).zip(fs::read(disk.outside("image")).unwrap().chunks(512)) {
             if sector == [mark; 512] {
                 image.write_all_at(&[0], number * 512).unwrap();

@@ -12,7 +12,7 @@ use crate::common::{copy_store, entry, mount_logs, snapshot_files, wal_files_in}
 /// The data of every group, by id.
 pub type State = BTreeMap<u64, (Expected, ConfState)>;
 
-/// Some hundred KiB of log.
+/// The number of votes that fill a few hundred KiB of a WAL with small records.
 const VOTES: u64 = 4_000;
 
 /// The options that differ between the stores.
@@ -20,7 +20,7 @@ const VOTES: u64 = 4_000;
 struct Options {
     memtable_bytes: usize,
     recycle_wal: bool,
-    /// Whether the logs have a directory of their own.
+    /// Whether the WALs have a directory of their own.
     wal_dir: bool,
     fsync: FsyncPolicy,
 }
@@ -40,56 +40,58 @@ impl Options {
 
 /// A store to copy and corrupt.
 pub struct Base {
-    /// The directory of the store, and of its logs if they are separate.
+    /// The directory of the store, and of its WALs if they are separate.
     pub dir: tempfile::TempDir,
     options: Options,
     /// The allowed states: each one since the last synced write. A closed store has a single one.
     pub states: Vec<State>,
     /// The unsynced part of a crashed store.
     pub unsynced: Option<Unsynced>,
+    /// A description of the store for failure messages.
     pub story: String,
     /// The only kind of file to corrupt, if not all.
     pub only_kind: Option<&'static str>,
 }
 
-/// The newest log, as last synced.
+/// The newest WAL of a crashed store, which ends with unsynced writes.
 pub struct Unsynced {
     pub log: PathBuf,
+    /// The contents of the file at its last sync.
     pub synced: Vec<u8>,
     /// The offset of the unsynced writes.
     pub from: usize,
 }
 
 impl Base {
-    /// Creates a store with all kinds of files. `open` leaves it as a crash would, with writes
-    /// after the last sync.
-    pub fn new(seed: u64, open: bool) -> Base {
+    /// Creates a store with random options and writes. With `is_crashed`, its files are copied
+    /// while it is open, if possible with writes after the last sync.
+    pub fn new(seed: u64, is_crashed: bool) -> Base {
         let mut random = fastrand::Rng::with_seed(seed);
         let options = Options {
             memtable_bytes: [64 << 10, 1 << 20][random.usize(..2)],
             recycle_wal: random.bool(),
-            // Not random: each run needs stores of both kinds.
+            // The stores of a run have consecutive seeds, so this alternates after every three.
             wal_dir: seed % 6 < 3,
             fsync: FsyncPolicy::Always,
         };
-        let end = if open { "crashed" } else { "closed" };
+        let end = if is_crashed { "crashed" } else { "closed" };
         let story = format!("base {seed}, {end}, {options:?}");
 
         let live = scratch();
         let mut groups = Groups::open(live.path(), options, &mut random);
         (0..random.u64(60..200)).for_each(|_| groups.write(&mut random));
         if random.u8(..4) == 0 {
-            // With so many small records, some end exactly with a block. The log's format does not
-            // show a loss before the next block.
+            // Among so many small records, some end exactly at the end of a WAL block. If data is
+            // lost at such a boundary, no broken record reveals the loss.
             (0..VOTES).for_each(|_| groups.vote());
         }
 
         let dir = scratch();
-        let (states, unsynced) = if open {
+        let (states, unsynced) = if is_crashed {
             crash(groups, live.path(), dir.path(), options, &mut random)
         } else {
             let states = vec![groups.state()];
-            // Only a drop leaves records in the write-ahead log.
+            // `close` flushes the WAL, so most stores are only dropped, which leaves its records.
             if random.u8(..4) == 0 {
                 groups.close();
             }
@@ -108,8 +110,10 @@ impl Base {
         }
     }
 
-    /// Returns a closed store whose applied entries fill several SST files. The other stores have
-    /// such short logs that the open reads each of their blocks, even without its checksums.
+    /// Returns a closed store whose applied entries fill several SST files.
+    ///
+    /// The open has to find corruption of these entries by the checksums of the files. The other
+    /// stores do not test that: their logs are so short that the open reads each block anyway.
     pub fn with_long_logs(seed: u64) -> Base {
         let mut random = fastrand::Rng::with_seed(seed);
         let options = Options {
@@ -174,12 +178,14 @@ impl Base {
     }
 }
 
-/// Nothing here depends on a disk.
+/// Returns a temporary directory, in memory if possible, because these tests need no real disk.
 pub fn scratch() -> tempfile::TempDir {
     raft_rocks_testkit::scratch().unwrap()
 }
 
-/// Syncs everything, and writes a little more, of which a power cut may lose any part.
+/// Syncs the store in `live`, writes a little more without a sync, and copies it to `dir`.
+///
+/// Returns the states that a power cut could leave, and the unsynced end of the WAL if it is known.
 fn crash(
     mut groups: Groups,
     live: &Path,
@@ -195,7 +201,7 @@ fn crash(
     groups.reopen(live, unsynced);
     (0..random.u64(1..20)).for_each(|_| groups.write(random));
 
-    // A drop or a move would sync the writes that this takes for unsynced.
+    // Pause the reclaimer, whose drops and moves would sync the writes that must stay unsynced.
     let store = groups.store().clone();
     let _paused = store.pause_reclaiming();
     let copy_to = |to: &Path| {
@@ -215,6 +221,7 @@ fn crash(
     }
     copy_to(dir);
 
+    // Compare the newest WAL before and after these writes, to find where they begin.
     let logs = [before.path(), dir].map(|root| {
         mount_logs(root);
         wal_files_in(&tools::wal_dir(&root.join("store")).unwrap())
@@ -223,9 +230,8 @@ fn crash(
         return (states, None);
     };
 
-    // A snapshot file or a log switch has synced some of the writes, so the log has no purely
-    // unsynced end.
-    let same = old.file_name() == new.file_name() && groups.synced_by_files == 0;
+    // A WAL switch or a snapshot file would have synced some of the writes.
+    let is_end_unsynced = old.file_name() == new.file_name() && groups.synced_by_files == 0;
     let synced = std::fs::read(old).unwrap();
     let written = std::fs::read(new).unwrap();
     let from = synced
@@ -233,14 +239,14 @@ fn crash(
         .zip(&written)
         .take_while(|(a, b)| a == b)
         .count();
-    let unsynced = (same && from < written.len()).then(|| Unsynced {
+    let unsynced = (is_end_unsynced && from < written.len()).then(|| Unsynced {
         log: new.clone(),
         synced,
         from,
     });
 
     if unsynced.is_none() {
-        // The synced part is unknown: sync everything.
+        // It is unknown which writes are synced, so sync them all, and allow only the last state.
         states = states.split_off(states.len() - 1);
         store.sync().unwrap();
         std::fs::remove_dir_all(dir).unwrap();
@@ -253,7 +259,8 @@ fn crash(
 struct Groups {
     store: Option<RaftStore>,
     workloads: Vec<Workload>,
-    /// Writes with a snapshot file, which syncs all earlier writes under every policy.
+    /// The number of writes that may have involved a snapshot file. Such a write syncs all earlier
+    /// ones under every policy.
     synced_by_files: u64,
 }
 

@@ -10,6 +10,9 @@ const PAGE: usize = 4096;
 
 /// Tears a write like a power cut: some unsynced pages have their old contents or zeros, and the
 /// file may be shorter.
+///
+/// `synced` is the contents of the WAL `log` at its last sync, and `from` the offset of the first
+/// unsynced byte. Returns a description of the loss.
 pub fn tear(log: &Path, synced: &[u8], from: usize, random: &mut Rng) -> String {
     let written = std::fs::read(log).unwrap();
     let mut torn = written.clone();
@@ -29,7 +32,7 @@ pub fn tear(log: &Path, synced: &[u8], from: usize, random: &mut Rng) -> String 
         }
     }
 
-    // The length may lack unsynced bytes only.
+    // Half of the cases also truncate the file, but never below its length at the last sync.
     let mut len = torn.len();
     if random.bool() {
         len = random.usize(from.max(synced.len().min(torn.len()))..=torn.len());

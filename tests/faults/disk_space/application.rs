@@ -23,12 +23,13 @@ fn create(disk: &Disk) -> RaftMachineStorage {
     RaftMachineStorage::create(disk.store(), options_with_family()).unwrap()
 }
 
-/// The keys are scattered, so that RocksDB has to merge its SST files.
+/// Returns the key of a row. The keys are scattered, so that RocksDB has to merge its SST files.
 fn key(index: u64) -> [u8; 8] {
     index.reverse_bits().to_be_bytes()
 }
 
-/// Appends and applies distinct values until a compaction of the log makes no more space.
+/// Fills the disk with rows: appends entries, and copies each to a new row. Ends after three
+/// refusals in a row, between which compacting the log has not helped.
 fn outgrow_disk(log: &RaftMachineStorage) {
     let value = vec![7; scaled(256 << 10) as usize];
     let mut refusals = 0;
@@ -63,7 +64,8 @@ fn full_store_without_writes_creates_no_files() {
             outgrow_disk(&log);
             let store = log.store();
 
-            // Each call waits for two rounds of the reclaimer.
+            // Asking for far too much makes the reclaimer try all that it can. Each call waits for
+            // two of its rounds, and returns the number of seals so far.
             let seals_after_wait = || {
                 assert!(!fits(
                     store.wait_for_space(BulkWrite::Proposal, mib * MIB / 2)
@@ -78,7 +80,8 @@ fn full_store_without_writes_creates_no_files() {
                 "{mib}: seals {seals:?}, {wals} WALs, {files} files, {:?}",
                 store.disk_usage()
             );
-            assert!(seals == [seals[0]; 3] && wals <= 4);
+            assert_eq!(seals, [seals[0]; 3]);
+            assert!(wals <= 4);
             let failures = store
                 .raw_database()
                 .property_int_value("rocksdb.background-errors");
@@ -96,6 +99,7 @@ fn compactions_of_a_family_wait_while_its_copy_does_not_fit() {
         let store = log.store();
         let value = vec![7; scaled(256 << 10) as usize];
 
+        // At full scale, 2,800 values of 256 KiB take 700 of the 1,024 MiB.
         for index in 0..2800 {
             log.batch()
                 .put(FAMILY, key(index), value.clone())
@@ -113,6 +117,8 @@ fn compactions_of_a_family_wait_while_its_copy_does_not_fit() {
     });
 }
 
+/// Rows fill the disk, and then all or half of them are deleted. `compact_family` must free their
+/// space and keep the other rows, so that proposals fit again.
 #[test]
 fn compaction_of_a_family_returns_the_space_of_its_deleted_keys() {
     for kept_percent in [0, 50] {
@@ -132,6 +138,8 @@ fn compaction_of_a_family_returns_the_space_of_its_deleted_keys() {
 
             let after = store.disk_usage().unwrap().application_bytes;
             println!("{} MiB before, {} after", before / MIB, after / MIB);
+            // The family shrinks to the share of the kept rows, with a tolerance of 5 % of its old
+            // size.
             assert!(after < before * (kept_percent + 5) / 100);
             assert_eq!(
                 store.database().scan(FAMILY, ..).unwrap().count(),
@@ -167,7 +175,8 @@ fn full_store_reclaims_flushed_deletions_by_itself() {
     });
 }
 
-/// A state of up to a third of the disk is overwritten several times.
+/// A state of up to a third of the disk is overwritten several times. Appends may have to
+/// wait, but must always succeed in the end.
 ///
 /// Regression: the old values took the space that their own compaction needed, and the disk stayed
 /// full.
@@ -177,7 +186,8 @@ fn replaced_values_do_not_fill_a_tight_disk() {
         let log = create(disk);
         let value = vec![7; scaled(256 << 10) as usize];
 
-        // The default reserve and memtables take more of the disk.
+        // The state takes a third of the disk. At full scale it takes a quarter, because the
+        // default reserve and memtables need a larger share.
         let keys = if is_full_size() { 1024 } else { 1400 };
 
         for index in 1..8000 {

@@ -11,14 +11,24 @@ use crate::common::assert_refused;
 use crate::common::deadline::LoopDeadline;
 use crate::common::logging::warnings;
 use crate::disk::Disk;
-use crate::disk_full::run_rounds;
+use crate::disk_full::{leave_free, run_rounds};
 use crate::harness::counters::Place;
 use crate::harness::setup::{KIB, MIB, Setup, is_full_size, scaled};
 use crate::harness::{Cluster, Load, Node, command};
 
+/// The term in which node 1 leads after the bootstrap. Each handover adds one.
+const FIRST_TERM: u64 = 2;
+const WRITES_PER_SECOND: u64 = 20;
+
+fn light_load() -> Load {
+    let command_bytes = 100;
+    Load::writes(WRITES_PER_SECOND, command_bytes)
+}
+
 /// Runs a check on three nodes with a disk each, of which the first leads.
 fn on_cluster(check: impl Fn(&mut Cluster, [&Disk; 3])) {
-    // The snapshots need a file, and grow.
+    // The state has 1 MiB, so its snapshots need a file. It grows to about 10 MiB during the first
+    // 150 commands.
     let mut setup = Setup::new(Place::Memory);
     setup.ballast = |count| MIB + count.min(150) * 60 * KIB;
     setup.options = if is_full_size() {
@@ -40,7 +50,8 @@ fn on_cluster(check: impl Fn(&mut Cluster, [&Disk; 3])) {
     });
 }
 
-/// Advances the simulated clock, and gives the threads of the stores real time.
+/// Runs the cluster until `holds` returns true. Each round advances the simulated clock by a tick
+/// (five steps), and gives the threads of the stores real time.
 fn wait_until(cluster: &mut Cluster, condition: &str, holds: impl Fn(&mut Cluster) -> bool) {
     until_blocking(condition, || {
         let holds = holds(cluster);
@@ -49,6 +60,7 @@ fn wait_until(cluster: &mut Cluster, condition: &str, holds: impl Fn(&mut Cluste
     });
 }
 
+/// Proposes `count` commands of 256 KiB, and repeats each until the leader has the space for it.
 fn write(cluster: &mut Cluster, count: usize) {
     for _ in 0..count {
         wait_until(cluster, "a proposal", |cluster| {
@@ -58,17 +70,19 @@ fn write(cluster: &mut Cluster, count: usize) {
     }
 }
 
+/// Waits until nodes 1, 2 and 3 have applied these numbers of commands.
 fn wait_for_counts(cluster: &mut Cluster, counts: [u64; 3]) {
     wait_until(cluster, "the counts", |cluster| {
         [1, 2, 3].map(|id| cluster.count(id)) == counts
     });
 }
 
-/// Leaves space for votes only, and waits until the stores have noticed.
+/// Fills the disks of the nodes `ids` so that votes fit but entries do not, and waits until their
+/// stores have noticed.
 fn fill(cluster: &mut Cluster, disks: [&Disk; 3], ids: &[u64]) {
     for &id in ids {
         let disk = disks[id as usize - 1];
-        disk.make_room(disk.fill() - 2 * MIB);
+        leave_free(disk, 2 * MIB);
         let store = cluster.node(id).storage().store();
         until_blocking("a refusal", || {
             store.check_space(BulkWrite::Entries, 1).err()
@@ -86,19 +100,24 @@ fn nodes_compact_when_their_kept_entries_do_not_fit() {
     });
 }
 
+/// All three disks are full. Only proposals may fail, and they must succeed again with free space.
 #[test]
 fn full_nodes_refuse_proposals_but_elect_read_and_change_members() {
     on_cluster(|cluster, disks| {
         write(cluster, 1);
         fill(cluster, disks, &[1, 2, 3]);
 
-        // The full nodes do not keep handing leadership to each other.
-        assert_eq!(cluster.run(5, Load::writes(20, 100)).storage_full, 100);
-        assert_eq!(cluster.node(1).status().term, 2);
+        // Every proposal is refused, and the full nodes do not hand leadership to each other.
+        let seconds = 5;
+        let tally = cluster.run(seconds, light_load());
+        assert_eq!(tally.storage_full, seconds * WRITES_PER_SECOND);
+        assert_eq!(cluster.node(1).status().term, FIRST_TERM);
 
+        // Configuration changes succeed.
         cluster.change(AddLearnerNode, 4);
         cluster.change(RemoveNode, 4);
 
+        // An election and a read succeed, but the new leader refuses proposals too.
         cluster.node(1).hand_over_to(2).unwrap();
         cluster.settle();
         let read = cluster.node(3).read();
@@ -106,6 +125,7 @@ fn full_nodes_refuse_proposals_but_elect_read_and_change_members() {
         assert_eq!(cluster.outcome(read), Some(Outcome::Readable));
         assert!(!fits(cluster.node(2).propose("x")));
 
+        // With free space, all nodes apply a second command.
         disks.iter().for_each(|disk| disk.make_room(0));
         write(cluster, 1);
         wait_for_counts(cluster, [2; 3]);
@@ -121,11 +141,13 @@ fn full_leader_hands_over_once() {
         write(cluster, 1);
         fill(cluster, disks, &[1]);
 
-        let tally = cluster.run(20, Load::writes(20, 100));
+        let seconds = 20;
+        let tally = cluster.run(seconds, light_load());
 
         println!("{tally:?}");
-        assert!(tally.applied >= 360 && tally.unknown == 0);
-        assert_eq!(cluster.node(2).status().term, 3);
+        assert!(tally.applied >= 360);
+        assert_eq!(tally.unknown, 0);
+        assert_eq!(cluster.node(2).status().term, FIRST_TERM + 1);
         assert!(cluster.node(1).status().is_disk_full);
     });
 }
@@ -137,14 +159,19 @@ fn full_leader_does_not_hand_over_to_a_full_voter() {
     on_cluster(|cluster, disks| {
         fill(cluster, disks, &[1, 2]);
 
-        let tally = cluster.run(10, Load::writes(20, 100));
+        let seconds = 10;
+        let tally = cluster.run(seconds, light_load());
 
-        assert_eq!(tally.storage_full, 200, "{tally:?}");
-        assert_eq!(cluster.node(3).status().term, 3);
+        assert_eq!(tally.storage_full, seconds * WRITES_PER_SECOND, "{tally:?}");
+        assert_eq!(cluster.node(3).status().term, FIRST_TERM + 1);
+        // The error names the full nodes.
         assert_refused(cluster.node(3).propose("x"), StorageFull, "[1, 2]");
     });
 }
 
+/// Only follower 3 is full. In ten seconds, it may get at most ten messages with entries and one
+/// snapshot. The leader must see it as live, and it must catch up once it has space.
+///
 /// Regression: each heartbeat response released another message of entries, which the follower
 /// dropped.
 #[test]
@@ -152,15 +179,18 @@ fn full_follower_gets_few_entries_and_snapshots_but_answers_heartbeats() {
     on_cluster(|cluster, disks| {
         fill(cluster, disks, &[3]);
 
-        // The second round compacts the leader's log.
+        // After 8 commands, the follower lacks entries. After all 200, the leader has compacted its
+        // log, so the follower needs a snapshot.
         for commands in [8, 192] {
             write(cluster, commands);
+            // Reset the counts of messages.
             cluster.take_traffic(3);
             cluster.wait(10);
 
             let traffic = cluster.take_traffic(3);
             println!("{traffic:?}");
-            assert!(traffic.with_entries <= 10 && traffic.snapshots <= 1);
+            assert!(traffic.with_entries <= 10);
+            assert!(traffic.snapshots <= 1);
         }
 
         let follower = &cluster.node(1).status().followers[1];
@@ -173,13 +203,15 @@ fn full_follower_gets_few_entries_and_snapshots_but_answers_heartbeats() {
 }
 
 /// Two disks fill after their nodes have accepted entries, but before they have written their
-/// Readies.
+/// Readies. The nodes must still write these entries, so that both proposals are applied.
 ///
 /// Regression: the store refused these Readies, and their nodes ignored all messages until space
 /// returned.
 #[test]
 fn accepted_entries_are_written_although_the_disk_has_filled_since() {
     on_cluster(|cluster, disks| {
+        // After one exchange, the followers have the first entry but have not written it. The
+        // leader has not written the second one.
         let request = cluster.node(1).propose("x").unwrap();
         cluster.exchange();
         cluster.node(1).propose("x").unwrap();
@@ -187,7 +219,10 @@ fn accepted_entries_are_written_although_the_disk_has_filled_since() {
 
         cluster.wait(2);
 
+        // The output is the command's index and the new count. Index 3 follows the bootstrap
+        // snapshot and the leader's empty entry.
         assert_eq!(cluster.outcome(request), Some(Outcome::Applied((3, 1))));
+        // The full leader has handed over to the only node with space.
         assert_refused(cluster.node(1).propose("x"), NotLeader, "node 3");
 
         disks[..2].iter().for_each(|disk| disk.make_room(0));
@@ -195,7 +230,12 @@ fn accepted_entries_are_written_although_the_disk_has_filled_since() {
     });
 }
 
-/// Runs a check in which node 2 joins a large state in the store, on a disk of this size.
+/// Runs a check in which node 2 has just been proposed as a learner, and has a disk of
+/// `disk_bytes`. The state has one command and 400 MiB, and is kept in the store. Both sizes are
+/// [`scaled`].
+///
+/// The node accepts the snapshot only with space for three times its size, or 1,200 MiB: for the
+/// file, the restored rows, and RocksDB's compaction of these rows.
 fn on_joining_node(disk_bytes: u64, check: impl Fn(&mut Cluster, &Disk)) {
     run_rounds(
         "join",
@@ -220,6 +260,7 @@ fn on_joining_node(disk_bytes: u64, check: impl Fn(&mut Cluster, &Disk)) {
 /// Regression: the file fitted, but the restore poisoned the store, which then did not open.
 #[test]
 fn snapshot_is_dropped_unless_its_restore_fits() {
+    // The node needs three times the snapshot's size. `count` is 1 if it has restored the state.
     for (disk_bytes, count) in [(1024 * MIB, 0), (1500 * MIB, 1)] {
         on_joining_node(disk_bytes, |cluster, _| {
             cluster.wait(1);
@@ -242,7 +283,8 @@ fn restore_that_loses_its_space_stops_the_node_and_is_repeated() {
             cluster.node(1).tick();
             cluster.exchange();
         }
-        disk.make_room(disk.fill() - scaled(780 * MIB));
+        // The snapshot file of 400 MiB still fits, but not the restored rows in addition.
+        leave_free(disk, scaled(780 * MIB));
 
         assert_stopped_by_full_disk(cluster.node(2).handle_readies(drop).unwrap_err());
         assert_refused(cluster.node(2).handle_readies(drop), Failed, "stopped");
@@ -263,10 +305,13 @@ fn restore_that_loses_its_space_stops_the_node_and_is_repeated() {
 #[test]
 fn follower_that_drops_a_snapshot_is_full_until_that_fits() {
     on_joining_node(2048 * MIB, |cluster, disk| {
-        disk.make_room(disk.fill() - scaled(800 * MIB));
+        // Less than the 1,200 MiB that the node needs to accept the snapshot.
+        leave_free(disk, scaled(800 * MIB));
 
         cluster.wait(40);
 
+        // The pauses after the refusals last 4, 16 and 64 seconds, so the fourth attempt is not
+        // due.
         assert_eq!(cluster.take_traffic(2).snapshots, 3);
         assert!(cluster.node(1).status().followers[0].is_disk_full);
 
@@ -302,21 +347,24 @@ fn leader_without_space_for_a_snapshot_pauses_or_hands_over() {
 
                 let lines = warnings(|| cluster.wait(30));
 
+                // A single voter tries at once, and again after pauses of 4 and 16 seconds.
                 let attempts = lines
                     .iter()
                     .filter(|line| line.contains("cannot be stored"));
                 assert_eq!(attempts.count(), if voters == 1 { 3 } else { 1 });
                 assert!(cluster.node(1).status().is_disk_full);
-                assert_eq!(
-                    (cluster.leader(), cluster.count(3)),
-                    (Some(voters), voters - 1)
-                );
+
+                // A single voter keeps leading, and the learner stays empty. With two voters,
+                // node 2 takes over, and sends the learner the state with its one command.
+                assert_eq!(cluster.leader(), Some(voters));
+                assert_eq!(cluster.count(3), voters - 1);
             },
         );
     }
 }
 
-/// Sixty short commands write more data than the free 40 MiB.
+/// Sixty short commands each write a row of 1 MiB, but only 40 MiB are free. The node must fail
+/// early enough that its store still opens, and apply all commands once space is freed.
 ///
 /// Regression: only the bytes of the commands were checked, so their changes took the space for the
 /// next open.
@@ -329,13 +377,14 @@ fn changes_that_outgrow_the_disk_leave_a_store_that_opens() {
             let mut cluster = Cluster::empty(Setup::new(Place::Store), None);
             cluster.member(1).dir = disk.store();
             cluster.bootstrap(1);
-            disk.make_room(disk.fill() - 40 * MIB);
+            leave_free(disk, 40 * MIB);
             for _ in 0..60 {
                 cluster.node(1).propose("large").unwrap();
             }
 
             assert_stopped_by_full_disk(cluster.node(1).handle_readies(drop).unwrap_err());
             cluster.stop(1);
+            // The store opens although no space has been freed.
             cluster.storage(1).close().unwrap();
 
             disk.make_room(0);

@@ -1,5 +1,6 @@
-//! Random work on disks that hold only the fixed part and two snapshots per group. With odd
-//! seeds, the groups also copy entries to a column family, which can outgrow the disk.
+//! Random work on disks with space only for eight memtables, the reserve, and two snapshots per
+//! group. With odd seeds, the groups also write rows to a column family, which can outgrow the
+//! disk.
 //!
 //! `RAFT_ROCKS_SPACE_SEEDS` sets the number of seeds (4), and `RAFT_ROCKS_SEED` the first one.
 
@@ -17,12 +18,13 @@ use crate::common::{conf_state, database_dir, entry, hard_state, snapshot};
 use crate::disk::{Disk, FileSystem};
 
 const FAMILY: &str = "rows";
-/// RocksDB has about ten files besides its WALs and SST files.
+/// The most files that the database may have. About ten of them are neither WALs nor SST files.
 const FILES_MAX: usize = 80;
 
 /// The expected contents of a group.
 struct Group {
     id: u64,
+    /// Whether the group's work is only small appends, so that its entries stay in old segments.
     is_idle: bool,
     term: u64,
     /// The term and the length of each entry.
@@ -31,8 +33,8 @@ struct Group {
     /// The keys in the application's family, if the store has one.
     rows: Option<Vec<[u8; 8]>>,
     random: Rng,
-    /// The refusals of entries and of snapshots.
-    refusals: [u64; 2],
+    refused_appends: u64,
+    refused_snapshots: u64,
 }
 
 fn entry_of((&index, &(term, len)): (&u64, &(u64, usize))) -> Entry {
@@ -40,6 +42,8 @@ fn entry_of((&index, &(term, len)): (&u64, &(u64, usize))) -> Entry {
 }
 
 impl Group {
+    /// Writes entries from index `first` on, with up to about `bytes_max` in total, by a random one
+    /// of the three ways to write. Returns whether they fitted.
     fn append(&mut self, log: &RaftMachineStorage, first: u64, bytes_max: usize) -> bool {
         let count = self.random.u64(1..20);
         let len = 1 + self.random.usize(..bytes_max) / count as usize;
@@ -58,11 +62,12 @@ impl Group {
             self.log.extend(new);
             self.put_row(log, len);
         }
-        self.refusals[0] += u64::from(!is_written);
+        self.refused_appends += u64::from(!is_written);
         is_written
     }
 
-    /// The store refuses no data of the application, so a row is no larger than an accepted entry.
+    /// Writes a row if the store has the family. The store never refuses the application's data, so
+    /// the row is no larger than the entry of `len` bytes that it has just accepted.
     fn put_row(&mut self, log: &RaftMachineStorage, len: usize) {
         if let Some(rows) = &mut self.rows {
             let key = self.random.u64(..).to_be_bytes();
@@ -82,11 +87,13 @@ impl Group {
         }
     }
 
+    /// Compacts the log up to `to`, after a snapshot if necessary. Returns false if the snapshot
+    /// does not fit.
     fn compact(&mut self, log: &RaftMachineStorage, to: u64) -> bool {
         if to - 1 > log.applied_index()
             && !fits(log.create_snapshot(to - 1, &conf_state(&[1]), &vec![7; self.snapshot_len]))
         {
-            self.refusals[1] += 1;
+            self.refused_snapshots += 1;
             return false;
         }
         log.compact(to).unwrap();
@@ -94,6 +101,7 @@ impl Group {
         true
     }
 
+    /// Performs one random action. `segment` is the size of a memtable, in bytes.
     fn work(&mut self, store: &RaftStore, segment: usize) {
         let log = store.group(self.id).unwrap();
         let range = log.log_range();
@@ -104,6 +112,7 @@ impl Group {
                 let to = self.random.u64(range.start..=range.end);
                 self.compact(&log, to);
             }
+            // A new leader replaces uncommitted entries.
             2 => {
                 self.term += 1;
                 log.set_hard_state(&hard_state(self.term, 1, commit))
@@ -111,13 +120,16 @@ impl Group {
                 let first = self.random.u64(commit + 1..=range.end);
                 self.append(&log, first, segment / 4);
             }
+            // The leader sends a snapshot beyond the end of the log.
             3 => {
                 let received = snapshot(range.end + 9, self.term, &[1], vec![7; self.snapshot_len]);
                 if fits(log.apply_snapshot(&received)) {
                     self.log.clear();
                 }
             }
+            // One write that can be larger than a memtable.
             4 => drop(self.append(&log, range.end, 2 * segment)),
+            // Ten appends, or fewer if one is refused.
             _ => drop((0..10).all(|_| self.append(&log, log.log_range().end, segment / 4))),
         }
     }
@@ -164,6 +176,8 @@ fn recover(store: &RaftStore, groups: &mut [Group], backups: &mut Vec<PathBuf>) 
     }
 }
 
+/// Runs 30 steps of concurrent work on a new disk, and adds the events to `counts`. Returns an
+/// error only if the machine cannot create the disk.
 fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
     let mut random = Rng::with_seed(seed);
     let segment = [2 << 20, 4 << 20][random.usize(..2)];
@@ -175,18 +189,22 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
         is_idle: id > first && random.u8(..3) == 0,
         term: 1,
         log: BTreeMap::new(),
+        // The shift divides by 1, 8, 64 or 512, so that there are inline snapshots as well as
+        // files.
         snapshot_len: random.usize(..2 * segment) >> (3 * random.u32(..4)),
         rows: has_family.then(Vec::new),
         random: random.fork(),
-        refusals: [0; 2],
+        refused_appends: 0,
+        refused_snapshots: 0,
     }));
 
     let snapshots: usize = groups.iter().map(|group| 2 * group.snapshot_len).sum();
-    // The fixed part is eight memtables and the reserve.
+    // Eight memtables, the snapshots, and the reserve, which is two more memtables and 2 MiB.
     let bytes = (10 * segment + snapshots) as u64 + 2 * MIB;
     let disk = if random.bool() {
         Disk::tmpfs(bytes)?
     } else {
+        // ext4 takes some of the image for itself, so create a larger one, and fill the excess.
         let disk = Disk::new(FileSystem::Ext4, bytes * 5 / 4 + 8 * MIB)?;
         disk.make_room(disk.fill() - bytes);
         disk
@@ -250,19 +268,23 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
 
     store.close().unwrap();
     for group in groups {
-        add("refused appends", group.refusals[0]);
-        add("refused snapshots", group.refusals[1]);
+        add("refused appends", group.refused_appends);
+        add("refused snapshots", group.refused_snapshots);
     }
     Ok(())
 }
 
+/// Groups append, compact and install snapshots at random, among backups and restarts. The store
+/// may refuse writes for lack of space, but must return no other error, keep its entries, and
+/// accept new ones after a clean-up.
 #[test]
 fn random_work_never_poisons_a_store_on_a_small_disk() {
     let first = seed();
     let seeds_min = var("RAFT_ROCKS_SPACE_SEEDS").unwrap_or(4);
     let mut counts = BTreeMap::new();
 
-    // Whether a disk fills also depends on the speed of the reclaimer, so further seeds may follow.
+    // The test proves nothing unless a disk fills, which also depends on the speed of the
+    // reclaimer. Try up to 20 further seeds until an append has been refused.
     for seeds in 1..=seeds_min + 20 {
         let seed = first.wrapping_add(seeds - 1);
         eprintln!("RAFT_ROCKS_SEED={seed}");

@@ -1,5 +1,18 @@
 //! The process under the shim. It writes to a few groups or opens the store, and reports the
 //! results to a file that the shim ignores.
+//!
+//! The report has one line per event. Flags are 0 or 1, and each group numbers its writes from 1.
+//!
+//! - `ack <group> <write> <before> <after>`: a write has succeeded. The flags tell whether the
+//!   fault had happened before its start, and by its return. Rounds of submitted writes set only
+//!   the first.
+//! - `err <group> <write> <poisoned> <variant> <message>`: a write has failed.
+//! - `refused <group> <write>`: a snapshot file has failed, and the write is repeated.
+//! - `open-failed <variant> <message>`: the store did not open.
+//! - `read-failed <variant> <message>`: the task could not open or initialize a group.
+//! - `voted <grants>` and `vote-failed <poisoned> <message>`: the result of a request for a vote.
+//! - `wrong <description>`: the process itself has seen a violation.
+//! - `ended`: the process has reached its end.
 
 use std::fs::File;
 use std::io::Write;
@@ -16,10 +29,10 @@ use crate::common::workload::{Op, Workload};
 use crate::common::{churn, hard_state};
 use crate::io_shim::Thread;
 
-/// The name of the directory of the logs, if they are not in the store.
+/// The name of the directory of the WALs, if they are not in the store.
 const WAL_DIR: &str = "logs";
 pub const GROUPS: u64 = 3;
-/// Pending writes per group.
+/// The most writes per group that are submitted but not yet acknowledged.
 pub const UNDER_WAY_MAX: u64 = 2;
 const ROUNDS: u64 = 27;
 /// Every third round submits its writes; the others block.
@@ -30,7 +43,9 @@ const FAR_TERM: u64 = 1 << 40;
 /// The work of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Task {
+    /// Random writes to all groups.
     Write,
+    /// An open of the store and its groups, which creates or recovers the store.
     Open,
     /// A blocking vote.
     Vote,
@@ -53,16 +68,27 @@ const TASKS: [Task; 5] = [
 pub struct Setup {
     pub seed: u64,
     pub recycle_wal: bool,
+    /// Whether the store uses `SyncMarkerPolicy::Strict`.
     pub strict: bool,
-    /// Whether the logs are next to the store instead of in it.
+    /// Whether the WALs are next to the store instead of in it.
     pub has_wal_dir: bool,
 }
 
 impl Setup {
+    /// Returns settings without recycled WALs, a strict sync marker or a separate WAL directory.
+    pub fn plain(seed: u64) -> Setup {
+        Setup {
+            seed,
+            recycle_wal: false,
+            strict: false,
+            has_wal_dir: false,
+        }
+    }
+
     /// Returns the options of the store in `root`.
     pub fn options(&self, root: &Path) -> StoreOptions {
         let mut options = StoreOptions::default();
-        // So small that logs are switched and memtables flushed all the time.
+        // So small that WALs are switched and memtables flushed all the time.
         options.memtable_bytes = Some(64 << 10);
         options.reserve_bytes = Some(256 << 10);
         options.recycle_wal = self.recycle_wal;
@@ -75,7 +101,8 @@ impl Setup {
     }
 
     pub fn groups(&self) -> Vec<Group> {
-        let workload = |id: u64| Workload::new(self.seed ^ (id << 32), true);
+        let snapshot_files = true;
+        let workload = |id: u64| Workload::new(self.seed ^ (id << 32), snapshot_files);
         (0..GROUPS).map(|id| Group::new(id, workload(id))).collect()
     }
 }
@@ -88,6 +115,7 @@ pub struct Job {
     pub must_poison: bool,
     /// The directory with the store.
     pub root: PathBuf,
+    /// The file that the shim creates when it injects the fault.
     pub mark: PathBuf,
     pub report: PathBuf,
 }
@@ -149,7 +177,7 @@ impl Job {
 
         let mut options = self.setup.options(&self.root);
         if self.task == Task::Open && self.setup.has_wal_dir {
-            // Moves the logs of an earlier task.
+            // The writing task used another directory, so this open also has to move the WALs.
             options.wal_dir = Some(self.root.join("moved-logs"));
         }
 
@@ -170,6 +198,8 @@ impl Job {
             Task::Reclaim => {
                 // A failed write ends the task.
                 if (0..20).all(|_| churn::step(store).is_ok()) {
+                    // Wait for two seals, two moves and two drops, or for the fault, which may
+                    // prevent them.
                     let has_ended = || {
                         churn::counts(store).iter().all(|count| *count >= 2) || self.mark.exists()
                     };
@@ -205,6 +235,7 @@ impl Report {
     }
 }
 
+/// The state of [`Task::Write`]. In its methods, `n` is a group, and `done` the number of a write.
 struct Writer<'a> {
     job: &'a Job,
     store: &'a RaftStore,
@@ -241,14 +272,17 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Returns whether the shim has injected the fault.
     fn happened(&self) -> bool {
         self.job.mark.exists()
     }
 
-    /// Returns whether the fault precedes `op`.
+    /// Returns whether the fault has happened before the start of `op`.
     ///
-    /// The mark appears before the failing call returns to the store. A synced write has to wait for that by itself. An
-    /// unsynced one runs beside the syncs of background threads, so this waits until the store reports their failure.
+    /// The shim creates the mark file before the failing call returns, so the store may not know of
+    /// the failure yet. A synced write waits for that call anyway. An unsynced write could still
+    /// rightly succeed while a background thread is in the call. In that case, this function waits
+    /// until the store is poisoned, so that the parent can demand that `op` fails.
     fn happened_before(&self, op: &Op) -> bool {
         let happened = self.happened();
         if happened && self.job.must_poison && !op.is_synced() {
@@ -267,6 +301,7 @@ impl<'a> Writer<'a> {
             .line(&format!("ack {n} {done} {before} {after}"));
     }
 
+    /// Performs the next write of group `n` with a blocking call, and reports its result.
     fn write_one(&mut self, n: usize, round: u64) -> std::result::Result<(), Stop> {
         let (group, storage) = &mut self.groups[n];
         group.done += 1;
@@ -274,10 +309,11 @@ impl<'a> Writer<'a> {
         let op = group.workload.next();
         let storage = storage.clone();
 
-        // Application data, which is not acknowledged.
+        // Some writes to the application's family give flushes another memtable to write. The
+        // report does not list them as acknowledged.
         if n == 0 && round % 4 == 1 {
             let put = storage.batch().put("kv", "key", vec![7; 500]).write();
-            self.take(n, done, put)?;
+            self.stop_on_error(n, done, put)?;
         }
 
         loop {
@@ -294,11 +330,11 @@ impl<'a> Writer<'a> {
                 self.report.line(&format!("refused {n} {done}"));
                 continue;
             }
-            self.take(n, done, result)?;
+            self.stop_on_error(n, done, result)?;
         }
     }
 
-    /// Submits two writes per group.
+    /// Submits [`UNDER_WAY_MAX`] writes per group, and then awaits and reports their results.
     fn submit_round(&mut self) -> std::result::Result<(), Stop> {
         let (send, results) = mpsc::channel();
         let mut failed = None;
@@ -312,21 +348,22 @@ impl<'a> Writer<'a> {
             let before = self.happened_before(&op);
             let storage = &self.groups[n].1;
             let on_durable = move |result| send.send((n, done, before, result)).unwrap();
-            // A failed snapshot file refuses this write only.
+            // A failed snapshot file refuses only this write, so earlier ones may still succeed.
             if let Err(e) = op.submit(storage, on_durable) {
                 failed = Some((n, done, Err(e)));
                 break;
             }
         }
 
+        // Without this sender, the loop ends after the last callback.
         drop(send);
-        let mut silent = false;
+        let mut has_failed = false;
         for (n, done, before, result) in results {
             match result {
-                Ok(()) if silent => self.report.line("wrong acknowledged after a failure"),
+                Ok(()) if has_failed => self.report.line("wrong acknowledged after a failure"),
                 Ok(()) => self.acknowledged(n, done, before, false),
                 Err(e) => {
-                    silent = true;
+                    has_failed = true;
                     failed.get_or_insert((n, done, Err(e)));
                 }
             }
@@ -334,7 +371,7 @@ impl<'a> Writer<'a> {
 
         match failed {
             None => Ok(()),
-            Some((n, done, result)) => self.take(n, done, result),
+            Some((n, done, result)) => self.stop_on_error(n, done, result),
         }
     }
 
@@ -345,8 +382,14 @@ impl<'a> Writer<'a> {
         )
     }
 
-    /// Checks that a poisoned store refuses all writes to all groups.
-    fn take(&mut self, n: usize, done: u64, result: Result<()>) -> std::result::Result<(), Stop> {
+    /// Reports the error of a failed write, and returns `Stop` for it. If the store is poisoned,
+    /// also checks that each group refuses a blocking and a submitted write.
+    fn stop_on_error(
+        &mut self,
+        n: usize,
+        done: u64,
+        result: Result<()>,
+    ) -> std::result::Result<(), Stop> {
         let Err(e) = result else { return Ok(()) };
         let poisoned = self.is_poisoned();
         self.report.line(&format!(
@@ -381,7 +424,8 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Returns whether the write creates a file first, which may fail without harm.
+/// Returns whether the write has a snapshot of more than 64 KiB, which the store first writes to a
+/// file. A failure of that file does not poison the store.
 fn needs_file(op: &Op) -> bool {
     matches!(op, Op::Snapshot(_, len) | Op::Install(_, _, len) if *len > 64 << 10)
 }

@@ -12,7 +12,7 @@ use crate::io_shim::{Case, Fault, Point, Shim, cases};
 use raft_rocks_testkit::environment::{seed, var};
 use raft_rocks_testkit::scratch;
 
-/// Returns the number of crashes to recover from.
+/// Returns the number of crashes to recover from: one for every two wanted points, from 1 to 20.
 fn crashes_wanted() -> usize {
     points_wanted(usize::MAX).div_ceil(2).clamp(1, 20)
 }
@@ -36,15 +36,17 @@ impl Crash {
         }
     }
 
-    /// Crashes, and copies the store to `root`.
+    /// Runs a writing process until this crash, and copies the store that it leaves to `root`.
     fn leave(&self, shim: &Shim, setup: &Setup, root: &Path) {
         let ran = run(shim, setup, Task::Write, None, Some(&self.case));
         copy_store(&ran.left(self.left), root);
     }
 }
 
-/// Returns crashes at as many kinds of points as possible, in all forms.
+/// Returns crashes at as many kinds of points as possible. They take turns in leaving the store
+/// after a partial power cut, a complete one, and a kill.
 fn crashes(points: Vec<Point>, random: &mut fastrand::Rng) -> Vec<Crash> {
+    // Only the first half of a sample has points of different kinds, so ask for twice as many.
     let chosen = sample(points, 2 * crashes_wanted(), random).into_iter();
     let chosen = chosen.take(crashes_wanted()).enumerate();
     let crash = |(n, point): (usize, Point)| Crash {
@@ -56,7 +58,7 @@ fn crashes(points: Vec<Point>, random: &mut fastrand::Rng) -> Vec<Crash> {
             },
             point,
         },
-        left: Left::ALL[n % 3],
+        left: Left::ALL[n % Left::ALL.len()],
     };
     chosen.map(crash).collect()
 }
@@ -66,28 +68,30 @@ struct Base {
     name: String,
     root: PathBuf,
     contents: Vec<Expected>,
-    /// The points of an open.
+    /// The I/O points of an undisturbed open of this store.
     points: Vec<Point>,
 }
 
 impl Base {
     fn new(shim: &Shim, setup: &Setup, name: String, root: PathBuf) -> Base {
-        let counted = run(shim, setup, Task::Open, Some(&root), None);
-        let checked = counted.check_end(None);
+        let undisturbed = run(shim, setup, Task::Open, Some(&root), None);
+        let checked = undisturbed.check_end(None);
         checked.unwrap_or_else(|wrong| panic!("{name}: {wrong}"));
 
+        // An open changes the files, so read a copy, and keep the crashed store for the cases.
         let clean = scratch().unwrap();
         copy_store(&root, clean.path());
         let contents = contents(setup, clean.path());
         Base {
             contents: contents.unwrap_or_else(|wrong| panic!("{name}: {wrong}")),
-            points: points_of(&counted.places),
+            points: points_of(&undisturbed.places),
             name,
             root,
         }
     }
 
-    /// Opens the store with a fault, and then without.
+    /// Opens a copy of the crashed store with a fault, and checks that the next open finds the
+    /// expected contents. Returns whether the first open has reached the point of the fault.
     fn try_case(&self, shim: &Shim, setup: &Setup, case: &Case) -> Result<bool, String> {
         let ran = run(shim, setup, Task::Open, Some(&self.root), Some(case));
         let happened = ran.places.happened();
@@ -114,24 +118,21 @@ impl Base {
     }
 }
 
-fn every_point_of_recovery(recycle_wal: bool, has_wal_dir: bool) {
+/// Crashes several stores with these settings, and injects faults into the recovery of each.
+fn every_point_of_recovery(setup: Setup) {
     let Some(shim) = shim() else { return };
-    let setup = Setup {
-        seed: seed(),
-        recycle_wal,
-        strict: false,
-        has_wal_dir,
-    };
     let mut random = fastrand::Rng::with_seed(setup.seed);
 
+    // Choose the points at which a writing process crashes.
     let crashes = match var::<String>("RAFT_ROCKS_IO_STATE") {
         Some(name) => vec![Crash::from_name(&name)],
         None => {
-            let counted = run(&shim, &setup, Task::Write, None, None);
-            crashes(points_of(&counted.places), &mut random)
+            let undisturbed = run(&shim, &setup, Task::Write, None, None);
+            crashes(points_of(&undisturbed.places), &mut random)
         }
     };
 
+    // Create each crashed store, and record what an undisturbed open finds in it.
     let states = scratch().unwrap();
     let root = |n: usize| states.path().join(n.to_string());
     let numbered = crashes.into_iter().enumerate();
@@ -141,6 +142,7 @@ fn every_point_of_recovery(recycle_wal: bool, has_wal_dir: bool) {
     });
     let bases: Vec<Base> = bases.collect();
 
+    // Choose the faults of the recoveries. The crashed stores share the wanted number of points.
     let mut points = 0;
     let mut tries = Vec::new();
     for base in &bases {
@@ -160,17 +162,32 @@ fn every_point_of_recovery(recycle_wal: bool, has_wal_dir: bool) {
     report("recovery", points, &seen);
 }
 
+/// A process crashes while it writes. During the open that recovers its store, one file operation
+/// fails or kills the process. A further open must find the same logs, hard states and snapshots as
+/// a recovery without that fault.
 #[test]
 fn failure_at_any_io_point_of_recovery_changes_nothing() {
-    every_point_of_recovery(false, false);
+    every_point_of_recovery(Setup::plain(seed()));
 }
 
+/// A fault interrupts the recovery of a crashed store whose recycled WALs can still contain old
+/// records. The next open must find the same data as a recovery without the fault.
 #[test]
 fn failure_at_any_io_point_of_recovery_changes_nothing_with_recycled_logs() {
-    every_point_of_recovery(true, false);
+    every_point_of_recovery(Setup {
+        recycle_wal: true,
+        ..Setup::plain(seed())
+    });
 }
 
+/// A fault interrupts an open that recovers a crashed store, and also moves its WALs from one
+/// outside directory to another. The next open must find the same data as a recovery without the
+/// fault.
 #[test]
 fn failure_at_any_io_point_of_recovery_changes_nothing_with_wal_dir() {
-    every_point_of_recovery(true, true);
+    every_point_of_recovery(Setup {
+        recycle_wal: true,
+        has_wal_dir: true,
+        ..Setup::plain(seed())
+    });
 }

@@ -15,13 +15,15 @@ use crate::io_shim::{Case, DIED, Durable, Places, Point, Shim, ShimRun, Thread};
 use crate::process::test_process;
 use raft_rocks_testkit::scratch;
 
+/// The environment variable that passes a [`Job`] to the child process.
 pub const CHILD: &str = "RAFT_ROCKS_IO_CHILD";
+/// The most attempts at a run that times out or misses its point.
 const TRIES_MAX: u32 = 3;
 
 /// Returns whether a failure at this point must stop all acknowledgements: writes and syncs of the
-/// log and of the sync marker. Others can fail without harm:
-/// - tables, the MANIFEST, CURRENT, OPTIONS: their data is in the logs until they are durable, and
-///   RocksDB refuses writes if it cannot continue;
+/// WAL and of the sync marker. Others can fail without harm:
+/// - SST files, the MANIFEST, CURRENT, OPTIONS: their data is in the WALs until they are durable,
+///   and RocksDB refuses writes if it cannot continue;
 /// - snapshot files: no record names them yet;
 /// - the text log, IDENTITY and locks: not needed once they are open;
 /// - preallocation and the reserve: space only;
@@ -33,6 +35,7 @@ fn is_critical(point: &Point) -> bool {
     writes_or_syncs && matches!(point.kind.as_str(), "wal" | "marker")
 }
 
+/// Returns whether a critical call fails in a process that survives the fault.
 fn must_poison(case: &Case) -> bool {
     !case.fault.ends() && is_critical(&case.point)
 }
@@ -48,7 +51,8 @@ pub struct Ran {
     stderr: String,
 }
 
-/// Runs `task` on a copy of `base`, or in an empty directory.
+/// Runs `task` in a child process, with the fault of `case` if there is one. The child works on a
+/// copy of `base`, or else in an empty directory.
 pub fn run(
     shim: &Shim,
     setup: &Setup,
@@ -59,7 +63,8 @@ pub fn run(
     let mut tries = 1;
     loop {
         let ran = run_once(shim, setup, task, base, case);
-        // A stalled machine looks like a process that hangs.
+        // The shim ends a process that takes too long with SIGALRM. Try again, because the cause
+        // may be a stalled machine and not a deadlock.
         let hung = ran.status.signal() == Some(libc::SIGALRM);
         if hung {
             eprintln!(
@@ -125,6 +130,7 @@ fn run_once(
 /// The form in which a process leaves the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Left {
+    /// All written data is left, whether synced or not.
     Kill,
     /// Only synced data is left.
     PowerCut,
@@ -133,7 +139,8 @@ pub enum Left {
 }
 
 impl Left {
-    /// The kill comes last, because its check opens the original files.
+    /// All forms. The kill comes last, because its check opens and thus changes the original files,
+    /// from which a partial power cut is built.
     pub const ALL: [Left; 3] = [Left::PowerCutInPart, Left::PowerCut, Left::Kill];
 
     pub fn name(self) -> &'static str {
@@ -146,7 +153,7 @@ impl Left {
 }
 
 impl Ran {
-    /// Returns the directory with the store.
+    /// Returns a directory with the store in the form `left`. For a power cut, builds a copy.
     pub fn left(&self, left: Left) -> PathBuf {
         let to = self.places.outside.join(left.name());
         // A repeated case keeps the same files.
@@ -163,12 +170,14 @@ impl Ran {
         to
     }
 
+    /// Returns the words of each line of the report that begins with `word`. The module
+    /// [`child`](super::child) describes the lines.
     pub fn lines<'a>(&'a self, word: &'a str) -> impl Iterator<Item = Vec<&'a str>> {
         let words = self.report.iter().map(|line| line.split(' ').collect());
         words.filter(move |words: &Vec<&str>| words[0] == word)
     }
 
-    /// Checks how the process ended.
+    /// Checks the exit code, and that the report has no violation and no misleading error.
     pub fn check_end(&self, case: Option<&Case>) -> Result<(), String> {
         let dies = case.is_some_and(|case| case.fault.ends()) && self.places.happened();
         let expected = if dies { DIED } else { 0 };
@@ -199,22 +208,26 @@ impl Ran {
 
         let thread = Thread::from_mark(&self.places.mark());
         let is_sync = case.point.function.ends_with("sync");
-        // Such a failure can fall between the end of a write and the caller's look at the mark, so only the trace
-        // shows the order.
-        let is_beside = thread == Some(Thread::Background);
-        // A flush of several families syncs closed logs, whose data was synced before
-        // (docs/internals/integrity.md, "Recycled logs"). RocksDB refuses writes as soon as it notices the
-        // failure.
-        let of_closed_log = is_sync && case.point.kind == "wal" && thread == Some(Thread::RocksDb);
+        // A background thread can fail after a write has succeeded, but before the child looks at
+        // the mark file. The write then only seems to have ended after the fault.
+        // `check_no_sync_ends_after` takes the true order from the shim's trace.
+        let is_in_background = thread == Some(Thread::Background);
 
-        if !of_closed_log && (is_sync || case.point.kind == "marker") {
+        // When RocksDB flushes several families, it syncs the closed WALs again
+        // (docs/internals/integrity.md, "Recycled logs"). Their data is durable already, so writes
+        // may succeed until RocksDB notices the failure.
+        let is_of_closed_wal =
+            is_sync && case.point.kind == "wal" && thread == Some(Thread::RocksDb);
+
+        if !is_of_closed_wal && (is_sync || case.point.kind == "marker") {
             self.check_no_sync_ends_after(&case.point)?;
         }
 
         for words in self.lines("ack") {
-            let before = words[3] == "1";
-            let after = words[4] == "1";
-            if !of_closed_log && (before || (after && !is_beside)) {
+            let began_after_fault = words[3] == "1";
+            let ended_after_fault = words[4] == "1";
+            if !is_of_closed_wal && (began_after_fault || (ended_after_fault && !is_in_background))
+            {
                 return Err(format!(
                     "acknowledged after the failure: {}",
                     words.join(" ")
@@ -223,14 +236,16 @@ impl Ran {
         }
 
         for words in self.lines("err") {
-            if words[3] == "0" {
+            let is_poisoned = words[3] != "0";
+            if !is_poisoned {
                 return Err(format!("not poisoned: {}", words.join(" ")));
             }
         }
         Ok(())
     }
 
-    /// Checks that the sync marker is not written after `failed`. Each acknowledgement of a sync needs such a write.
+    /// Checks that the sync marker is not written after the call `failed`. The store writes the
+    /// marker before it acknowledges a sync, so this shows that it acknowledged no later sync.
     fn check_no_sync_ends_after(&self, failed: &Point) -> Result<(), String> {
         let points = self.places.points();
         let mut later = points.iter().skip_while(|point| *point != failed).skip(1);
@@ -244,8 +259,8 @@ impl Ran {
     fn acknowledged(&self) -> Vec<u64> {
         let mut last = vec![0; GROUPS as usize];
         for words in self.lines("ack") {
-            let (group, done): (usize, u64) =
-                (words[1].parse().unwrap(), words[2].parse().unwrap());
+            let group: usize = words[1].parse().unwrap();
+            let done: u64 = words[2].parse().unwrap();
             last[group] = last[group].max(done);
         }
         last
@@ -278,6 +293,7 @@ fn check_group(
     let checked = group.check(store, acknowledged, UNDER_WAY_MAX);
     let place = checked.map_err(|e| format!("refused: {e}"))??;
 
+    // A power cut may lose the acknowledged writes that need no sync, such as compactions.
     let needed = match left {
         Left::Kill => acknowledged,
         Left::PowerCut | Left::PowerCutInPart => place.synced,
@@ -310,6 +326,7 @@ pub fn contents(setup: &Setup, root: &Path) -> Result<Vec<Expected>, String> {
     })
 }
 
+/// Turns a panic of `check` into an error, so that the caller can name the case that caused it.
 fn guarded<T>(check: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(check)).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();

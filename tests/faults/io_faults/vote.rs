@@ -9,7 +9,9 @@ use raft_rocks::{RaftMachineStorage, RaftStore, Result};
 /// The term of the vote.
 pub const TERM: u64 = 5;
 const ME: u64 = 1;
+/// The candidate that asks first, and should get the vote.
 const FIRST: u64 = 2;
+/// A rival candidate in the same term.
 pub const SECOND: u64 = 3;
 
 type Node = RawNode<RaftMachineStorage>;
@@ -24,17 +26,20 @@ fn node(storage: &RaftMachineStorage) -> Result<Node> {
     })
 }
 
+/// Passes the node a request for its vote in [`TERM`].
 fn ask(node: &mut Node, candidate: u64) {
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgRequestVote);
     message.from = candidate;
     message.to = ME;
     message.term = TERM;
+    // The candidate's log is ahead of the node's, so only an earlier vote can cause a rejection.
     message.index = 100;
     message.log_term = TERM;
     node.step(message).unwrap();
 }
 
+/// Returns the number of messages that grant a vote.
 fn grants(messages: &[Message]) -> usize {
     let granted = |message: &&Message| {
         message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject
@@ -58,13 +63,13 @@ pub fn vote_waiting(storage: &RaftMachineStorage, candidate: u64) -> Result<usiz
     ask(&mut node, candidate);
 
     let mut ready = node.ready();
-    let mut left = grants(&ready.take_messages());
+    let mut sent = grants(&ready.take_messages());
     storage.write_ready(&ready)?;
-    left += grants(&ready.take_persisted_messages());
-    Ok(left)
+    sent += grants(&ready.take_persisted_messages());
+    Ok(sent)
 }
 
-/// Does the same with a submitted write.
+/// Requests a vote as [`vote_waiting`] does, but with a submitted write.
 ///
 /// # Errors
 ///
@@ -74,18 +79,18 @@ fn vote_submitting(storage: &RaftMachineStorage, candidate: u64) -> Result<usize
     ask(&mut node, candidate);
 
     let mut ready = node.ready();
-    let mut left = grants(&ready.take_messages());
+    let mut sent = grants(&ready.take_messages());
     let persisted = ready.take_persisted_messages();
 
     let (tell, told) = mpsc::channel();
     storage.submit_ready(&ready, move |result| tell.send(result).unwrap())?;
     node.advance_append_async(ready);
     told.recv().unwrap()?;
-    left += grants(&persisted);
-    Ok(left)
+    sent += grants(&persisted);
+    Ok(sent)
 }
 
-/// Votes for the first candidate, then for others, and returns lines for the report.
+/// Requests a vote for [`FIRST`], then for both candidates, and returns lines for the report.
 ///
 /// # Errors
 /// The store failed before the first vote.
@@ -103,7 +108,8 @@ pub fn vote(store: &RaftStore, is_submitted: bool) -> Result<Vec<String>> {
         Err(e) => format!("vote-failed {poisoned} {e}"),
     }];
 
-    // Later votes must fail even if the driver continues.
+    // Continue like an application that ignores errors. The parent checks that these requests get
+    // no vote after a failure.
     for candidate in [FIRST, SECOND] {
         if let Ok(sent) = vote_waiting(&storage, candidate) {
             report.push(format!("voted {sent}"));

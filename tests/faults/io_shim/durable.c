@@ -1,5 +1,8 @@
-// Part of shim.c: what a power cut would leave. A file for each inode, with the bytes it had when
-// it was last synced; a listing for each directory, with the names it had.
+// Part of shim.c: records what a power cut would leave, in these files of IO_SHIM_DURABLE:
+//
+// <inode>          the bytes of a file at its last sync
+// <inode>.dir      the names in a directory at its last sync, as lines of "<d or f> <inode> <name>"
+// <inode>.dropped  exists after a failed sync
 
 static void durable_path(ino_t inode, const char *suffix, char *out) {
     snprintf(out, PATH_LEN, "%s/%lu%s", durable, (unsigned long)inode, suffix);
@@ -39,6 +42,7 @@ static void list_durably(int fd, ino_t inode) {
     close(out);
 }
 
+// Records the current contents of a file or directory as durable.
 static void synced(int fd) {
     struct stat info;
     if (!durable || fstat(fd, &info)) return;
@@ -46,7 +50,8 @@ static void synced(int fd) {
     else copy_durably(fd, info.st_ino);
 }
 
-// The dirty pages are gone, and the next sync will not say so.
+// Records a failed sync. The kernel may then drop the dirty pages and let later syncs succeed
+// without them, so `copy_durably` no longer updates the record of this file.
 static void dropped(int fd) {
     struct stat info;
     char to[PATH_LEN];
@@ -55,7 +60,7 @@ static void dropped(int fd) {
     close(REAL(open)(to, O_WRONLY | O_CREAT | O_CLOEXEC, 0644));
 }
 
-// An inode number may have belonged to a file that is gone.
+// Deletes old records for the inode of a new file, because a deleted file may have had its number.
 static void created(const char *path) {
     struct stat info;
     char old[PATH_LEN];

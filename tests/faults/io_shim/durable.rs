@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 
 /// The last synced bytes of each inode, and the last synced names of each directory.
 pub struct Durable {
+    /// The directory of the records, whose format `durable.c` describes.
     records: PathBuf,
     root_inode: u64,
 }
 
 impl Durable {
-    /// Records the files in `root` as durable. Must run before the process starts, whose shim
-    /// continues the `records`.
+    /// Records the existing files in `root` as durable. Call it before the process starts; the shim
+    /// then updates the `records` at each sync.
     pub fn new(root: &Path, records: PathBuf) -> Durable {
         let durable = Durable {
             records,
@@ -23,6 +24,7 @@ impl Durable {
         durable
     }
 
+    /// Records `dir` and everything below it as synced.
     fn take(&self, dir: &Path) {
         let mut names = String::new();
         for file in fs::read_dir(dir).unwrap() {
@@ -43,8 +45,10 @@ impl Durable {
         fs::write(self.records.join(format!("{inode}.dir")), names).unwrap();
     }
 
-    /// Restores the state after a power cut in `to`. Files in `root` for which `kept` returns true
-    /// were written back with their unsynced data.
+    /// Builds in `to` the files that a power cut would leave of `root`.
+    ///
+    /// Calls `kept` once per file. If it returns true, the file keeps its unsynced data, as if the
+    /// kernel had written it back in time.
     pub fn restore(&self, root: &Path, to: &Path, mut kept: impl FnMut() -> bool) {
         let mut written_back = BTreeMap::new();
         list(root, &mut |path, inode| {

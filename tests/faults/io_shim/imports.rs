@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-/// Parts of the names of such functions.
+/// A function may change files if its name contains one of these strings.
 const SUSPECT: [&str; 22] = [
     "write",
     "sync",
@@ -29,12 +29,12 @@ const SUSPECT: [&str; 22] = [
     "copy_file",
 ];
 
-/// Other such functions.
+/// The complete names of further functions that may change files.
 const SUSPECT_WHOLE: [&str; 9] = [
     "remove", "putc", "puts", "ioctl", "fcntl", "fcntl64", "chmod", "fchmod", "tmpfile",
 ];
 
-/// Functions that match, but need no shim.
+/// Suspect functions that need no shim, each with the reason.
 const HARMLESS: &[(&str, &str)] = &[
     ("readlink", "reads only"),
     ("readlinkat", "reads only"),
@@ -82,6 +82,7 @@ pub fn unknown_to(shim: &Path, program: &Path) -> Result<Vec<String>, String> {
         imported.retain(|name| !name.starts_with("rocksdb_"));
     }
 
+    // The store needs `fdatasync`. If that is not imported, the imports say nothing about its I/O.
     if !imported.iter().any(|name| name == "fdatasync") {
         return Err(format!("{}: not linked with libc", program.display()));
     }
@@ -94,11 +95,11 @@ pub fn unknown_to(shim: &Path, program: &Path) -> Result<Vec<String>, String> {
 }
 
 fn is_suspect(name: &str) -> bool {
-    // Streams of C++; `ifstream` only reads.
+    // `_Z` begins a C++ name. Only the file streams that can write are suspect among those.
     if name.starts_with("_Z") {
         return name.contains("ofstream") || name.contains("basic_fstream");
     }
-    // Read-write locks, and the creation of threads.
+    // Names such as `pthread_create` match `SUSPECT`, but do not concern files.
     let is_thread = name.contains("pthread_");
     !is_thread && (SUSPECT.iter().any(|part| name.contains(part)) || SUSPECT_WHOLE.contains(&name))
 }

@@ -2,15 +2,15 @@
 // something below one directory, and lets one of them fail, or the process die at it.
 //
 // IO_SHIM_ROOT    the directory; calls on anything else pass
-// IO_SHIM_TRACE   a file outside of it: one line for each point, "function:kind"
-// IO_SHIM_AT      the point at which something happens, "function:kind:number", numbers from 1
-// IO_SHIM_FAULT   what: eio, enospc, full (from there on), die, short (half a write, then death)
-// IO_SHIM_MARK    a file outside of it, made when that happens: the name of the thread
-// IO_SHIM_DURABLE a directory outside of it: what a power cut would leave, see below
+// IO_SHIM_TRACE   a file outside the root: one line for each point, "function:kind"
+// IO_SHIM_AT      the point at which the fault happens, "function:kind:number", numbers from 1
+// IO_SHIM_FAULT   eio, enospc, full (from there on), die, or short (half a write, then death)
+// IO_SHIM_MARK    a file outside the root, created at the fault, with the name of the thread
+// IO_SHIM_DURABLE a directory outside the root: what a power cut would leave, see below
 // IO_SHIM_SECONDS after which a process that hangs prints the stacks of its threads and ends
 //
 // Points are numbered for each function and kind of file apart, because background threads
-// write between the others: the seventeenth write to a log stays the seventeenth.
+// write between the others: the seventeenth write to a WAL stays the seventeenth.
 //
 // What is durable is modelled as strictly as POSIX allows: the bytes that a file had when it was
 // synced, under the names that its directory had when that was synced, and nothing else. After a
@@ -36,10 +36,10 @@
 #include <sys/uio.h>
 #include <unistd.h>
 
-#define DIED 77     // as asked for
-#define ESCAPED 78  // I/O that the shim cannot follow
+#define DIED 77     // the exit code of an injected death
+#define ESCAPED 78  // the exit code after I/O that the shim cannot follow
 
-// The next one in line: libc's.
+// The function of libc that the shim's function of this name hides.
 #define REAL(name) ((__typeof__(&name))real(#name))
 #define PATH_LEN 4096
 #define KEYS_MAX 512
@@ -52,7 +52,10 @@ static size_t root_len;
 static int trace_fd = -1;
 static enum { NONE, EIO_ONCE, ENOSPC_ONCE, FULL, DIE, SHORT } fault;
 static int hit;
-// What a point does: passes, goes on, is cut short; or the error it fails with.
+// The action for a call. A positive action is the errno with which the call fails.
+// - SHORT_WRITE: write half of the data, and die.
+// - PASS: the path is outside the root, so only forward the call.
+// - GO: the call is a point, but gets no fault.
 enum { SHORT_WRITE = -3, PASS = -2, GO = -1 };
 
 static struct { char key[64]; unsigned count; } keys[KEYS_MAX];
@@ -70,7 +73,8 @@ static void print_stack(int number) {
     sem_post(&printed);
 }
 
-// These calls are not safe in a signal handler, so a second alarm ends the process if one of them blocks.
+// Prints the stack of each thread, and ends the process. The calls here are not safe in a signal
+// handler, so a second alarm ends the process if one of them blocks.
 static void report_hang(int number) {
     alarm(10);
     sem_init(&printed, 0, 0);
@@ -185,7 +189,8 @@ static void leave_mark(void) {
     close(fd);
 }
 
-// Every point comes by here. The lock is held until `leave`, unless it passes.
+// Counts and traces a call, and returns its action. Unless that is PASS, the caller holds the lock
+// until it calls `leave`.
 static int enter(const char *function, const char *path) {
     if (!below(path)) return PASS;
     pthread_mutex_lock(&lock);
@@ -223,13 +228,15 @@ static void leave(int action) {
 #define FAIL(action, failed) \
     if ((action) > 0) { leave(action); errno = (action); return failed; }
 
-// A disk that is full takes what it has room for first; so does the process that dies.
+// Returns how much of a write reaches the file: half before ENOSPC or a death within the call,
+// nothing before another error, and otherwise all.
 static size_t taken(int action, size_t len) {
     if (action == ENOSPC || action == SHORT_WRITE) return len / 2;
     return action > 0 ? 0 : len;
 }
 
-// `call` writes `len_` of `len`: bytes, or parts of a vector.
+// The body of a function that writes `len` bytes, or parts of a vector. `call` must use the length
+// `len_`, which a fault may have shortened.
 #define WRITE(function, path, len, call) \
     int action = enter(function, path); \
     size_t len_ = taken(action, len); \
@@ -265,7 +272,7 @@ ssize_t pwritev64v2(int fd, const struct iovec *parts, int n, off64_t place, int
     WRITE("pwritev", PATH_OF(fd), n, REAL(pwritev64v2)(fd, parts, len_, place, flags))
 }
 
-// Without a buffer, so that what is written is written when this returns (`fopen`).
+// The shim's `fopen` turns buffering off, so the data reaches the file within this call.
 size_t fwrite(const void *data, size_t size, size_t n, FILE *file) {
     int action = enter("fwrite", PATH_OF(fileno(file)));
     size_t whole = taken(action, n);
@@ -307,7 +314,7 @@ SYNC(fdatasync)
     leave(action); \
     return done;
 
-// Promises nothing: neither the length of a file nor the cache of the disk.
+// Records nothing as durable, because this call syncs neither a file's length nor the disk's cache.
 int sync_file_range(int fd, off64_t from, off64_t len, unsigned flags) {
     CALL("sync_file_range", PATH_OF(fd), int, REAL(sync_file_range)(fd, from, len, flags))
 }
@@ -335,7 +342,7 @@ ssize_t splice(int in, off64_t *from, int out, off64_t *to, size_t len, unsigned
     WRITE("write", PATH_OF(out), len, REAL(splice)(in, from, out, to, len_, flags))
 }
 
-// These two return the error.
+// These two functions return the error number instead of -1.
 int posix_fallocate(int fd, off_t from, off_t len) {
     int action = enter("fallocate", PATH_OF(fd));
     FAIL(action, action)
@@ -345,7 +352,7 @@ int posix_fallocate(int fd, off_t from, off_t len) {
 }
 int posix_fallocate64(int fd, off64_t from, off64_t len) { return posix_fallocate(fd, from, len); }
 
-// A name stands for the file that it is given to, or taken from.
+// The new name determines the kind of file for a rename or a link, and the old one for a deletion.
 #define PATH_AT(dir, path) path_at(dir, path, (char[PATH_LEN]){0})
 int rename(const char *from, const char *to) {
     CALL("rename", PATH_AT(AT_FDCWD, to), int, REAL(rename)(from, to))
@@ -443,7 +450,7 @@ FILE *fdopen(int fd, const char *how) {
     return *how != 'r' && below(PATH_OF(fd)) ? without_buffer(file, GO) : file;
 }
 
-// What is written through a shared mapping is seen by nobody.
+// Ends the process at a writable shared mapping, because writes to it would bypass the shim.
 static void check_mapping(int protection, int flags, int fd) {
     if (root_len && fd >= 0 && (protection & PROT_WRITE) && (flags & MAP_SHARED) &&
         below(PATH_OF(fd)))
@@ -458,11 +465,12 @@ void *mmap64(void *address, size_t len, int protection, int flags, int fd, off64
     return mmap(address, len, protection, flags, fd, from);
 }
 
-// RocksDB stands still for a second after each failure in the background.
+// Limits sleeps to 1 ms, because RocksDB sleeps for a second after each failure in the background.
 int usleep(useconds_t micros) {
     return REAL(usleep)(root_len && micros > 1000 ? 1000 : micros);
 }
 
+// Ends the process at file I/O through `syscall`, which would bypass the functions above.
 long syscall(long number, ...) {
     long v[6];
     va_list values;
