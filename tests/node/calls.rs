@@ -18,21 +18,24 @@ use crate::common::logging::warnings;
 use crate::common::{assert_refused, entry, hard_state};
 use crate::harness::counters::{Machine, PLACES, Place};
 use crate::harness::setup::CLUSTER;
-use crate::harness::{Cluster, Node};
+use crate::harness::{Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, Node, REQUEST_TIMEOUT_TICKS};
 
 fn config(id: u64) -> NodeConfig {
     NodeConfig::new(CLUSTER, id)
 }
 
 impl Cluster {
+    /// Restarts node 1 so that its compactions keep at most `count` entries. Later starts of any
+    /// node have the same limit.
     fn keep_entries(&mut self, count: u64) {
         self.setup.config.kept_entries = Some(count);
         self.start(1, Node::restart).unwrap();
     }
 
-    /// Returns a heartbeat of a leader.
+    /// Ticks the leader `from` until it sends heartbeats, and returns the one for node `to`. None
+    /// of its messages is delivered.
     fn heartbeat(&mut self, from: u64, to: u64) -> Envelope {
-        (0..2).for_each(|_| self.node(from).tick());
+        (0..HEARTBEAT_TICKS).for_each(|_| self.node(from).tick());
         let mut sent = self.output(from);
         sent.retain(|m| m.to() == to && m.message().get_msg_type() == MessageType::MsgHeartbeat);
         sent.remove(0)
@@ -41,7 +44,7 @@ impl Cluster {
     /// Lets the other two of three nodes elect a leader while node 1 is paused, and returns it.
     fn replace_leader(&mut self) -> u64 {
         self.cut_off(&[1]);
-        self.tick(&[2, 3], 100);
+        self.tick(&[2, 3], 5 * ELECTION_TICKS);
         self.node(2).leader().unwrap()
     }
 }
@@ -70,6 +73,8 @@ fn wrong_start_names_the_right_one() {
     assert_refused(cluster.start(3, Node::restart), NotFound, "::adopt");
 }
 
+/// A start is refused with another node's id, with another cluster's name, and on a copy of the
+/// store.
 #[test]
 fn node_starts_only_on_its_own_store() {
     let mut cluster = Cluster::new(1, Place::Memory);
@@ -83,6 +88,7 @@ fn node_starts_only_on_its_own_store() {
     let of_other = |s, _, m| Node::restart(s, NodeConfig::new("other", 1), m);
     assert_refused(cluster.start(1, of_other), InvalidInput, "cluster \"test\"");
 
+    // Copy the store of node 1 to the directory of node 2, and try to run node 1 there.
     let root = cluster.root.path();
     RaftStore::restore(root.join("1"), root.join("2")).unwrap();
     let restart = |s, _, m| Node::restart(s, config(1), m);
@@ -93,11 +99,14 @@ fn node_starts_only_on_its_own_store() {
 
 #[test]
 fn start_refuses_invalid_and_unsafe_options() {
-    let mut cluster = Cluster::new(0, Place::Memory);
+    let mut cluster = Cluster::without_nodes(Place::Memory);
+
+    // Each configuration has one fault, which the error must name. That of the first is its id 0.
     let mut configs = [0, 1, 1, 1].map(config);
     configs[1].raft.priority = 1;
     configs[2].raft.batch_append = true;
     configs[3].raft.read_only_option = ReadOnlyOption::LeaseBased;
+    // raft-rs accepts lease-based reads only together with this option.
     configs[3].raft.check_quorum = true;
 
     for (config, name) in configs
@@ -111,6 +120,7 @@ fn start_refuses_invalid_and_unsafe_options() {
         );
     }
 
+    // An option of the store can be unsuitable too: a node cannot transfer snapshot files.
     let options = small_files().with_snapshot_payload(SnapshotPayload::Reference);
     let storage = RaftMachineStorage::create(cluster.root.path().join("2"), options).unwrap();
     let started = cluster.start(1, |_, c, m| Node::join(storage, c, m));
@@ -134,6 +144,7 @@ fn start_refuses_external_data_that_is_lost_or_belongs_to_another_log() {
         "the log ends at 0",
     );
 
+    // Nor can node 1 start with a machine that expects its data in the store.
     cluster.setup.place = Place::Store;
     assert_refused(cluster.start(1, Node::restart), InvalidInput, "no snapshot");
 }
@@ -146,7 +157,10 @@ fn adopted_store_keeps_its_data_and_can_add_a_node() {
         .into_iter()
         .flat_map(|place| [(place, 0), (place, 10)])
     {
-        let mut cluster = Cluster::new(0, place);
+        let mut cluster = Cluster::without_nodes(place);
+
+        // Write the store as a plain `RawNode` would: 12 commands of term 2, of which 11 are
+        // committed, and node 1 as the only voter.
         let imported = cluster.storage(1);
         let log = Vec::from_iter((1..13).map(|i| entry(i, 2, "x")));
         let batch = imported
@@ -160,23 +174,29 @@ fn adopted_store_keeps_its_data_and_can_add_a_node() {
         drop(imported);
 
         if applied > 0 {
+            // The store has no snapshot of the applied commands.
             assert_refused(
                 cluster.start(1, Node::adopt),
                 InvalidInput,
                 "create_snapshot",
             );
+
+            // The machine cannot parse this snapshot.
             let members = ([1], []).into();
             cluster
                 .storage(1)
                 .create_snapshot(10, &members, b"no counters")
                 .unwrap();
             assert_refused(cluster.start(1, Node::adopt), Failed, "restore");
+
+            // A valid snapshot of the first 11 commands makes the adoption possible.
             cluster
                 .storage(1)
                 .create_snapshot(11, &members, br#"{"x":11}"#)
                 .unwrap();
         }
 
+        // The adopted node commits the last command, and passes all 12 to a new learner.
         cluster.start(1, Node::adopt).unwrap();
         cluster.start(1, Node::restart).unwrap();
         cluster.start(2, Node::join).unwrap();
@@ -191,6 +211,7 @@ fn adopted_store_keeps_its_data_and_can_add_a_node() {
 /// and must not lead alone, as it would if its snapshot had the old configuration.
 #[test]
 fn restart_keeps_data_and_promotion_with_and_without_a_compaction() {
+    // With 0 kept entries the whole log is compacted, and with 100 none of it.
     for (place, kept) in PLACES
         .into_iter()
         .flat_map(|place| [(place, 0), (place, 100)])
@@ -211,18 +232,21 @@ fn restart_keeps_data_and_promotion_with_and_without_a_compaction() {
 
         cluster.cut_off(&[1]);
         cluster.start(1, Node::restart).unwrap();
-        cluster.tick(&[1], 100);
+        cluster.tick(&[1], 5 * ELECTION_TICKS);
 
         assert_refused(cluster.node(1).propose("x"), NotLeader, "election");
         assert_eq!(cluster.count(1), 3, "{place:?}");
     }
 }
 
+/// The commands are far too small to reach `kept_bytes`. The node must compact all the same, once
+/// its log has more than twice `kept_entries`.
 #[test]
 fn limit_of_entries_compacts_a_small_log() {
     let mut cluster = Cluster::new(1, Place::Memory);
     cluster.keep_entries(10_000);
 
+    // The leaders' empty entries bring the log above 20,000 entries.
     for _ in 0..20_000 {
         cluster.node(1).propose("x").unwrap();
     }
@@ -235,6 +259,7 @@ fn limit_of_entries_compacts_a_small_log() {
 
 #[test]
 fn invalid_requests_are_refused_before_they_reach_the_log() {
+    // Nodes 1 and 2 are voters, node 3 is a learner that never starts, and node 4 is no member.
     let mut cluster = Cluster::new(2, Place::Memory);
     cluster.change(AddLearnerNode, 3);
 
@@ -257,8 +282,11 @@ fn invalid_requests_are_refused_before_they_reach_the_log() {
     ] {
         assert_refused(leader.change_members(changes), kind, advice);
     }
+
+    // None of the refused requests has left anything to write or send.
     assert!(!leader.raw().has_ready());
 
+    // A change is also refused while an earlier one is incomplete.
     leader.change_members(&[(RemoveNode, 3)]).unwrap();
     assert_refused(leader.change_members(&[(RemoveNode, 2)]), Busy, "earlier");
 }
@@ -274,6 +302,7 @@ fn change_that_exceeds_the_uncommitted_size_does_not_block_the_next() {
         .unwrap();
     cluster.settle();
 
+    // This command takes the one byte that may be uncommitted, so the change does not fit.
     cluster.node(1).propose("x").unwrap();
     assert_refused(
         cluster.node(1).change_members(&[(AddLearnerNode, 2)]),
@@ -281,6 +310,7 @@ fn change_that_exceeds_the_uncommitted_size_does_not_block_the_next() {
         "uncommitted",
     );
 
+    // Once the command is committed, the same change succeeds.
     cluster.settle();
     cluster.change(AddLearnerNode, 2);
 }
@@ -292,14 +322,16 @@ fn proposals_of_a_deposed_leader_are_dropped_or_unknown() {
     let mut cluster = Cluster::new(3, Place::Memory);
     let leader = cluster.replace_leader();
 
+    // Node 1 still takes itself for the leader. Wait until only its first proposal has timed out.
+    let delay_ticks = 10;
     let early = cluster.propose(1);
-    cluster.tick(&[1], 10);
-    let late = [1, 1].map(|id| cluster.propose(id));
-    cluster.tick(&[1], 70);
+    cluster.tick(&[1], delay_ticks);
+    let late = [cluster.propose(1), cluster.propose(1)];
+    cluster.tick(&[1], REQUEST_TIMEOUT_TICKS - delay_ticks);
     assert_eq!(cluster.outcome(early), Some(Outcome::Unknown));
 
     cluster.cut_off(&[]);
-    cluster.tick(&[leader], 4);
+    cluster.tick(&[leader], 2 * HEARTBEAT_TICKS);
     for request in late {
         assert_eq!(cluster.outcome(request), Some(Outcome::Dropped));
     }
@@ -309,18 +341,22 @@ fn proposals_of_a_deposed_leader_are_dropped_or_unknown() {
 /// node inside a snapshot. It was applied, so its outcome must be `Unknown` and not `Dropped`.
 #[test]
 fn proposal_that_a_snapshot_contains_is_not_dropped() {
-    let mut cluster = Cluster::new(0, Place::Memory);
+    let mut cluster = Cluster::without_nodes(Place::Memory);
+
+    // The nodes keep no applied entries, so a lagging node needs a snapshot.
     cluster.setup.config.kept_entries = Some(0);
     cluster.bootstrap(3);
 
+    // One exchange delivers the entry, but not its acknowledgements.
     let request = cluster.node(1).propose("x").unwrap();
     cluster.exchange();
     let leader = cluster.replace_leader();
 
     cluster.cut_off(&[]);
-    cluster.tick(&[leader], 4);
+    cluster.tick(&[leader], 2 * HEARTBEAT_TICKS);
     cluster.propose(leader);
 
+    // Node 1 has both its own command and that of the new leader.
     assert_eq!(cluster.count(1), 2);
     assert_eq!(cluster.outcome(request), Some(Outcome::Unknown));
 }
@@ -331,6 +367,8 @@ fn proposal_that_a_snapshot_contains_is_not_dropped() {
 #[test]
 fn repeated_messages_confirm_no_later_read() {
     let mut cluster = Cluster::new(3, Place::Memory);
+
+    // This filter loses nothing, but records a copy of each message.
     let (copy, sent) = channel();
     cluster.lose(move |envelope| copy.send(envelope.clone()).is_err());
 
@@ -345,10 +383,11 @@ fn repeated_messages_confirm_no_later_read() {
     let reads = [1, 2].map(|id| cluster.node(id).read());
     cluster.settle();
 
+    // Replay the old messages, and let the new reads time out.
     for copy in copies {
         cluster.node(copy.to()).step(copy).unwrap();
     }
-    cluster.tick(&[1, 2], 80);
+    cluster.tick(&[1, 2], REQUEST_TIMEOUT_TICKS);
 
     for read in reads {
         assert_eq!(cluster.outcome(read), Some(Outcome::Dropped));
@@ -366,14 +405,17 @@ fn empty_store_under_an_old_id_does_not_vote_and_stops_at_a_heartbeat() {
     cluster.start(2, Node::join).unwrap();
 
     cluster.cut_off(&[1]);
-    cluster.tick(&[2, 3], 100);
+    cluster.tick(&[2, 3], 5 * ELECTION_TICKS);
     assert_eq!(cluster.node(3).leader(), None);
 
+    // The commit index in this heartbeat names an entry that node 2 no longer has.
     let heartbeat = cluster.heartbeat(1, 2);
     assert_refused(cluster.node(2).step(heartbeat), Corruption, "new id");
     assert_refused(cluster.node(2).handle_readies(drop), Failed, "new id");
 }
 
+/// A restarted sole voter leads at once, in a new term that it has yet to write. If this write
+/// fails, its learner must get no message of that term.
 #[test]
 fn sole_voter_sends_nothing_if_its_term_is_not_durable() {
     let mut cluster = Cluster::new(1, Place::Store);
@@ -385,7 +427,8 @@ fn sole_voter_sends_nothing_if_its_term_is_not_durable() {
     assert_refused(node.handle_readies(|m| panic!("sent {m:?}")), Failed, "");
 }
 
-/// The command `0xff` is not UTF-8, so the machine fails to apply it.
+/// The command `0xff` is not UTF-8, so the machine fails to apply it. The command has index 3, so
+/// the applied index must stay at 2, and all later calls must fail.
 #[test]
 fn node_stays_stopped_after_a_failure_of_its_machine() {
     let mut cluster = Cluster::new(1, Place::Store);
@@ -398,12 +441,15 @@ fn node_stays_stopped_after_a_failure_of_its_machine() {
     assert_eq!(node.storage().applied_index(), 2);
 }
 
-/// A sole voter receives an entry, and then `MsgTimeoutNow` and 40 ticks before its next Ready. It
-/// must delay its campaign, because raft-rs panics if a node wins while its log is not durable.
+/// raft-rs panics if a node wins an election while its log is not durable, and a sole voter wins as
+/// soon as it campaigns. Here a sole voter receives an entry, and gets two reasons to campaign
+/// before it can write that entry. It must wait for the write, and then become the leader.
 #[test]
 fn sole_voter_does_not_campaign_before_it_has_written_received_entries() {
     let mut cluster = Cluster::new(1, Place::Memory);
 
+    // The log of node 1 ends at index 2 in term 2. A made-up leader of term 3 appends entry 3. It
+    // then gives the first reason: `MsgTimeoutNow` requests a campaign at once.
     let mut message = Message::default();
     message.from = 2;
     message.to = 1;
@@ -419,17 +465,24 @@ fn sole_voter_does_not_campaign_before_it_has_written_received_entries() {
             .unwrap();
     }
 
-    (0..40).for_each(|_| cluster.node(1).tick());
-    cluster.tick(&[1], 41);
-    assert_eq!((cluster.node(1).leader(), cluster.count(1)), (Some(1), 1));
+    // The second reason is that the longest election timeout passes. These ticks handle no Ready,
+    // so the entry stays unwritten.
+    (0..2 * ELECTION_TICKS).for_each(|_| cluster.node(1).tick());
+
+    // `Cluster::tick` does handle Readies. The node writes the entry after the first tick, and the
+    // other ticks leave time for an election.
+    cluster.tick(&[1], 1 + 2 * ELECTION_TICKS);
+    assert_eq!(cluster.node(1).leader(), Some(1));
+    assert_eq!(cluster.count(1), 1);
 }
 
-/// Node 3 was bootstrapped on its own, or belongs to a cluster of another name, and gets a
-/// heartbeat.
+/// Node 3 must refuse a leader's heartbeat if it was bootstrapped on its own, or belongs to a
+/// cluster of another name.
 ///
-/// Regression: it took the leader's log as the continuation of its own, and diverged.
+/// Regression: node 3 took the leader's log as the continuation of its own, and diverged.
 #[test]
 fn messages_of_another_cluster_or_bootstrap_are_refused() {
+    // Replace the initial member by node 2, and add node 3 as a learner that does not run yet.
     let mut cluster = Cluster::new(1, Place::Memory);
     cluster.start(2, Node::join).unwrap();
     for (action, id) in [
@@ -441,11 +494,13 @@ fn messages_of_another_cluster_or_bootstrap_are_refused() {
         cluster.change(action, id);
     }
 
-    // The new leader knows the origin of the group only from its first snapshot.
+    // Each message carries the origin of its group, a checksum of the initial state and voters.
+    // Node 2 has joined later and learned the origin, and must still know it after a restart.
     cluster.start(2, Node::restart).unwrap();
     cluster.tick(&[2], 50);
     let heartbeat = cluster.heartbeat(2, 3);
 
+    // Node 3 has the same cluster name, but other initial voters.
     cluster
         .start(3, |s, c, m| Node::bootstrap(s, c, m, &[3]))
         .unwrap();
@@ -455,6 +510,7 @@ fn messages_of_another_cluster_or_bootstrap_are_refused() {
         "other voters",
     );
 
+    // Node 3 has another cluster name.
     cluster.lose_store(3);
     cluster
         .start(3, |s, _, m| Node::join(s, NodeConfig::new("other", 3), m))
@@ -467,11 +523,13 @@ fn messages_of_another_cluster_or_bootstrap_are_refused() {
     assert!(!cluster.node(3).raw().has_ready());
 }
 
+/// Node 3 has been silent for an election timeout. Without node 2, only one of two voters would
+/// respond, so that removal is refused. The removal of node 3 itself succeeds.
 #[test]
 fn change_that_would_lose_the_majority_is_refused() {
     let mut cluster = Cluster::new(3, Place::Memory);
     cluster.cut_off(&[3]);
-    cluster.tick(&[1], 20);
+    cluster.tick(&[1], ELECTION_TICKS);
 
     assert_refused(
         cluster.node(1).change_members(&[(RemoveNode, 2)]),
@@ -481,8 +539,9 @@ fn change_that_would_lose_the_majority_is_refused() {
     cluster.change(RemoveNode, 3);
 }
 
-/// A follower's machine panics at index 5, and the caller catches the panic, as tokio does for a
-/// task.
+/// A follower's machine panics at index 5, the third of 11 commands. The caller catches the panic,
+/// as tokio does for a task. The follower must refuse all work, and have all 11 commands after a
+/// restart.
 ///
 /// Regression: the follower skipped its remaining committed entries, and served reads without them.
 #[test]
@@ -508,7 +567,7 @@ fn panic_of_the_machine_stops_the_node_until_a_restart() {
         assert_refused(follower.handle_readies(drop), Failed, "panic");
 
         cluster.start(2, Node::restart).unwrap();
-        cluster.tick(&[1], 4);
+        cluster.tick(&[1], 2 * HEARTBEAT_TICKS);
         assert_eq!(cluster.count(2), 11, "{place:?}");
     }
 }
@@ -528,22 +587,23 @@ fn panic_of_the_transport_stops_the_node() {
     assert_refused(leader.handle_readies(drop), Failed, "panic");
 }
 
-/// A machine writes to the store, but its `location` names another place.
+/// A machine writes to the store, but its `location` names another place. The node must fail at the
+/// first such write, and store none of it.
 ///
-/// Regression: each restart applied its commands again, on top of their own results.
+/// Regression: each restart applied the commands again, on top of their own results.
 #[test]
 fn change_of_the_store_is_refused_unless_the_data_is_located_there() {
     for location in [
         DataLocation::Memory,
         DataLocation::External { applied_index: 0 },
     ] {
-        let mut cluster = Cluster::new(0, Place::Store);
+        let mut cluster = Cluster::without_nodes(Place::Store);
         let mislocate = |mut machine: Machine| {
             machine.wrong_location = Some(location);
             machine
         };
 
-        // The first change is that of a command.
+        // On node 1, the machine first writes to the store when it applies a command.
         cluster
             .start(1, |s, c, m| Node::bootstrap(s, c, mislocate(m), &[1]))
             .unwrap();
@@ -557,7 +617,7 @@ fn change_of_the_store_is_refused_unless_the_data_is_located_there() {
         cluster.settle();
         assert_eq!(cluster.count(1), 1);
 
-        // The first change is that of a restore.
+        // On node 2, the machine first writes to the store when it restores a snapshot.
         cluster
             .storage(2)
             .bootstrap(([2], []), br#"{"x":1}"#)
@@ -583,12 +643,13 @@ fn repeated_bootstrap_elects_no_lagging_member() {
     cluster
         .start(2, |s, c, m| Node::bootstrap(s, c, m, &[1, 2, 3]))
         .unwrap();
-    let lines = warnings(|| cluster.tick(&[2, 3], 200));
+    let lines = warnings(|| cluster.tick(&[2, 3], 10 * ELECTION_TICKS));
     assert!(lines.iter().any(|line| line.contains("does not vote")));
     assert_eq!(cluster.node(3).leader(), None);
 
+    // Once node 1 returns with the commands, all nodes get them.
     cluster.start(1, Node::restart).unwrap();
-    cluster.tick(&[1, 2, 3], 100);
+    cluster.tick(&[1, 2, 3], 5 * ELECTION_TICKS);
     assert_eq!([1, 2, 3].map(|id| cluster.count(id)), [10; 3]);
 }
 
@@ -596,14 +657,16 @@ fn repeated_bootstrap_elects_no_lagging_member() {
 /// until node 3 has caught up, or the remaining voters could never elect a leader.
 #[test]
 fn change_does_not_count_on_a_voter_without_entries() {
-    let mut cluster = Cluster::new(0, Place::Memory);
+    let mut cluster = Cluster::without_nodes(Place::Memory);
     for id in 1..=3 {
         cluster
             .start(id, |s, c, m| Node::bootstrap(s, c, m, &[1, 2, 3]))
             .unwrap();
     }
+
+    // Node 1 wins the first election without node 3, which thus misses even the empty entry.
     cluster.cut_off(&[3]);
-    cluster.tick(&[1], 40);
+    cluster.tick(&[1], 2 * ELECTION_TICKS);
 
     // Node 3 responds to a heartbeat, but gets no entries.
     let heartbeat = cluster.heartbeat(1, 3);
@@ -619,6 +682,6 @@ fn change_does_not_count_on_a_voter_without_entries() {
     assert_refused(changed, Busy, "acknowledged an entry");
 
     cluster.cut_off(&[]);
-    cluster.tick(&[1], 4);
+    cluster.tick(&[1], 2 * HEARTBEAT_TICKS);
     cluster.change(RemoveNode, 2);
 }

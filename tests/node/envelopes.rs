@@ -10,6 +10,7 @@ use crate::harness::Cluster;
 use crate::harness::counters::Place;
 use crate::harness::setup::CLUSTER;
 
+/// Returns a valid message from node 2 to node 1, which appends entry 3 in term 2.
 fn append() -> Message {
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgAppend);
@@ -61,6 +62,8 @@ fn truncated_and_altered_bytes_are_refused() {
 
 #[test]
 fn later_version_is_refused() {
+    // The first byte is the version, which is 1. Raise it, and replace the checksum in the last
+    // four bytes, so that only the version is wrong.
     let mut bytes = encoded();
     bytes.truncate(bytes.len() - 4);
     bytes[0] = 2;
@@ -72,10 +75,14 @@ fn later_version_is_refused() {
 #[test]
 fn message_that_no_node_sends_is_refused() {
     let faults: [fn(&mut Message); 5] = [
+        // Node ids and terms begin at 1.
         |message| message.from = 0,
         |message| message.term = 0,
+        // The entry has a later term than its sender.
         |message| message.entries[0].term = 3,
+        // This type never leaves a node.
         |message| message.set_msg_type(MessageType::MsgHup),
+        // The message contains no snapshot.
         |message| message.set_msg_type(MessageType::MsgSnapshot),
     ];
 
@@ -90,6 +97,8 @@ fn message_that_no_node_sends_is_refused() {
     }
 }
 
+/// A message for node 1 arrives with the name of another cluster, or at node 2. Its term is higher
+/// than that of the nodes, so accepting it would change their status.
 #[test]
 fn misdirected_envelope_changes_nothing() {
     let mut cluster = Cluster::new(2, Place::Memory);

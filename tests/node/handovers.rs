@@ -7,17 +7,24 @@ use raft_rocks::node::{Outcome, RequestId, Role};
 
 use crate::common::assert_refused;
 use crate::harness::counters::Place;
-use crate::harness::{Cluster, Load, Node};
+use crate::harness::{Cluster, FIRST_PROPOSAL_INDEX, HEARTBEAT_TICKS, Load, Node};
+
+fn small_writes_per_second(rate: u64) -> Load {
+    let command_bytes = 2;
+    Load::writes(rate, command_bytes)
+}
 
 /// Exchanges messages only until a request has ended. No time passes, so no election times out.
 fn exchange_until_ended(cluster: &mut Cluster, request: RequestId) -> Outcome<(u64, u64)> {
-    let outcome = (0..30).find_map(|_| {
+    const EXCHANGES_MAX: usize = 30;
+    let outcome = (0..EXCHANGES_MAX).find_map(|_| {
         cluster.exchange();
         cluster.outcome(request)
     });
     outcome.expect("an outcome")
 }
 
+/// Asserts that the cluster has a leader and applies a command, without any time passing.
 fn assert_writes_at_once(cluster: &mut Cluster) {
     cluster.settle();
     let request = cluster.propose(cluster.leader().expect("a leader"));
@@ -40,15 +47,21 @@ fn leader_hands_over_before_its_shutdown_and_finishes_its_proposals() {
     );
     cluster.stop(1);
 
-    assert_eq!(cluster.outcome(proposal), Some(Outcome::Applied((3, 1))));
+    // The output of the command is its index and the new value of its counter.
+    assert_eq!(
+        cluster.outcome(proposal),
+        Some(Outcome::Applied((FIRST_PROPOSAL_INDEX, 1)))
+    );
     assert_writes_at_once(&mut cluster);
 }
 
+/// Node 2 has missed only two heartbeats, so it still counts as live and has all entries. The
+/// leader must prefer node 3, which has responded more recently.
 #[test]
 fn handover_avoids_a_voter_that_has_just_stopped() {
     let mut cluster = Cluster::new(3, Place::Memory);
     cluster.stop(2);
-    cluster.tick(&[1], 4);
+    cluster.tick(&[1], 2 * HEARTBEAT_TICKS);
 
     cluster.node(1).hand_over().unwrap();
     cluster.settle();
@@ -56,14 +69,18 @@ fn handover_avoids_a_voter_that_has_just_stopped() {
     assert_eq!(cluster.leader(), Some(3));
 }
 
+/// A handover is refused if the node knows that it cannot succeed. If the successor fails
+/// unnoticed, the handover ends as `Unknown`, and the old leader accepts writes again.
 #[test]
 fn handover_without_a_successor_is_refused_or_ends() {
+    // A sole voter has no successor.
     assert_refused(
         Cluster::new(1, Place::Memory).node(1).hand_over(),
         InvalidInput,
         "another voter",
     );
 
+    // Node 2 is not the leader, and node 4 is not a member.
     let mut cluster = Cluster::new(3, Place::Memory);
     assert_refused(cluster.node(2).hand_over(), NotLeader, "node 1");
     assert_refused(
@@ -72,10 +89,14 @@ fn handover_without_a_successor_is_refused_or_ends() {
         "another voter",
     );
 
+    // The leader has not noticed that node 2 has stopped, so it begins the handover. It gives up
+    // after an election timeout, which is one second.
     cluster.stop(2);
     let handover = cluster.node(1).hand_over_to(2).unwrap();
-    cluster.wait(1);
+    cluster.wait_seconds(1);
     assert_eq!(cluster.outcome(handover), Some(Outcome::Unknown));
+
+    // By now node 2 has been silent for so long that a second attempt is refused at once.
     assert_refused(cluster.node(1).hand_over_to(2), Busy, "no successor");
     assert_writes_at_once(&mut cluster);
 }
@@ -87,6 +108,7 @@ fn handover_without_a_successor_is_refused_or_ends() {
 /// leader did not hand over.
 #[test]
 fn nodes_can_be_stopped_as_soon_as_they_have_lost_their_votes() {
+    // Each case has the number of voters, and the changes. `AddLearnerNode` demotes a voter.
     let cases: [(u64, &[(ConfChangeType, u64)]); 5] = [
         (3, &[(RemoveNode, 2), (RemoveNode, 3)]),
         (3, &[(RemoveNode, 1), (RemoveNode, 2)]),
@@ -105,12 +127,18 @@ fn nodes_can_be_stopped_as_soon_as_they_have_lost_their_votes() {
         );
         changes.iter().for_each(|(_, id)| cluster.stop(*id));
 
-        assert_eq!(cluster.outcome(proposal), Some(Outcome::Applied((4, 1))));
+        // The command follows the change in the log, and has raised its counter to 1.
+        let index = FIRST_PROPOSAL_INDEX + 1;
+        assert_eq!(
+            cluster.outcome(proposal),
+            Some(Outcome::Applied((index, 1)))
+        );
         assert_writes_at_once(&mut cluster);
     }
 }
 
-/// Starts the removal of node 1 of two, whose commit does not reach node 2.
+/// Lets node 1, the leader of two voters, commit its own removal. The network loses each message
+/// that would tell node 2 of this commit. Returns the cluster and the pending change.
 fn remove_leader_without_its_commit() -> (Cluster, RequestId) {
     let mut cluster = Cluster::new(2, Place::Memory);
     let change = cluster.node(1).change_members(&[(RemoveNode, 1)]).unwrap();
@@ -126,35 +154,43 @@ fn removed_leader_waits_until_the_others_know_of_the_commit() {
     assert_eq!(cluster.outcome(change), None);
     assert_refused(cluster.node(1).propose("x"), Busy, "handing over");
 
-    // Node 2 has to win its election alone.
+    // The next heartbeat brings the commit to node 2. Only the request to campaign is lost now, so
+    // node 2 will have to elect itself after node 1 has stopped.
     cluster.lose(|envelope| envelope.message().get_msg_type() == MessageType::MsgTimeoutNow);
-    cluster.tick(&[1], 2);
+    cluster.tick(&[1], HEARTBEAT_TICKS);
     assert_eq!(cluster.outcome(change), Some(Outcome::MembersChanged));
     assert_eq!(cluster.node(1).status().role, Role::NonMember);
     cluster.stop(1);
 
-    assert!(cluster.run(3, Load::writes(10, 2)).applied > 0);
+    // Node 2 campaigns within two seconds, and then accepts writes.
+    let seconds = 3;
+    let tally = cluster.run(seconds, small_writes_per_second(10));
+    assert!(tally.applied > 0);
 }
 
 #[test]
 fn removal_that_the_others_do_not_confirm_is_unknown() {
     let (mut cluster, change) = remove_leader_without_its_commit();
 
-    cluster.wait(3);
+    // The leader waits for the confirmation for two election timeouts, which are two seconds.
+    cluster.wait_seconds(3);
 
     assert_eq!(cluster.outcome(change), Some(Outcome::Unknown));
 }
 
-/// Three exchanges bring the commit of the leader's removal, at index 3, to node 2. Its response
-/// must follow a sync, because the leader may be gone for good afterwards.
+/// Node 2 learns that the leader's removal is committed. It must sync this commit before it
+/// responds, because the leader may be gone for good after the response.
 #[test]
 fn follower_syncs_the_commit_of_a_change_before_it_reports_it() {
     let mut cluster = Cluster::new(2, Place::Memory);
     cluster.node(1).change_members(&[(RemoveNode, 1)]).unwrap();
+
+    // The entry reaches node 2, its acknowledgement node 1, and the commit index node 2.
     (0..3).for_each(|_| assert!(cluster.exchange()));
     let store = cluster.node(2).storage().store().clone();
     let before = store.stats().syncs;
 
+    // For each response, record its commit index and the number of syncs that precede it.
     let mut reports = Vec::new();
     cluster
         .node(2)
@@ -163,9 +199,10 @@ fn follower_syncs_the_commit_of_a_change_before_it_reports_it() {
         })
         .unwrap();
 
-    assert_eq!(reports, [(3, 1)]);
+    assert_eq!(reports, [(FIRST_PROPOSAL_INDEX, 1)]);
 }
 
+/// Node 4 joins as a learner. Node 3 is cut off, so it misses ten writes and begins to campaign.
 #[test]
 fn status_shows_roles_indexes_and_lags() {
     let mut cluster = Cluster::new(3, Place::Memory);
@@ -173,23 +210,23 @@ fn status_shows_roles_indexes_and_lags() {
     cluster.change(AddLearnerNode, 4);
     cluster.cut_off(&[3]);
 
-    cluster.run(2, Load::writes(5, 2));
+    let seconds = 2;
+    cluster.run(seconds, small_writes_per_second(5));
 
     let roles = [1, 2, 3, 4].map(|id| cluster.node(id).status().role);
     assert_eq!(
         roles,
         [Role::Leader, Role::Follower, Role::Candidate, Role::Learner]
     );
+
+    // The log has the leader's empty entry at index 2, the change, and the ten writes.
     let status = cluster.node(1).status();
-    assert_eq!(
-        [
-            status.first_index,
-            status.last_index,
-            status.commit_index,
-            status.applied_index
-        ],
-        [2, 13, 13, 13]
-    );
+    let last_index = FIRST_PROPOSAL_INDEX + 10;
+    assert_eq!(status.first_index, 2);
+    assert_eq!(status.last_index, last_index);
+    assert_eq!(status.commit_index, last_index);
+    assert_eq!(status.applied_index, last_index);
+
     let followers = status
         .followers
         .iter()
@@ -198,5 +235,7 @@ fn status_shows_roles_indexes_and_lags() {
         Vec::from_iter(followers),
         [(2, 0, true), (3, 10, false), (4, 0, true)]
     );
+
+    // Only a leader reports followers.
     assert_eq!(cluster.node(2).status().followers, []);
 }

@@ -1,4 +1,7 @@
 //! Large states, slow links and overload. Each test prints its figures.
+//!
+//! The comments give the full sizes and rates, of which `scaled` normally takes a sixteenth.
+//! `Load::writes` takes the writes per second and the bytes of each command.
 
 use std::time::Duration;
 
@@ -11,20 +14,34 @@ use crate::common::deadline::LoopDeadline;
 use crate::harness::counters::{PLACES, Place};
 use crate::harness::network::Links;
 use crate::harness::setup::{KIB, MIB, Setup, scaled};
-use crate::harness::{Cluster, Load, Node, command};
+use crate::harness::{Cluster, FIRST_PROPOSAL_INDEX, Load, Node, command};
 use crate::heap::peak_bytes;
 
+/// The bytes of a megabit.
 const MBIT: u64 = 125_000;
 
+/// Returns a cluster with scaled limits and a tiny state in memory.
 fn small_cluster(voters: u64) -> Cluster {
     Cluster::with(voters, Setup::scaled(Place::Memory, |_| 0))
 }
 
-/// Proposes node 4 as a learner. Its snapshot takes eight seconds.
-fn add_learner_on_slow_link(place: Place, has_snapshot_links: bool) -> Cluster {
+/// The way that snapshots take through the network.
+#[derive(Clone, Copy, PartialEq)]
+enum SnapshotLink {
+    /// Other messages wait behind a snapshot.
+    Shared,
+    /// Other messages overtake a snapshot.
+    Separate,
+}
+
+/// The position of node 4 among the leader's followers, which are the nodes 2, 3 and 4.
+const LEARNER: usize = 2;
+
+/// Proposes node 4 as a learner. Its snapshot of 32 MiB takes eight seconds at 4 MiB/s.
+fn add_learner_on_slow_link(place: Place, link: SnapshotLink) -> Cluster {
     let mut cluster = Cluster::with(3, Setup::scaled(place, |_| scaled(32 * MIB)));
     cluster.network().links = Links {
-        has_snapshot_links,
+        has_snapshot_links: link == SnapshotLink::Separate,
         ..Links::of(scaled(4 * MIB))
     };
     cluster.start(4, Node::join).unwrap();
@@ -42,13 +59,14 @@ fn add_learner_on_slow_link(place: Place, has_snapshot_links: bool) -> Cluster {
 #[test]
 fn learner_catches_up_under_load_with_one_snapshot() {
     for (place, command_bytes) in [(Place::Memory, 100), (Place::Store, 900)] {
-        let mut cluster = add_learner_on_slow_link(place, false);
+        let mut cluster = add_learner_on_slow_link(place, SnapshotLink::Shared);
         let load = Load::writes(scaled(3000), command_bytes);
 
         // The snapshot has just arrived, but the entries since then have not.
-        cluster.run(8, load);
+        let transfer_seconds = 8;
+        cluster.run(transfer_seconds, load);
         let deadline = LoopDeadline::start("the learner acknowledges its snapshot");
-        while cluster.node(1).status().followers[2].matched_index == 0 {
+        while cluster.node(1).status().followers[LEARNER].matched_index == 0 {
             deadline.check();
             cluster.step();
         }
@@ -58,21 +76,25 @@ fn learner_catches_up_under_load_with_one_snapshot() {
             "recent entries",
         );
 
-        let tally = cluster.run(52, load);
+        // The learner has the rest of a minute to catch up under the same load.
+        let tally = cluster.run(60 - transfer_seconds, load);
 
-        let learner = cluster.node(1).status().followers[2].clone();
+        let learner = cluster.node(1).status().followers[LEARNER].clone();
         let snapshots = cluster.take_traffic(4).snapshots;
         println!(
             "{place:?}: {snapshots} snapshots, a lag of {}, {tally:?}",
             learner.lag
         );
-        assert_eq!((snapshots, tally.busy, tally.unknown), (1, 0, 0));
+        assert_eq!(snapshots, 1);
+        assert_eq!(tally.busy, 0);
+        assert_eq!(tally.unknown, 0);
         cluster.node(1).change_members(&[(AddNode, 4)]).unwrap();
     }
 }
 
-/// A snapshot takes 25 seconds to send, longer than the leader waits for a silent follower. The
-/// leader must postpone its compactions until the learner has caught up, and then resume them.
+/// A snapshot of 100 MiB takes 25 seconds at 4 MiB/s, while a leader keeps the entries of a silent
+/// follower for only 16. The leader must still postpone its compactions until the learner has
+/// caught up, and then resume them.
 #[test]
 fn log_is_kept_during_a_long_transfer() {
     let mut cluster = Cluster::with(1, Setup::scaled(Place::Store, |_| scaled(100 * MIB)));
@@ -80,11 +102,14 @@ fn log_is_kept_during_a_long_transfer() {
     cluster.start(2, Node::join).unwrap();
     cluster.change(AddLearnerNode, 2);
 
+    // For a minute, write 2 MiB/s, which is half of the bandwidth.
     cluster.run(60, Load::writes(32, scaled(64 * KIB)));
 
     let status = cluster.node(1).status();
     assert_eq!(cluster.take_traffic(2).snapshots, 1);
     assert!(status.followers[0].is_caught_up, "{status:?}");
+
+    // The log is back within twice `kept_bytes`: 32 MiB, or 512 commands of 64 KiB.
     assert!(status.last_index - status.first_index <= 512, "{status:?}");
 
     // The snapshot is no longer needed, and keeping it would tie up twice its size in disk space.
@@ -98,14 +123,15 @@ fn log_is_kept_during_a_long_transfer() {
 /// heartbeats. The leader may take it for lost, but repeat it at most twice.
 #[test]
 fn snapshot_that_heartbeats_overtake_has_at_most_three_copies() {
-    let mut cluster = add_learner_on_slow_link(Place::Memory, true);
+    let mut cluster = add_learner_on_slow_link(Place::Memory, SnapshotLink::Separate);
 
+    // 30 seconds of a light load leave time for three transfers.
     cluster.run(30, Load::writes(20, 100));
 
     let snapshots = cluster.take_traffic(4).snapshots;
     println!("{snapshots} snapshots");
     assert!(snapshots <= 3);
-    assert!(cluster.node(1).status().followers[2].is_caught_up);
+    assert!(cluster.node(1).status().followers[LEARNER].is_caught_up);
 }
 
 /// The network loses all snapshots. The pauses between attempts must double from 2 to 16 seconds.
@@ -121,19 +147,23 @@ fn lost_snapshot_is_repeated_after_growing_pauses() {
         .change_members(&[(AddLearnerNode, 2)])
         .unwrap();
 
+    // Collect the seconds in which a snapshot is sent. The pauses are 2, 4, 8, 16 and 16 seconds.
     let seconds = (0..50).filter(|_| {
-        cluster.wait(1);
+        cluster.wait_seconds(1);
         cluster.take_traffic(2).snapshots > 0
     });
     assert_eq!(Vec::from_iter(seconds), [0, 2, 6, 14, 30, 46]);
 
+    // Once the network works, the learner gets its snapshot within the longest pause.
     cluster.lose(|_| false);
-    cluster.wait(16);
+    cluster.wait_seconds(16);
     assert_eq!(cluster.node(2).members().learners, [2]);
 }
 
-/// Regression: the limit counted entries, so 1,000 MiB of commands stayed in the log of a tiny
-/// state.
+/// A node with a tiny state gets 50 commands of 64 KiB per second, and restarts every three
+/// seconds. Its log must grow to about twice `kept_bytes`, and no further.
+///
+/// Regression: the limit counted entries, so 1,000 MiB of commands stayed in the log.
 #[test]
 fn log_is_bounded_in_bytes_across_restarts() {
     for place in PLACES {
@@ -147,13 +177,17 @@ fn log_is_bounded_in_bytes_across_restarts() {
             }
         }
 
-        // Twice `kept_bytes` are 512 commands, and each start adds an empty entry.
+        // Twice `kept_bytes` are 512 commands, and each start adds an empty entry. The log is
+        // measured only every 50 commands, so the result can be that much below the peak.
         println!("{place:?}: at most {longest} entries");
         assert!((450..520).contains(&longest));
         assert_eq!(cluster.count(1), scaled(320) * 50);
     }
 }
 
+/// A node replays a log that was never compacted. It must read the entries in parts, so that its
+/// heap stays far below the size of the log.
+///
 /// Regression: a start read all unapplied entries at once, for its campaign and again for its first
 /// Ready.
 #[test]
@@ -161,9 +195,12 @@ fn restart_on_a_long_log_needs_little_memory() {
     let mut setup = Setup::scaled(Place::Memory, |_| 0);
     setup.config.kept_bytes = u64::MAX;
     let mut cluster = Cluster::with(1, setup);
+
+    // Ten seconds write 16,000 commands. They have 1,000 MiB, or 62 MiB if scaled.
     cluster.run(10, Load::writes(scaled(1600), 64 * KIB));
 
-    // A sole voter does not store its commit index, so the first start has to commit again.
+    // A sole voter does not store its commit index, so the first start has to commit the entries
+    // again. The test then stores that index, so the second start finds them committed.
     for _ in 0..2 {
         cluster.stop(1);
         let peak = peak_bytes(|| {
@@ -194,8 +231,11 @@ fn snapshots_add_a_bounded_number_of_bytes_to_each_command() {
     ];
     for ballast in sizes {
         let mut cluster = Cluster::with(1, Setup::scaled(Place::Memory, ballast));
+
+        // Do not count the snapshot of the bootstrap.
         cluster.node(1).machine().snapshot_bytes.set(0);
 
+        // Four seconds write 256 MB, enough for a compaction even with the state of 100 MiB.
         let commands = cluster.run(4, Load::writes(scaled(640_000), 100)).applied;
 
         let node = cluster.node(1);
@@ -205,14 +245,20 @@ fn snapshots_add_a_bounded_number_of_bytes_to_each_command() {
             "a state of {} KiB: {snapshots} + {wal} bytes per command",
             ballast(commands) / KIB
         );
-        // The entries of the WAL may be written again, to an SST file.
-        assert!(snapshots > 0 && snapshots + 2 * wal <= 600);
+        assert!(snapshots > 0);
+
+        // The WAL counts twice, because its entries may be written again to an SST file.
+        assert!(snapshots + 2 * wal <= 600);
     }
 }
 
+/// The state has 256 MiB, or 16 MiB if scaled. A node must stream it to and from its snapshot, so
+/// the heap stays below half of even the smaller size.
 #[test]
 fn snapshot_and_restart_hold_no_copy_of_the_state() {
     let mut setup = Setup::scaled(Place::Memory, |_| scaled(256 * MIB));
+
+    // Without kept entries, a single command causes a compaction, and thus a snapshot.
     setup.config.kept_entries = Some(0);
 
     let peak = peak_bytes(|| {
@@ -221,7 +267,7 @@ fn snapshot_and_restart_hold_no_copy_of_the_state() {
         cluster.start(1, Node::restart).unwrap();
         assert_eq!(
             cluster.node(1).storage().snapshot_metadata().unwrap().index,
-            3
+            FIRST_PROPOSAL_INDEX
         );
     });
 
@@ -238,12 +284,15 @@ fn snapshot_and_restart_hold_no_copy_of_the_state() {
 fn reads_do_not_multiply_the_entries_for_a_lagging_follower() {
     let [without, with] = [0, 1000].map(|reads_per_second| {
         let mut cluster = Cluster::new(3, Place::Memory);
+
+        // Node 3 misses 500 commands of 10,000 bytes.
         cluster.cut_off(&[3]);
         cluster.run(1, Load::writes(500, 10_000));
         cluster.cut_off(&[]);
         cluster.network().links = Links::of(100 * MBIT);
-        cluster.take_traffic(3);
 
+        // Reset the counters, and give node 3 two seconds to catch up during the reads.
+        cluster.take_traffic(3);
         cluster.run(
             2,
             Load {
@@ -269,27 +318,40 @@ fn overload_is_refused_and_the_rest_is_applied() {
     for (mbit, percent) in [(100, 160), (10, 160), (10, 2000)] {
         let mut cluster = small_cluster(3);
         cluster.network().links = Links::of(scaled(mbit * MBIT));
+
+        // The commands per second that a link can carry.
         let capacity = mbit * MBIT / (64 * KIB);
 
-        let tally = cluster.run(30, Load::writes(capacity * percent / 100, scaled(64 * KIB)));
+        let seconds = 30;
+        let tally = cluster.run(
+            seconds,
+            Load::writes(capacity * percent / 100, scaled(64 * KIB)),
+        );
 
         println!("{percent} % of {mbit} Mbit/s: {tally:?}");
-        assert_eq!((tally.unknown, tally.dropped, tally.no_leader), (0, 0, 0));
-        assert!(tally.busy > 0 && tally.applied > 30 * capacity * 8 / 10);
+        assert_eq!(tally.unknown, 0);
+        assert_eq!(tally.dropped, 0);
+        assert_eq!(tally.no_leader, 0);
+        assert!(tally.busy > 0);
+        assert!(tally.applied > seconds * capacity * 8 / 10);
 
-        // A moderate overload leaves only a short backlog.
-        cluster.wait(if percent < 200 { 2 } else { 20 });
+        // All accepted commands are committed in the end, and soon after a moderate overload.
+        cluster.wait_seconds(if percent < 200 { 2 } else { 20 });
         let status = cluster.node(1).status();
         assert_eq!(status.commit_index, status.last_index);
     }
 }
 
-/// A follower catches up on 300 MiB (at full scale) over a slow link. The link's queue must stay
-/// below 9 MiB plus one command.
+/// A follower catches up on 300 MiB of entries over a slow link. The leader stops sending at 8 MiB
+/// in flight, which its last message can exceed. The link's queue must therefore stay below 9 MiB
+/// plus one command.
 #[test]
 fn bytes_in_flight_are_bounded_for_commands_of_any_size() {
     for command_bytes in [64 * KIB, 5 * MIB] {
+        // The log may grow to twice the size of this state, so the follower needs no snapshot.
         let mut cluster = Cluster::with(3, Setup::scaled(Place::Memory, |_| scaled(200 * MIB)));
+
+        // Node 3 misses ten seconds of 30 MiB each.
         cluster.cut_off(&[3]);
         cluster.run(
             10,
@@ -297,22 +359,26 @@ fn bytes_in_flight_are_bounded_for_commands_of_any_size() {
         );
         cluster.cut_off(&[]);
         cluster.network().links = Links::of(scaled(100 * MBIT));
-        cluster.take_traffic(3);
 
-        cluster.wait(30);
+        // Reset the counters. The transfer then takes about 25 seconds.
+        cluster.take_traffic(3);
+        cluster.wait_seconds(30);
 
         let traffic = cluster.take_traffic(3);
         println!("{traffic:?}");
-        assert_eq!((cluster.count(3), traffic.snapshots), (cluster.count(1), 0));
+        assert_eq!(cluster.count(3), cluster.count(1));
+        assert_eq!(traffic.snapshots, 0);
         assert!(traffic.peak_queue_bytes < scaled(9 * MIB + command_bytes));
     }
 }
 
-/// The link drops messages once 1 MiB is queued (at full scale), which is less than the leader
-/// keeps in flight.
+/// The link drops messages once 1 MiB is queued, while the leader keeps up to 8 MiB in flight. A
+/// lagging follower must catch up despite these losses.
 #[test]
 fn follower_catches_up_through_a_queue_that_is_smaller_than_the_window() {
     let mut cluster = small_cluster(3);
+
+    // Node 3 misses four seconds of 100 commands each, or 25 MiB.
     cluster.cut_off(&[3]);
     cluster.run(4, Load::writes(100, scaled(64 * KIB)));
     cluster.cut_off(&[]);
@@ -321,7 +387,8 @@ fn follower_catches_up_through_a_queue_that_is_smaller_than_the_window() {
         ..Links::of(scaled(100 * MBIT))
     };
 
-    cluster.wait(8);
+    // Without losses, the transfer would take about two seconds.
+    cluster.wait_seconds(8);
 
     assert_eq!(cluster.count(3), 400);
 }
@@ -341,10 +408,14 @@ fn burst_shares_its_messages_and_writes() {
 
     let writes = cluster.node(1).storage().store().stats().batches - before;
     assert_eq!([1, 2, 3].map(|id| cluster.count(id)), [64; 3]);
+
+    // Each follower receives the entries and then their commit. The leader gets four responses.
     assert_eq!(
         [1, 2, 3].map(|id| cluster.take_traffic(id).messages),
         [4, 2, 2]
     );
+
+    // The leader writes the entries, the commit index, and the machine's changes.
     assert_eq!(writes, 3);
 }
 
@@ -359,9 +430,12 @@ fn outcomes_need_not_wait_for_the_sync_of_later_proposals() {
         let store = cluster.node(1).storage().store().clone();
         let before = store.stats().syncs;
 
+        // The leader syncs and sends the first command, and then receives the acknowledgements.
         let first = cluster.node(1).propose("x").unwrap();
         cluster.exchange();
         cluster.exchange();
+
+        // A second proposal shares its Ready with the commit of the first, and adds a sync to it.
         if !handles_messages_first {
             cluster.node(1).propose("x").unwrap();
         }
@@ -371,5 +445,6 @@ fn outcomes_need_not_wait_for_the_sync_of_later_proposals() {
         SYNC / 2 + SYNC * (store.stats().syncs - before) as u32
     });
 
+    // Half a sync of waiting, plus two syncs or one.
     assert_eq!(latencies, [25, 15].map(Duration::from_millis));
 }

@@ -19,7 +19,11 @@ use crate::harness::setup::{MIB, Setup, scaled};
 use crate::harness::{Cluster, Node};
 use crate::heap::peak_bytes;
 
-/// Each command adds a row. Each byte of a snapshot is the key of a row with a MiB.
+/// A machine whose data is rows in the store.
+///
+/// Each command adds a row, which is empty unless the command is `large`. The command `scan` then
+/// counts the stored rows, and `fail` returns an error. A restore adds a row of 1 MiB for each byte
+/// of the snapshot, and ignores errors in reading it.
 struct Rows;
 
 impl StateMachine for Rows {
@@ -48,7 +52,7 @@ impl StateMachine for Rows {
         Ok(())
     }
 
-    /// Also checks that scans do not see the written parts, and that single reads do.
+    /// Also asserts that `get` sees each restored row at once, while scans see none of them.
     fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context) -> MachineResult<()> {
         let before = context.stored()?.scan(FAMILY, ..)?.count();
         for key in std::io::read_to_string(snapshot)
@@ -63,6 +67,8 @@ impl StateMachine for Rows {
     }
 }
 
+/// Returns a sole voter that has proposed `commands`, from index 3 on. Its next `handle_readies`
+/// applies them as one batch.
 fn node_of_rows(cluster: &mut Cluster, commands: &[&str]) -> DurableNode<Rows> {
     let config = cluster.member(1).config();
     let mut node = DurableNode::bootstrap(cluster.storage(1), config, Rows, &[1]).unwrap();
@@ -75,18 +81,21 @@ fn node_of_rows(cluster: &mut Cluster, commands: &[&str]) -> DurableNode<Rows> {
 
 #[test]
 fn scan_sees_the_earlier_commands_of_its_batch_but_not_its_own() {
-    let mut cluster = Cluster::new(0, Place::Store);
+    let mut cluster = Cluster::without_nodes(Place::Store);
     let mut node = node_of_rows(&mut cluster, &["put", "put", "scan", "scan"]);
 
     let outcomes = node.handle_readies(drop).unwrap();
 
+    // A `put` returns 0. Each scan counts one row for each command before it.
     let outcomes = Vec::from_iter(outcomes.into_iter().map(|(_, outcome)| outcome));
     assert_eq!(outcomes, [0, 0, 2, 3].map(Outcome::Applied));
 }
 
+/// The commands have the indexes 3 to 6, and the third one fails. The store must have only the rows
+/// of the first two, and the applied index of the second.
 #[test]
 fn failed_command_leaves_the_data_at_the_applied_index() {
-    let mut cluster = Cluster::new(0, Place::Store);
+    let mut cluster = Cluster::without_nodes(Place::Store);
     let mut node = node_of_rows(&mut cluster, &["put", "put", "fail", "put"]);
 
     assert_refused(node.handle_readies(drop), Failed, "at index 5");
@@ -96,9 +105,10 @@ fn failed_command_leaves_the_data_at_the_applied_index() {
     assert_eq!(node.storage().applied_index(), 4);
 }
 
+/// One batch of 40 commands adds 40 MiB of rows. The heap must stay well below this size.
 #[test]
 fn small_commands_with_large_changes_are_written_in_parts() {
-    let mut cluster = Cluster::new(0, Place::Store);
+    let mut cluster = Cluster::without_nodes(Place::Store);
     let mut node = node_of_rows(&mut cluster, &["large"; 40]);
 
     let peak = peak_bytes(|| assert_eq!(node.handle_readies(drop).unwrap().len(), 40));
@@ -110,7 +120,7 @@ fn small_commands_with_large_changes_are_written_in_parts() {
 /// scans see none of them.
 #[test]
 fn restore_scans_the_data_from_before_its_parts() {
-    let mut cluster = Cluster::new(0, Place::Store);
+    let mut cluster = Cluster::without_nodes(Place::Store);
     let mut tester = MachineTester::with_storage(Rows, cluster.storage(1));
 
     tester.restore(b"0123456789").unwrap();
@@ -120,22 +130,26 @@ fn restore_scans_the_data_from_before_its_parts() {
 
 #[test]
 fn tester_names_a_missing_store_and_a_wrong_location() {
+    // The machine keeps its data in the store, but the tester has none.
     assert_refused(
         MachineTester::new(Rows).apply("put"),
         InvalidInput,
         "with_storage",
     );
 
-    let mut cluster = Cluster::new(0, Place::Store);
+    // The machine writes to the store, but reports that its data is in memory.
+    let mut cluster = Cluster::without_nodes(Place::Store);
     let mut machine = cluster.member(1).machine();
     machine.wrong_location = Some(DataLocation::Memory);
     let mut tester = MachineTester::with_storage(machine, cluster.storage(1));
     assert_refused(tester.apply("x"), Failed, "DataLocation::Store");
 }
 
+/// The snapshot file is cut in half. `Rows::restore` ignores the failed read and returns `Ok`, so
+/// the node itself has to notice the corruption.
 #[test]
 fn corrupt_snapshot_fails_a_start_although_the_machine_ignores_the_error() {
-    let mut cluster = Cluster::new(0, Place::Store);
+    let mut cluster = Cluster::without_nodes(Place::Store);
     let storage = cluster.storage(1);
     storage.bootstrap(([1], []), &[7; 100_000]).unwrap();
     let dir = cluster.dir(1);
@@ -147,18 +161,27 @@ fn corrupt_snapshot_fails_a_start_although_the_machine_ignores_the_error() {
     assert_refused(adopted, Corruption, ".snap");
 }
 
+/// Returns the size of the large state, which is the same after any number of commands.
 fn state_bytes(_: u64) -> u64 {
     scaled(400 * MIB)
 }
 
-/// Returns a cluster in which node 2 has stepped a large snapshot. With `stops`, its machine panics
-/// after three quarters of it.
-fn receive_large_snapshot(stops: bool) -> Cluster {
+/// The end of the restore on the node that receives a snapshot.
+#[derive(Clone, Copy, PartialEq)]
+enum Restore {
+    Completes,
+    /// The machine panics after three quarters of the rows.
+    Panics,
+}
+
+/// Returns a cluster in which node 2 has received a large snapshot that contains one command. Node
+/// 2 restores it in its next Ready.
+fn receive_large_snapshot(restore: Restore) -> Cluster {
     let mut cluster = Cluster::with(1, Setup::scaled(Place::Store, state_bytes));
     cluster.propose(1);
     let rows_left = Cell::new(state_bytes(0) / ROW_BYTES * 3 / 4);
     let joined = cluster.start(2, |storage, config, mut machine| {
-        if stops {
+        if restore == Restore::Panics {
             machine.on_change = Box::new(move |_| {
                 rows_left.set(rows_left.get().checked_sub(1).expect("a planned panic"))
             });
@@ -180,15 +203,19 @@ fn receive_large_snapshot(stops: bool) -> Cluster {
     cluster
 }
 
+/// Returns the size of the rows that restores have written to a node's store.
 fn stored_bytes(node: &Node) -> u64 {
     let database = node.storage().store().database();
     database.scan(BALLAST_FAMILY, ..).unwrap().count() as u64 * ROW_BYTES
 }
 
+/// A received snapshot must reach the store in writes of about 4 MiB. A restart must then find the
+/// data there, and not restore it again.
+///
 /// Regression: the restore was one write, and each start of an idle node repeated it.
 #[test]
 fn snapshot_is_restored_to_the_store_in_parts_and_once() {
-    let mut cluster = receive_large_snapshot(false);
+    let mut cluster = receive_large_snapshot(Restore::Completes);
     let store = cluster.node(2).storage().store().clone();
     let before = store.stats().batches;
 
@@ -202,7 +229,7 @@ fn snapshot_is_restored_to_the_store_in_parts_and_once() {
     assert!(writes >= state_bytes(0) / (4 * MIB));
     drop(store);
 
-    // The sender has its own snapshot at the applied index.
+    // Check the sender too, because it also has a snapshot at its applied index.
     for id in [1, 2] {
         cluster.start(id, Node::restart).unwrap();
         assert_eq!(cluster.node(id).machine().restores, 0);
@@ -214,8 +241,10 @@ fn snapshot_is_restored_to_the_store_in_parts_and_once() {
 /// backup of that moment must end with the whole state.
 #[test]
 fn interrupted_restore_is_repeated_by_each_start_also_from_a_backup() {
-    let mut cluster = receive_large_snapshot(true);
+    let mut cluster = receive_large_snapshot(Restore::Panics);
     catch_unwind(AssertUnwindSafe(|| cluster.settle())).unwrap_err();
+
+    // The store, and thus the backup, has only a part of the state.
     assert!((1..state_bytes(0)).contains(&stored_bytes(cluster.node(2))));
     let backup = cluster.root.path().join("backup");
     cluster.node(2).storage().store().backup(&backup).unwrap();

@@ -25,14 +25,18 @@ use crate::harness::setup::{KIB, MIB, Setup, with_families};
 use crate::harness::{Cluster, TICK};
 
 const ELECTION_TICKS: usize = 6;
+/// The length of the phase with faults in each run.
 const FAULT_TICKS: usize = 150;
-/// The longest pause before a repeated snapshot is 16 election timeouts.
+/// The time that the group gets to recover after the faults. It must exceed the longest pause
+/// before a lost snapshot is sent again, which is 16 election timeouts.
 const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
 /// The seeds that find the planted bugs of docs/internals/testing.md, one with the default sizes,
 /// and one that proposes on a poisoned store.
 const SHORT_ROUND: [u64; 11] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
+/// The number of different names that `Shared::count` gets. A round of 30 or more seeds must
+/// produce them all.
 const KINDS_OF_EVENTS: usize = 17;
 
 /// A cluster with its faults. Removed nodes keep running.
@@ -40,13 +44,15 @@ struct Run {
     cluster: Cluster,
     rng: Rng,
     has_faults: bool,
-    /// The length of the longest command. In some runs, its counter makes snapshots need a file.
+    /// The length of the longest command. A command is also the name of its counter, so a long one
+    /// can make the snapshots so large that the store keeps them in files.
     long_len: usize,
 }
 
 fn random_setup(seed: u64, rng: &mut Rng) -> Setup {
     let mut setup = Setup::new(Place::Memory);
-    // The default sizes make each open several times slower.
+
+    // Only one seed in 50 has the default sizes, because they make each open several times slower.
     if seed % 50 == 49 {
         setup.options = with_families(StoreOptions::default());
     }
@@ -151,12 +157,15 @@ impl Run {
     fn change_members(&mut self) {
         let mut changes = Vec::new();
         for _ in 0..self.rng.choice([1, 1, 2]).unwrap() {
+            // Choose an existing node, or the next new id.
             let id = self
                 .rng
                 .u64(1..=NODES_MAX.min(self.cluster.members.len() as u64 + 1));
             let members = self.configuration();
             let is_member = members.voters.contains(&id) || members.learners.contains(&id);
             let add = if is_member { AddNode } else { AddLearnerNode };
+
+            // Favor the next step towards becoming a voter, but also try actions that are invalid.
             let actions = [add, add, AddNode, AddLearnerNode, RemoveNode];
             changes.push((self.rng.choice(actions).unwrap(), id));
             if !self.cluster.members.contains_key(&id) {
@@ -169,6 +178,8 @@ impl Run {
         }
     }
 
+    /// Starts a read, and at most one other random request or fault. The width of each range below
+    /// is the chance of its action, out of 200.
     fn disturb(&mut self) {
         let committed = self.cluster.shared.history().committed();
         self.any_member().input(|node| node.read(committed));
@@ -215,13 +226,15 @@ impl Run {
             }
         }
 
+        // Aim additional stops at snapshots and appends. A stop at a random time mostly interrupts
+        // only a heartbeat.
         let has_snapshot = received.iter().any(Envelope::is_snapshot);
-        // Most stops would otherwise hit a heartbeat.
-        let stops = (has_snapshot && self.fault(5))
-            || (received
-                .iter()
-                .any(|m| m.message().get_msg_type() == MessageType::MsgAppend)
-                && self.fault(30));
+        let has_append = received
+            .iter()
+            .any(|m| m.message().get_msg_type() == MessageType::MsgAppend);
+        let stops = (has_snapshot && self.fault(5)) || (has_append && self.fault(30));
+
+        // Simulate a slow disk: a plain node sometimes learns of at most one completed write.
         let writes = if self.fault(3) {
             self.rng.usize(..2)
         } else {
@@ -242,13 +255,16 @@ impl Run {
         }
         member.handle_readies(writes);
 
-        // The next sync would hide an unsynced commit of this change.
+        // Sometimes crash right after a configuration change, to check that its commit is durable.
+        // A later crash could not show this, because any later sync also covers the commit.
         let has_changed = member.running.is_some() && member.configuration() != before;
         if has_changed && self.fault(16) {
             self.cluster.member(id).crash();
         }
     }
 
+    /// Runs one tick. Each stopped node starts with a chance of one half, and each node gets its
+    /// messages twice, in a random order of the nodes.
     fn tick(&mut self) {
         for member in self.cluster.members.values_mut() {
             if self.rng.bool() {
@@ -265,8 +281,8 @@ impl Run {
         }
     }
 
-    /// Ends the faults, and waits until every member has applied a new command and ended its requests.
-    /// The links stay slow. Returns the number of ticks.
+    /// Ends the faults, and waits until every member has applied a new command and ended its
+    /// requests. The links stay slow. Returns the number of ticks.
     fn recover(&mut self) -> usize {
         self.has_faults = false;
         self.cluster.cut_off(&[]);
@@ -302,6 +318,7 @@ impl Run {
             }
         }
 
+        // The group has not recovered in time. Print the state of each node for the diagnosis.
         for node in self
             .cluster
             .members

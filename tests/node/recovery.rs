@@ -12,7 +12,8 @@ use crate::common::{assert_refused, logging};
 use crate::harness::counters::{PLACES, Place};
 use crate::harness::{Cluster, Node};
 
-/// Leaves node 1 of three with five commands. The last two and a change are not committed.
+/// Returns a cluster of three in which only node 1 still has its store. Its log has five commands:
+/// three are committed, at the indexes 3 to 5. The other two and its own removal are not.
 fn survivor(place: Place) -> Cluster {
     let mut cluster = Cluster::new(3, place);
     for _ in 0..3 {
@@ -25,6 +26,7 @@ fn survivor(place: Place) -> Cluster {
     cluster.node(1).change_members(&[(RemoveNode, 1)]).unwrap();
     cluster.propose(1);
 
+    // A recovery needs a new name for the cluster.
     cluster.setup.config.cluster = "new".to_owned();
     cluster
 }
@@ -36,11 +38,14 @@ fn survivor_forms_a_cluster_with_every_command_and_can_grow() {
 
         cluster.start(1, Node::recover).unwrap();
         assert_eq!(cluster.count(1), 5, "{place:?}");
+
+        // The new cluster accepts a sixth command, and survives a restart.
         cluster.propose(1);
         cluster.start(1, Node::restart).unwrap();
         cluster.settle();
 
-        // The former snapshot also has a node 2.
+        // A new node joins under the id 2, which the old cluster's snapshot also lists. It must get
+        // the new members, and not those of that snapshot.
         cluster.setup.place = Place::Memory;
         cluster.start(2, Node::join).unwrap();
         cluster.change(AddLearnerNode, 2);
@@ -67,9 +72,12 @@ fn recovered_backup_refuses_former_members_and_other_recoveries() {
             assert_refused(cluster.start(id, Node::restart), InvalidInput, "::recover");
             cluster.start(id, Node::recover).unwrap();
             cluster.propose(id);
+
+            // One command is from the backup, and one is new.
             assert_eq!(cluster.count(id), 2);
         }
 
+        // Make nodes 1 and 3 each produce a message for node 2.
         cluster.node(1).propose("x").unwrap();
         cluster
             .node(3)
@@ -86,12 +94,16 @@ fn recovered_backup_refuses_former_members_and_other_recoveries() {
 fn recovery_refuses_the_stored_name_and_a_store_without_state() {
     let mut cluster = Cluster::new(1, Place::Memory);
     cluster.start(2, Node::join).unwrap();
+
+    // The configuration still has the name of the old cluster.
     assert_refused(cluster.start(1, Node::recover), InvalidInput, "new one");
 
+    // Node 2 has joined but never received a snapshot, and node 3 has never run.
     cluster.setup.config.cluster = "new".to_owned();
     assert_refused(cluster.start(2, Node::recover), NotFound, "no state");
     assert_refused(cluster.start(3, Node::recover), NotFound, "no state");
 
+    // After a recovery, the new name is the stored one, so a second recovery is refused.
     cluster.start(1, Node::recover).unwrap();
     assert_refused(cluster.start(1, Node::recover), InvalidInput, "::restart");
 }
@@ -103,6 +115,8 @@ fn recovery_refuses_the_stored_name_and_a_store_without_state() {
 fn interrupted_recovery_can_only_be_repeated() {
     for place in PLACES {
         let mut cluster = survivor(place);
+
+        // `step` counts `steps_left` down, and panics when no step is left.
         let steps_left = Rc::new(Cell::new(0));
         let left = Rc::clone(&steps_left);
         let step = move || {
@@ -123,7 +137,9 @@ fn interrupted_recovery_can_only_be_repeated() {
             let step = step.clone();
             let recover = || {
                 cluster.start(1, |storage, config, mut machine| {
-                    // An earlier index is that of the restore, before which nothing has changed.
+                    // Interrupt only the uncommitted commands, which follow index 5. An earlier
+                    // index may belong to the restore of the machine. The recovery has not marked
+                    // the store by then, so `restart` would still succeed.
                     machine.on_change = Box::new(move |index| {
                         if index > 5 {
                             step()

@@ -1,7 +1,7 @@
 //! A state machine of counters, with its data in any location.
 //!
-//! A snapshot is a line of JSON, and ballast that gives the state its size. In the store, a restore
-//! writes this ballast as rows.
+//! A snapshot is a line of JSON, followed by *ballast*: padding that simulates a large state. If
+//! the data is in the store, a restore writes as many bytes there, as rows of `ROW_BYTES`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -26,13 +26,15 @@ pub const PLACES: [Place; 4] = [
 /// store, the command `large` also adds a row of a MiB.
 pub type Counters = BTreeMap<String, u64>;
 
+/// The place where a machine keeps its counters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Place {
     Memory,
     Store,
-    /// Without a sync, only every third index reaches the file.
+    /// A file outside the store. The machine writes it at each `sync`, and otherwise only at every
+    /// third index, so a stop can lose the latest commands.
     File,
-    /// The same, for a machine that does not implement `sync`.
+    /// Like `File`, but the machine cannot sync on request.
     UnsyncedFile,
 }
 
@@ -46,7 +48,7 @@ pub struct Machine {
     /// The ballast in all snapshots since the start.
     pub snapshot_bytes: Cell<u64>,
     pub restores: u32,
-    /// Replaces the location that fits the place.
+    /// The location that the machine reports instead of its true one.
     pub wrong_location: Option<DataLocation>,
     /// Runs before and after each change, with its index.
     pub on_change: Box<dyn Fn(u64)>,
@@ -102,6 +104,7 @@ impl Machine {
         Ok(())
     }
 
+    /// Records that the data has reached `index`, and writes the file if that is due.
     fn changed(&mut self, index: u64, syncs: bool) {
         (self.on_change)(index);
         self.index = index;
@@ -147,7 +150,7 @@ impl StateMachine for Machine {
         let counters = self.read(context.stored()?);
         writeln!(out, "{}", serde_json::to_string(&counters)?)?;
 
-        // A plain node takes the ballast for white space.
+        // The ballast consists of spaces, so that a plain node can parse the snapshot as JSON.
         let ballast = (self.ballast)(counters.values().sum());
         for _ in 0..ballast / ROW_BYTES {
             out.write_all(&[b' '; ROW_BYTES as usize])?;

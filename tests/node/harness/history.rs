@@ -81,10 +81,12 @@ impl History {
         self.configurations.range(..=index).next_back().unwrap().1
     }
 
+    /// Returns the highest committed index, which at first is that of the bootstrap snapshot.
     pub fn committed(&self) -> u64 {
         self.entries.last_key_value().map_or(1, |(index, _)| *index)
     }
 
+    /// Records an entry that a node has committed, and checks invariant 1.
     pub fn on_committed(&mut self, entry: &Entry) {
         assert!(entry.index <= self.committed() + 1, "the history has a gap");
         if let Some(known) = self.entries.insert(entry.index, entry.clone()) {
@@ -107,6 +109,7 @@ impl History {
             .extend(changed.map(|members| (entry.index, sorted(members))));
     }
 
+    /// Records the term, vote and acknowledgement in a message, and checks invariants 3 and 4.
     pub fn on_sent(&mut self, id: u64, message: &Message, storage: &RaftMachineStorage) {
         let term = message.term;
         let mut index = 0;
@@ -133,6 +136,7 @@ impl History {
         *promise = (term, index).max(*promise);
     }
 
+    /// Checks invariants 4 and 5 on the store of a node that has just started.
     pub fn check_start(&self, id: u64, storage: &RaftMachineStorage) {
         let state = storage.hard_state();
         let end = storage.log_range().end;
@@ -154,6 +158,8 @@ impl History {
         assert!(changes <= 1, "node {id} has {changes} uncommitted changes");
     }
 
+    /// Checks that no other node has led in the term of this one (invariant 3). A leader counts
+    /// once an entry of its term is durable.
     pub fn check_role(&mut self, node: &RawNode<RaftMachineStorage>) {
         let raft = &node.raft;
         if raft.state == StateRole::Leader
@@ -164,6 +170,7 @@ impl History {
         }
     }
 
+    /// Checks invariant 2. `counters` is the node's data, which is at `index`.
     pub fn check_state(
         &mut self,
         node: &RawNode<RaftMachineStorage>,
@@ -192,6 +199,7 @@ impl History {
         );
     }
 
+    /// Returns the expected data after all committed commands up to `index`.
     fn counters_at(&self, index: u64) -> Counters {
         let mut counters = Counters::new();
         for (_, entry) in self.entries.range(..=index) {

@@ -28,6 +28,7 @@ pub struct Shared {
     pub network: RefCell<Network>,
     /// The outcomes of a cluster without a history.
     pub outcomes: RefCell<BTreeMap<RequestId, Outcome<(u64, u64)>>>,
+    /// How often each kind of event has happened in a random run.
     pub events: RefCell<BTreeMap<&'static str, u64>>,
 }
 
@@ -47,15 +48,17 @@ pub struct Member {
     initial_members: Option<Vec<u64>>,
     shared: Rc<Shared>,
     rng: Rng,
-    /// Whether the node runs the asynchronous example. A later start may adopt its store.
+    /// Whether the node is the plain `RawNode` of `examples/embed_async.rs`. At a later start, a
+    /// `DurableNode` may adopt its store.
     is_plain: bool,
     pub setup: Setup,
     pub running: Option<Running>,
+    /// The applied index at which the history has last checked the node's data.
     checked_index: Option<u64>,
     /// The store, which can outlive its node.
     probe: Option<Rc<Probe>>,
     is_disk_full: bool,
-    /// The number of stop points after which the node stops.
+    /// The number of stop points (see [`Probe`]) after which the node stops.
     pub stops_after: Option<u32>,
     pub dir: PathBuf,
     /// The file of external data.
@@ -105,6 +108,8 @@ impl Member {
     /// Creates the store for a random kind of node, which [`start`](Self::start) runs.
     pub fn create(&mut self, initial_members: Option<&[u64]>, mut rng: Rng) {
         let create = || RaftMachineStorage::create(&self.dir, self.setup.options.clone()).unwrap();
+
+        // Sometimes create the store twice, as after a first start that was interrupted.
         if rng.u8(..16) == 0 {
             create();
             self.shared.count("repeated creations");
@@ -134,10 +139,13 @@ impl Member {
             Probe::new(storage.unwrap(), self.shared.history.clone())
         }));
 
+        // Each start draws new limits, so that messages and Readies have one entry or many.
         let mut config = self.config();
         config.raft.max_size_per_msg = self.rng.choice([0, 100_000]).unwrap();
         config.raft.max_committed_size_per_ready = self.rng.choice([1, u64::MAX]).unwrap();
         config.in_flight_bytes = self.rng.choice([0, 500, config.in_flight_bytes]).unwrap();
+
+        // One in eight starts turns a plain node into a `DurableNode`.
         self.is_plain &= self.rng.u8(..8) != 0;
 
         let mut points = self.stops_after;
@@ -160,6 +168,7 @@ impl Member {
         }
     }
 
+    /// Starts the node with the constructor that fits the contents of its store.
     fn start_on(&self, probe: &Rc<Probe>, config: NodeConfig) -> Result<Running> {
         let storage = probe.storage.clone();
         if self.is_plain {
@@ -191,7 +200,7 @@ impl Member {
     }
 
     pub fn tick(&mut self) {
-        // raft-rs draws the timeout without a seed.
+        // raft-rs draws its election timeout without a seed. Draw it here, so that runs repeat.
         let ticks = self.setup.config.raft.election_tick;
         let timeout = self.rng.usize(ticks..2 * ticks);
         self.input(|node| {
@@ -200,7 +209,10 @@ impl Member {
         });
     }
 
-    /// A plain node first learns of the end of at most `writes` submitted writes.
+    /// Lets a running node handle its Readies, and checks the results against the history, if any.
+    ///
+    /// A plain node writes asynchronously, and is first notified of at most `writes` completed
+    /// writes. A `DurableNode` ignores this number.
     pub fn handle_readies(&mut self, writes: usize) {
         let (Some(running), Some(probe), shared) = (&mut self.running, &self.probe, &self.shared)
         else {
@@ -243,7 +255,9 @@ impl Member {
                 assert!(self.is_disk_full && is_fatal, "node {}: {error}", self.id);
                 self.shared.count("failed writes");
                 self.running = None;
-                // A hasty application starts the node again without a new open.
+
+                // An application might start the node again without reopening the store. That start
+                // must fail, because the failed write has poisoned the store.
                 self.start();
                 assert!(
                     self.running.is_none(),
@@ -277,7 +291,8 @@ impl Member {
         self.is_disk_full = false;
     }
 
-    /// Ends the node alone, which is cheap, or its process or machine.
+    /// Drops a node that has stopped at a stop point. Its store usually stays open, which is fast.
+    /// One in eight stops also simulates a kill or a power cut.
     fn stop(&mut self) {
         self.running = None;
         if self.rng.u8(..8) == 0 {
@@ -287,7 +302,8 @@ impl Member {
         }
     }
 
-    /// Replaces the directory by its state after a kill, or after a power cut that loses unsynced writes.
+    /// Replaces the directory by its state after a kill, or after a power cut that loses unsynced
+    /// writes.
     pub fn crash(&mut self) {
         let Some(probe) = self.probe.take() else {
             return;
@@ -299,7 +315,8 @@ impl Member {
         let (synced_wal, synced) = probe.synced();
         let wal = wal_files(&image).pop().unwrap();
         let len = wal.metadata().unwrap().len();
-        if synced_wal.file_name() == wal.file_name() && synced < len && self.rng.u8(..4) != 0 {
+        let has_unsynced_writes = synced_wal.file_name() == wal.file_name() && synced < len;
+        if has_unsynced_writes && self.rng.u8(..4) != 0 {
             let wal = File::options().write(true).open(wal).unwrap();
             wal.set_len(self.rng.u64(synced..len)).unwrap();
             self.shared.count("power cuts that lost writes");

@@ -1,5 +1,11 @@
 //! A cluster of `DurableNode`s in one thread. Its stores are real, and its clock and links are
 //! simulated. Calls of a node take no time.
+//!
+//! A new cluster has the voters 1 to n, and node 1 leads it in term 2. The bootstrap snapshot has
+//! index 1 and the leader's empty entry index 2, so the first proposal of a test gets index 3.
+//!
+//! Time passes only when a test advances it, in ticks or in simulated seconds. With the default
+//! options, one second is 20 ticks, which is one election timeout.
 #![allow(dead_code, reason = "two test programs use different parts")]
 
 pub mod counters;
@@ -36,10 +42,20 @@ use crate::common::deadline::LoopDeadline;
 
 pub type Node = DurableNode<Machine>;
 
-/// With the default options, an election timeout is a second.
+/// The simulated time between two ticks of a node.
 pub const TICK: Duration = Duration::from_millis(50);
 const STEPS_PER_TICK: u32 = 5;
 const STEPS_PER_SECOND: u64 = 100;
+
+/// The default interval between the heartbeats of a leader.
+pub const HEARTBEAT_TICKS: usize = 2;
+/// The default election timeout. A follower campaigns after one to two times as many ticks.
+pub const ELECTION_TICKS: usize = 20;
+/// The time after which a request ends without a result, with the default options.
+pub const REQUEST_TIMEOUT_TICKS: usize = 4 * ELECTION_TICKS;
+
+/// The index of the first proposal in a new cluster.
+pub const FIRST_PROPOSAL_INDEX: u64 = 3;
 
 pub struct Cluster {
     /// All nodes that were ever created, also the stopped ones.
@@ -76,7 +92,7 @@ pub struct Tally {
     pub busy: u64,
     pub storage_full: u64,
     pub no_leader: u64,
-    /// Includes reads.
+    /// The dropped writes and the dropped reads.
     pub dropped: u64,
     pub unknown: u64,
 }
@@ -105,10 +121,17 @@ impl Cluster {
         }
     }
 
+    /// Returns a running cluster that node 1 leads. Its machines keep their data in `place`.
     pub fn new(voters: u64, place: Place) -> Self {
         Cluster::with(voters, Setup::new(place))
     }
 
+    /// Returns a cluster whose nodes the test starts itself.
+    pub fn without_nodes(place: Place) -> Self {
+        Cluster::new(0, place)
+    }
+
+    /// Returns a running cluster that node 1 leads, with the options of `setup`.
     pub fn with(voters: u64, setup: Setup) -> Self {
         let mut cluster = Cluster::empty(setup, None);
         cluster.bootstrap(voters);
@@ -151,7 +174,8 @@ impl Cluster {
         RaftMachineStorage::open_or_create(self.dir(id), self.setup.options.clone()).unwrap()
     }
 
-    /// Stops a node if it runs, and starts it by this call. A refused start must write nothing.
+    /// Stops a node if it runs, and starts it with the constructor `start`, such as
+    /// `Node::restart`. Asserts that a failed start has written nothing, unless the disk is full.
     pub fn start(
         &mut self,
         id: u64,
@@ -174,7 +198,8 @@ impl Cluster {
 
         // Distinct timeouts make the elections repeatable.
         let mut node = started?;
-        node.set_election_timeout(20 + 2 * id as usize).unwrap();
+        node.set_election_timeout(ELECTION_TICKS + 2 * id as usize)
+            .unwrap();
         member.run(node);
         Ok(())
     }
@@ -183,6 +208,7 @@ impl Cluster {
         self.member(id).close();
     }
 
+    /// Stops a node and deletes its store.
     pub fn lose_store(&mut self, id: u64) {
         self.stop(id);
         std::fs::remove_dir_all(self.dir(id)).unwrap();
@@ -204,12 +230,14 @@ impl Cluster {
         leaders.max_by_key(|raft| raft.term).map(|raft| raft.id)
     }
 
-    /// Returns the number of commands in the data of a node.
+    /// Returns the number of commands that the machine of node `id` contains.
     pub fn count(&self, id: u64) -> u64 {
         let (_, counters) = self.members[&id].running.as_ref().unwrap().data();
         counters.values().sum()
     }
 
+    /// Returns the outcome of a request, or `None` while it is pending. The output of an applied
+    /// command is its index and the new value of its counter.
     pub fn outcome(&self, request: RequestId) -> Option<Outcome<(u64, u64)>> {
         self.shared.outcomes.borrow().get(&request).cloned()
     }
@@ -223,6 +251,7 @@ impl Cluster {
         self.network().cut_off = ids.iter().copied().collect();
     }
 
+    /// Lets the network lose each message for which `filter` is true. Replaces an earlier filter.
     pub fn lose(&self, filter: impl FnMut(&Envelope) -> bool + 'static) {
         self.network().loses = Some(Box::new(filter));
     }
@@ -257,7 +286,8 @@ impl Cluster {
         has_arrived
     }
 
-    /// Exchanges messages until none arrives without a passing of time.
+    /// Exchanges messages until no more arrive. No time passes, so messages on slow links stay in
+    /// transit.
     pub fn settle(&mut self) {
         let deadline = LoopDeadline::start("no message is left");
         while self.exchange() {
@@ -287,14 +317,22 @@ impl Cluster {
         self.settle();
     }
 
-    pub fn wait(&mut self, seconds: u64) {
+    /// Lets simulated time pass on all nodes and links.
+    pub fn wait_seconds(&mut self, seconds: u64) {
         (0..seconds * STEPS_PER_SECOND).for_each(|_| self.step());
     }
 
-    /// Offers a load. The result also takes all outcomes from before the call.
+    /// Calls [`wait_seconds`](Self::wait_seconds).
+    pub fn wait(&mut self, seconds: u64) {
+        self.wait_seconds(seconds);
+    }
+
+    /// Offers `load` to the leader for some simulated seconds, and counts the results. The tally
+    /// includes the outcomes of earlier requests, which `outcome` then no longer returns.
     pub fn run(&mut self, seconds: u64, load: Load) -> Tally {
         let mut tally = Tally::default();
         for step in 0..seconds * STEPS_PER_SECOND {
+            // The numbers of the requests that fall into this step, at `rate` per second.
             let due = |rate| rate * step / STEPS_PER_SECOND..rate * (step + 1) / STEPS_PER_SECOND;
             for _ in due(load.writes_per_second) {
                 self.offer(command(load.command_bytes), &mut tally);
@@ -319,6 +357,7 @@ impl Cluster {
         tally
     }
 
+    /// Proposes a command on the current leader, and counts a refusal in `tally`.
     fn offer(&mut self, command: Vec<u8>, tally: &mut Tally) {
         let Some(leader) = self.leader() else {
             tally.no_leader += 1;
@@ -333,16 +372,18 @@ impl Cluster {
         }
     }
 
+    /// Proposes one command on node `id`, and delivers the resulting messages.
     pub fn propose(&mut self, id: u64) -> RequestId {
         let request = self.node(id).propose("x").unwrap();
         self.settle();
         request
     }
 
-    /// Lets node 1 complete a configuration change.
+    /// Lets node 1 complete a configuration change. A few heartbeats follow the proposal, so that a
+    /// new member can catch up.
     pub fn change(&mut self, action: ConfChangeType, id: u64) {
         let request = self.node(1).change_members(&[(action, id)]).unwrap();
-        self.tick(&[1], 10);
+        self.tick(&[1], 5 * HEARTBEAT_TICKS);
         assert_eq!(self.outcome(request), Some(Outcome::MembersChanged));
     }
 }

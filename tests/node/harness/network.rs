@@ -30,6 +30,7 @@ impl Links {
 pub struct Traffic {
     pub messages: u64,
     pub bytes: u64,
+    /// The number of messages that contain entries.
     pub with_entries: u64,
     pub snapshots: u64,
     pub peak_queue_bytes: u64,
@@ -54,6 +55,8 @@ pub struct Network {
 }
 
 impl Network {
+    /// Counts a message as traffic, and schedules its arrival unless the filter or a full queue
+    /// drops it.
     pub fn send(&mut self, from: u64, envelope: Envelope) {
         let to = envelope.to();
         let bytes = envelope.to_bytes().unwrap();
@@ -66,6 +69,7 @@ impl Network {
             return;
         }
 
+        // A link transfers one message at a time, so this one waits for the earlier ones.
         let link = (
             from,
             to,
@@ -82,6 +86,7 @@ impl Network {
             *busy_until += Duration::from_secs_f64(bytes.len() as f64 / speed as f64);
         }
 
+        // The receiver gets a decoded copy, as it would from a real transport.
         let arrival = *busy_until + self.links.latency;
         drop(envelope);
         self.schedule(from, Envelope::from_bytes(&bytes).unwrap(), arrival);

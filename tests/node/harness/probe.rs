@@ -10,13 +10,18 @@ use raft_rocks::RaftMachineStorage;
 use super::history::History;
 use crate::common::{logging, sync_marker_file, wal_files_in};
 
-/// The content of the sync marker, and the newest WAL with its length after the sync that it records.
+/// The last observed sync: the content of the sync marker, the newest WAL at that time, and the
+/// length of that WAL.
 type Synced = (Vec<u8>, PathBuf, u64);
 
+/// The payload of the panic that stops a node at a stop point.
 struct Stopped;
 
-/// An open store. Its node passes a stop point at each message, at each change of its data, and at
-/// each log line of `DurableNode`, which separate its writes. Without a history, it has no such points.
+/// An open store, with the means to stop its node in the middle of a call.
+///
+/// A *stop point* is a moment at which the test can stop the node by a panic. The node passes one
+/// at each message that it sends, at each change of its data, and at the log lines that
+/// `DurableNode` emits between its writes. A cluster without a history has no stop points.
 pub struct Probe {
     pub storage: RaftMachineStorage,
     history: Option<Rc<RefCell<History>>>,
@@ -39,7 +44,8 @@ impl Probe {
         })
     }
 
-    /// Runs calls of the node, and counts `points` down. Returns `None` if the node has stopped.
+    /// Runs `calls`, in which the node passes at most `points` stop points and stops at the next.
+    /// Subtracts the passed ones from `points`. Returns `None` if the node has stopped.
     pub fn stoppable<T>(
         self: &Rc<Self>,
         points: &mut Option<u32>,
@@ -65,14 +71,17 @@ impl Probe {
         }
     }
 
-    /// Reports the entries up to `committed` or the stored commit index, and may stop the node.
+    /// Reports the newly committed entries to the history, and stops the node if it has no stop
+    /// points left. `committed` is an index that the caller knows to be committed, or 0 to rely on
+    /// the stored commit index alone.
     pub fn stop_point(&self, committed: u64) {
         let Some(history) = &self.history else {
             return;
         };
 
-        // The previous call may have synced, and the next one may append to the WAL.
+        // If the node has just synced, record the WAL's length before the next write adds to it.
         self.synced();
+
         let first = self.storage.log_range().start.max(self.reported.get() + 1);
         let last = committed.max(self.storage.hard_state().commit);
         if first <= last {
@@ -89,10 +98,12 @@ impl Probe {
         }
     }
 
-    /// Returns the WAL of the last sync, and the length that a power cut leaves of it at least.
+    /// Returns the WAL of the last sync, and the length of its part that survives any power cut.
     pub fn synced(&self) -> (PathBuf, u64) {
         let database = self.storage.store().database();
-        // The statistics of the group commit lack the syncs that precede the drop of a segment.
+
+        // A changed sync marker reveals a new sync. The statistics of the group commit would not
+        // do, because they lack the syncs that precede the drop of a segment.
         let marker = std::fs::read(sync_marker_file(database.path().parent().unwrap())).unwrap();
         let known = self.synced.take().filter(|known| known.0 == marker);
         let (marker, wal, len) = known.unwrap_or_else(|| {

@@ -21,7 +21,8 @@ type Ended = Vec<(RequestId, Outcome<(u64, u64)>)>;
 pub enum Running {
     /// A `DurableNode` with its pending requests.
     Durable(Box<DurableNode<Machine>>, BTreeMap<RequestId, Request>),
-    /// The node of the asynchronous example, with the ended writes that it does not know of yet.
+    /// The plain `RawNode` of `examples/embed_async.rs`, the channel on which the store reports
+    /// completed writes, and the reports that the test has not passed to the node yet.
     Plain(Box<embed_async::Node>, Receiver<Written>, VecDeque<Written>),
 }
 
@@ -94,7 +95,8 @@ impl Running {
 
     pub fn step(&mut self, envelope: Envelope) {
         match self {
-            // The next write fails too, and is checked.
+            // An injected fault can fail the step. The next `handle_readies` then fails too, and
+            // `Member` checks that error.
             Durable(node, _) => node
                 .step(envelope)
                 .unwrap_or_else(|e| assert_eq!(e.kind(), ErrorKind::Failed, "{e}")),
@@ -111,7 +113,8 @@ impl Running {
         }
     }
 
-    /// A plain node proposes only the first change, in the older format.
+    /// Proposes a configuration change. A plain node proposes only the first of `changes`, as a
+    /// `ConfChange` instead of a `ConfChangeV2`.
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) {
         match self {
             Durable(node, requests) => {
@@ -122,7 +125,15 @@ impl Running {
                 let mut change = ConfChange::default();
                 change.node_id = id;
                 change.set_change_type(action);
-                let has_state = node.raw.raft.prs().get(id).is_some_and(|it| it.matched > 0);
+
+                // raft-rs lacks the checks of `DurableNode`, so skip the changes that could leave
+                // the group unable to elect a leader.
+                let has_state = node
+                    .raw
+                    .raft
+                    .prs()
+                    .get(id)
+                    .is_some_and(|progress| progress.matched > 0);
                 if (has_state || action != ConfChangeType::AddNode)
                     && can_elect_after(&node.raw, &change)
                 {
@@ -138,7 +149,7 @@ impl Running {
         }
     }
 
-    /// Handles all Readies. A plain node first learns of the end of at most `writes` writes.
+    /// Handles all Readies. A plain node is first notified of at most `writes` completed writes.
     pub fn handle_readies(
         &mut self,
         probe: &Probe,
@@ -182,10 +193,13 @@ fn can_elect_after(leader: &RawNode<RaftMachineStorage>, change: &ConfChange) ->
         voters.push(change.node_id);
     }
 
+    // Index 1 is the bootstrap snapshot, so entries begin above it.
     let has_entries = |id: &&u64| **id == raft.id || raft.prs().get(**id).unwrap().matched > 1;
     voters.is_empty() || voters.iter().filter(has_entries).count() >= raft::majority(voters.len())
 }
 
+/// Describes a proposal that `node` has just accepted, so that the history can check its outcome.
+/// Returns `None` after an expected refusal.
 fn proposal(
     result: raft_rocks::Result<RequestId>,
     node: &DurableNode<Machine>,

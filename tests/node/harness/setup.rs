@@ -18,6 +18,7 @@ pub fn is_full_size() -> bool {
     var("RAFT_ROCKS_FULL_SIZE").unwrap_or(false)
 }
 
+/// Returns a sixteenth of a size or rate, or all of it with `RAFT_ROCKS_FULL_SIZE=true`.
 pub fn scaled(full_size: u64) -> u64 {
     if is_full_size() {
         full_size
@@ -30,9 +31,10 @@ pub fn scaled(full_size: u64) -> u64 {
 pub struct Setup {
     pub place: Place,
     pub options: StoreOptions,
-    /// Each node replaces the id.
+    /// The configuration of all nodes. Each node replaces the id in it by its own.
     pub config: NodeConfig,
-    /// Returns the bytes of the state in addition to its counters, after a number of commands.
+    /// Returns the bytes of padding in a snapshot, given the number of applied commands. This
+    /// padding simulates a large state.
     pub ballast: fn(u64) -> u64,
 }
 
@@ -46,6 +48,7 @@ impl Setup {
         }
     }
 
+    /// Returns the setup for a test of loads, in which the node's limits in bytes are [`scaled`].
     pub fn scaled(place: Place, ballast: fn(u64) -> u64) -> Self {
         let mut options = if is_full_size() {
             StoreOptions::default()
