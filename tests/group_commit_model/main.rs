@@ -3,6 +3,9 @@
 //!
 //! `RAFT_ROCKS_SHUTTLE_SCHEDULES` sets the schedules per case (3,000), and `RAFT_ROCKS_SEED`
 //! repeats them. A failure also prints its schedule.
+//!
+//! Each test passes one list of writes per thread to `explore`, which checks the invariants that
+//! `queue.rs` lists. The number in each write is its size in bytes.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -28,21 +31,26 @@ use shuttle::scheduler::{PctScheduler, RandomScheduler};
 use shuttle::{Config, Runner, thread};
 use waiters::Size;
 
+/// The capacity of the queue.
 const BYTES_MAX: usize = 100;
 
-/// The number of a thread, and of its write.
+/// Identifies a write by the number of its thread, and its position in that thread's script.
 type Id = (usize, usize);
 
 #[derive(Clone, Debug, PartialEq)]
 enum Failure {
+    /// The error of the write or sync that has failed.
     Cause,
+    /// The error of all further requests after that failure.
     Refusal,
 }
 
-/// A journal in memory. The operation with the number `fails_at` fails.
+/// A journal in memory. Its writes and syncs are numbered from 1, and the one with the number
+/// `fails_at` fails.
 struct Memory {
     scripts: Scripts,
     state: sync::Mutex<Disk>,
+    /// Stands for the lock of a Raft group to which several threads write.
     group: sync::Mutex<()>,
     fails_at: usize,
 }
@@ -50,6 +58,7 @@ struct Memory {
 #[derive(Default)]
 struct Disk {
     written: Vec<Id>,
+    /// The number of writes at the start of `written` that a sync has covered.
     durable: usize,
     operations: usize,
     writing: bool,
@@ -57,7 +66,8 @@ struct Disk {
 }
 
 impl Memory {
-    fn begin(&self, disk: &mut Disk) -> Result<(), Failure> {
+    /// Counts a write or a sync, and fails it if its number is `fails_at`.
+    fn count_operation(&self, disk: &mut Disk) -> Result<(), Failure> {
         disk.operations += 1;
         if disk.operations == self.fails_at {
             return Err(Failure::Cause);
@@ -79,7 +89,7 @@ impl Journal for Arc<Memory> {
 
         let mut disk = self.state.lock();
         disk.writing = false;
-        self.begin(&mut disk)?;
+        self.count_operation(&mut disk)?;
         disk.written.extend(changes);
         Ok(())
     }
@@ -94,7 +104,7 @@ impl Journal for Arc<Memory> {
 
         let mut disk = self.state.lock();
         disk.syncing = false;
-        self.begin(&mut disk)?;
+        self.count_operation(&mut disk)?;
         disk.durable = covered;
         Ok(())
     }
@@ -103,7 +113,8 @@ impl Journal for Arc<Memory> {
         Failure::Refusal
     }
 
-    /// Then either thread may write the requests that arrive during a sync.
+    /// Always enables the overlap thread, so that either it or the committer may write the requests
+    /// that arrive during a sync.
     fn outlasts_sync(&self, _requests: usize) -> bool {
         true
     }
@@ -113,6 +124,8 @@ impl Journal for Arc<Memory> {
         round < 1
     }
 
+    /// Checks the queue's capacity. Only a single oversized write and the unbounded writes may
+    /// exceed it.
     fn backlog_is(&self, backlog: queue::Backlog) {
         let mut bounded = BYTES_MAX;
         let mut unbounded = 0;
@@ -126,16 +139,20 @@ impl Journal for Arc<Memory> {
     }
 }
 
+/// The way in which a thread passes a write to the queue.
 #[derive(Clone, Copy)]
 enum Way {
+    /// Blocks until the write has its result.
     Commit,
+    /// Queues the write with a callback for its result.
     Submit,
-    /// Submits the write without waiting for room.
+    /// Submits the write without waiting for queue capacity.
     Unbounded,
-    /// Submits the write, then returns the room of another one, as if that were refused after its wait.
-    Release,
+    /// Submits the write. Then reserves capacity again and releases it unused, like a writer whose
+    /// batch is refused after its wait.
+    SubmitAndRelease,
     /// Submits the write, and waits until it is in the journal.
-    Attend,
+    SubmitAndWait,
 }
 
 /// The writes of each thread.
@@ -150,31 +167,44 @@ struct Write {
     shares_group: bool,
 }
 
-const fn write(way: Way, sync: bool, bytes: usize) -> Write {
+/// Returns a write of `bytes` whose acknowledgement has to wait for a sync.
+const fn synced(way: Way, bytes: usize) -> Write {
     Write {
         way,
-        sync,
+        sync: true,
         bytes,
         shares_group: false,
     }
 }
 
-const fn shared(way: Way, bytes: usize) -> Write {
+const fn unsynced(way: Way, bytes: usize) -> Write {
+    Write {
+        sync: false,
+        ..synced(way, bytes)
+    }
+}
+
+const fn synced_in_shared_group(way: Way, bytes: usize) -> Write {
     Write {
         shares_group: true,
-        ..write(way, true, bytes)
+        ..synced(way, bytes)
     }
 }
 
 /// Results of writes, in the order of their acknowledgement.
 type Ends = sync::Mutex<Vec<(Id, Result<(), Failure>)>>;
 
+/// The results and tickets that the queue has returned.
 struct Answers {
+    /// The results that callbacks have received, for all threads together.
     callbacks: Ends,
+    /// All results, by the thread that made the write.
     threads: Vec<Ends>,
     tickets: sync::Mutex<Vec<(u64, Id)>>,
 }
 
+/// Checks that an acknowledged write is in the journal, and that it and all earlier writes are
+/// durable if they asked for a sync.
 fn check_answer(memory: &Memory, id: Id, write: Write, result: &Result<(), Failure>) {
     let disk = memory.state.lock();
     let place = disk.written.iter().position(|written| *written == id);
@@ -194,15 +224,16 @@ fn check_answer(memory: &Memory, id: Id, write: Write, result: &Result<(), Failu
     }
 }
 
-/// Checks that a written request and all earlier ones are in the journal.
+/// Checks `written`, the result of `wait_written(ticket)`. If it is true, this request and all
+/// earlier ones must be in the journal. Otherwise the journal must have failed.
 fn check_written(memory: &Memory, answers: &Answers, ticket: u64, written: bool) {
     let disk = memory.state.lock();
     let failed = memory.fails_at != 0 && disk.operations >= memory.fails_at;
     assert!(written || failed, "the wait ended without a failure");
-    for (of, id) in answers.tickets.lock().iter() {
+    for (other_ticket, id) in answers.tickets.lock().iter() {
         let is_there = disk.written.contains(id);
         assert!(
-            !written || *of > ticket || is_there,
+            !written || *other_ticket > ticket || is_there,
             "{id:?} is not written"
         );
     }
@@ -267,6 +298,7 @@ fn run(scripts: &Scripts, fails_at: usize) {
     );
 }
 
+/// Passes one write to the queue, and checks and records its result.
 fn play(
     queue: &CommitQueue<Arc<Memory>>,
     memory: &Arc<Memory>,
@@ -281,7 +313,7 @@ fn play(
             is_bounded: !matches!(write.way, Way::Unbounded),
         },
         sync: write.sync,
-        caller_writes: matches!(write.way, Way::Attend),
+        caller_writes: matches!(write.way, Way::SubmitAndWait),
     };
     let size = request.size;
     let answered = {
@@ -301,7 +333,7 @@ fn play(
         &own
     };
 
-    // The order of `RaftLog::begin`.
+    // Reserve capacity before locking the group, in the same order as the store.
     if let Err(refused) = queue.reserve(size) {
         return drop(answered(Err(refused)));
     }
@@ -312,7 +344,7 @@ fn play(
             let result = queue.commit(request).map(|_| ());
             let _ = answered(result);
         }
-        Way::Submit | Way::Unbounded | Way::Release | Way::Attend => {
+        Way::Submit | Way::Unbounded | Way::SubmitAndRelease | Way::SubmitAndWait => {
             let all = Arc::clone(answers);
             let told = answered.clone();
             let refused = answered;
@@ -323,7 +355,7 @@ fn play(
             match queue.enqueue(request, Box::new(callback)) {
                 Ok(ticket) => {
                     answers.tickets.lock().push((ticket, id));
-                    if matches!(write.way, Way::Attend) {
+                    if matches!(write.way, Way::SubmitAndWait) {
                         let written = queue.wait_written(ticket);
                         check_written(memory, answers, ticket, written);
                     }
@@ -331,13 +363,15 @@ fn play(
                 Err((refusal, _)) => drop(refused(Err(refusal))),
             }
             drop(locked);
-            if matches!(write.way, Way::Release) && queue.reserve(size).is_ok() {
+            if matches!(write.way, Way::SubmitAndRelease) && queue.reserve(size).is_ok() {
                 queue.release(size);
             }
         }
     }
 }
 
+/// Checks the number and order of all results after the close. `closed` is the result of the
+/// committer's last sync.
 fn check_end(scripts: &Scripts, memory: &Memory, answers: &Answers, closed: Result<(), Failure>) {
     let disk = memory.state.lock();
     for (at, script) in scripts.iter().enumerate() {
@@ -351,7 +385,7 @@ fn check_end(scripts: &Scripts, memory: &Memory, answers: &Answers, closed: Resu
 
     let callbacks = answers.callbacks.lock();
     let tickets = answers.tickets.lock();
-    let tickets: HashMap<Id, u64> = tickets.iter().map(|(of, id)| (*id, *of)).collect();
+    let tickets: HashMap<Id, u64> = tickets.iter().map(|(ticket, id)| (*id, *ticket)).collect();
     for (before, after) in callbacks.iter().zip(callbacks.iter().skip(1)) {
         assert!(tickets[&before.0] < tickets[&after.0], "callbacks in order");
         assert!(before.1.is_ok() || after.1.is_err(), "Ok after a failure");
@@ -373,7 +407,8 @@ fn check_end(scripts: &Scripts, memory: &Memory, answers: &Answers, closed: Resu
     }
 }
 
-/// Runs each case without a failure, and with each of the first operations failing.
+/// Runs one thread per script under many schedules: first without a failure, and then with a
+/// failure of each of the first six writes or syncs of the journal.
 fn explore(scripts: Vec<Vec<Write>>) {
     let scripts = Arc::new(scripts);
     let schedules = var("RAFT_ROCKS_SHUTTLE_SCHEDULES").unwrap_or(3_000);
@@ -381,64 +416,66 @@ fn explore(scripts: Vec<Vec<Write>>) {
     println!("RAFT_ROCKS_SEED={seed}, {schedules} schedules");
 
     for fails_at in 0..=6 {
+        // The seven values of `fails_at` share the schedules, and each scheduler gets half.
         let share = schedules / 7;
         let random = RandomScheduler::new_from_seed(seed, share / 2 + 1);
         let theirs = Arc::clone(&scripts);
         Runner::new(random, Config::new()).run(move || run(&theirs, fails_at));
 
+        // PCT (probabilistic concurrency testing) looks for bugs that need a few events in a
+        // certain order, here up to four.
         let chosen = PctScheduler::new_from_seed(seed, 4, share / 2 + 1);
         let theirs = Arc::clone(&scripts);
         Runner::new(chosen, Config::new()).run(move || run(&theirs, fails_at));
     }
 }
 
-use Way::{Attend, Commit, Release, Submit, Unbounded};
+use Way::{Commit, Submit, SubmitAndRelease, SubmitAndWait, Unbounded};
 
+/// Three threads make blocking writes, with and without a sync. The queue never fills.
 #[test]
 fn concurrent_blocking_writes_keep_the_invariants() {
     explore(vec![
-        vec![write(Commit, true, 10), write(Commit, true, 10)],
-        vec![write(Commit, true, 10), write(Commit, false, 10)],
-        vec![write(Commit, false, 10), write(Commit, true, 10)],
+        vec![synced(Commit, 10), synced(Commit, 10)],
+        vec![synced(Commit, 10), unsynced(Commit, 10)],
+        vec![unsynced(Commit, 10), synced(Commit, 10)],
     ]);
 }
 
+/// Two threads submit writes with callbacks, while another makes blocking writes. The seven writes
+/// of 10 bytes never fill the queue.
 #[test]
 fn submitted_and_blocking_writes_keep_the_invariants() {
     explore(vec![
-        vec![
-            write(Submit, true, 10),
-            write(Submit, false, 10),
-            write(Submit, true, 10),
-        ],
-        vec![write(Commit, true, 10), write(Commit, false, 10)],
-        vec![write(Submit, false, 10), write(Submit, true, 10)],
+        vec![synced(Submit, 10), unsynced(Submit, 10), synced(Submit, 10)],
+        vec![synced(Commit, 10), unsynced(Commit, 10)],
+        vec![unsynced(Submit, 10), synced(Submit, 10)],
     ]);
 }
 
+/// The writers have to wait for the queue's 100 bytes. One write takes all of them, and one is
+/// larger than the whole queue.
 #[test]
 fn full_queue_keeps_the_invariants() {
     explore(vec![
-        vec![
-            write(Submit, true, 60),
-            write(Submit, true, 60),
-            write(Submit, false, 30),
-        ],
-        vec![write(Submit, true, 150), write(Commit, true, 60)],
-        vec![write(Commit, true, 60), write(Submit, false, 100)],
+        vec![synced(Submit, 60), synced(Submit, 60), unsynced(Submit, 30)],
+        vec![synced(Submit, 150), synced(Commit, 60)],
+        vec![synced(Commit, 60), unsynced(Submit, 100)],
     ]);
 }
 
+/// Some callers wait only until their write is in the journal. They may write it themselves while
+/// the sync of another request runs.
 #[test]
 fn unsynced_and_synced_writes_keep_the_invariants() {
     explore(vec![
         vec![
-            write(Submit, true, 10),
-            write(Attend, false, 10),
-            write(Submit, true, 10),
+            synced(Submit, 10),
+            unsynced(SubmitAndWait, 10),
+            synced(Submit, 10),
         ],
-        vec![write(Attend, false, 60), write(Attend, false, 60)],
-        vec![write(Commit, true, 10), write(Attend, true, 10)],
+        vec![unsynced(SubmitAndWait, 60), unsynced(SubmitAndWait, 60)],
+        vec![synced(Commit, 10), synced(SubmitAndWait, 10)],
     ]);
 }
 
@@ -447,9 +484,9 @@ fn unsynced_and_synced_writes_keep_the_invariants() {
 #[test]
 fn writes_beyond_the_limit_keep_the_invariants() {
     explore(vec![
-        vec![write(Unbounded, true, 90), write(Unbounded, true, 90)],
-        vec![write(Submit, true, 60), write(Submit, false, 150)],
-        vec![write(Attend, false, 150), write(Commit, true, 60)],
+        vec![synced(Unbounded, 90), synced(Unbounded, 90)],
+        vec![synced(Submit, 60), unsynced(Submit, 150)],
+        vec![unsynced(SubmitAndWait, 150), synced(Commit, 60)],
     ]);
 }
 
@@ -458,18 +495,26 @@ fn writes_beyond_the_limit_keep_the_invariants() {
 #[test]
 fn writers_of_every_kind_keep_the_limit() {
     explore(vec![
-        vec![write(Release, true, 60), write(Commit, true, 60)],
-        vec![write(Attend, false, 60), write(Submit, true, 60)],
-        vec![write(Commit, false, 60), write(Release, false, 60)],
+        vec![synced(SubmitAndRelease, 60), synced(Commit, 60)],
+        vec![unsynced(SubmitAndWait, 60), synced(Submit, 60)],
+        vec![unsynced(Commit, 60), unsynced(SubmitAndRelease, 60)],
     ]);
 }
 
+/// Three of four threads need the lock of the same Raft group in addition to queue capacity.
+/// Shuttle fails the test if a schedule leaves all threads blocked.
 #[test]
 fn writers_that_wait_for_room_and_for_one_group_do_not_deadlock() {
     explore(vec![
-        vec![shared(Submit, 150), shared(Unbounded, 90)],
-        vec![shared(Commit, 60), shared(Submit, 30)],
-        vec![write(Submit, true, 60), write(Commit, true, 150)],
-        vec![write(Unbounded, true, 30), shared(Commit, 10)],
+        vec![
+            synced_in_shared_group(Submit, 150),
+            synced_in_shared_group(Unbounded, 90),
+        ],
+        vec![
+            synced_in_shared_group(Commit, 60),
+            synced_in_shared_group(Submit, 30),
+        ],
+        vec![synced(Submit, 60), synced(Commit, 150)],
+        vec![synced(Unbounded, 30), synced_in_shared_group(Commit, 10)],
     ]);
 }
