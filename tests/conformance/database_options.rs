@@ -1,4 +1,8 @@
-//! The options that `open_with_db` accepts, and the evidence for its table.
+//! The options that `open_with_db` accepts in a database of the application.
+//!
+//! `src/rocks/foreign/table.rs` classifies each option of RocksDB. The store refuses a *doubtful*
+//! value unless `accepted_db_options` names the option, and always refuses an *unsafe* one. The
+//! values that the table calls tested run here against the model of the storage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -22,7 +26,8 @@ use table::{Class, classes};
 #[path = "../../src/rocks/foreign/table.rs"]
 mod table;
 
-/// Steps that every value runs before the random ones; `script.rs` of the model explains the bytes.
+/// The fixed steps that run under each set of options, before the random ones. `script.rs` of the
+/// model explains the bytes.
 #[rustfmt::skip]
 const LIFE_CYCLE: [[u8; STEP_BYTES]; 40] = {
     const APPEND_85: [u8; STEP_BYTES] = [0, 0, 0, 0, 255, 0, 120, 0, 0, 0, 0, 0];
@@ -40,7 +45,7 @@ const LIFE_CYCLE: [[u8; STEP_BYTES]; 40] = {
     const KILL: [u8; STEP_BYTES] = [244, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     const DESTROY: [u8; STEP_BYTES] = [254, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     [
-        // The newest log is empty at these opens, and may be a recycled one.
+        // The newest WAL is empty at these opens, and may be a recycled one.
         FLUSH, APPEND_6, FLUSH, CLOSE, CLOSE, APPEND_6, FLUSH, APPEND_6, FLUSH, KILL, APPEND_6, KILL, DESTROY,
         FILL_MEMTABLE, FILL_MEMTABLE, FILL_MEMTABLE, DESTROY, VOTE, CLOSE, DESTROY,
         VOTE, APPEND_85, REPLACE_68, APPEND_6, KILL, REPLACE_4, APPEND_6, FLUSH, SNAPSHOT, COMPACT,
@@ -54,6 +59,8 @@ fn options_files(path: &Path) -> BTreeSet<PathBuf> {
     options.map(|file| file.path()).collect()
 }
 
+/// Edits the newest `OPTIONS` file, from which the store learns the options. The running database
+/// is not affected.
 fn edit_options(path: &Path, edit: impl FnOnce(String) -> String) {
     let file = options_files(path).pop_last().unwrap();
     fs::write(&file, edit(fs::read_to_string(&file).unwrap())).unwrap();
@@ -85,6 +92,7 @@ fn exists(options: &&&str) -> bool {
     name == "row_cache" || classified().any(|(known, _)| known == name)
 }
 
+/// Returns the name of the first option in a text such as `table.name=value;other=value`.
 fn first_name(options: &str) -> &str {
     options
         .trim_start_matches("table.")
@@ -93,6 +101,7 @@ fn first_name(options: &str) -> &str {
         .unwrap()
 }
 
+/// Opens a store in `db`, and accepts the risk of the options in `accepted`.
 fn open(db: &Arc<DB>, accepted: &[&str]) -> raft_rocks::Result<RaftStore> {
     let options = unsynced().with_accepted_db_options(accepted.iter().copied());
     RaftStore::open_or_create_with_db(Arc::clone(db), LOG_FAMILY, options)
@@ -110,11 +119,15 @@ fn refusal(db: &Arc<DB>, name: &str, accepted: &[&str]) -> &'static str {
     field
 }
 
+/// Asserts that the store opens if the caller accepts the option `name`, but not if the caller
+/// accepts only another one.
 fn assert_doubtful(db: &Arc<DB>, name: &str) {
     assert_eq!(refusal(db, name, &["another"]), "accepted_db_options");
     open(db, &[name]).unwrap();
 }
 
+/// Asserts that the store refuses the option `name` even if the caller accepts it, and that the
+/// error does not point to `accepted_db_options`.
 fn assert_unsafe(db: &Arc<DB>, name: &str) {
     assert_ne!(refusal(db, name, &[name, "OPTIONS"]), "accepted_db_options");
 }
@@ -129,7 +142,8 @@ fn database(path: &Path, family: &str, set: impl FnOnce(&mut Options)) -> Arc<DB
     Arc::new(DB::open_cf_with_opts(&options, path, families).unwrap())
 }
 
-/// After an upgrade of RocksDB, read the documentation of each new option and classify it.
+/// The table must list exactly the options that RocksDB writes to its `OPTIONS` file. If this test
+/// fails after an upgrade of RocksDB, read the documentation of each new option and classify it.
 #[test]
 fn table_classifies_each_option_of_rocksdb_once() {
     let dir = scratch().unwrap();
@@ -154,7 +168,7 @@ fn table_classifies_each_option_of_rocksdb_once() {
 /// Runs the model with `options`, and returns the values that RocksDB has used.
 fn run_model(options: &str, random: &mut fastrand::Rng) -> BTreeMap<String, String> {
     let mut bytes = vec![0; SETTINGS_BYTES];
-    // Without a cache, RocksDB serves every read.
+    // Switch the entry cache off, so that RocksDB serves every read.
     bytes[0] = 1;
     // `FsyncPolicy::Always`, because options change how RocksDB syncs.
     bytes[4] = 1;
@@ -203,7 +217,9 @@ fn tested_values_match_the_model() {
         let values: BTreeSet<&str> = values.collect();
         match class {
             Class::Irrelevant => {}
-            // RocksDB ignores the option without zstd. The prebuilt library has zstd; a compiled one does not.
+
+            // RocksDB ignores the option without zstd. The prebuilt library has zstd, but a
+            // compiled one does not.
             _ if name == "wal_compression" && !has_zstd() => {
                 assert_eq!(values, ["kNoCompression"].into())
             }
@@ -259,6 +275,7 @@ fn defaults_and_presets_of_rocksdb_are_accepted() {
         open(&database(&dir.path().join("db"), LOG_FAMILY, set), &[]).unwrap();
     }
 
+    // The log's column family may also be created after the database was opened.
     let dir = tempfile::tempdir().unwrap();
     #[allow(unused_mut, reason = "not needed with `multi-threaded-cf`")]
     let mut db = DB::open_default(dir.path().join("db")).unwrap();
@@ -276,6 +293,8 @@ fn unsafe_values_are_refused_even_if_accepted() {
         let dir = scratch().unwrap();
         let db = open_database(&dir.path().join("db"), options).unwrap();
         assert_unsafe(&db, first_name(options));
+
+        // The refused open has created nothing next to the database's directory.
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "{options}");
     }
 }
@@ -290,6 +309,7 @@ fn two_phase_commit_makes_rocksdb_refuse_a_recycled_log() {
         let options = format!("allow_2pc={has_2pc};recycle_log_file_num=2");
         let open = || open_database(&dir.path().join("db"), &options);
 
+        // The first flush frees a WAL, and the second makes RocksDB reuse it.
         let db = open().unwrap();
         for _ in 0..2 {
             let family = db.cf_handle(LOG_FAMILY).unwrap();
@@ -298,6 +318,7 @@ fn two_phase_commit_makes_rocksdb_refuse_a_recycled_log() {
         }
         drop(db);
 
+        // The first reopen always succeeds. The second fails only with `allow_2pc`.
         drop(open().unwrap());
         let kind = |e: io::Error| e.downcast::<rocksdb::Error>().unwrap().kind();
         let expected = has_2pc.then_some(ErrorKind::Corruption);
@@ -325,9 +346,12 @@ fn untested_values_are_refused() {
     check("partition_filters", assert_unsafe);
 }
 
+/// The open of an existing store must sync the WAL once, according to RocksDB's own statistics.
 #[test]
 fn existing_store_is_synced_at_open() {
     let dir = tempfile::tempdir().unwrap();
+
+    // A clone of the options shares their statistics, and so gives access to RocksDB's counters.
     let mut statistics = Options::default();
     let db = database(&dir.path().join("db"), LOG_FAMILY, |options| {
         options.enable_statistics();
@@ -341,7 +365,9 @@ fn existing_store_is_synced_at_open() {
         statistics.get_ticker_count(Ticker::WalFileSynced),
         before + 1
     );
-    // Other tests rely on the store's own count.
+
+    // Other tests rely on the store's own count of syncs, so compare it with RocksDB's. Both must
+    // have the sync of the open and this explicit one.
     store
         .group(0)
         .unwrap()
@@ -349,7 +375,8 @@ fn existing_store_is_synced_at_open() {
         .unwrap();
     store.sync().unwrap();
     let counted = statistics.get_ticker_count(Ticker::WalFileSynced) - before;
-    assert_eq!((store.stats().wal_syncs, counted), (2, 2));
+    assert_eq!(store.stats().wal_syncs, 2);
+    assert_eq!(counted, 2);
 }
 
 /// The store itself sets `disable_auto_compactions` after it finds corruption, so an open must
@@ -401,8 +428,10 @@ fn options_are_checked_at_each_open() {
     }
 }
 
+/// The `OPTIONS` file gets a made-up option, as a later version of RocksDB might write it.
 #[test]
 fn unknown_options_are_refused_unless_accepted() {
+    // These lines are in the sections of the database, of a column family and of its SST files.
     for known in ["  use_fsync=", "  num_levels=", "  block_align="] {
         let dir = scratch().unwrap();
         let db = open_database(&dir.path().join("db"), "").unwrap();
@@ -445,6 +474,8 @@ fn unrecorded_options_are_refused_unless_accepted() {
     refusal(&db, "compaction_filter", &[]);
 }
 
+/// The prefix `other.` sets an option on the column families that do not hold the log. FIFO
+/// compaction is harmless there, but some other options are still doubtful or unsafe.
 #[test]
 fn other_families_are_refused_only_if_they_affect_the_store() {
     let dir = scratch().unwrap();
@@ -474,6 +505,7 @@ fn memory_checks_are_refused_without_a_skip_list() {
         "memtable_verify_per_key_checksum_on_seek",
     ];
     for check in checks.iter().filter(exists) {
+        // The prefix `other.` selects the other column families, and no prefix that of the log.
         for (family, memtable) in [
             ("other.", "vector"),
             ("other.", "prefix_hash"),
@@ -492,12 +524,15 @@ fn memory_checks_are_refused_without_a_skip_list() {
             open(&open_with(false), &["memtable_factory"]).unwrap();
         }
 
+        // The default memtable is a skip list, with which the check is allowed.
         let dir = scratch().unwrap();
         let db = open_database(&dir.path().join("db"), &format!("other.{check}=true"));
         open(&db.unwrap(), &[]).unwrap();
     }
 }
 
+/// The caller can accept `optimize_manifest_for_recovery` alone, but not together with recycled
+/// WALs. The loop skips the test if the linked RocksDB lacks the option.
 #[test]
 fn optimized_recovery_is_refused_with_recycled_wals() {
     for option in ["optimize_manifest_for_recovery"].iter().filter(exists) {

@@ -17,6 +17,8 @@ use raft_rocks::rocksdb::{DB, Options as RocksOptions};
 use raft_rocks::{RaftStore, keys};
 use raft_rocks_testkit::Records;
 
+/// The bytes of the large entry and of the large snapshot. They exceed the limit for inline
+/// snapshots in [`open`], so the snapshot becomes a file.
 const LARGE: usize = 3000;
 
 fn fixture(name: &str) -> PathBuf {
@@ -53,19 +55,23 @@ fn entries_of_every_kind() -> Vec<Entry> {
     all
 }
 
-/// Writes all kinds of records: group 0 with a joint configuration, a truncated tail and a small
-/// snapshot; group 7 with a large received snapshot. Some are in a table, the others in the log.
+/// Writes all kinds of records. Group 0 gets a joint configuration, a truncated tail and a small
+/// snapshot, and group 7 a large received snapshot. The store is reopened in between, so that some
+/// records are in SST files and the others in the WAL.
 fn write(dir: &Path) {
-    let store = open(dir, true);
+    let compresses = true;
+    let store = open(dir, compresses);
     let zero = store.group(0).unwrap();
     zero.initialize_with_conf_state((vec![1, 2, 3], vec![]))
         .unwrap();
+
+    // The entries 4 to 8 of term 3 replace the entries 4 to 11 of term 2.
     zero.append(&entries(1..12, 2)).unwrap();
     zero.append(&entries_of_every_kind()).unwrap();
     zero.set_hard_state(&hard_state(3, 2, 5)).unwrap();
     drop((zero, store));
 
-    let store = open(dir, true);
+    let store = open(dir, compresses);
     let zero = store.group(0).unwrap();
     zero.set_applied_and_conf_state(6, &joint_conf_state())
         .unwrap();
@@ -82,6 +88,7 @@ fn write(dir: &Path) {
         .write()
         .unwrap();
 
+    // Group 7 receives a snapshot at index 100 and term 9, and the two entries after it.
     let seven = store.group(7).unwrap();
     let received = snapshot(100, 9, &[7, 8], vec![0x5a; LARGE]);
     seven
@@ -97,29 +104,31 @@ fn write(dir: &Path) {
     store.sync().unwrap();
 }
 
+/// Asserts that a store has the contents that `write` produces.
 fn check(dir: &Path) {
     // Compressed entries are read without the option.
-    let store = open(dir, false);
+    let compresses = false;
+    let store = open(dir, compresses);
     assert_eq!(store.groups().unwrap(), [0, 7]);
+
+    // Group 0 was compacted to index 4. Applying entry 7 has also raised its commit index.
     let zero = store.group(0).unwrap();
-    assert_eq!(
-        (
-            zero.log_range().start,
-            zero.last_index().unwrap(),
-            zero.applied_index()
-        ),
-        (4, 8, 7)
-    );
+    assert_eq!(zero.log_range().start, 4);
+    assert_eq!(zero.last_index().unwrap(), 8);
+    assert_eq!(zero.applied_index(), 7);
     assert_eq!(zero.term_at(3).unwrap(), 2);
-    assert_eq!((zero.hard_state().commit, zero.log_range().end), (7, 9));
+    assert_eq!(zero.hard_state().commit, 7);
+    assert_eq!(zero.log_range().end, 9);
     assert_eq!(
         zero.read_entries(4..9, None).unwrap(),
         entries_of_every_kind()
     );
     assert_eq!(zero.hard_state(), hard_state(3, 2, 7));
     assert_eq!(zero.conf_state(), joint_conf_state());
+
     let snapshot = zero.snapshot_metadata().unwrap();
-    assert_eq!((snapshot.index, snapshot.term), (3, 2));
+    assert_eq!(snapshot.index, 3);
+    assert_eq!(snapshot.term, 2);
     assert_eq!(
         snapshot.get_conf_state(),
         &ConfState::from((vec![1, 2, 3], vec![]))
@@ -129,26 +138,21 @@ fn check(dir: &Path) {
         b"value"
     );
 
+    // Group 7 has its term and commit index from the received snapshot.
     let seven = store.group(7).unwrap();
-    assert_eq!(
-        (
-            seven.log_range().start,
-            seven.last_index().unwrap(),
-            seven.term_at(100).unwrap()
-        ),
-        (101, 102, 9)
-    );
+    assert_eq!(seven.log_range().start, 101);
+    assert_eq!(seven.last_index().unwrap(), 102);
+    assert_eq!(seven.term_at(100).unwrap(), 9);
     assert_eq!(
         seven.read_entries(101..103, None).unwrap(),
         entries(101..103, 9)
     );
-    assert_eq!(
-        (seven.hard_state().term, seven.hard_state().commit),
-        (9, 100)
-    );
+    assert_eq!(seven.hard_state().term, 9);
+    assert_eq!(seven.hard_state().commit, 100);
     assert_ne!(seven.creation_id().unwrap(), [0; 16]);
     let value = Some(b"value".to_vec());
     assert_eq!(seven.metadata("name").unwrap(), value);
+
     let mut data = Vec::new();
     seven
         .open_snapshot()
@@ -166,8 +170,8 @@ fn open_for_reading(dir: &Path) -> DB {
     DB::open_cf_for_read_only(&options, path, families, false).unwrap()
 }
 
-/// Returns all records, without the random ids and the number in the name of the snapshot
-/// file.
+/// Returns all records without the parts that can differ between two runs: the format record, the
+/// random creation ids, and the name of the snapshot file.
 fn records(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let db = open_for_reading(dir);
     let mut all: BTreeMap<String, Vec<u8>> = Records(&db)
@@ -192,8 +196,10 @@ fn records(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     all
 }
 
-/// RocksDB 11.8 has written the first fixture, and 10.4.2 the second, except for its sync marker
-/// and the last record of its WAL, which raises the format version.
+/// The stored fixtures must open with all their data.
+///
+/// RocksDB 11.8 has written `format-7`. RocksDB 10.4.2 has written `rocksdb-10.4`, except for its
+/// sync marker and the last record of its WAL, which raises the format version.
 #[test]
 fn fixtures_open_with_their_contents() {
     if let Some(dir) = std::env::var_os("RAFT_ROCKS_WRITE_FIXTURE") {
@@ -203,11 +209,14 @@ fn fixtures_open_with_their_contents() {
     for name in ["format-7", "rocksdb-10.4"] {
         let dir = tempfile::tempdir().unwrap();
         copy_store(&fixture(name), dir.path());
+
+        // The second check reads the files that the first open and close have left.
         check(dir.path());
         check(dir.path());
     }
 }
 
+/// The current code repeats the operations that made the fixture, and must write the same records.
 #[test]
 fn operations_write_the_records_of_the_fixture() {
     let new = tempfile::tempdir().unwrap();
@@ -216,11 +225,14 @@ fn operations_write_the_records_of_the_fixture() {
     check(new.path());
     copy_store(&fixture("format-7"), old.path());
 
+    // The extents say which segment holds which entries.
     let extents = |dir: &Path| Records(&open_for_reading(dir)).extents().unwrap();
     assert_eq!(extents(new.path()), extents(old.path()));
 
     let new = records(new.path());
     let old = records(old.path());
+
+    // The minimum keeps the comparison from passing because no records were read.
     assert!(old.len() >= 18, "{:?}", old.keys());
     assert_eq!(new, old);
 }

@@ -12,8 +12,10 @@ use proptest::test_runner::{Config, RngSeed, TestCaseError, TestError, TestRunne
 use raft_rocks_testkit::environment::{seed, var};
 use raft_rocks_testkit::model::{Run, SETTINGS_BYTES, STEP_BYTES, Script, check};
 
-/// The scripts per run, and the steps of each. About half end at once, with refused options.
+/// The default number of scripts. About half of them end at once, because their options are
+/// refused.
 const SCRIPTS: u32 = 100;
+/// The steps of each script.
 const STEPS: usize = 40;
 
 /// Threads that run the scripts. The number is fixed, so that a seed gives the same scripts on
@@ -23,9 +25,13 @@ const WORKERS: u32 = 4;
 /// The number of scripts by their end.
 #[derive(Debug, Default)]
 struct Counts {
+    /// All steps ran, in the store's own database.
     complete_own: AtomicU32,
+    /// All steps ran, in a database of the application.
     complete_with_db: AtomicU32,
+    /// The store refused the options of the database.
     refused: AtomicU32,
+    /// RocksDB itself refused the options.
     unsupported: AtomicU32,
 }
 
@@ -82,7 +88,8 @@ impl Strategy for Scripts {
     }
 }
 
-/// A search for a shorter script that also fails.
+/// A search for a simpler script that also fails. It removes runs of steps, halving their length
+/// after each pass over the script, and then sets single bytes to zero.
 struct Shrinking {
     /// The shortest failing script.
     best: Vec<u8>,
@@ -93,7 +100,7 @@ struct Shrinking {
 
 #[derive(Clone, Copy)]
 enum Move {
-    /// Removes this many steps, from this one on.
+    /// Removes a run of steps, given as its length and the position of its first step.
     Remove(usize, usize),
     /// Sets this byte to zero, which selects the simplest value.
     Zero(usize),
@@ -175,7 +182,9 @@ fn random_scripts_match_the_model() {
     });
     println!("{counts:?}");
 
-    // About a quarter is expected for each. The margin keeps short runs from failing by chance.
+    // Refused scripts test little, so enough must have completed with each kind of database. About
+    // a quarter is expected for each. Requiring only a seventh, less 10, keeps short runs from
+    // failing by chance.
     let complete_min = (scripts * WORKERS / 7).saturating_sub(10);
     for complete in [&counts.complete_own, &counts.complete_with_db] {
         assert!(

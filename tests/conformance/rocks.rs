@@ -23,8 +23,8 @@ impl Pause {
     /// Returns the pause, a receiver of the thread's arrival, and a sender whose drop releases it.
     fn new() -> (Self, Receiver<()>, Sender<()>) {
         let (release, released) = mpsc::channel();
-        let (reached, at_it) = mpsc::channel();
-        (Pause { reached, released }, at_it, release)
+        let (reached, arrival) = mpsc::channel();
+        (Pause { reached, released }, arrival, release)
     }
 
     fn wait(self) {
@@ -34,8 +34,8 @@ impl Pause {
     }
 }
 
-/// A store with small limits: short logs use both cache and disk, and short snapshots both record
-/// and file.
+/// A store with small limits. Even the short logs of the suite are thus read from both the cache
+/// and the disk, and its snapshots are stored both in records and in files.
 pub struct Rocks {
     /// Each blocks a thread of the store until it is dropped.
     held: Vec<Sender<()>>,
@@ -62,7 +62,8 @@ impl Rocks {
         self.dir.path().join("store")
     }
 
-    /// With a limit of 0, every write waits for a compaction that never runs.
+    /// Blocks or unblocks all writes in RocksDB, through its limit of SST files in level 0. With a
+    /// limit of 0, every write waits for a compaction that never runs. 36 is RocksDB's default.
     fn stop_writes(&mut self, stopped: bool) -> Step {
         let limit = if stopped { "0" } else { "36" };
         let database = self.storage().store().raw_database();
@@ -71,6 +72,7 @@ impl Rocks {
         Ok(())
     }
 
+    /// Releases all blocked threads and writes.
     fn let_go(&mut self) -> Step {
         self.held.clear();
         if self.stopped {
@@ -149,7 +151,8 @@ impl StoreUnderTest for Rocks {
     }
 
     fn install(&mut self, snapshot: &Snapshot) -> Step {
-        // The snapshot of a `Ready`, which also replaces a log that it matches.
+        // Like the snapshot of a `Ready`, this one must replace the whole log, even if the log has
+        // a matching entry. The truncation removes the entries after it.
         let batch = self.storage().batch().apply_snapshot(snapshot);
         Ok(batch.truncate(snapshot.get_metadata().index + 1).write()?)
     }
@@ -197,25 +200,26 @@ impl AsyncStoreUnderTest for Rocks {
 
     /// Blocks the committer in a callback, and all later writes in RocksDB.
     fn hold(&mut self) -> Step {
-        let (pause, at_it, release) = Pause::new();
+        let (pause, arrival, release) = Pause::new();
         let batch = self.storage().batch().must_sync();
         batch.submit(move |_| pause.wait())?;
-        at_it.recv_timeout(DEADLINE)?;
+        arrival.recv_timeout(DEADLINE)?;
         self.held.push(release);
         self.stop_writes(true)
     }
 
-    /// Blocks the fetching thread in the report of an unused read.
+    /// Blocks the thread that fetches entries. The call requests an uncached entry, and pauses the
+    /// thread in the callback that reports this fetch.
     fn hold_fetches(&mut self) -> Step {
-        let (pause, at_it, release) = Pause::new();
+        let (pause, arrival, release) = Pause::new();
         *self.next_fetch.lock().expect("not poisoned") = Some(pause);
         let low = self.storage().log_range().start;
         let context = GetEntriesContext::empty(true);
-        let told = Storage::entries(self.storage(), low, low + 1, None, context);
-        if told.is_ok() {
+        let read = Storage::entries(self.storage(), low, low + 1, None, context);
+        if read.is_ok() {
             return Err("the entry is cached".into());
         }
-        at_it.recv_timeout(DEADLINE)?;
+        arrival.recv_timeout(DEADLINE)?;
         self.held.push(release);
         Ok(())
     }
@@ -224,10 +228,12 @@ impl AsyncStoreUnderTest for Rocks {
         self.let_go()
     }
 
-    /// RocksDB stops for good if it cannot flush, here into a missing directory. Blocked writers
-    /// would prevent the flush.
+    /// Makes all writes fail. The call moves the database's directory away and forces a flush,
+    /// after whose failure RocksDB stops for good.
     fn break_disk(&mut self) -> Step {
         let [database, elsewhere] = self.database();
+
+        // Blocked writers would prevent the flush.
         if self.stopped {
             self.stop_writes(false)?;
         }
@@ -243,7 +249,7 @@ impl AsyncStoreUnderTest for Rocks {
         }
     }
 
-    /// Only appended entries are cached, so a new store has an empty cache.
+    /// Empties the entry cache by reopening the store. Only appends fill the cache.
     fn cool(&mut self) -> Step {
         self.reopen()
     }
@@ -259,7 +265,7 @@ impl AsyncStoreUnderTest for Rocks {
 }
 
 impl Drop for Rocks {
-    /// The close waits for blocked threads.
+    /// Releases the blocked threads, because the close of the store waits for them.
     fn drop(&mut self) {
         // An error means a broken disk, which unblocks the threads as well.
         let _ = self.let_go();
