@@ -19,9 +19,10 @@ pub struct Module {
     children: Vec<(String, usize)>,
 }
 
-/// The importing lines between two files.
+/// The line numbers of the imports, by the importing file and the imported file.
 pub type Imports = BTreeMap<(PathBuf, PathBuf), Vec<usize>>;
 
+/// The target of a path. Each number is the position of a module in [`Modules`].
 enum Found {
     Module(usize),
     /// An item of this module.
@@ -49,7 +50,8 @@ impl Modules {
         self.add(file, children, source, parent, text_of)
     }
 
-    /// `children` is the directory of the modules below this one.
+    /// Adds a module and all modules below it, and returns its position. `children` is the
+    /// directory that has the files of its submodules.
     fn add(
         &mut self,
         file: PathBuf,
@@ -111,7 +113,8 @@ impl Modules {
         imports
     }
 
-    /// Returns `None` for names of other crates, local variables and generated items.
+    /// Finds the target of a path that is written in the module `from`. Returns `None` for names of
+    /// other crates, local variables and generated items.
     fn resolve(&self, from: usize, path: &[String], seen: &mut Vec<Name>) -> Option<Found> {
         let (first, mut rest) = path.split_first()?;
         let mut at = match first.as_str() {
@@ -131,15 +134,19 @@ impl Modules {
         Some(at)
     }
 
+    /// Finds a name among a module's submodules, items, named imports and glob imports, in this
+    /// order.
     fn look_up(&self, module: usize, name: &str, seen: &mut Vec<Name>) -> Option<Found> {
-        let question = Name {
+        // Imports can refer to each other, so `seen` records each lookup to prevent an endless
+        // recursion. The field `line` holds the module here.
+        let lookup = Name {
             path: vec![name.to_owned()],
             line: module,
         };
-        if seen.contains(&question) {
+        if seen.contains(&lookup) {
             return None;
         }
-        seen.push(question);
+        seen.push(lookup);
 
         let Module {
             source, children, ..

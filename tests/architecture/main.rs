@@ -23,8 +23,9 @@ const LEVELS: [&str; 12] = [
     "node", "tools",
 ];
 
-/// The same for the driver and the server.
-const ROOMS: [(&str, &str); 2] = [
+/// The source folders of the driver and the server, each with its modules from the lowest to the
+/// highest.
+const CLUSTER_LEVELS: [(&str, &str); 2] = [
     (
         "cluster/driver/src",
         "model metrics consensus options apply protocol replica host node recovery",
@@ -35,7 +36,7 @@ const ROOMS: [(&str, &str); 2] = [
     ),
 ];
 
-/// (path prefix, the only files that may name it, reason)
+/// The paths that only some files of the engine may name: (path prefix, these files, reason).
 const RESERVED: [(&str, &[&str], &str); 2] = [
     (
         "rocksdb",
@@ -49,7 +50,7 @@ const RESERVED: [(&str, &[&str], &str); 2] = [
     ),
 ];
 
-/// Codecs and indexes, without I/O and clock.
+/// The codecs and indexes, which must use neither I/O nor a clock.
 const PURE: [&str; 14] = [
     "rocks/segments/map.rs",
     "rocks/space/plan.rs",
@@ -66,6 +67,7 @@ const PURE: [&str; 14] = [
     "rocks/open/wal_scan.rs",
     "rocks/open/plan.rs",
 ];
+/// The paths that the files in [`PURE`] must not name.
 const IMPURE: [&str; 11] = [
     "std::fs",
     "std::io",
@@ -80,7 +82,7 @@ const IMPURE: [&str; 11] = [
     "crate::rocks::wal",
 ];
 
-/// (package, forbidden dependencies, reason)
+/// The dependencies that a package must not have: (package, prefixes of their names, reason).
 const FORBIDDEN: [(&str, &[&str], &str); 2] = [
     (
         "raft-rocks",
@@ -169,8 +171,8 @@ fn level(levels: &[&str], file: &Path) -> Option<usize> {
     levels.iter().position(|known| *known == name)
 }
 
-/// Checks that the files of a crate import only from their own level and from lower ones. Its `root`, lib.rs,
-/// may name everything.
+/// Describes each import from a higher level, and each file that belongs to no level. The `root` of
+/// the crate, lib.rs, may import everything.
 fn upward_imports(modules: &Modules, root: &Path, levels: &[&str]) -> Vec<String> {
     let source = root.parent().unwrap();
     let mut found = Vec::new();
@@ -196,7 +198,8 @@ fn upward_imports(modules: &Modules, root: &Path, levels: &[&str]) -> Vec<String
     found
 }
 
-/// Checks the engine's own rules.
+/// Describes each breach of the engine's rules: [`LEVELS`], [`RESERVED`], [`PURE`], and the single
+/// implementation of `raft::Storage`.
 fn breaches(root: &Path, text_of: &dyn Fn(&Path) -> String) -> Vec<String> {
     let modules = Modules::read(root, text_of);
     let source = root.parent().unwrap();
@@ -241,10 +244,10 @@ fn engine_modules_import_downwards() {
 
 #[test]
 fn driver_and_server_import_downwards() {
-    for (source, rooms) in ROOMS {
+    for (source, levels) in CLUSTER_LEVELS {
         let root = workspace().join(source).join("lib.rs");
-        let rooms: Vec<&str> = rooms.split(' ').collect();
-        let found = upward_imports(&Modules::read(&root, &text_of), &root, &rooms);
+        let levels: Vec<&str> = levels.split(' ').collect();
+        let found = upward_imports(&Modules::read(&root, &text_of), &root, &levels);
         assert!(found.is_empty(), "in {source}:\n{}", found.join("\n"));
     }
 }
@@ -257,6 +260,8 @@ fn crates_have_no_forbidden_dependencies() {
         else {
             continue;
         };
+
+        // A normal dependency has no `kind`, unlike those of tests and build scripts.
         let dependencies = package["dependencies"].as_array().unwrap().iter();
         for dependency in dependencies.filter(|dependency| dependency["kind"].is_null()) {
             let dependency = dependency["name"].as_str().unwrap();
@@ -301,8 +306,9 @@ fn only_the_tool_and_the_guide_depend_on_the_cluster_stack() {
     );
 }
 
-/// An error of the engine states what was written, which no other crate can know. Only test doubles
-/// of the store may construct one.
+/// An error of the engine tells its caller whether anything was written, which only the engine can
+/// know. Other shipped crates therefore must not construct a `Reason`, the content of such an
+/// error. Test doubles of the store may.
 #[test]
 fn shipped_crates_construct_no_errors_of_the_engine() {
     let is_shipped = |target: &Target| {
@@ -333,7 +339,7 @@ fn no_files_import_each_other_in_a_circle() {
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
-/// Returns the text of files in memory.
+/// Returns a replacement for [`text_of`] that reads from these pairs of a path and a text.
 fn in_memory(files: &'static [(&str, &str)]) -> impl Fn(&Path) -> String {
     |path| {
         let mut files = files.iter();
@@ -345,7 +351,7 @@ fn in_memory(files: &'static [(&str, &str)]) -> impl Fn(&Path) -> String {
 /// Tests the checker itself, on two made-up crates with an import cycle each.
 #[test]
 fn circles_of_several_crates_are_named() {
-    // The circles use re-exports, and a path within a macro call.
+    // one.rs and two.rs import each other through the re-exports of lib.rs.
     let reexported = in_memory(&[
         (
             "a/lib.rs",
@@ -357,6 +363,8 @@ fn circles_of_several_crates_are_named() {
             "use super::{One as First};\npub struct Two(Box<First>);",
         ),
     ]);
+
+    // parent.rs names its child only within a macro call. lone.rs is not a part of the circle.
     let called = in_memory(&[
         ("b/main.rs", "mod parent; mod lone;"),
         (
@@ -385,6 +393,8 @@ fn circles_of_several_crates_are_named() {
     );
 }
 
+/// Tests the checker itself. high.rs imports low.rs, and only the unit tests of low.rs import
+/// high.rs, which must not count as a circle.
 #[test]
 fn unit_tests_and_declarations_are_no_imports() {
     let files = in_memory(&[
@@ -400,18 +410,23 @@ fn unit_tests_and_declarations_are_no_imports() {
     assert_eq!(circles(&imports), [[""; 0]; 0]);
 }
 
-/// Tests the checker itself, on a made-up crate that breaks five rules.
+/// Tests the checker itself. A made-up engine, given as pairs of a path and a text, breaks five
+/// rules. The checker must report each breach, and none of the allowed imports.
 #[test]
 fn each_kind_of_breach_is_found() {
     let files = in_memory(&[
         ("lib.rs", "mod error; mod format; mod log; mod strange;"),
+        // This file is allowed to name rocksdb.
         ("error.rs", "pub struct Error;\nfn f(e: rocksdb::Error) {}"),
+        // Breach: `LEVELS` lacks this module.
         ("strange.rs", "// Empty."),
         ("format.rs", "mod keys;"),
+        // Line 1 is allowed. Breaches: `log` is above `format`, and a codec must do no I/O.
         (
             "format/keys.rs",
             "use crate::error::Error;\nuse crate::log::Batch;\nuse std::{fs};",
         ),
+        // Breaches: this file may neither implement `Storage` nor name rocksdb.
         (
             "log.rs",
             "pub struct Batch;\nimpl raft::Storage for Batch {}\nuse rocksdb::DB;",

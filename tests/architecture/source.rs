@@ -79,7 +79,8 @@ impl Source {
         self.imports.push(Import { name, target });
     }
 
-    /// Adds the paths among the tokens of a macro call.
+    /// Adds the paths among the tokens of a macro call, which `syn` does not parse. An identifier
+    /// continues the current path if two colons precede it, and otherwise begins a new one.
     fn add_tokens(&mut self, tokens: TokenStream) {
         let mut path = Vec::new();
         let mut colons = 0;
@@ -178,6 +179,8 @@ fn name_of(path: &syn::Path) -> Name {
     }
 }
 
+/// Returns the attributes of an item, and the name that it defines. Modules and imports are
+/// recorded separately, so they have no name here.
 fn parts(item: &Item) -> (&[Attribute], Option<&syn::Ident>) {
     match item {
         Item::Const(item) => (&item.attrs, Some(&item.ident)),
@@ -195,7 +198,7 @@ fn parts(item: &Item) -> (&[Attribute], Option<&syn::Ident>) {
     }
 }
 
-/// `#[cfg(test)]`, `#[cfg(all(test, ..))]`.
+/// Returns whether an attribute is like `#[cfg(test)]` or `#[cfg(all(test, ..))]`.
 fn is_test(attribute: &Attribute) -> bool {
     let Meta::List(list) = &attribute.meta else {
         return false;
