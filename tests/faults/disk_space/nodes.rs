@@ -185,7 +185,7 @@ fn full_follower_gets_few_entries_and_snapshots_but_answers_heartbeats() {
             write(cluster, commands);
             // Reset the counts of messages.
             cluster.take_traffic(3);
-            cluster.wait(10);
+            cluster.wait_seconds(10);
 
             let traffic = cluster.take_traffic(3);
             println!("{traffic:?}");
@@ -217,7 +217,7 @@ fn accepted_entries_are_written_although_the_disk_has_filled_since() {
         cluster.node(1).propose("x").unwrap();
         fill(cluster, disks, &[1, 2]);
 
-        cluster.wait(2);
+        cluster.wait_seconds(2);
 
         // The output is the command's index and the new count. Index 3 follows the bootstrap
         // snapshot and the leader's empty entry.
@@ -263,7 +263,7 @@ fn snapshot_is_dropped_unless_its_restore_fits() {
     // The node needs three times the snapshot's size. `count` is 1 if it has restored the state.
     for (disk_bytes, count) in [(1024 * MIB, 0), (1500 * MIB, 1)] {
         on_joining_node(disk_bytes, |cluster, _| {
-            cluster.wait(1);
+            cluster.wait_seconds(1);
 
             assert_eq!(cluster.take_traffic(2).snapshots, 1);
             cluster.start(2, Node::restart).unwrap();
@@ -308,7 +308,7 @@ fn follower_that_drops_a_snapshot_is_full_until_that_fits() {
         // Less than the 1,200 MiB that the node needs to accept the snapshot.
         leave_free(disk, scaled(800 * MIB));
 
-        cluster.wait(40);
+        cluster.wait_seconds(40);
 
         // The pauses after the refusals last 4, 16 and 64 seconds, so the fourth attempt is not
         // due.
@@ -316,7 +316,7 @@ fn follower_that_drops_a_snapshot_is_full_until_that_fits() {
         assert!(cluster.node(1).status().followers[0].is_disk_full);
 
         disk.make_room(0);
-        cluster.wait(2);
+        cluster.wait_seconds(2);
         assert_eq!(cluster.count(2), 1);
     });
 }
@@ -345,7 +345,7 @@ fn leader_without_space_for_a_snapshot_pauses_or_hands_over() {
                     .change_members(&[(AddLearnerNode, 3)])
                     .unwrap();
 
-                let lines = warnings(|| cluster.wait(30));
+                let lines = warnings(|| cluster.wait_seconds(30));
 
                 // A single voter tries at once, and again after pauses of 4 and 16 seconds.
                 let attempts = lines

@@ -322,11 +322,6 @@ impl Cluster {
         (0..seconds * STEPS_PER_SECOND).for_each(|_| self.step());
     }
 
-    /// Calls [`wait_seconds`](Self::wait_seconds).
-    pub fn wait(&mut self, seconds: u64) {
-        self.wait_seconds(seconds);
-    }
-
     /// Offers `load` to the leader for some simulated seconds, and counts the results. The tally
     /// includes the outcomes of earlier requests, which `outcome` then no longer returns.
     pub fn run(&mut self, seconds: u64, load: Load) -> Tally {
