@@ -621,9 +621,6 @@ fn database_of_the_application_has_no_marker() {
     store.group(0).unwrap().append(&entries(1..3, 1)).unwrap();
     store.close().unwrap();
 
-    let names: Vec<_> = fs::read_dir(dir.path())
-        .unwrap()
-        .map(|file| file.unwrap().file_name())
-        .collect();
-    assert!(!names.iter().any(|name| name == "sync-marker"), "{names:?}");
+    assert!(!dir.path().join("sync-marker").exists());
+    assert!(!dir.path().join("application/sync-marker").exists());
 }
