@@ -611,11 +611,15 @@ pub fn forget_cached_pages(dir: &Path) {
 /// deleted.
 pub fn delete(dir: &Path) -> Result<()> {
     let lock = Lock::shared(&dir.join(LOCK_FILE))?;
+    let has_lock_file = lock.is_some();
+    let is_unfinished_copy = || check_whole(dir).is_err();
+
     match classify(dir) {
         Ok(Contents::Store | Contents::InterruptedCreation) => {}
         // A store with unreadable files cannot be classified, and neither can an unfinished copy.
-        // Both may be deleted: the lock file identifies the store, and `check_whole` the copy.
-        Err(_) if lock.is_some() || check_whole(dir).is_err() => {}
+        // Both may be deleted.
+        Err(_) if has_lock_file || is_unfinished_copy() => {}
+        // This returns the error that describes the directory's contents.
         _ => require_store(dir)?,
     }
 

@@ -79,8 +79,10 @@ pub fn untag_read_response(response: &mut Message) {
 
 /// Returns whether a node has written and applied enough of its log to campaign.
 ///
-/// raft-rs panics if a node wins with entries that are not durable, and a sole voter wins at once.
-/// A campaign also reads all unapplied entries at once, and ends if one changes the configuration.
+/// - All entries must be durable, because raft-rs panics if a node wins without that. A sole voter
+///   wins in the call that starts its campaign.
+/// - All committed entries must be applied. Otherwise raft-rs reads them all into memory, and gives
+///   up the campaign if one changes the configuration.
 pub fn may_campaign<S: Storage>(raft: &Raft<S>) -> bool {
     let log = &raft.raft_log;
     log.persisted >= log.last_index() && log.applied >= log.committed

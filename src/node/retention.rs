@@ -148,9 +148,9 @@ impl LogRetention {
             return Some(first);
         }
 
-        // A follower still needs some of the entries, so the compaction should wait. But the limit
-        // of entries bounds how many commands a restart replays. At that limit, compact anyway,
-        // which stores the state, and keep the entries that the follower needs.
+        // A follower still needs some of the entries, so the compaction should wait. But a
+        // compaction also stores the state, so waiting makes a restart replay more commands. After
+        // `entries_max` commands, compact only up to the first entry that the follower needs.
         let entries_since_compaction = self.end() - self.end_at_compaction;
         if entries_since_compaction > entries_max {
             Some(needed_index)

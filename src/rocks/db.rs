@@ -42,8 +42,8 @@ pub(crate) struct Db {
     pub wal: Wal,
     pub records: Records,
     pub space: Space,
-    /// The WALs that the open has deleted. Their space returns in the background, so that the open
-    /// does not wait for it.
+    /// Descriptors of the WALs that the open has deleted. The system keeps the blocks of an open
+    /// file, so the slow work of freeing them is left to the background.
     pub old_wals: Mutex<Vec<Deletion>>,
     /// Whether the open found all entries in SST files that match their checksums, or in the WAL.
     pub has_verified_files: bool,

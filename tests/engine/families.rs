@@ -59,8 +59,11 @@ fn destruction_deletes_the_records_of_both_families() {
     let dir = scratch().unwrap();
     let store = make_store(dir.path());
 
-    // `default` has the format record and the snapshot. The states are five records per group, and
-    // one that locates the entries of group 1. Group 0 has no entries, and group 1 has three.
+    // The store has the groups 1 and 2. Its four families hold, in this order:
+    // - the format record and the snapshot;
+    // - five state records per group, and one that locates the entries of group 1;
+    // - nothing, because this family is for the entries of group 0;
+    // - the three entries of group 1.
     let key_counts: Vec<_> = FAMILIES
         .iter()
         .map(|family| keys_in(&store, family).len())

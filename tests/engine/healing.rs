@@ -153,9 +153,11 @@ fn closed_store_supplies_only_intact_entries_and_anchors() {
         supplied(6, &log_entries(6..8), anchor_at(10, 4), Commit(6))
     );
 
-    // A limit of one byte still yields one entry. The anchor 8 is corrupt, so its term is 0.
+    // The smallest limit still yields one entry. The supplier's own copy of the requested anchor 8
+    // is corrupt, so it reports the term 0.
+    let one_byte = 1;
     assert_eq!(
-        supply(6..8, 8, 1),
+        supply(6..8, 8, one_byte),
         supplied(6, &log_entries(6..7), anchor_at(8, 0), Commit(6))
     );
 

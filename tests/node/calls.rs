@@ -482,7 +482,8 @@ fn sole_voter_does_not_campaign_before_it_has_written_received_entries() {
 /// Regression: node 3 took the leader's log as the continuation of its own, and diverged.
 #[test]
 fn messages_of_another_cluster_or_bootstrap_are_refused() {
-    // Replace the initial member by node 2, and add node 3 as a learner that does not run yet.
+    // The refusal must also work if the leader is no initial member. So replace node 1 by node 2,
+    // and add node 3 as a learner that does not run yet.
     let mut cluster = Cluster::new(1, Place::Memory);
     cluster.start(2, Node::join).unwrap();
     for (action, id) in [

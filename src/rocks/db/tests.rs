@@ -509,6 +509,8 @@ fn table_is_dropped_only_after_its_last_deletion_is_durable() {
         // The deletion is not synced, so the drop has to sync it.
         delete_entries(&db, group, 9..10);
         assert!(db.drop_sst(&sst).unwrap());
+
+        // A further write finds all earlier ones synced, including the deletion.
         assert!(write_follows_sync(&db));
     }
 }

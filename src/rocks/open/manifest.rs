@@ -54,6 +54,8 @@ impl Manifest {
             payloads: edits,
             invalid_offset,
         } = wal_scan::payloads(bytes);
+
+        // A crash can tear the last record. Any other invalid record is corruption.
         if let Some(offset) = invalid_offset
             && wal_scan::torn_tail(bytes) != Some(offset)
         {

@@ -79,11 +79,13 @@ impl Reserve {
         Ok(())
     }
 
-    /// Predicts [`Space::is_scarce`](super::Space::is_scarce) for this disk with full segments,
-    /// after `taken` bytes are written and `freed` bytes deleted.
-    pub(crate) fn will_be_scarce(&self, segment: u64, taken: u64, freed: u64) -> bool {
+    /// Returns whether this disk will lack the space for one more segment of `segment_bytes`, after
+    /// `taken` bytes are written and `freed` bytes deleted. This predicts
+    /// [`Space::is_scarce`](super::Space::is_scarce).
+    pub(crate) fn will_be_scarce(&self, segment_bytes: u64, taken: u64, freed: u64) -> bool {
         let sizes = Sizes {
-            segment: segment.min(u32::MAX.into()),
+            // The limit keeps the sums below from overflowing.
+            segment: segment_bytes.min(u32::MAX.into()),
             ..Sizes::default()
         };
         let missing_reserve = self.bytes.saturating_sub(self.present_bytes());

@@ -164,7 +164,9 @@ impl DatabaseView {
             fs::metadata(copy_dir.join(format!("{number:06}.log")))
                 .is_ok_and(|metadata| metadata.len() >= *synced_len)
         });
-        // If a synced WAL is missing or too short, no WAL is trusted to continue the SST files.
+
+        // If a synced WAL is missing or too short, the others may hold writes from after a gap.
+        // `None` then discards all WALs, which leaves the state of the SST files.
         let flushed_sequence = if has_all_wals {
             Some(state.settled_sequence)
         } else {
