@@ -221,11 +221,14 @@ impl Write for SnapshotWriter {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         // Take only the bytes that fit in the current chunk.
         let part = data.get(..CHUNK_BYTES - self.chunk.len()).unwrap_or(data);
-        self.chunk.extend_from_slice(part);
 
-        if self.chunk.len() == CHUNK_BYTES {
-            self.unless_failed(Self::put_chunk)?;
-        }
+        self.unless_failed(|writer| {
+            writer.chunk.extend_from_slice(part);
+            if writer.chunk.len() == CHUNK_BYTES {
+                writer.put_chunk()?;
+            }
+            Ok(())
+        })?;
         Ok(part.len())
     }
 
@@ -387,6 +390,22 @@ pub(super) mod tests {
         assert!(writer.write(&noise(CHUNK_BYTES)).is_err());
         assert!(writer.finish().is_err());
         assert_eq!(fs::read_dir(&dir.path).unwrap().count(), 1, "the lock");
+    }
+
+    /// Regression: the writer accepted data until its chunk was full, although the failure had
+    /// deleted the earlier data.
+    #[test]
+    fn writer_stays_failed_after_failed_flush() {
+        let (_temp, dir) = temp();
+        let mut writer = writer(&dir);
+
+        // The buffer holds a whole chunk, so only the flush reaches the read-only file.
+        let read_only = IncrementalFile::new(fs::File::open(writer.tmp_path()).unwrap());
+        writer.out = BufWriter::with_capacity(2 * CHUNK_BYTES, read_only);
+        writer.write_all(&noise(CHUNK_BYTES)).unwrap();
+        assert!(writer.flush().is_err());
+
+        assert!(writer.write(b"less than a chunk").is_err());
     }
 
     #[test]
