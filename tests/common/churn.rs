@@ -39,15 +39,25 @@ pub fn step(store: &RaftStore) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether both logs end at the same index, and have the entries that [`step`] wrote.
-pub fn is_intact(store: &RaftStore) -> Result<bool> {
-    let end = store.group(KEPT)?.log_range().end;
+/// Returns the number of steps in a store, including those from before its last open.
+pub fn step_count(store: &RaftStore) -> Result<u64> {
+    Ok(store.group(KEPT)?.log_range().end - 1)
+}
+
+/// Returns whether both logs end at the same index, and have the entries that [`step`] wrote in at
+/// least `acknowledged_steps` calls.
+pub fn is_intact(store: &RaftStore, acknowledged_steps: u64) -> Result<bool> {
+    let steps = step_count(store)?;
+    if steps < acknowledged_steps {
+        return Ok(false);
+    }
+
     for (id, first) in [
         (KEPT, 1),
         (SLIDING, store.group(SLIDING)?.log_range().start),
     ] {
         let group = store.group(id)?;
-        let expected = (first..end).map(|index| entry_of(id, index));
+        let expected = (first..=steps).map(|index| entry_of(id, index));
         if !group
             .read_entries(group.log_range(), None)?
             .into_iter()

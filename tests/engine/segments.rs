@@ -222,8 +222,11 @@ fn reads_find_entries_while_they_move() {
         }
     });
 
+    let steps = churn::step_count(&store).unwrap();
     drop((kept, store));
-    assert!(churn::is_intact(&RaftStore::open_or_create(&dir, options()).unwrap()).unwrap());
+
+    let reopened = RaftStore::open_or_create(&dir, options()).unwrap();
+    assert!(churn::is_intact(&reopened, steps).unwrap());
 }
 
 /// An idle group shares its first segment with a group that is filled and destroyed three times.
@@ -369,7 +372,7 @@ fn running_store_replaces_a_corrupt_table_of_the_states() {
         store.close().unwrap();
 
         let store = RaftStore::open_or_create(&dir, options()).unwrap();
-        assert!(churn::is_intact(&store).unwrap());
+        assert!(churn::is_intact(&store, 10).unwrap());
         assert!(store.sst_corruption().is_empty());
         assert!(!table.exists());
         assert_eq!(store.group(2).unwrap().hard_state(), hard_state(7, 3, 0));

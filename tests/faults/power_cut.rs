@@ -88,8 +88,8 @@ struct Setup {
     /// Empty if the WALs are on the same disk.
     wal_dir: PathBuf,
     /// The file in which the child reports its counts, in slots of eight bytes: the acknowledged
-    /// writes of each group, then the acknowledged batches, then the sealed, moved and dropped
-    /// segments.
+    /// writes of each group, then the acknowledged batches, then the acknowledged steps of
+    /// [`churn`], then the sealed, moved and dropped segments.
     acknowledged: PathBuf,
     seed: u64,
     groups: u64,
@@ -253,13 +253,7 @@ fn child(setup: &Setup) {
             threads.spawn(|| while delete_a_long_log(&store, setup.groups).is_ok() {});
         }
         if !setup.syncs.may_lose() {
-            threads.spawn(|| {
-                while churn::step(&store).is_ok() {
-                    (setup.groups + 1..)
-                        .zip(churn::counts(&store))
-                        .for_each(|(slot, count)| reports.record(slot, count));
-                }
-            });
+            threads.spawn(|| while write_churn_step(setup, &store, &reports).is_ok() {});
         }
         if setup.batches {
             threads.spawn(|| while write_batch(setup, &store, &reports).is_ok() {});
@@ -270,6 +264,17 @@ fn child(setup: &Setup) {
             threads.spawn(move || write_group(setup, store, group, done, &reports));
         }
     });
+}
+
+/// Writes one step of [`churn`], and reports the numbers of steps and segments.
+fn write_churn_step(setup: &Setup, store: &RaftStore, reports: &Reports) -> Result<()> {
+    churn::step(store)?;
+
+    reports.record(setup.groups + 1, churn::step_count(store)?);
+    for (slot, count) in (setup.groups + 2..).zip(churn::counts(store)) {
+        reports.record(slot, count);
+    }
+    Ok(())
 }
 
 /// Appends 1 MiB to a log that keeps 12 MiB.
@@ -793,19 +798,21 @@ impl Run {
             }
         }
 
-        // The counts of segments follow the slots of the groups and the slot of the batches.
+        // The counts of segments follow the slots of the groups, the batches and the steps.
         for (sum, count) in self
             .seen
             .segments
             .iter_mut()
-            .zip(acknowledged.iter().skip(groups.len() + 1))
+            .zip(acknowledged.iter().skip(groups.len() + 2))
         {
             *sum += count;
         }
 
         // The open of a group verifies all its entries.
         store.group(BULK)?;
-        self.seen.wrong += u64::from(!churn::is_intact(store)?);
+
+        let churn_steps = acknowledged.get(groups.len() + 1).copied().unwrap_or(0);
+        self.seen.wrong += u64::from(!churn::is_intact(store, churn_steps)?);
 
         match whole_batches(store)? {
             Some(found) => {

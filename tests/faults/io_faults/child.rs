@@ -8,6 +8,7 @@
 //!   the first.
 //! - `err <group> <write> <poisoned> <variant> <message>`: a write has failed.
 //! - `refused <group> <write>`: a snapshot file has failed, and the write is repeated.
+//! - `churn-step`: a call of [`churn::step`] has succeeded.
 //! - `open-failed <variant> <message>`: the store did not open.
 //! - `read-failed <variant> <message>`: the task could not open or initialize a group.
 //! - `voted <grants>` and `vote-failed <poisoned> <message>`: the result of a request for a vote.
@@ -196,15 +197,7 @@ impl Job {
         let ended = match self.task {
             Task::Write => Writer::new(self, store, report).and_then(Writer::run),
             Task::Reclaim => {
-                // A failed write ends the task.
-                if (0..20).all(|_| churn::step(store).is_ok()) {
-                    // Wait for two seals, two moves and two drops, or for the fault, which may
-                    // prevent them.
-                    let has_ended = || {
-                        churn::counts(store).iter().all(|count| *count >= 2) || self.mark.exists()
-                    };
-                    until_blocking("moves and drops", || has_ended().then_some(()));
-                }
+                self.move_and_drop_segments(store, report);
                 Ok(())
             }
             Task::Open => (0..GROUPS).try_for_each(|id| store.group(id).map(drop)),
@@ -214,6 +207,21 @@ impl Job {
         if let Err(e) = ended {
             report.line(&format!("read-failed {} {e}", variant(&e)));
         }
+    }
+
+    /// Reports each acknowledged step of [`churn`]. A failed write ends the task.
+    fn move_and_drop_segments(&self, store: &RaftStore, report: &mut Report) {
+        for _ in 0..20 {
+            if churn::step(store).is_err() {
+                return;
+            }
+            report.line("churn-step");
+        }
+
+        // Wait for two seals, two moves and two drops, or for the fault, which may prevent them.
+        let has_ended =
+            || churn::counts(store).iter().all(|count| *count >= 2) || self.mark.exists();
+        until_blocking("moves and drops", || has_ended().then_some(()));
     }
 }
 

@@ -275,9 +275,13 @@ impl Ran {
             for (mut group, acknowledged) in setup.groups().into_iter().zip(self.acknowledged()) {
                 check_group(&mut group, &store, acknowledged, left)?;
             }
-            if !crate::common::churn::is_intact(&store).map_err(|e| format!("refused: {e}"))? {
-                return Err("a moved log has other entries".to_owned());
+
+            let steps = self.lines("churn-step").count() as u64;
+            let is_intact = crate::common::churn::is_intact(&store, steps);
+            if !is_intact.map_err(|e| format!("refused: {e}"))? {
+                return Err(format!("a moved log lacks the entries of {steps} steps"));
             }
+
             store.close().map_err(|e| format!("close: {e}"))
         })
         .map_err(|wrong| format!("after a {}: {wrong}", left.name()))
