@@ -186,18 +186,14 @@ fn interval_policy_syncs_in_the_background() {
 fn persisted_index_advances_under_constant_writes() {
     let dir = tempfile::tempdir().unwrap();
     let storage = open(dir.path(), FsyncPolicy::Never);
-    let mut previous_persisted = 0;
     for round in 1..20u64 {
         let last = storage.last_index().unwrap();
         storage.append(&entries(last + 1..last + 3, round)).unwrap();
         storage.sync().unwrap();
         storage.append(&entries(last + 3..last + 5, round)).unwrap();
 
-        // The persisted index covers all earlier rounds, never falls, and stays within the log.
-        assert!(storage.persisted_index() >= last, "round {round}");
-        assert!(storage.persisted_index() >= previous_persisted);
-        assert!(storage.persisted_index() < last + 5);
-        previous_persisted = storage.persisted_index();
+        // The persisted index covers the two entries before the sync, but not those after it.
+        assert_eq!(storage.persisted_index(), last + 2, "round {round}");
     }
 }
 

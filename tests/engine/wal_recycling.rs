@@ -384,7 +384,7 @@ fn write_and_check_switches(recycle_wal: bool, prepare: impl FnOnce(&RaftStore))
 }
 
 /// The process is killed after RocksDB has flushed the entries, but not the other column families.
-/// The store must reopen with all its entries.
+/// The store must reopen with all its entries, and with the application's last value.
 ///
 /// The flush starts a new, empty WAL, but the unflushed families still need the previous one. That
 /// WAL is recycled, so stale bytes follow its records. The open must not take them for corruption,
@@ -399,10 +399,10 @@ fn crash_between_flushes_of_two_families_loses_nothing() {
 
     // These 4,000 entries fill the memtable several times, so that WAL files are reused. Each write
     // also changes the family `kv`, which thus has unflushed data in the current WAL.
-    for _ in 0..200 {
+    for round in 1..=200 {
         let next = storage.log_range().end;
         let entries = entries(next..next + 20, 1);
-        let batch = storage.batch().append(&entries).put("kv", "key", "value");
+        let batch = storage.batch().append(&entries).put("kv", "key", [round]);
         batch.write().unwrap();
     }
     storage.sync().unwrap();
@@ -418,6 +418,8 @@ fn crash_between_flushes_of_two_families_loses_nothing() {
         recovered.last_index().unwrap(),
         storage.last_index().unwrap()
     );
+    let value = recovered.store().database().get("kv", "key").unwrap();
+    assert_eq!(value, Some(vec![200]));
 }
 
 /// Six opens switch recycling on and off in turn. Each appends 100 times 20 entries, and must keep
