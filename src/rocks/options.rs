@@ -7,8 +7,8 @@ use rocksdb::{
 };
 
 use crate::config::{
-    FsyncPolicy, GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY,
-    STATE_COLUMN_FAMILY, StoreOptions, has_segments,
+    GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY, STATE_COLUMN_FAMILY,
+    StoreOptions, has_segments,
 };
 use crate::error::{CorruptionKind, Error, Reason, Result, RocksOp};
 use crate::format::keys;
@@ -32,12 +32,11 @@ const MEMTABLE_FILTER_RATIO: f64 = 0.01;
 
 /// SST files reach the disk in parts of this size. Otherwise a sync of the WAL could have to wait
 /// until the disk has written a whole SST file.
-const SST_PART_LEN: u64 = 128 << 10;
-
-/// Replaces [`SST_PART_LEN`] under [`FsyncPolicy::Always`], where appends wait for their syncs.
-/// Still smaller parts would shorten that wait further, but would slow flushes down, because each
-/// part waits for the previous one.
-const SMALL_SST_PART_LEN: u64 = 32 << 10;
+///
+/// Each part waits for the previous one, so the size must let the disk's bandwidth limit a flush,
+/// and not its latency. A network volume of 125 MiB/s needs 8 ms for the bytes of a part, and 1 to
+/// 4 ms for a request.
+const SST_PART_LEN: u64 = 1 << 20;
 
 /// The number of WALs to recycle: the one in use, and one for a memtable that awaits its flush.
 const RECYCLED_WALS_MAX: usize = 2;
@@ -232,14 +231,10 @@ pub(super) fn open<'a>(
 ) -> Result<(DB, Resources)> {
     let mut rocks_options = rocks_options.clone();
 
-    let part_len = match options.fsync {
-        FsyncPolicy::Always => SMALL_SST_PART_LEN,
-        _ => SST_PART_LEN,
-    };
-    rocks_options.set_writable_file_max_buffer_size(part_len);
+    rocks_options.set_writable_file_max_buffer_size(SST_PART_LEN);
     // Start a transfer to the disk after half a part. RocksDB writes its buffer shortly before the
     // buffer is full, so a threshold of a whole part would be reached only by every second write.
-    rocks_options.set_bytes_per_sync(part_len / 2);
+    rocks_options.set_bytes_per_sync(SST_PART_LEN / 2);
 
     let resources = Resources::claim(options, &mut rocks_options);
     let mut families = family_options(options, &resources.block_cache, families);

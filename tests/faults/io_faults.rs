@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::common;
 use crate::common::report::progress;
-use crate::io_shim::{Case, Places, Point, Shim, cases, unknown_to};
+use crate::io_shim::{Case, Places, Point, Shim, cases, shim, unknown_to};
 use child::{Job, Setup, Task};
 use raft_rocks_testkit::environment::{seed, skip, var};
 use run::{CHILD, Left, run};
@@ -49,17 +49,6 @@ fn points_wanted(all: usize) -> usize {
         Ok("all") => all,
         Ok(n) => n.parse().unwrap(),
         Err(_) => POINTS,
-    }
-}
-
-/// Compiles the shim, or reports the test as skipped and returns `None`.
-fn shim() -> Option<Shim> {
-    match Shim::compile() {
-        Ok(shim) => Some(shim),
-        Err(why) => {
-            skip("failing I/O needs cc", &why);
-            None
-        }
     }
 }
 

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::str::FromStr;
 
+use raft_rocks_testkit::environment::skip;
 use tempfile::TempDir;
 
 pub use durable::Durable;
@@ -156,6 +157,17 @@ impl Thread {
             "raft-rocks-recl" | "raft-rocks-mark" => Some(Thread::Background),
             name if name.starts_with("rocksdb:") => Some(Thread::RocksDb),
             _ => Some(Thread::Foreground),
+        }
+    }
+}
+
+/// Compiles the shim, or reports the test as skipped and returns `None`.
+pub fn shim() -> Option<Shim> {
+    match Shim::compile() {
+        Ok(shim) => Some(shim),
+        Err(why) => {
+            skip("failing I/O needs cc", &why);
+            None
         }
     }
 }

@@ -25,4 +25,5 @@ mod disk_snapshot;
 mod disk_space;
 mod io_faults;
 mod power_cut;
+mod requests;
 mod resources;
