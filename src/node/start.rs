@@ -146,6 +146,8 @@ impl<M: StateMachine> DurableNode<M> {
     /// The errors of the store and of the machine. After these and after a crash, repeat the call.
     /// Nothing was written after these errors:
     /// - [`ErrorKind::NotFound`]: the store has no state.
+    /// - [`ErrorKind::Corruption`]: an SST file with data of the application is corrupt. Use the
+    ///   store of another member, or a backup.
     /// - [`ErrorKind::InvalidInput`]: the store has this name of the cluster already. Or `config`,
     ///   the store or the machine's data is invalid, as in [`restart`](Self::restart).
     pub fn recover(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
@@ -308,6 +310,10 @@ fn check_recoverable(storage: &RaftMachineStorage, config: &NodeConfig) -> Resul
                       DurableNode::restart if the recovery is complete";
         return Err(Error::invalid("cluster", reason));
     }
+
+    // This store becomes the only copy of the state. With a corrupt row, the new leader would stop
+    // as soon as a joining node needs a snapshot.
+    storage.store().scrub_application()?;
 
     Ok(stored.unwrap_or_default())
 }

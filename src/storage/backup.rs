@@ -2,9 +2,11 @@
 //!
 //! A backup is a copy of the database, the sync marker and the snapshot files, with an empty file
 //! that marks it as a backup. An open refuses a directory with that mark. A restore copies the
-//! backup, verifies all groups, gives the copy a new store id, and removes the mark.
+//! backup, gives the copy a new store id, and removes the mark.
 //!
-//! Both work in a temporary directory, so that a failure leaves no partial store behind.
+//! Both work in a temporary directory, so that a failure leaves no partial store behind. Both
+//! [`verify`] their copy: the backup while the other members still have intact data, and the restore
+//! because the files may have changed since.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -44,7 +46,7 @@ impl RaftStore {
     /// write acknowledged before the call, and the state of all groups at one moment. On the same
     /// file system, SST files and snapshot files are hard links: move the copy to another disk to
     /// protect it from a failure of this one. The call first waits for a running rewrite of SST
-    /// files.
+    /// files. It reads the whole copy to verify it, so its time grows with the size of the store.
     ///
     /// [`open`](Self::open) refuses the backup, because its node could vote twice. If the whole
     /// cluster is lost, call [`restore`](Self::restore) or `raft-rocks-ctl restore`, and create a
@@ -54,6 +56,8 @@ impl RaftStore {
     /// - [`ErrorKind::InvalidInput`]: the database is not the store's own
     ///   ([`open_with_db`](RaftStore::open_with_db)), or `dir` is not empty.
     /// - [`ErrorKind::StorageFull`]: the backup does not fit, or would take the space of the log.
+    /// - [`ErrorKind::Corruption`]: the store is corrupt, so no backup was made. Back up another
+    ///   member.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: no backup was made, and its parts are deleted.
     pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
@@ -75,7 +79,17 @@ impl RaftStore {
         self.inner.db.wal.synced()?;
         check_destination("backup", dir)?;
 
-        create_whole(dir, "backup", |partial| self.copy_to(partial))
+        create_whole(dir, "backup", |partial| {
+            self.copy_to(partial)?;
+
+            complete_backup(partial).map_err(|mut error| {
+                let database = self.inner.db.families.path();
+                let snapshots = self.inner.snapshots.path();
+                name_original(&mut error, &partial.join(DATABASE_DIR), database);
+                name_original(&mut error, &default_snapshot_dir(partial), snapshots);
+                error
+            })
+        })
     }
 
     /// Restores a [backup](Self::backup) to `dir`, which must be missing or empty. The store gets a
@@ -84,7 +98,8 @@ impl RaftStore {
     ///
     /// # Errors
     /// `dir` was not created after these errors:
-    /// - [`ErrorKind::Corruption`]: the backup is corrupt.
+    /// - [`ErrorKind::Corruption`]: a log, a snapshot or the application's data in the backup is
+    ///   corrupt.
     /// - [`ErrorKind::InvalidInput`]: `backup` holds neither a backup nor a store, or `dir` is not
     ///   empty or lies inside it.
     /// - [`ErrorKind::Locked`]: `backup` is an open store.
@@ -128,7 +143,7 @@ impl RaftStore {
         space.promise_backup(dir, bytes)
     }
 
-    /// Creates the directory `dir`, and writes a complete backup to it.
+    /// Creates the directory `dir`, and copies the files of the store to it.
     fn copy_to(&self, dir: &Path) -> Result<()> {
         make_dir(dir)?;
         let _promise = self.promise_space(dir)?;
@@ -146,12 +161,37 @@ impl RaftStore {
 
         let snapshots = default_snapshot_dir(dir);
         make_dir(&snapshots)?;
-        copy_snapshots(self.inner.snapshots.path(), &snapshots)?;
-        prune_snapshots(dir, &snapshots)?;
-        sync_dir(&snapshots)?;
+        copy_snapshots(self.inner.snapshots.path(), &snapshots)
+    }
+}
 
-        // Mark the copy as a backup. `create_empty` also syncs the directory.
-        create_empty(&dir.join(BACKUP_FILE))
+/// Verifies the new copy of a store, and marks it as a backup.
+fn complete_backup(dir: &Path) -> Result<()> {
+    let db = Db::open_checkpoint(dir)?;
+    let snapshots = SnapshotDir::unlocked(default_snapshot_dir(dir));
+    prune_snapshots(&db, &snapshots)?;
+    verify(&db, &snapshots)?;
+    drop(db);
+
+    // `create_empty` also syncs the directory.
+    create_empty(&dir.join(BACKUP_FILE))
+}
+
+/// Verifies the logs and snapshots of all groups, and the application's data.
+fn verify(db: &Db, snapshots: &SnapshotDir) -> Result<()> {
+    for group in db.records.groups_with_any_record()? {
+        recovery::load(db, snapshots, group, Depth::Full)?;
+    }
+    db.health.scrub_application()
+}
+
+/// Makes a corruption in the directory `copy` name the same file in `original`, because the copy
+/// is about to be deleted.
+fn name_original(error: &mut Error, copy: &Path, original: &Path) {
+    if let Reason::Corruption { key, found, .. } = &mut error.0 {
+        for text in [key, found] {
+            *text = text.replace(&*copy.to_string_lossy(), &original.to_string_lossy());
+        }
     }
 }
 
@@ -202,10 +242,7 @@ fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
     let _closed = Lock::shared(&backup.join(LOCK_FILE))?;
     copy_store(backup, partial)?;
     check_copy(partial).map_err(|mut error| {
-        // The copy is about to be deleted, so make the error name the same file in the backup.
-        if let Reason::Corruption { key, .. } = &mut error.0 {
-            *key = key.replace(&*partial.to_string_lossy(), &backup.to_string_lossy());
-        }
+        name_original(&mut error, partial, backup);
         error
     })?;
 
@@ -214,15 +251,11 @@ fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
     sync_dir(partial)
 }
 
-/// Verifies all groups in the copy of a backup. This has to precede the new identity, which
-/// replaces the sync marker and with it the evidence of a shortened WAL.
+/// Verifies the copy of a backup. This has to precede the new identity, which replaces the sync
+/// marker and with it the evidence of a shortened WAL.
 fn check_copy(dir: &Path) -> Result<()> {
     let db = offline::open(dir, offline::lock(dir)?)?;
-    let snapshots = SnapshotDir::unlocked(default_snapshot_dir(dir));
-    for group in db.records.groups_with_any_record()? {
-        recovery::load(&db, &snapshots, group, Depth::Full)?;
-    }
-    Ok(())
+    verify(&db, &SnapshotDir::unlocked(default_snapshot_dir(dir)))
 }
 
 /// Links or copies the complete snapshot files in `from` to `to`.
@@ -237,21 +270,16 @@ fn copy_snapshots(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Deletes the snapshot files of a new backup that none of its records refers to. Fails if the
-/// backup does not open, or lacks a file that a record refers to.
-fn prune_snapshots(dir: &Path, snapshots: &Path) -> Result<()> {
-    let db = Db::open_checkpoint(dir)?;
-
+/// Deletes the snapshot files of a new backup that none of its records refers to, and syncs their
+/// directory.
+fn prune_snapshots(db: &Db, snapshots: &SnapshotDir) -> Result<()> {
     let mut referenced_files = BTreeSet::new();
     for group in db.records.groups_with_any_record()? {
-        let Some(file) = recovery::snapshot_file(&db, group)? else {
-            continue;
-        };
-        let path = snapshots.join(&file.name);
-        fs::metadata(&path).map_err(|e| Error::io("find", &path, e))?;
-        referenced_files.insert(file.name);
+        if let Some(file) = recovery::snapshot_file(db, group)? {
+            referenced_files.insert(file.name);
+        }
     }
-    drop(db);
 
-    SnapshotDir::unlocked(snapshots.to_path_buf()).load(|_, name| !referenced_files.contains(name))
+    snapshots.load(|_, name| !referenced_files.contains(name))?;
+    sync_dir(snapshots.path())
 }

@@ -113,6 +113,14 @@ impl RaftStore {
         self.inner.db.health.scrub(from, bytes_max)
     }
 
+    /// Reads all SST files of the application's column families.
+    ///
+    /// # Errors
+    /// As [`scrub`](Self::scrub).
+    pub(crate) fn scrub_application(&self) -> Result<()> {
+        self.inner.db.health.scrub_application()
+    }
+
     /// Returns the reports of [`Health::corruption`] that concern column families. This is cheaper
     /// than [`health`](Self::health), which visits each open group.
     pub fn sst_corruption(&self) -> Vec<CorruptionReport> {

@@ -198,6 +198,26 @@ pub fn tables(database: &Path) -> Vec<(PathBuf, u64)> {
         .collect()
 }
 
+/// Flushes a column family, and returns the path of its largest SST file.
+#[cfg(feature = "tools")]
+pub fn flushed_table(store: &RaftStore, family: &str) -> PathBuf {
+    let db = store.raw_database();
+    db.flush_cf(&db.cf_handle(family).unwrap()).unwrap();
+
+    let mut files = db.live_files().unwrap();
+    files.retain(|file| file.column_family_name == family);
+    let largest = files.iter().max_by_key(|file| file.size).unwrap();
+    db.path().join(largest.name.trim_start_matches('/'))
+}
+
+/// Flips a bit in the middle of a file. A second call undoes the change.
+pub fn flip_bit(file: &Path) {
+    let mut bytes = std::fs::read(file).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(file, bytes).unwrap();
+}
+
 /// Returns the total length of the SST files of a database.
 pub fn table_bytes(database: &Path) -> u64 {
     tables(database).iter().map(|(_, len)| len).sum()

@@ -8,7 +8,7 @@ use crate::common::deadline::LoopDeadline;
 use crate::common::{self, conf_state, entry, hard_state, snapshot_files, wal_files};
 use raft::Storage;
 use raft_rocks::internal::Reason;
-use raft_rocks::{Error, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks::{Error, ErrorKind, RaftMachineStorage, RaftStore, StoreOptions};
 
 /// The number of pairs of groups, each of which has one `Writer`.
 const PAIRS: u64 = 2;
@@ -279,6 +279,54 @@ fn sync_marker_covers_the_whole_backup() {
         matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
         "{error}"
     );
+}
+
+/// One bit flips in a file with rows, with entries or with a snapshot. A new backup and the restore
+/// of an earlier one must each name that file, and leave no directory behind.
+///
+/// Regression: both succeeded with corrupt rows, and the recovered leader stopped at the first join.
+#[test]
+fn backup_and_restore_refuse_a_corrupt_file() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path().canonicalize().unwrap();
+    let [live, backup, new] = ["live", "backup", "new"].map(|name| root.join(name));
+    let options = StoreOptions::default().with_column_families(["machine"]);
+    let storage = RaftMachineStorage::create(&live, options).unwrap();
+    let store = storage.store();
+
+    let mut data = vec![0; 1 << 20];
+    fastrand::Rng::with_seed(1).fill(&mut data);
+    common::append_mib(&storage, 1);
+    storage
+        .batch()
+        .put("machine", "key", &data[..])
+        .write()
+        .unwrap();
+    storage
+        .create_snapshot(1, &conf_state(&[1]), &data)
+        .unwrap();
+
+    let files = [
+        common::flushed_table(store, "machine"),
+        common::flushed_table(store, raft_rocks_testkit::GROUP_ZERO_FAMILY),
+        snapshot_files(&live).remove(0),
+    ];
+    store.backup(&backup).unwrap();
+
+    for file in files {
+        // The backup has a hard link to the file, so the bit flips in both directories.
+        let link = backup.join(file.strip_prefix(&live).unwrap());
+        common::flip_bit(&file);
+
+        let backed_up = store.backup(&new);
+        common::assert_refused(backed_up, ErrorKind::Corruption, file.to_str().unwrap());
+        let restored = RaftStore::restore(&backup, &new);
+        common::assert_refused(restored, ErrorKind::Corruption, link.to_str().unwrap());
+        assert_eq!(root.read_dir().unwrap().count(), 2, "files were left");
+
+        common::flip_bit(&file);
+    }
+    RaftStore::restore(&backup, &new).unwrap();
 }
 
 #[test]

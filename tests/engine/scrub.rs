@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::common::deadline::LoopDeadline;
-use crate::common::{database_dir, entries, unsynced};
+use crate::common::{database_dir, entries, flip_bit, unsynced};
 use raft_rocks::internal::ScrubPosition;
 use raft_rocks::rocksdb::{BottommostLevelCompaction, CompactOptions};
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
@@ -50,13 +50,6 @@ fn corrupt_largest_table(dir: &Path) -> PathBuf {
     let largest = largest.unwrap();
     flip_bit(&largest);
     largest
-}
-
-fn flip_bit(table: &Path) {
-    let mut bytes = std::fs::read(table).unwrap();
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
-    std::fs::write(table, bytes).unwrap();
 }
 
 /// Scrubs 1,000 rows in steps of 10,000 bytes. The position must advance in each of about ten
@@ -160,7 +153,7 @@ fn scrub_fails(store: &RaftStore) -> bool {
 }
 
 /// A scrub, a lookup or a scan finds a corrupt SST file. Only its column family must stop
-/// compacting, also after a reopen and in a restored backup.
+/// compacting, also after a reopen. A backup must be refused.
 ///
 /// Regression: the fourth flush started a compaction, which met the corruption and poisoned the
 /// store.
@@ -197,14 +190,13 @@ fn known_corruption_does_not_stop_writes() {
         let delay = database.property_int_value("rocksdb.actual-delayed-write-rate");
         assert_eq!(delay.unwrap(), Some(0));
 
-        storage.store().backup(&backup).unwrap();
+        assert!(storage.store().backup(&backup).unwrap_err().is_corruption());
         drop(storage);
-        for dir in [store, crate::common::restored(&backup)] {
-            let storage = RaftMachineStorage::open_or_create(dir, options()).unwrap();
-            assert_eq!(corrupt_families(&storage), [FAMILY]);
-            fill_memtables(&storage, 11);
-            assert!(table_count(&storage, "default") < 10);
-        }
+
+        let storage = RaftMachineStorage::open_or_create(store, options()).unwrap();
+        assert_eq!(corrupt_families(&storage), [FAMILY]);
+        fill_memtables(&storage, 11);
+        assert!(table_count(&storage, "default") < 10);
     }
 }
 

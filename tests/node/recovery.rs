@@ -5,11 +5,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
 
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
-use raft_rocks::ErrorKind::{InvalidInput, NotFound};
+use raft_rocks::ErrorKind::{Corruption, InvalidInput, NotFound};
 use raft_rocks::RaftStore;
 
-use crate::common::{assert_refused, logging};
-use crate::harness::counters::{PLACES, Place};
+use crate::common::{assert_refused, flip_bit, flushed_table, logging};
+use crate::harness::counters::{FAMILY, PLACES, Place};
 use crate::harness::{Cluster, Node};
 
 /// Returns a cluster of three in which only node 1 still has its store. Its log has five commands:
@@ -106,6 +106,32 @@ fn recovery_refuses_the_stored_name_and_a_store_without_state() {
     // After a recovery, the new name is the stored one, so a second recovery is refused.
     cluster.start(1, Node::recover).unwrap();
     assert_refused(cluster.start(1, Node::recover), InvalidInput, "::restart");
+}
+
+/// The survivor has a corrupt row that no command of its log reads. The recovery must name the file,
+/// and succeed once the file is intact again.
+#[test]
+fn recovery_refuses_corrupt_rows() {
+    let mut cluster = survivor(Place::Store);
+    let mut value = vec![0; 64 << 10];
+    fastrand::Rng::with_seed(1).fill(&mut value);
+
+    // The row gets an SST file of its own, so that the machine's rows stay readable.
+    let storage = cluster.node(1).storage();
+    flushed_table(storage.store(), FAMILY);
+    storage
+        .batch()
+        .put(FAMILY, "unread", value)
+        .write()
+        .unwrap();
+    let table = flushed_table(storage.store(), FAMILY);
+    let name = table.file_name().unwrap().to_str().unwrap();
+
+    flip_bit(&table);
+    assert_refused(cluster.start(1, Node::recover), Corruption, name);
+
+    flip_bit(&table);
+    cluster.start(1, Node::recover).unwrap();
 }
 
 /// A recovery is interrupted by a panic, each time one step later: at a log line, or within a

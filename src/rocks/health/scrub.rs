@@ -60,6 +60,19 @@ impl SstHealth {
         iterator.status().map_err(|e| self.read_failed(name, e))
     }
 
+    /// Reads all SST files of the application's column families, which no open verifies.
+    pub(crate) fn scrub_application(&self) -> Result<()> {
+        let ssts = self.families.live_ssts()?;
+        let families = BTreeSet::from_iter(ssts.iter().map(|sst| &sst.column_family_name));
+
+        for family in families {
+            if !self.families.is_reserved(family) {
+                self.scrub_family(family)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Reads about `bytes_max` bytes, and returns the next position, or `None` at the end of a
     /// pass.
     pub(crate) fn scrub(
