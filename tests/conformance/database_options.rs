@@ -546,3 +546,15 @@ fn optimized_recovery_is_refused_with_recycled_wals() {
         open(&open_with(0), &[option]).unwrap();
     }
 }
+
+/// Regression: recycled WALs needed no consent. If the application then ingested an SST file, RocksDB
+/// 11.8.1 could end a recovery early, and the store opened without a synced vote.
+#[test]
+fn recycled_wals_need_consent_because_of_ingestion_and_import() {
+    let dir = scratch().unwrap();
+    let db = open_database(&dir.path().join("db"), "recycle_log_file_num=1").unwrap();
+
+    refusal(&db, "ingestion", &[]);
+    refusal(&db, "import", &[]);
+    assert_doubtful(&db, "recycle_log_file_num");
+}

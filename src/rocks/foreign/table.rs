@@ -51,6 +51,11 @@ pub(super) const DATABASE: OptionClasses = &[
     ("allow_2pc", Unsafe(FALSE,
         "RocksDB then replays old WALs at later opens, and refuses the database if one is recycled")),
     ("persist_stats_to_disk", Unsafe(FALSE, "the store does not support it")),
+    // RocksDB 11.8.1 passes the stale end of a recycled WAL only if the next WAL begins with the next
+    // sequence number (db_impl_open.cc). Ingestion and import take numbers that are in no WAL.
+    ("recycle_log_file_num", Doubtful(ZERO,
+        "after the ingestion of an SST file or the import of a column family, a crash can then lose synced \
+         votes and entries")),
     ("unordered_write", Doubtful(FALSE, "a pinned reader can then see later writes")),
     ("allow_mmap_writes two_write_queues", Doubtful(FALSE, UNTESTED)),
     ("wal_recovery_mode", Doubtful(
@@ -66,7 +71,7 @@ pub(super) const DATABASE: OptionClasses = &[
     // WALs and recovery.
     ("WAL_size_limit_MB WAL_ttl_seconds avoid_flush_during_shutdown
       background_close_inactive_wals manual_wal_flush max_manifest_file_size max_total_wal_size
-      open_files_async recycle_log_file_num track_and_verify_wals_in_manifest wal_dir", Tested),
+      open_files_async track_and_verify_wals_in_manifest wal_dir", Tested),
     // Writes, flushes and reads.
     ("allow_concurrent_memtable_write atomic_flush db_write_buffer_size enable_pipelined_write
       max_subcompactions prefix_seek_opt_in_only", Tested),

@@ -30,7 +30,6 @@ pub const ACCEPTED: &[&str] = &[
     "max_manifest_file_size=1;max_manifest_space_amp_pct=0",
     "max_total_wal_size=20000",
     "open_files_async=true;skip_stats_update_on_db_open=true",
-    "recycle_log_file_num=2",
     "track_and_verify_wals_in_manifest=true",
     "wal_dir",
     "allow_concurrent_memtable_write=false",
@@ -95,6 +94,7 @@ pub const ACCEPTED: &[&str] = &[
 pub const DOUBTFUL: &[&str] = &[
     "wal_recovery_mode=kSkipAnyCorruptedRecords",
     "paranoid_checks=false",
+    "recycle_log_file_num=2",
     "track_and_verify_wals=true",
     "reuse_manifest_on_open=true",
     "optimize_manifest_for_recovery=true",

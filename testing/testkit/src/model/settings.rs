@@ -60,10 +60,11 @@ options! { |dir|
     block_cache_bytes: [None, Some(0)],
     corruption_policy: [CorruptionPolicy::Stop, CorruptionPolicy::Continue],
     scrub_bytes_per_second: [None, None, Some(32 << 20)],
-    // The recovery options matter only after corruption, and the last name must have no effect.
+    // Recycling is safe because no script ingests files. The recovery options matter only after
+    // corruption, and the last name must have no effect.
     accepted_db_options: [
-        names(&[]),
-        names(&["wal_recovery_mode", "paranoid_checks", "best_efforts_recovery"]),
+        names(&["recycle_log_file_num"]),
+        names(&["recycle_log_file_num", "wal_recovery_mode", "paranoid_checks", "best_efforts_recovery"]),
     ],
     on_corruption: [None, Some(CorruptionCallback::new(|_| {}))],
     open_files_max: [None, Some(20)],
