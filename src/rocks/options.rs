@@ -71,15 +71,24 @@ pub(super) fn rocks_options(options: &StoreOptions) -> rocksdb::Options {
     with_common_settings(rocksdb::Options::default(), options)
 }
 
+/// Sets how RocksDB opens SST files, in a store and in another program's database.
+pub(super) fn set_file_opening(rocks: &mut rocksdb::Options, options: &StoreOptions) {
+    rocks.set_max_open_files(next_open_files(options));
+    // Use two shards for the cache of open files instead of 64. Each shard rounds its part of the
+    // limit up, so many shards would exceed the limit.
+    rocks.set_table_cache_num_shard_bits(1);
+
+    // Start no threads to open the files, and open none only for its statistics.
+    rocks.set_max_file_opening_threads(1);
+    rocks.set_skip_stats_update_on_db_open(true);
+}
+
 /// Adds the settings that the database and all column families share to `rocks`.
 fn with_common_settings(mut rocks: rocksdb::Options, options: &StoreOptions) -> rocksdb::Options {
     rocks.create_if_missing(true);
     rocks.create_missing_column_families(true);
 
-    rocks.set_max_open_files(next_open_files(options));
-    // Use two shards for the cache of open files instead of 64. Each shard rounds its part of the
-    // limit up, so many shards would exceed the limit.
-    rocks.set_table_cache_num_shard_bits(1);
+    set_file_opening(&mut rocks, options);
 
     // RocksDB starts a new WAL without syncing the old one. Set its limits so high that
     // `Wal::switch_wal`, which does sync, comes first.
@@ -114,9 +123,7 @@ fn with_common_settings(mut rocks: rocksdb::Options, options: &StoreOptions) -> 
     rocks.set_write_dbid_to_manifest(true);
     rocks.set_paranoid_checks(true);
 
-    // These two settings halve the time to open a small store: RocksDB starts no threads to open
-    // its few files, and preallocates little space for its MANIFEST.
-    rocks.set_max_file_opening_threads(1);
+    // A small preallocation for the MANIFEST shortens the open of a small store.
     rocks.set_manifest_preallocation_size(64 << 10);
 
     // Limit the MANIFEST, which grows with each flush, by default up to 1 GiB. RocksDB 11 raises
@@ -128,7 +135,6 @@ fn with_common_settings(mut rocks: rocksdb::Options, options: &StoreOptions) -> 
     rocks.set_max_log_file_size((options.memtable_capacity() / 4).clamp(512 << 10, 4 << 20));
     rocks.set_stats_dump_period_sec(0);
     rocks.set_stats_persist_period_sec(0);
-    rocks.set_skip_stats_update_on_db_open(true);
 
     // Compactions are off by default, because checks and repairs may open corrupt SST files. They
     // are switched on per family: by `open`, or later by `SstHealth::set_compactions` and

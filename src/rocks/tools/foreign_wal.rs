@@ -5,9 +5,11 @@ use std::path::{Path, PathBuf};
 
 use rocksdb::DB;
 
+use crate::config::StoreOptions;
 use crate::error::Result;
 use crate::rocks::open::manifest::{self, Manifest};
 use crate::rocks::open::wals::{self, WalFile};
+use crate::rocks::options::set_file_opening;
 use crate::rocks::wal::files::min_wal_number;
 
 /// The WAL files of another program's closed RocksDB database.
@@ -74,6 +76,15 @@ impl ForeignWal {
             wals,
             flushed_sequence: manifest.state.settled_sequence,
         }))
+    }
+
+    /// Returns the options for the read-only open of the scanned database. RocksDB then opens its
+    /// files as it does those of a store, and refuses a missing or corrupt file.
+    pub fn options(&self) -> rocksdb::Options {
+        let mut options = rocksdb::Options::default();
+        set_file_opening(&mut options, &StoreOptions::default());
+        options.set_wal_dir(&self.dir);
+        options
     }
 
     /// Checks that `rocks` has recovered all valid records, and returns the unread tails of the

@@ -96,27 +96,32 @@ pub struct Json<'a> {
     _scratch: TempDir,
 }
 
+/// Returns the options for the open of a source. RocksDB's info log goes to `scratch`.
+fn source_options(wal: &ForeignWal, scratch: &Path) -> rocksdb::Options {
+    let mut options = wal.options();
+    options.set_db_log_dir(scratch);
+    options
+}
+
 impl Json<'_> {
     pub fn open<'a>(args: &'a JsonArgs, common: &Common) -> Result<Json<'a>> {
         let source = &args.paths.source;
         let scratch = common.create_scratch()?;
-        let mut options = rocksdb::Options::default();
-        options.set_db_log_dir(scratch.path());
-        // The source may have more SST files than this process may open.
-        options.set_max_open_files(64);
         ensure!(
             source.join("CURRENT").exists(),
             "no RocksDB in {}",
             source.display()
         );
         let lock = lock(source)?;
+
         let wal_dir = args.wal_dir.as_ref().unwrap_or(source);
-        options.set_wal_dir(wal_dir);
         let wal = ForeignWal::scan(source, wal_dir).map_err(corrupt)?;
         let wal = wal.with_context(|| {
             let dir = wal_dir.display();
             format!("no WAL file in {dir}; name the source's wal_dir with --wal-dir")
         })?;
+
+        let options = source_options(&wal, scratch.path());
         let families = DB::list_cf(&options, source).context("reading the source")?;
         let db = DB::open_cf_for_read_only(&options, source, &families, false);
         let db = db
@@ -125,6 +130,7 @@ impl Json<'_> {
         for tail in wal.check(&db).map_err(corrupt)? {
             args.torn_tail.accept(&tail.path, tail.kept, tail.len)?;
         }
+
         let family = match &args.family {
             Some(family) => family.clone(),
             None => find_family(&db, &families, source)?,
@@ -384,5 +390,35 @@ fn find_family(db: &DB, families: &[String], source: &Path) -> Result<String> {
         _ => bail!(
             "the column families {found:?} each have a log; name the current one with --family"
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: the import used RocksDB's defaults, with which version 11.8.1 crashed on one
+    /// source.
+    #[test]
+    fn source_is_opened_with_the_precautions_of_the_engine() {
+        let dir = tempfile::tempdir().unwrap();
+        let source = dir.path();
+        drop(DB::open_default(source).unwrap());
+        let wal = ForeignWal::scan(source, source).unwrap().unwrap();
+
+        // Options have no getters, but a writable open records them in a new file.
+        drop(DB::open(&source_options(&wal, source), source).unwrap());
+        let files = source.read_dir().unwrap().map(|file| file.unwrap().path());
+        let newest = files
+            .filter(|file| file.to_str().unwrap().contains("OPTIONS-"))
+            .max();
+        let recorded = std::fs::read_to_string(newest.unwrap()).unwrap();
+        let has = |option| recorded.lines().any(|line| line.trim() == option);
+
+        assert!(has("max_file_opening_threads=1"));
+        assert!(has("skip_stats_update_on_db_open=true"));
+        assert!(has("table_cache_numshardbits=1"));
+        assert!(!has("max_open_files=-1"));
+        assert!(has("paranoid_checks=true"));
     }
 }
