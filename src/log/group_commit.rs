@@ -28,7 +28,7 @@ use crate::metrics;
 use crate::rocks::db::Db;
 use crate::rocks::space::rule::BulkWrite;
 use crate::thread::{join, spawn};
-use queue::{Backlog, CommitQueue, CommitStats, Journal, Limits, OnDone, Request};
+use queue::{Backlog, CommitQueue, CommitStats, Journal, Limits, OnDone, Request, Wait};
 use waiters::Size;
 
 /// The locks and atomics of the queue. `tests/group_commit_model` replaces them with those of its
@@ -45,6 +45,10 @@ const MERGE_BYTES_MAX: usize = 1 << 20;
 /// After an acknowledgement, the committer waits for the next writes of the same callers. It waits
 /// at most the duration of a sync divided by this number, which bounds the cost if none arrives.
 const SYNC_TO_WAIT_RATIO: u64 = 2;
+
+/// The committer spins for this part of the wait, and sleeps for the rest. A shorter sleep would
+/// not be precise, because Linux lets a timer expire up to 50 us late.
+const SPIN_TIME_MAX: Duration = Duration::from_micros(50);
 
 /// The approximate number of recent durations that a moving average reflects.
 const AVERAGE_WINDOW: u64 = 8;
@@ -97,6 +101,17 @@ fn update_average(average: &AtomicU64, nanos: u64) {
     let old = average.load(Ordering::Relaxed);
     let new = old - old / AVERAGE_WINDOW + nanos / AVERAGE_WINDOW;
     average.store(new, Ordering::Relaxed);
+}
+
+/// Returns the next step of a wait for writers that may take the time `limit`.
+fn next_wait(waited: Duration, limit: Duration) -> Wait {
+    if waited >= limit {
+        Wait::End
+    } else if waited < SPIN_TIME_MAX {
+        Wait::Spin
+    } else {
+        Wait::Sleep(limit - waited)
+    }
 }
 
 fn nanos_since(start: Instant) -> u64 {
@@ -156,7 +171,7 @@ impl Journal for DatabaseJournal {
         write.saturating_mul(requests as u64) > self.sync_nanos.load(Ordering::Relaxed)
     }
 
-    fn pause(&self, round: u32) -> bool {
+    fn pause(&self, round: u32) -> Wait {
         let now = nanos_since(self.origin);
         if round == 0 {
             self.waits_since.store(now, Ordering::Relaxed);
@@ -164,7 +179,8 @@ impl Journal for DatabaseJournal {
 
         thread::yield_now();
         let waited = now - self.waits_since.load(Ordering::Relaxed);
-        waited < self.sync_nanos.load(Ordering::Relaxed) / SYNC_TO_WAIT_RATIO
+        let limit = self.sync_nanos.load(Ordering::Relaxed) / SYNC_TO_WAIT_RATIO;
+        next_wait(Duration::from_nanos(waited), Duration::from_nanos(limit))
     }
 
     fn backlog_is(&self, backlog: Backlog) {
@@ -556,6 +572,9 @@ mod tests {
     struct SteppedJournal {
         events: Sender<Event>,
         write_may_end: sync::Mutex<Receiver<()>>,
+        /// The result of each pause.
+        wait: Wait,
+        pauses: Arc<AtomicU64>,
     }
 
     impl Journal for SteppedJournal {
@@ -582,8 +601,9 @@ mod tests {
             false
         }
 
-        fn pause(&self, _: u32) -> bool {
-            false
+        fn pause(&self, _: u32) -> Wait {
+            self.pauses.fetch_add(1, Ordering::Relaxed);
+            self.wait
         }
     }
 
@@ -633,6 +653,71 @@ mod tests {
             .expect("the next write or sync begins within a minute")
     }
 
+    fn wait_until(condition: impl Fn() -> bool) {
+        raft_rocks_testkit::until_blocking("the queue gets there", || condition().then_some(()));
+    }
+
+    /// Regression: the committer spun for half of each sync, which took a third of a core on a slow
+    /// disk.
+    #[test]
+    fn spinning_does_not_grow_with_the_time_of_a_sync() {
+        for limit in [1, 100].map(Duration::from_millis) {
+            let rest = limit - SPIN_TIME_MAX;
+            assert_eq!(next_wait(Duration::ZERO, limit), Wait::Spin);
+            assert_eq!(next_wait(SPIN_TIME_MAX, limit), Wait::Sleep(rest));
+            assert_eq!(next_wait(limit, limit), Wait::End);
+        }
+    }
+
+    /// Two callers are acknowledged together, and submit again one after the other. The committer
+    /// must sleep until the second has submitted, and then write both requests at once.
+    #[test]
+    fn last_expected_writer_wakes_the_sleeping_committer() {
+        let (event_sender, events) = channel();
+        let (end_write, write_may_end) = channel();
+        let pauses = Arc::new(AtomicU64::new(0));
+        let journal = SteppedJournal {
+            events: event_sender,
+            write_may_end: sync::Mutex::new(write_may_end),
+            wait: Wait::Sleep(Duration::from_secs(3600)),
+            pauses: Arc::clone(&pauses),
+        };
+        let limits = Limits {
+            bytes_max: 100,
+            merge_bytes_max: 100,
+        };
+        let queue = Arc::new(CommitQueue::new(journal, limits));
+
+        let submit = |changes| {
+            let request = Request {
+                sync: true,
+                ..request(changes)
+            };
+            enqueue(&queue, request, Box::new(drop));
+        };
+        let expect_shared_sync = || {
+            assert_eq!(next_event(&events), Event::Write(vec!["first", "second"]));
+            end_write.send(()).unwrap();
+            assert_eq!(next_event(&events), Event::Sync);
+            wait_until(|| queue.backlog().writes == 0);
+        };
+
+        submit("first");
+        submit("second");
+        let committer_queue = Arc::clone(&queue);
+        let committer = thread::spawn(move || committer_queue.run_committer());
+        expect_shared_sync();
+
+        submit("first");
+        wait_until(|| pauses.load(Ordering::Relaxed) > 0);
+        submit("second");
+        expect_shared_sync();
+        assert_eq!(pauses.load(Ordering::Relaxed), 1);
+
+        queue.close();
+        committer.join().unwrap().unwrap();
+    }
+
     /// Callers that write by themselves must not starve a sync (invariant 9 of the queue). A sync
     /// begins only between two writes, so these callers have to hold back once a sync is due.
     #[test]
@@ -655,16 +740,10 @@ mod tests {
         let journal = SteppedJournal {
             events: event_sender,
             write_may_end,
+            wait: Wait::End,
+            pauses: Arc::default(),
         };
         let queue = Arc::new(CommitQueue::new(journal, limits));
-
-        let wait_until = |condition: &dyn Fn() -> bool| {
-            let deadline = Instant::now() + Duration::from_secs(60);
-            while !condition() {
-                assert!(Instant::now() < deadline, "timed out");
-                thread::yield_now();
-            }
-        };
 
         let committer_queue = Arc::clone(&queue);
         let committer = thread::spawn(move || committer_queue.run_committer());
@@ -702,12 +781,12 @@ mod tests {
         writers.push(start_writer(&queue, "second"));
         assert_eq!(next_event(&events), Event::Write(vec!["second"]));
         release.send(()).unwrap();
-        wait_until(&|| queue.sync_is_due());
+        wait_until(|| queue.sync_is_due());
 
         // Four more callers arrive before that write ends. The backlog then consists of their
         // requests, "synced", "first" and "second".
         writers.extend((0..4).map(|_| start_writer(&queue, "later")));
-        wait_until(&|| queue.backlog().writes == 7);
+        wait_until(|| queue.backlog().writes == 7);
         end_write.send(()).unwrap();
 
         if merges {
@@ -716,7 +795,7 @@ mod tests {
             writers.extend((0..2).map(|_| start_writer(&queue, "latest")));
 
             // The backlog has the seven requests from above, and these two.
-            wait_until(&|| queue.backlog().writes == 9);
+            wait_until(|| queue.backlog().writes == 9);
             end_write.send(()).unwrap();
         }
 

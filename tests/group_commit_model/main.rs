@@ -119,9 +119,13 @@ impl Journal for Arc<Memory> {
         true
     }
 
-    fn pause(&self, round: u32) -> bool {
+    fn pause(&self, round: u32) -> queue::Wait {
         thread::yield_now();
-        round < 1
+        match round {
+            0 => queue::Wait::Spin,
+            1 => queue::Wait::Sleep(std::time::Duration::MAX),
+            _ => queue::Wait::End,
+        }
     }
 
     /// Checks the queue's capacity. Only a single oversized write and the unbounded writes may

@@ -6,8 +6,11 @@ pub(crate) use shuttle::sync::atomic::{AtomicU64, Ordering};
 
 pub(crate) struct Mutex<T>(shuttle::sync::Mutex<T>);
 pub(crate) struct Condvar(shuttle::sync::Condvar);
-/// `None` only while it waits.
-pub(crate) struct MutexGuard<'a, T>(Option<shuttle::sync::MutexGuard<'a, T>>);
+pub(crate) struct MutexGuard<'a, T> {
+    mutex: &'a Mutex<T>,
+    /// `None` only during a wait.
+    held: Option<shuttle::sync::MutexGuard<'a, T>>,
+}
 
 impl<T> Mutex<T> {
     pub(crate) fn new(value: T) -> Self {
@@ -15,7 +18,10 @@ impl<T> Mutex<T> {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
-        MutexGuard(Some(self.0.lock().unwrap()))
+        MutexGuard {
+            mutex: self,
+            held: Some(self.0.lock().unwrap()),
+        }
     }
 }
 
@@ -25,7 +31,14 @@ impl Condvar {
     }
 
     pub(crate) fn wait<T>(&self, guard: &mut MutexGuard<'_, T>) {
-        guard.0 = Some(self.0.wait(guard.0.take().unwrap()).unwrap());
+        guard.held = Some(self.0.wait(guard.held.take().unwrap()).unwrap());
+    }
+
+    /// Lets the wait end at any moment, because shuttle's own timeouts never expire.
+    pub(crate) fn wait_for<T>(&self, guard: &mut MutexGuard<'_, T>, _: std::time::Duration) {
+        guard.held = None;
+        shuttle::thread::yield_now();
+        *guard = guard.mutex.lock();
     }
 
     pub(crate) fn notify_one(&self) {
@@ -41,12 +54,12 @@ impl<T> Deref for MutexGuard<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_ref().unwrap()
+        self.held.as_ref().unwrap()
     }
 }
 
 impl<T> DerefMut for MutexGuard<'_, T> {
     fn deref_mut(&mut self) -> &mut T {
-        self.0.as_mut().unwrap()
+        self.held.as_mut().unwrap()
     }
 }

@@ -52,6 +52,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::completion::Completion;
 use super::sync::{AtomicU64, Condvar, Mutex, MutexGuard, Ordering};
@@ -76,15 +77,27 @@ pub(crate) trait Journal {
     /// Returns whether writing `requests` requests takes longer than a sync.
     fn outlasts_sync(&self, requests: usize) -> bool;
 
-    /// Yields to other threads for a moment while the committer waits for more requests. `round`
-    /// counts the pauses of this wait from 0. Returns false once waiting costs more than it saves.
-    fn pause(&self, round: u32) -> bool;
+    /// Yields to other threads for a moment while the committer waits for more requests, and
+    /// returns how the wait goes on. `round` counts the pauses of this wait from 0.
+    fn pause(&self, round: u32) -> Wait;
 
     /// Reports the backlog after each change of it, in order.
     fn backlog_is(&self, _backlog: Backlog) {}
 
     /// Reports that a caller has to wait for capacity.
     fn stalled(&self) {}
+}
+
+/// The next step of the committer's wait for more requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Wait {
+    /// The committer looks for the requests again, because they may arrive sooner than a sleeping
+    /// thread wakes up.
+    Spin,
+    /// The committer sleeps until the requests have arrived, but at most for this time.
+    Sleep(Duration),
+    /// Waiting any longer would cost more than it saves.
+    End,
 }
 
 /// Called once with the result of a write.
@@ -155,6 +168,8 @@ pub(crate) struct CommitQueue<J: Journal> {
     state: Mutex<QueueState<J>>,
     /// Wakes the committer.
     committer_wakeup: Condvar,
+    /// Wakes the committer in [`CommitQueue::wait_for_writers`].
+    writers_arrived: Condvar,
     /// Wakes the overlap thread.
     overlap_wakeup: Condvar,
     /// Wakes the callers in [`CommitQueue::wait_written`], mainly when a write has ended.
@@ -190,6 +205,8 @@ struct QueueState<J: Journal> {
     /// The ticket that the queue reaches if all callers that were just acknowledged submit again,
     /// as they usually do.
     expected_ticket: u64,
+    /// The ticket that ends the sleep of [`CommitQueue::wait_for_writers`].
+    awaited_ticket: u64,
     /// All accepted requests, plus the capacity reserved for submitters that are about to enqueue.
     backlog: Backlog,
     waiters: Waiters,
@@ -235,6 +252,7 @@ impl<J: Journal> QueueState<J> {
             sync_is_due: false,
             inline: false,
             expected_ticket: 0,
+            awaited_ticket: 0,
             backlog: Backlog::default(),
             waiters: Waiters::default(),
             last_ticket: 0,
@@ -354,6 +372,7 @@ impl<J: Journal> CommitQueue<J> {
             limits,
             state: Mutex::new(QueueState::new()),
             committer_wakeup: Condvar::new(),
+            writers_arrived: Condvar::new(),
             overlap_wakeup: Condvar::new(),
             write_ended: Condvar::new(),
             capacity_returned: Condvar::new(),
@@ -509,6 +528,9 @@ impl<J: Journal> CommitQueue<J> {
         });
         self.journal.backlog_is(state.backlog);
 
+        if ticket == state.awaited_ticket {
+            self.writers_arrived.notify_one();
+        }
         if caller_writes {
             // No thread is woken, because the caller writes the request itself. The request is not
             // one of those that the committer may be waiting for, so move the end of that wait.
@@ -648,18 +670,23 @@ impl<J: Journal> CommitQueue<J> {
         let mut pauses = state.pauses;
         drop(state);
 
-        // Wait without the lock, which the writers need to submit.
-        let mut is_worth_waiting = true;
-        while is_worth_waiting && self.submitted.load(Ordering::Acquire) < target_ticket {
-            is_worth_waiting = self.journal.pause(pauses);
+        // Spin without the lock, which the writers need to submit.
+        let mut wait = Wait::Spin;
+        while wait == Wait::Spin && self.submitted.load(Ordering::Acquire) < target_ticket {
+            wait = self.journal.pause(pauses);
             pauses += 1;
         }
 
         state = self.state.lock();
         state.pauses = pauses;
-        if !is_worth_waiting {
+        match wait {
+            Wait::Sleep(timeout) if state.last_ticket < target_ticket => {
+                state.awaited_ticket = target_ticket;
+                self.writers_arrived.wait_for(&mut state, timeout);
+            }
+            Wait::Spin | Wait::Sleep(_) => {}
             // Stop waiting for the remaining callers.
-            state.expected_ticket = 0;
+            Wait::End => state.expected_ticket = 0,
         }
         state
     }
