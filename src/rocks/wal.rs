@@ -129,7 +129,6 @@ pub(crate) struct Wal {
 pub(super) struct OwnWal {
     pub dir: PathBuf,
     pub switch: WalSwitch,
-    /// This lock is never contended, because only the holder of the [`Writer`] takes it.
     pub length: Mutex<WalLength>,
     pub marker: SyncMarker,
 }
@@ -256,7 +255,7 @@ impl Writer<'_> {
         if result.is_ok()
             && let Some(own) = &wal.own
         {
-            own.length.lock().add(&own.dir, wal.switches(), len);
+            own.length.lock().add(wal.switches(), len);
         }
 
         // Tell the reclaimer that there may be disk space to free.
@@ -403,6 +402,10 @@ impl Wal {
         let syncing = self.syncing.lock();
         self.check_poison()?;
         let _busy = WAL_ACTIVITY.begin_sync();
+
+        if let Some(own) = &self.own {
+            own.length.lock().prepare_sync(&own.dir);
+        }
 
         // Read the sequence number first. The sync may miss writes that arrive while it runs, so
         // the marker must not cover them.

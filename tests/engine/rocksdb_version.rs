@@ -82,7 +82,11 @@ fn add_unknown_record_to_manifest(dir: &Path) {
 
 fn add_unknown_record_to_log(dir: &Path) {
     let log = wal_files(dir).pop().unwrap();
-    change(&log, |bytes| bytes.extend(record(UNKNOWN_RECORD, b"later")));
+    let records_end = crate::sync_marker::used(&log);
+    change(&log, |bytes| {
+        bytes.truncate(records_end);
+        bytes.extend(record(UNKNOWN_RECORD, b"later"));
+    });
 }
 
 fn raise_table_format(dir: &Path) {

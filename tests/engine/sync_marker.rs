@@ -181,7 +181,7 @@ impl Crashed {
 }
 
 /// Returns the end of the WAL's records, without those of an older WAL in a recycled file.
-fn used(log: &Path) -> usize {
+pub fn used(log: &Path) -> usize {
     let bytes = fs::read(log).unwrap();
     let number: u32 = log.file_stem().unwrap().to_str().unwrap().parse().unwrap();
     let mut at = 0;
@@ -574,7 +574,7 @@ fn strict_policy_syncs_the_marker_with_each_write() {
     assert_eq!(syncs(), before, "a write without a sync");
 }
 
-/// Each synced vote must change the sync marker. A copy that lacks the last byte of its WAL is
+/// Each synced vote must change the sync marker. A copy that lacks the last byte of its records is
 /// refused, which proves that the marker covers the last write.
 #[test]
 fn marker_covers_every_acknowledged_write() {
@@ -596,7 +596,7 @@ fn marker_covers_every_acknowledged_write() {
     let copied = tempfile::tempdir().unwrap();
     copy_live(storage.store(), dir.path(), copied.path());
     let log = wal_files(copied.path()).pop().unwrap();
-    let len = fs::metadata(&log).unwrap().len();
+    let len = used(&log) as u64;
     fs::File::options()
         .write(true)
         .open(&log)

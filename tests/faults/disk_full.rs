@@ -470,8 +470,11 @@ fn on_long_log(mib: u64, check: impl Fn(&Disk, RaftStore)) {
     let disk = || Disk::new(FileSystem::Ext4, 1 << 30);
     run_rounds("long log", disk, |disk, _| {
         let store = open_default(disk);
-        append_mib(&store.group(0).unwrap(), mib);
-        settle(&store);
+        // Let each flush end before the next WAL begins, so that the last WAL is a recycled one.
+        for _ in 0..mib {
+            append_mib(&store.group(0).unwrap(), 1);
+            settle(&store);
+        }
         disk.fill();
         check(disk, store);
     });

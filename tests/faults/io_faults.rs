@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::common;
 use crate::common::report::progress;
-use crate::io_shim::{Case, Places, Point, Shim, cases, shim, unknown_to};
+use crate::io_shim::{Case, Fault, Places, Point, Shim, cases, shim, unknown_to};
 use child::{Job, Setup, Task};
 use raft_rocks_testkit::environment::{seed, skip, var};
 use run::{CHILD, Left, run};
@@ -219,6 +219,37 @@ fn failure_at_any_io_point_loses_no_acknowledged_write_with_wal_dir() {
         has_wal_dir: true,
         ..Setup::plain(seed())
     });
+}
+
+/// A write of the zeros that lengthen a WAL fails, stops halfway, or kills the process. No record may
+/// change, and a single failure must fail none of the store's writes.
+#[test]
+fn failed_write_of_zeros_changes_no_record() {
+    let Some(shim) = shim() else { return };
+    let setup = Setup {
+        recycle_wal: true,
+        ..Setup::plain(seed())
+    };
+
+    let mut points = points_of(&run(&shim, &setup, Task::Write, None, None).places);
+    points.retain(Point::writes_zeros);
+    points.truncate(3);
+    assert_eq!(points.len(), 3, "too few writes of zeros");
+
+    let seen = try_all(&cases(&points), |case| {
+        let ran = run(&shim, &setup, Task::Write, None, Some(case));
+        ran.check_end(Some(case))?;
+        if case.fault != Fault::Full && ran.lines("err").next().is_some() {
+            return Err(format!("{case} has failed a write"));
+        }
+
+        for left in Left::ALL {
+            ran.check_store(&setup, left)
+                .map_err(|wrong| format!("{case}: {wrong}"))?;
+        }
+        Ok(ran.places.happened())
+    });
+    report("zeros", points.len(), &seen);
 }
 
 /// The process dies during the creation of a store. The next open must not take the remains for

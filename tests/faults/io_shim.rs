@@ -77,6 +77,11 @@ impl Point {
     pub fn writes(&self) -> bool {
         self.function.contains("write")
     }
+
+    /// Returns whether the call appends zeros to a WAL, ahead of its records.
+    pub fn writes_zeros(&self) -> bool {
+        self.function == "write-zeros"
+    }
 }
 
 impl fmt::Display for Point {

@@ -1,11 +1,15 @@
 //! The number of times that the store waits for its disk. On a network volume each request takes a
 //! millisecond or more, so these counts decide the speed.
 
+use std::fs::File;
 use std::path::Path;
 
+use nix::unistd::{Whence, lseek};
 use raft_rocks::{RaftMachineStorage, StoreOptions};
+use raft_rocks_testkit::environment::skip;
 
-use crate::common::append_mib;
+use crate::common::{append_mib, entry, wal_files};
+use crate::disk::{Disk, FileSystem};
 use crate::io_shim::{Places, Point, ShimRun, shim};
 use crate::process::{test_name, test_process};
 
@@ -60,4 +64,59 @@ fn flush_waits_for_the_disk_about_once_per_mib() {
     let is_wait = |call: &&Point| call.kind == "table" && call.function.contains("sync");
     let waits = calls.iter().filter(is_wait).count();
     assert!((24..48).contains(&waits), "{waits} waits");
+}
+
+/// Appends `count` entries of `len` bytes with a sync each. Returns how many of these syncs have
+/// written new blocks of the WAL, which needs further requests for the file system's journal.
+fn syncs_with_new_blocks(storage: &RaftMachineStorage, dir: &Path, len: usize, count: u64) -> u64 {
+    let wal = File::open(wal_files(dir).pop().unwrap()).unwrap();
+    // Blocks that are only allocated count as a hole too. The call fails on an empty file.
+    let written_end = || lseek(&wal, 0, Whence::SeekHole).unwrap_or(0);
+
+    let mut syncs = 0;
+    for _ in 0..count {
+        let before = written_end();
+        let index = storage.log_range().end;
+        storage.append(&[entry(index, 1, vec![7; len])]).unwrap();
+        syncs += u64::from(written_end() != before);
+    }
+    syncs
+}
+
+/// A new store and two restarted ones each append 200 entries. Only the first step of zeros, and then
+/// one per MiB, may add blocks to the WAL.
+///
+/// Regression: each sync of 4 KiB took three requests until RocksDB recycled a WAL.
+#[test]
+fn small_syncs_after_an_open_overwrite_written_blocks() {
+    for system in [FileSystem::Ext4, FileSystem::Xfs] {
+        let disk = match Disk::new(system, 320 << 20) {
+            Ok(disk) => disk,
+            Err(why) => return skip("disk images need root and loop devices", &why),
+        };
+        let dir = disk.store();
+
+        for (len, steps) in [(4 << 10, 2), (256, 1), (32 << 10, 7)] {
+            let storage = RaftMachineStorage::open_or_create(&dir, Default::default()).unwrap();
+            let syncs = syncs_with_new_blocks(&storage, &dir, len, 200);
+            assert_eq!(syncs, steps, "{system:?}, {len} bytes");
+            storage.close().unwrap();
+        }
+    }
+}
+
+/// Zeros would double the bytes of large appends. The small writes between these appends must cause
+/// none either, because they need no sync.
+#[test]
+fn large_syncs_write_no_zeros() {
+    let calls = calls_of(test_name!(), |dir| {
+        let storage = RaftMachineStorage::create(dir, Default::default()).unwrap();
+        for index in 0..4 {
+            storage.set_applied(index).unwrap();
+            append_mib(&storage, 1);
+        }
+    });
+    let Some(calls) = calls else { return };
+
+    assert_eq!(calls.into_iter().find(Point::writes_zeros), None);
 }

@@ -26,12 +26,12 @@ const TRIES_MAX: u32 = 3;
 ///   and RocksDB refuses writes if it cannot continue;
 /// - snapshot files: no record names them yet;
 /// - the text log, IDENTITY and locks: not needed once they are open;
-/// - preallocation and the reserve: space only;
+/// - the zeros that lengthen a WAL, and the reserve: space only;
 /// - deletions: the next open repeats them;
 /// - syncs of directories: RocksDB then fails the file itself.
 fn is_critical(point: &Point) -> bool {
-    let writes_or_syncs = point.writes() || point.function.ends_with("sync");
-    let writes_or_syncs = writes_or_syncs || point.function == "fdatasync";
+    let writes_records = point.writes() && !point.writes_zeros();
+    let writes_or_syncs = writes_records || point.function.ends_with("sync");
     writes_or_syncs && matches!(point.kind.as_str(), "wal" | "marker")
 }
 

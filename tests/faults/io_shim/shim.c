@@ -22,6 +22,7 @@
 #include <errno.h>
 #include <execinfo.h>
 #include <fcntl.h>
+#include <linux/magic.h>
 #include <pthread.h>
 #include <semaphore.h>
 #include <signal.h>
@@ -34,6 +35,7 @@
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/uio.h>
+#include <sys/vfs.h>
 #include <unistd.h>
 
 #define DIED 77     // the exit code of an injected death
@@ -174,8 +176,8 @@ static unsigned count(const char *key) {
 }
 
 static int takes_space(const char *function) {
-    const char *names[] = {"write", "pwrite", "writev", "pwritev", "fwrite", "create",
-                           "mkdir", "fallocate", "link", "rename"};
+    const char *names[] = {"write", "write-zeros", "pwrite", "writev", "pwritev", "fwrite",
+                           "create", "mkdir", "fallocate", "link", "rename"};
     for (size_t n = 0; n < sizeof names / sizeof *names; n++)
         if (!strcmp(function, names[n])) return 1;
     return 0;
@@ -247,8 +249,12 @@ static size_t taken(int action, size_t len) {
     return done;
 #define PATH_OF(fd) path_of(fd, (char[PATH_LEN]){0})
 
+// The zeros that lengthen a WAL have points of their own, because the store outlives their failure.
+// RocksDB opens no WAL with O_APPEND for its records.
 ssize_t write(int fd, const void *data, size_t len) {
-    WRITE("write", PATH_OF(fd), len, REAL(write)(fd, data, len_))
+    const char *path = PATH_OF(fd);
+    int has_zeros = ends_with(path, ".log") && (fcntl(fd, F_GETFL) & O_APPEND);
+    WRITE(has_zeros ? "write-zeros" : "write", path, len, REAL(write)(fd, data, len_))
 }
 ssize_t pwrite(int fd, const void *data, size_t len, off_t place) {
     WRITE("pwrite", PATH_OF(fd), len, REAL(pwrite)(fd, data, len_, place))
@@ -463,6 +469,13 @@ void *mmap(void *address, size_t len, int protection, int flags, int fd, off_t f
 }
 void *mmap64(void *address, size_t len, int protection, int flags, int fd, off64_t from) {
     return mmap(address, len, protection, flags, fd, from);
+}
+
+// Reports ext4 for the root, which is usually in memory. The store would lengthen no WAL there.
+int statfs64(const char *path, struct statfs64 *system) {
+    int done = REAL(statfs64)(path, system);
+    if (!done && below(path)) system->f_type = EXT4_SUPER_MAGIC;
+    return done;
 }
 
 // Limits sleeps to 1 ms, because RocksDB sleeps for a second after each failure in the background.
