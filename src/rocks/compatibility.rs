@@ -74,6 +74,15 @@ mod calls {
             .ok()
     }
 
+    /// Returns the options of a family without RocksDB's automatic readahead, or `None` if RocksDB
+    /// refuses them. That readahead begins again at 8 KiB in each iterator, and asks for more bytes
+    /// only when they are needed (`BlockPrefetcher::PrefetchIfNeeded`). It also keeps the kernel from
+    /// reading ahead in the background.
+    pub(in crate::rocks) fn without_readahead(options: &mut Options) -> Option<Options> {
+        let text = "block_based_table_factory={max_auto_readahead_size=0}";
+        options.get_options_from_string(text).ok()
+    }
+
     /// Does nothing in this version, because [`for_segments`] has set all options before the open.
     pub(in crate::rocks) fn complete_segment_options(_: &DB, _family: &str) {}
 
@@ -136,6 +145,11 @@ mod calls {
     /// [`complete_segment_options`] sets them later, except for the insertion hint, which only
     /// makes appends faster.
     pub(in crate::rocks) fn for_segments(_: &mut Options, _hint: Option<usize>) -> Option<Options> {
+        None
+    }
+
+    /// Returns `None`, because this version accepts no options as text.
+    pub(in crate::rocks) fn without_readahead(_: &mut Options) -> Option<Options> {
         None
     }
 

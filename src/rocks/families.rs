@@ -17,7 +17,7 @@ use crate::rocks::families::claim::FamilyClaim;
 use crate::rocks::options::database_error;
 use crate::rocks::resources::Resources;
 
-/// The readahead of long scans; RocksDB's default starts at 8 KiB after two blocks.
+/// The readahead of long scans, which thus need fewer system calls.
 const READAHEAD_LEN: usize = 256 << 10;
 
 /// The number of records from which a scan counts as long. A shorter scan gets no extra readahead,

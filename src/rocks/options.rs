@@ -90,6 +90,10 @@ fn with_common_settings(mut rocks: rocksdb::Options, options: &StoreOptions) -> 
 
     set_file_opening(&mut rocks, options);
 
+    // Let the kernel read ahead in SST files. It recognises a sequence even if each part is read by
+    // a new iterator, as in the catch-up of a follower.
+    rocks.set_advise_random_on_open(false);
+
     // RocksDB starts a new WAL without syncing the old one. Set its limits so high that
     // `Wal::switch_wal`, which does sync, comes first.
     rocks.set_write_buffer_size(options.memtable_capacity().saturating_mul(3) / 2);
@@ -328,6 +332,7 @@ fn options_of_family(name: &str, options: &StoreOptions, cache: &BlockCache) -> 
         _ => application_options(options),
     };
     rocks.set_block_based_table_factory(&sst_options(name, cache));
+    rocks = compatibility::without_readahead(&mut rocks).unwrap_or(rocks);
     if !has_segments(name) {
         return rocks;
     }

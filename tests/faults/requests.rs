@@ -2,13 +2,16 @@
 //! millisecond or more, so these counts decide the speed.
 
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use nix::sys::stat::{major, minor};
 use nix::unistd::{Whence, lseek};
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use raft_rocks_testkit::environment::skip;
 
-use crate::common::{append_mib, entry, wal_files};
+use crate::common::{append_mib, database_dir, entry, tables, wal_files};
 use crate::disk::{Disk, FileSystem};
 use crate::io_shim::{Places, Point, ShimRun, shim};
 use crate::process::{test_name, test_process};
@@ -35,6 +38,13 @@ fn calls_of(test: &str, work: impl FnOnce(&Path)) -> Option<Vec<Point>> {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     Some(places.points())
+}
+
+/// Mounts a new file system, or reports the test as skipped and returns `None`.
+fn new_disk(system: FileSystem) -> Option<Disk> {
+    Disk::new(system, 320 << 20)
+        .inspect_err(|why| skip("disk images need root and loop devices", why))
+        .ok()
 }
 
 /// A close flushes 12 MiB of entries and 12 MiB of the application's rows. Their SST files must
@@ -90,10 +100,7 @@ fn syncs_with_new_blocks(storage: &RaftMachineStorage, dir: &Path, len: usize, c
 #[test]
 fn small_syncs_after_an_open_overwrite_written_blocks() {
     for system in [FileSystem::Ext4, FileSystem::Xfs] {
-        let disk = match Disk::new(system, 320 << 20) {
-            Ok(disk) => disk,
-            Err(why) => return skip("disk images need root and loop devices", &why),
-        };
+        let Some(disk) = new_disk(system) else { return };
         let dir = disk.store();
 
         for (len, steps) in [(4 << 10, 2), (256, 1), (32 << 10, 7)] {
@@ -119,4 +126,43 @@ fn large_syncs_write_no_zeros() {
     let Some(calls) = calls else { return };
 
     assert_eq!(calls.into_iter().find(Point::writes_zeros), None);
+}
+
+/// Returns the number of reads that a disk has completed.
+fn read_requests(disk: &Disk) -> u64 {
+    let device = disk.mount_point().metadata().unwrap().dev();
+    let path = format!("/sys/dev/block/{}:{}/stat", major(device), minor(device));
+    let counts = std::fs::read_to_string(path).unwrap();
+    counts.split_whitespace().next().unwrap().parse().unwrap()
+}
+
+/// A follower lacks 12 MiB that are in no cache, and gets them in messages of 64 KiB. The kernel's
+/// default readahead of 128 KiB takes eight requests per MiB.
+///
+/// Regression: each message began without readahead, and the catch-up waited 36 times per MiB.
+#[test]
+#[cfg_attr(rocksdb_10, ignore = "this version keeps RocksDB's own readahead")]
+fn catch_up_from_the_disk_reads_ahead_across_messages() {
+    let Some(disk) = new_disk(FileSystem::Ext4) else {
+        return;
+    };
+    let storage = RaftMachineStorage::create(disk.store(), Default::default()).unwrap();
+    append_mib(&storage, 12);
+    storage.close().unwrap();
+
+    let storage = RaftMachineStorage::open(disk.store(), Default::default()).unwrap();
+    for (table, _) in tables(&database_dir(&disk.store())) {
+        let file = File::open(table).unwrap();
+        posix_fadvise(file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED).unwrap();
+    }
+
+    let before = read_requests(&disk);
+    let mut lacking = storage.log_range();
+    while !lacking.is_empty() {
+        let entries = storage.read_entries(lacking.clone(), Some(64 << 10));
+        lacking.start += entries.unwrap().len() as u64;
+    }
+
+    let requests = read_requests(&disk) - before;
+    assert!((1..=12 * 12).contains(&requests), "{requests} requests");
 }

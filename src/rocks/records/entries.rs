@@ -19,7 +19,7 @@ use crate::format::record::{self, LastIndex};
 use crate::format::write_batch::EncodedBatch;
 use crate::rocks::families::scan_options;
 use crate::rocks::options::BLOCK_LEN;
-use crate::rocks::segments::map::{Extent, SegmentMap, Span};
+use crate::rocks::segments::map::{EXTENT_BYTES_MAX, Extent, SegmentMap, Span};
 use crate::rocks::segments::{Segments, family_of, span_of};
 use crate::rocks::states::{StateRecords, States};
 use crate::rocks::wal::Writer;
@@ -259,6 +259,10 @@ pub(crate) enum Caching {
 enum CacheUse {
     Fill,
     Bypass,
+    /// Bypasses the cache, and fetches this many bytes from the file at once.
+    Prefetch {
+        bytes: u64,
+    },
 }
 
 impl CacheUse {
@@ -268,7 +272,8 @@ impl CacheUse {
         if stored_bytes < 2 * BLOCK_LEN as u64 {
             CacheUse::Fill
         } else {
-            CacheUse::Bypass
+            let bytes = stored_bytes.min(EXTENT_BYTES_MAX);
+            CacheUse::Prefetch { bytes }
         }
     }
 }
@@ -291,10 +296,15 @@ impl<'a> EntryIterator<'a> {
         indexes: Range<u64>,
         cache_use: CacheUse,
     ) -> Result<Self> {
-        // Set no fixed readahead, because the caller can stop at any entry. RocksDB's automatic
-        // readahead grows with the length of the read.
+        // Without a prefetch, the kernel's readahead grows with the length of the read. That suits a
+        // caller that can stop at any entry.
         let mut options = scan_options(0);
-        options.fill_cache(cache_use == CacheUse::Fill);
+        match cache_use {
+            CacheUse::Fill => options.fill_cache(true),
+            CacheUse::Bypass => {}
+            CacheUse::Prefetch { bytes } => options.set_readahead_size(bytes as usize),
+        }
+
         let (family, end) = records.family_and_key(segment, group, indexes.end);
         options.set_iterate_upper_bound(end);
 
