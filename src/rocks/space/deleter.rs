@@ -66,10 +66,13 @@ impl Deletion {
             locked => locked.ok()?,
         }
 
+        // Cut at a multiple of the part's length. A cut within a block makes the file system read
+        // that block from the disk, to fill its rest with zeros.
+        let remaining_parts = metadata.len().div_ceil(PART_LEN).checked_sub(1)?;
+
         // Pause for as long as the truncation took, which leaves half of the time to other I/O.
-        let len = metadata.len();
         let start = Instant::now();
-        self.file.set_len(len.checked_sub(PART_LEN)?).ok()?;
+        self.file.set_len(remaining_parts * PART_LEN).ok()?;
         Some(start.elapsed())
     }
 }
@@ -159,7 +162,8 @@ impl DeletionQueue {
 mod tests {
     use super::*;
 
-    const LEN: u64 = 6 << 20;
+    /// The last of the six parts is incomplete.
+    const LEN: u64 = 6 * PART_LEN - 100;
 
     fn large_file(dir: &Path) -> Deletion {
         let path = dir.join("large");
@@ -194,7 +198,7 @@ mod tests {
         // The reader has finished.
         reader.unlock().unwrap();
         assert!(stays_queued_after_step());
-        assert_eq!(len(), LEN - PART_LEN);
+        assert_eq!(len(), 5 * PART_LEN);
     }
 
     #[test]
