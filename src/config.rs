@@ -22,9 +22,12 @@ use crate::memory::{BlockCache, MemoryBudget};
 ///
 /// | policy | process killed | power cut |
 /// |---|---|---|
-/// | `Always` | no acknowledged write is lost | no acknowledged write is lost |
+/// | `Always` | no acknowledged write is lost | no acknowledged entry, vote or snapshot is lost |
 /// | `Interval(d)` | no acknowledged write is lost | the writes of the last `d`, and those made during the last sync, may be lost |
 /// | `Never` | no acknowledged write is lost | all writes since the last [`sync`](crate::RaftStore::sync) may be lost |
+///
+/// Even `Always` does not sync a write of only a commit index, an applied index, application data,
+/// metadata or a compaction, unless it has [`must_sync`](crate::Batch::must_sync).
 ///
 /// Only the latest writes can be lost, and each as a whole. Under every policy a write-ahead log
 /// (WAL) is synced before the next one starts.
