@@ -32,7 +32,7 @@
 //! Dropping a [`Wal`] does not sync it. After a close that has flushed all memtables,
 //! [`files::StaleWals`] empties the WAL files, so that the next open has nothing to read.
 
-pub(super) mod files;
+pub(crate) mod files;
 pub(super) mod length;
 pub(super) mod switch;
 

@@ -15,7 +15,7 @@ use std::path::Path;
 use super::RaftStore;
 #[cfg(doc)]
 use crate::error::ErrorKind;
-use crate::error::{Error, Reason, Result};
+use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::copy::copy_store;
 use crate::files::fs::{
     BACKUP_FILE, DATABASE_DIR, LOCK_FILE, Lock, create_empty, create_whole, default_snapshot_dir,
@@ -28,6 +28,7 @@ use crate::log::recovery::{self, Depth};
 use crate::rocks::db::Db;
 use crate::rocks::offline;
 use crate::rocks::open::contents::{check_destination, classify};
+use crate::rocks::wal::files as wal_files;
 
 impl RaftStore {
     /// Returns the store's identity: 16 random bytes, made at its creation. A restored backup gets
@@ -57,7 +58,7 @@ impl RaftStore {
     ///   ([`open_with_db`](RaftStore::open_with_db)), or `dir` is not empty.
     /// - [`ErrorKind::StorageFull`]: the backup does not fit, or would take the space of the log.
     /// - [`ErrorKind::Corruption`]: the store is corrupt, so no backup was made. Back up another
-    ///   member.
+    ///   member. A corrupt version number in an SST file gives [`ErrorKind::Unsupported`] instead.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: no backup was made, and its parts are deleted.
     pub fn backup(&self, dir: impl AsRef<Path>) -> Result<()> {
         let dir = dir.as_ref();
@@ -80,9 +81,11 @@ impl RaftStore {
         check_destination("backup", dir)?;
 
         create_whole(dir, "backup", |partial| {
-            self.copy_to(partial)?;
+            let result = self
+                .copy_to(partial)
+                .and_then(|()| complete_backup(partial));
 
-            complete_backup(partial).map_err(|mut error| {
+            result.map_err(|mut error| {
                 let database = self.inner.db.families.path();
                 let snapshots = self.inner.snapshots.path();
                 name_original(&mut error, &partial.join(DATABASE_DIR), database);
@@ -102,6 +105,7 @@ impl RaftStore {
     ///   corrupt.
     /// - [`ErrorKind::InvalidInput`]: `backup` holds neither a backup nor a store, or `dir` is not
     ///   empty or lies inside it.
+    /// - [`ErrorKind::Unsupported`]: a file claims a format that this version does not know.
     /// - [`ErrorKind::Locked`]: `backup` is an open store.
     /// - [`ErrorKind::Io`], [`ErrorKind::Failed`]: a file cannot be read or written.
     pub fn restore(backup: impl AsRef<Path>, dir: impl AsRef<Path>) -> Result<()> {
@@ -185,13 +189,17 @@ fn verify(db: &Db, snapshots: &SnapshotDir) -> Result<()> {
     db.health.scrub_application()
 }
 
-/// Makes a corruption in the directory `copy` name the same file in `original`, because the copy
+/// Makes a failed check of the directory `copy` name the same file in `original`, because the copy
 /// is about to be deleted.
 fn name_original(error: &mut Error, copy: &Path, original: &Path) {
-    if let Reason::Corruption { key, found, .. } = &mut error.0 {
-        for text in [key, found] {
-            *text = text.replace(&*copy.to_string_lossy(), &original.to_string_lossy());
-        }
+    let texts = match &mut error.0 {
+        Reason::Corruption { key, found, .. } => vec![key, found],
+        Reason::UnsupportedRocksDb { reason, .. } => vec![reason],
+        _ => return,
+    };
+
+    for text in texts {
+        *text = text.replace(&*copy.to_string_lossy(), &original.to_string_lossy());
     }
 }
 
@@ -254,8 +262,27 @@ fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
 /// Verifies the copy of a backup. This has to precede the new identity, which replaces the sync
 /// marker and with it the evidence of a shortened WAL.
 fn check_copy(dir: &Path) -> Result<()> {
-    let db = offline::open(dir, offline::lock(dir)?)?;
+    let db = offline::open(dir, offline::lock(dir)?).map_err(|error| name_short_wal(error, dir))?;
     verify(&db, &SnapshotDir::unlocked(default_snapshot_dir(dir)))
+}
+
+/// Reports a WAL that ends too early as a corrupt file. The error of an open names no file, and its
+/// remedy is for a node.
+fn name_short_wal(error: Error, dir: &Path) -> Error {
+    let Reason::AcknowledgedWritesLost { synced, recovered } = error.0 else {
+        return error;
+    };
+
+    let mut place = dir.join(DATABASE_DIR);
+    if let Some((_, newest)) = wal_files::list(&place).unwrap_or_default().pop() {
+        place = newest;
+    }
+    Error::corruption(
+        CorruptionKind::Wal,
+        place.display().to_string(),
+        format!("writes up to sequence number {synced}"),
+        format!("an end at {recovered}"),
+    )
 }
 
 /// Links or copies the complete snapshot files in `from` to `to`.

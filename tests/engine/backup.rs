@@ -256,7 +256,7 @@ fn backup_and_store_share_no_logs() {
 }
 
 /// A store that never syncs is backed up, and the backup's WAL loses its last byte. The restore
-/// must report lost writes.
+/// must refuse the backup, and name that WAL.
 #[test]
 #[cfg_attr(rocksdb_10, ignore = "the backup flushes, so its log is empty")]
 fn sync_marker_covers_the_whole_backup() {
@@ -274,11 +274,8 @@ fn sync_marker_covers_the_whole_backup() {
     let file = std::fs::File::options().write(true).open(&log).unwrap();
     file.set_len(len - 1).unwrap();
 
-    let error = RaftStore::restore(&backup, backups.path().join("restored")).unwrap_err();
-    assert!(
-        matches!(error, Error(Reason::AcknowledgedWritesLost { .. })),
-        "{error}"
-    );
+    let restored = RaftStore::restore(&backup, backups.path().join("restored"));
+    common::assert_refused(restored, ErrorKind::Corruption, log.to_str().unwrap());
 }
 
 /// One bit flips in a file with rows, with entries or with a snapshot. A new backup and the restore
