@@ -39,6 +39,8 @@ CAMPAIGN := RAFT_ROCKS_ALL_CASES=true RAFT_ROCKS_SEED=$(SEED) cargo test
 # A test among the targets makes cargo choose the features of `make test`.
 BUILD_ENGINE_PROGRAM := $(STAGE) "build" cargo build $(ENGINE) --test demo --bin
 CRASH_PROGRAM := $(CARGO_TARGET_DIR)/debug/raft-rocks-crash
+VOLUME_DIR := $(CARGO_TARGET_DIR)/bench/volume
+WITH_VOLUME := $(if $(VOLUME),scripts/emulated-volume $(VOLUME_DIR))
 
 # Tests link a prebuilt RocksDB unless ROCKSDB_COMPILE=1. Benchmarks and packages never do, because that
 # of conda-forge computes checksums in software.
@@ -77,9 +79,10 @@ crash: setup ## Simulates kills, I/O errors and corrupt files, and as root power
 	@$(STAGE) "fault tests" $(CRASH_PROGRAM) --rounds $(CRASH_ROUNDS) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash $(CRASH)
 
 # The test kit is selected, but not compiled, so that this target and the next share their RocksDB.
-bench: setup ## Compares the store with raft-engine, RocksDB and bare files; COMPARE passes flags (--quick)
+bench: setup ## Compares the store with raft-engine, RocksDB and bare files; COMPARE passes flags (--quick); VOLUME=ext4 or xfs adds an emulated network volume (needs root)
+	@$(if $(VOLUME),$(STAGE) "trial of the emulated volume" $(WITH_VOLUME) true)
 	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-bench --package raft-rocks-testkit --bin raft-rocks-bench
-	@$(STAGE) "comparison" $(CARGO_TARGET_DIR)/release/raft-rocks-bench compare $(COMPARE)
+	@$(STAGE) "comparison" $(WITH_VOLUME) $(CARGO_TARGET_DIR)/release/raft-rocks-bench compare $(if $(VOLUME),--volume-dir $(VOLUME_DIR)) $(COMPARE)
 
 microbench: setup ## Runs the criterion benches; BENCH names one of them (append, write_ready, read, recovery)
 	@$(STAGE) "benches" cargo bench --bench '$(or $(BENCH),*)' $(LOCKED)

@@ -17,6 +17,10 @@ pub struct CompareArgs {
     #[arg(long, value_name = "DIR", default_value = "/dev/shm")]
     pub ram_dir: PathBuf,
 
+    /// Directory on a network volume, for the scenarios `volume_*`; `make bench VOLUME=ext4` emulates one
+    #[arg(long, value_name = "DIR")]
+    pub volume_dir: Option<PathBuf>,
+
     /// Directory for the report
     #[arg(long, value_name = "DIR", default_value = "target/bench")]
     pub out: PathBuf,

@@ -234,6 +234,32 @@ pub fn bytes_read() -> Result<u64> {
     io_counter("rchar:")
 }
 
+/// Returns the directory in `/sys` of the block device that holds `dir`.
+#[cfg(target_os = "linux")]
+pub fn block_device(dir: &Path) -> Option<PathBuf> {
+    use nix::sys::stat::{major, minor};
+
+    let id = dir.metadata().ok()?.dev();
+    fs::canonicalize(format!("/sys/dev/block/{}:{}", major(id), minor(id))).ok()
+}
+
+/// Returns `None`, because only Linux has `/sys`.
+#[cfg(not(target_os = "linux"))]
+pub fn block_device(_: &Path) -> Option<PathBuf> {
+    None
+}
+
+/// Returns the reads and writes that the block device of `dir` has completed for all processes.
+pub fn requests(dir: &Path) -> Option<u64> {
+    // The kernel's Documentation/block/stat.rst lists the fields.
+    const READS: usize = 0;
+    const WRITES: usize = 4;
+
+    let fields = fs::read_to_string(block_device(dir)?.join("stat")).ok()?;
+    let count = |field| fields.split_whitespace().nth(field)?.parse::<u64>().ok();
+    Some(count(READS)? + count(WRITES)?)
+}
+
 fn io_counter(name: &str) -> Result<u64> {
     let io = fs::read_to_string("/proc/self/io").context("reading /proc/self/io")?;
     let line = io.lines().find_map(|line| line.strip_prefix(name));

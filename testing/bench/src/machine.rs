@@ -5,6 +5,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use crate::disk::block_device;
+
 /// Hardware and system, from `/proc`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Machine {
@@ -15,6 +17,8 @@ pub struct Machine {
     /// File system of the measured directory.
     disk: String,
     ram_disk: String,
+    /// File system and kind of the network volume, if the run has one.
+    volume: Option<String>,
     /// Whether RocksDB was built with the CPU's CRC instructions.
     crc_instructions: bool,
     version: String,
@@ -35,9 +39,19 @@ impl Machine {
             kernel: read("/proc/sys/kernel/osrelease").trim().to_owned(),
             disk: file_system(dir),
             ram_disk: file_system(ram_dir),
+            volume: None,
             crc_instructions,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         }
+    }
+
+    /// Adds the network volume of `dir`, with the description of `scripts/emulated-volume`, if any.
+    pub fn add_volume(&mut self, dir: &Path) {
+        let system = file_system(dir);
+        self.volume = Some(match std::env::var("EMULATED_VOLUME") {
+            Ok(emulation) => format!("{system}, {emulation}"),
+            Err(_) => system,
+        });
     }
 
     /// Formats the description as one line.
@@ -47,8 +61,13 @@ impl Machine {
         } else {
             ", RocksDB without CRC instructions"
         };
+        let volume = match &self.volume {
+            Some(volume) => format!("; network volume: {volume}"),
+            None => String::new(),
+        };
+
         format!(
-            "{}, {} cores, {} MiB, Linux {}, {} (RAM disk: {}){crc}",
+            "{}, {} cores, {} MiB, Linux {}, {} (RAM disk: {}){crc}{volume}",
             self.cpu, self.cores, self.memory_mib, self.kernel, self.disk, self.ram_disk
         )
     }
@@ -67,8 +86,34 @@ fn field(path: &str, name: &str) -> String {
     value.unwrap_or_else(|| "unknown".to_owned())
 }
 
-/// Returns the type of the file system of a directory: the mount with the longest prefix.
+/// Returns the file system of a directory, and says whether it has a journal. A journal adds up to two
+/// requests to each sync of a growing file.
 pub fn file_system(dir: &Path) -> String {
+    let kind = mount_type(dir);
+    let has_journal = match kind.as_str() {
+        "tmpfs" => return kind,
+        "btrfs" | "zfs" => return format!("{kind} with copy on write"),
+        "xfs" => Some(true),
+        _ => has_ext4_journal(dir),
+    };
+
+    match has_journal {
+        Some(true) => format!("{kind} with a journal"),
+        Some(false) => format!("{kind} without a journal"),
+        None => format!("{kind}, journal unknown"),
+    }
+}
+
+/// Returns `None` unless the kernel's driver of ext4 has mounted `dir`.
+fn has_ext4_journal(dir: &Path) -> Option<bool> {
+    let device = block_device(dir)?;
+    let properties = Path::new("/sys/fs/ext4").join(device.file_name()?);
+    let thread = fs::read_to_string(properties.join("journal_task")).ok()?;
+    Some(thread.trim() != "<none>")
+}
+
+/// Returns the type of the file system of a directory: the mount with the longest prefix.
+fn mount_type(dir: &Path) -> String {
     let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
     let mounts = read("/proc/self/mounts");
     let mounts = mounts.lines().filter_map(|line| {

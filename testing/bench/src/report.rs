@@ -72,6 +72,7 @@ impl Report {
             }
         }
         write("compare.md", &self.markdown(&plots))?;
+        println!("{}", self.machine.line());
         for note in &self.notes {
             println!("note: {note}");
         }

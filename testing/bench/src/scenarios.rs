@@ -42,7 +42,13 @@ pub fn compare(args: &CompareArgs) -> Result<()> {
         [] => System::all().to_vec(),
         selected => selected.to_vec(),
     };
-    let machine = Machine::current(&settings.dir, &settings.ram_dir);
+
+    let mut machine = Machine::current(&settings.dir, &settings.ram_dir);
+    if let Some(dir) = &settings.volume_dir {
+        make_dir("--volume-dir", dir)?;
+        machine.add_volume(dir);
+    }
+
     let (scenarios, skipped) = possible(scenarios, &settings, !args.scenario.is_empty())?;
     let turns = |scenario: &Scenario| {
         let participants = scenario.participants(&systems).len() as u64;
@@ -88,7 +94,7 @@ fn run_all(run: &mut Run, scenarios: &[Scenario]) -> Result<()> {
             Kind::Budget => bytes::budget(run, scenario),
             Kind::Written(keep) => bytes::written(run, scenario, keep),
             Kind::Stall => stall::stall(run, scenario),
-            Kind::Steady(load, _) => steady::steady(run, scenario, load),
+            Kind::Steady(load, _) | Kind::Volume(load, _) => steady::steady(run, scenario, load),
         };
         result.with_context(|| format!("scenario {}", scenario.name))?;
     }
@@ -132,6 +138,7 @@ fn possible(
             }
             Kind::Kept(..) => check_counted(&settings.dir).err(),
             Kind::Stall => image::check(&settings.ram_dir).err(),
+            Kind::Volume(..) => scenario.dir(settings).err(),
             _ => None,
         };
         match obstacle {

@@ -14,6 +14,8 @@ pub struct Settings {
     pub dir: PathBuf,
     /// A directory in RAM.
     pub ram_dir: PathBuf,
+    /// A directory on a network volume.
+    pub volume_dir: Option<PathBuf>,
     /// Seed of all random choices.
     pub seed: u64,
     /// `full`, `quick` or `smoke`.
@@ -85,6 +87,7 @@ impl Settings {
         Settings {
             dir: args.dir.clone(),
             ram_dir: args.ram_dir.clone(),
+            volume_dir: args.volume_dir.clone(),
             seed: args.seed,
             scale: "full",
             rounds: 20,

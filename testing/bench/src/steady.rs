@@ -8,13 +8,14 @@ mod sliding;
 mod starts;
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Parser};
 use raft_rocks_bench::harness::{idle, percentile, take_turns};
+use raft_rocks_bench::machine::file_system;
 use serde::{Deserialize, Serialize};
 
 use self::figures::Figures;
@@ -140,6 +141,7 @@ impl Entrant {
 /// Runs all contenders in turns, and prints a table.
 pub fn compare(args: &SteadyArgs) -> Result<()> {
     print!("{}", figures::table(&measure(args)?));
+    println!("\nFile system: {}", file_system(&args.dir));
     Ok(())
 }
 
@@ -147,6 +149,7 @@ pub fn compare(args: &SteadyArgs) -> Result<()> {
 /// `load` has the arguments of `steady`.
 pub fn spreads(
     settings: &Settings,
+    dir: &Path,
     systems: &[System],
     load: &str,
     runs: u32,
@@ -156,9 +159,9 @@ pub fn spreads(
     }
     let parse = |more| Load::try_parse_from(format!("steady {load} {more}").split_whitespace());
     let minimal = match parse("")? {
-        Load::Paced(_) => "--live-mib=3 --mib-per-second=1000",
+        Load::Paced(_) => "--live-mib=3 --written-mib=9 --aged-mib=1 --mib-per-second=1000",
         Load::Sliding(_) => "--live-mib=1 --written-mib=2",
-        Load::FirstWrites(_) => "--appends=3",
+        Load::FirstWrites(_) => "--appends=3 --aged-mib=1",
         Load::Killed(_) => "--written-mib=1 --levels=1",
         Load::Policies(_) => "--burst-ms=5",
         Load::Machine(_) => "--written-mib=1",
@@ -169,7 +172,7 @@ pub fn spreads(
         } else {
             ""
         })?,
-        dir: settings.dir.clone(),
+        dir: dir.to_owned(),
         system: systems.to_vec(),
         other_build: Vec::new(),
         runs,

@@ -41,7 +41,7 @@ const PEERS: [(&str, &[System]); 3] = [
     ("default RocksDB", &[RocksdbUntuned, RocksdbUntunedBatch]),
 ];
 
-/// A cost, so less is better.
+/// A figure. Only costs are plotted, so that less is always better there.
 struct Row {
     label: &'static str,
     unit: &'static str,
@@ -82,7 +82,7 @@ const fn listed(
 /// The name, the workload and the rows of each table. No row has the time of a call to compact,
 /// because the stores do that work later.
 #[rustfmt::skip]
-const TABLES: [(&str, &str, &[Row]); 6] = [
+const TABLES: [(&str, &str, &[Row]); 7] = [
     ("appends", "Readies with entries of 256 B, median latency", &[
         plotted("1 group, 1 entry", "us", "append_sync_1x256_g1", "p50_us"),
         Row { ours: &[RaftRocksPlain], ..listed("the same if raft-rocks recycles no WALs", "us", "append_sync_1x256_g1", "p50_us") },
@@ -131,6 +131,16 @@ const TABLES: [(&str, &str, &[Row]); 6] = [
         Row { ours: &[RaftRocksQuick], ..listed("the same if raft-rocks verifies the entries later", "ms", "open_1m_256", "value") },
         listed("restart after a kill", "ms", "open_killed_1m_256", "value"),
         plotted("read of 1,000 entries from the page cache", "us", "read_cold_1000x256", "p50_us"),
+    ]),
+    ("volume", "Emulated network volume", &[
+        plotted("append of 4 KiB to a new store, median", "ms", "volume_young", "p50, ms"),
+        listed("its disk requests", "", "volume_young", "requests per append"),
+        plotted("append of 4 KiB to an aged store, median", "ms", "volume_aged", "p50, ms"),
+        listed("its disk requests", "", "volume_aged", "requests per append"),
+        listed("throughput with appends of 512 KiB", "MiB/s", "volume_unlimited", "MiB per second"),
+        plotted("appends of 256 KiB at 30 MiB/s, p99", "ms", "volume_paced", "p99, ms"),
+        listed("their disk requests", "per MiB", "volume_paced", "requests per MiB"),
+        plotted("restart of a short log after a kill", "ms", "volume_killed", "first durable append, ms"),
     ]),
 ];
 
@@ -193,14 +203,20 @@ impl Results {
     /// Returns a figure of raft-rocks, without which the documents would be incomplete.
     fn required(&self, scenario: &str, figure: &str, ours: &[System]) -> Result<Spread> {
         let found = self.best(scenario, figure, ours);
-        found
-            .with_context(|| format!("{scenario} has no {figure:?}; run all scenarios and systems"))
+        found.with_context(|| {
+            format!("{scenario} has no {figure:?}; run all scenarios and systems, with VOLUME=ext4")
+        })
     }
 
     /// Returns the plot as SVG.
     pub fn plot(&self) -> Result<String> {
         let mut bars = Vec::new();
         for (_, workload, rows) in TABLES {
+            let is_measured = |row: &Row| self.best(row.scenario, row.figure, row.ours).is_some();
+            if !rows.iter().any(is_measured) {
+                continue;
+            }
+
             bars.push(Bars::Heading(workload));
             for row in rows.iter().filter(|row| row.is_plotted) {
                 let cost = |systems| self.best(row.scenario, row.figure, systems);

@@ -161,6 +161,32 @@ fn compare_runs_every_contender_and_writes_report() {
     assert!(left.is_empty(), "the run has left {left:?}");
 }
 
+/// Any directory can stand for the network volume. Without one, its scenarios are refused by name.
+#[test]
+fn volume_scenarios_need_a_directory_and_describe_it() {
+    let dir = new_dir();
+    let refused = compare(dir.path(), &["--scenario", "volume"]);
+    assert!(!refused.status.success());
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("--volume-dir"));
+
+    let volume = dir.path().join("volume");
+    let flags = [
+        "--scenario",
+        "volume",
+        "--volume-dir",
+        volume.to_str().unwrap(),
+    ];
+    let output = compare(dir.path(), &flags);
+    assert!(output.status.success(), "{output:?}");
+
+    // Four scenarios have four systems, and the restart has two.
+    let report = report(dir.path());
+    assert_eq!(results(&report).len(), 18);
+    results(&report).values().for_each(check_result);
+    assert_eq!(report["machine"]["volume"], report["machine"]["disk"]);
+    assert_eq!(volume.read_dir().unwrap().count(), 0);
+}
+
 fn check_result(result: &Value) {
     for field in ["p50_us", "p99_us", "per_s", "value"] {
         let value = result.get(field).unwrap_or_else(|| panic!("no {field}"));

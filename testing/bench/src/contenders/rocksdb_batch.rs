@@ -32,6 +32,9 @@ impl RocksdbBatch {
         options.set_recycle_log_file_num(2);
         options.set_write_buffer_size(setup.file_bytes as usize);
         options.set_allow_concurrent_memtable_write(false);
+        // A sync of the WAL must not wait until the disk has written a whole SST file.
+        let mut options =
+            options.get_options_from_string("bytes_per_sync=524288;strict_bytes_per_sync=true")?;
         // Payloads cannot be compressed.
         options.set_compression_type(DBCompressionType::None);
         // Reads cover many entries.
@@ -122,7 +125,8 @@ impl Contender for RocksdbBatch {
     fn compact(&self, group: u64, first: u64) -> Result<()> {
         let mut batch = WriteBatch::default();
         batch.delete_range(key(group, ENTRY, 0), key(group, ENTRY, first));
-        self.write(batch)
+        // As in the other contenders, a compaction needs no sync.
+        Ok(self.rocks.write(batch)?)
     }
 
     fn fetch(&self, group: u64, low: u64, high: u64, max_size: Option<u64>) -> Result<Vec<Entry>> {

@@ -1,6 +1,8 @@
 //! The scenarios, and the state that they share.
 
-use anyhow::Result;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::clients::{Model, Shape};
@@ -49,10 +51,18 @@ pub enum Kind {
     Stall,
     /// A load of `steady` with its arguments, and the systems that take part.
     Steady(&'static str, &'static [System]),
+    /// The same on the network volume.
+    Volume(&'static str, &'static [System]),
 }
 
 const ENGINES: &[System] = &[System::RaftRocks, System::RaftEngine];
 const DATABASES: &[System] = &[System::RocksdbTuned, System::RocksdbUntuned];
+const STORES: &[System] = &[
+    System::RaftRocks,
+    System::RaftEngine,
+    System::RocksdbTuned,
+    System::RocksdbUntuned,
+];
 const OPENERS: &[System] = &[
     System::RaftRocks,
     System::RaftRocksQuick,
@@ -64,7 +74,7 @@ const fn scenario(name: &'static str, kind: Kind) -> Scenario {
 }
 
 /// All scenarios in the order of a run.
-pub const SCENARIOS: [Scenario; 40] = [
+pub const SCENARIOS: [Scenario; 45] = [
     scenario(
         "append_sync_1x256_g1",
         Kind::Append(Shape::ready(1, 256, 1)),
@@ -154,9 +164,46 @@ pub const SCENARIOS: [Scenario; 40] = [
             OPENERS,
         ),
     ),
+    scenario(
+        "volume_young",
+        Kind::Volume("first-writes --entry-bytes=4096 --appends=300", STORES),
+    ),
+    // Each contender that can reuse its files does so after the `--aged-mib` of these three loads.
+    scenario(
+        "volume_aged",
+        Kind::Volume(
+            "first-writes --entry-bytes=4096 --appends=300 --aged-mib=136",
+            STORES,
+        ),
+    ),
+    scenario(
+        "volume_unlimited",
+        Kind::Volume(
+            "paced --live-mib=64 --aged-mib=384 --written-mib=768 --mib-per-second=0 --append-kib=512",
+            STORES,
+        ),
+    ),
+    scenario(
+        "volume_paced",
+        Kind::Volume(
+            "paced --live-mib=64 --aged-mib=384 --written-mib=640 --mib-per-second=30 --append-kib=256",
+            STORES,
+        ),
+    ),
+    scenario("volume_killed", Kind::Volume("killed", ENGINES)),
 ];
 
 impl Scenario {
+    /// Returns the directory on the disk that a steady load measures.
+    pub fn dir<'a>(&self, settings: &'a Settings) -> Result<&'a Path> {
+        let Kind::Volume(..) = self.kind else {
+            return Ok(&settings.dir);
+        };
+
+        let dir = settings.volume_dir.as_deref();
+        dir.context("it needs --volume-dir, or `make bench VOLUME=ext4`")
+    }
+
     /// Returns those of `systems` that take part.
     pub fn participants(&self, systems: &[System]) -> Vec<System> {
         let takes_part = |system: &System| match self.kind {
@@ -180,7 +227,7 @@ impl Scenario {
             Kind::ReadCold => ENGINES.contains(system) || DATABASES.contains(system),
             Kind::Kept(..) => matches!(system, System::RaftRocksQuick | System::RaftEngine),
             Kind::Resident | Kind::CatchUp => ENGINES.contains(system),
-            Kind::Steady(_, systems) => systems.contains(system),
+            Kind::Steady(_, systems) | Kind::Volume(_, systems) => systems.contains(system),
             Kind::Budget => matches!(system, System::RaftRocks | System::RaftRocksBudget),
             Kind::Compact | Kind::Written(_) | Kind::Stall => matches!(
                 system,
@@ -197,7 +244,7 @@ impl Scenario {
             Kind::ReadHot | Kind::ReadCrowded | Kind::TermHot | Kind::ReadCold => settings.rounds,
             Kind::Open(..) | Kind::Compact => settings.long_rounds,
             Kind::Resident | Kind::Budget | Kind::Written(_) | Kind::Kept(..) | Kind::Stall => 1,
-            Kind::Steady(..) => settings.steady_rounds,
+            Kind::Steady(..) | Kind::Volume(..) => settings.steady_rounds,
         }
     }
 }

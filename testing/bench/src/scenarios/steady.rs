@@ -12,7 +12,8 @@ pub fn steady(run: &mut Run, scenario: &Scenario, load: &str) -> Result<()> {
         scenario.participants(&run.systems),
         scenario.rounds(&run.settings),
     );
-    let spreads = crate::steady::spreads(&run.settings, &systems, load, rounds)?;
+    let dir = scenario.dir(&run.settings)?;
+    let spreads = crate::steady::spreads(&run.settings, dir, &systems, load, rounds)?;
     for (system, [lowest, figures, highest]) in systems.iter().zip(spreads) {
         let ends = lowest.0.into_iter().zip(highest.0);
         run.add(Outcome {

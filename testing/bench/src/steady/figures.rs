@@ -1,7 +1,9 @@
 //! The results of runs, and their table.
 
+use std::path::Path;
 use std::time::Duration;
 
+use raft_rocks_bench::disk;
 use raft_rocks_bench::harness::percentile;
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +18,14 @@ impl Figures {
 
     pub fn add_mib(&mut self, name: &str, bytes: u64) {
         self.add(&format!("{name}, MiB"), bytes as f64 / f64::from(1 << 20));
+    }
+
+    /// Adds the requests that the disk of `dir` has completed since `before`, divided by `count`.
+    /// Adds nothing if `dir` is on no block device.
+    pub fn add_requests(&mut self, name: &str, dir: &Path, before: Option<u64>, count: f64) {
+        if let Some((before, after)) = before.zip(disk::requests(dir)) {
+            self.add(name, (after - before) as f64 / count);
+        }
     }
 
     /// Combines the values of each figure in several runs. `combine` gets them in ascending order.

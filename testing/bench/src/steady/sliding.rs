@@ -36,9 +36,15 @@ pub struct Paced {
     /// Size of all appended entries [default: three times --live-mib]
     #[arg(long, value_name = "MIB", value_parser = value_parser!(u64).range(1..=MIB))]
     written_mib: Option<u64>,
-    /// Rate of the appends, each with 32 entries of 4 KiB
-    #[arg(long, value_name = "MIB", default_value_t = 25, value_parser = value_parser!(u64).range(1..=MIB))]
+    /// Rate of the appends; 0 is unlimited
+    #[arg(long, value_name = "MIB", default_value_t = 25, value_parser = value_parser!(u64).range(0..=MIB))]
     mib_per_second: u64,
+    /// Size of an append, which has entries of 4 KiB
+    #[arg(long, value_name = "KIB", default_value_t = 128, value_parser = value_parser!(u64).range(4..=4096))]
+    append_kib: u64,
+    /// Size of the first entries, whose appends count neither for the rate nor for the latencies
+    #[arg(long, value_name = "MIB", default_value_t = 0, value_parser = value_parser!(u64).range(0..=MIB))]
+    aged_mib: u64,
     /// Write a snapshot of this size after a sixth of the run, and report the percentiles of the appends beside it
     #[arg(long, value_name = "MIB", value_parser = value_parser!(u64).range(1..=MIB))]
     snapshot_mib: Option<u64>,
@@ -52,12 +58,18 @@ impl Paced {
             written_mib: self.written_mib,
             mib_per_second: self.mib_per_second,
             entry_bytes: 4 << 10,
-            append_bytes: 128 << 10,
+            append_bytes: self.append_kib << 10,
             uneven: false,
         };
+        let aging_appends = self.aged_mib * MIB / load.bytes_of(1);
+        ensure!(
+            aging_appends < load.appends(),
+            "no append would count; raise --written-mib"
+        );
+
         let contender = &*contenders::open(store, dir, load.setup(true))?;
         let write_snapshot = |mib: u64| {
-            idle(load.time_of(load.appends() / 6));
+            idle(load.time_of(load.appends() / 6).unwrap_or_default());
             let (noise, start) = (Noise::new(2), Instant::now());
             contender.write_snapshot(
                 &mut noise
@@ -74,6 +86,14 @@ impl Paced {
                 .map(|mib| scope.spawn(move || write_snapshot(mib)));
             Ok((load.write(contender, dir)?, snapshot.map(join).transpose()?))
         })?;
+
+        written.appends.drain(..aging_appends as usize);
+        if let Some((first, last)) = written.appends.first().zip(written.appends.last()) {
+            let mib = load.bytes_of(written.appends.len() as u64) as f64 / MIB as f64;
+            let seconds = (last.end - first.start).as_secs_f64();
+            written.figures.add("MiB per second", mib / seconds);
+        }
+
         if let Some(snapshot) = snapshot {
             // The snapshot is deleted at its end, and its space may return later.
             let later = written
@@ -166,8 +186,14 @@ impl Sliding {
         self.written_mib.unwrap_or(3 * self.live_mib) * MIB / self.bytes_of(1)
     }
 
-    fn time_of(&self, appends: u64) -> Duration {
-        Duration::from_secs_f64(self.bytes_of(appends) as f64 / (self.mib_per_second * MIB) as f64)
+    /// Returns the planned duration of this many appends, or `None` if the rate is unlimited.
+    fn time_of(&self, appends: u64) -> Option<Duration> {
+        if self.mib_per_second == 0 {
+            return None;
+        }
+
+        let seconds = self.bytes_of(appends) as f64 / (self.mib_per_second * MIB) as f64;
+        Some(Duration::from_secs_f64(seconds))
     }
 
     /// Runs the load, while other threads measure the disk use and let the contender purge.
@@ -177,6 +203,7 @@ impl Sliding {
             "some groups would never append; raise --live-mib"
         );
         let (written, read) = (disk::bytes_passed_to_write()?, disk::bytes_read()?);
+        let requests = disk::requests(dir);
         let (cpu, start, mut peak) = (cpu_time()?, Instant::now(), 0);
         let measure = || {
             peak = peak.max(disk::bytes_held(dir) + disk::bytes_used(dir));
@@ -205,6 +232,7 @@ impl Sliding {
             (disk::bytes_passed_to_write()? - written) as f64 / bytes,
         );
         figures.add("read per byte", (disk::bytes_read()? - read) as f64 / bytes);
+        figures.add_requests("requests per MiB", dir, requests, bytes / MIB as f64);
         figures.add("CPU time, s", (cpu_time()? - cpu).as_secs_f64());
         figures.add("time, s", start.elapsed().as_secs_f64());
         Ok(Written { figures, appends })
@@ -252,7 +280,10 @@ impl Sliding {
             let hard_state = log.source.hard_state();
             log.source
                 .fill(&mut entries, count as usize, self.entry_bytes as usize);
-            let planned = start + self.time_of(number);
+            let planned = match self.time_of(number) {
+                Some(time) => start + time,
+                None => Instant::now(),
+            };
             idle(planned.saturating_duration_since(Instant::now()));
             contender.append(group, &mut entries, Some(&hard_state))?;
             times.push(planned..Instant::now());

@@ -32,27 +32,57 @@ const SINGLE_READS: u64 = 10_000;
 
 #[derive(Args, Serialize, Deserialize)]
 pub struct FirstWrites {
-    /// Number of appends, each with one entry of 256 bytes
-    #[arg(long, value_name = "N", default_value_t = 1000)]
+    /// Number of appends, each with one entry
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = value_parser!(u64).range(1..))]
     appends: u64,
+    /// Size of an entry's data
+    #[arg(long, value_name = "BYTES", default_value_t = 256, value_parser = value_parser!(u64).range(1..=1 << 20))]
+    entry_bytes: u64,
+    /// Size of the entries that are appended and compacted before, so that the contenders reuse their files
+    #[arg(long, value_name = "MIB", default_value_t = 0)]
+    aged_mib: u64,
 }
 
 impl FirstWrites {
     pub fn run(&self, store: Store, dir: &Path) -> Result<Figures> {
-        let contender = contenders::open(store, dir, Setup::default())?;
-        let (mut source, mut entries, mut latencies) =
-            (Source::new(Noise::new(1), 0), Vec::new(), Vec::new());
+        let contender = contenders::open(store, dir, Setup::sliding(1, true, 1 << 20))?;
+        let mut source = Source::new(Noise::new(1), 0);
+        self.age(&*contender, &mut source)?;
+
+        let requests = disk::requests(dir);
+        let mut entries = Vec::new();
+        let mut latencies = Vec::new();
         for number in 1..=self.appends {
             let hard_state = source.hard_state();
-            source.fill(&mut entries, 1, BYTES);
+            source.fill(&mut entries, 1, self.entry_bytes as usize);
             latencies.push(timed(|| contender.append(0, &mut entries, Some(&hard_state)))?.1);
             if number.is_multiple_of(BURST.0) {
                 idle(BURST.1);
             }
         }
+
         let mut figures = Figures::default();
         figures.add_latencies(latencies);
+        figures.add_requests("requests per append", dir, requests, self.appends as f64);
         Ok(figures)
+    }
+
+    /// Appends `aged_mib` to a log that keeps 1 MiB, and waits for the end of the background work.
+    fn age(&self, contender: &dyn Contender, source: &mut Source) -> Result<()> {
+        let start = Instant::now();
+        let mut entries = Vec::new();
+        for _ in 0..self.aged_mib {
+            let hard_state = source.hard_state();
+            source.fill(&mut entries, 256, 4 << 10);
+            contender.append(0, &mut entries, Some(&hard_state))?;
+
+            contender.set_applied(0, hard_state.commit)?;
+            contender.compact(0, hard_state.commit + 1)?;
+            contender.purge()?;
+        }
+
+        disk::settled(start.elapsed() / 2)?;
+        Ok(())
     }
 }
 
