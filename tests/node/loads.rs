@@ -12,36 +12,25 @@ use raft_rocks::node::Envelope;
 use crate::common::assert_refused;
 use crate::common::deadline::LoopDeadline;
 use crate::harness::counters::{PLACES, Place};
+use crate::harness::link::LinkKind;
 use crate::harness::network::Links;
-use crate::harness::setup::{KIB, MIB, Setup, scaled};
+use crate::harness::setup::{KIB, MBIT, MIB, Setup, scaled};
 use crate::harness::{Cluster, FIRST_PROPOSAL_INDEX, Load, Node, command};
 use crate::heap::peak_bytes;
-
-/// The bytes of a megabit.
-const MBIT: u64 = 125_000;
 
 /// Returns a cluster with scaled limits and a tiny state in memory.
 fn small_cluster(voters: u64) -> Cluster {
     Cluster::with(voters, Setup::scaled(Place::Memory, |_| 0))
 }
 
-/// The way that snapshots take through the network.
-#[derive(Clone, Copy, PartialEq)]
-enum SnapshotLink {
-    /// Other messages wait behind a snapshot.
-    Shared,
-    /// Other messages overtake a snapshot.
-    Separate,
-}
-
 /// The position of node 4 among the leader's followers, which are the nodes 2, 3 and 4.
 const LEARNER: usize = 2;
 
 /// Proposes node 4 as a learner. Its snapshot of 32 MiB takes eight seconds at 4 MiB/s.
-fn add_learner_on_slow_link(place: Place, link: SnapshotLink) -> Cluster {
+fn add_learner_on_slow_link(place: Place, kind: LinkKind) -> Cluster {
     let mut cluster = Cluster::with(3, Setup::scaled(place, |_| scaled(32 * MIB)));
     cluster.network().links = Links {
-        has_snapshot_links: link == SnapshotLink::Separate,
+        kind,
         ..Links::of(scaled(4 * MIB))
     };
     cluster.start(4, Node::join).unwrap();
@@ -59,7 +48,7 @@ fn add_learner_on_slow_link(place: Place, link: SnapshotLink) -> Cluster {
 #[test]
 fn learner_catches_up_under_load_with_one_snapshot() {
     for (place, command_bytes) in [(Place::Memory, 100), (Place::Store, 900)] {
-        let mut cluster = add_learner_on_slow_link(place, SnapshotLink::Shared);
+        let mut cluster = add_learner_on_slow_link(place, LinkKind::Ordered);
         let load = Load::writes(scaled(3000), command_bytes);
 
         // The snapshot has just arrived, but the entries since then have not.
@@ -119,11 +108,11 @@ fn log_is_kept_during_a_long_transfer() {
     }
 }
 
-/// A snapshot takes eight seconds on a link of its own, while the learner keeps answering
+/// A snapshot takes eight seconds on a stream of its own, while the learner keeps answering
 /// heartbeats. The leader may take it for lost, but repeat it at most twice.
 #[test]
 fn snapshot_that_heartbeats_overtake_has_at_most_three_copies() {
-    let mut cluster = add_learner_on_slow_link(Place::Memory, SnapshotLink::Separate);
+    let mut cluster = add_learner_on_slow_link(Place::Memory, LinkKind::Streams);
 
     // 30 seconds of a light load leave time for three transfers.
     cluster.run(30, Load::writes(20, 100));

@@ -19,6 +19,7 @@ use raft_rocks_testkit::environment::var;
 
 use crate::harness::counters::Place;
 use crate::harness::history::{History, is_change};
+use crate::harness::link::LINK_KINDS;
 use crate::harness::member::Member;
 use crate::harness::network::Links;
 use crate::harness::setup::{KIB, MIB, Setup, with_families};
@@ -72,7 +73,7 @@ fn slow_links(rng: &mut Rng) -> Links {
     Links {
         bytes_per_second: rng.choice([MIB, 4 * MIB]),
         queue_bytes: rng.choice([64 * KIB, 256 * KIB]),
-        has_snapshot_links: rng.bool(),
+        kind: rng.choice(LINK_KINDS).unwrap(),
         ..Links::default()
     }
 }

@@ -10,6 +10,7 @@
 
 pub mod counters;
 pub mod history;
+pub mod link;
 pub mod member;
 pub mod network;
 mod probe;
@@ -26,7 +27,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use raft::eraftpb::ConfChangeType;
-use raft_rocks::node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId};
+use raft_rocks::node::{DurableNode, Envelope, FollowerStatus, NodeConfig, Outcome, RequestId};
 use raft_rocks::{ErrorKind, RaftMachineStorage, Result};
 use raft_rocks_testkit::scratch;
 use tempfile::TempDir;
@@ -320,6 +321,28 @@ impl Cluster {
     /// Lets simulated time pass on all nodes and links.
     pub fn wait_seconds(&mut self, seconds: u64) {
         (0..seconds * STEPS_PER_SECOND).for_each(|_| self.step());
+    }
+
+    /// Lets simulated time pass until `condition` holds, and returns that time.
+    #[track_caller]
+    pub fn wait_until(&mut self, condition: impl Fn(&mut Cluster) -> bool) -> Duration {
+        let start = self.network().now;
+        for _ in 0..120 * STEPS_PER_SECOND {
+            if condition(self) {
+                return self.network().now - start;
+            }
+            self.step();
+        }
+        panic!("the condition does not hold after two simulated minutes");
+    }
+
+    /// Returns what the leader knows of node `id`.
+    pub fn follower(&mut self, id: u64) -> FollowerStatus {
+        let followers = self.node(self.leader().unwrap()).status().followers;
+        followers
+            .into_iter()
+            .find(|follower| follower.id == id)
+            .unwrap()
     }
 
     /// Offers `load` to the leader for some simulated seconds, and counts the results. The tally

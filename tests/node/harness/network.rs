@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use raft_rocks::node::Envelope;
 
+use super::link::{Link, LinkKind};
+
 /// The properties of all links. By default a message arrives at once.
 #[derive(Clone, Copy, Default)]
 pub struct Links {
@@ -12,8 +14,9 @@ pub struct Links {
     pub latency: Duration,
     /// The waiting bytes at which a link drops further messages.
     pub queue_bytes: Option<u64>,
-    /// Whether snapshots have links of their own, so that other messages overtake them.
-    pub has_snapshot_links: bool,
+    /// The size above which a link drops a message.
+    pub message_bytes_max: Option<u64>,
+    pub kind: LinkKind,
 }
 
 impl Links {
@@ -33,6 +36,8 @@ pub struct Traffic {
     /// The number of messages that contain entries.
     pub with_entries: u64,
     pub snapshots: u64,
+    /// The number of messages that have exceeded the limit of the link.
+    pub oversized: u64,
     pub peak_queue_bytes: u64,
 }
 
@@ -47,49 +52,64 @@ pub struct Network {
     pub cut_off: BTreeSet<u64>,
     pub loses: Option<Filter>,
     pub traffic: BTreeMap<u64, Traffic>,
-    /// The end of the last transfer, by sender, receiver, and whether the link is for snapshots.
-    busy_until: BTreeMap<(u64, u64, bool), Duration>,
+    /// The links by sender and receiver.
+    by_ends: BTreeMap<(u64, u64), Link>,
     /// The messages with their senders, by receiver, time of arrival and number.
     in_transit: BTreeMap<(u64, Duration, u64), (u64, Envelope)>,
     sent: u64,
 }
 
 impl Network {
-    /// Counts a message as traffic, and schedules its arrival unless the filter or a full queue
-    /// drops it.
+    /// Counts a message as traffic, and passes it to its link unless the filter, its size or a
+    /// full queue drops it.
     pub fn send(&mut self, from: u64, envelope: Envelope) {
         let to = envelope.to();
-        let bytes = envelope.to_bytes().unwrap();
+        self.transmit(from, to);
+
+        let encoded = envelope.to_bytes().unwrap();
+        let bytes = encoded.len() as u64;
+        let is_oversized = self.links.message_bytes_max.is_some_and(|max| bytes > max);
         let traffic = self.traffic.entry(to).or_default();
         traffic.messages += 1;
-        traffic.bytes += bytes.len() as u64;
+        traffic.bytes += bytes;
         traffic.with_entries += u64::from(!envelope.message().entries.is_empty());
         traffic.snapshots += u64::from(envelope.is_snapshot());
-        if self.loses.as_mut().is_some_and(|loses| loses(&envelope)) {
+        traffic.oversized += u64::from(is_oversized);
+        if is_oversized || self.loses.as_mut().is_some_and(|loses| loses(&envelope)) {
             return;
         }
 
-        // A link transfers one message at a time, so this one waits for the earlier ones.
-        let link = (
-            from,
-            to,
-            self.links.has_snapshot_links && envelope.is_snapshot(),
-        );
-        let busy_until = self.busy_until.entry(link).or_default();
-        *busy_until = self.now.max(*busy_until);
-        if let Some(speed) = self.links.bytes_per_second {
-            let queued = ((*busy_until - self.now).as_secs_f64() * speed as f64) as u64;
-            if self.links.queue_bytes.is_some_and(|max| queued > max) {
-                return;
-            }
-            traffic.peak_queue_bytes = traffic.peak_queue_bytes.max(queued + bytes.len() as u64);
-            *busy_until += Duration::from_secs_f64(bytes.len() as f64 / speed as f64);
+        let link = self.by_ends.entry((from, to)).or_default();
+        let queued = link.queued_bytes();
+        if self.links.queue_bytes.is_some_and(|max| queued > max) {
+            return;
         }
+        traffic.peak_queue_bytes = traffic.peak_queue_bytes.max(queued + bytes);
 
         // The receiver gets a decoded copy, as it would from a real transport.
-        let arrival = *busy_until + self.links.latency;
         drop(envelope);
-        self.schedule(from, Envelope::from_bytes(&bytes).unwrap(), arrival);
+        link.push(
+            self.links.kind,
+            Envelope::from_bytes(&encoded).unwrap(),
+            bytes,
+        );
+        self.transmit(from, to);
+    }
+
+    /// Brings a link to the current time, and schedules the arrival of its complete messages.
+    fn transmit(&mut self, from: u64, to: u64) {
+        let speed = self
+            .links
+            .bytes_per_second
+            .map_or(f64::INFINITY, |speed| speed as f64);
+        while let Some((end, envelope)) = self
+            .by_ends
+            .entry((from, to))
+            .or_default()
+            .pop(self.now, speed)
+        {
+            self.schedule(from, envelope, end + self.links.latency);
+        }
     }
 
     /// Lets a message arrive again at the next delivery.
@@ -105,6 +125,11 @@ impl Network {
 
     /// Takes the messages that have arrived at a node, without those from beyond a partition.
     pub fn receive(&mut self, to: u64) -> Vec<Envelope> {
+        let incoming = self.by_ends.keys().filter(|(_, receiver)| *receiver == to);
+        for (from, _) in Vec::from_iter(incoming.copied()) {
+            self.transmit(from, to);
+        }
+
         let due = (to, Duration::ZERO, 0)..=(to, self.now, u64::MAX);
         let mut arrived = Vec::new();
         while let Some((&key, _)) = self.in_transit.range(due.clone()).next() {

@@ -13,6 +13,8 @@ use super::counters::{BALLAST_FAMILY, FAMILY, Place};
 pub const CLUSTER: &str = "test";
 pub const KIB: u64 = 1 << 10;
 pub const MIB: u64 = 1 << 20;
+/// The bytes of a megabit.
+pub const MBIT: u64 = 125_000;
 
 pub fn is_full_size() -> bool {
     var("RAFT_ROCKS_FULL_SIZE").unwrap_or(false)
