@@ -37,7 +37,7 @@ use raft::eraftpb::{ConfChangeType, ConfState, Entry, Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
 
 use self::changes::Departure;
-use self::envelope::SpaceFor;
+use self::envelope::{SpaceFor, largest_command};
 use self::followers::Followers;
 use self::fuse::Fuse;
 use self::identity::Identity;
@@ -45,6 +45,7 @@ use self::requests::Requests;
 use self::space::NodeSpace;
 use self::state::AppliedState;
 use crate::error::{Error, ErrorKind, Reason, Result};
+use crate::format::messages::RaftMessage;
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftMachineStorage;
 
@@ -92,6 +93,8 @@ pub struct DurableNode<M: StateMachine> {
     followers: Followers,
     space: NodeSpace,
     departure: Departure,
+    /// The size of the largest command that fits in an envelope.
+    command_bytes_max: u64,
     /// The entries that are committed but not applied yet. Between two calls this is empty, unless
     /// the [`Departure`] of a leader delays a configuration change.
     unapplied_entries: Vec<Entry>,
@@ -143,13 +146,17 @@ impl<M: StateMachine> DurableNode<M> {
     /// are entries and snapshots that do not fit on the disk. The leader sends these again.
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidInput`]: the message is for another node or group, and was ignored.
+    /// - [`ErrorKind::InvalidInput`]: the message is for another node or group, or is too large a
+    ///   proposal of a plain `RawNode`. It was ignored.
     /// - [`ErrorKind::Failed`]: the node has stopped, in this call or in an earlier one.
     /// - [`ErrorKind::Corruption`]: the leader knows of entries that this node has acknowledged and
     ///   its store lacks. The node has stopped; replace it under a new id.
     pub fn step(&mut self, envelope: Envelope) -> Result<()> {
         self.guarded(|node| {
             node.identity.admit(&envelope, node.raw.store())?;
+            if envelope.message.get_msg_type() == MessageType::MsgPropose {
+                node.check_size("command", largest_command(&envelope.message))?;
+            }
 
             let result = node.receive(envelope.message, envelope.space);
             result.map_err(fuse::into_fatal)
@@ -215,7 +222,8 @@ impl<M: StateMachine> DurableNode<M> {
     ///   has a proposal that is older than half an election timeout; try again later.
     /// - [`ErrorKind::StorageFull`]: the disk of the leader is full even after a compaction, or no
     ///   majority of the voters has space; try again later.
-    /// - [`ErrorKind::InvalidInput`]: the command is empty, like the first entry of each leader.
+    /// - [`ErrorKind::InvalidInput`]: the command is empty, like the first entry of each leader,
+    ///   or too large for [`NodeConfig::envelope_bytes_max`].
     /// - [`ErrorKind::Failed`]: the node has stopped.
     pub fn propose(&mut self, command: impl Into<Vec<u8>>) -> Result<RequestId> {
         let command = command.into();
@@ -223,6 +231,7 @@ impl<M: StateMachine> DurableNode<M> {
             let reason = "it is empty; pass at least one byte";
             return Err(Error::invalid("command", reason));
         }
+        self.check_size("command", command.len() as u64)?;
 
         self.guarded(|node| {
             node.check_is_leader()?;
@@ -245,12 +254,13 @@ impl<M: StateMachine> DurableNode<M> {
     ///   `max_uncommitted_size`, a new voter has not [caught up](FollowerStatus::is_caught_up), or
     ///   no majority of the future voters is live and has acknowledged an entry.
     /// - [`ErrorKind::InvalidInput`]: there is no change, an id is 0, a promoted or removed node is
-    ///   not a member, or no voter would remain.
+    ///   not a member, no voter would remain, or the changes do not fit in an envelope.
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) -> Result<RequestId> {
         self.guarded(|node| {
             node.check_is_leader()?;
             let change =
                 changes::validate(&node.raw.raft, &node.followers, node.members(), changes)?;
+            node.check_size("changes", change.size())?;
             node.append(|raw| guards::propose_change(raw, Vec::new(), change))
         })
     }
@@ -442,6 +452,20 @@ impl<M: StateMachine> DurableNode<M> {
         if self.raw.raft.state != StateRole::Leader {
             let leader = self.known_leader();
             return Err(Error(Reason::NotLeader { leader }));
+        }
+        Ok(())
+    }
+
+    /// Refuses the data of an entry that fits in no envelope. Such an entry would never reach the
+    /// followers, and would block all later ones.
+    fn check_size(&self, argument: &'static str, bytes: u64) -> Result<()> {
+        let bytes_max = self.command_bytes_max;
+        if bytes > bytes_max {
+            let reason = format!(
+                "it has {bytes} bytes, but only {bytes_max} fit in an envelope; split it, or raise \
+                 NodeConfig::envelope_bytes_max and the limit of the transport"
+            );
+            return Err(Error::invalid(argument, reason));
         }
         Ok(())
     }

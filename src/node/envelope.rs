@@ -161,6 +161,16 @@ impl Envelope {
     }
 }
 
+/// Returns the size of the largest command in a message, including the context that a plain
+/// `RawNode` may have added.
+pub(super) fn largest_command(message: &Message) -> u64 {
+    let sizes = message
+        .entries
+        .iter()
+        .map(|entry| entry.data.len() + entry.context.len());
+    sizes.max().unwrap_or(0) as u64
+}
+
 /// Refuses a message that no correct node sends. raft-rs trusts its peers, and lacks these checks.
 fn check_message(message: &Message) -> Result<()> {
     use MessageType::*;

@@ -1,4 +1,4 @@
-//! The debug messages about the starts, sent snapshots and handovers of a node.
+//! The log messages about the starts, transfers and handovers of a node.
 //!
 //! The tests in `tests/node` simulate a crash at each message of the modules `start`, `ready` and
 //! `state`. The messages here mark no step between two writes, so they have a module of their own.
@@ -6,6 +6,7 @@
 use raft::Raft;
 use raft::eraftpb::Message;
 
+use crate::format::messages::RaftMessage;
 use crate::storage::RaftMachineStorage;
 
 /// Logs a successful start. `kind` is the name of the public function, such as `restart`.
@@ -32,6 +33,19 @@ pub(super) fn sent_snapshot(group: u64, message: &Message) {
         snapshot.get_metadata().index,
         message.to,
         snapshot.data.len()
+    );
+}
+
+/// Warns of an append whose only entry was accepted under a higher limit, or by a plain `RawNode`.
+pub(super) fn sent_oversized_entry(group: u64, append: &Message) {
+    log::warn!(
+        "group {group}: node {} sends entry {} to node {} in a message of {} bytes, although the \
+         entry is too large for NodeConfig::envelope_bytes_max; if the transport drops the \
+         message, raise its limit",
+        append.from,
+        append.index + 1,
+        append.to,
+        append.size()
     );
 }
 

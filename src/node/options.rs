@@ -1,6 +1,7 @@
 //! The options of a node.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 
 use raft::{Config, ReadOnlyOption};
 
@@ -9,6 +10,12 @@ use crate::error::{Error, Result};
 
 /// The most bytes of entries that a node reads at once in order to apply them.
 pub(super) const APPLY_BYTES_MAX: u64 = 4 << 20;
+
+/// The bytes that an envelope needs at most in addition to one command.
+const ENVELOPE_OVERHEAD_BYTES: u64 = 256;
+
+/// The valid values of [`NodeConfig::envelope_bytes_max`].
+const ENVELOPE_LIMITS: RangeInclusive<u64> = 4 << 10..=1 << 30;
 
 /// The configuration of a [`DurableNode`](super::DurableNode). Begin with [`new`](Self::new), and
 /// then change its fields.
@@ -22,7 +29,8 @@ pub struct NodeConfig {
     ///
     /// The node sets `applied`, `pre_vote` and `check_quorum` itself. It limits
     /// `max_committed_size_per_ready` to 4 MiB, and `max_size_per_msg` to
-    /// [`in_flight_bytes`](Self::in_flight_bytes). It refuses `priority`, `batch_append` and
+    /// [`in_flight_bytes`](Self::in_flight_bytes) and to about half of
+    /// [`envelope_bytes_max`](Self::envelope_bytes_max). It refuses `priority`, `batch_append` and
     /// lease-based reads.
     pub raft: Config,
     /// The bytes of applied entries that a compaction keeps for slow followers; the default is
@@ -40,6 +48,12 @@ pub struct NodeConfig {
     /// The bytes of unacknowledged entries at which a leader stops sending to a follower; the
     /// default is 8 MiB. The last message can exceed it, and 0 allows one message at a time.
     pub in_flight_bytes: u64,
+    /// The size of the largest [encoded envelope](super::Envelope::to_bytes), from 4 KiB to 1 GiB.
+    /// Set it on all members to the limit of the transport. The default is 1 KiB less than 4 MiB,
+    /// which is the default limit of gRPC. A command has to be at least 256 bytes smaller.
+    ///
+    /// A larger entry that is in the log already is still sent, with a warning.
+    pub envelope_bytes_max: u64,
 }
 
 /// Shows only the id of the options of raft-rs, whose `Config` is not `Debug`.
@@ -51,6 +65,7 @@ impl fmt::Debug for NodeConfig {
             .field("kept_bytes", &self.kept_bytes)
             .field("kept_entries", &self.kept_entries)
             .field("in_flight_bytes", &self.in_flight_bytes)
+            .field("envelope_bytes_max", &self.envelope_bytes_max)
             .finish_non_exhaustive()
     }
 }
@@ -58,7 +73,7 @@ impl fmt::Debug for NodeConfig {
 impl NodeConfig {
     /// Returns the defaults for the node `id`, which must not be 0: a heartbeat every 2 ticks, an
     /// election after 20 to 40, messages with up to 256 KiB of entries, and up to 16 MiB of
-    /// uncommitted commands. A larger command is accepted and sent alone.
+    /// uncommitted commands. A command above 256 KiB is sent alone.
     pub fn new(cluster: impl Into<String>, id: u64) -> Self {
         let raft = Config {
             // A heartbeat may wait behind a whole message, so a slow link needs small ones.
@@ -72,11 +87,20 @@ impl NodeConfig {
             kept_bytes: 16 << 20,
             kept_entries: None,
             in_flight_bytes: 8 << 20,
+            envelope_bytes_max: (4 << 20) - (1 << 10),
         }
     }
 
     /// Refuses the options of raft-rs and of the store that are invalid or that a node cannot use.
     pub(super) fn check(&self, store: &StoreOptions) -> Result<()> {
+        if !ENVELOPE_LIMITS.contains(&self.envelope_bytes_max) {
+            let reason = format!(
+                "it is {}; pass a size in {ENVELOPE_LIMITS:?}",
+                self.envelope_bytes_max
+            );
+            return Err(Error::invalid("envelope_bytes_max", reason));
+        }
+
         let raft = self.raft_config(0);
         raft.validate().map_err(invalid_config)?;
 
@@ -94,6 +118,17 @@ impl NodeConfig {
         Err(Error::invalid(field, format!("{fault}; keep the default")))
     }
 
+    /// Returns the size of the largest command that fits in an envelope.
+    pub(super) fn command_bytes_max(&self) -> u64 {
+        self.envelope_bytes_max - ENVELOPE_OVERHEAD_BYTES
+    }
+
+    /// Returns the most bytes of entries that share an envelope. raft-rs does not count the tag and
+    /// the length before each entry, which add up to half of the size of tiny entries.
+    fn batch_bytes_max(&self) -> u64 {
+        self.command_bytes_max() / 2
+    }
+
     /// Returns the options with which raft-rs runs.
     pub(super) fn raft_config(&self, applied: u64) -> Config {
         let raft = self.raft.clone();
@@ -103,7 +138,10 @@ impl NodeConfig {
             pre_vote: true,
             check_quorum: true,
             max_committed_size_per_ready: raft.max_committed_size_per_ready.min(APPLY_BYTES_MAX),
-            max_size_per_msg: raft.max_size_per_msg.min(self.in_flight_bytes),
+            max_size_per_msg: raft
+                .max_size_per_msg
+                .min(self.in_flight_bytes)
+                .min(self.batch_bytes_max()),
             ..raft
         }
     }

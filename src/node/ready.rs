@@ -15,7 +15,7 @@ use raft::{Raft, Ready, StateRole};
 use super::DurableNode;
 use super::applier::is_conf_change;
 use super::changes::{self, Departure};
-use super::envelope::{Envelope, SpaceFor};
+use super::envelope::{Envelope, SpaceFor, largest_command};
 use super::events;
 use super::guards;
 use super::machine::StateMachine;
@@ -34,10 +34,14 @@ impl<M: StateMachine> DurableNode<M> {
         let group = self.storage().group_id();
         let cluster = self.identity.cluster_id();
         let space = self.space.free();
+        let command_bytes_max = self.command_bytes_max;
         self.drain_readies(&mut |mut message| {
             match message.get_msg_type() {
                 MessageType::MsgReadIndexResp => guards::untag_read_response(&mut message),
                 MessageType::MsgSnapshot => events::sent_snapshot(group, &message),
+                MessageType::MsgAppend if largest_command(&message) > command_bytes_max => {
+                    events::sent_oversized_entry(group, &message);
+                }
                 _ => {}
             }
             transport(Envelope {

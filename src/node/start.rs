@@ -224,6 +224,7 @@ impl<M: StateMachine> DurableNode<M> {
             followers: Followers::new(window),
             space: NodeSpace::default(),
             departure: Departure::default(),
+            command_bytes_max: config.command_bytes_max(),
             unapplied_entries: Vec::new(),
             pending_campaign: None,
             fuse: Fuse::default(),

@@ -338,7 +338,9 @@ fn overload_is_refused_and_the_rest_is_applied() {
 fn bytes_in_flight_are_bounded_for_commands_of_any_size() {
     for command_bytes in [64 * KIB, 5 * MIB] {
         // The log may grow to twice the size of this state, so the follower needs no snapshot.
-        let mut cluster = Cluster::with(3, Setup::scaled(Place::Memory, |_| scaled(200 * MIB)));
+        let mut setup = Setup::scaled(Place::Memory, |_| scaled(200 * MIB));
+        setup.config.envelope_bytes_max = 6 * MIB;
+        let mut cluster = Cluster::with(3, setup);
 
         // Node 3 misses ten seconds of 30 MiB each.
         cluster.cut_off(&[3]);

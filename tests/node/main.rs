@@ -15,6 +15,7 @@ mod heap;
 mod calls;
 mod envelopes;
 mod handovers;
+mod limits;
 mod loads;
 mod machines;
 mod random;
