@@ -37,7 +37,7 @@ use raft::eraftpb::{ConfChangeType, ConfState, Entry, Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
 
 use self::changes::Departure;
-use self::envelope::{SpaceFor, largest_command};
+use self::envelope::{Report, SpaceFor, largest_command};
 use self::followers::Followers;
 use self::fuse::Fuse;
 use self::identity::Identity;
@@ -158,13 +158,13 @@ impl<M: StateMachine> DurableNode<M> {
                 node.check_size("command", largest_command(&envelope.message))?;
             }
 
-            let result = node.receive(envelope.message, envelope.space);
+            let result = node.receive(envelope.message, envelope.sender);
             result.map_err(fuse::into_fatal)
         })
     }
 
     /// Passes a message to raft-rs, unless the node has to drop it or hold it back.
-    fn receive(&mut self, mut message: Message, sender_space: SpaceFor) -> Result<()> {
+    fn receive(&mut self, mut message: Message, sender: Report) -> Result<()> {
         let raft = &self.raw.raft;
         if guards::proves_lost_entries(raft, &message) {
             return Err(Error(Reason::NodeLostEntries {
@@ -204,11 +204,11 @@ impl<M: StateMachine> DurableNode<M> {
             MessageType::MsgReadIndex if is_leader => {
                 guards::tag_read_request(&mut message, self.requests.next_number());
             }
-            MessageType::MsgHeartbeat => self.space.leader_space = sender_space,
+            MessageType::MsgHeartbeat => self.space.leader_space = sender.space,
             _ => {}
         }
 
-        self.followers.step(&mut self.raw, message, sender_space);
+        self.followers.step(&mut self.raw, message, sender);
         Ok(())
     }
 

@@ -1,7 +1,9 @@
 //! The messages between nodes, and their encoding. This module does no I/O.
 //!
 //! ```text
-//! | version: 1 | free space: 1 | cluster: 8 | origin: 4 | Raft message | CRC-32C of the rest: 4 |
+//! | version: 1 | is plain: 1 | free space: 1 | applied index: 8 |
+//! | cluster: 8 | origin: 4 | group: 8 |
+//! | Raft message | CRC-32C of the rest: 4 |
 //! ```
 //!
 //! Integers are big-endian. The checksum is necessary because many prefixes of a Raft message are
@@ -19,9 +21,9 @@ use crate::format::crc;
 use crate::format::messages::{RaftMessage, append_message};
 use crate::log::batch::check_members;
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 /// The bytes of an encoded envelope around its Raft message: the header and the checksum.
-const FRAMING_LEN: usize = 18;
+const FRAMING_LEN: usize = 35;
 /// The most data in a snapshot. The codec `protobuf` counts a message's bytes in 32 bits.
 const SNAPSHOT_LEN_MAX: usize = u32::MAX as usize - (1 << 20);
 
@@ -38,6 +40,40 @@ pub(super) enum SpaceFor {
     Proposals = 2,
 }
 
+/// The facts that a node reports about itself in each message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Report {
+    /// Whether the node is a plain `RawNode`, whose space, applied index and group are unknown.
+    pub is_plain: bool,
+    pub space: SpaceFor,
+    /// An index that the node has applied. It may have applied further entries since.
+    pub applied_index: u64,
+}
+
+impl Report {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend([u8::from(self.is_plain), self.space as u8]);
+        out.extend(self.applied_index.to_be_bytes());
+    }
+
+    fn decode(input: &mut &[u8]) -> Result<Self> {
+        let is_plain = take(input)? != [0];
+        let space = match take(input)? {
+            [0] => SpaceFor::Votes,
+            [1] => SpaceFor::Entries,
+            [2] => SpaceFor::Proposals,
+            _ => return Err(malformed("its header is invalid")),
+        };
+        let applied_index = u64::from_be_bytes(take(input)?);
+
+        Ok(Report {
+            is_plain,
+            space,
+            applied_index,
+        })
+    }
+}
+
 /// Identifies a group in its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ClusterId {
@@ -45,23 +81,43 @@ pub(super) struct ClusterId {
     pub name: u64,
     /// Distinguishes groups of the same name; 0 if the sender does not know it.
     pub origin: u32,
+    /// The id of the group in its store.
+    pub group: u64,
 }
 
 impl ClusterId {
-    pub(super) fn new(name: &str, origin: u32) -> Self {
+    pub(super) fn new(name: &str, origin: u32, group: u64) -> Self {
         let name = xxhash_rust::xxh3::xxh3_64(name.as_bytes());
-        ClusterId { name, origin }
+        ClusterId {
+            name,
+            origin,
+            group,
+        }
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.name.to_be_bytes());
+        out.extend(self.origin.to_be_bytes());
+        out.extend(self.group.to_be_bytes());
+    }
+
+    fn decode(input: &mut &[u8]) -> Result<Self> {
+        Ok(ClusterId {
+            name: u64::from_be_bytes(take(input)?),
+            origin: u32::from_be_bytes(take(input)?),
+            group: u64::from_be_bytes(take(input)?),
+        })
     }
 }
 
 /// A message from one [`DurableNode`](super::DurableNode) to another: a Raft message, the sender's
-/// cluster, and whether the sender has disk space.
+/// cluster and group, its applied index, and whether it has disk space.
 ///
 /// An envelope protects against mistakes and corruption. It does not authenticate its sender.
 #[derive(Clone, PartialEq)]
 pub struct Envelope {
     pub(super) cluster: ClusterId,
-    pub(super) space: SpaceFor,
+    pub(super) sender: Report,
     pub(super) message: Message,
 }
 
@@ -87,14 +143,18 @@ impl Envelope {
     }
 
     /// Wraps the message of a plain `RawNode`, which the caller knows to be a member of `cluster`.
+    /// The receiver cannot check the group of such a message.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: no `RawNode` sends such a message.
     pub fn from_plain(cluster: &str, message: Message) -> Result<Self> {
         check_message(&message)?;
         Ok(Envelope {
-            cluster: ClusterId::new(cluster, 0),
-            space: SpaceFor::default(),
+            cluster: ClusterId::new(cluster, 0, 0),
+            sender: Report {
+                is_plain: true,
+                ..Report::default()
+            },
             message,
         })
     }
@@ -110,9 +170,9 @@ impl Envelope {
         }
 
         let mut bytes = Vec::with_capacity(FRAMING_LEN + self.message.size() as usize);
-        bytes.extend([VERSION, self.space as u8]);
-        bytes.extend(self.cluster.name.to_be_bytes());
-        bytes.extend(self.cluster.origin.to_be_bytes());
+        bytes.push(VERSION);
+        self.sender.encode(&mut bytes);
+        self.cluster.encode(&mut bytes);
         append_message(&self.message, &mut bytes).map_err(|_| too_large())?;
 
         let checksum = crc::append(0, &bytes);
@@ -125,40 +185,36 @@ impl Envelope {
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: the bytes are truncated, altered, or of an unknown version.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self> {
-        let too_short = || malformed("it is too short");
-        let (body, checksum) = bytes.split_last_chunk().ok_or_else(too_short)?;
+        let (mut body, checksum) = bytes.split_last_chunk().ok_or_else(too_short)?;
         if crc::append(0, body) != u32::from_be_bytes(*checksum) {
             return Err(malformed("its checksum is wrong"));
         }
 
-        let ([version, space], rest) = body.split_first_chunk().ok_or_else(too_short)?;
-        if *version != VERSION {
-            let reason = format!("it has the version {version}, not {VERSION}; upgrade this node");
+        let [version] = take(&mut body)?;
+        if version != VERSION {
+            let reason =
+                format!("it has the version {version}, not {VERSION}; upgrade the older node");
             return Err(Error::invalid("envelope", reason));
         }
 
-        let space = match space {
-            0 => SpaceFor::Votes,
-            1 => SpaceFor::Entries,
-            2 => SpaceFor::Proposals,
-            _ => return Err(malformed("its header is invalid")),
-        };
+        let sender = Report::decode(&mut body)?;
+        let cluster = ClusterId::decode(&mut body)?;
+        let message = Message::from_bytes(body).map_err(|error| malformed(&error.to_string()))?;
 
-        let (name, rest) = rest.split_first_chunk().ok_or_else(too_short)?;
-        let (origin, rest) = rest.split_first_chunk().ok_or_else(too_short)?;
-        let cluster = ClusterId {
-            name: u64::from_be_bytes(*name),
-            origin: u32::from_be_bytes(*origin),
-        };
-
-        let message = Message::from_bytes(rest).map_err(|error| malformed(&error.to_string()))?;
         check_message(&message)?;
         Ok(Envelope {
             cluster,
-            space,
+            sender,
             message,
         })
     }
+}
+
+/// Removes the first `N` bytes from `input`, and returns them.
+fn take<const N: usize>(input: &mut &[u8]) -> Result<[u8; N]> {
+    let (first, rest) = input.split_first_chunk().ok_or_else(too_short)?;
+    *input = rest;
+    Ok(*first)
 }
 
 /// Returns the size of the largest command in a message, including the context that a plain
@@ -219,6 +275,10 @@ fn are_consecutive(append: &Message) -> bool {
         previous_term = entry.term;
     }
     true
+}
+
+fn too_short() -> Error {
+    malformed("it is too short")
 }
 
 fn malformed(fault: &str) -> Error {

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, Raft, RawNode, StateRole, Storage};
 
-use super::envelope::SpaceFor;
+use super::envelope::{Report, SpaceFor};
 use super::flow::{Flow, Window, allow_messages};
 use super::status::FollowerStatus;
 use crate::error::{Error, Reason, Result};
@@ -22,8 +22,8 @@ const SILENT_ELECTIONS_MAX: usize = 16;
 
 struct Follower {
     flow: Flow,
-    /// The disk space that the follower has reported in its last response.
-    space: SpaceFor,
+    /// The report in the follower's last response.
+    report: Report,
     /// The ticks since the follower's last response, or `usize::MAX` before its first one.
     silent_ticks: usize,
     lag: Lag,
@@ -32,7 +32,7 @@ struct Follower {
 impl Follower {
     /// Returns whether the follower lacks the disk space for entries.
     fn is_full(&self) -> bool {
-        self.space == SpaceFor::Votes
+        self.report.space == SpaceFor::Votes
     }
 }
 
@@ -110,7 +110,7 @@ impl Followers {
             allow_messages(raft, id, 0);
             self.by_id.entry(id).or_insert(Follower {
                 flow: Flow::new(id),
-                space: SpaceFor::default(),
+                report: Report::default(),
                 silent_ticks: usize::MAX,
                 lag: Lag::new(raft.raft_log.committed),
             });
@@ -132,7 +132,7 @@ impl Followers {
             follower
                 .lag
                 .tick(matched_index(&raw.raft, *id), raw.raft.raft_log.committed);
-            follower.flow.tick(raw, follower.space);
+            follower.flow.tick(raw, follower.report.space);
         }
     }
 
@@ -141,7 +141,7 @@ impl Followers {
         &mut self,
         raw: &mut RawNode<S>,
         message: Message,
-        space: SpaceFor,
+        sender: Report,
     ) {
         use MessageType::{MsgAppendResponse, MsgHeartbeatResponse};
 
@@ -151,13 +151,13 @@ impl Followers {
             && let Some(follower) = self.by_id.get_mut(&message.from)
         {
             follower.silent_ticks = 0;
-            follower.space = space;
+            follower.report = sender;
             if kind == MsgAppendResponse {
                 follower.flow.step_append_response(raw, message);
             } else {
                 follower
                     .flow
-                    .step_heartbeat_response(raw, message, follower.space);
+                    .step_heartbeat_response(raw, message, follower.report.space);
             }
         } else {
             // Ignore the error: raft-rs refuses the responses of removed nodes, which are no fault
@@ -210,14 +210,16 @@ impl Followers {
         required_space: SpaceFor,
     ) -> Option<u64> {
         let candidates = self.by_id.iter().filter(|(id, follower)| {
-            voters.contains(id) && follower.space >= required_space && self.is_caught_up(raft, **id)
+            voters.contains(id)
+                && follower.report.space >= required_space
+                && self.is_caught_up(raft, **id)
         });
 
         // Prefer more disk space, then a longer log, then a more recent response, then a lower id.
         let best = candidates.max_by_key(|(id, follower)| {
             let recency = Reverse(follower.silent_ticks);
             (
-                follower.space,
+                follower.report.space,
                 matched_index(raft, **id),
                 recency,
                 Reverse(**id),
@@ -284,7 +286,7 @@ impl Followers {
                 is_live: self.is_live(raft, id),
                 is_caught_up: self.is_caught_up(raft, id),
                 awaits_snapshot: follower.flow.awaits_snapshot(progress),
-                is_disk_full: follower.space < SpaceFor::Proposals,
+                is_disk_full: follower.report.space < SpaceFor::Proposals,
             })
         });
         followers.collect()

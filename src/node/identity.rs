@@ -71,8 +71,8 @@ impl Identity {
             .must_sync()
     }
 
-    pub(super) fn cluster_id(&self) -> ClusterId {
-        ClusterId::new(&self.cluster, self.origin)
+    pub(super) fn cluster_id(&self, group: u64) -> ClusterId {
+        ClusterId::new(&self.cluster, self.origin, group)
     }
 
     /// Refuses a message for another node or group.
@@ -83,7 +83,7 @@ impl Identity {
         envelope: &Envelope,
         storage: &RaftMachineStorage,
     ) -> Result<()> {
-        if let Some(fault) = self.mismatch(envelope) {
+        if let Some(fault) = self.mismatch(envelope, storage.group_id()) {
             let reason = format!("node {} {fault}", envelope.message.from);
             return Err(Error::invalid("envelope", reason));
         }
@@ -96,12 +96,21 @@ impl Identity {
     }
 
     /// Returns why an envelope is not for this node, as a text that follows the sender's name.
-    fn mismatch(&self, envelope: &Envelope) -> Option<&'static str> {
-        let ClusterId { name, origin } = envelope.cluster;
+    fn mismatch(&self, envelope: &Envelope, own_group: u64) -> Option<&'static str> {
+        let ClusterId {
+            name,
+            origin,
+            group,
+        } = envelope.cluster;
         if envelope.to() != self.node {
             Some("has sent it to another node; correct the addresses")
-        } else if name != self.cluster_id().name {
+        } else if name != self.cluster_id(own_group).name {
             Some("belongs to a cluster with another name; correct the addresses")
+        } else if group != own_group && !envelope.sender.is_plain {
+            Some(
+                "belongs to another group of its store; correct the routing, and give a group the \
+                 same id in all stores",
+            )
         } else if origin != 0 && self.origin != 0 && origin != self.origin {
             Some(
                 "belongs to a group that began with other voters, another state or another \

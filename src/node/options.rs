@@ -23,7 +23,8 @@ const ENVELOPE_LIMITS: RangeInclusive<u64> = 4 << 10..=1 << 30;
 #[non_exhaustive]
 pub struct NodeConfig {
     /// The name of the cluster, which is the same on all members. The node refuses the stores and
-    /// messages of clusters with other names.
+    /// messages of clusters with other names. All members must also have the same
+    /// [group id](crate::RaftMachineStorage::group_id) in their stores.
     pub cluster: String,
     /// The options of raft-rs.
     ///

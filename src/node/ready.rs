@@ -15,7 +15,7 @@ use raft::{Raft, Ready, StateRole};
 use super::DurableNode;
 use super::applier::is_conf_change;
 use super::changes::{self, Departure};
-use super::envelope::{Envelope, SpaceFor, largest_command};
+use super::envelope::{Envelope, Report, SpaceFor, largest_command};
 use super::events;
 use super::guards;
 use super::machine::StateMachine;
@@ -32,8 +32,12 @@ impl<M: StateMachine> DurableNode<M> {
         self.space.measure(&self.raw.raft, &mut self.state)?;
 
         let group = self.storage().group_id();
-        let cluster = self.identity.cluster_id();
-        let space = self.space.free();
+        let cluster = self.identity.cluster_id(group);
+        let sender = Report {
+            is_plain: false,
+            space: self.space.free(),
+            applied_index: self.state.index(),
+        };
         let command_bytes_max = self.command_bytes_max;
         self.drain_readies(&mut |mut message| {
             match message.get_msg_type() {
@@ -46,7 +50,7 @@ impl<M: StateMachine> DurableNode<M> {
             }
             transport(Envelope {
                 cluster,
-                space,
+                sender,
                 message,
             });
         })?;

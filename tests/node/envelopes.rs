@@ -6,9 +6,9 @@ use raft_rocks::ErrorKind::InvalidInput;
 use raft_rocks::node::Envelope;
 
 use crate::common::{assert_refused, entry};
-use crate::harness::Cluster;
 use crate::harness::counters::Place;
 use crate::harness::setup::CLUSTER;
+use crate::harness::{Cluster, Node};
 
 /// Returns a valid message from node 2 to node 1, which appends entry 3 in term 2.
 fn append() -> Message {
@@ -34,7 +34,7 @@ fn encoded() -> Vec<u8> {
 fn encoding_is_stable() {
     let hex = String::from_iter(encoded().iter().map(|byte| format!("{byte:02x}")));
 
-    expect!["01029ec9f7918d7dfc40000000000803100118022002280230023a0710021803220178a0495cec"]
+    expect!["02010200000000000000009ec9f7918d7dfc400000000000000000000000000803100118022002280230023a0710021803220178a5dcf725"]
         .assert_eq(&hex);
     assert_eq!(
         Envelope::from_bytes(&encoded()).unwrap().into_plain(),
@@ -62,11 +62,11 @@ fn truncated_and_altered_bytes_are_refused() {
 
 #[test]
 fn later_version_is_refused() {
-    // The first byte is the version, which is 1. Raise it, and replace the checksum in the last
-    // four bytes, so that only the version is wrong.
+    // The first byte is the version. Raise it, and replace the checksum in the last four bytes,
+    // so that only the version is wrong.
     let mut bytes = encoded();
     bytes.truncate(bytes.len() - 4);
-    bytes[0] = 2;
+    bytes[0] += 1;
     bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
 
     assert_refused(Envelope::from_bytes(&bytes), InvalidInput, "upgrade");
@@ -113,4 +113,26 @@ fn misdirected_envelope_changes_nothing() {
         assert_eq!(node.status(), before);
         assert_eq!(cluster.output(id), []);
     }
+}
+
+/// Node 2 also runs in group 7 of a store, with the same cluster name, voters and initial state.
+/// There it must refuse the messages of group 0, unless a plain `RawNode` has sent them.
+///
+/// Regression: the replica applied the command of the other group.
+#[test]
+fn envelope_of_another_group_is_refused() {
+    let mut cluster = Cluster::new(2, Place::Memory);
+    let storage = cluster.storage(3).store().group(7).unwrap();
+    let member = cluster.member(2);
+    let mut other = Node::bootstrap(storage, member.config(), member.machine(), &[1, 2]).unwrap();
+
+    cluster.node(1).propose("x").unwrap();
+    let append = cluster.output(1).remove(0);
+    let append = Envelope::from_bytes(&append.to_bytes().unwrap()).unwrap();
+    assert_refused(other.step(append.clone()), InvalidInput, "another group");
+    assert_eq!(other.leader(), None);
+
+    let plain = Envelope::from_plain(CLUSTER, append.into_plain()).unwrap();
+    other.step(plain).unwrap();
+    assert_eq!(other.leader(), Some(1));
 }
