@@ -19,7 +19,9 @@ mod identity;
 pub(crate) mod logger;
 pub(crate) mod machine;
 mod options;
+mod pacing;
 mod ready;
+mod reorder;
 mod requests;
 mod retention;
 mod shortage;
@@ -41,6 +43,7 @@ use self::envelope::{Report, SpaceFor, largest_command};
 use self::followers::Followers;
 use self::fuse::Fuse;
 use self::identity::Identity;
+use self::reorder::EarlyAppends;
 use self::requests::Requests;
 use self::space::NodeSpace;
 use self::state::AppliedState;
@@ -91,6 +94,7 @@ pub struct DurableNode<M: StateMachine> {
     state: AppliedState<M>,
     requests: Requests<M::Output>,
     followers: Followers,
+    early_appends: EarlyAppends,
     space: NodeSpace,
     departure: Departure,
     /// The size of the largest command that fits in an envelope.
@@ -158,13 +162,26 @@ impl<M: StateMachine> DurableNode<M> {
                 node.check_size("command", largest_command(&envelope.message))?;
             }
 
-            let result = node.receive(envelope.message, envelope.sender);
-            result.map_err(fuse::into_fatal)
+            node.receive(envelope).map_err(fuse::into_fatal)
         })
     }
 
+    /// Handles an envelope, and then the appends that have overtaken it.
+    fn receive(&mut self, envelope: Envelope) -> Result<()> {
+        let sender = envelope.sender;
+        self.receive_message(envelope.message, sender)?;
+
+        while let Some(append) = self
+            .early_appends
+            .take_next(|| self.raw.raft.raft_log.last_index())
+        {
+            self.receive_message(append, sender)?;
+        }
+        Ok(())
+    }
+
     /// Passes a message to raft-rs, unless the node has to drop it or hold it back.
-    fn receive(&mut self, mut message: Message, sender: Report) -> Result<()> {
+    fn receive_message(&mut self, mut message: Message, sender: Report) -> Result<()> {
         let raft = &self.raw.raft;
         if guards::proves_lost_entries(raft, &message) {
             return Err(Error(Reason::NodeLostEntries {
@@ -203,6 +220,9 @@ impl<M: StateMachine> DurableNode<M> {
             }
             MessageType::MsgReadIndex if is_leader => {
                 guards::tag_read_request(&mut message, self.requests.next_number());
+            }
+            MessageType::MsgAppend if message.index > raft.raft_log.last_index() => {
+                self.early_appends.insert(message.clone());
             }
             MessageType::MsgHeartbeat => self.space.leader_space = sender.space,
             _ => {}

@@ -7,18 +7,20 @@
 //! at a time, so that the waiting entries share their messages. On its own, raft-rs sends only the
 //! first probe after an election or a rejection.
 //!
-//! A follower that responds to heartbeats but acknowledges nothing is *stalled*: its entries are
-//! either lost or still on their way. The leader sends it a *probe*, which is an append without
-//! entries. The probe travels behind the entries, so a rejection shows that they were lost, and
-//! raft-rs then sends them again. An unacknowledged snapshot is probed likewise, after a pause.
+//! A rejected append does not prove a loss, because it may have overtaken an earlier one. The
+//! follower keeps it (see [`super::reorder`]), and the leader only stops sending. If the follower
+//! responds to heartbeats but acknowledges nothing for a pause, the leader sends it a *probe*, which
+//! is an append without entries. A rejection after a probe counts as a loss, and raft-rs then sends
+//! the entries again. A probe can overtake entries too, so [`Pacing`] limits the cost of a mistake.
 
 use std::collections::VecDeque;
 
 use raft::eraftpb::{Message, MessageType};
 use raft::{Inflights, Progress, ProgressState, Raft, RawNode, SnapshotStatus, Storage};
 
-use super::envelope::SpaceFor;
+use super::envelope::{Report, SpaceFor};
 use super::guards::accepts_empty_probe;
+use super::pacing::{Pacing, Window};
 use crate::log::batch::entries_len;
 
 /// The election timeouts before the first repetition of a snapshot.
@@ -26,20 +28,11 @@ const SNAPSHOT_PAUSE_MIN: usize = 2;
 /// The most election timeouts between two repetitions of a snapshot.
 const SNAPSHOT_PAUSE_MAX: usize = 16;
 
-/// The election timeouts between two probes of a follower whose disk is full.
-const FULL_DISK_PROBE_PAUSE: usize = 2;
-
-/// The limits of the unacknowledged entries of one follower.
-#[derive(Clone, Copy)]
-pub(super) struct Window {
-    pub bytes: u64,
-    pub messages: usize,
-}
-
 /// An unacknowledged message with entries.
 struct InFlightAppend {
     last_index: u64,
     bytes: u64,
+    sent_tick: usize,
 }
 
 /// The replication to one follower in one term.
@@ -47,8 +40,8 @@ struct InFlightAppend {
 /// Invariants:
 /// 1. The unacknowledged entries exceed the window by at most one message.
 /// 2. Entries are sent again only after the follower or the transport has reported a loss.
-/// 3. A snapshot is sent again only after a pause, which doubles each time.
-#[derive(Default)]
+/// 3. From a rejection to the next acknowledgement, the window is one message.
+/// 4. A snapshot is sent again only after a pause, which doubles each time.
 pub(super) struct Flow {
     /// The id of the follower.
     to: u64,
@@ -56,8 +49,12 @@ pub(super) struct Flow {
     in_flight_bytes: u64,
     /// The commit index in the last append.
     sent_commit: u64,
-    /// The ticks since the follower last acknowledged a new entry or was probed. The count stays 0
-    /// while the follower has the whole log. It decides when the next probe is due.
+    pub pacing: Pacing,
+    /// Whether the follower has rejected an append since it last acknowledged a new entry.
+    has_rejected: bool,
+    /// Whether the leader has sent a probe, and has not learned its result.
+    is_probing: bool,
+    /// The ticks for which the follower has lacked entries, and acknowledged none.
     stalled_ticks: usize,
     /// The ticks for which the leader has waited for the acknowledgement of the current snapshot.
     snapshot_ticks: usize,
@@ -68,11 +65,25 @@ pub(super) struct Flow {
 }
 
 impl Flow {
-    pub(super) fn new(to: u64) -> Self {
+    pub(super) fn new<S: Storage>(raft: &Raft<S>, to: u64) -> Self {
         Flow {
             to,
-            ..Flow::default()
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
+            sent_commit: 0,
+            pacing: Pacing::new(raft.heartbeat_timeout(), raft.election_timeout()),
+            has_rejected: false,
+            is_probing: false,
+            stalled_ticks: 0,
+            snapshot_ticks: 0,
+            snapshot_pause: 0,
         }
+    }
+
+    /// Returns whether the follower lacks entries, and has acknowledged none for an election
+    /// timeout.
+    pub(super) fn is_stalled<S: Storage>(&self, raft: &Raft<S>) -> bool {
+        self.stalled_ticks >= raft.election_timeout()
     }
 
     /// Returns whether the follower was sent a snapshot, and has not acknowledged it.
@@ -87,9 +98,9 @@ impl Flow {
             return;
         };
 
-        self.stalled_ticks += 1;
-        if progress.matched >= raft.raft_log.last_index() {
-            self.stalled_ticks = 0;
+        if progress.matched < raft.raft_log.last_index() {
+            self.stalled_ticks += 1;
+            self.pacing.tick();
         }
 
         if progress.state != ProgressState::Snapshot {
@@ -116,16 +127,34 @@ impl Flow {
         &mut self,
         raw: &mut RawNode<S>,
         response: Message,
+        sender: Report,
     ) {
         let Some(progress) = raw.raft.mut_prs().get_mut(self.to) else {
             return;
         };
 
-        // raft-rs ignores an accepted probe that acknowledges nothing new, so resume the
-        // replication here. A response that does acknowledge something new restarts all timers.
-        if accepts_empty_probe(progress, &response) {
+        if progress.state != ProgressState::Replicate {
+            self.pacing.record_loss();
+        }
+
+        if response.reject {
+            self.has_rejected = true;
+
+            // A plain `RawNode` keeps no rejected append, so its entries are lost in any case.
+            let is_loss = std::mem::take(&mut self.is_probing) || sender.is_plain;
+            if progress.state == ProgressState::Replicate && !is_loss {
+                return;
+            }
+        } else if accepts_empty_probe(progress, &response) {
+            // raft-rs ignores an accepted probe that acknowledges nothing new.
+            self.is_probing = false;
             progress.become_replicate();
-        } else if !response.reject && response.index > progress.matched {
+        } else if response.index > progress.matched {
+            let oldest = self.in_flight.front();
+            self.pacing
+                .record_delivery(oldest.map(|append| append.sent_tick));
+            self.has_rejected = false;
+            self.is_probing = false;
             self.stalled_ticks = 0;
             self.snapshot_ticks = 0;
             self.snapshot_pause = 0;
@@ -140,26 +169,22 @@ impl Flow {
         &mut self,
         raw: &mut RawNode<S>,
         response: Message,
-        follower_space: SpaceFor,
     ) {
         step_without_sending(raw, response);
 
-        // Probe a follower with a full disk less often. Each rejected probe makes raft-rs send a
-        // message of entries, which that follower probably drops again.
-        let raft = &mut raw.raft;
-        let pause = if follower_space == SpaceFor::Votes {
-            FULL_DISK_PROBE_PAUSE * raft.election_timeout()
-        } else {
-            raft.heartbeat_timeout()
-        };
-        if self.stalled_ticks >= pause {
-            self.stalled_ticks = 0;
-            probe(raft, self.to);
+        let progress = raw.raft.prs().get(self.to);
+        let gets_entries =
+            progress.is_some_and(|progress| progress.state != ProgressState::Snapshot);
+        if gets_entries && self.pacing.take_timeout() {
+            self.is_probing = true;
+            probe(&mut raw.raft, self.to);
         }
     }
 
     /// Sends the waiting entries as far as the window allows, or else a new commit index.
     pub(super) fn send<S: Storage>(&mut self, raft: &mut Raft<S>, window: Window, last_index: u64) {
+        self.ask_for_snapshot(raft);
+
         let commit = raft.raft_log.committed;
         while let Some(progress) = raft.prs().get(self.to) {
             self.forget_settled(progress);
@@ -174,7 +199,7 @@ impl Flow {
             }
 
             self.sent_commit = commit;
-            let Some(append) = send_append(raft, self.to) else {
+            let Some(append) = send_append(raft, self.to, self.pacing.now()) else {
                 return;
             };
             self.in_flight_bytes += append.bytes;
@@ -182,9 +207,25 @@ impl Flow {
         }
     }
 
+    /// Lets raft-rs ask the store for a snapshot if the follower waits for compacted entries. The
+    /// follower thus gets a new snapshot at once, before a compaction can make it useless.
+    fn ask_for_snapshot<S: Storage>(&self, raft: &mut Raft<S>) {
+        if let Some(progress) = raft.prs().get(self.to)
+            && progress.state == ProgressState::Probe
+            && progress.next_idx < raft.raft_log.first_index()
+        {
+            raft.send_append(self.to);
+        }
+    }
+
     /// Returns whether the next message has to wait. A window of 0 bytes still allows one message.
     fn is_window_full(&self, window: Window) -> bool {
-        self.in_flight.len() >= window.messages || self.in_flight_bytes >= window.bytes.max(1)
+        let messages_max = if self.has_rejected {
+            1
+        } else {
+            window.messages.min(self.pacing.allowed_messages())
+        };
+        self.in_flight.len() >= messages_max || self.in_flight_bytes >= window.bytes.max(1)
     }
 
     /// Forgets the appends that are acknowledged, or that raft-rs has given up for lost.
@@ -207,7 +248,11 @@ pub(super) fn allow_messages<S: Storage>(raft: &mut Raft<S>, to: u64, count: usi
 }
 
 /// Lets raft-rs send one message. Returns `None` unless it has sent entries.
-fn send_append<S: Storage>(raft: &mut Raft<S>, to: u64) -> Option<InFlightAppend> {
+fn send_append<S: Storage>(
+    raft: &mut Raft<S>,
+    to: u64,
+    sent_tick: usize,
+) -> Option<InFlightAppend> {
     let position = raft.msgs.len();
     allow_messages(raft, to, 1);
     raft.send_append(to);
@@ -217,6 +262,7 @@ fn send_append<S: Storage>(raft: &mut Raft<S>, to: u64) -> Option<InFlightAppend
     Some(InFlightAppend {
         last_index: entries.last()?.index,
         bytes: entries_len(entries) as u64,
+        sent_tick,
     })
 }
 
@@ -247,9 +293,6 @@ fn probe<S: Storage>(raft: &mut Raft<S>, to: u64) {
     let Some(progress) = raft.mut_prs().get_mut(to) else {
         return;
     };
-    if progress.state == ProgressState::Snapshot {
-        return;
-    }
 
     // If the follower's next entry is already compacted, let raft-rs send a snapshot instead.
     if progress.next_idx < first_index {

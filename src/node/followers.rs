@@ -12,7 +12,8 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, Raft, RawNode, StateRole, Storage};
 
 use super::envelope::{Report, SpaceFor};
-use super::flow::{Flow, Window, allow_messages};
+use super::flow::{Flow, allow_messages};
+use super::pacing::Window;
 use super::status::FollowerStatus;
 use crate::error::{Error, Reason, Result};
 
@@ -30,6 +31,15 @@ struct Follower {
 }
 
 impl Follower {
+    fn record_response(&mut self, report: Report) {
+        if self.is_full() && report.space > SpaceFor::Votes {
+            self.flow.pacing.reset_pause();
+        }
+
+        self.silent_ticks = 0;
+        self.report = report;
+    }
+
     /// Returns whether the follower lacks the disk space for entries.
     fn is_full(&self) -> bool {
         self.report.space == SpaceFor::Votes
@@ -109,7 +119,7 @@ impl Followers {
         for id in ids {
             allow_messages(raft, id, 0);
             self.by_id.entry(id).or_insert(Follower {
-                flow: Flow::new(id),
+                flow: Flow::new(raft, id),
                 report: Report::default(),
                 silent_ticks: usize::MAX,
                 lag: Lag::new(raft.raft_log.committed),
@@ -150,14 +160,11 @@ impl Followers {
             && self.term == Some(message.term)
             && let Some(follower) = self.by_id.get_mut(&message.from)
         {
-            follower.silent_ticks = 0;
-            follower.report = sender;
+            follower.record_response(sender);
             if kind == MsgAppendResponse {
-                follower.flow.step_append_response(raw, message);
+                follower.flow.step_append_response(raw, message, sender);
             } else {
-                follower
-                    .flow
-                    .step_heartbeat_response(raw, message, follower.report.space);
+                follower.flow.step_heartbeat_response(raw, message);
             }
         } else {
             // Ignore the error: raft-rs refuses the responses of removed nodes, which are no fault
@@ -199,6 +206,10 @@ impl Followers {
         // minimum of 1 excludes a follower that has acknowledged nothing.
         let has_committed_entries = matched_index(raft, id) >= raft.raft_log.committed.max(1);
         self.is_live(raft, id)
+            && self
+                .by_id
+                .get(&id)
+                .is_some_and(|follower| !follower.flow.is_stalled(raft))
             && (has_committed_entries || self.by_id.get(&id).is_some_and(has_small_lag))
     }
 

@@ -19,13 +19,14 @@ use super::DurableNode;
 use super::applier::{Applier, is_conf_change};
 use super::changes::Departure;
 use super::events;
-use super::flow::Window;
 use super::followers::Followers;
 use super::fuse::Fuse;
 use super::identity::Identity;
 use super::logger::raft_logger;
 use super::machine::StateMachine;
 use super::options::{APPLY_BYTES_MAX, NodeConfig, invalid_config};
+use super::pacing::Window;
+use super::reorder::EarlyAppends;
 use super::requests::Requests;
 use super::space::NodeSpace;
 use super::state::AppliedState;
@@ -222,6 +223,7 @@ impl<M: StateMachine> DurableNode<M> {
             state,
             requests: Requests::new(random_id()?, raft_config.election_tick),
             followers: Followers::new(window),
+            early_appends: EarlyAppends::new(window),
             space: NodeSpace::default(),
             departure: Departure::default(),
             command_bytes_max: config.command_bytes_max(),

@@ -136,12 +136,12 @@ fn lost_snapshot_is_repeated_after_growing_pauses() {
         .change_members(&[(AddLearnerNode, 2)])
         .unwrap();
 
-    // Collect the seconds in which a snapshot is sent. The pauses are 2, 4, 8, 16 and 16 seconds.
-    let seconds = (0..50).filter(|_| {
-        cluster.wait_seconds(1);
-        cluster.take_traffic(2).snapshots > 0
-    });
-    assert_eq!(Vec::from_iter(seconds), [0, 2, 6, 14, 30, 46]);
+    let mut pauses = Vec::new();
+    for _ in 0..6 {
+        let pause = cluster.wait_until(|cluster| cluster.take_traffic(2).snapshots > 0);
+        pauses.push(pause.as_secs_f64().round() as u64);
+    }
+    assert_eq!(pauses, [0, 2, 4, 8, 16, 16]);
 
     // Once the network works, the learner gets its snapshot within the longest pause.
     cluster.lose(|_| false);

@@ -14,6 +14,7 @@ mod heap;
 
 mod calls;
 mod envelopes;
+mod flow;
 mod handovers;
 mod limits;
 mod loads;

@@ -1,0 +1,173 @@
+//! Replication over links that reorder or lose entries.
+
+use std::time::Duration;
+
+use raft_rocks::node::Envelope;
+
+use crate::harness::counters::Place;
+use crate::harness::link::{LINK_KINDS, LinkKind};
+use crate::harness::network::Links;
+use crate::harness::setup::{KIB, MBIT, MIB, Setup, scaled};
+use crate::harness::{Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, Load, command};
+
+fn has_entries(envelope: &Envelope) -> bool {
+    !envelope.message().entries.is_empty()
+}
+
+#[derive(Debug)]
+struct Cost {
+    bytes: u64,
+    time: Duration,
+}
+
+/// Lets node 3 miss 8 MiB of commands, whose sizes cycle through `sizes`, and then catch up over
+/// `links`. All sizes are [`scaled`].
+fn catch_up(links: Links, sizes: &[u64]) -> Cost {
+    let mut cluster = Cluster::with(3, Setup::scaled(Place::Memory, |_| 0));
+    cluster.cut_off(&[3]);
+    for _ in 0..(8 * MIB).div_ceil(sizes.iter().sum()) {
+        for bytes in sizes {
+            cluster.node(1).propose(command(scaled(*bytes))).unwrap();
+        }
+        cluster.settle();
+    }
+
+    cluster.cut_off(&[]);
+    cluster.network().links = links;
+    cluster.take_traffic(3);
+    let time = cluster.wait_until(|cluster| cluster.count(3) == cluster.count(1));
+    Cost {
+        bytes: cluster.take_traffic(3).bytes,
+        time,
+    }
+}
+
+/// Regression: each probe overtook the entries, and its rejection released another window. A lag of
+/// 8 MiB caused over 860 MiB of messages.
+#[test]
+fn catch_up_on_reordering_links_costs_at_most_three_times_as_much() {
+    let mixed = [250 * KIB, 200 * KIB, 170 * KIB, 140 * KIB, KIB];
+    for (mbit, latency_ms, sizes) in [
+        (100, 0, &[64 * KIB][..]),
+        (100, 0, &[3 * MIB]),
+        (10, 0, &[MIB]),
+        (10, 40, &mixed),
+        (1000, 20, &mixed),
+    ] {
+        let latency = Duration::from_millis(latency_ms);
+        let links = Links {
+            latency,
+            ..Links::of(scaled(mbit * MBIT))
+        };
+
+        let [ordered, others @ ..] =
+            LINK_KINDS.map(|kind| catch_up(Links { kind, ..links }, sizes));
+
+        println!("{mbit} Mbit/s, {sizes:?}: {ordered:?}, {others:?}");
+        for cost in others {
+            assert!(cost.bytes <= 3 * ordered.bytes);
+            assert!(cost.time <= 3 * ordered.time);
+        }
+    }
+}
+
+/// Commands of 256 KiB take two thirds of the bandwidth. The notices of their commits overtake them.
+#[test]
+fn steady_load_on_streams_is_sent_once() {
+    let mut cluster = Cluster::with(3, Setup::scaled(Place::Memory, |_| 0));
+    cluster.network().links = Links {
+        kind: LinkKind::Streams,
+        ..Links::of(scaled(100 * MBIT))
+    };
+
+    let tally = cluster.run(5, Load::writes(32, scaled(256 * KIB)));
+
+    assert_eq!(tally.busy, 0);
+    assert!(cluster.take_traffic(3).bytes < scaled(44 * MIB));
+}
+
+/// Returns two nodes between which enough messages have passed to open the window.
+fn pair_with_open_window() -> Cluster {
+    let mut cluster = Cluster::new(2, Place::Memory);
+    for _ in 0..20 {
+        cluster.propose(1);
+    }
+    cluster.take_traffic(2);
+    cluster
+}
+
+/// Proposes commands that need a message each, and returns the messages that the leader sends.
+fn propose_large(cluster: &mut Cluster, count: usize) -> Vec<Envelope> {
+    for _ in 0..count {
+        cluster.node(1).propose(command(200 * KIB)).unwrap();
+    }
+    cluster.output(1)
+}
+
+#[test]
+fn appends_in_reverse_order_are_not_sent_again() {
+    let mut cluster = pair_with_open_window();
+
+    for append in propose_large(&mut cluster, 5).into_iter().rev() {
+        cluster.node(2).step(append).unwrap();
+        cluster.settle();
+    }
+
+    assert_eq!(cluster.count(2), 25);
+    assert_eq!(cluster.take_traffic(2).with_entries, 0);
+}
+
+#[test]
+fn rejection_closes_the_window_and_only_acknowledgements_open_it() {
+    let mut cluster = pair_with_open_window();
+
+    // The follower gets only the last of four appends, and rejects it.
+    let last = propose_large(&mut cluster, 4).remove(3);
+    cluster.node(2).step(last).unwrap();
+    cluster.settle();
+    assert_eq!(propose_large(&mut cluster, 12), []);
+
+    // The probe after the next heartbeat confirms the loss. Each round trip then doubles the window.
+    (0..HEARTBEAT_TICKS).for_each(|_| cluster.node(1).tick());
+    let mut bursts = Vec::new();
+    while cluster.exchange() {
+        bursts.push(cluster.take_traffic(2).with_entries);
+    }
+    bursts.retain(|messages| *messages > 0);
+
+    assert_eq!(bursts[..2], [1, 2]);
+    assert_eq!(cluster.count(2), 36);
+}
+
+/// The network loses all entries, but no heartbeat or probe.
+///
+/// Regression: the whole window was sent again after every second heartbeat.
+#[test]
+fn lost_entries_are_repeated_singly_after_doubling_pauses() {
+    let mut cluster = pair_with_open_window();
+    cluster.lose(has_entries);
+    propose_large(&mut cluster, 8);
+
+    let mut pauses = Vec::new();
+    let mut last_repetition = 0;
+    for tick in 1..=15 * ELECTION_TICKS {
+        cluster.tick(&[1, 2], 1);
+        for _ in 0..cluster.take_traffic(2).with_entries {
+            pauses.push(tick - last_repetition);
+            last_repetition = tick;
+        }
+    }
+
+    assert_eq!(pauses, [2, 4, 8, 16, 32, 64, 80, 80]);
+}
+
+/// No later append reveals the loss.
+#[test]
+fn lost_last_message_is_repeated_after_a_heartbeat() {
+    let mut cluster = pair_with_open_window();
+    propose_large(&mut cluster, 1);
+
+    cluster.tick(&[1], HEARTBEAT_TICKS);
+
+    assert_eq!(cluster.count(2), 21);
+}
