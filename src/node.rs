@@ -154,7 +154,7 @@ impl<M: StateMachine> DurableNode<M> {
     ///   proposal of a plain `RawNode`. It was ignored.
     /// - [`ErrorKind::Failed`]: the node has stopped, in this call or in an earlier one.
     /// - [`ErrorKind::Corruption`]: the leader knows of entries that this node has acknowledged and
-    ///   its store lacks. The node has stopped; replace it under a new id.
+    ///   its store lacks. The node has stopped and refuses to restart; replace it under a new id.
     pub fn step(&mut self, envelope: Envelope) -> Result<()> {
         self.guarded(|node| {
             node.identity.admit(&envelope, node.raw.store())?;
@@ -184,11 +184,8 @@ impl<M: StateMachine> DurableNode<M> {
     fn receive_message(&mut self, mut message: Message, sender: Report) -> Result<()> {
         let raft = &self.raw.raft;
         if guards::proves_lost_entries(raft, &message) {
-            return Err(Error(Reason::NodeLostEntries {
-                id: raft.id,
-                last: raft.raft_log.last_index(),
-                commit: message.commit,
-            }));
+            self.identity.record_loss(raft.store(), message.commit);
+            return self.identity.check_complete(raft.store());
         }
 
         if !self.space.admit_message(raft, &mut self.state, &message)? {

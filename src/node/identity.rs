@@ -3,7 +3,7 @@
 use prost::Message as _;
 
 use super::envelope::{ClusterId, Envelope};
-use crate::error::{Error, Result};
+use crate::error::{Error, Reason, Result};
 use crate::storage::{Batch, RaftMachineStorage};
 
 /// The name of the metadata record.
@@ -35,6 +35,9 @@ pub(super) struct Identity {
     /// Whether a recovery has begun, so that the log is no longer that of this cluster.
     #[prost(bool, tag = "6")]
     pub is_recovering: bool,
+    /// An index that the node has acknowledged and this store lacks, if a leader has proved that.
+    #[prost(uint64, optional, tag = "7")]
+    pub lost_index: Option<u64>,
 }
 
 impl Identity {
@@ -61,6 +64,34 @@ impl Identity {
             return Ok(());
         };
         Err(Error::invalid("store", reason))
+    }
+
+    /// Refuses a store that is known to lack acknowledged entries. Its vote could elect a leader
+    /// that lacks them too.
+    pub(super) fn check_complete(&self, storage: &RaftMachineStorage) -> Result<()> {
+        let Some(commit) = self.lost_index else {
+            return Ok(());
+        };
+
+        Err(Error(Reason::NodeLostEntries {
+            id: self.node,
+            last: storage.log_range().end - 1,
+            commit,
+        }))
+    }
+
+    /// Records that the store lacks the acknowledged entry `index`, so that no supervisor can
+    /// restart the node. A failure is only logged, so that the caller still reports the loss.
+    pub(super) fn record_loss(&mut self, storage: &RaftMachineStorage, index: u64) {
+        self.lost_index = Some(index);
+
+        let result = self.batch(storage).write().and_then(|()| storage.sync());
+        if let Err(error) = result {
+            log::error!(
+                "node {} cannot record that it has lost entries: {error}; do not restart it",
+                self.node
+            );
+        }
     }
 
     /// Returns a batch that stores this record with a sync.

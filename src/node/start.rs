@@ -127,6 +127,8 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::InvalidInput`]: `config` is invalid. Or the store belongs to another node or
     ///   cluster, to the multi-group driver or to openraft, is a restored copy, does not match the
     ///   machine's data, or uses [`SnapshotPayload::Reference`].
+    /// - [`ErrorKind::Corruption`]: a leader has [found](Self::step) that the store lacks
+    ///   acknowledged entries. An older copy of the store that has met no such leader still starts.
     pub fn restart(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let identity = check_start(&storage, &config, StoreContents::Node)?;
         DurableNode::start(storage, config, machine, identity, "restart")
@@ -367,6 +369,7 @@ fn check_start(
     let stored = stored_identity(storage)?;
     if let Some(stored) = &stored {
         stored.check(&requested_identity)?;
+        stored.check_complete(storage)?;
     }
 
     let has_raft_state = storage.hard_state().term > 0

@@ -21,3 +21,4 @@ mod loads;
 mod machines;
 mod random;
 mod recovery;
+mod votes;
