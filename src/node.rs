@@ -47,6 +47,7 @@ use self::reorder::EarlyAppends;
 use self::requests::Requests;
 use self::space::NodeSpace;
 use self::state::AppliedState;
+use self::votes::FirstCatchUp;
 use crate::error::{Error, ErrorKind, Reason, Result};
 use crate::format::messages::RaftMessage;
 use crate::rocks::space::rule::BulkWrite;
@@ -91,6 +92,7 @@ pub use self::tester::MachineTester;
 pub struct DurableNode<M: StateMachine> {
     raw: RawNode<RaftMachineStorage>,
     identity: Identity,
+    first_catch_up: FirstCatchUp,
     state: AppliedState<M>,
     requests: Requests<M::Output>,
     followers: Followers,
@@ -123,7 +125,11 @@ impl<M: StateMachine> DurableNode<M> {
             node.state.tick();
             node.space.tick(&node.raw.raft);
             node.departure.tick();
-            node.tick_raft();
+            if node.is_electable() {
+                node.tick_raft();
+            } else {
+                node.tick_without_campaign();
+            }
             Ok(())
         });
     }
@@ -144,6 +150,21 @@ impl<M: StateMachine> DurableNode<M> {
         }
         raft.tick();
         self.followers.tick(&mut self.raw);
+    }
+
+    /// Advances the clock of a node that must not campaign, and forgets a silent leader. raft-rs
+    /// does that only at a campaign, so a removed learner would name its last leader forever.
+    fn tick_without_campaign(&mut self) {
+        let raft = &mut self.raw.raft;
+        raft.election_elapsed += 1;
+        if raft.election_elapsed >= 2 * raft.election_timeout() {
+            raft.leader_id = INVALID_ID;
+        }
+    }
+
+    /// Returns whether this node is a voter that may campaign and lead.
+    fn is_electable(&self) -> bool {
+        self.raw.raft.promotable() && self.first_catch_up == FirstCatchUp::Complete
     }
 
     /// Takes a message from another node. Outdated messages are ignored without an error, and so
@@ -195,7 +216,7 @@ impl<M: StateMachine> DurableNode<M> {
         let is_leader = raft.state == StateRole::Leader;
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-                if !votes::may_vote(raft, &message) =>
+                if !votes::may_vote(raft, self.first_catch_up, &message) =>
             {
                 return Ok(());
             }
@@ -226,6 +247,7 @@ impl<M: StateMachine> DurableNode<M> {
         }
 
         self.followers.step(&mut self.raw, message, sender);
+        self.first_catch_up.update(&self.raw.raft);
         Ok(())
     }
 
@@ -269,7 +291,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::NotLeader`], [`ErrorKind::Failed`]: as in [`propose`](Self::propose).
     /// - [`ErrorKind::Busy`]: an earlier change or a handover is incomplete, the leader has reached
     ///   `max_uncommitted_size`, a new voter has not [caught up](FollowerStatus::is_caught_up), or
-    ///   no majority of the future voters is live and has acknowledged an entry.
+    ///   no majority of the future voters is live and has acknowledged an entry of this leader.
     /// - [`ErrorKind::InvalidInput`]: there is no change, an id is 0, a promoted or removed node is
     ///   not a member, no voter would remain, or the changes do not fit in an envelope.
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) -> Result<RequestId> {
@@ -395,7 +417,8 @@ impl<M: StateMachine> DurableNode<M> {
         &self.state.applier.machine
     }
 
-    /// Returns the id of the leader, if this node knows one and has not stopped.
+    /// Returns the id of the leader, if this node knows one and has not stopped. A node forgets a
+    /// leader that has been silent for two election timeouts.
     pub fn leader(&self) -> Option<u64> {
         if self.fuse.has_stopped() {
             return None;

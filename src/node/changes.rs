@@ -8,7 +8,6 @@ use raft::{Changer, INVALID_ID, Raft, StateRole, Storage};
 use super::envelope::SpaceFor;
 use super::events;
 use super::followers::{Followers, matched_index};
-use super::votes::will_vote;
 use crate::error::{Error, Result};
 use crate::format::messages::RaftMessage;
 use crate::storage::RaftMachineStorage;
@@ -60,7 +59,8 @@ pub(super) fn validate<S: Storage>(
     };
 
     // The future voters must be able to elect a leader.
-    let can_vote = |id| id == raft.id || (followers.is_live(raft, id) && will_vote(raft, id));
+    let can_vote =
+        |id| id == raft.id || (followers.is_live(raft, id) && followers.will_vote(raft, id));
     if !is_majority(&voters, can_vote) {
         return Err(Error::busy(
             "no majority of the future voters responds and has acknowledged an entry",

@@ -15,6 +15,7 @@ use super::envelope::{Report, SpaceFor};
 use super::flow::{Flow, allow_messages};
 use super::pacing::Window;
 use super::status::FollowerStatus;
+use super::votes::BOOTSTRAP_INDEX;
 use crate::error::{Error, Reason, Result};
 
 /// The time for which the log keeps the entries that a silent follower needs, in election timeouts.
@@ -88,6 +89,8 @@ pub(super) struct Followers {
     by_id: BTreeMap<u64, Follower>,
     /// The term of the records, if the node leads.
     term: Option<u64>,
+    /// The index of the first entry of that term.
+    term_start_index: u64,
     window: Window,
 }
 
@@ -96,6 +99,7 @@ impl Followers {
         Followers {
             by_id: BTreeMap::new(),
             term: None,
+            term_start_index: 0,
             window,
         }
     }
@@ -105,7 +109,10 @@ impl Followers {
     pub(super) fn update_members<S: Storage>(&mut self, raft: &mut Raft<S>) {
         let term = leader_term(raft);
         let is_same_term = self.term == term;
-        self.term = term;
+        if !is_same_term {
+            self.term = term;
+            self.term_start_index = raft.raft_log.last_index();
+        }
 
         // Forget the removed members, or all members if the leadership has changed.
         self.by_id
@@ -198,6 +205,12 @@ impl Followers {
         follower.is_some_and(|follower| follower.silent_ticks < raft.election_timeout())
     }
 
+    /// Returns whether a follower has acknowledged an entry of this term, which proves that it
+    /// passes [`may_vote`](super::votes::may_vote). An election needs a majority of such voters.
+    pub(super) fn will_vote<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
+        matched_index(raft, id) >= self.term_start_index.max(BOOTSTRAP_INDEX + 1)
+    }
+
     /// Returns whether a follower is live, and lags by at most half an election timeout.
     pub(super) fn is_caught_up<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
         let has_small_lag = |follower: &Follower| follower.lag.ticks <= raft.election_timeout() / 2;
@@ -206,6 +219,7 @@ impl Followers {
         // minimum of 1 excludes a follower that has acknowledged nothing.
         let has_committed_entries = matched_index(raft, id) >= raft.raft_log.committed.max(1);
         self.is_live(raft, id)
+            && self.will_vote(raft, id)
             && self
                 .by_id
                 .get(&id)

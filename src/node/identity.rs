@@ -38,6 +38,9 @@ pub(super) struct Identity {
     /// An index that the node has acknowledged and this store lacks, if a leader has proved that.
     #[prost(uint64, optional, tag = "7")]
     pub lost_index: Option<u64>,
+    /// Whether the node has joined, and has never caught up; see [`super::votes`].
+    #[prost(bool, tag = "8")]
+    pub is_joining: bool,
 }
 
 impl Identity {
@@ -96,8 +99,12 @@ impl Identity {
 
     /// Returns a batch that stores this record with a sync.
     pub(super) fn batch<'a>(&self, storage: &'a RaftMachineStorage) -> Batch<'a> {
-        storage
-            .batch()
+        self.add_to(storage.batch())
+    }
+
+    /// Adds this record and a sync to a batch.
+    pub(super) fn add_to<'a>(&self, batch: Batch<'a>) -> Batch<'a> {
+        batch
             .put_metadata(IDENTITY_RECORD, self.encode_to_vec())
             .must_sync()
     }

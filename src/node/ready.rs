@@ -20,6 +20,7 @@ use super::events;
 use super::guards;
 use super::machine::StateMachine;
 use super::requests::Outcome;
+use super::votes::FirstCatchUp;
 use crate::error::Result;
 use crate::storage::RaftMachineStorage;
 
@@ -89,17 +90,16 @@ impl<M: StateMachine> DurableNode<M> {
     /// Starts a requested campaign, once the node has written and applied its log. A node that is
     /// not a voter by then discards the request.
     fn start_pending_campaign(&mut self) {
-        let raft = &mut self.raw.raft;
-        if self.pending_campaign.is_none() || !guards::may_campaign(raft) {
+        if self.pending_campaign.is_none() || !guards::may_campaign(&self.raw.raft) {
             return;
         }
 
         if let Some(message) = self.pending_campaign.take()
-            && raft.promotable()
+            && self.is_electable()
         {
             // raft-rs returns no error for these messages, and ignores those of an earlier term.
-            let _ = raft.step(message);
-            self.followers.update_role(raft);
+            let _ = self.raw.raft.step(message);
+            self.followers.update_role(&mut self.raw.raft);
         }
     }
 
@@ -132,8 +132,7 @@ impl<M: StateMachine> DurableNode<M> {
         }
 
         // 2. One atomic write makes snapshot, entries and vote durable.
-        write_ready(raft, &ready)?;
-        log::trace!("node {} wrote Ready {}", raft.id, ready.number());
+        self.write_ready(&ready)?;
 
         // 3. raft-rs learns of the write, which may commit more entries.
         let has_snapshot = !ready.snapshot().is_empty();
@@ -159,6 +158,28 @@ impl<M: StateMachine> DurableNode<M> {
             .extend(light_ready.take_committed_entries());
         self.apply_committed()?;
         self.raw.advance_apply_to(self.state.index());
+        Ok(())
+    }
+
+    /// Writes a Ready, atomically with the records of the node that depend on it.
+    fn write_ready(&mut self, ready: &Ready) -> Result<()> {
+        let raft = &self.raw.raft;
+        let mut batch = raft.store().batch().ready(ready);
+
+        // A new commit index normally needs no sync. But a removed leader leaves once its followers
+        // report the commit of its removal, so they must not forget that commit in a crash.
+        if commits_change(raft, ready) {
+            batch = batch.must_sync();
+        }
+
+        if self.first_catch_up == FirstCatchUp::Unwritten {
+            self.first_catch_up = FirstCatchUp::Complete;
+            self.identity.is_joining = false;
+            batch = self.identity.add_to(batch);
+        }
+
+        batch.write_checked()?;
+        log::trace!("node {} wrote Ready {}", raft.id, ready.number());
         Ok(())
     }
 
@@ -273,24 +294,14 @@ impl<M: StateMachine> DurableNode<M> {
     }
 }
 
-/// Writes a Ready, and forces a sync if it commits a configuration change.
-///
-/// A new commit index normally needs no sync. But a removed leader leaves once its followers report
-/// the commit of its removal, so they must not forget that commit in a crash.
-fn write_ready(raft: &Raft<RaftMachineStorage>, ready: &Ready) -> Result<()> {
-    let storage = raft.store();
+/// Returns whether a Ready commits a configuration change.
+fn commits_change(raft: &Raft<RaftMachineStorage>, ready: &Ready) -> bool {
     let indexes_to_apply = raft.raft_log.applied + 1..=raft.raft_log.committed;
-    let commits_change = ready.hs().is_some()
-        && storage.log().state(|state| {
+    ready.hs().is_some()
+        && raft.store().log().state(|state| {
             state
                 .unapplied_changes
                 .iter()
                 .any(|index| indexes_to_apply.contains(index))
-        });
-
-    let mut batch = storage.batch().ready(ready);
-    if commits_change {
-        batch = batch.must_sync();
-    }
-    batch.write_checked()
+        })
 }

@@ -30,7 +30,7 @@ use super::reorder::EarlyAppends;
 use super::requests::Requests;
 use super::space::NodeSpace;
 use super::state::AppliedState;
-use super::votes::BOOTSTRAP_INDEX;
+use super::votes::{BOOTSTRAP_INDEX, FirstCatchUp};
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::reference_of;
 use crate::rocks::format_record::random_id;
@@ -87,13 +87,15 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Starts a further member on an empty store, under an id that the group has never had. It gets
-    /// its state once the leader has [added it](Self::change_members), and does not vote before.
+    /// its state once the leader has [added it](Self::change_members). It neither votes nor
+    /// campaigns before it has caught up for the first time.
     ///
     /// # Errors
     /// As [`restart`](Self::restart). [`ErrorKind::AlreadyExists`]: the store has a node or a log;
     /// nothing was written.
     pub fn join(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
-        let identity = check_start(&storage, &config, StoreContents::Nothing)?;
+        let mut identity = check_start(&storage, &config, StoreContents::Nothing)?;
+        identity.is_joining = true;
         DurableNode::start(storage, config, machine, identity, "join")
     }
 
@@ -218,10 +220,16 @@ impl<M: StateMachine> DurableNode<M> {
             bytes: config.in_flight_bytes,
             messages: raft_config.max_inflight_msgs,
         };
+        let first_catch_up = if identity.is_joining {
+            FirstCatchUp::Running
+        } else {
+            FirstCatchUp::Complete
+        };
 
         let mut node = DurableNode {
             raw: RawNode::new(&raft_config, storage, &logger).map_err(invalid_config)?,
             identity,
+            first_catch_up,
             state,
             requests: Requests::new(random_id()?, raft_config.election_tick),
             followers: Followers::new(window),
@@ -245,7 +253,7 @@ impl<M: StateMachine> DurableNode<M> {
         node.drain_readies(&mut drop)?;
 
         // The only voter of a group needs no other vote, so it need not wait for a timeout.
-        let is_sole_voter = node.raw.raft.promotable() && node.raw.raft.prs().is_singleton();
+        let is_sole_voter = node.is_electable() && node.raw.raft.prs().is_singleton();
         if is_sole_voter {
             node.raw.campaign().map_err(invalid_config)?;
             node.followers.update_role(&mut node.raw.raft);

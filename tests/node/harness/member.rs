@@ -3,6 +3,7 @@
 use std::cell::{Ref, RefCell};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::mpsc::channel;
@@ -101,7 +102,10 @@ impl Member {
 
     /// Takes a node that the test has started.
     pub fn run(&mut self, node: DurableNode<Machine>) {
-        self.probe = Some(Probe::new(node.storage().clone(), None));
+        self.probe = Some(Probe::new(
+            node.storage().clone(),
+            self.shared.history.clone(),
+        ));
         self.running = Some(Running::Durable(node.into(), BTreeMap::new()));
     }
 
@@ -305,6 +309,16 @@ impl Member {
     /// Replaces the directory by its state after a kill, or after a power cut that loses unsynced
     /// writes.
     pub fn crash(&mut self) {
+        self.crash_with(|rng, unsynced| (rng.u8(..4) != 0).then(|| rng.u64(unsynced)));
+    }
+
+    /// Replaces the directory by its state after a power cut that loses all unsynced writes.
+    pub fn cut_power(&mut self) {
+        self.crash_with(|_, unsynced| Some(unsynced.start));
+    }
+
+    /// Crashes the node. `cut` gets the unsynced range of the WAL, and may return its new length.
+    fn crash_with(&mut self, cut: impl FnOnce(&mut Rng, Range<u64>) -> Option<u64>) {
         let Some(probe) = self.probe.take() else {
             return;
         };
@@ -316,9 +330,9 @@ impl Member {
         let wal = wal_files(&image).pop().unwrap();
         let len = wal.metadata().unwrap().len();
         let has_unsynced_writes = synced_wal.file_name() == wal.file_name() && synced < len;
-        if has_unsynced_writes && self.rng.u8(..4) != 0 {
+        if has_unsynced_writes && let Some(new_len) = cut(&mut self.rng, synced..len) {
             let wal = File::options().write(true).open(wal).unwrap();
-            wal.set_len(self.rng.u64(synced..len)).unwrap();
+            wal.set_len(new_len).unwrap();
             self.shared.count("power cuts that lost writes");
         } else {
             self.shared.count("kills");

@@ -64,6 +64,7 @@ impl Probe {
 
         self.points_left.set(*points);
         let result = catch_unwind(AssertUnwindSafe(calls));
+        logging::listen(|_| {});
         *points = self.points_left.take();
         match result {
             Err(panic) if !panic.is::<Stopped>() => resume_unwind(panic),

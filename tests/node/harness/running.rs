@@ -128,13 +128,7 @@ impl Running {
 
                 // raft-rs lacks the checks of `DurableNode`, so skip the changes that could leave
                 // the group unable to elect a leader.
-                let has_state = node
-                    .raw
-                    .raft
-                    .prs()
-                    .get(id)
-                    .is_some_and(|progress| progress.matched > 0);
-                if (has_state || action != ConfChangeType::AddNode)
+                if (will_vote(&node.raw, id) || action != ConfChangeType::AddNode)
                     && can_elect_after(&node.raw, &change)
                 {
                     drop(node.raw.propose_conf_change(vec![], change));
@@ -183,8 +177,16 @@ impl Running {
     }
 }
 
-/// Returns whether a majority of the future voters has entries, without which a `DurableNode` does
-/// not vote. A change that leaves no voter passes, because the nodes have to refuse it.
+/// Returns whether a member has an entry of the leader's term, without which a `DurableNode` may
+/// refuse to vote.
+fn will_vote(leader: &RawNode<RaftMachineStorage>, id: u64) -> bool {
+    let raft = &leader.raft;
+    let matched = raft.prs().get(id).map_or(0, |progress| progress.matched);
+    id == raft.id || raft.raft_log.match_term(matched, raft.term)
+}
+
+/// Returns whether a majority of the future voters will vote. A change that leaves no voter passes,
+/// because the nodes have to refuse it.
 fn can_elect_after(leader: &RawNode<RaftMachineStorage>, change: &ConfChange) -> bool {
     let raft = &leader.raft;
     let mut voters = raft.prs().conf().to_conf_state().voters;
@@ -193,9 +195,8 @@ fn can_elect_after(leader: &RawNode<RaftMachineStorage>, change: &ConfChange) ->
         voters.push(change.node_id);
     }
 
-    // Index 1 is the bootstrap snapshot, so entries begin above it.
-    let has_entries = |id: &&u64| **id == raft.id || raft.prs().get(**id).unwrap().matched > 1;
-    voters.is_empty() || voters.iter().filter(has_entries).count() >= raft::majority(voters.len())
+    let votes = voters.iter().filter(|id| will_vote(leader, **id)).count();
+    voters.is_empty() || votes >= raft::majority(voters.len())
 }
 
 /// Describes a proposal that `node` has just accepted, so that the history can check its outcome.
