@@ -26,6 +26,7 @@ mod requests;
 mod retention;
 mod shortage;
 mod space;
+mod stall;
 mod start;
 mod state;
 mod status;
@@ -46,6 +47,7 @@ use self::identity::Identity;
 use self::reorder::EarlyAppends;
 use self::requests::Requests;
 use self::space::NodeSpace;
+use self::stall::Stall;
 use self::state::AppliedState;
 use self::votes::FirstCatchUp;
 use crate::error::{Error, ErrorKind, Reason, Result};
@@ -98,6 +100,7 @@ pub struct DurableNode<M: StateMachine> {
     followers: Followers,
     early_appends: EarlyAppends,
     space: NodeSpace,
+    stall: Stall,
     departure: Departure,
     /// The size of the largest command that fits in an envelope.
     command_bytes_max: u64,
@@ -124,7 +127,9 @@ impl<M: StateMachine> DurableNode<M> {
             node.requests.tick();
             node.state.tick();
             node.space.tick(&node.raw.raft);
+            node.stall.tick(&node.raw.raft);
             node.departure.tick();
+
             if node.is_electable() {
                 node.tick_raft();
             } else {
@@ -464,6 +469,7 @@ impl<M: StateMachine> DurableNode<M> {
             commit_index: raft.raft_log.committed,
             applied_index: self.state.index(),
             is_disk_full: self.space.free() < SpaceFor::Proposals,
+            is_stalled: self.stall.exists(raft),
             followers: self.followers.status(raft),
         }
     }

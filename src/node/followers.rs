@@ -41,6 +41,15 @@ impl Follower {
         self.report = report;
     }
 
+    /// Returns the last index that the follower has both acknowledged and applied. A plain
+    /// `RawNode` reports no applied index, so only its log counts.
+    fn reached_index(&self, matched_index: u64) -> u64 {
+        if self.report.is_plain {
+            return matched_index;
+        }
+        matched_index.min(self.report.applied_index)
+    }
+
     /// Returns whether the follower lacks the disk space for entries.
     fn is_full(&self) -> bool {
         self.report.space == SpaceFor::Votes
@@ -48,7 +57,7 @@ impl Follower {
 }
 
 /// Measures a lag in ticks, by the rounds of the Raft dissertation (4.2.1). A round ends when the
-/// follower has the entries that were committed at its start.
+/// follower has applied the entries that were committed at its start.
 struct Lag {
     /// The ticks since the start of the last complete round, or `usize::MAX` if none is complete.
     ticks: usize,
@@ -67,11 +76,22 @@ impl Lag {
         }
     }
 
-    fn tick(&mut self, matched: u64, commit: u64) {
+    /// Returns the lag of a follower that has reached an index, even before a tick has measured it.
+    fn ticks_at(&self, reached_index: u64, commit: u64) -> usize {
+        if reached_index >= commit {
+            0
+        } else if reached_index >= self.round_index {
+            self.round_ticks
+        } else {
+            self.ticks
+        }
+    }
+
+    fn tick(&mut self, reached_index: u64, commit: u64) {
         self.ticks = self.ticks.saturating_add(1);
         self.round_ticks += 1;
 
-        if matched >= self.round_index {
+        if reached_index >= self.round_index {
             *self = Lag {
                 ticks: self.round_ticks,
                 ..Lag::new(commit)
@@ -146,9 +166,11 @@ impl Followers {
 
         for (id, follower) in &mut self.by_id {
             follower.silent_ticks = follower.silent_ticks.saturating_add(1);
+
+            let reached_index = follower.reached_index(matched_index(&raw.raft, *id));
             follower
                 .lag
-                .tick(matched_index(&raw.raft, *id), raw.raft.raft_log.committed);
+                .tick(reached_index, raw.raft.raft_log.committed);
             follower.flow.tick(raw, follower.report.space);
         }
     }
@@ -211,20 +233,21 @@ impl Followers {
         matched_index(raft, id) >= self.term_start_index.max(BOOTSTRAP_INDEX + 1)
     }
 
-    /// Returns whether a follower is live, and lags by at most half an election timeout.
+    /// Returns whether a follower could take the place of any other; see
+    /// [`FollowerStatus::is_caught_up`].
     pub(super) fn is_caught_up<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
-        let has_small_lag = |follower: &Follower| follower.lag.ticks <= raft.election_timeout() / 2;
+        let Some(follower) = self.by_id.get(&id) else {
+            return false;
+        };
 
-        // A follower with all committed entries has no lag, even before a tick has measured it. The
-        // minimum of 1 excludes a follower that has acknowledged nothing.
-        let has_committed_entries = matched_index(raft, id) >= raft.raft_log.committed.max(1);
+        let reached_index = follower.reached_index(matched_index(raft, id));
+        let lag_ticks = follower
+            .lag
+            .ticks_at(reached_index, raft.raft_log.committed);
         self.is_live(raft, id)
             && self.will_vote(raft, id)
-            && self
-                .by_id
-                .get(&id)
-                .is_some_and(|follower| !follower.flow.is_stalled(raft))
-            && (has_committed_entries || self.by_id.get(&id).is_some_and(has_small_lag))
+            && !follower.flow.is_stalled(raft)
+            && lag_ticks <= raft.election_timeout() / 2
     }
 
     /// Returns the voter that can serve soonest as the next leader, among those with enough space.

@@ -29,6 +29,7 @@ use super::pacing::Window;
 use super::reorder::EarlyAppends;
 use super::requests::Requests;
 use super::space::NodeSpace;
+use super::stall::Stall;
 use super::state::AppliedState;
 use super::votes::{BOOTSTRAP_INDEX, FirstCatchUp};
 use crate::error::{Error, Reason, Result};
@@ -235,6 +236,7 @@ impl<M: StateMachine> DurableNode<M> {
             followers: Followers::new(window),
             early_appends: EarlyAppends::new(window),
             space: NodeSpace::default(),
+            stall: Stall::default(),
             departure: Departure::default(),
             command_bytes_max: config.command_bytes_max(),
             unapplied_entries: Vec::new(),

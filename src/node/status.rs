@@ -22,6 +22,9 @@ pub struct Status {
     pub applied_index: u64,
     /// Whether the node's disk was too full for proposals or for a snapshot at the last tick.
     pub is_disk_full: bool,
+    /// Whether the node leads, but its entries have reached no majority for three election
+    /// timeouts. It keeps the lead as long as a majority responds to its heartbeats.
+    pub is_stalled: bool,
     /// The other members, by ascending id. Only a leader has them.
     pub followers: Vec<FollowerStatus>,
 }
@@ -56,8 +59,12 @@ pub struct FollowerStatus {
     pub lag: u64,
     /// Whether the member has responded within an election timeout.
     pub is_live: bool,
-    /// Whether the member is live, and has all entries that were committed half an election timeout
-    /// ago. Only such a member can become a voter, or take the lead in a handover.
+    /// Whether the member keeps up with this leader. Only such a member can become a voter, or take
+    /// the lead in a handover. All of these hold:
+    /// - It is live, and has acknowledged an entry of this leader.
+    /// - It has applied all entries that were committed half an election timeout ago. A plain
+    ///   `RawNode` only has to store them.
+    /// - If it lacks entries, it has acknowledged one within an election timeout.
     pub is_caught_up: bool,
     /// Whether the member was sent a snapshot, and has not acknowledged it.
     pub awaits_snapshot: bool,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use raft_rocks::node::Envelope;
 
+use crate::common::logging::warnings;
 use crate::harness::counters::Place;
 use crate::harness::link::{LINK_KINDS, LinkKind};
 use crate::harness::network::Links;
@@ -170,4 +171,60 @@ fn lost_last_message_is_repeated_after_a_heartbeat() {
     cluster.tick(&[1], HEARTBEAT_TICKS);
 
     assert_eq!(cluster.count(2), 21);
+}
+
+/// The transport has a lower limit than the nodes, and drops the only uncommitted entry.
+///
+/// Regression: nothing was logged, and all followers counted as caught up.
+#[test]
+fn leader_reports_a_stall_and_keeps_the_lead() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.wait_seconds(4);
+    assert!(!cluster.node(1).status().is_stalled);
+
+    cluster.network().links.message_bytes_max = Some(KIB);
+    cluster.node(1).propose(command(2 * KIB)).unwrap();
+    cluster.wait_seconds(1);
+    assert!(cluster.follower(2).is_live);
+    assert!(!cluster.follower(2).is_caught_up);
+
+    let lines = warnings(|| cluster.wait_seconds(10));
+    assert!(
+        matches!(&lines[..], [line] if line.contains("no majority")),
+        "{lines:?}"
+    );
+    assert!(cluster.node(1).status().is_stalled);
+
+    cluster.network().links.message_bytes_max = None;
+    cluster.wait_seconds(5);
+    assert!(!cluster.node(1).status().is_stalled);
+    assert!(cluster.follower(2).is_caught_up);
+    assert_eq!(cluster.node(1).status().term, 2);
+}
+
+/// Node 3 has missed 1,000 commands. It acknowledges them before it applies them, and its slow
+/// machine then keeps it silent.
+///
+/// Regression: it counted as caught up, so a rolling restart stopped the next node too early.
+#[test]
+fn follower_is_caught_up_only_after_it_has_applied_the_entries() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.cut_off(&[3]);
+    cluster.run(1, Load::writes(1000, 10));
+    cluster.cut_off(&[]);
+
+    (0..HEARTBEAT_TICKS).for_each(|_| cluster.node(1).tick());
+    while cluster.follower(3).lag > 0 {
+        assert!(cluster.exchange());
+    }
+
+    cluster.cut_off(&[3]);
+    for _ in 0..ELECTION_TICKS {
+        assert!(!cluster.follower(3).is_caught_up);
+        cluster.tick(&[1], 1);
+    }
+
+    cluster.cut_off(&[]);
+    cluster.tick(&[1], HEARTBEAT_TICKS);
+    assert!(cluster.follower(3).is_caught_up);
 }
