@@ -16,6 +16,7 @@ mod followers;
 mod fuse;
 pub(crate) mod guards;
 mod identity;
+mod inbox;
 pub(crate) mod logger;
 pub(crate) mod machine;
 mod options;
@@ -32,6 +33,7 @@ mod state;
 mod status;
 mod streams;
 mod tester;
+mod transfer;
 mod votes;
 
 use std::fmt;
@@ -40,7 +42,7 @@ use raft::eraftpb::{ConfChangeType, ConfState, Entry, Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
 
 use self::changes::Departure;
-use self::envelope::{Report, SpaceFor, largest_command};
+use self::envelope::{SpaceFor, largest_command};
 use self::followers::Followers;
 use self::fuse::Fuse;
 use self::identity::Identity;
@@ -49,6 +51,7 @@ use self::requests::Requests;
 use self::space::NodeSpace;
 use self::stall::Stall;
 use self::state::AppliedState;
+use self::transfer::receiver::SnapshotReceiver;
 use self::votes::FirstCatchUp;
 use crate::error::{Error, ErrorKind, Reason, Result};
 use crate::format::messages::RaftMessage;
@@ -74,8 +77,9 @@ pub use self::tester::MachineTester;
 /// [`adopt`](Self::adopt) or [`recover`](Self::recover). Each later one is
 /// [`restart`](Self::restart).
 ///
-/// The transport may lose, repeat and reorder messages. A snapshot is one message, and the node
-/// does nothing else while it creates or restores one.
+/// The transport may lose, repeat and reorder messages. No message exceeds
+/// [`NodeConfig::envelope_bytes_max`], because a large snapshot travels in chunks. The node does
+/// nothing else while it creates or restores a snapshot.
 ///
 /// The node compacts early enough to leave disk space for a copy of its state. If the disk fills
 /// all the same, it refuses proposals and drops entries and snapshots, but still votes, and
@@ -92,6 +96,7 @@ pub use self::tester::MachineTester;
 /// # Panics
 /// raft-rs panics with the store's error if an entry becomes unreadable while the node runs.
 pub struct DurableNode<M: StateMachine> {
+    /// Its handle of the storage exchanges snapshots as references; see [`transfer`].
     raw: RawNode<RaftMachineStorage>,
     identity: Identity,
     first_catch_up: FirstCatchUp,
@@ -99,6 +104,7 @@ pub struct DurableNode<M: StateMachine> {
     requests: Requests<M::Output>,
     followers: Followers,
     early_appends: EarlyAppends,
+    receiver: SnapshotReceiver,
     space: NodeSpace,
     stall: Stall,
     departure: Departure,
@@ -127,6 +133,7 @@ impl<M: StateMachine> DurableNode<M> {
             node.requests.tick();
             node.state.tick();
             node.space.tick(&node.raw.raft);
+            node.receiver.tick(&node.raw.raft);
             node.stall.tick(&node.raw.raft);
             node.departure.tick();
 
@@ -190,70 +197,6 @@ impl<M: StateMachine> DurableNode<M> {
 
             node.receive(envelope).map_err(fuse::into_fatal)
         })
-    }
-
-    /// Handles an envelope, and then the appends that have overtaken it.
-    fn receive(&mut self, envelope: Envelope) -> Result<()> {
-        let sender = envelope.sender;
-        self.receive_message(envelope.message, sender)?;
-
-        while let Some(append) = self
-            .early_appends
-            .take_next(|| self.raw.raft.raft_log.last_index())
-        {
-            self.receive_message(append, sender)?;
-        }
-        Ok(())
-    }
-
-    /// Passes a message to raft-rs, unless the node has to drop it or hold it back.
-    fn receive_message(&mut self, mut message: Message, sender: Report) -> Result<()> {
-        let raft = &self.raw.raft;
-        if guards::proves_lost_entries(raft, &message) {
-            self.identity.record_loss(raft.store(), message.commit);
-            return self.identity.check_complete(raft.store());
-        }
-
-        if !self.space.admit_message(raft, &mut self.state, &message)? {
-            return Ok(());
-        }
-
-        let is_leader = raft.state == StateRole::Leader;
-        match message.get_msg_type() {
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-                if !votes::may_vote(raft, self.first_catch_up, &message) =>
-            {
-                return Ok(());
-            }
-            // Drop a response to an entry beyond this node's log. A leader never shortens its log
-            // within its term, so it cannot have sent that entry.
-            MessageType::MsgAppendResponse
-                if message.term == raft.term && message.index > raft.raft_log.last_index() =>
-            {
-                return Ok(());
-            }
-            // Only plain `RawNode`s send these requests. Drop them on a follower, where raft-rs
-            // would forward them to the leader.
-            MessageType::MsgPropose | MessageType::MsgTransferLeader if !is_leader => return Ok(()),
-            MessageType::MsgTimeoutNow => {
-                // The leader asks this node to campaign, which has to wait until its log is written
-                // and applied.
-                self.pending_campaign = Some(message);
-                return Ok(());
-            }
-            MessageType::MsgReadIndex if is_leader => {
-                guards::tag_read_request(&mut message, self.requests.next_number());
-            }
-            MessageType::MsgAppend if message.index > raft.raft_log.last_index() => {
-                self.early_appends.insert(message.clone());
-            }
-            MessageType::MsgHeartbeat => self.space.leader_space = sender.space,
-            _ => {}
-        }
-
-        self.followers.step(&mut self.raw, message, sender);
-        self.first_catch_up.update(&self.raw.raft);
-        Ok(())
     }
 
     /// Proposes a command on the leader. The group applies it at most once, and the request ends
@@ -476,7 +419,7 @@ impl<M: StateMachine> DurableNode<M> {
 
     /// Returns the storage, for reads and backups. Only the node may change its log and states.
     pub fn storage(&self) -> &RaftMachineStorage {
-        self.raw.store()
+        &self.state.storage
     }
 
     /// Returns the `RawNode`, for details that the [`status`](Self::status) lacks.

@@ -38,7 +38,7 @@ use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, Ready};
 
 use self::groups::Groups;
-use crate::config::StoreOptions;
+use crate::config::{SnapshotPayload, StoreOptions};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
@@ -214,7 +214,12 @@ impl RaftStore {
         })?;
 
         let store = self.clone();
-        Ok(RaftMachineStorage { group, store })
+        let payload = self.options().snapshot_payload;
+        Ok(RaftMachineStorage {
+            group,
+            store,
+            payload,
+        })
     }
 
     pub(crate) fn options(&self) -> &StoreOptions {
@@ -369,6 +374,8 @@ pub struct RaftMachineStorage {
     /// Dropped before `store`, so that the last handle of the store finds no group in use.
     group: Arc<Group>,
     store: RaftStore,
+    /// The form in which this handle exchanges snapshots with raft-rs.
+    payload: SnapshotPayload,
 }
 
 impl RaftMachineStorage {
@@ -377,7 +384,7 @@ impl RaftMachineStorage {
     /// # Errors
     /// As [`RaftStore::close`]. A `RawNode` holds a handle too, so drop it first.
     pub fn close(self) -> Result<()> {
-        let RaftMachineStorage { group, store } = self;
+        let RaftMachineStorage { group, store, .. } = self;
         drop(group);
         store.close()
     }
@@ -390,6 +397,13 @@ impl RaftMachineStorage {
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn log(&self) -> &RaftLog {
         &self.group.log
+    }
+
+    /// Returns a handle that uses [`SnapshotPayload::Reference`], whatever the store's option is.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn with_snapshot_references(mut self) -> Self {
+        self.payload = SnapshotPayload::Reference;
+        self
     }
 
     /// Returns the store of this group.
@@ -456,8 +470,7 @@ impl RaftMachineStorage {
     /// Starts one atomic write of several parts.
     #[inline]
     pub fn batch(&self) -> Batch<'_> {
-        let payload = self.store.options().snapshot_payload;
-        Batch::new(&self.group.log, payload, &self.group.has_producer)
+        Batch::new(&self.group.log, self.payload, &self.group.has_producer)
     }
 
     /// Appends `entries`, replacing the tail from their first index on. Does nothing without

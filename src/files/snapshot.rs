@@ -55,7 +55,8 @@ const HEADER_LEN: usize = 36;
 const CHUNK_HEADER_LEN: usize = 8;
 /// The length of the result of [`encode_end`].
 const END_LEN: usize = 12;
-/// The length of the data in each chunk that the writer produces, except the last.
+/// The length of the data in each chunk that the writer produces, except the last. Reads of ranges
+/// depend on it, so it is a part of the format.
 const CHUNK_BYTES: usize = 256 << 10;
 /// The length of the data in the longest chunk that a reader accepts.
 const CHUNK_BYTES_MAX: usize = 1 << 20;

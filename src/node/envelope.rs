@@ -3,6 +3,7 @@
 //! ```text
 //! | version: 1 | is plain: 1 | free space: 1 | applied index: 8 |
 //! | cluster: 8 | origin: 4 | group: 8 |
+//! | step of a transfer, or 0: 1 | only in a transfer: reference: 28, offset: 8, length: 8 |
 //! | Raft message | CRC-32C of the rest: 4 |
 //! ```
 //!
@@ -17,14 +18,17 @@ use raft::eraftpb::{Message, MessageType};
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
+use crate::files::snapshot::SnapshotReference;
 use crate::format::crc;
 use crate::format::messages::{RaftMessage, append_message};
 use crate::log::batch::check_members;
 
 const VERSION: u8 = 2;
-/// The bytes of an encoded envelope around its Raft message: the header and the checksum.
-const FRAMING_LEN: usize = 35;
-/// The most data in a snapshot. The codec `protobuf` counts a message's bytes in 32 bits.
+/// The most bytes of an encoded envelope around its Raft message: the header and the checksum.
+const FRAMING_LEN: usize = 80;
+/// The most data in a transfer: more than any disk has, but so little that no sum overflows.
+const TRANSFER_BYTES_MAX: u64 = 1 << 56;
+/// The most data in a whole snapshot. The codec `protobuf` counts a message's bytes in 32 bits.
 const SNAPSHOT_LEN_MAX: usize = u32::MAX as usize - (1 << 20);
 
 /// The writes for which a node has disk space. Each variant includes the earlier ones, so a greater
@@ -110,6 +114,90 @@ impl ClusterId {
     }
 }
 
+/// The kinds of messages in the transfer of a snapshot; see [`super::transfer`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TransferStep {
+    /// The leader announces a snapshot. The Raft message has its metadata, and the range is that of
+    /// the longest first chunk.
+    Offer = 1,
+    /// The follower asks for the range.
+    Request = 2,
+    /// The Raft message has the data of the range.
+    Chunk = 3,
+}
+
+/// A step of a transfer, and the range of the snapshot's data that it concerns.
+///
+/// Invariant: the range is not empty, and lies within the data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct TransferHeader {
+    pub step: TransferStep,
+    pub snapshot: SnapshotReference,
+    pub offset: u64,
+    pub len: u64,
+}
+
+impl TransferHeader {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.push(self.step as u8);
+        out.extend(self.snapshot.index.to_be_bytes());
+        out.extend(self.snapshot.term.to_be_bytes());
+        out.extend(self.snapshot.data_bytes.to_be_bytes());
+        out.extend(self.snapshot.data_crc.to_be_bytes());
+        out.extend(self.offset.to_be_bytes());
+        out.extend(self.len.to_be_bytes());
+    }
+
+    fn decode(input: &mut &[u8]) -> Result<Option<Self>> {
+        let step = match take(input)? {
+            [0] => return Ok(None),
+            [1] => TransferStep::Offer,
+            [2] => TransferStep::Request,
+            [3] => TransferStep::Chunk,
+            _ => return Err(malformed("its header is invalid")),
+        };
+
+        Ok(Some(TransferHeader {
+            step,
+            snapshot: SnapshotReference {
+                index: u64::from_be_bytes(take(input)?),
+                term: u64::from_be_bytes(take(input)?),
+                data_bytes: u64::from_be_bytes(take(input)?),
+                data_crc: u32::from_be_bytes(take(input)?),
+            },
+            offset: u64::from_be_bytes(take(input)?),
+            len: u64::from_be_bytes(take(input)?),
+        }))
+    }
+
+    /// Refuses a header that breaks the invariant, or contradicts its Raft message.
+    fn check(&self, message: &Message) -> Result<()> {
+        let snapshot = message.get_snapshot();
+        let is_consistent = match self.step {
+            TransferStep::Offer => {
+                has_valid_metadata(message)
+                    && snapshot.get_metadata().index == self.snapshot.index
+                    && snapshot.get_metadata().term == self.snapshot.term
+            }
+            TransferStep::Request => true,
+            TransferStep::Chunk => snapshot.data.len() as u64 == self.len,
+        };
+        let is_in_range = self.len > 0
+            && self.offset.saturating_add(self.len) <= self.snapshot.data_bytes
+            && self.snapshot.data_bytes <= TRANSFER_BYTES_MAX;
+        let is_transfer = message.get_msg_type() == TRANSFER_TYPE && message.from != INVALID_ID;
+
+        if is_consistent && is_in_range && is_transfer {
+            return Ok(());
+        }
+        Err(malformed("no node sends such a part of a snapshot"))
+    }
+}
+
+/// The type of the Raft message in each step of a transfer. It is local to a node, so a plain
+/// `RawNode` refuses such a message instead of taking a chunk for a snapshot.
+pub(super) const TRANSFER_TYPE: MessageType = MessageType::MsgSnapStatus;
+
 /// A message from one [`DurableNode`](super::DurableNode) to another: a Raft message, the sender's
 /// cluster and group, its applied index, and whether it has disk space.
 ///
@@ -118,6 +206,7 @@ impl ClusterId {
 pub struct Envelope {
     pub(super) cluster: ClusterId,
     pub(super) sender: Report,
+    pub(super) transfer: Option<Box<TransferHeader>>,
     pub(super) message: Message,
 }
 
@@ -127,12 +216,16 @@ impl Envelope {
         self.message.to
     }
 
-    /// Returns whether the envelope holds a snapshot, and so is as large as the whole state.
+    /// Returns whether the envelope holds a snapshot, or announces or holds a chunk of one.
     pub fn is_snapshot(&self) -> bool {
-        self.message.get_msg_type() == MessageType::MsgSnapshot
+        match &self.transfer {
+            Some(header) => header.step != TransferStep::Request,
+            None => self.message.get_msg_type() == MessageType::MsgSnapshot,
+        }
     }
 
-    /// Returns the Raft message.
+    /// Returns the Raft message. The messages that transfer a snapshot in chunks have the type
+    /// `MsgSnapStatus`, and only a `DurableNode` accepts them.
     pub fn message(&self) -> &Message {
         &self.message
     }
@@ -143,7 +236,9 @@ impl Envelope {
     }
 
     /// Wraps the message of a plain `RawNode`, which the caller knows to be a member of `cluster`.
-    /// The receiver cannot check the group of such a message.
+    ///
+    /// The receiver cannot check the group of such a member. It exchanges whole snapshots with it,
+    /// whatever their size, and judges by its log alone whether it has caught up.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidInput`]: no `RawNode` sends such a message.
@@ -155,6 +250,7 @@ impl Envelope {
                 is_plain: true,
                 ..Report::default()
             },
+            transfer: None,
             message,
         })
     }
@@ -162,7 +258,8 @@ impl Envelope {
     /// Encodes the envelope. Nodes with either codec of raft-rs can decode it.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: it holds a snapshot of about 4 GiB or more.
+    /// [`ErrorKind::InvalidInput`]: it holds a snapshot of about 4 GiB or more for a plain
+    /// `RawNode`.
     pub fn to_bytes(&self) -> Result<Vec<u8>> {
         let too_large = || Error::invalid("envelope", "it exceeds 4 GiB; keep the state smaller");
         if self.is_snapshot() && self.message.get_snapshot().data.len() > SNAPSHOT_LEN_MAX {
@@ -173,6 +270,10 @@ impl Envelope {
         bytes.push(VERSION);
         self.sender.encode(&mut bytes);
         self.cluster.encode(&mut bytes);
+        match &self.transfer {
+            Some(header) => header.encode(&mut bytes),
+            None => bytes.push(0),
+        }
         append_message(&self.message, &mut bytes).map_err(|_| too_large())?;
 
         let checksum = crc::append(0, &bytes);
@@ -199,12 +300,17 @@ impl Envelope {
 
         let sender = Report::decode(&mut body)?;
         let cluster = ClusterId::decode(&mut body)?;
+        let transfer = TransferHeader::decode(&mut body)?.map(Box::new);
         let message = Message::from_bytes(body).map_err(|error| malformed(&error.to_string()))?;
 
-        check_message(&message)?;
+        match &transfer {
+            Some(header) => header.check(&message)?,
+            None => check_message(&message)?,
+        }
         Ok(Envelope {
             cluster,
             sender,
+            transfer,
             message,
         })
     }
@@ -238,12 +344,7 @@ fn check_message(message: &Message) -> Result<()> {
         // A follower forwards these requests without a term.
         MsgPropose | MsgReadIndex => message.term == 0 && !message.entries.is_empty(),
         MsgAppend => message.term > 0 && are_consecutive(message),
-        MsgSnapshot => {
-            let metadata = message.get_snapshot().get_metadata();
-            (1..u64::MAX).contains(&metadata.index)
-                && (1..=message.term).contains(&metadata.term)
-                && check_members(&metadata.get_conf_state().into()).is_ok()
-        }
+        MsgSnapshot => has_valid_metadata(message),
         _ => message.term > 0,
     };
 
@@ -251,6 +352,14 @@ fn check_message(message: &Message) -> Result<()> {
         return Ok(());
     }
     Err(malformed(&format!("no node sends such a {kind:?}")))
+}
+
+/// Returns whether raft-rs can restore a snapshot with the metadata in this message.
+fn has_valid_metadata(message: &Message) -> bool {
+    let metadata = message.get_snapshot().get_metadata();
+    (1..u64::MAX).contains(&metadata.index)
+        && (1..=message.term).contains(&metadata.term)
+        && check_members(&metadata.get_conf_state().into()).is_ok()
 }
 
 /// Returns whether the entries of an append can follow the entry at its `index` and `log_term`.
@@ -296,6 +405,7 @@ impl fmt::Debug for Envelope {
             .field("term", &self.message.term)
             .field("index", &self.message.index)
             .field("entries", &self.message.entries.len())
+            .field("transfer", &self.transfer)
             .finish_non_exhaustive()
     }
 }

@@ -6,6 +6,7 @@
 use raft::Raft;
 use raft::eraftpb::Message;
 
+use crate::files::snapshot::SnapshotReference;
 use crate::format::messages::RaftMessage;
 use crate::storage::RaftMachineStorage;
 
@@ -24,15 +25,17 @@ pub(super) fn started(raft: &Raft<RaftMachineStorage>, kind: &str) {
     );
 }
 
-/// Logs a `MsgSnapshot` that the node passes to the transport.
-pub(super) fn sent_snapshot(group: u64, message: &Message) {
-    let snapshot = message.get_snapshot();
+pub(super) fn began_transfer(
+    raft: &Raft<RaftMachineStorage>,
+    to: u64,
+    snapshot: &SnapshotReference,
+) {
     log::debug!(
-        "group {group}: node {} sent the snapshot at index {} to node {} ({} bytes)",
-        message.from,
-        snapshot.get_metadata().index,
-        message.to,
-        snapshot.data.len()
+        "group {}: node {} sends the snapshot at index {} to node {to} ({} bytes)",
+        raft.store().group_id(),
+        raft.id,
+        snapshot.index,
+        snapshot.data_bytes
     );
 }
 

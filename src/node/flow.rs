@@ -1,4 +1,4 @@
-//! The entries and snapshots that a leader sends to one follower.
+//! The entries that a leader sends to one follower.
 //!
 //! The flow control of raft-rs does not limit the bytes in flight: it sends a message for each
 //! proposal, counts its window (`Progress::ins`) in messages, and releases more entries at each
@@ -16,17 +16,12 @@
 use std::collections::VecDeque;
 
 use raft::eraftpb::{Message, MessageType};
-use raft::{Inflights, Progress, ProgressState, Raft, RawNode, SnapshotStatus, Storage};
+use raft::{Inflights, Progress, ProgressState, Raft, RawNode, Storage};
 
-use super::envelope::{Report, SpaceFor};
+use super::envelope::Report;
 use super::guards::accepts_empty_probe;
 use super::pacing::{Pacing, Window};
 use crate::log::batch::entries_len;
-
-/// The election timeouts before the first repetition of a snapshot.
-const SNAPSHOT_PAUSE_MIN: usize = 2;
-/// The most election timeouts between two repetitions of a snapshot.
-const SNAPSHOT_PAUSE_MAX: usize = 16;
 
 /// An unacknowledged message with entries.
 struct InFlightAppend {
@@ -41,7 +36,6 @@ struct InFlightAppend {
 /// 1. The unacknowledged entries exceed the window by at most one message.
 /// 2. Entries are sent again only after the follower or the transport has reported a loss.
 /// 3. From a rejection to the next acknowledgement, the window is one message.
-/// 4. A snapshot is sent again only after a pause, which doubles each time.
 pub(super) struct Flow {
     /// The id of the follower.
     to: u64,
@@ -56,12 +50,6 @@ pub(super) struct Flow {
     is_probing: bool,
     /// The ticks for which the follower has lacked entries, and acknowledged none.
     stalled_ticks: usize,
-    /// The ticks for which the leader has waited for the acknowledgement of the current snapshot.
-    snapshot_ticks: usize,
-    /// How long the leader last waited in vain for the follower to acknowledge a snapshot, in
-    /// election timeouts. The next wait is twice as long, up to [`SNAPSHOT_PAUSE_MAX`]. The value
-    /// is 0 at first, and again whenever the follower acknowledges a new index.
-    snapshot_pause: usize,
 }
 
 impl Flow {
@@ -75,8 +63,6 @@ impl Flow {
             has_rejected: false,
             is_probing: false,
             stalled_ticks: 0,
-            snapshot_ticks: 0,
-            snapshot_pause: 0,
         }
     }
 
@@ -86,39 +72,13 @@ impl Flow {
         self.stalled_ticks >= raft.election_timeout()
     }
 
-    /// Returns whether the follower was sent a snapshot, and has not acknowledged it.
-    pub(super) fn awaits_snapshot(&self, progress: &Progress) -> bool {
-        progress.state == ProgressState::Snapshot || self.snapshot_pause > 0
-    }
-
-    /// Advances the timers, and ends the wait for a snapshot's acknowledgement after the pause.
-    pub(super) fn tick<S: Storage>(&mut self, raw: &mut RawNode<S>, follower_space: SpaceFor) {
-        let raft = &raw.raft;
-        let Some(progress) = raft.prs().get(self.to) else {
-            return;
-        };
-
-        if progress.matched < raft.raft_log.last_index() {
+    /// Advances the timers while the follower lacks entries.
+    pub(super) fn tick<S: Storage>(&mut self, raft: &Raft<S>) {
+        if let Some(progress) = raft.prs().get(self.to)
+            && progress.matched < raft.raft_log.last_index()
+        {
             self.stalled_ticks += 1;
             self.pacing.tick();
-        }
-
-        if progress.state != ProgressState::Snapshot {
-            return;
-        }
-
-        self.snapshot_ticks += 1;
-        let pause = (2 * self.snapshot_pause).clamp(SNAPSHOT_PAUSE_MIN, SNAPSHOT_PAUSE_MAX);
-
-        // Keep waiting while the follower's disk is full, because it would drop another snapshot.
-        let is_full = follower_space == SpaceFor::Votes;
-        if self.snapshot_ticks >= pause * raft.election_timeout() && !is_full {
-            self.snapshot_ticks = 0;
-            self.snapshot_pause = pause;
-
-            // Report a success, although the snapshot may be lost. The next probe then asks for the
-            // snapshot's index, and the snapshot is sent again only if the follower rejects it.
-            raw.report_snapshot(self.to, SnapshotStatus::Finish);
         }
     }
 
@@ -156,8 +116,6 @@ impl Flow {
             self.has_rejected = false;
             self.is_probing = false;
             self.stalled_ticks = 0;
-            self.snapshot_ticks = 0;
-            self.snapshot_pause = 0;
         }
 
         // The step cannot fail, because raft-rs refuses only the responses of unknown nodes.

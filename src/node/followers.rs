@@ -3,7 +3,7 @@
 //! Received messages reach raft-rs through [`Followers::step`], which records the responses of the
 //! followers. With these records, the leader chooses a successor, decides whether a learner may
 //! become a voter, and keeps the entries that followers still need. Each record also has the
-//! [`Flow`] that controls the replication to its follower.
+//! [`Flow`] and the [`SnapshotSender`] that control the replication to its follower.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -11,19 +11,19 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{Message, MessageType};
 use raft::{ProgressState, Raft, RawNode, StateRole, Storage};
 
-use super::envelope::{Report, SpaceFor};
+use super::envelope::{Report, SpaceFor, TransferHeader};
 use super::flow::{Flow, allow_messages};
 use super::pacing::Window;
 use super::status::FollowerStatus;
+use super::transfer::SILENT_ELECTIONS_MAX;
+use super::transfer::sender::SnapshotSender;
 use super::votes::BOOTSTRAP_INDEX;
 use crate::error::{Error, Reason, Result};
-
-/// The time for which the log keeps the entries that a silent follower needs, in election timeouts.
-/// Such a follower may only be creating a snapshot, or restarting.
-const SILENT_ELECTIONS_MAX: usize = 16;
+use crate::storage::RaftMachineStorage;
 
 struct Follower {
     flow: Flow,
+    snapshots: SnapshotSender,
     /// The report in the follower's last response.
     report: Report,
     /// The ticks since the follower's last response, or `usize::MAX` before its first one.
@@ -112,15 +112,17 @@ pub(super) struct Followers {
     /// The index of the first entry of that term.
     term_start_index: u64,
     window: Window,
+    chunk_bytes: u64,
 }
 
 impl Followers {
-    pub(super) fn new(window: Window) -> Self {
+    pub(super) fn new(window: Window, chunk_bytes: u64) -> Self {
         Followers {
             by_id: BTreeMap::new(),
             term: None,
             term_start_index: 0,
             window,
+            chunk_bytes,
         }
     }
 
@@ -147,6 +149,7 @@ impl Followers {
             allow_messages(raft, id, 0);
             self.by_id.entry(id).or_insert(Follower {
                 flow: Flow::new(raft, id),
+                snapshots: SnapshotSender::new(id, self.chunk_bytes),
                 report: Report::default(),
                 silent_ticks: usize::MAX,
                 lag: Lag::new(raft.raft_log.committed),
@@ -171,7 +174,10 @@ impl Followers {
             follower
                 .lag
                 .tick(reached_index, raw.raft.raft_log.committed);
-            follower.flow.tick(raw, follower.report.space);
+            follower.flow.tick(&raw.raft);
+            follower
+                .snapshots
+                .tick(raw, follower.report, follower.silent_ticks);
         }
     }
 
@@ -191,6 +197,7 @@ impl Followers {
         {
             follower.record_response(sender);
             if kind == MsgAppendResponse {
+                follower.snapshots.record_response(&raw.raft, &message);
                 follower.flow.step_append_response(raw, message, sender);
             } else {
                 follower.flow.step_heartbeat_response(raw, message);
@@ -201,6 +208,49 @@ impl Followers {
             let _ = raw.step(message);
             self.update_role(&mut raw.raft);
         }
+    }
+
+    /// Records a follower's request for a chunk, which must be of the current term.
+    pub(super) fn record_request<S: Storage>(
+        &mut self,
+        raft: &mut Raft<S>,
+        from: u64,
+        request: &TransferHeader,
+        sender: Report,
+    ) {
+        if let Some(follower) = self.by_id.get_mut(&from)
+            && let Some(progress) = raft.mut_prs().get_mut(from)
+        {
+            // Heartbeats can wait behind the chunks, so count the request for `check_quorum`.
+            progress.recent_active = true;
+            follower.record_response(sender);
+            follower.snapshots.record_request(request);
+        }
+    }
+
+    /// Begins a transfer for each `MsgSnapshot` of raft-rs, and continues all transfers.
+    ///
+    /// # Errors
+    /// A snapshot is unreadable. The transfers that this has prevented begin again after a pause.
+    pub(super) fn send_snapshots(
+        &mut self,
+        raw: &mut RawNode<RaftMachineStorage>,
+        snapshots: Vec<Message>,
+        send: &mut impl FnMut(Message, Option<TransferHeader>),
+    ) -> Result<()> {
+        for snapshot in snapshots {
+            if self.term == Some(snapshot.term)
+                && let Some(follower) = self.by_id.get_mut(&snapshot.to)
+                && let Some(whole) = follower.snapshots.begin(raw, snapshot, follower.report)?
+            {
+                send(whole, None);
+            }
+        }
+
+        for follower in self.by_id.values_mut() {
+            follower.snapshots.send(&raw.raft, send)?;
+        }
+        Ok(())
     }
 
     /// Lets raft-rs send each follower its waiting entries, as far as the window allows.
@@ -304,10 +354,8 @@ impl Followers {
         let needed_indexes = self.by_id.iter().filter_map(|(id, follower)| {
             let progress = raft.prs().get(*id)?;
 
-            // Give up on a silent follower, unless a snapshot is on its way to it. That transfer
-            // can block the connection for longer than any timeout.
             let is_gone = follower.silent_ticks >= SILENT_ELECTIONS_MAX * raft.election_timeout();
-            if is_gone && !follower.flow.awaits_snapshot(progress) {
+            if is_gone && !follower.snapshots.excuses_silence() {
                 return None;
             }
 
@@ -333,7 +381,7 @@ impl Followers {
                 lag: raft.raft_log.last_index().saturating_sub(progress.matched),
                 is_live: self.is_live(raft, id),
                 is_caught_up: self.is_caught_up(raft, id),
-                awaits_snapshot: follower.flow.awaits_snapshot(progress),
+                awaits_snapshot: follower.snapshots.is_active(progress),
                 is_disk_full: follower.report.space < SpaceFor::Proposals,
             })
         });

@@ -11,6 +11,10 @@ use crate::error::{Error, Result};
 /// The most bytes of entries that a node reads at once in order to apply them.
 pub(super) const APPLY_BYTES_MAX: u64 = 4 << 20;
 
+/// The default of `max_size_per_msg`. A heartbeat may wait behind a whole message, so a slow link
+/// needs small ones.
+const MESSAGE_BYTES: u64 = 256 << 10;
+
 /// The bytes that an envelope needs at most in addition to one command.
 const ENVELOPE_OVERHEAD_BYTES: u64 = 256;
 
@@ -33,6 +37,8 @@ pub struct NodeConfig {
     /// [`in_flight_bytes`](Self::in_flight_bytes) and to about half of
     /// [`envelope_bytes_max`](Self::envelope_bytes_max). It refuses `priority`, `batch_append` and
     /// lease-based reads.
+    ///
+    /// `max_size_per_msg` is also the size of the chunks of a snapshot; with 0, they have 256 KiB.
     pub raft: Config,
     /// The bytes of applied entries that a compaction keeps for slow followers; the default is
     /// 16 MiB, and any value is valid. An entry counts with about 80 bytes in addition to its data.
@@ -48,12 +54,16 @@ pub struct NodeConfig {
     pub kept_entries: Option<u64>,
     /// The bytes of unacknowledged entries at which a leader stops sending to a follower; the
     /// default is 8 MiB. The last message can exceed it, and 0 allows one message at a time.
+    ///
+    /// A follower requests at most as many bytes of a snapshot at once, and keeps at most as many
+    /// bytes of entries that have arrived out of order.
     pub in_flight_bytes: u64,
     /// The size of the largest [encoded envelope](super::Envelope::to_bytes), from 4 KiB to 1 GiB.
     /// Set it on all members to the limit of the transport. The default is 1 KiB less than 4 MiB,
     /// which is the default limit of gRPC. A command has to be at least 256 bytes smaller.
     ///
-    /// A larger entry that is in the log already is still sent, with a warning.
+    /// A larger entry that is in the log already is still sent, with a warning. The limit does not
+    /// apply to the snapshots of a [plain `RawNode`](super::Envelope::from_plain).
     pub envelope_bytes_max: u64,
 }
 
@@ -77,8 +87,7 @@ impl NodeConfig {
     /// uncommitted commands. A command above 256 KiB is sent alone.
     pub fn new(cluster: impl Into<String>, id: u64) -> Self {
         let raft = Config {
-            // A heartbeat may wait behind a whole message, so a slow link needs small ones.
-            max_size_per_msg: 256 << 10,
+            max_size_per_msg: MESSAGE_BYTES,
             max_uncommitted_size: 16 << 20,
             ..Config::new(id)
         };
@@ -112,7 +121,7 @@ impl NodeConfig {
         } else if raft.batch_append {
             ("batch_append", "DurableNode batches the entries itself")
         } else if store.snapshot_payload != SnapshotPayload::Inline {
-            ("snapshot_payload", "DurableNode transfers no files")
+            ("snapshot_payload", "DurableNode chooses the payload itself")
         } else {
             return Ok(());
         };
@@ -128,6 +137,17 @@ impl NodeConfig {
     /// the length before each entry, which add up to half of the size of tiny entries.
     fn batch_bytes_max(&self) -> u64 {
         self.command_bytes_max() / 2
+    }
+
+    /// Returns the most data of a snapshot in one envelope. The other half of an envelope is left
+    /// for the members, which accompany a whole snapshot.
+    pub(super) fn chunk_bytes(&self) -> u64 {
+        let bytes = match self.raft.max_size_per_msg {
+            // To raft-rs, 0 means one entry of any size.
+            0 => MESSAGE_BYTES,
+            bytes => bytes,
+        };
+        bytes.min(self.batch_bytes_max())
     }
 
     /// Returns the options with which raft-rs runs.

@@ -5,7 +5,8 @@
 //! 1. The node measures its free disk space, which it reports in each message.
 //! 2. It handles Readies until raft-rs has none. `prepare_ready` passes the postponed work to
 //!    raft-rs, and `handle_ready` writes, sends and applies the result.
-//! 3. It ends the finished handovers, and creates a snapshot or compacts the log if necessary.
+//! 3. It continues the transfers of snapshots, ends the finished handovers, and creates a snapshot
+//!    or compacts the log if necessary.
 //!
 //! An error can leave a Ready half handled, so the caller stops the node after any error.
 
@@ -15,7 +16,7 @@ use raft::{Raft, Ready, StateRole};
 use super::DurableNode;
 use super::applier::is_conf_change;
 use super::changes::{self, Departure};
-use super::envelope::{Envelope, Report, SpaceFor, largest_command};
+use super::envelope::{Envelope, Report, SpaceFor, TransferHeader, largest_command};
 use super::events;
 use super::guards;
 use super::machine::StateMachine;
@@ -39,22 +40,37 @@ impl<M: StateMachine> DurableNode<M> {
             space: self.space.free(),
             applied_index: self.state.index(),
         };
+        let mut send = |message, transfer: Option<TransferHeader>| {
+            transport(Envelope {
+                cluster,
+                sender,
+                transfer: transfer.map(Box::new),
+                message,
+            });
+        };
+
         let command_bytes_max = self.command_bytes_max;
+        let mut snapshots = Vec::new();
         self.drain_readies(&mut |mut message| {
             match message.get_msg_type() {
                 MessageType::MsgReadIndexResp => guards::untag_read_response(&mut message),
-                MessageType::MsgSnapshot => events::sent_snapshot(group, &message),
+                // The message has only a reference to the data, which is useless to its receiver.
+                MessageType::MsgSnapshot => return snapshots.push(message),
                 MessageType::MsgAppend if largest_command(&message) > command_bytes_max => {
                     events::sent_oversized_entry(group, &message);
                 }
                 _ => {}
             }
-            transport(Envelope {
-                cluster,
-                sender,
-                message,
-            });
+            send(message, None);
         })?;
+
+        self.receiver.send(&self.raw.raft, &mut send);
+        if let Err(error) = self
+            .followers
+            .send_snapshots(&mut self.raw, snapshots, &mut send)
+        {
+            self.state.replace_unreadable_snapshot(&error);
+        }
 
         self.end_handovers();
         self.state
@@ -144,8 +160,7 @@ impl<M: StateMachine> DurableNode<M> {
         let mut light_ready = self.raw.advance_append(ready);
         messages.extend(light_ready.take_messages());
 
-        // 4. A received snapshot replaces the state. Step 3 has freed the snapshot's data in
-        //    memory, and the machine reads the stored copy.
+        // 4. A received snapshot replaces the state. The machine reads the stored copy.
         if has_snapshot {
             self.restore_snapshot()?;
         }
@@ -164,7 +179,13 @@ impl<M: StateMachine> DurableNode<M> {
     /// Writes a Ready, atomically with the records of the node that depend on it.
     fn write_ready(&mut self, ready: &Ready) -> Result<()> {
         let raft = &self.raw.raft;
-        let mut batch = raft.store().batch().ready(ready);
+
+        // The handle of raft-rs expects a reference to a staged file, and the other a whole snapshot.
+        let mut batch = match self.receiver.take_staged(ready.snapshot()) {
+            Some(file) => raft.store().batch().staged_snapshot(file),
+            None => self.state.storage.batch(),
+        };
+        batch = batch.ready(ready);
 
         // A new commit index normally needs no sync. But a removed leader leaves once its followers
         // report the commit of its removal, so they must not forget that commit in a crash.

@@ -15,7 +15,7 @@ use super::envelope::SpaceFor;
 use super::machine::StateMachine;
 use super::shortage::Shortage;
 use super::state::{AppliedState, is_storage_full};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::log::batch::{are_bulk, entries_len};
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftMachineStorage;
@@ -171,13 +171,21 @@ impl NodeSpace {
                     self.refused_entry_bytes = self.refused_entry_bytes.max(bytes);
                     self.set_free(raft, SpaceFor::Votes);
                 }
-                BulkWrite::Snapshot => {
-                    log::warn!("node {} drops a snapshot: {error}", raft.id);
-                    self.shortage.record(bytes);
-                }
+                BulkWrite::Snapshot => self.record_dropped_snapshot(raft, bytes, error),
             }
         }
         result
+    }
+
+    /// Records that a received snapshot lacks `bytes` of space, so that the leader pauses.
+    pub(super) fn record_dropped_snapshot(
+        &mut self,
+        raft: &Raft<RaftMachineStorage>,
+        bytes: u64,
+        error: &Error,
+    ) {
+        log::warn!("node {} drops a snapshot: {error}", raft.id);
+        self.shortage.record(bytes);
     }
 
     /// Tries to make space for the entries or the snapshot in a message, and returns whether they
@@ -204,16 +212,22 @@ impl NodeSpace {
                     return Ok(true);
                 }
 
-                let mut bytes = snapshot.data.len() as u64;
-                if state.applier.is_in_store() {
-                    bytes *= RESTORE_COPIES;
-                }
+                let bytes = snapshot_space(state, snapshot.data.len() as u64);
                 self.admit(raft, state, BulkWrite::Snapshot, bytes)
             }
             _ => return Ok(true),
         };
 
         fits(admission)
+    }
+}
+
+/// Returns the disk space to store and restore a received snapshot with this much data.
+pub(super) fn snapshot_space(state: &AppliedState<impl StateMachine>, data_bytes: u64) -> u64 {
+    if state.applier.is_in_store() {
+        RESTORE_COPIES * data_bytes
+    } else {
+        data_bytes
     }
 }
 

@@ -31,6 +31,7 @@ use super::requests::Requests;
 use super::space::NodeSpace;
 use super::stall::Stall;
 use super::state::AppliedState;
+use super::transfer::receiver::SnapshotReceiver;
 use super::votes::{BOOTSTRAP_INDEX, FirstCatchUp};
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::reference_of;
@@ -228,13 +229,15 @@ impl<M: StateMachine> DurableNode<M> {
         };
 
         let mut node = DurableNode {
-            raw: RawNode::new(&raft_config, storage, &logger).map_err(invalid_config)?,
+            raw: RawNode::new(&raft_config, storage.with_snapshot_references(), &logger)
+                .map_err(invalid_config)?,
             identity,
             first_catch_up,
             state,
             requests: Requests::new(random_id()?, raft_config.election_tick),
-            followers: Followers::new(window),
+            followers: Followers::new(window, config.chunk_bytes()),
             early_appends: EarlyAppends::new(window),
+            receiver: SnapshotReceiver::new(config.chunk_bytes(), window),
             space: NodeSpace::default(),
             stall: Stall::default(),
             departure: Departure::default(),

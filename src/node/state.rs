@@ -17,7 +17,7 @@ use super::machine::StateMachine;
 use super::options::NodeConfig;
 use super::retention::{LogRetention, RUNS_PER_FLOOR};
 use super::shortage::Shortage;
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::log::batch::entries_len;
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::{RaftMachineStorage, SnapshotRequest};
@@ -30,7 +30,7 @@ const SPACE_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 /// Invariant: the stored configuration is the one at the stored applied index, and a restart can
 /// bring the machine to that index.
 pub(super) struct AppliedState<M> {
-    storage: RaftMachineStorage,
+    pub storage: RaftMachineStorage,
     pub applier: Applier<M>,
     /// The configuration after the applied entries. The stored configuration can be older.
     pub members: ConfState,
@@ -116,6 +116,13 @@ impl<M: StateMachine> AppliedState<M> {
         self.index = self.storage.applied_index();
         self.retention.record_compaction(self.index + 1);
         Ok(())
+    }
+
+    /// Asks for a new snapshot, because the stored one cannot be sent. The machine still has the
+    /// state, so the node need not stop.
+    pub(super) fn replace_unreadable_snapshot(&self, error: &Error) {
+        log::error!("the stored snapshot cannot be sent, and will be replaced: {error}");
+        self.needs_snapshot.store(true, Ordering::Relaxed);
     }
 
     /// Creates a snapshot if a follower needs one, and compacts the log if that is due.

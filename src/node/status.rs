@@ -66,7 +66,7 @@ pub struct FollowerStatus {
     ///   `RawNode` only has to store them.
     /// - If it lacks entries, it has acknowledged one within an election timeout.
     pub is_caught_up: bool,
-    /// Whether the member was sent a snapshot, and has not acknowledged it.
+    /// Whether the member is being sent a snapshot, or has not acknowledged it yet.
     pub awaits_snapshot: bool,
     /// Whether the member's disk is too full for proposals or for a snapshot.
     pub is_disk_full: bool,

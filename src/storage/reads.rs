@@ -176,7 +176,7 @@ impl RaftMachineStorage {
             return Ok(None);
         }
 
-        let stored = match self.store.inner.options.snapshot_payload {
+        let stored = match self.payload {
             SnapshotPayload::Inline => log.read_snapshot()?,
             SnapshotPayload::Reference => log.snapshot_record().map(|record| {
                 let reference = reference_of(&record).to_bytes();

@@ -120,7 +120,7 @@ fn start_refuses_invalid_and_unsafe_options() {
         );
     }
 
-    // An option of the store can be unsuitable too: a node cannot transfer snapshot files.
+    // An option of the store can be unsuitable too.
     let options = small_files().with_snapshot_payload(SnapshotPayload::Reference);
     let storage = RaftMachineStorage::create(cluster.root.path().join("2"), options).unwrap();
     let started = cluster.start(1, |_, c, m| Node::join(storage, c, m));

@@ -34,7 +34,7 @@ fn encoded() -> Vec<u8> {
 fn encoding_is_stable() {
     let hex = String::from_iter(encoded().iter().map(|byte| format!("{byte:02x}")));
 
-    expect!["02010200000000000000009ec9f7918d7dfc400000000000000000000000000803100118022002280230023a0710021803220178a5dcf725"]
+    expect!["02010200000000000000009ec9f7918d7dfc40000000000000000000000000000803100118022002280230023a07100218032201788aba6668"]
         .assert_eq(&hex);
     assert_eq!(
         Envelope::from_bytes(&encoded()).unwrap().into_plain(),

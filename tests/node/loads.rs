@@ -12,7 +12,6 @@ use raft_rocks::node::Envelope;
 use crate::common::assert_refused;
 use crate::common::deadline::LoopDeadline;
 use crate::harness::counters::{PLACES, Place};
-use crate::harness::link::LinkKind;
 use crate::harness::network::Links;
 use crate::harness::setup::{KIB, MBIT, MIB, Setup, scaled};
 use crate::harness::{Cluster, FIRST_PROPOSAL_INDEX, Load, Node, command};
@@ -27,12 +26,9 @@ fn small_cluster(voters: u64) -> Cluster {
 const LEARNER: usize = 2;
 
 /// Proposes node 4 as a learner. Its snapshot of 32 MiB takes eight seconds at 4 MiB/s.
-fn add_learner_on_slow_link(place: Place, kind: LinkKind) -> Cluster {
+fn add_learner_on_slow_link(place: Place) -> Cluster {
     let mut cluster = Cluster::with(3, Setup::scaled(place, |_| scaled(32 * MIB)));
-    cluster.network().links = Links {
-        kind,
-        ..Links::of(scaled(4 * MIB))
-    };
+    cluster.network().links = Links::of(scaled(4 * MIB));
     cluster.start(4, Node::join).unwrap();
     cluster
         .node(1)
@@ -48,7 +44,7 @@ fn add_learner_on_slow_link(place: Place, kind: LinkKind) -> Cluster {
 #[test]
 fn learner_catches_up_under_load_with_one_snapshot() {
     for (place, command_bytes) in [(Place::Memory, 100), (Place::Store, 900)] {
-        let mut cluster = add_learner_on_slow_link(place, LinkKind::Ordered);
+        let mut cluster = add_learner_on_slow_link(place);
         let load = Load::writes(scaled(3000), command_bytes);
 
         // The snapshot has just arrived, but the entries since then have not.
@@ -69,7 +65,7 @@ fn learner_catches_up_under_load_with_one_snapshot() {
         let tally = cluster.run(60 - transfer_seconds, load);
 
         let learner = cluster.node(1).status().followers[LEARNER].clone();
-        let snapshots = cluster.take_traffic(4).snapshots;
+        let snapshots = cluster.node(4).machine().restores;
         println!(
             "{place:?}: {snapshots} snapshots, a lag of {}, {tally:?}",
             learner.lag
@@ -95,7 +91,7 @@ fn log_is_kept_during_a_long_transfer() {
     cluster.run(60, Load::writes(32, scaled(64 * KIB)));
 
     let status = cluster.node(1).status();
-    assert_eq!(cluster.take_traffic(2).snapshots, 1);
+    assert_eq!(cluster.node(2).machine().restores, 1);
     assert!(status.followers[0].is_caught_up, "{status:?}");
 
     // The log is back within twice `kept_bytes`: 32 MiB, or 512 commands of 64 KiB.
@@ -108,22 +104,8 @@ fn log_is_kept_during_a_long_transfer() {
     }
 }
 
-/// A snapshot takes eight seconds on a stream of its own, while the learner keeps answering
-/// heartbeats. The leader may take it for lost, but repeat it at most twice.
-#[test]
-fn snapshot_that_heartbeats_overtake_has_at_most_three_copies() {
-    let mut cluster = add_learner_on_slow_link(Place::Memory, LinkKind::Streams);
-
-    // 30 seconds of a light load leave time for three transfers.
-    cluster.run(30, Load::writes(20, 100));
-
-    let snapshots = cluster.take_traffic(4).snapshots;
-    println!("{snapshots} snapshots");
-    assert!(snapshots <= 3);
-    assert!(cluster.node(1).status().followers[LEARNER].is_caught_up);
-}
-
-/// The network loses all snapshots. The pauses between attempts must double from 2 to 16 seconds.
+/// The network loses all snapshots, which are so small that they travel whole. The pauses between
+/// attempts must double from 2 to 16 seconds.
 ///
 /// Regression: the leader sent the snapshot again with each round of heartbeats.
 #[test]

@@ -222,10 +222,7 @@ fn snapshot_is_restored_to_the_store_in_parts_and_once() {
     let peak = peak_bytes(|| cluster.settle());
 
     let writes = store.stats().batches - before;
-    println!(
-        "{writes} writes, and {} MiB of heap in addition to the message",
-        peak / MIB
-    );
+    println!("{writes} writes, and {} MiB of heap", peak / MIB);
     assert!(writes >= state_bytes(0) / (4 * MIB));
     drop(store);
 

@@ -21,4 +21,5 @@ mod loads;
 mod machines;
 mod random;
 mod recovery;
+mod transfers;
 mod votes;

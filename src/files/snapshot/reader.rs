@@ -2,12 +2,12 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io::{self, Cursor, Read};
+use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::{
-    CHUNK_BYTES_MAX, CHUNK_HEADER_LEN, END_LEN, HEADER_LEN, SnapshotDir, SnapshotId,
+    CHUNK_BYTES, CHUNK_BYTES_MAX, CHUNK_HEADER_LEN, END_LEN, HEADER_LEN, SnapshotDir, SnapshotId,
     SnapshotReference, chunk_crc, encode_end, encode_header, reference_of,
 };
 use crate::error::{CorruptionKind, Error, Result, copy_io_error};
@@ -95,6 +95,36 @@ impl SnapshotReader {
     /// Returns the expected length and checksum of the data.
     pub fn reference(&self) -> &SnapshotReference {
         &self.reference
+    }
+
+    /// Reads `len` bytes from `offset` on, which must be within the data.
+    ///
+    /// This verifies the chunks that it reads, but not the checksum of all data. The reader cannot
+    /// check that any more, so do not read it to its end afterwards. Drop it after an error.
+    #[cfg_attr(
+        any(feature = "fork-jopemachine", feature = "fork-rmqtt"),
+        allow(dead_code, reason = "only `DurableNode` reads ranges")
+    )]
+    pub(crate) fn read_range(&mut self, offset: u64, len: u64) -> Result<Vec<u8>> {
+        let mut data = vec![0; len as usize];
+        let result = match &mut self.source {
+            Source::Record(record) => {
+                record.set_position(offset);
+                let result = record.read_exact(&mut data);
+                result.map_err(|e| Error::io("read", Path::new("the snapshot record"), e))
+            }
+            Source::File(chunks, path, id) => {
+                let result = chunks
+                    .seek(offset)
+                    .and_then(|()| chunks.read_exact(&mut data));
+                result.map_err(|e| read_error(path, *id, &e))
+            }
+        };
+
+        if let (Err(error), Some(Observer(observe))) = (&result, &self.observer) {
+            observe(error);
+        }
+        result.map(|()| data)
     }
 
     /// Verifies and discards up to `bytes_max` more bytes of data, and returns their number.
@@ -224,6 +254,22 @@ impl ChunkReader {
         })
     }
 
+    /// Continues at an offset of the data. All chunks but the last have [`CHUNK_BYTES`], so the
+    /// offset determines the position in the file.
+    fn seek(&mut self, offset: u64) -> io::Result<()> {
+        let number = offset / CHUNK_BYTES as u64;
+        let is_current_chunk = number + 1 == self.chunk_count;
+        if !is_current_chunk {
+            let position = HEADER_LEN as u64 + number * (CHUNK_HEADER_LEN + CHUNK_BYTES) as u64;
+            self.input.seek(SeekFrom::Start(position))?;
+            self.chunk_count = number;
+            self.next_chunk()?;
+        }
+
+        self.chunk.set_position(offset % CHUNK_BYTES as u64);
+        Ok(())
+    }
+
     /// Reads and verifies the next chunk, or the end of the file.
     fn next_chunk(&mut self) -> io::Result<()> {
         let mut header = [0; CHUNK_HEADER_LEN];
@@ -313,7 +359,6 @@ fn pin(file: File) -> io::Result<File> {
 mod tests {
     use std::fs;
 
-    use super::super::CHUNK_BYTES;
     use super::super::writer::tests::{ID, noise, staged, temp};
     use super::*;
     use crate::error::Reason;
@@ -337,6 +382,26 @@ mod tests {
             let data = noise(len);
             let staged = staged(&dir, &data);
             assert_eq!(read_all(&dir, ID.group, &staged.record()).unwrap(), data);
+        }
+    }
+
+    #[test]
+    fn read_range_returns_ranges_in_any_order() {
+        let (_temp, dir) = temp();
+        let full = CHUNK_BYTES;
+        let data = noise(3 * full + 5);
+        let staged = staged(&dir, &data);
+        let mut reader = SnapshotReader::open(&dir, ID.group, &staged.record()).unwrap();
+
+        for (offset, len) in [
+            (3 * full, 5),
+            (7, 9),
+            (0, full),
+            (full - 1, full + 2),
+            (0, data.len()),
+        ] {
+            let range = reader.read_range(offset as u64, len as u64).unwrap();
+            assert!(range == data[offset..][..len], "{len} bytes at {offset}");
         }
     }
 

@@ -35,10 +35,18 @@ pub struct Traffic {
     pub bytes: u64,
     /// The number of messages that contain entries.
     pub with_entries: u64,
+    /// The number of whole snapshots, and of offers to send one in chunks.
     pub snapshots: u64,
+    /// The bytes of data in whole snapshots and chunks.
+    pub snapshot_bytes: u64,
     /// The number of messages that have exceeded the limit of the link.
     pub oversized: u64,
     pub peak_queue_bytes: u64,
+}
+
+/// Returns whether an envelope has a part of a snapshot's data, which travels without metadata.
+pub fn is_chunk(envelope: &Envelope) -> bool {
+    envelope.is_snapshot() && envelope.message().get_snapshot().get_metadata().index == 0
 }
 
 /// Returns whether a message is lost.
@@ -73,7 +81,8 @@ impl Network {
         traffic.messages += 1;
         traffic.bytes += bytes;
         traffic.with_entries += u64::from(!envelope.message().entries.is_empty());
-        traffic.snapshots += u64::from(envelope.is_snapshot());
+        traffic.snapshots += u64::from(envelope.is_snapshot() && !is_chunk(&envelope));
+        traffic.snapshot_bytes += envelope.message().get_snapshot().data.len() as u64;
         traffic.oversized += u64::from(is_oversized);
         if is_oversized || self.loses.as_mut().is_some_and(|loses| loses(&envelope)) {
             return;

@@ -1,0 +1,168 @@
+//! The way of a received envelope to raft-rs.
+//!
+//! The node drops the messages that raft-rs would mishandle or that do not fit on the disk, keeps
+//! the appends that arrive early, and collects the chunks of a snapshot.
+
+use raft::StateRole;
+use raft::eraftpb::{Message, MessageType};
+
+use super::envelope::{Envelope, Report, TransferHeader, TransferStep};
+use super::machine::StateMachine;
+use super::transfer::receiver;
+use super::{DurableNode, guards, space, votes};
+use crate::error::{ErrorKind, Result};
+use crate::rocks::space::rule::BulkWrite;
+
+impl<M: StateMachine> DurableNode<M> {
+    /// Handles an envelope, and then the appends that have overtaken it.
+    pub(super) fn receive(&mut self, envelope: Envelope) -> Result<()> {
+        let sender = envelope.sender;
+        match envelope.transfer {
+            Some(header) => {
+                if let Some(snapshot) = self.receive_transfer(envelope.message, &header, sender)? {
+                    self.step_raft(snapshot, sender);
+                }
+            }
+            None => self.receive_message(envelope.message, sender)?,
+        }
+
+        while let Some(append) = self
+            .early_appends
+            .take_next(|| self.raw.raft.raft_log.last_index())
+        {
+            self.receive_message(append, sender)?;
+        }
+        Ok(())
+    }
+
+    /// Handles a step of a transfer, and returns the `MsgSnapshot` once raft-rs may see it.
+    fn receive_transfer(
+        &mut self,
+        message: Message,
+        header: &TransferHeader,
+        sender: Report,
+    ) -> Result<Option<Message>> {
+        let raft = &mut self.raw.raft;
+        if message.term != raft.term {
+            return Ok(None);
+        }
+
+        // Heartbeats can wait behind a whole window of chunks, so each chunk counts as one.
+        if message.from == raft.leader_id {
+            raft.election_elapsed = 0;
+        }
+
+        let result = match header.step {
+            TransferStep::Offer => self.receive_offer(message, header),
+            TransferStep::Chunk => self.receive_chunk(message, header),
+            TransferStep::Request => {
+                self.followers
+                    .record_request(raft, message.from, header, sender);
+                Ok(None)
+            }
+        };
+
+        match result {
+            Err(error) if error.kind() == ErrorKind::StorageFull => {
+                let bytes = space::snapshot_space(&self.state, header.snapshot.data_bytes);
+                self.space
+                    .record_dropped_snapshot(&self.raw.raft, bytes, &error);
+                Ok(None)
+            }
+            result => result,
+        }
+    }
+
+    /// Begins to fetch an offered snapshot, or returns it for raft-rs if its data is not needed.
+    fn receive_offer(
+        &mut self,
+        offer: Message,
+        header: &TransferHeader,
+    ) -> Result<Option<Message>> {
+        let raft = &self.raw.raft;
+        let snapshot = &header.snapshot;
+        if !receiver::needs_data(raft, snapshot) {
+            return Ok(Some(receiver::with_reference(offer, snapshot)));
+        }
+
+        if self.receiver.make_way_for(&offer, snapshot) {
+            let bytes = space::snapshot_space(&self.state, snapshot.data_bytes);
+            self.state.make_space(BulkWrite::Snapshot, bytes)?;
+            self.receiver.begin(raft, offer, header)?;
+        }
+        Ok(None)
+    }
+
+    /// Stores a chunk, and returns the snapshot for raft-rs after the last one.
+    fn receive_chunk(
+        &mut self,
+        chunk: Message,
+        header: &TransferHeader,
+    ) -> Result<Option<Message>> {
+        let Some((snapshot, file)) = self.receiver.add_chunk(chunk, header)? else {
+            return Ok(None);
+        };
+
+        // The space for the restore may have gone during the transfer.
+        let data_bytes = header.snapshot.data_bytes;
+        let restore_bytes = space::snapshot_space(&self.state, data_bytes) - data_bytes;
+        self.state.make_space(BulkWrite::Snapshot, restore_bytes)?;
+
+        self.receiver.keep_for_ready(file);
+        Ok(Some(snapshot))
+    }
+
+    /// Passes a message to raft-rs, unless the node has to drop it or hold it back.
+    fn receive_message(&mut self, mut message: Message, sender: Report) -> Result<()> {
+        let raft = &self.raw.raft;
+        if guards::proves_lost_entries(raft, &message) {
+            self.identity.record_loss(raft.store(), message.commit);
+            return self.identity.check_complete(raft.store());
+        }
+
+        if !self.space.admit_message(raft, &mut self.state, &message)? {
+            return Ok(());
+        }
+
+        let is_leader = raft.state == StateRole::Leader;
+        match message.get_msg_type() {
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
+                if !votes::may_vote(raft, self.first_catch_up, &message) =>
+            {
+                return Ok(());
+            }
+            // Drop a response to an entry beyond this node's log. A leader never shortens its log
+            // within its term, so it cannot have sent that entry.
+            MessageType::MsgAppendResponse
+                if message.term == raft.term && message.index > raft.raft_log.last_index() =>
+            {
+                return Ok(());
+            }
+            // Only plain `RawNode`s send these requests. Drop them on a follower, where raft-rs
+            // would forward them to the leader.
+            MessageType::MsgPropose | MessageType::MsgTransferLeader if !is_leader => return Ok(()),
+            MessageType::MsgTimeoutNow => {
+                // The leader asks this node to campaign, which has to wait until its log is written
+                // and applied.
+                self.pending_campaign = Some(message);
+                return Ok(());
+            }
+            MessageType::MsgReadIndex if is_leader => {
+                guards::tag_read_request(&mut message, self.requests.next_number());
+            }
+            MessageType::MsgAppend if message.index > raft.raft_log.last_index() => {
+                self.early_appends.insert(message.clone());
+            }
+            MessageType::MsgHeartbeat => self.space.leader_space = sender.space,
+            _ => {}
+        }
+
+        self.step_raft(message, sender);
+        Ok(())
+    }
+
+    fn step_raft(&mut self, message: Message, sender: Report) {
+        self.followers.step(&mut self.raw, message, sender);
+        self.first_catch_up.update(&self.raw.raft);
+    }
+}

@@ -1,0 +1,220 @@
+//! The leader's side of a transfer.
+
+use std::collections::BTreeMap;
+
+use raft::eraftpb::{Message, SnapshotMetadata};
+use raft::{Progress, ProgressState, Raft, RawNode, SnapshotStatus, Storage};
+
+use super::{SILENT_ELECTIONS_MAX, transfer_message};
+use crate::error::Result;
+use crate::files::snapshot::reader::SnapshotReader;
+use crate::node::envelope::{Report, SpaceFor, TransferHeader, TransferStep};
+use crate::node::events;
+use crate::storage::RaftMachineStorage;
+
+/// The election timeouts before the first repetition of a snapshot.
+const PAUSE_MIN: usize = 2;
+/// The most election timeouts between two repetitions of a snapshot.
+const PAUSE_MAX: usize = 16;
+
+/// The snapshot that is on offer.
+struct Source {
+    /// Keeps the file readable, even if a newer snapshot replaces it.
+    reader: SnapshotReader,
+    metadata: SnapshotMetadata,
+    is_offer_due: bool,
+    /// The lengths of the unanswered requests, by offset.
+    requests: BTreeMap<u64, u64>,
+}
+
+/// The snapshots for one follower in one term.
+///
+/// Invariants:
+/// 1. Each chunk answers a request, and the sender keeps none in memory.
+/// 2. The file stays open until the follower acknowledges it, stays silent, or no longer asks for a
+///    snapshot that the log does not continue.
+/// 3. After a whole snapshot or an abandoned transfer, the next attempt follows a pause, which
+///    doubles each time.
+pub(in crate::node) struct SnapshotSender {
+    /// The id of the follower.
+    to: u64,
+    chunk_bytes: u64,
+    source: Option<Source>,
+    /// Whether the end of the data is sent, and not acknowledged.
+    has_sent_all: bool,
+    /// The ticks since the start of the attempt or the last request.
+    idle_ticks: usize,
+    /// The last pause in election timeouts, or 0 if the follower has acknowledged a snapshot since.
+    pause: usize,
+}
+
+impl SnapshotSender {
+    pub(in crate::node) fn new(to: u64, chunk_bytes: u64) -> Self {
+        SnapshotSender {
+            to,
+            chunk_bytes,
+            source: None,
+            has_sent_all: false,
+            idle_ticks: 0,
+            pause: 0,
+        }
+    }
+
+    /// Returns whether the follower was offered or sent a snapshot, and has not acknowledged it.
+    pub(in crate::node) fn is_active(&self, progress: &Progress) -> bool {
+        progress.state == ProgressState::Snapshot || self.pause > 0
+    }
+
+    /// Returns whether the follower may be silent only because it restores a snapshot, or because a
+    /// whole one blocks its connection. Both can take longer than any timeout.
+    pub(in crate::node) fn excuses_silence(&self) -> bool {
+        self.has_sent_all
+    }
+
+    /// Begins an attempt with a `MsgSnapshot` of raft-rs, and returns the snapshot if it goes whole.
+    ///
+    /// # Errors
+    /// The stored snapshot is unreadable, and the attempt is abandoned.
+    pub(in crate::node) fn begin(
+        &mut self,
+        raw: &mut RawNode<RaftMachineStorage>,
+        mut message: Message,
+        follower: Report,
+    ) -> Result<Option<Message>> {
+        self.source = None;
+        self.has_sent_all = false;
+        self.idle_ticks = 0;
+
+        // A compaction may have replaced the snapshot since raft-rs has asked for it.
+        let metadata = message.get_snapshot().get_metadata().clone();
+        let stored = raw.store().open_snapshot()?;
+        let Some(mut reader) = stored.filter(|reader| reader.reference().index == metadata.index)
+        else {
+            raw.report_snapshot(self.to, SnapshotStatus::Failure);
+            return Ok(None);
+        };
+
+        events::began_transfer(&raw.raft, self.to, reader.reference());
+        let data_bytes = reader.reference().data_bytes;
+        if follower.is_plain || data_bytes <= self.chunk_bytes {
+            message.mut_snapshot().data = reader.read_range(0, data_bytes)?.into();
+            self.has_sent_all = true;
+            return Ok(Some(message));
+        }
+
+        self.source = Some(Source {
+            reader,
+            metadata,
+            is_offer_due: true,
+            requests: BTreeMap::new(),
+        });
+        Ok(None)
+    }
+
+    /// Ends the attempts if the follower has acknowledged the snapshot.
+    pub(in crate::node) fn record_response<S: Storage>(
+        &mut self,
+        raft: &Raft<S>,
+        response: &Message,
+    ) {
+        if let Some(progress) = raft.prs().get(self.to)
+            && self.is_active(progress)
+            && !response.reject
+            && response.index >= progress.pending_snapshot.max(progress.matched + 1)
+        {
+            *self = SnapshotSender::new(self.to, self.chunk_bytes);
+        }
+    }
+
+    /// Queues a request, unless it is for another snapshot or for too much data.
+    pub(in crate::node) fn record_request(&mut self, request: &TransferHeader) {
+        if let Some(source) = &mut self.source
+            && request.snapshot == *source.reader.reference()
+            && request.len <= self.chunk_bytes
+        {
+            source.requests.insert(request.offset, request.len);
+            self.idle_ticks = 0;
+        }
+    }
+
+    /// Sends a due offer and the requested chunks.
+    ///
+    /// # Errors
+    /// As [`begin`](Self::begin).
+    pub(in crate::node) fn send<S: Storage>(
+        &mut self,
+        raft: &Raft<S>,
+        send: &mut impl FnMut(Message, Option<TransferHeader>),
+    ) -> Result<()> {
+        // After an error, the source is not put back.
+        let Some(mut source) = self.source.take() else {
+            return Ok(());
+        };
+        let snapshot = source.reader.reference().clone();
+        let header = |step, offset, len| TransferHeader {
+            step,
+            snapshot: snapshot.clone(),
+            offset,
+            len,
+        };
+
+        if std::mem::take(&mut source.is_offer_due) {
+            let mut offer = transfer_message(raft, self.to);
+            offer.mut_snapshot().set_metadata(source.metadata.clone());
+            send(
+                offer,
+                Some(header(TransferStep::Offer, 0, self.chunk_bytes)),
+            );
+        }
+
+        while let Some((offset, len)) = source.requests.pop_first() {
+            let mut chunk = transfer_message(raft, self.to);
+            chunk.mut_snapshot().data = source.reader.read_range(offset, len)?.into();
+            send(chunk, Some(header(TransferStep::Chunk, offset, len)));
+            self.has_sent_all |= offset + len == snapshot.data_bytes;
+        }
+
+        self.source = Some(source);
+        Ok(())
+    }
+
+    /// Repeats or withdraws the offer, or else counts the pause before the next attempt.
+    /// `silent_ticks` is the time since the follower's last message.
+    pub(in crate::node) fn tick<S: Storage>(
+        &mut self,
+        raw: &mut RawNode<S>,
+        follower: Report,
+        silent_ticks: usize,
+    ) {
+        let raft = &raw.raft;
+        let progress = raft.prs().get(self.to);
+        if progress.is_none_or(|progress| progress.state != ProgressState::Snapshot) {
+            self.source = None;
+            return;
+        }
+
+        self.idle_ticks += 1;
+        let election_ticks = raft.election_timeout();
+        let pause = (2 * self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
+        let is_pause_over = self.idle_ticks >= pause * election_ticks;
+
+        // A follower with a full disk would only drop the snapshot again.
+        let has_space = follower.space > SpaceFor::Votes;
+
+        if let Some(source) = &mut self.source {
+            let is_gone = silent_ticks >= SILENT_ELECTIONS_MAX * election_ticks;
+            let is_outdated = source.metadata.index + 1 < raft.raft_log.first_index();
+            if is_gone || follower.is_plain || (is_outdated && is_pause_over) {
+                self.source = None;
+            } else if has_space && self.idle_ticks.is_multiple_of(election_ticks) {
+                source.is_offer_due = true;
+            }
+        } else if has_space && is_pause_over {
+            self.pause = pause;
+
+            // Report a success, although the snapshot may be lost. The next probe then asks for the
+            // snapshot's index, and a new attempt begins only if the follower rejects it.
+            raw.report_snapshot(self.to, SnapshotStatus::Finish);
+        }
+    }
+}
