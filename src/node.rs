@@ -17,6 +17,7 @@ mod fuse;
 pub(crate) mod guards;
 mod identity;
 mod inbox;
+mod job;
 pub(crate) mod logger;
 pub(crate) mod machine;
 mod options;
@@ -60,7 +61,7 @@ use crate::storage::RaftMachineStorage;
 
 pub use self::context::Context;
 pub use self::envelope::Envelope;
-pub use self::machine::{DataLocation, MachineResult, StateMachine};
+pub use self::machine::{DataLocation, FrozenState, MachineResult, StateMachine};
 pub use self::options::NodeConfig;
 pub use self::requests::{Outcome, RequestId};
 pub use self::status::{FollowerStatus, Role, Status};
@@ -69,7 +70,7 @@ pub use self::tester::MachineTester;
 /// One member of a Raft group: a [`RawNode`], its storage and a [`StateMachine`].
 ///
 /// The node meets all [obligations of the caller](crate#obligations-of-the-caller). It has no
-/// threads, clock or sockets. Pass it [ticks](Self::tick), [messages](Self::step) and
+/// clock or sockets. Pass it [ticks](Self::tick), [messages](Self::step) and
 /// [proposals](Self::propose), and then call [`handle_readies`](Self::handle_readies), which acts
 /// on them. The [crate's example](crate#example-with-a-durablenode) shows these calls.
 ///
@@ -79,7 +80,8 @@ pub use self::tester::MachineTester;
 ///
 /// The transport may lose, repeat and reorder messages. No message exceeds
 /// [`NodeConfig::envelope_bytes_max`], because a large snapshot travels in chunks. The node does
-/// nothing else while it creates or restores a snapshot.
+/// nothing else while it restores a snapshot. The same holds while it creates one, unless the
+/// machine can [freeze](StateMachine::freeze) its state for another thread.
 ///
 /// The node compacts early enough to leave disk space for a copy of its state. If the disk fills
 /// all the same, it refuses proposals and drops entries and snapshots, but still votes, and
@@ -333,6 +335,18 @@ impl<M: StateMachine> DurableNode<M> {
 
         self.fixed_election_timeout = Some(ticks);
         Ok(())
+    }
+
+    /// Waits until a [frozen](StateMachine::freeze) state is written, and stores its snapshot.
+    /// Returns at once if there is none.
+    ///
+    /// The call is optional, because [`handle_readies`](Self::handle_readies) collects a finished
+    /// snapshot. A test makes it so that its run does not depend on the speed of a thread.
+    ///
+    /// # Errors
+    /// As `handle_readies`.
+    pub fn wait_for_snapshot(&mut self) -> Result<()> {
+        self.guarded(|node| node.state.wait_for_job().map_err(fuse::into_fatal))
     }
 
     /// Writes, sends and applies the results of all inputs, and returns the requests that have

@@ -5,10 +5,10 @@ use std::thread::{Builder, JoinHandle, current};
 use crate::error::{Error, Reason, Result};
 
 /// Starts a thread that the system shows under `name`.
-pub(crate) fn spawn(
+pub(crate) fn spawn<T: Send + 'static>(
     name: &'static str,
-    run: impl FnOnce() + Send + 'static,
-) -> Result<JoinHandle<()>> {
+    run: impl FnOnce() -> T + Send + 'static,
+) -> Result<JoinHandle<T>> {
     let started = Builder::new().name(name.to_owned()).spawn(run);
     started.map_err(|source| Error(Reason::Thread { name, source }))
 }

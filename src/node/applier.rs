@@ -13,9 +13,9 @@
 use raft::eraftpb::{ConfState, Entry, EntryType, SnapshotMetadata};
 
 use super::context::{Context, WriteMode};
-use super::machine::{self, DataLocation, StateMachine};
+use super::machine::{self, DataLocation, FrozenState, StateMachine};
 use super::retention::StateSize;
-use super::streams::{read_snapshot, write_snapshot};
+use super::streams::{Attempt, read_snapshot, write_snapshot};
 use crate::error::{Error, Result};
 use crate::log::batch::IncomingSnapshot;
 use crate::storage::{Batch, RaftMachineStorage};
@@ -36,8 +36,6 @@ pub(super) struct Applier<M> {
     /// ahead of the applied index of raft-rs.
     pub index: u64,
     pub size: StateSize,
-    /// The bytes that the machine wrote in its last attempt at a snapshot, even if that failed.
-    pub encoded_bytes: u64,
 }
 
 impl<M: StateMachine> Applier<M> {
@@ -68,7 +66,6 @@ impl<M: StateMachine> Applier<M> {
             location,
             index,
             size,
-            encoded_bytes: 0,
         })
     }
 
@@ -191,60 +188,58 @@ impl<M: StateMachine> Applier<M> {
 
     /// Encodes the state as a snapshot that is not stored yet.
     pub(super) fn stage_snapshot(
-        &mut self,
+        &self,
         storage: &RaftMachineStorage,
-        index: u64,
-        term: u64,
-        members: &ConfState,
+        metadata: &SnapshotMetadata,
+        attempt: &Attempt,
     ) -> Result<IncomingSnapshot> {
-        let mut metadata = SnapshotMetadata::default();
-        metadata.index = index;
-        metadata.term = term;
-        metadata.set_conf_state(members.clone());
-
         let reader = storage.store().database();
-        let context = Context::new(storage, &reader, WriteMode::Refused, index);
-        self.encoded_bytes = 0;
-        write_snapshot(storage, &metadata, &mut self.encoded_bytes, |out| {
+        let context = Context::new(storage, &reader, WriteMode::Refused, metadata.index);
+        write_snapshot(storage, metadata, attempt, |out| {
             machine::snapshot(&self.machine, out, &context)
         })
     }
 
-    /// Stores a snapshot at the index of the data, which also raises the stored applied index.
-    pub(super) fn create_snapshot(
+    /// Freezes the state, if the machine can do that.
+    pub(super) fn freeze(&mut self, storage: &RaftMachineStorage) -> Result<Option<FrozenState>> {
+        let reader = storage.store().database();
+        let context = Context::new(storage, &reader, WriteMode::Refused, self.index);
+        machine::freeze(&mut self.machine, &context)
+    }
+
+    /// Stores a snapshot of this machine. That raises the stored applied index to the snapshot's,
+    /// unless it is higher already.
+    pub(super) fn store_snapshot(
         &mut self,
         storage: &RaftMachineStorage,
-        members: &ConfState,
+        snapshot: IncomingSnapshot,
     ) -> Result<()> {
-        let term = storage.term_at(self.index)?;
-        let snapshot = self.stage_snapshot(storage, self.index, term, members)?;
-
+        let index = snapshot.record.index;
         if self.is_in_store() {
             // The data already contains this snapshot. Record that first, or a restart would take
             // the snapshot for the sign of an interrupted restore (invariant 2).
-            mark_restored(storage, self.index).write_unsynced()?;
+            mark_restored(storage, index).write_unsynced()?;
         }
         storage.store_own(snapshot)?;
         self.size.bytes = storage.snapshot_bytes();
 
         log::debug!(
-            "group {}: took a snapshot of the machine at index {} ({} bytes)",
+            "group {}: took a snapshot of the machine at index {index} ({} bytes)",
             storage.group_id(),
-            self.index,
             self.size.bytes
         );
         Ok(())
     }
 
     /// Raises the stored applied index to that of the data, so that a restart needs no earlier
-    /// entry.
+    /// entry. Returns `false` if only a snapshot can do that.
     pub(super) fn record_applied(
         &mut self,
         storage: &RaftMachineStorage,
         members: &ConfState,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         if storage.applied_index() == self.index {
-            return Ok(());
+            return Ok(true);
         }
 
         // External data that the machine can sync needs no snapshot to survive a crash.
@@ -253,11 +248,18 @@ impl<M: StateMachine> Applier<M> {
         self.size.compaction_needs_snapshot = !is_synced;
 
         if is_synced {
-            storage.set_applied_and_conf_state(self.index, members)
-        } else {
-            self.create_snapshot(storage, members)
+            storage.set_applied_and_conf_state(self.index, members)?;
         }
+        Ok(is_synced)
     }
+}
+
+pub(super) fn snapshot_metadata(index: u64, term: u64, members: &ConfState) -> SnapshotMetadata {
+    let mut metadata = SnapshotMetadata::default();
+    metadata.index = index;
+    metadata.term = term;
+    metadata.set_conf_state(members.clone());
+    metadata
 }
 
 pub(super) fn is_conf_change(entry: &Entry) -> bool {

@@ -9,10 +9,14 @@ use crate::error::{Error, Reason, Result};
 /// such as those of a disk. The refusal of an invalid command belongs in the machine's output.
 pub type MachineResult<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
+/// A function that writes the state from the time of a [`freeze`](StateMachine::freeze).
+pub type FrozenState = Box<dyn FnOnce(&mut dyn Write) -> MachineResult<()> + Send>;
+
 /// The replicated state of an application on a [`DurableNode`](super::DurableNode).
 ///
 /// The three required methods are enough for a machine in memory. If its data is durable, also
-/// implement [`location`](Self::location), which avoids most snapshots and restores.
+/// implement [`location`](Self::location), which avoids most snapshots and restores. If it is
+/// large, implement [`freeze`](Self::freeze), so that a snapshot does not pause the node.
 /// [`MachineTester`](super::MachineTester) calls a machine without a node.
 pub trait StateMachine {
     /// The result of a command, for its proposer.
@@ -24,6 +28,20 @@ pub trait StateMachine {
     /// Writes the whole state to `out`, which is buffered. Return the errors of `out`: after that
     /// of a full disk, the node continues and asks again later.
     fn snapshot(&self, out: &mut dyn Write, context: &Context<'_>) -> MachineResult<()>;
+
+    /// Returns a function that writes the current state as [`snapshot`](Self::snapshot) would, even
+    /// after further commands. After `None`, which is the default, the node calls `snapshot`.
+    ///
+    /// The node waits for this call, so it should share the data instead of copying it. The function
+    /// then runs on another thread while the node goes on. At most one runs at a time, and its
+    /// error or panic has the same effect as one in `snapshot`.
+    ///
+    /// If the node is dropped or receives a newer snapshot, the function's writes fail, and its
+    /// result is ignored. The drop waits until the function has returned.
+    fn freeze(&mut self, context: &Context<'_>) -> MachineResult<Option<FrozenState>> {
+        let _ = context;
+        Ok(None)
+    }
 
     /// Replaces the whole state by a [`snapshot`](Self::snapshot) of this or another node.
     /// `snapshot` is buffered, and ends with the state.
@@ -97,6 +115,18 @@ pub(super) fn snapshot(
 ) -> Result<()> {
     let result = machine.snapshot(out, context);
     into_node_result(result, "create a snapshot", context.index())
+}
+
+pub(super) fn freeze(
+    machine: &mut impl StateMachine,
+    context: &Context<'_>,
+) -> Result<Option<FrozenState>> {
+    into_node_result(machine.freeze(context), "freeze its state", context.index())
+}
+
+/// Writes the state that was frozen at `index`.
+pub(super) fn write_frozen(state: FrozenState, out: &mut dyn Write, index: u64) -> Result<()> {
+    into_node_result(state(out), "create a snapshot", index)
 }
 
 /// Restores a snapshot. A failed write of the context takes precedence over the machine's result.

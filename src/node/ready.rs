@@ -2,7 +2,8 @@
 //!
 //! Ticks, messages and proposals leave their work in raft-rs. `DurableNode::handle_readies` then
 //! does that work in three phases:
-//! 1. The node measures its free disk space, which it reports in each message.
+//! 1. The node stores the snapshot of a finished job, and measures its free disk space, which it
+//!    reports in each message.
 //! 2. It handles Readies until raft-rs has none. `prepare_ready` passes the postponed work to
 //!    raft-rs, and `handle_ready` writes, sends and applies the result.
 //! 3. It continues the transfers of snapshots, ends the finished handovers, and creates a snapshot
@@ -31,6 +32,7 @@ impl<M: StateMachine> DurableNode<M> {
         &mut self,
         transport: &mut impl FnMut(Envelope),
     ) -> Result<()> {
+        self.state.collect_job()?;
         self.space.measure(&self.raw.raft, &mut self.state)?;
 
         let group = self.storage().group_id();

@@ -12,7 +12,7 @@ const PAUSE_GROWTH: usize = 4;
 
 /// A lack of disk space for a snapshot, and the pause before the next attempt.
 ///
-/// Creating or sending a snapshot blocks the leader, so a refused snapshot is not tried again at
+/// Creating or sending a snapshot is expensive, so a refused snapshot is not tried again at
 /// once. The pause ends when enough space is free. It also ends after a time that grows with each
 /// refusal, because the state may have shrunk enough to fit.
 #[derive(Default)]

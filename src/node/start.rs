@@ -16,7 +16,7 @@ use raft::RawNode;
 use raft::eraftpb::{ConfState, Entry, HardState};
 
 use super::DurableNode;
-use super::applier::{Applier, is_conf_change};
+use super::applier::{Applier, is_conf_change, snapshot_metadata};
 use super::changes::Departure;
 use super::events;
 use super::followers::Followers;
@@ -31,6 +31,7 @@ use super::requests::Requests;
 use super::space::NodeSpace;
 use super::stall::Stall;
 use super::state::AppliedState;
+use super::streams::Attempt;
 use super::transfer::receiver::SnapshotReceiver;
 use super::votes::{BOOTSTRAP_INDEX, FirstCatchUp};
 use crate::error::{Error, Reason, Result};
@@ -72,9 +73,9 @@ impl<M: StateMachine> DurableNode<M> {
 
         let mut members = ConfState::from((voters.to_vec(), []));
         members.voters.sort_unstable();
-        let mut applier = Applier::new(machine, &storage)?;
-        let snapshot =
-            applier.stage_snapshot(&storage, BOOTSTRAP_INDEX, BOOTSTRAP_TERM, &members)?;
+        let applier = Applier::new(machine, &storage)?;
+        let metadata = snapshot_metadata(BOOTSTRAP_INDEX, BOOTSTRAP_TERM, &members);
+        let snapshot = applier.stage_snapshot(&storage, &metadata, &Attempt::default())?;
 
         // Initial members get the same origin if their states and voters are the same. The origin
         // must not be 0, which means "unknown".
@@ -177,7 +178,7 @@ impl<M: StateMachine> DurableNode<M> {
                 state.apply(run, |_, _| {})?;
             }
         }
-        state.applier.record_applied(&storage, &state.members)?;
+        state.make_durable()?;
         log::warn!(
             "node {} forms the new cluster {:?}",
             identity.node,

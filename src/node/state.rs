@@ -4,21 +4,26 @@
 //! index, which may take a snapshot. The node compacts when the log exceeds the limits of
 //! [`LogRetention`], when a later snapshot might not fit on the disk, and when a write lacks space.
 //!
+//! If the machine can freeze its state, a [`SnapshotJob`] writes the snapshot, and the compaction is
+//! completed once that snapshot is stored.
+//!
 //! A snapshot that does not fit never stops the node. The node postpones it (see [`Shortage`]), and
 //! meanwhile deletes only the entries up to the applied index that is already stored.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raft::eraftpb::{ConfState, Entry};
+use raft::eraftpb::{ConfState, Entry, SnapshotMetadata};
 
-use super::applier::Applier;
+use super::applier::{Applier, snapshot_metadata};
+use super::job::SnapshotJob;
 use super::machine::StateMachine;
 use super::options::NodeConfig;
 use super::retention::{LogRetention, RUNS_PER_FLOOR};
 use super::shortage::Shortage;
+use super::streams::Attempt;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::batch::entries_len;
+use crate::log::batch::{IncomingSnapshot, entries_len};
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::{RaftMachineStorage, SnapshotRequest};
 
@@ -27,8 +32,10 @@ const SPACE_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 
 /// The machine and the configuration that result from the entries up to `index`.
 ///
-/// Invariant: the stored configuration is the one at the stored applied index, and a restart can
-/// bring the machine to that index.
+/// Invariants:
+/// 1. The stored configuration is the one at the stored applied index, and a restart can bring the
+///    machine to that index.
+/// 2. At most one job runs, and no compaction deletes an entry after its index.
 pub(super) struct AppliedState<M> {
     pub storage: RaftMachineStorage,
     pub applier: Applier<M>,
@@ -39,6 +46,9 @@ pub(super) struct AppliedState<M> {
     retention: LogRetention,
     /// Set by the store when a follower needs a newer snapshot, as each new node does.
     needs_snapshot: Arc<AtomicBool>,
+    job: Option<SnapshotJob>,
+    /// Whether a job has ended since the last call of `snapshot_and_compact`.
+    has_job_ended: bool,
     election_ticks: usize,
     /// The shortage of disk space, if any, that has prevented this node's last snapshot.
     pub shortage: Shortage,
@@ -74,6 +84,8 @@ impl<M: StateMachine> AppliedState<M> {
             index: storage.applied_index(),
             retention: measure_log(storage, config)?,
             needs_snapshot,
+            job: None,
+            has_job_ended: false,
             election_ticks: config.raft.election_tick,
             shortage: Shortage::default(),
             bytes_since_compaction: 0,
@@ -111,6 +123,11 @@ impl<M: StateMachine> AppliedState<M> {
 
     /// Continues from a received snapshot, which the store has installed.
     pub(super) fn restore(&mut self) -> Result<()> {
+        // A running job has an older state, which the store would refuse.
+        if let Some(job) = &self.job {
+            job.attempt.cancel();
+        }
+
         self.applier.restore(&self.storage)?;
         self.members = self.storage.conf_state();
         self.index = self.storage.applied_index();
@@ -135,13 +152,22 @@ impl<M: StateMachine> AppliedState<M> {
         // The flag can be cleared even if no snapshot is possible now, because raft-rs repeats its
         // request for as long as a follower needs a snapshot.
         if self.needs_snapshot.swap(false, Ordering::Relaxed) && self.may_snapshot() {
-            let result = self.applier.create_snapshot(&self.storage, &self.members);
-            self.pause_if_full(result)?;
+            self.begin_snapshot()?;
+        }
+
+        let has_job_ended = std::mem::take(&mut self.has_job_ended);
+        if self.job.is_some() && !has_job_ended {
+            return Ok(());
         }
 
         let state_size = self.applier.size;
         if let Some(first_index) = self.retention.due_compaction(state_size, &first_needed) {
-            self.compact(first_index)?;
+            // A job's snapshot lacks the newest commands, but that is no reason for another one.
+            if has_job_ended {
+                self.delete_entries(first_index)?;
+            } else {
+                self.compact(first_index)?;
+            }
         } else if self.may_outgrow_disk() {
             // Halve the log early, but keep the entries that a follower needs. Without them, the
             // follower would need a snapshot, for which the disk has hardly enough space.
@@ -200,12 +226,74 @@ impl<M: StateMachine> AppliedState<M> {
     /// Returns whether the node can create a snapshot now. It cannot while the machine's data is
     /// ahead of the applied entries, because the configuration at that index is unknown.
     fn may_snapshot(&self) -> bool {
-        self.index > 0 && self.applier.index <= self.index && !self.shortage.is_paused()
+        self.index > 0
+            && self.applier.index <= self.index
+            && !self.shortage.is_paused()
+            && self.job.is_none()
     }
 
-    /// Handles the result of an attempt to store the state. A full disk is not an error here, but
-    /// pauses further attempts. A success ends the shortage.
-    fn pause_if_full(&mut self, result: Result<()>) -> Result<()> {
+    fn metadata(&self) -> Result<SnapshotMetadata> {
+        let term = self.storage.term_at(self.index)?;
+        Ok(snapshot_metadata(self.index, term, &self.members))
+    }
+
+    /// Raises the stored applied index to that of the machine, without a job or a postponement.
+    pub(super) fn make_durable(&mut self) -> Result<()> {
+        if self.applier.record_applied(&self.storage, &self.members)? {
+            return Ok(());
+        }
+
+        let snapshot =
+            self.applier
+                .stage_snapshot(&self.storage, &self.metadata()?, &Attempt::default())?;
+        self.applier.store_snapshot(&self.storage, snapshot)
+    }
+
+    /// Starts a job if the machine can freeze its state, and otherwise stores a snapshot at once.
+    fn begin_snapshot(&mut self) -> Result<()> {
+        let metadata = self.metadata()?;
+
+        // The deletion of entry 1 cannot wait for a job; see `snapshot_and_compact`.
+        if self.storage.log_range().start > 1
+            && let Some(state) = self.applier.freeze(&self.storage)?
+        {
+            self.job = Some(SnapshotJob::start(self.storage.clone(), metadata, state)?);
+            return Ok(());
+        }
+
+        let attempt = Attempt::default();
+        let staged = self
+            .applier
+            .stage_snapshot(&self.storage, &metadata, &attempt);
+        self.end_snapshot(staged, &attempt)
+    }
+
+    /// Stores the snapshot of a job that has finished.
+    pub(super) fn collect_job(&mut self) -> Result<()> {
+        if self.job.as_ref().is_some_and(SnapshotJob::is_finished) {
+            self.wait_for_job()?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the running job, if any, and stores its snapshot.
+    pub(super) fn wait_for_job(&mut self) -> Result<()> {
+        let Some(mut job) = self.job.take() else {
+            return Ok(());
+        };
+        let Some(staged) = job.join() else {
+            return Ok(());
+        };
+
+        self.has_job_ended = true;
+        self.end_snapshot(staged, &job.attempt)
+    }
+
+    /// Stores the result of an attempt. A full disk is not an error here, but pauses further
+    /// attempts. A success ends the shortage.
+    fn end_snapshot(&mut self, staged: Result<IncomingSnapshot>, attempt: &Attempt) -> Result<()> {
+        let result =
+            staged.and_then(|snapshot| self.applier.store_snapshot(&self.storage, snapshot));
         match result {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
                 log::warn!(
@@ -215,12 +303,14 @@ impl<M: StateMachine> AppliedState<M> {
 
                 // The attempt may have ended before the machine had written its whole state, whose
                 // size is unknown. Wait for an eighth more space than the attempt has used.
-                let required_bytes = self.applier.encoded_bytes / 8 * 9;
+                let required_bytes = attempt.written_bytes() / 8 * 9;
                 self.shortage.record(required_bytes);
                 Ok(())
             }
             Err(error) => Err(error),
             Ok(()) => {
+                // raft-rs asks again if this snapshot does not serve its follower.
+                self.needs_snapshot.store(false, Ordering::Relaxed);
                 self.shortage = Shortage::default();
                 Ok(())
             }
@@ -236,12 +326,20 @@ impl<M: StateMachine> AppliedState<M> {
         self.bytes_since_compaction = 0;
         self.bytes_at_space_check = 0;
 
-        if self.may_snapshot() && self.storage.applied_index() < self.index {
-            let result = self.applier.record_applied(&self.storage, &self.members);
-            self.pause_if_full(result)?;
+        if self.may_snapshot() && !self.applier.record_applied(&self.storage, &self.members)? {
+            self.begin_snapshot()?;
+        }
+        self.delete_entries(first)
+    }
+
+    /// Deletes the entries before the index `first` that neither a restart nor the snapshot of a
+    /// running job needs. Returns whether the log has become shorter.
+    fn delete_entries(&mut self, first: u64) -> Result<bool> {
+        let mut first = first.min(self.storage.applied_index() + 1);
+        if let Some(job) = &self.job {
+            first = first.min(job.index + 1);
         }
 
-        let first = first.min(self.storage.applied_index() + 1);
         let is_shorter = first > self.storage.log_range().start;
         if is_shorter {
             log::debug!("the log is compacted to index {first}");

@@ -5,6 +5,7 @@
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use raft::eraftpb::SnapshotMetadata;
 
@@ -14,20 +15,42 @@ use crate::files::snapshot::writer::SnapshotWriter;
 use crate::log::batch::IncomingSnapshot;
 use crate::storage::RaftMachineStorage;
 
+/// The progress of an attempt at a snapshot, which another thread can observe and end.
+#[derive(Default)]
+pub(super) struct Attempt {
+    written_bytes: AtomicU64,
+    is_cancelled: AtomicBool,
+}
+
+impl Attempt {
+    /// Returns the bytes that the machine has written, even if the attempt has failed.
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Makes all further writes fail.
+    pub(super) fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::Relaxed)
+    }
+}
+
 /// Stages the data that `encode` writes as a snapshot, which the caller then has to store.
 ///
 /// Small data stays in memory for the snapshot's record, and larger data goes to a file.
-/// `written_bytes` grows by the size of the data, even if the call fails.
 pub(super) fn write_snapshot(
     storage: &RaftMachineStorage,
     metadata: &SnapshotMetadata,
-    written_bytes: &mut u64,
+    attempt: &Attempt,
     encode: impl FnOnce(&mut dyn Write) -> Result<()>,
 ) -> Result<IncomingSnapshot> {
     let sink = SnapshotSink {
         storage,
         metadata,
-        written_bytes,
+        attempt,
         inline: Vec::new(),
         file: None,
     };
@@ -63,7 +86,7 @@ pub(super) fn read_snapshot(
 struct SnapshotSink<'a> {
     storage: &'a RaftMachineStorage,
     metadata: &'a SnapshotMetadata,
-    written_bytes: &'a mut u64,
+    attempt: &'a Attempt,
     /// The data, until it needs a file.
     inline: Vec<u8>,
     file: Option<SnapshotWriter>,
@@ -71,7 +94,14 @@ struct SnapshotSink<'a> {
 
 impl SnapshotSink<'_> {
     fn add(&mut self, data: &[u8]) -> Result<()> {
-        *self.written_bytes += data.len() as u64;
+        if self.attempt.is_cancelled() {
+            let reason = "the node no longer needs it; return from the function that writes it";
+            return Err(Error::invalid("snapshot", reason));
+        }
+
+        self.attempt
+            .written_bytes
+            .fetch_add(data.len() as u64, Ordering::Relaxed);
         if let Some(file) = &mut self.file {
             return file.add(data);
         }

@@ -80,15 +80,19 @@ impl<M: StateMachine> MachineTester<M> {
         })
     }
 
-    /// Returns a snapshot.
+    /// Returns a snapshot. Like a node, the tester prefers [`StateMachine::freeze`].
     ///
     /// # Errors
     /// As [`apply`](Self::apply).
     pub fn snapshot(&mut self) -> Result<Vec<u8>> {
         let mut out = Vec::new();
-        self.call(WriteMode::Refused, |machine, context| {
-            machine::snapshot(machine, &mut out, context)
-        })?;
+        self.call(
+            WriteMode::Refused,
+            |machine, context| match machine::freeze(machine, context)? {
+                Some(state) => machine::write_frozen(state, &mut out, context.index()),
+                None => machine::snapshot(machine, &mut out, context),
+            },
+        )?;
         Ok(out)
     }
 

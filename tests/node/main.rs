@@ -16,6 +16,7 @@ mod calls;
 mod envelopes;
 mod flow;
 mod handovers;
+mod jobs;
 mod limits;
 mod loads;
 mod machines;

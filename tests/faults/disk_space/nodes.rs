@@ -13,6 +13,7 @@ use crate::common::logging::warnings;
 use crate::disk::Disk;
 use crate::disk_full::{leave_free, run_rounds};
 use crate::harness::counters::Place;
+use crate::harness::network::is_chunk;
 use crate::harness::setup::{KIB, MIB, Setup, is_full_size, scaled};
 use crate::harness::{Cluster, Load, Node, command};
 
@@ -283,8 +284,8 @@ fn restore_that_loses_its_space_stops_the_node_and_is_repeated() {
             cluster.node(1).tick();
             cluster.exchange();
         }
-        // The snapshot file of 400 MiB still fits, but not the restored rows in addition.
-        leave_free(disk, scaled(780 * MIB));
+        // The snapshot file is written, but its 400 MiB of rows no longer fit.
+        leave_free(disk, scaled(380 * MIB));
 
         assert_stopped_by_full_disk(cluster.node(2).handle_readies(drop).unwrap_err());
         assert_refused(cluster.node(2).handle_readies(drop), Failed, "stopped");
@@ -360,6 +361,52 @@ fn leader_without_space_for_a_snapshot_pauses_or_hands_over() {
                 assert_eq!(cluster.count(3), voters - 1);
             },
         );
+    }
+}
+
+/// A job's snapshot is as large as the disk. The node must go on, and pause before the next job.
+#[test]
+fn job_without_space_is_postponed() {
+    run_rounds(
+        "job",
+        || Disk::tmpfs(48 * MIB),
+        |disk, _| {
+            let mut setup = Setup::new(Place::Memory);
+            setup.ballast = |count| count * 48 * MIB;
+            setup.can_freeze = true;
+            let mut cluster = Cluster::empty(setup, None);
+            cluster.member(1).dir = disk.store();
+            cluster.bootstrap(1);
+            cluster.propose(1);
+            cluster.start(2, Node::join).unwrap();
+            cluster.change(AddLearnerNode, 2);
+
+            assert!(cluster.finish_job(1));
+            cluster.wait_seconds(3);
+
+            assert!(cluster.node(1).status().is_disk_full);
+            assert_eq!(cluster.node(1).machine().freezes, 1);
+        },
+    );
+}
+
+/// Another program takes disk space during a transfer, so that either the file or its restore no
+/// longer fits. The node must drop the snapshot without stopping.
+#[test]
+fn transfer_that_loses_its_space_is_repeated() {
+    for free_bytes in [300 * MIB, 780 * MIB] {
+        on_joining_node(2048 * MIB, |cluster, disk| {
+            cluster.lose(is_chunk);
+            cluster.wait_until(|cluster| cluster.take_traffic(2).snapshot_bytes > 0);
+            leave_free(disk, scaled(free_bytes));
+            cluster.lose(|_| false);
+
+            cluster.wait_until(|cluster| cluster.follower(2).is_disk_full);
+            assert_eq!(cluster.count(2), 0);
+
+            disk.make_room(0);
+            wait_until(cluster, "the restore", |cluster| cluster.count(2) == 1);
+        });
     }
 }
 

@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
+use std::sync::mpsc::{Sender, channel};
 
 use raft_rocks::DatabaseReader;
-use raft_rocks::node::{Context, DataLocation, MachineResult, StateMachine};
+use raft_rocks::node::{Context, DataLocation, FrozenState, MachineResult, StateMachine};
+use raft_rocks_testkit::DEADLINE;
 
 pub const FAMILY: &str = "counters";
 pub const BALLAST_FAMILY: &str = "ballast";
@@ -38,6 +40,9 @@ pub enum Place {
     UnsyncedFile,
 }
 
+/// The last act of a job, after it has written the state.
+pub type JobEnd = fn(&mut dyn Write) -> MachineResult<()>;
+
 pub struct Machine {
     place: Place,
     file: PathBuf,
@@ -48,6 +53,11 @@ pub struct Machine {
     /// The ballast in all snapshots since the start.
     pub snapshot_bytes: Cell<u64>,
     pub restores: u32,
+    /// Whether the machine freezes its state. Each job then stays open until the test or the drop
+    /// of the machine ends it, so that runs repeat.
+    pub can_freeze: bool,
+    pub freezes: u32,
+    open_job: Cell<Option<Sender<JobEnd>>>,
     /// The location that the machine reports instead of its true one.
     pub wrong_location: Option<DataLocation>,
     /// Runs before and after each change, with its index.
@@ -66,9 +76,19 @@ impl Machine {
             ballast,
             snapshot_bytes: Cell::new(0),
             restores: 0,
+            can_freeze: false,
+            freezes: 0,
+            open_job: Cell::new(None),
             wrong_location: None,
             on_change: Box::new(drop),
         }
+    }
+
+    /// Lets the open job end, and returns whether there was one.
+    pub fn end_job(&self, end: JobEnd) -> bool {
+        self.open_job
+            .take()
+            .is_some_and(|job| job.send(end).is_ok())
     }
 
     pub fn read(&self, database: &DatabaseReader<'_>) -> Counters {
@@ -121,6 +141,16 @@ impl Machine {
     }
 }
 
+fn write_state(out: &mut dyn Write, counters: &Counters, ballast: u64) -> MachineResult<()> {
+    writeln!(out, "{}", serde_json::to_string(counters)?)?;
+
+    // The ballast consists of spaces, so that a plain node can parse the snapshot as JSON.
+    for _ in 0..ballast / ROW_BYTES {
+        out.write_all(&[b' '; ROW_BYTES as usize])?;
+    }
+    Ok(())
+}
+
 fn decode(count: &[u8]) -> u64 {
     u64::from_be_bytes(count.try_into().unwrap())
 }
@@ -148,15 +178,28 @@ impl StateMachine for Machine {
 
     fn snapshot(&self, out: &mut dyn Write, context: &Context) -> MachineResult<()> {
         let counters = self.read(context.stored()?);
-        writeln!(out, "{}", serde_json::to_string(&counters)?)?;
-
-        // The ballast consists of spaces, so that a plain node can parse the snapshot as JSON.
         let ballast = (self.ballast)(counters.values().sum());
-        for _ in 0..ballast / ROW_BYTES {
-            out.write_all(&[b' '; ROW_BYTES as usize])?;
-        }
+        write_state(out, &counters, ballast)?;
         self.snapshot_bytes.update(|bytes| bytes + ballast);
         Ok(())
+    }
+
+    fn freeze(&mut self, context: &Context) -> MachineResult<Option<FrozenState>> {
+        if !self.can_freeze {
+            return Ok(None);
+        }
+
+        let (job, ends) = channel();
+        assert!(self.open_job.replace(Some(job)).is_none(), "two jobs run");
+        self.freezes += 1;
+
+        let counters = self.read(context.stored()?);
+        let ballast = (self.ballast)(counters.values().sum());
+        Ok(Some(Box::new(move |out| {
+            let written = write_state(out, &counters, ballast);
+            let end = ends.recv_timeout(DEADLINE)?;
+            written.and(end(out))
+        })))
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context) -> MachineResult<()> {

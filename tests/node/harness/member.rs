@@ -92,7 +92,9 @@ impl Member {
     }
 
     pub fn machine(&self) -> Machine {
-        Machine::open(self.setup.place, self.data.clone(), self.setup.ballast)
+        let mut machine = Machine::open(self.setup.place, self.data.clone(), self.setup.ballast);
+        machine.can_freeze = self.setup.can_freeze;
+        machine
     }
 
     /// Returns the configuration of a running node.

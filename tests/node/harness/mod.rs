@@ -336,6 +336,13 @@ impl Cluster {
         panic!("the condition does not hold after two simulated minutes");
     }
 
+    /// Completes the open job of a node, and returns whether there was one.
+    pub fn finish_job(&mut self, id: u64) -> bool {
+        let had_job = self.member(id).running.as_mut().unwrap().finish_job();
+        self.settle();
+        had_job
+    }
+
     /// Returns what the leader knows of node `id`.
     pub fn follower(&mut self, id: u64) -> FollowerStatus {
         let followers = self.node(self.leader().unwrap()).status().followers;

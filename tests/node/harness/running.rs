@@ -55,6 +55,19 @@ impl Running {
         }
     }
 
+    /// Completes the open job of the machine, and returns whether there was one.
+    pub fn finish_job(&mut self) -> bool {
+        let Durable(node, _) = self else {
+            return false;
+        };
+
+        // As in `step`, the next `handle_readies` reports an injected fault again.
+        let had_job = node.machine().end_job(|_| Ok(()));
+        node.wait_for_snapshot()
+            .unwrap_or_else(|e| assert_eq!(e.kind(), ErrorKind::Failed, "{e}"));
+        had_job
+    }
+
     pub fn report_unreachable(&mut self, id: u64) {
         match self {
             Durable(node, _) => node.report_unreachable(id),

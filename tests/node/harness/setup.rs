@@ -38,6 +38,8 @@ pub struct Setup {
     /// Returns the bytes of padding in a snapshot, given the number of applied commands. This
     /// padding simulates a large state.
     pub ballast: fn(u64) -> u64,
+    /// Whether the machines freeze their states. The test then has to end each job.
+    pub can_freeze: bool,
 }
 
 impl Setup {
@@ -47,6 +49,7 @@ impl Setup {
             options: with_families(small_files()),
             config: NodeConfig::new(CLUSTER, 1),
             ballast: |_| 0,
+            can_freeze: false,
         }
     }
 
@@ -75,6 +78,7 @@ impl Setup {
             options,
             config,
             ballast,
+            can_freeze: false,
         }
     }
 }
