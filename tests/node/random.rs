@@ -2,8 +2,9 @@
 //! `RawNode` of `examples/embed_async.rs`.
 //!
 //! Nodes join, leave, are cut off, fill their disks, and stop between any two calls. [`History`]
-//! checks each event. Half of the runs have slow links. After the faults, the group has a bounded time
-//! to commit a command and apply it on all members.
+//! checks each event. Half of the runs have slow links of any kind, and a third limit the size of
+//! messages. Half of the machines freeze their states. After the faults, the group has a bounded
+//! time to commit a command and apply it on all members.
 //!
 //! `RAFT_ROCKS_CLUSTER_SEEDS` is the number of runs, and `RAFT_ROCKS_SEED` the seed of the first.
 
@@ -21,7 +22,7 @@ use crate::harness::counters::Place;
 use crate::harness::history::{History, is_change};
 use crate::harness::link::LINK_KINDS;
 use crate::harness::member::Member;
-use crate::harness::network::Links;
+use crate::harness::network::{Links, is_chunk};
 use crate::harness::setup::{KIB, MIB, Setup, with_families};
 use crate::harness::{Cluster, TICK};
 
@@ -38,7 +39,7 @@ const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
 /// The number of different names that `Shared::count` gets. A round of 30 or more seeds must
 /// produce them all.
-const KINDS_OF_EVENTS: usize = 17;
+const KINDS_OF_EVENTS: usize = 19;
 
 /// A cluster with its faults. Removed nodes keep running.
 struct Run {
@@ -50,7 +51,8 @@ struct Run {
     long_len: usize,
 }
 
-fn random_setup(seed: u64, rng: &mut Rng) -> Setup {
+/// Draws the options for a run whose longest command has `long_len` bytes.
+fn random_setup(seed: u64, long_len: usize, rng: &mut Rng) -> Setup {
     let mut setup = Setup::new(Place::Memory);
 
     // Only one seed in 50 has the default sizes, because they make each open several times slower.
@@ -61,7 +63,11 @@ fn random_setup(seed: u64, rng: &mut Rng) -> Setup {
         setup.ballast = |_| 96 * KIB;
     }
 
+    // A snapshot with the longest command has about six chunks, and that command just fits.
     let config = &mut setup.config;
+    config.raft.max_size_per_msg = ((setup.ballast)(0) + long_len as u64) / 5;
+    config.envelope_bytes_max = (long_len as u64 + 256).max(16 * KIB);
+
     config.raft.election_tick = ELECTION_TICKS;
     config.kept_entries = rng.choice([Some(0), Some(2), Some(8), None]).unwrap();
     config.kept_bytes = rng.choice([0, 0, 200, config.kept_bytes]).unwrap();
@@ -83,12 +89,16 @@ impl Run {
         let mut rng = Rng::with_seed(seed);
         let initial_members = Vec::from_iter(1..=rng.choice([1, 2, 3, 3, 3]).unwrap());
         let history = History::new(&initial_members);
-        let cluster = Cluster::empty(random_setup(seed, &mut rng), Some(history));
+        let long_len = rng.choice([100, 100, 5_000, 70_000]).unwrap();
+        let cluster = Cluster::empty(random_setup(seed, long_len, &mut rng), Some(history));
         if rng.bool() {
             cluster.network().links = slow_links(&mut rng);
         }
+        if rng.u8(..3) == 0 {
+            cluster.network().links.message_bytes_max =
+                Some(cluster.setup.config.envelope_bytes_max);
+        }
 
-        let long_len = rng.choice([100, 100, 5_000, 70_000]).unwrap();
         let mut run = Run {
             cluster,
             rng,
@@ -230,6 +240,7 @@ impl Run {
         // Aim additional stops at snapshots and appends. A stop at a random time mostly interrupts
         // only a heartbeat.
         let has_snapshot = received.iter().any(Envelope::is_snapshot);
+        let has_chunk = received.iter().any(is_chunk);
         let has_append = received
             .iter()
             .any(|m| m.message().get_msg_type() == MessageType::MsgAppend);
@@ -243,7 +254,9 @@ impl Run {
         };
 
         let member = self.cluster.members.get_mut(&id).unwrap();
-        if has_snapshot {
+        if has_chunk {
+            self.cluster.shared.count("chunks");
+        } else if has_snapshot {
             self.cluster.shared.count("snapshots");
         }
         if stops {
@@ -280,6 +293,24 @@ impl Run {
             self.cluster.network().now += TICK / turns.len() as u32;
             self.deliver(*id);
         }
+    }
+
+    /// Checks that no message was too large, and that few were repeated. A single unlucky message
+    /// can dominate a short run, so the bound allows for a few more copies of the largest state.
+    fn check_traffic(&self) {
+        for traffic in self.cluster.network().traffic.values() {
+            assert_eq!(traffic.oversized, 0);
+        }
+
+        let payload = self.cluster.shared.payload.borrow();
+        let state_bytes = (self.cluster.setup.ballast)(0) + self.long_len as u64;
+        let bytes_max = 3 * payload.distinct_bytes + 4 * state_bytes;
+        assert!(
+            payload.sent_bytes <= bytes_max,
+            "{} bytes were sent for {}",
+            payload.sent_bytes,
+            payload.distinct_bytes
+        );
     }
 
     /// Ends the faults, and waits until every member has applied a new command and ended its
@@ -346,6 +377,7 @@ fn run(seed: u64) -> (BTreeMap<&'static str, u64>, usize) {
         run.tick();
     }
     let ticks = run.recover();
+    run.check_traffic();
 
     let shared = &run.cluster.shared;
     for entry in shared.history().entries.values() {

@@ -16,7 +16,7 @@ use raft_rocks_testkit::fail_wal_writes;
 use super::counters::{Machine, PLACES};
 use super::embed_async::{self, Result};
 use super::history::History;
-use super::network::Network;
+use super::network::{Network, Payload};
 use super::probe::Probe;
 use super::running::Running;
 use super::setup::Setup;
@@ -27,6 +27,8 @@ use crate::common::{copy_live, wal_files};
 pub struct Shared {
     pub history: Option<Rc<RefCell<History>>>,
     pub network: RefCell<Network>,
+    /// The entries and snapshots that the `DurableNode`s of a random run have sent.
+    pub payload: RefCell<Payload>,
     /// The outcomes of a cluster without a history.
     pub outcomes: RefCell<BTreeMap<RequestId, Outcome<(u64, u64)>>>,
     /// How often each kind of event has happened in a random run.
@@ -122,13 +124,22 @@ impl Member {
         }
         let storage = create();
 
-        self.is_plain = rng.u8(..4) == 0;
+        // A plain node sends and needs whole snapshots, which a limit of the links would drop.
+        let has_limit = self
+            .shared
+            .network
+            .borrow()
+            .links
+            .message_bytes_max
+            .is_some();
+        self.is_plain = rng.u8(..4) == 0 && !has_limit;
         if self.is_plain
             && let Some(voters) = initial_members
         {
             storage.bootstrap((voters.to_vec(), vec![]), b"{}").unwrap();
         }
         self.initial_members = initial_members.map(Vec::from);
+        self.setup.can_freeze = rng.bool();
         self.setup.place = rng.choice(PLACES).unwrap();
         self.probe = Some(Probe::new(storage, self.shared.history.clone()));
         self.rng = rng;
@@ -147,7 +158,11 @@ impl Member {
 
         // Each start draws new limits, so that messages and Readies have one entry or many.
         let mut config = self.config();
-        config.raft.max_size_per_msg = self.rng.choice([0, 100_000]).unwrap();
+        let chunk_bytes = config.raft.max_size_per_msg;
+        config.raft.max_size_per_msg = self
+            .rng
+            .choice([0, chunk_bytes, chunk_bytes, 100_000])
+            .unwrap();
         config.raft.max_committed_size_per_ready = self.rng.choice([1, u64::MAX]).unwrap();
         config.in_flight_bytes = self.rng.choice([0, 500, config.in_flight_bytes]).unwrap();
 
@@ -209,6 +224,15 @@ impl Member {
         // raft-rs draws its election timeout without a seed. Draw it here, so that runs repeat.
         let ticks = self.setup.config.raft.election_tick;
         let timeout = self.rng.usize(ticks..2 * ticks);
+
+        // A job lasts three ticks on average.
+        if self.rng.u8(..3) == 0 && self.running.as_mut().is_some_and(Running::finish_job) {
+            self.shared.count("jobs");
+            // Note the sync of the snapshot before any later write.
+            self.probe.as_ref().unwrap().synced();
+            self.handle_readies(0);
+        }
+
         self.input(|node| {
             node.set_election_timeout(timeout);
             node.tick();
@@ -230,6 +254,9 @@ impl Member {
                 history
                     .borrow_mut()
                     .on_sent(self.id, envelope.message(), &probe.storage);
+            }
+            if shared.history.is_some() && !self.is_plain {
+                shared.payload.borrow_mut().record(&envelope);
             }
             shared.network.borrow_mut().send(self.id, envelope);
         };

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use raft::eraftpb::MessageType;
 use raft_rocks::node::Envelope;
 
 use super::link::{Link, LinkKind};
@@ -42,6 +43,40 @@ pub struct Traffic {
     /// The number of messages that have exceeded the limit of the link.
     pub oversized: u64,
     pub peak_queue_bytes: u64,
+}
+
+/// The bytes of commands and snapshots in messages, with and without repetitions.
+#[derive(Default)]
+pub struct Payload {
+    pub sent_bytes: u64,
+    pub distinct_bytes: u64,
+    /// The names of the entries, chunks and whole snapshots, with their receiver and term.
+    known: BTreeSet<(u64, u64, String)>,
+}
+
+impl Payload {
+    pub fn record(&mut self, envelope: &Envelope) {
+        let message = envelope.message();
+        let mut add = |name: String, len: usize| {
+            self.sent_bytes += len as u64;
+            if self.known.insert((message.to, message.term, name)) {
+                self.distinct_bytes += len as u64;
+            }
+        };
+
+        if envelope.is_snapshot() {
+            // The text of a chunk's envelope names its snapshot and range.
+            let snapshot = message.get_snapshot();
+            add(
+                format!("{envelope:?} {}", snapshot.get_metadata().index),
+                snapshot.data.len(),
+            );
+        } else if message.get_msg_type() == MessageType::MsgAppend {
+            for entry in &message.entries {
+                add(entry.index.to_string(), entry.data.len());
+            }
+        }
+    }
 }
 
 /// Returns whether an envelope has a part of a snapshot's data, which travels without metadata.
