@@ -4,14 +4,16 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::env;
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::net::{TcpListener, TcpStream, ToSocketAddrs};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use raft_rocks::node::{
-    Context, DurableNode, Envelope, MachineResult, NodeConfig, Outcome, RequestId, StateMachine,
+    Context, DurableNode, Envelope, FrozenState, MachineResult, NodeConfig, Outcome, RequestId,
+    StateMachine,
 };
 use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
@@ -19,8 +21,19 @@ use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 /// Maps each key to a list of values. The command `KEY VALUE` appends to a list.
-#[derive(Default)]
-struct Map(BTreeMap<String, Vec<String>>);
+#[derive(Clone, Default)]
+struct Map(BTreeMap<String, Vec<Arc<str>>>);
+
+impl Map {
+    fn write(&self, out: &mut dyn Write) -> MachineResult<()> {
+        for (key, list) in &self.0 {
+            for value in list {
+                serde_json::to_writer(&mut *out, &(key, value.as_ref()))?;
+            }
+        }
+        Ok(())
+    }
+}
 
 impl StateMachine for Map {
     /// The new length of the list.
@@ -30,18 +43,28 @@ impl StateMachine for Map {
         let command = String::from_utf8_lossy(command);
         let (key, value) = command.split_once(' ').unwrap_or((&command, ""));
         let list = self.0.entry(key.to_owned()).or_default();
-        list.push(value.to_owned());
+        list.push(value.into());
         Ok(list.len())
     }
 
     fn snapshot(&self, out: &mut dyn Write, _: &Context) -> MachineResult<()> {
-        Ok(serde_json::to_writer(out, &self.0)?)
+        self.write(out)
+    }
+
+    fn freeze(&mut self, _: &Context) -> MachineResult<Option<FrozenState>> {
+        // The clone shares the values.
+        let frozen = self.clone();
+        Ok(Some(Box::new(move |out| frozen.write(out))))
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read, _: &mut Context) -> MachineResult<()> {
-        // Free the old state first. serde_json reads single bytes, fastest from a `BufReader`.
         self.0.clear();
-        self.0 = serde_json::from_reader(BufReader::new(snapshot))?;
+
+        // serde_json reads single bytes, fastest from a `BufReader`.
+        for pair in serde_json::Deserializer::from_reader(BufReader::new(snapshot)).into_iter() {
+            let (key, value): (String, String) = pair?;
+            self.0.entry(key).or_default().push(value.into());
+        }
         Ok(())
     }
 }
@@ -51,12 +74,12 @@ fn main() -> Result<()> {
     let usage = "arguments: bootstrap|join|restart ID, or recover ID [BACKUP]";
     let start = env::args().nth(1).ok_or(usage)?;
     let id = env::args().nth(2).ok_or(usage)?.parse()?;
-    let inputs = listen(id)?;
+    let config = NodeConfig::new(env::var("CLUSTER").unwrap_or("map".into()), id);
+    let inputs = listen(id, config.envelope_bytes_max)?;
 
     let dir = format!("data/node-{id}");
     let create = || RaftMachineStorage::create(&dir, StoreOptions::default());
     let open = || RaftMachineStorage::open(&dir, StoreOptions::default());
-    let config = NodeConfig::new(env::var("CLUSTER").unwrap_or("map".into()), id);
     let node = match start.as_str() {
         "bootstrap" => DurableNode::bootstrap(create()?, config, Map::default(), &[1, 2, 3])?,
         "join" => DurableNode::join(create()?, config, Map::default())?,
@@ -218,8 +241,7 @@ impl Server {
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time without progress after which a connection ends.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
-/// The size of the largest message. A snapshot is one message, so this also limits the state.
-const MESSAGE_LEN_MAX: u32 = 1 << 30;
+const BUFFER_LEN: usize = 64 << 10;
 
 /// Returns a node's address. For node 1, that is the variable `NODE_1`, or else local port 7001.
 fn address(id: u64) -> String {
@@ -243,41 +265,48 @@ fn link(&id: &u64) -> SyncSender<Envelope> {
 /// Sends messages on a new connection. Closes an idle connection before the peer's read times out.
 fn send(id: u64, first: Envelope, later: &Receiver<Envelope>) -> Result<()> {
     let address = address(id).to_socket_addrs()?.next().ok_or("no address")?;
-    let mut stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
+    let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
     stream.set_nodelay(true)?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
+    let mut stream = BufWriter::with_capacity(BUFFER_LEN, stream);
 
     let mut next = Some(first);
     while let Some(envelope) = next {
         let data = envelope.to_bytes()?;
-        drop(envelope);
         stream.write_all(&u32::try_from(data.len())?.to_be_bytes())?;
         stream.write_all(&data)?;
-        next = later.recv_timeout(IO_TIMEOUT / 2).ok();
+
+        // Queued messages share a system call, but no message waits for a later one.
+        next = later.try_recv().ok();
+        if next.is_none() {
+            stream.flush()?;
+            next = later.recv_timeout(IO_TIMEOUT / 2).ok();
+        }
     }
     Ok(())
 }
 
 /// Reads the messages of one connection, each prefixed with its length, and queues them as inputs.
-fn receive(mut stream: TcpStream, inputs: &SyncSender<Input>) -> Result<()> {
+fn receive(stream: TcpStream, len_max: u64, inputs: &SyncSender<Input>) -> Result<()> {
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    let mut stream = BufReader::with_capacity(BUFFER_LEN, stream);
+
     let mut prefix = [0; 4];
     while stream.read_exact(&mut prefix).is_ok() {
         let len = u32::from_be_bytes(prefix);
-        if len > MESSAGE_LEN_MAX {
-            return Err(format!("a message of {len} bytes exceeds MESSAGE_LEN_MAX").into());
+        if u64::from(len) > len_max {
+            return Err(format!("a message of {len} bytes exceeds envelope_bytes_max").into());
         }
 
-        // The buffer grows with the bytes that arrive, whatever the prefix claims.
-        let mut data = Vec::new();
-        (&stream).take(len.into()).read_to_end(&mut data)?;
+        let mut data = vec![0; len as usize];
+        stream.read_exact(&mut data)?;
         inputs.send(Input::Message(Box::new(Envelope::from_bytes(&data)?)))?;
     }
     Ok(())
 }
 
 /// Starts the threads that read the terminal and the connections of peers.
-fn listen(id: u64) -> Result<Receiver<Input>> {
+fn listen(id: u64, len_max: u64) -> Result<Receiver<Input>> {
     let listener = TcpListener::bind(address(id))?;
     let (sender, inputs) = sync_channel(QUEUE_LEN);
 
@@ -291,7 +320,9 @@ fn listen(id: u64) -> Result<Receiver<Input>> {
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let sender = sender.clone();
-            thread::spawn(move || receive(stream, &sender).unwrap_or_else(|e| eprintln!("{e}")));
+            thread::spawn(move || {
+                receive(stream, len_max, &sender).unwrap_or_else(|e| eprintln!("{e}"));
+            });
         }
     });
     Ok(inputs)
