@@ -8,6 +8,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::envelope::{Envelope, Report, TransferHeader, TransferStep};
 use super::machine::StateMachine;
+use super::reorder::skip_committed;
 use super::transfer::receiver;
 use super::{DurableNode, guards, space, votes};
 use crate::error::{ErrorKind, Result};
@@ -153,6 +154,7 @@ impl<M: StateMachine> DurableNode<M> {
             MessageType::MsgAppend if message.index > raft.raft_log.last_index() => {
                 self.early_appends.insert(message.clone());
             }
+            MessageType::MsgAppend => skip_committed(&mut message, raft.raft_log.committed),
             MessageType::MsgHeartbeat => self.space.leader_space = sender.space,
             _ => {}
         }

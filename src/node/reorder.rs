@@ -56,6 +56,19 @@ impl EarlyAppends {
     }
 }
 
+/// Removes the entries up to `commit_index` from an append that also has later ones.
+///
+/// raft-rs 0.7 ignores a whole append that begins before its commit index
+/// (`Raft::handle_append_entries`). A kept append can move that index into the leader's next batch.
+pub(super) fn skip_committed(append: &mut Message, commit_index: u64) {
+    let count = commit_index.saturating_sub(append.index) as usize;
+    if let Some(([.., last_committed], later)) = append.entries.split_at_checked(count) {
+        append.index = last_committed.index;
+        append.log_term = last_committed.term;
+        append.entries = later.to_vec().into();
+    }
+}
+
 fn entry_bytes(append: &Message) -> u64 {
     entries_len(&append.entries) as u64
 }

@@ -8,7 +8,7 @@ use crate::common::logging::warnings;
 use crate::harness::counters::Place;
 use crate::harness::link::{LINK_KINDS, LinkKind};
 use crate::harness::network::Links;
-use crate::harness::setup::{KIB, MBIT, MIB, Setup, scaled};
+use crate::harness::setup::{CLUSTER, KIB, MBIT, MIB, Setup, scaled};
 use crate::harness::{Cluster, ELECTION_TICKS, HEARTBEAT_TICKS, Load, command};
 
 fn has_entries(envelope: &Envelope) -> bool {
@@ -116,6 +116,29 @@ fn appends_in_reverse_order_are_not_sent_again() {
 
     assert_eq!(cluster.count(2), 25);
     assert_eq!(cluster.take_traffic(2).with_entries, 0);
+}
+
+/// A batch of two entries arrives after the follower has learned of the commit of the first.
+///
+/// Regression: raft-rs dropped both, and the catch-up stalled until the next probe.
+#[test]
+fn append_that_begins_before_the_commit_index_is_not_lost() {
+    let mut cluster = pair_with_open_window();
+    cluster.node(1).propose("x").unwrap();
+    cluster.node(1).propose("x").unwrap();
+    let both = cluster.output(1).remove(0);
+
+    let mut first = both.message().clone();
+    first.entries.pop();
+    first.commit = first.index + 1;
+    cluster
+        .node(2)
+        .step(Envelope::from_plain(CLUSTER, first).unwrap())
+        .unwrap();
+    cluster.node(2).step(both).unwrap();
+    cluster.settle();
+
+    assert_eq!(cluster.count(2), 22);
 }
 
 #[test]
