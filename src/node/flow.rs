@@ -8,10 +8,11 @@
 //! first probe after an election or a rejection.
 //!
 //! A rejected append does not prove a loss, because it may have overtaken an earlier one. The
-//! follower keeps it (see [`super::reorder`]), and the leader only stops sending. If the follower
-//! responds to heartbeats but acknowledges nothing for a pause, the leader sends it a *probe*, which
-//! is an append without entries. A rejection after a probe counts as a loss, and raft-rs then sends
-//! the entries again. A probe can overtake entries too, so [`Pacing`] limits the cost of a mistake.
+//! follower keeps it (see [`super::reorder`]), and the leader only stops sending. After a pause
+//! without an acknowledgement, a rejection counts as a loss, and raft-rs sends the entries again. To
+//! get an answer, the leader then follows each heartbeat with a *probe*, which is an append without
+//! entries. A probe can overtake entries too, so [`Pacing`] limits the cost of a mistake. The more
+//! bytes are in flight, the longer it waits.
 
 use std::collections::VecDeque;
 
@@ -46,14 +47,18 @@ pub(super) struct Flow {
     pub pacing: Pacing,
     /// Whether the follower has rejected an append since it last acknowledged a new entry.
     has_rejected: bool,
-    /// Whether the leader has sent a probe, and has not learned its result.
-    is_probing: bool,
+    /// The tick of the last probe. Reads can cause many heartbeats in one tick.
+    probe_tick: usize,
+    /// The size of an ordinary full message.
+    message_bytes: u64,
+    /// Whether so few bytes were last in flight that a needless repetition would cost little.
+    is_light: bool,
     /// The ticks for which the follower has lacked entries, and acknowledged none.
     stalled_ticks: usize,
 }
 
 impl Flow {
-    pub(super) fn new<S: Storage>(raft: &Raft<S>, to: u64) -> Self {
+    pub(super) fn new<S: Storage>(raft: &Raft<S>, to: u64, message_bytes: u64) -> Self {
         Flow {
             to,
             in_flight: VecDeque::new(),
@@ -61,7 +66,9 @@ impl Flow {
             sent_commit: 0,
             pacing: Pacing::new(raft.heartbeat_timeout(), raft.election_timeout()),
             has_rejected: false,
-            is_probing: false,
+            probe_tick: 0,
+            message_bytes,
+            is_light: true,
             stalled_ticks: 0,
         }
     }
@@ -79,6 +86,17 @@ impl Flow {
         {
             self.stalled_ticks += 1;
             self.pacing.tick();
+        }
+
+        // A few bytes are not worth a long pause. A large command, however, takes longer than the
+        // messages from which the pause was learned.
+        let election_ticks = raft.election_timeout();
+        if self.is_light {
+            self.pacing.clamp_pause(0..=election_ticks.div_ceil(4));
+        } else if let Some(oldest) = self.in_flight.front() {
+            let messages = (oldest.bytes / self.message_bytes) as usize;
+            self.pacing
+                .clamp_pause(messages.min(election_ticks)..=usize::MAX);
         }
     }
 
@@ -101,20 +119,27 @@ impl Flow {
             self.has_rejected = true;
 
             // A plain `RawNode` keeps no rejected append, so its entries are lost in any case.
-            let is_loss = std::mem::take(&mut self.is_probing) || sender.is_plain;
-            if progress.state == ProgressState::Replicate && !is_loss {
+            let is_replicating = progress.state == ProgressState::Replicate;
+            let is_loss = self.pacing.take_timeout() || sender.is_plain;
+            if is_replicating && !is_loss {
                 return;
             }
         } else if accepts_empty_probe(progress, &response) {
-            // raft-rs ignores an accepted probe that acknowledges nothing new.
-            self.is_probing = false;
+            // raft-rs ignores an accepted probe that acknowledges nothing new. If it has sent
+            // entries, which pauses it, the response says that they are missing too.
+            if progress.paused && !self.pacing.take_timeout() {
+                return;
+            }
             progress.become_replicate();
         } else if response.index > progress.matched {
             let oldest = self.in_flight.front();
             self.pacing
                 .record_delivery(oldest.map(|append| append.sent_tick));
+            if self.is_light {
+                self.pacing.reset_pause();
+            }
+
             self.has_rejected = false;
-            self.is_probing = false;
             self.stalled_ticks = 0;
         }
 
@@ -133,8 +158,8 @@ impl Flow {
         let progress = raw.raft.prs().get(self.to);
         let gets_entries =
             progress.is_some_and(|progress| progress.state != ProgressState::Snapshot);
-        if gets_entries && self.pacing.take_timeout() {
-            self.is_probing = true;
+        if gets_entries && self.pacing.is_overdue() && self.probe_tick < self.pacing.now() {
+            self.probe_tick = self.pacing.now();
             probe(&mut raw.raft, self.to);
         }
     }
@@ -161,6 +186,7 @@ impl Flow {
                 return;
             };
             self.in_flight_bytes += append.bytes;
+            self.is_light = self.in_flight_bytes <= self.message_bytes / 4;
             self.in_flight.push_back(append);
         }
     }

@@ -13,6 +13,7 @@ use raft::{ProgressState, Raft, RawNode, StateRole, Storage};
 
 use super::envelope::{Report, SpaceFor, TransferHeader};
 use super::flow::{Flow, allow_messages};
+use super::options::MESSAGE_BYTES;
 use super::pacing::Window;
 use super::status::FollowerStatus;
 use super::transfer::SILENT_ELECTIONS_MAX;
@@ -148,7 +149,7 @@ impl Followers {
         for id in ids {
             allow_messages(raft, id, 0);
             self.by_id.entry(id).or_insert(Follower {
-                flow: Flow::new(raft, id),
+                flow: Flow::new(raft, id, self.chunk_bytes.min(MESSAGE_BYTES)),
                 snapshots: SnapshotSender::new(id, self.chunk_bytes),
                 report: Report::default(),
                 silent_ticks: usize::MAX,

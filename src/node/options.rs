@@ -13,7 +13,7 @@ pub(super) const APPLY_BYTES_MAX: u64 = 4 << 20;
 
 /// The default of `max_size_per_msg`. A heartbeat may wait behind a whole message, so a slow link
 /// needs small ones.
-const MESSAGE_BYTES: u64 = 256 << 10;
+pub(super) const MESSAGE_BYTES: u64 = 256 << 10;
 
 /// The bytes that an envelope needs at most in addition to one command.
 const ENVELOPE_OVERHEAD_BYTES: u64 = 256;

@@ -3,6 +3,8 @@
 //! A missing message may only be late, and each needless copy takes bandwidth from it. The rules
 //! follow those of TCP: a slow start (RFC 5681), and a timeout that doubles (RFC 6298).
 
+use std::ops::RangeInclusive;
+
 /// The longest pause before a repetition, in election timeouts.
 const PAUSE_ELECTIONS_MAX: usize = 4;
 
@@ -72,16 +74,26 @@ impl Pacing {
         self.allowed_messages = 1;
     }
 
-    /// Returns whether the pause has passed without a delivery, and if so begins a longer one.
-    pub(super) fn take_timeout(&mut self) -> bool {
-        let has_passed = self.now - self.pause_start >= self.pause_ticks;
-        if has_passed {
-            self.begin_pause(2 * self.pause_ticks);
-        }
-        has_passed
+    /// Returns whether the pause has passed without a delivery.
+    pub(super) fn is_overdue(&self) -> bool {
+        self.now - self.pause_start >= self.pause_ticks
     }
 
-    /// Returns to the shortest pause, because the cause of the losses is known to be gone.
+    /// Returns whether a repetition is due, and if so begins a longer pause.
+    pub(super) fn take_timeout(&mut self) -> bool {
+        let is_overdue = self.is_overdue();
+        if is_overdue {
+            self.begin_pause(2 * self.pause_ticks);
+        }
+        is_overdue
+    }
+
+    /// Keeps the current pause within `ticks`.
+    pub(super) fn clamp_pause(&mut self, ticks: RangeInclusive<usize>) {
+        self.pause_ticks = self.pause_ticks.clamp(*ticks.start(), *ticks.end());
+    }
+
+    /// Returns to the shortest pause.
     pub(super) fn reset_pause(&mut self) {
         self.pause_ticks = self.pause_ticks_min;
     }

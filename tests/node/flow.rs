@@ -185,6 +185,35 @@ fn lost_entries_are_repeated_singly_after_doubling_pauses() {
     assert_eq!(pauses, [2, 4, 8, 16, 32, 64, 80, 80]);
 }
 
+/// One in five messages is lost, including probes and their responses.
+///
+/// Regression: each lost probe doubled the pause, and nine of ten commands were refused.
+#[test]
+fn light_load_continues_on_a_lossy_link() {
+    let mut cluster = pair_with_open_window();
+    let mut rng = fastrand::Rng::with_seed(1);
+    cluster.lose(move |_| rng.u8(..5) == 0);
+
+    let tally = cluster.run(20, Load::writes(50, 200));
+
+    assert!(tally.applied > 700, "{tally:?}");
+}
+
+/// The command takes 13 ticks, after small ones that took none.
+#[test]
+fn large_command_on_a_stream_is_sent_once() {
+    let mut cluster = pair_with_open_window();
+    cluster.network().links = Links {
+        kind: LinkKind::Streams,
+        ..Links::of(50 * MBIT)
+    };
+
+    cluster.node(1).propose(command(4_000_000)).unwrap();
+    cluster.wait_until(|cluster| cluster.count(2) == 21);
+
+    assert_eq!(cluster.take_traffic(2).with_entries, 1);
+}
+
 /// No later append reveals the loss.
 #[test]
 fn lost_last_message_is_repeated_after_a_heartbeat() {
