@@ -29,7 +29,8 @@ struct Follower {
     report: Report,
     /// The ticks since the follower's last response, or `usize::MAX` before its first one.
     silent_ticks: usize,
-    lag: Lag,
+    log_lag: Lag,
+    apply_lag: Lag,
 }
 
 impl Follower {
@@ -58,7 +59,7 @@ impl Follower {
 }
 
 /// Measures a lag in ticks, by the rounds of the Raft dissertation (4.2.1). A round ends when the
-/// follower has applied the entries that were committed at its start.
+/// follower has reached the entries that were committed at its start.
 struct Lag {
     /// The ticks since the start of the last complete round, or `usize::MAX` if none is complete.
     ticks: usize,
@@ -153,7 +154,8 @@ impl Followers {
                 snapshots: SnapshotSender::new(id, self.chunk_bytes),
                 report: Report::default(),
                 silent_ticks: usize::MAX,
-                lag: Lag::new(raft.raft_log.committed),
+                log_lag: Lag::new(raft.raft_log.committed),
+                apply_lag: Lag::new(raft.raft_log.committed),
             });
         }
     }
@@ -171,10 +173,13 @@ impl Followers {
         for (id, follower) in &mut self.by_id {
             follower.silent_ticks = follower.silent_ticks.saturating_add(1);
 
-            let reached_index = follower.reached_index(matched_index(&raw.raft, *id));
+            let commit = raw.raft.raft_log.committed;
+            let matched = matched_index(&raw.raft, *id);
+            follower.log_lag.tick(matched, commit);
             follower
-                .lag
-                .tick(reached_index, raw.raft.raft_log.committed);
+                .apply_lag
+                .tick(follower.reached_index(matched), commit);
+
             follower.flow.tick(&raw.raft);
             follower
                 .snapshots
@@ -291,14 +296,19 @@ impl Followers {
             return false;
         };
 
-        let reached_index = follower.reached_index(matched_index(raft, id));
-        let lag_ticks = follower
-            .lag
-            .ticks_at(reached_index, raft.raft_log.committed);
+        let commit = raft.raft_log.committed;
+        let matched = matched_index(raft, id);
+        let log_ticks = follower.log_lag.ticks_at(matched, commit);
+        let apply_ticks = follower
+            .apply_lag
+            .ticks_at(follower.reached_index(matched), commit);
+
+        // The report of an applied entry takes a further round trip after its commit.
         self.is_live(raft, id)
             && self.will_vote(raft, id)
             && !follower.flow.is_stalled(raft)
-            && lag_ticks <= raft.election_timeout() / 2
+            && log_ticks <= raft.election_timeout() / 2
+            && apply_ticks <= raft.election_timeout()
     }
 
     /// Returns the voter that can serve soonest as the next leader, among those with enough space.

@@ -62,8 +62,8 @@ pub struct FollowerStatus {
     /// Whether the member keeps up with this leader. Only such a member can become a voter, or take
     /// the lead in a handover. All of these hold:
     /// - It is live, and has acknowledged an entry of this leader.
-    /// - It has applied all entries that were committed half an election timeout ago. A plain
-    ///   `RawNode` only has to store them.
+    /// - It has stored all entries that were committed half an election timeout ago.
+    /// - It has applied all that were committed a whole one ago, or is a plain `RawNode`.
     /// - If it lacks entries, it has acknowledged one within an election timeout.
     pub is_caught_up: bool,
     /// Whether the member is being sent a snapshot, or has not acknowledged it yet.

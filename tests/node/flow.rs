@@ -280,3 +280,14 @@ fn follower_is_caught_up_only_after_it_has_applied_the_entries() {
     cluster.tick(&[1], HEARTBEAT_TICKS);
     assert!(cluster.follower(3).is_caught_up);
 }
+
+#[test]
+fn distant_follower_stays_caught_up_under_load() {
+    let mut cluster = pair_with_open_window();
+    cluster.network().links.latency = Duration::from_millis(150);
+
+    for _ in 0..10 {
+        cluster.run(1, Load::writes(50, 10));
+        assert!(cluster.follower(2).is_caught_up);
+    }
+}
