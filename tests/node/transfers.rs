@@ -306,8 +306,12 @@ fn removed_learner_deletes_its_partial_file() {
     let mut cluster = in_transfer(1, setup(Place::Memory));
 
     cluster.change(RemoveNode, LEARNER);
-    cluster.wait_seconds(18);
+    let lines = warnings(|| cluster.wait_seconds(18));
 
+    assert!(
+        lines.iter().any(|line| line.contains("gets no chunk")),
+        "{lines:?}"
+    );
     assert_eq!(learner_files(&mut cluster), 0);
 }
 

@@ -192,9 +192,17 @@ impl SnapshotReceiver {
             download.in_flight.clear();
         }
 
-        let is_leader_gone = download.offer.term < raft.term
-            || download.idle_ticks >= SILENT_ELECTIONS_MAX * raft.election_timeout();
-        if is_leader_gone || !needs_data(raft, &download.snapshot) {
+        let is_stalled = download.idle_ticks >= SILENT_ELECTIONS_MAX * raft.election_timeout();
+        if is_stalled {
+            log::warn!(
+                "node {} gets no chunk of the snapshot from node {}, and gives it up; check that the \
+                 transport carries messages of NodeConfig::envelope_bytes_max",
+                raft.id,
+                download.offer.from
+            );
+        }
+
+        if is_stalled || download.offer.term < raft.term || !needs_data(raft, &download.snapshot) {
             self.download = None;
         }
     }
