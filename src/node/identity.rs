@@ -152,7 +152,9 @@ impl Identity {
         } else if origin != 0 && self.origin != 0 && origin != self.origin {
             Some(
                 "belongs to a group that began with other voters, another state or another \
-                 recovery; replace the node whose start was wrong by one that joins under a new id",
+                 recovery; check that equal states give their snapshot's bytes in the same order, \
+                 which a HashMap does not, or else replace the node whose start was wrong by one \
+                 that joins under a new id",
             )
         } else {
             None

@@ -5,8 +5,12 @@ use std::io::{Read, Write};
 use super::context::Context;
 use crate::error::{Error, Reason, Result};
 
-/// The result of a [`StateMachine`]. An error stops the node, so use it only for local failures
-/// such as those of a disk. The refusal of an invalid command belongs in the machine's output.
+/// The result of a [`StateMachine`]. An error stops the node.
+///
+/// Return one for a local failure, and for a kind of command that this version does not know: a
+/// later version on another node may have applied it. Refuse a known command with bad arguments in
+/// the machine's output. Validate commands before you propose them, or one that no version knows
+/// stops all nodes.
 pub type MachineResult<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 /// A function that writes the state from the time of a [`freeze`](StateMachine::freeze).
