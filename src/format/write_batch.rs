@@ -289,6 +289,11 @@ impl BatchEncoder {
         }
     }
 
+    /// Counts a range deletion of the application, which the caller adds with its other records.
+    pub(crate) fn count_range_deletion(&mut self) {
+        self.range_deletions += 1;
+    }
+
     /// Adds an encoded batch that deletes one range of raft records.
     pub(crate) fn append_range_deletion(&mut self, batch: &[u8]) {
         self.range_deletions += 1;

@@ -41,7 +41,7 @@ use crate::log::metadata;
 use crate::log::term_index::TermIndex;
 use crate::rocks::db::Db;
 use crate::rocks::format_record::random_id;
-use crate::rocks::records::application::ApplicationPut;
+use crate::rocks::records::application::ApplicationChange;
 use crate::rocks::records::check_len;
 use crate::rocks::segments::POINT_DELETES_MAX;
 use crate::rocks::space::rule::BulkWrite;
@@ -164,7 +164,7 @@ pub(crate) struct RareParts<'a> {
     /// Names of metadata records with their new values; `None` deletes the record.
     pub metadata: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// Changes to the application's column families.
-    pub application: Vec<ApplicationPut>,
+    pub application: Vec<ApplicationChange>,
     /// For a `Ready` without entries, the signs that the caller has taken entries out of it.
     expected: Option<Expectations>,
 }
@@ -187,8 +187,8 @@ impl RareParts<'_> {
         for (name, value) in &self.metadata {
             len += name.len() + value.as_ref().map_or(0, Vec::len) + PUT_OVERHEAD_BYTES;
         }
-        for put in &self.application {
-            len += put.len_max();
+        for change in &self.application {
+            len += change.len_max();
         }
         len
     }

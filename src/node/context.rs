@@ -19,6 +19,7 @@ use std::fmt;
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
 use crate::rocks::db::reader::DatabaseReader;
+use crate::rocks::records::application::{IterateBounds, KeyRange};
 use crate::storage::{Batch, RaftMachineStorage};
 
 /// The size at which the collected changes are written, to limit their memory.
@@ -27,8 +28,18 @@ const WRITE_BYTES: usize = 4 << 20;
 /// The approximate memory of a change in addition to its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 64;
 
-/// The new values of a column family by key; `None` is a deletion.
-type FamilyChanges = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+/// The size with which a deleted range counts. Each read searches all ranges, so they must be few.
+const RANGE_BYTES: usize = 4 << 10;
+
+/// The changes of one column family.
+///
+/// Invariant: each value is newer than all ranges that contain its key.
+#[derive(Default)]
+struct FamilyChanges {
+    deleted_ranges: Vec<KeyRange>,
+    /// The new values by key; `None` is a deletion.
+    values: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+}
 
 /// Changes that are not written yet.
 #[derive(Default)]
@@ -41,25 +52,50 @@ struct Changes {
 impl Changes {
     /// Returns `None` for an unchanged key, `Some(None)` for a deleted one, or else the new value.
     fn get(&self, family: &str, key: &[u8]) -> Option<Option<Vec<u8>>> {
-        self.families.get(family)?.get(key).cloned()
+        let changes = self.families.get(family)?;
+        if let Some(value) = changes.values.get(key) {
+            return Some(value.clone());
+        }
+
+        let is_deleted = changes
+            .deleted_ranges
+            .iter()
+            .any(|range| range.contains(key));
+        is_deleted.then_some(None)
     }
 
     fn insert(&mut self, family: &str, key: Vec<u8>, value: Option<Vec<u8>>) {
         self.bytes += CHANGE_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Vec::len);
 
         if let Some(changes) = self.families.get_mut(family) {
-            changes.insert(key, value);
+            changes.values.insert(key, value);
         } else {
-            self.families
-                .insert(family.to_owned(), [(key, value)].into());
+            let changes = self.families.entry(family.to_owned()).or_default();
+            changes.values.insert(key, value);
         }
+    }
+
+    fn delete_range(&mut self, family: &str, range: KeyRange) {
+        self.bytes += RANGE_BYTES;
+
+        let changes = self.families.entry(family.to_owned()).or_default();
+        while let Some((key, _)) = changes.values.range::<Vec<u8>, _>(&range.start..).next()
+            && range.contains(key)
+        {
+            let key = key.clone();
+            changes.values.remove(&key);
+        }
+        changes.deleted_ranges.push(range);
     }
 
     /// Moves all changes to `other`, where they replace any changes of the same keys.
     fn move_to(&mut self, other: &mut Changes) {
         self.bytes = 0;
         for (family, changes) in &mut self.families {
-            while let Some((key, value)) = changes.pop_first() {
+            for range in changes.deleted_ranges.drain(..) {
+                other.delete_range(family, range);
+            }
+            while let Some((key, value)) = changes.values.pop_first() {
                 other.insert(family, key, value);
             }
         }
@@ -69,7 +105,10 @@ impl Changes {
     /// loses it in a crash applies the commands, or restores the snapshot, again.
     fn write(self, storage: &RaftMachineStorage, mut batch: Batch<'_>) -> Result<()> {
         for (family, changes) in self.families {
-            for (key, value) in changes {
+            for range in changes.deleted_ranges {
+                batch = batch.delete_range(&family, range);
+            }
+            for (key, value) in changes.values {
                 batch = match value {
                     Some(value) => batch.put(&family, key, value),
                     None => batch.delete(&family, key),
@@ -168,12 +207,17 @@ impl<'a> Context<'a> {
 
     /// Sets the value of a key.
     pub fn put(&mut self, family: &str, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
-        self.change(family, key.into(), Some(value.into()));
+        self.change(|changes| changes.insert(family, key.into(), Some(value.into())));
     }
 
     /// Deletes a key.
     pub fn delete(&mut self, family: &str, key: impl Into<Vec<u8>>) {
-        self.change(family, key.into(), None);
+        self.change(|changes| changes.insert(family, key.into(), None));
+    }
+
+    /// Deletes a range of keys as [`Batch::delete_range`] does, in order with the other changes.
+    pub fn delete_range(&mut self, family: &str, range: impl IterateBounds) {
+        self.change(|changes| changes.delete_range(family, KeyRange::new(range)));
     }
 
     pub(super) fn without_store(index: u64) -> Self {
@@ -255,15 +299,15 @@ impl<'a> Context<'a> {
         self.store.ok_or_else(|| Error::invalid("context", reason))
     }
 
-    /// Records a new value, or a deletion for `None`. Does nothing after the first failure.
-    fn change(&mut self, family: &str, key: Vec<u8>, value: Option<Vec<u8>>) {
+    /// Lets `add` record a change. Does nothing after the first failure.
+    fn change(&mut self, add: impl FnOnce(&mut Changes)) {
         if self.failure.get_mut().is_none() {
-            let result = self.try_change(family, key, value);
+            let result = self.try_change(add);
             self.failure.set(result.err());
         }
     }
 
-    fn try_change(&mut self, family: &str, key: Vec<u8>, value: Option<Vec<u8>>) -> Result<()> {
+    fn try_change(&mut self, add: impl FnOnce(&mut Changes)) -> Result<()> {
         let storage = self.store()?.storage;
         if self.write_mode == WriteMode::Refused {
             return Err(Error(Reason::Machine {
@@ -273,7 +317,7 @@ impl<'a> Context<'a> {
             }));
         }
 
-        self.current_changes.insert(family, key, value);
+        add(&mut self.current_changes);
         if self.write_mode == WriteMode::InParts && self.current_changes.bytes >= WRITE_BYTES {
             std::mem::take(&mut self.current_changes).write(storage, storage.batch())?;
         }

@@ -170,6 +170,18 @@ impl Families {
         last_write_bytes.saturating_sub(self.memtable_bytes_max() / 2)
     }
 
+    /// Returns the size of a family's current SST files and memtables.
+    pub(crate) fn family_bytes(&self, family: &str) -> u64 {
+        let sizes = [
+            properties::CUR_SIZE_ALL_MEM_TABLES,
+            properties::LIVE_SST_FILES_SIZE,
+        ];
+        sizes
+            .iter()
+            .filter_map(|size| self.property(family, size))
+            .sum()
+    }
+
     /// Returns the size of all memtables, also of those that are being flushed.
     pub(super) fn memtable_bytes(&self) -> u64 {
         self.names()

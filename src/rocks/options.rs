@@ -174,6 +174,9 @@ fn application_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     rocks.set_memtable_whole_key_filtering(true);
 
+    // Unlike entries, rows stay for long, and each compaction writes them again.
+    rocks.set_compression_type(DBCompressionType::Lz4);
+
     // With a memory budget, a memtable is flushed long before it has its configured size, so scale
     // its filter down accordingly.
     let budget = match &options.memory {

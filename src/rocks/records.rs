@@ -14,6 +14,7 @@ mod states;
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use raft::eraftpb::Entry;
 use rocksdb::{AsColumnFamilyRef, DB, WriteBatch};
@@ -37,6 +38,9 @@ pub(crate) struct Records {
     pub(super) segments: Option<Segments>,
     /// [`StoreOptions::compress_bytes_min`](crate::StoreOptions::compress_bytes_min)
     compress_bytes_min: Option<usize>,
+    /// The number of 0xFF bytes that make a key higher than all unusually high keys of the
+    /// application that this store has seen; see [`application`].
+    open_end_len: AtomicUsize,
 }
 
 impl Records {
@@ -53,6 +57,7 @@ impl Records {
             put_tag: learn_put_tag(&families.rocks, &families.raft_family)?,
             segments: None,
             compress_bytes_min,
+            open_end_len: AtomicUsize::new(0),
         };
         if !families.is_borrowed() {
             records.segments = Some(records.load_segments()?);

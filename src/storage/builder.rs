@@ -16,7 +16,7 @@ use crate::files::snapshot::writer::StagedSnapshot;
 use crate::log::batch::{Compact, IncomingSnapshot, Write, check_members};
 use crate::log::group_commit::Submission;
 use crate::log::raft_log::RaftLog;
-use crate::rocks::records::application::ApplicationPut;
+use crate::rocks::records::application::{ApplicationChange, IterateBounds, KeyRange, RowChange};
 
 /// One atomic write of several parts. Nothing is checked or written before [`write`](Batch::write).
 /// The parts take effect in this order, independent of the order of the calls: initial
@@ -213,26 +213,38 @@ impl<'a> Batch<'a> {
     /// Puts a key into one of the application's column families. Destroying the group does not
     /// delete the key.
     pub fn put(
-        mut self,
+        self,
         family: impl Into<String>,
         key: impl Into<Vec<u8>>,
         value: impl Into<Vec<u8>>,
     ) -> Self {
-        self.write.rare_parts().application.push(ApplicationPut {
-            family: family.into(),
-            key: key.into(),
-            value: Some(value.into()),
-        });
-        self
+        let key = key.into();
+        let value = value.into();
+        self.change_rows(family.into(), RowChange::Put { key, value })
     }
 
     /// Deletes a key from one of the application's column families.
-    pub fn delete(mut self, family: impl Into<String>, key: impl Into<Vec<u8>>) -> Self {
-        self.write.rare_parts().application.push(ApplicationPut {
-            family: family.into(),
-            key: key.into(),
-            value: None,
-        });
+    pub fn delete(self, family: impl Into<String>, key: impl Into<Vec<u8>>) -> Self {
+        self.change_rows(family.into(), RowChange::Delete { key: key.into() })
+    }
+
+    /// Deletes a range of keys from one of the application's column families: `..`, `low..`,
+    /// `..high`, `low..high`, or a `rocksdb::PrefixRange`. An empty or reversed range deletes nothing.
+    ///
+    /// The deletion covers the earlier puts of this batch, but not the later ones. Each range slows
+    /// reads down until the next flush, and 2,048 of them cause one, so delete few keys one by one.
+    ///
+    /// After [`open_with_db`](crate::RaftStore::open_with_db), the write fails with
+    /// [`ErrorKind::InvalidInput`], because the family may order its keys in another way.
+    pub fn delete_range(self, family: impl Into<String>, range: impl IterateBounds) -> Self {
+        self.change_rows(family.into(), RowChange::DeleteRange(KeyRange::new(range)))
+    }
+
+    fn change_rows(mut self, family: String, change: RowChange) -> Self {
+        self.write
+            .rare_parts()
+            .application
+            .push(ApplicationChange { family, change });
         self
     }
 

@@ -21,6 +21,7 @@ mod limits;
 mod loads;
 mod machines;
 mod random;
+mod ranges;
 mod recovery;
 mod transfers;
 mod votes;

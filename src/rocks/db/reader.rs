@@ -63,6 +63,27 @@ impl<'a> DatabaseReader<'a> {
         family: &str,
         range: impl IterateBounds,
     ) -> Result<impl Iterator<Item = Result<Row>>> {
+        self.scan_from(family, range, IteratorMode::Start)
+    }
+
+    /// Returns the same rows as [`scan`](Self::scan), from the last key to the first.
+    ///
+    /// # Errors
+    /// As `scan`.
+    pub fn scan_reverse(
+        &self,
+        family: &str,
+        range: impl IterateBounds,
+    ) -> Result<impl Iterator<Item = Result<Row>>> {
+        self.scan_from(family, range, IteratorMode::End)
+    }
+
+    fn scan_from(
+        &self,
+        family: &str,
+        range: impl IterateBounds,
+        mode: IteratorMode<'static>,
+    ) -> Result<impl Iterator<Item = Result<Row>>> {
         let mut options = self.options();
         options.set_total_order_seek(true);
         options.set_iterate_range(range);
@@ -71,7 +92,6 @@ impl<'a> DatabaseReader<'a> {
         options.fill_cache(self.snapshot.is_none());
 
         let handle = self.db.records.application_family(family)?;
-        let mode = IteratorMode::Start;
         let rows = self
             .db
             .families

@@ -1,57 +1,161 @@
 //! Encodes changes of the application's column families.
+//!
+//! RocksDB deletes only ranges with an end, and no key is the highest. For an open end, the store
+//! uses a run of 0xFF bytes that is longer than the one with which any key begins.
 
-use rocksdb::WriteBatch;
+use std::sync::atomic::Ordering;
+
+pub(crate) use rocksdb::IterateBounds;
+use rocksdb::{ReadOptions, WriteBatch};
 
 use super::{Records, check_len};
 use crate::error::{Error, Reason, Result};
 use crate::format::write_batch::{self, BatchEncoder};
 
-/// A change of the application's data; without a value, the key is deleted.
-pub(crate) struct ApplicationPut {
-    pub family: String,
-    pub key: Vec<u8>,
-    pub value: Option<Vec<u8>>,
+/// The shortest key for an open end. Hardly any key reaches it, so the search for one is quick.
+const OPEN_END: [u8; 32] = [u8::MAX; 32];
+
+/// The keys from `start` to before `end`.
+///
+/// Invariant: the range is not reversed.
+pub(crate) struct KeyRange {
+    pub start: Vec<u8>,
+    pub end: Option<Vec<u8>>,
 }
 
-impl ApplicationPut {
+impl KeyRange {
+    /// Converts a range. A reversed one becomes empty.
+    pub(crate) fn new(range: impl IterateBounds) -> Self {
+        let (start, mut end) = range.into_bounds();
+        let start = start.unwrap_or_default();
+        if let Some(end) = &mut end
+            && *end < start
+        {
+            end.clone_from(&start);
+        }
+        KeyRange { start, end }
+    }
+
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.start.as_slice() <= key && self.end.as_deref().is_none_or(|end| key < end)
+    }
+}
+
+impl IterateBounds for KeyRange {
+    fn into_bounds(self) -> (Option<Vec<u8>>, Option<Vec<u8>>) {
+        (Some(self.start), self.end)
+    }
+}
+
+pub(crate) enum RowChange {
+    Put { key: Vec<u8>, value: Vec<u8> },
+    Delete { key: Vec<u8> },
+    DeleteRange(KeyRange),
+}
+
+/// A change of the application's data.
+pub(crate) struct ApplicationChange {
+    pub family: String,
+    pub change: RowChange,
+}
+
+impl ApplicationChange {
     /// Returns the most bytes that the change takes in a batch, where it also has a tag of 1 byte
     /// and three varints of up to 5: the id of the family and the lengths of key and value.
     pub(crate) fn len_max(&self) -> usize {
-        16 + self.key.len() + self.value.as_ref().map_or(0, Vec::len)
+        16 + self.field_lens().iter().sum::<usize>()
+    }
+
+    /// Returns the lengths of key and value, or of the ends of a range.
+    fn field_lens(&self) -> [usize; 2] {
+        match &self.change {
+            RowChange::Put { key, value } => [key.len(), value.len()],
+            RowChange::Delete { key } => [key.len(), 0],
+            RowChange::DeleteRange(range) => [
+                range.start.len(),
+                range.end.as_ref().map_or(OPEN_END.len(), Vec::len),
+            ],
+        }
     }
 }
 
 impl Records {
-    /// Adds changes of the application's data to `changes`.
+    /// Adds changes of the application's data to `encoder`, in their order.
     pub(crate) fn put_application(
         &self,
-        changes: &mut BatchEncoder,
-        puts: &[ApplicationPut],
+        encoder: &mut BatchEncoder,
+        changes: &[ApplicationChange],
     ) -> Result<()> {
-        if puts.is_empty() {
+        if changes.is_empty() {
             return Ok(());
         }
 
-        let bytes: usize = puts.iter().map(ApplicationPut::len_max).sum();
+        let bytes: usize = changes.iter().map(ApplicationChange::len_max).sum();
         let mut batch = WriteBatch::with_capacity_bytes(write_batch::HEADER_LEN + bytes);
-        for ApplicationPut { family, key, value } in puts {
+        for change in changes {
+            let family = &change.family;
             if self.families.is_reserved(family) {
                 let family = family.clone();
                 return Err(Error(Reason::ColumnFamily { family }));
             }
             let handle = self.application_family(family)?;
-            check_len(
-                "key or value",
-                key.len().max(value.as_ref().map_or(0, Vec::len)),
-            )?;
+            for len in change.field_lens() {
+                check_len("key or value", len)?;
+            }
 
-            match value {
-                Some(value) => batch.put_cf(&handle, key, value),
-                None => batch.delete_cf(&handle, key),
+            match &change.change {
+                RowChange::Put { key, value } => {
+                    self.extend_open_end(key);
+                    batch.put_cf(&handle, key, value);
+                }
+                RowChange::Delete { key } => batch.delete_cf(&handle, key),
+                RowChange::DeleteRange(range) => {
+                    // RocksDB would log an empty range without storing it, and fail at a reversed one.
+                    let end = self.end_of(family, range)?;
+                    if range.start < end {
+                        batch.delete_range_cf(&handle, &range.start, &end);
+                        encoder.count_range_deletion();
+                    }
+                }
             }
         }
 
-        changes.append(batch.data());
+        encoder.append(batch.data());
         Ok(())
+    }
+
+    /// Makes later open ends cover `key`, even while its write is still queued.
+    fn extend_open_end(&self, key: &[u8]) {
+        if key.starts_with(&OPEN_END) {
+            let run_len = key.iter().take_while(|byte| **byte == u8::MAX).count();
+            self.open_end_len.fetch_max(run_len + 1, Ordering::SeqCst);
+        }
+    }
+
+    /// Returns the key at which the deletion of a range ends.
+    fn end_of(&self, family: &str, range: &KeyRange) -> Result<Vec<u8>> {
+        // Under the owner's comparator, the range could be reversed, which fails the whole database.
+        if self.families.is_borrowed() {
+            let reason = "the store does not know the order of the keys after open_with_db; delete \
+                          them one by one";
+            return Err(Error::invalid("range", reason));
+        }
+
+        if let Some(end) = &range.end {
+            return Ok(end.clone());
+        }
+
+        let mut options = ReadOptions::default();
+        options.set_iterate_lower_bound(OPEN_END);
+        let handle = self.application_family(family)?;
+        let mut rows = self.families.rocks.raw_iterator_cf_opt(&handle, options);
+        rows.seek_to_last();
+        rows.status()
+            .map_err(|e| self.health.read_failed(family, e))?;
+        self.extend_open_end(rows.key().unwrap_or_default());
+
+        let len = self.open_end_len.load(Ordering::SeqCst);
+        Ok(vec![u8::MAX; len.max(OPEN_END.len())])
     }
 }

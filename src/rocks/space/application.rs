@@ -15,8 +15,7 @@ use std::time::Duration;
 
 use rocksdb::WaitForCompactOptions;
 use rocksdb::properties::{
-    COMPACTION_PENDING, CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE, NUM_IMMUTABLE_MEM_TABLE,
-    NUM_RUNNING_COMPACTIONS,
+    COMPACTION_PENDING, LIVE_SST_FILES_SIZE, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_COMPACTIONS,
 };
 
 use super::disk::Promise;
@@ -56,13 +55,12 @@ impl Db {
     /// a compaction, and after compactions have ended.
     pub(in crate::rocks) fn plan_application_compactions(&self) {
         let families = &self.families;
-        let sizes = families.of_application().flat_map(|family| {
-            [CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE]
-                .map(|size| families.property(family, size))
-        });
+        let sizes = families
+            .of_application()
+            .map(|family| families.family_bytes(family));
 
         // There is no sum, and nothing to plan, if the application has no families.
-        let Some(bytes) = sizes.flatten().reduce(u64::saturating_add) else {
+        let Some(bytes) = sizes.reduce(u64::saturating_add) else {
             return;
         };
         let bytes = bytes.min(COMPACTION_BYTES_MAX);
@@ -108,7 +106,9 @@ impl Db {
             return Err(Error::invalid("family", reason));
         }
 
-        let live_bytes = self.scan_live_bytes_in(family, b"", None)?;
+        // The scan counts the rows without their compression, so their files can be smaller.
+        let raw_bytes = self.scan_live_bytes_in(family, b"", None)?;
+        let live_bytes = raw_bytes.min(self.families.family_bytes(family));
 
         self.wal.wait_until_flushable();
         let _no_checkpoint = self.space.compactions.checkpoint.lock();
