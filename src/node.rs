@@ -61,6 +61,7 @@ use crate::storage::RaftMachineStorage;
 
 pub use self::context::Context;
 pub use self::envelope::Envelope;
+pub use self::identity::has_node;
 pub use self::machine::{DataLocation, FrozenState, MachineResult, StateMachine};
 pub use self::options::NodeConfig;
 pub use self::requests::{Outcome, RequestId};
@@ -386,6 +387,17 @@ impl<M: StateMachine> DurableNode<M> {
             return None;
         }
         self.known_leader()
+    }
+
+    /// Returns the term in which this node leads, once it has applied all commands of earlier terms.
+    ///
+    /// Start the leader's own work, such as the timers of leases, whenever this value changes. At
+    /// [`Role::Leader`], the machine may still lack acknowledged commands. A leader that is cut off
+    /// notices that only later, so its work should take effect through proposals alone.
+    pub fn leading_term(&self) -> Option<u64> {
+        let raft = &self.raw.raft;
+        let is_established = self.leader() == Some(raft.id) && raft.apply_to_current_term();
+        is_established.then_some(raft.term)
     }
 
     /// Returns the leader that raft-rs knows. Unlike [`leader`](Self::leader), this method also

@@ -95,14 +95,21 @@ impl<M: StateMachine> Applier<M> {
         self.restore(storage)
     }
 
-    /// Restores the stored snapshot, unless the data reaches the stored applied index.
+    /// Restores the stored snapshot unless the data reaches the stored applied index, and then lets
+    /// the machine reload.
     pub(super) fn restore(&mut self, storage: &RaftMachineStorage) -> Result<()> {
         self.size.bytes = storage.snapshot_bytes();
-        let applied = storage.applied_index();
-        if self.index >= applied {
-            return Ok(());
+        if self.index < storage.applied_index() {
+            self.restore_data(storage)?;
         }
 
+        let reader = storage.store().database();
+        let context = Context::new(storage, &reader, WriteMode::Refused, self.index);
+        machine::reload(&mut self.machine, &context)
+    }
+
+    fn restore_data(&mut self, storage: &RaftMachineStorage) -> Result<()> {
+        let applied = storage.applied_index();
         let snapshot = match storage.open_snapshot()? {
             Some(snapshot) if snapshot.reference().index == applied => snapshot,
             _ => {

@@ -9,6 +9,18 @@ use crate::storage::{Batch, RaftMachineStorage};
 /// The name of the metadata record.
 const IDENTITY_RECORD: &str = "durable-node";
 
+/// Returns whether a node has completed a first start on this storage, so that its next start is a
+/// [`restart`](super::DurableNode::restart).
+///
+/// If not, wait for the operator to choose the first start. The store may be empty because it was
+/// lost, and an automatic `bootstrap` could then lose acknowledged commands.
+///
+/// # Errors
+/// As [`RaftMachineStorage::metadata`].
+pub fn has_node(storage: &RaftMachineStorage) -> Result<bool> {
+    Ok(Identity::load(storage)?.is_some())
+}
+
 /// The node and the cluster to which a store belongs.
 ///
 /// Invariant: the record is durable before the node sends a message or stores a received snapshot.

@@ -54,6 +54,15 @@ pub trait StateMachine {
     /// see an incomplete restore. Each start repeats such a restore, on top of its written parts.
     fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context<'_>) -> MachineResult<()>;
 
+    /// Rebuilds whatever the machine derives from its data and keeps in memory, such as an index.
+    ///
+    /// The node calls this after each start and each restore, before the next command. A start with
+    /// durable data applies only the latest commands, so `apply` alone cannot maintain such values.
+    fn reload(&mut self, context: &Context<'_>) -> MachineResult<()> {
+        let _ = context;
+        Ok(())
+    }
+
     /// Returns the location of the data. The node asks only at its start.
     fn location(&self) -> DataLocation {
         DataLocation::Memory
@@ -142,6 +151,10 @@ pub(super) fn restore(
     let result = machine.restore(snapshot, context);
     context.check()?;
     into_node_result(result, "restore the snapshot", context.index())
+}
+
+pub(super) fn reload(machine: &mut impl StateMachine, context: &Context<'_>) -> Result<()> {
+    into_node_result(machine.reload(context), "reload", context.index())
 }
 
 pub(super) fn sync(machine: &mut impl StateMachine, index: u64) -> Result<bool> {

@@ -10,7 +10,7 @@ use std::sync::mpsc::channel;
 
 use fastrand::Rng;
 use raft_rocks::RaftMachineStorage;
-use raft_rocks::node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId};
+use raft_rocks::node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId, has_node};
 use raft_rocks_testkit::fail_wal_writes;
 
 use super::counters::{Machine, PLACES};
@@ -201,7 +201,7 @@ impl Member {
         let mut machine = self.machine();
         let probe = Rc::clone(probe);
         machine.on_change = Box::new(move |index| probe.stop_point(index));
-        let node = if storage.metadata("durable-node")?.is_some() {
+        let node = if has_node(&storage)? {
             DurableNode::restart(storage, config, machine)
         } else if storage.hard_state().term > 0 {
             self.shared.count("adoptions");

@@ -129,7 +129,8 @@ where
         // error, and no recovery would follow.
         let mut data = Vec::new();
         source.read_to_end(&mut data)?;
-        call_at(index, |context| self.restore(&mut &data[..], context))
+        call_at(index, |context| self.restore(&mut &data[..], context))?;
+        call_at(index, |context| self.reload(context))
     }
 
     fn supports_location(&self) -> bool {
