@@ -7,6 +7,7 @@
 //! [Operating a cluster]: crate::docs::node_operation
 
 mod applier;
+mod capacity;
 mod changes;
 mod context;
 mod envelope;
@@ -26,6 +27,7 @@ mod ready;
 mod reorder;
 mod requests;
 mod retention;
+mod rows;
 mod shortage;
 mod space;
 mod stall;
@@ -65,6 +67,7 @@ pub use self::identity::has_node;
 pub use self::machine::{DataLocation, FrozenState, MachineResult, StateMachine};
 pub use self::options::NodeConfig;
 pub use self::requests::{Outcome, RequestId};
+pub use self::rows::RowMachine;
 pub use self::status::{FollowerStatus, Role, Status};
 pub use self::tester::MachineTester;
 
@@ -188,7 +191,8 @@ impl<M: StateMachine> DurableNode<M> {
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the message is for another node or group, or is too large a
     ///   proposal of a plain `RawNode`. It was ignored.
-    /// - [`ErrorKind::Failed`]: the node has stopped, in this call or in an earlier one.
+    /// - [`ErrorKind::Failed`]: the node has stopped, in this call or in an earlier one. It stops at
+    ///   a snapshot whose version or families its [`RowMachine`] does not know, and keeps its rows.
     /// - [`ErrorKind::Corruption`]: the leader knows of entries that this node has acknowledged and
     ///   its store lacks. The node has stopped and refuses to restart; replace it under a new id.
     pub fn step(&mut self, envelope: Envelope) -> Result<()> {
@@ -438,6 +442,7 @@ impl<M: StateMachine> DurableNode<M> {
             commit_index: raft.raft_log.committed,
             applied_index: self.state.index(),
             is_disk_full: self.space.free() < SpaceFor::Proposals,
+            is_state_too_large: self.state.capacity.is_exceeded,
             is_stalled: self.stall.exists(raft),
             followers: self.followers.status(raft),
         }

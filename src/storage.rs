@@ -21,12 +21,14 @@ mod groups;
 mod metadata;
 mod open;
 mod reads;
+#[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+pub(crate) mod rows;
 pub(crate) mod sizes;
 pub(crate) mod stats;
 pub(crate) mod store_batch;
 pub(crate) mod supply;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -82,6 +84,12 @@ struct StoreInner {
     options: StoreOptions,
     snapshots: Arc<SnapshotDir>,
     groups: Arc<Groups<Group>>,
+    /// The column families that the machines of running nodes own.
+    #[cfg_attr(
+        any(feature = "fork-jopemachine", feature = "fork-rmqtt"),
+        allow(dead_code, reason = "only `DurableNode` uses it")
+    )]
+    owned_families: Mutex<BTreeSet<String>>,
     /// Stops last, after the group commit has finished the queued writes.
     reclaimer: Reclaimer,
     _close_event: CloseEvent,
@@ -178,6 +186,7 @@ impl RaftStore {
             snapshots: Arc::new(snapshots),
             cache_budget: Arc::new(CacheBudget::new(options.entry_cache_capacity())),
             groups,
+            owned_families: Mutex::default(),
             options,
         };
         Ok(RaftStore {

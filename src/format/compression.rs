@@ -12,7 +12,7 @@ pub(crate) fn compress(data: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Reverses [`compress`]. Returns `None` if the bytes are not valid compressed data.
-pub(super) fn decompress(compressed: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn decompress(compressed: &[u8]) -> Option<Vec<u8>> {
     let (len, block) = compressed.split_first_chunk::<4>()?;
     let len = usize::try_from(u32::from_le_bytes(*len)).ok()?;
 

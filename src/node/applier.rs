@@ -18,6 +18,7 @@ use super::retention::StateSize;
 use super::streams::{Attempt, read_snapshot, write_snapshot};
 use crate::error::{Error, Result};
 use crate::log::batch::IncomingSnapshot;
+use crate::storage::rows::OwnedFamilies;
 use crate::storage::{Batch, RaftMachineStorage};
 
 /// The metadata record with the index of the last snapshot that the data in the store contains.
@@ -32,6 +33,8 @@ const RESTORED_RECORD: &str = "durable-node/restored";
 pub(super) struct Applier<M> {
     pub machine: M,
     pub location: DataLocation,
+    /// The families of a `RowMachine`.
+    pub families: Option<OwnedFamilies>,
     /// The index of the last entry that the data contains. After a start, external data can be
     /// ahead of the applied index of raft-rs.
     pub index: u64,
@@ -57,6 +60,10 @@ impl<M: StateMachine> Applier<M> {
             return Err(Error::invalid("machine", reason));
         }
 
+        let families = match machine.row_families() {
+            Some(names) => Some(OwnedFamilies::claim(storage.store(), &names)?),
+            None => None,
+        };
         let size = StateSize {
             bytes: storage.snapshot_bytes(),
             compaction_needs_snapshot: location == DataLocation::Memory,
@@ -64,6 +71,7 @@ impl<M: StateMachine> Applier<M> {
         Ok(Applier {
             machine,
             location,
+            families,
             index,
             size,
         })
@@ -124,8 +132,13 @@ impl<M: StateMachine> Applier<M> {
         };
 
         // Pin the reader, so that the machine's scans see the data from before the restore, and
-        // none of the parts that the restore has already written.
-        let reader = storage.store().database().pinned();
+        // none of the parts that the restore has already written. A `RowMachine` scans nothing, and
+        // needs the disk space of its old rows.
+        let mut reader = storage.store().database();
+        if self.families.is_none() {
+            reader = reader.pinned();
+        }
+
         let mode = self.write_mode(WriteMode::InParts);
         let mut context = Context::new(storage, &reader, mode, applied);
         read_snapshot(snapshot, |input| {

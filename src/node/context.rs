@@ -23,7 +23,7 @@ use crate::rocks::records::application::{IterateBounds, KeyRange};
 use crate::storage::{Batch, RaftMachineStorage};
 
 /// The size at which the collected changes are written, to limit their memory.
-const WRITE_BYTES: usize = 4 << 20;
+pub(super) const WRITE_BYTES: usize = 4 << 20;
 
 /// The approximate memory of a change in addition to its key and value.
 const CHANGE_OVERHEAD_BYTES: usize = 64;
@@ -218,6 +218,16 @@ impl<'a> Context<'a> {
     /// Deletes a range of keys as [`Batch::delete_range`] does, in order with the other changes.
     pub fn delete_range(&mut self, family: &str, range: impl IterateBounds) {
         self.change(|changes| changes.delete_range(family, KeyRange::new(range)));
+    }
+
+    /// Returns the storage, for a snapshot or a restore that bypasses the context.
+    pub(super) fn storage(&self) -> Result<&'a RaftMachineStorage> {
+        Ok(self.store()?.storage)
+    }
+
+    /// Returns the families that this call or an earlier one with this context has changed.
+    pub(super) fn changed_families(&self) -> impl Iterator<Item = &str> {
+        self.current_changes.families.keys().map(String::as_str)
     }
 
     pub(super) fn without_store(index: u64) -> Self {

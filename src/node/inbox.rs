@@ -10,7 +10,7 @@ use super::envelope::{Envelope, Report, TransferHeader, TransferStep};
 use super::machine::StateMachine;
 use super::reorder::skip_committed;
 use super::transfer::receiver;
-use super::{DurableNode, guards, space, votes};
+use super::{DurableNode, capacity, guards, votes};
 use crate::error::{ErrorKind, Result};
 use crate::rocks::space::rule::BulkWrite;
 
@@ -65,7 +65,8 @@ impl<M: StateMachine> DurableNode<M> {
 
         match result {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
-                let bytes = space::snapshot_space(&self.state, header.snapshot.data_bytes);
+                let bytes =
+                    capacity::offered_bytes(&self.state.applier, header.snapshot.data_bytes)?;
                 self.space
                     .record_dropped_snapshot(&self.raw.raft, bytes, &error);
                 Ok(None)
@@ -87,7 +88,8 @@ impl<M: StateMachine> DurableNode<M> {
         }
 
         if self.receiver.make_way_for(&offer, snapshot) {
-            let bytes = space::snapshot_space(&self.state, snapshot.data_bytes);
+            self.state.discard_redundant_snapshot()?;
+            let bytes = capacity::offered_bytes(&self.state.applier, snapshot.data_bytes)?;
             self.state.make_space(BulkWrite::Snapshot, bytes)?;
             self.receiver.begin(raft, offer, header)?;
         }
@@ -104,10 +106,25 @@ impl<M: StateMachine> DurableNode<M> {
             return Ok(None);
         };
 
-        // The space for the restore may have gone during the transfer.
+        // Only the data says what its restore needs, and space may have gone during the transfer.
         let data_bytes = header.snapshot.data_bytes;
-        let restore_bytes = space::snapshot_space(&self.state, data_bytes) - data_bytes;
-        self.state.make_space(BulkWrite::Snapshot, restore_bytes)?;
+        let restore_bytes =
+            capacity::check_received(&self.state.applier, data_bytes, || file.open())?;
+
+        // The restore blocks the node anyway, so wait for space instead of repeating the transfer.
+        match self
+            .storage()
+            .store()
+            .wait_for_space(BulkWrite::Snapshot, restore_bytes)
+        {
+            Err(error) if error.kind() == ErrorKind::StorageFull => {
+                let bytes = data_bytes.saturating_add(restore_bytes);
+                self.space
+                    .record_dropped_snapshot(&self.raw.raft, bytes, &error);
+                return Ok(None);
+            }
+            result => result?,
+        }
 
         self.receiver.keep_for_ready(file);
         Ok(Some(snapshot))

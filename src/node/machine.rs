@@ -21,7 +21,9 @@ pub type FrozenState = Box<dyn FnOnce(&mut dyn Write) -> MachineResult<()> + Sen
 /// The three required methods are enough for a machine in memory. If its data is durable, also
 /// implement [`location`](Self::location), which avoids most snapshots and restores. If it is
 /// large, implement [`freeze`](Self::freeze), so that a snapshot does not pause the node.
-/// [`MachineTester`](super::MachineTester) calls a machine without a node.
+///
+/// If the state is whole column families of the store, implement [`RowMachine`](super::RowMachine)
+/// instead. [`MachineTester`](super::MachineTester) calls a machine without a node.
 pub trait StateMachine {
     /// The result of a command, for its proposer.
     type Output;
@@ -66,6 +68,12 @@ pub trait StateMachine {
     /// Returns the location of the data. The node asks only at its start.
     fn location(&self) -> DataLocation {
         DataLocation::Memory
+    }
+
+    /// Returns the families of a [`RowMachine`](super::RowMachine). Implement this only in a wrapper
+    /// that passes `snapshot`, `freeze` and `restore` on to such a machine.
+    fn row_families(&self) -> Option<Vec<&str>> {
+        None
     }
 
     /// Makes [external](DataLocation::External) data durable with `index` as its applied index, and
@@ -165,7 +173,11 @@ pub(super) fn sync(machine: &mut impl StateMachine, index: u64) -> Result<bool> 
 ///
 /// A machine may also pass on an error of the store, which it got from its context. Such an error
 /// is returned unchanged, so that it keeps its kind.
-fn into_node_result<T>(result: MachineResult<T>, op: &'static str, index: u64) -> Result<T> {
+pub(super) fn into_node_result<T>(
+    result: MachineResult<T>,
+    op: &'static str,
+    index: u64,
+) -> Result<T> {
     result.map_err(|error| match error.downcast::<Error>() {
         Ok(error) => *error,
         Err(cause) => Error(Reason::Machine { op, index, cause }),

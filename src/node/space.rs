@@ -11,11 +11,13 @@
 use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, StateRole};
 
+use super::capacity;
 use super::envelope::SpaceFor;
 use super::machine::StateMachine;
 use super::shortage::Shortage;
 use super::state::{AppliedState, is_storage_full};
 use crate::error::{Error, Result};
+use crate::files::snapshot::reader::SnapshotReader;
 use crate::log::batch::{are_bulk, entries_len};
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftMachineStorage;
@@ -28,10 +30,6 @@ const LEAD_BYTES_MIN: u64 = 1 << 20;
 /// After refusing a larger proposal, a node needs space for that proposal in order to lead, but at
 /// most this much. Otherwise a command that fits on no disk would disqualify every node.
 const LEAD_BYTES_MAX: u64 = 16 << 20;
-
-/// The multiple of its size that a received snapshot needs if the machine's data is in the store:
-/// once each for the snapshot file, the restored data, and RocksDB's compaction of that data.
-const RESTORE_COPIES: u64 = 3;
 
 /// The free disk space of this node.
 ///
@@ -163,7 +161,7 @@ impl NodeSpace {
         write: BulkWrite,
         bytes: u64,
     ) -> Result<()> {
-        let result = state.make_space(write, bytes + unwritten_bytes(raft));
+        let result = state.make_space(write, bytes.saturating_add(unwritten_bytes(raft)));
         if let Err(error) = &result {
             match write {
                 BulkWrite::Proposal => self.refused_proposal_bytes = bytes,
@@ -212,22 +210,16 @@ impl NodeSpace {
                     return Ok(true);
                 }
 
-                let bytes = snapshot_space(state, snapshot.data.len() as u64);
+                let data_bytes = snapshot.data.len() as u64;
+                let open = || Ok(SnapshotReader::of_message(snapshot));
+                let restore_bytes = capacity::check_received(&state.applier, data_bytes, open)?;
+                let bytes = data_bytes.saturating_add(restore_bytes);
                 self.admit(raft, state, BulkWrite::Snapshot, bytes)
             }
             _ => return Ok(true),
         };
 
         fits(admission)
-    }
-}
-
-/// Returns the disk space to store and restore a received snapshot with this much data.
-pub(super) fn snapshot_space(state: &AppliedState<impl StateMachine>, data_bytes: u64) -> u64 {
-    if state.applier.is_in_store() {
-        RESTORE_COPIES * data_bytes
-    } else {
-        data_bytes
     }
 }
 

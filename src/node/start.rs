@@ -86,6 +86,9 @@ impl<M: StateMachine> DurableNode<M> {
         identity.origin = checksum.max(1);
 
         identity.batch(&storage).bootstrap_from(snapshot).write()?;
+
+        // The start claims the families again.
+        drop(applier.families);
         DurableNode::start(storage, config, applier.machine, identity, "bootstrap")
     }
 
@@ -217,6 +220,11 @@ impl<M: StateMachine> DurableNode<M> {
         identity: Identity,
         kind: &str,
     ) -> Result<Self> {
+        // The stored snapshot may be from a time when the machine wrote its own.
+        if state.applier.families.is_some() {
+            state.discard_redundant_snapshot()?;
+        }
+
         let raft_config = config.raft_config(state.index());
         let logger = raft_logger(storage.group_id());
         let window = Window {

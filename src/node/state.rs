@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use raft::eraftpb::{ConfState, Entry, SnapshotMetadata};
 
 use super::applier::{Applier, snapshot_metadata};
+use super::capacity::CapacityWatch;
 use super::job::SnapshotJob;
 use super::machine::StateMachine;
 use super::options::NodeConfig;
@@ -52,6 +53,7 @@ pub(super) struct AppliedState<M> {
     election_ticks: usize,
     /// The shortage of disk space, if any, that has prevented this node's last snapshot.
     pub shortage: Shortage,
+    pub capacity: CapacityWatch,
     /// The bytes of the entries that were applied since the start of the node or the last call of
     /// `compact`, even if that call could delete nothing.
     bytes_since_compaction: u64,
@@ -88,6 +90,7 @@ impl<M: StateMachine> AppliedState<M> {
             has_job_ended: false,
             election_ticks: config.raft.election_tick,
             shortage: Shortage::default(),
+            capacity: CapacityWatch::default(),
             bytes_since_compaction: 0,
             bytes_at_space_check: 0,
         })
@@ -100,6 +103,13 @@ impl<M: StateMachine> AppliedState<M> {
     pub(super) fn tick(&mut self) {
         self.shortage
             .tick(self.storage.store(), self.election_ticks);
+        self.capacity
+            .tick(&self.storage, &self.applier, self.election_ticks);
+
+        // Rows rarely have a snapshot, whose size would tell how long a log is worth keeping.
+        if let Some(families) = &self.applier.families {
+            self.applier.size.bytes = families.bytes();
+        }
     }
 
     /// Applies the next entries. Only the last one may be a configuration change, and the caller
@@ -128,11 +138,26 @@ impl<M: StateMachine> AppliedState<M> {
             job.attempt.cancel();
         }
 
+        // The job of a `RowMachine` pins the old rows, and ends at its next write.
+        if self.applier.families.is_some() {
+            self.wait_for_job()?;
+        }
+
         self.applier.restore(&self.storage)?;
         self.members = self.storage.conf_state();
         self.index = self.storage.applied_index();
         self.retention.record_compaction(self.index + 1);
         Ok(())
+    }
+
+    /// Deletes the stored snapshot if the data is in the store, so that the next one has its space.
+    pub(super) fn discard_redundant_snapshot(&self) -> Result<()> {
+        match self.storage.snapshot_metadata() {
+            Some(snapshot) if self.applier.is_in_store() => {
+                self.storage.discard_redundant_snapshot(snapshot.index)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Asks for a new snapshot, because the stored one cannot be sent. The machine still has the
@@ -252,6 +277,7 @@ impl<M: StateMachine> AppliedState<M> {
     /// Starts a job if the machine can freeze its state, and otherwise stores a snapshot at once.
     fn begin_snapshot(&mut self) -> Result<()> {
         let metadata = self.metadata()?;
+        self.discard_redundant_snapshot()?;
 
         // The deletion of entry 1 cannot wait for a job; see `snapshot_and_compact`.
         if self.storage.log_range().start > 1

@@ -161,8 +161,9 @@ impl Write for WatchedStream<SnapshotSink<'_>> {
         self.call(|sink| sink.add(data).map(|()| data.len()))
     }
 
+    /// Reports a cancellation or an earlier error. Only the end of the snapshot makes it durable.
     fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        self.write(&[]).map(drop)
     }
 }
 

@@ -87,7 +87,7 @@ impl Families {
     }
 
     /// Returns the column families of the application; none in a caller's database.
-    pub(super) fn of_application(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn of_application(&self) -> impl Iterator<Item = &String> {
         self.names()
             .iter()
             .filter(|family| !self.is_reserved(family))
@@ -180,6 +180,21 @@ impl Families {
             .iter()
             .filter_map(|size| self.property(family, size))
             .sum()
+    }
+
+    /// Returns RocksDB's estimate of the number of rows in a family.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn row_count(&self, family: &str) -> u64 {
+        self.property(family, properties::ESTIMATE_NUM_KEYS)
+            .unwrap_or(0)
+    }
+
+    /// Returns the disk space that the deletion of all rows in these families would free.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn unlinked_sst_bytes(&self, families: &[String]) -> Result<u64> {
+        let mut ssts = self.live_ssts()?;
+        ssts.retain(|sst| families.contains(&sst.column_family_name) && !self.is_linked(sst));
+        Ok(ssts.iter().map(|sst| sst.size as u64).sum())
     }
 
     /// Returns the size of all memtables, also of those that are being flushed.

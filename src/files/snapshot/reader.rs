@@ -86,6 +86,22 @@ impl SnapshotReader {
         })
     }
 
+    /// Returns a reader of a snapshot whose data is in its message.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn of_message(snapshot: &raft::eraftpb::Snapshot) -> Self {
+        let reference = SnapshotReference {
+            index: snapshot.get_metadata().index,
+            term: snapshot.get_metadata().term,
+            data_bytes: snapshot.data.len() as u64,
+            data_crc: crc32c::crc32c(&snapshot.data),
+        };
+        SnapshotReader {
+            source: Source::Record(Cursor::new(snapshot.data.to_vec())),
+            reference,
+            observer: None,
+        }
+    }
+
     /// Makes the reader call `on_error` with each error of [`Read::read`].
     pub(crate) fn observed(mut self, on_error: impl Fn(&Error) + Send + Sync + 'static) -> Self {
         self.observer = Some(Observer(Box::new(on_error)));

@@ -281,6 +281,11 @@ impl StagedSnapshot {
         reference_of(&self.record())
     }
 
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn open(&self) -> Result<super::reader::SnapshotReader> {
+        super::reader::SnapshotReader::open(&self.dir, self.id.group, &self.record())
+    }
+
     /// Checks that the file still exists. The destruction of its group deletes a staged file.
     pub(crate) fn check_present(&self) -> Result<()> {
         let path = self.dir.file_path(&self.file);
