@@ -24,6 +24,7 @@ pub(crate) mod machine;
 mod options;
 mod pacing;
 mod ready;
+mod relief;
 mod reorder;
 mod requests;
 mod retention;
@@ -137,7 +138,8 @@ impl<M: StateMachine> DurableNode<M> {
         // If the node has stopped, the next `handle_readies` reports that.
         let _ = self.guarded(|node| {
             node.requests.tick();
-            node.state.tick();
+            node.state
+                .tick(node.followers.first_needed_index(&node.raw.raft));
             node.space.tick(&node.raw.raft);
             node.receiver.tick(&node.raw.raft);
             node.stall.tick(&node.raw.raft);
@@ -214,8 +216,8 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::NotLeader`]: send the command to the [`leader`](Self::leader).
     /// - [`ErrorKind::Busy`]: the leader is handing over, has reached `max_uncommitted_size`, or
     ///   has a proposal that is older than half an election timeout; try again later.
-    /// - [`ErrorKind::StorageFull`]: the disk of the leader is full even after a compaction, or no
-    ///   majority of the voters has space; try again later.
+    /// - [`ErrorKind::StorageFull`]: the leader or too many voters lack disk space. They have begun
+    ///   to free some, so try again later.
     /// - [`ErrorKind::InvalidInput`]: the command is empty, like the first entry of each leader,
     ///   or too large for [`NodeConfig::envelope_bytes_max`].
     /// - [`ErrorKind::Failed`]: the node has stopped.

@@ -32,7 +32,7 @@
 pub(crate) mod reader;
 pub(crate) mod writer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::{self, OpenOptions};
 use std::io::{self, BufWriter};
@@ -181,26 +181,32 @@ impl SnapshotSpace for Unlimited {
 /// under its final name with size 0. [`SnapshotDir::remove_of_group`] thus finds the file both
 /// before and after its rename.
 #[derive(Debug, Default)]
-pub(crate) struct SnapshotFiles(Mutex<BTreeMap<(u64, String), u64>>);
+pub(crate) struct SnapshotFiles {
+    sizes: Mutex<BTreeMap<(u64, String), u64>>,
+    /// The groups whose snapshots only copy rows of the store. Such a file is deleted before the
+    /// next one is written, so it uses the space that is kept for a copy, and needs no further.
+    redundant_groups: Mutex<BTreeSet<u64>>,
+}
 
 impl SnapshotFiles {
     /// Returns the size of the largest current snapshot, and the total size of the newer files that
     /// will replace current ones. A group's current snapshot is its complete file with the lowest
-    /// index.
+    /// index, unless the group's snapshots are redundant.
     pub(crate) fn largest_and_new(&self) -> (u64, u64) {
         let mut largest_current = 0;
         let mut new_bytes = 0;
         let mut group_of_last_current = None;
+        let redundant_groups = self.redundant_groups.lock();
 
         // The map is sorted by group and name, and the names of a group sort by index. The first
         // complete file of each group is therefore its current snapshot.
-        for ((group, name), &bytes) in self.0.lock().iter() {
+        for ((group, name), &bytes) in self.sizes.lock().iter() {
             if bytes == 0 {
                 continue;
             }
 
             let is_current = name.ends_with(FINAL_SUFFIX) && group_of_last_current != Some(*group);
-            if is_current {
+            if is_current && !redundant_groups.contains(group) {
                 group_of_last_current = Some(*group);
                 largest_current = largest_current.max(bytes);
             } else {
@@ -213,7 +219,7 @@ impl SnapshotFiles {
 
     /// Updates the size of a listed file. A file that was deleted meanwhile is not listed again.
     fn set_size(&self, group: u64, name: String, bytes: u64) {
-        self.0
+        self.sizes
             .lock()
             .entry((group, name))
             .and_modify(|size| *size = bytes);
@@ -313,6 +319,17 @@ impl SnapshotDir {
         Arc::clone(&self.files)
     }
 
+    /// Declares whether the snapshots of a group only copy rows of the store.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn set_redundant(&self, group: u64, is_redundant: bool) {
+        let mut groups = self.files.redundant_groups.lock();
+        if is_redundant {
+            groups.insert(group);
+        } else {
+            groups.remove(&group);
+        }
+    }
+
     /// Returns the lock; its strong count is the number of handles that keep the directory locked.
     pub(crate) fn lock_handle(&self) -> Weak<Lock> {
         self.lock.as_ref().map(Arc::downgrade).unwrap_or_default()
@@ -340,13 +357,16 @@ impl SnapshotDir {
 
     /// Returns whether a file is in the list in memory.
     fn is_listed(&self, group: u64, name: &str) -> bool {
-        self.files.0.lock().contains_key(&(group, name.to_owned()))
+        self.files
+            .sizes
+            .lock()
+            .contains_key(&(group, name.to_owned()))
     }
 
     /// Removes a file from the list in memory, but not from the disk.
     fn forget(&self, name: &str) {
         if let Some(group) = group_of_file(name) {
-            self.files.0.lock().remove(&(group, name.to_owned()));
+            self.files.sizes.lock().remove(&(group, name.to_owned()));
         }
     }
 
@@ -411,7 +431,7 @@ impl SnapshotDir {
                 Err(e) => return Err(Error::io("create", &path, e)),
             };
 
-            let mut sizes = self.files.0.lock();
+            let mut sizes = self.files.sizes.lock();
             sizes.insert((group, tmp_name), 0);
             sizes.insert((group, final_name), 0);
             drop(sizes);
@@ -436,7 +456,10 @@ impl SnapshotDir {
                 self.remove_orphan(name);
             } else {
                 let bytes = path.metadata().map_or(0, |file| file.len());
-                self.files.0.lock().insert((group, name.to_owned()), bytes);
+                self.files
+                    .sizes
+                    .lock()
+                    .insert((group, name.to_owned()), bytes);
             }
         }
         Ok(())
@@ -444,7 +467,7 @@ impl SnapshotDir {
 
     /// Deletes all files of a group except `kept_file`, including staged and unfinished ones.
     pub(crate) fn remove_of_group(&self, group: u64, kept_file: Option<&record::SnapshotFile>) {
-        let names = self.files.0.lock();
+        let names = self.files.sizes.lock();
         let orphans: Vec<String> = names
             .range((group, String::new())..)
             .take_while(|((file_group, _), _)| *file_group == group)
@@ -549,7 +572,7 @@ mod tests {
 
         // Dropping the handle deletes the last snapshot file, so no name may remain in memory.
         drop(staged_snapshot);
-        assert!(dir.files.0.lock().is_empty());
+        assert!(dir.files.sizes.lock().is_empty());
     }
 
     #[test]

@@ -124,7 +124,10 @@ impl<M: StateMachine> DurableNode<M> {
     /// Transfers the leadership to a voter with disk space, if this node keeps lacking space.
     fn hand_over_if_disk_stays_full(&mut self) {
         let raft = &self.raw.raft;
-        if !self.space.has_lasting_shortage(raft) || raft.lead_transferee.is_some() {
+        if !self.space.has_lasting_shortage(raft)
+            || self.state.awaits_compaction_of_rows()
+            || raft.lead_transferee.is_some()
+        {
             return;
         }
 

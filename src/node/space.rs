@@ -1,8 +1,8 @@
 //! The behaviour of a node whose disk is full.
 //!
 //! raft-rs cannot continue if the write of a Ready is refused. The node therefore checks the disk
-//! space before it passes entries or a snapshot to raft-rs, and compacts its log if they do not
-//! fit. If that frees too little, it refuses the proposal or drops the message.
+//! space before it passes entries or a snapshot to raft-rs. If they do not fit, it refuses the
+//! proposal or drops the message, and compacts its log for the next attempt.
 //!
 //! The node also measures its space once per tick, and reports the result as a [`SpaceFor`] in each
 //! message. With these reports, a leader sends less to full followers, and finds a successor if its

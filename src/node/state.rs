@@ -20,6 +20,7 @@ use super::capacity::CapacityWatch;
 use super::job::SnapshotJob;
 use super::machine::StateMachine;
 use super::options::NodeConfig;
+use super::relief::{Relief, Step};
 use super::retention::{LogRetention, RUNS_PER_FLOOR};
 use super::shortage::Shortage;
 use super::streams::Attempt;
@@ -54,6 +55,9 @@ pub(super) struct AppliedState<M> {
     /// The shortage of disk space, if any, that has prevented this node's last snapshot.
     pub shortage: Shortage,
     pub capacity: CapacityWatch,
+    relief: Relief,
+    /// The first entry that a follower needed at the last tick.
+    needed_index: Option<u64>,
     /// The bytes of the entries that were applied since the start of the node or the last call of
     /// `compact`, even if that call could delete nothing.
     bytes_since_compaction: u64,
@@ -78,6 +82,9 @@ impl<M: StateMachine> AppliedState<M> {
         // The node tracks the configuration exactly. Turn off the store's warning about members
         // that stay the same across a change, which a refused change would trigger.
         storage.trust_conf_states();
+        storage
+            .store()
+            .set_snapshots_redundant(storage.group_id(), applier.is_in_store());
 
         Ok(AppliedState {
             storage: storage.clone(),
@@ -91,6 +98,8 @@ impl<M: StateMachine> AppliedState<M> {
             election_ticks: config.raft.election_tick,
             shortage: Shortage::default(),
             capacity: CapacityWatch::default(),
+            relief: Relief::default(),
+            needed_index: None,
             bytes_since_compaction: 0,
             bytes_at_space_check: 0,
         })
@@ -100,7 +109,10 @@ impl<M: StateMachine> AppliedState<M> {
         self.index
     }
 
-    pub(super) fn tick(&mut self) {
+    /// Counts a tick. `needed_index` is that of the first entry that a follower still needs.
+    pub(super) fn tick(&mut self, needed_index: Option<u64>) {
+        self.needed_index = needed_index;
+        self.relief.tick(self.storage.store(), self.election_ticks);
         self.shortage
             .tick(self.storage.store(), self.election_ticks);
         self.capacity
@@ -210,26 +222,35 @@ impl<M: StateMachine> AppliedState<M> {
         Ok(())
     }
 
-    /// Compacts the log until a write of `bytes` fits on the disk.
-    ///
-    /// Followers may still need the applied entries, so the compaction proceeds in steps. It keeps
-    /// half of their bytes, then a quarter of the rest, and finally none.
+    /// Checks that a write of `bytes` fits on the disk. If not, compacts the log as far as the
+    /// [`Relief`] allows, so that a later attempt can succeed.
     ///
     /// # Errors
     /// [`ErrorKind::StorageFull`] if the write does not fit, and the errors of a compaction.
     pub(super) fn make_space(&mut self, write: BulkWrite, bytes: u64) -> Result<()> {
-        let mut space_check = self.storage.store().check_space(write, bytes);
-        for kept_quarters in [2, 1, 0] {
-            if !is_storage_full(&space_check) {
-                break;
-            }
-
-            let kept_bytes = self.retention.bytes() * kept_quarters / 4;
-            if self.compact(self.retention.first_index_within(kept_bytes))? {
-                space_check = self.storage.store().wait_for_space(write, bytes);
-            }
+        let store = self.storage.store();
+        let space_check = store.check_space(write, bytes);
+        if is_storage_full(&space_check)
+            && let Some(step) = self.relief.next_step(store, write, bytes)
+        {
+            let needed_index = self.needed_index.unwrap_or(u64::MAX);
+            let first_index = match step {
+                Step::Half => self
+                    .retention
+                    .first_index_within(self.retention.bytes() / 2)
+                    .min(needed_index),
+                Step::Unneeded => needed_index.min(self.index + 1),
+                Step::All => self.index + 1,
+            };
+            self.compact(first_index)?;
         }
         space_check
+    }
+
+    /// Returns whether a lack of space may end with a compaction of the rows. That can take several
+    /// election timeouts, and the other members are about to need one too.
+    pub(super) fn awaits_compaction_of_rows(&self) -> bool {
+        self.applier.is_in_store() && self.relief.is_under_way()
     }
 
     /// Returns whether the state may soon be too large for a snapshot to fit on the disk.
@@ -343,12 +364,11 @@ impl<M: StateMachine> AppliedState<M> {
         }
     }
 
-    /// Deletes the entries before the index `first`, and returns whether the log has become
-    /// shorter.
+    /// Deletes the entries before the index `first`.
     ///
     /// A restart needs all entries after the stored applied index, so the call first tries to raise
     /// that index. If that is impossible now, it deletes only the entries up to that index.
-    fn compact(&mut self, first: u64) -> Result<bool> {
+    fn compact(&mut self, first: u64) -> Result<()> {
         self.bytes_since_compaction = 0;
         self.bytes_at_space_check = 0;
 
@@ -359,15 +379,14 @@ impl<M: StateMachine> AppliedState<M> {
     }
 
     /// Deletes the entries before the index `first` that neither a restart nor the snapshot of a
-    /// running job needs. Returns whether the log has become shorter.
-    fn delete_entries(&mut self, first: u64) -> Result<bool> {
+    /// running job needs.
+    fn delete_entries(&mut self, first: u64) -> Result<()> {
         let mut first = first.min(self.storage.applied_index() + 1);
         if let Some(job) = &self.job {
             first = first.min(job.index + 1);
         }
 
-        let is_shorter = first > self.storage.log_range().start;
-        if is_shorter {
+        if first > self.storage.log_range().start {
             log::debug!("the log is compacted to index {first}");
             self.storage.compact(first)?;
 
@@ -382,7 +401,7 @@ impl<M: StateMachine> AppliedState<M> {
 
         self.retention
             .record_compaction(self.storage.log_range().start);
-        Ok(is_shorter)
+        Ok(())
     }
 }
 

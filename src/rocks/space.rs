@@ -31,6 +31,7 @@
 mod application;
 mod budget;
 pub(crate) mod compactions;
+mod copy;
 pub(crate) mod deleter;
 pub(crate) mod disk;
 mod plan;
@@ -49,8 +50,10 @@ use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
 
 use self::budget::Budget;
 use self::compactions::Compactions;
+use self::copy::ApplicationCopy;
 use self::disk::{Disk, Promise};
 use self::reserve::Reserve;
+pub(crate) use self::rule::COMPACTION_BYTES_MAX;
 use self::rule::{BulkWrite, Purpose};
 use crate::config::{
     GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, has_segments,
@@ -62,10 +65,6 @@ use crate::rocks::wal::Wal;
 
 /// The bytes of writes that are accepted between two measurements of a disk with enough space.
 const CREDIT_BYTES: u64 = 1 << 20;
-
-/// The most that a compaction writes before it deletes its inputs. RocksDB splits compactions after
-/// 1.6 GiB.
-pub(crate) const COMPACTION_BYTES_MAX: u64 = 2 << 30;
 
 /// The disk space of a database.
 ///
@@ -89,7 +88,7 @@ pub(crate) struct Space {
     credit: AtomicU64,
     standing: Mutex<StandingPromises>,
     /// The space for RocksDB's compactions of the application's families.
-    for_application: Mutex<Promise>,
+    for_application: Mutex<ApplicationCopy>,
 }
 
 /// The promises that a store holds as long as it is open, and the last measurement, from which
@@ -145,7 +144,7 @@ impl Space {
         Space {
             families: Arc::clone(families),
             compactions: Arc::clone(&wal.compactions),
-            for_application: budget.sst_disk.empty_promise().into(),
+            for_application: ApplicationCopy::new(budget.sst_disk.empty_promise()).into(),
             budget: Arc::new(budget),
             reserves,
             queued: AtomicU64::new(0),
@@ -360,7 +359,7 @@ impl Space {
         let memtable_bytes = self.families.uncounted_bytes() + self.families.memtable_bytes();
         standing.background_bytes = memtable_bytes + self.own_compaction_bytes();
         standing.cover(queued_bytes);
-        self.measure_application_copy(&self.for_application.lock());
+        self.measure_application_copy(&mut self.for_application.lock());
 
         standing.unflushed_bytes = memtable_bytes + queued_bytes;
         standing.largest_sst_file = self.segment_bytes_after(&standing, 0);
@@ -423,6 +422,13 @@ impl Space {
             || budget
                 .promise(&budget.sst_disk, Purpose::Optional, bytes, 0)
                 .is_err()
+    }
+
+    /// Accounts for the output of a rewrite of an application's family, or for its end with 0.
+    fn set_application_rewrite(&self, bytes: u64) {
+        let mut running = self.for_application.lock();
+        running.rewrite_bytes = bytes;
+        self.measure_application_copy(&mut running);
     }
 
     /// Promises the space of a backup in an existing directory.

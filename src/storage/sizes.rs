@@ -195,6 +195,23 @@ impl RaftStore {
         self.inner.db.entry_bytes(group, indexes)
     }
 
+    /// Declares whether the snapshots of a group only copy rows of the store, and are discarded
+    /// before the next one is written.
+    pub(crate) fn set_snapshots_redundant(&self, group: u64, are_redundant: bool) {
+        self.inner.snapshots.set_redundant(group, are_redundant);
+    }
+
+    /// Returns the number of rounds in which the store has reclaimed space after a refused write.
+    pub(crate) fn reclaim_rounds(&self) -> u64 {
+        let rounds = &self.inner.db.space.compactions.shortage_rounds;
+        rounds.load(std::sync::atomic::Ordering::SeqCst)
+    }
+
+    /// Returns whether a compaction of the application's families runs or is about to.
+    pub(crate) fn is_compacting_application(&self) -> bool {
+        self.inner.db.space.is_compacting_application()
+    }
+
     /// Sets `bytes` of disk space aside while `write` stores that much of the application's data.
     ///
     /// # Errors

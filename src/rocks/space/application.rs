@@ -18,7 +18,7 @@ use rocksdb::properties::{
     COMPACTION_PENDING, LIVE_SST_FILES_SIZE, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_COMPACTIONS,
 };
 
-use super::disk::Promise;
+use super::copy::ApplicationCopy;
 use super::rewrite::Rewrite;
 use super::rule::{BulkWrite, Purpose};
 use super::{COMPACTION_BYTES_MAX, Space};
@@ -30,9 +30,11 @@ const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(60);
 
 impl Space {
     /// Updates the space that the margin keeps for a compaction of the application's families. The
-    /// part that `promise` already covers is not counted again.
-    pub(super) fn measure_application_copy(&self, promise: &Promise) {
+    /// part that `running` already covers is not counted again.
+    pub(super) fn measure_application_copy(&self, running: &mut ApplicationCopy) {
         let families = &self.families;
+        running.update(families);
+
         let sizes = families
             .of_application()
             .filter_map(|family| families.property(family, LIVE_SST_FILES_SIZE));
@@ -40,11 +42,11 @@ impl Space {
 
         self.budget
             .application_copy
-            .store(copy.saturating_sub(promise.bytes()), Ordering::Relaxed);
+            .store(copy.saturating_sub(running.bytes()), Ordering::Relaxed);
     }
 
     /// Returns whether RocksDB compacts a family of the application, or is about to.
-    pub(super) fn is_compacting_application(&self) -> bool {
+    pub(crate) fn is_compacting_application(&self) -> bool {
         self.for_application.lock().bytes() > 0
     }
 }
@@ -67,10 +69,11 @@ impl Db {
 
         // Use the margin of a snapshot, one segment, which leaves space for a flush that happens
         // before the next call.
-        let mut promise = self.space.for_application.lock();
+        let mut running = self.space.for_application.lock();
+        running.update(families);
         let budget = &self.space.budget;
         let purpose = Purpose::Write(BulkWrite::Snapshot);
-        let unpromised_bytes = bytes.saturating_sub(promise.bytes());
+        let unpromised_bytes = bytes.saturating_sub(running.bytes());
         let fits = budget
             .promise(&budget.sst_disk, purpose, unpromised_bytes, 0)
             .is_ok();
@@ -89,11 +92,11 @@ impl Db {
 
         // A compaction that is still running keeps its promise even if the new size does not fit.
         if !may_begin && !any_family_has(NUM_RUNNING_COMPACTIONS) {
-            promise.resize(0);
+            running.automatic_bytes = 0;
         } else if fits {
-            promise.resize(bytes);
+            running.automatic_bytes = bytes;
         }
-        self.space.measure_application_copy(&promise);
+        self.space.measure_application_copy(&mut running);
     }
 
     /// Rewrites a family of the application.

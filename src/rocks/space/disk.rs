@@ -38,10 +38,6 @@ pub(crate) struct Promise {
 }
 
 impl Promise {
-    pub(super) fn bytes(&self) -> u64 {
-        self.bytes
-    }
-
     /// Changes the size without a check, for data that the store has already accepted.
     pub(super) fn resize(&mut self, bytes: u64) {
         let mut promised = self.promised.lock();

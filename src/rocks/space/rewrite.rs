@@ -192,13 +192,22 @@ impl Db {
         } else {
             bytes
         };
-        let _promises = self
+        let promises = self
             .space
             .promise_copy(&self.wal, purpose, unpromised_bytes, 0)?;
 
         // While this guard lives, writes watch for the flush of the rewrite (precaution 1).
         let _running = self.space.compactions.start();
-        self.verify_and_compact(rewrite)
+        if self.families.is_reserved(&rewrite.family) {
+            return self.verify_and_compact(rewrite);
+        }
+
+        // This is the copy for which the margin keeps space, so it must not count in addition.
+        self.space.set_application_rewrite(bytes);
+        drop(promises);
+        let result = self.verify_and_compact(rewrite);
+        self.space.set_application_rewrite(0);
+        result
     }
 
     /// Reads the range of a rewrite, and compacts it if the read has found no corruption.

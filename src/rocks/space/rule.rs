@@ -11,6 +11,10 @@
 /// The space for the MANIFEST, RocksDB's text log, and the other small files of an open.
 pub(super) const METADATA_BYTES: u64 = 1 << 20;
 
+/// The most that a compaction writes before it deletes its inputs. RocksDB splits compactions after
+/// 1.6 GiB.
+pub(crate) const COMPACTION_BYTES_MAX: u64 = 2 << 30;
+
 /// The writes that a store refuses before they could fill its disk; see
 /// [`RaftStore::check_space`](crate::RaftStore::check_space).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,0 +1,52 @@
+//! The disk space of a running compaction of the application's families.
+
+use super::disk::Promise;
+use super::rule::COMPACTION_BYTES_MAX;
+use crate::files::fs::{files_len, free_bytes};
+use crate::rocks::families::Families;
+
+/// The output of the compactions that run or may begin.
+///
+/// Invariant: each byte of the output counts once, first as promised and then as used disk space.
+pub(super) struct ApplicationCopy {
+    /// The most output of RocksDB's own compactions, which is that of all families.
+    pub automatic_bytes: u64,
+    /// The output of the running rewrite. RocksDB does not compact the same files meanwhile.
+    pub rewrite_bytes: u64,
+    promise: Promise,
+}
+
+impl ApplicationCopy {
+    pub(super) fn new(promise: Promise) -> Self {
+        ApplicationCopy {
+            automatic_bytes: 0,
+            rewrite_bytes: 0,
+            promise,
+        }
+    }
+
+    /// Returns the size of the output, whether it is written or not.
+    pub(super) fn bytes(&self) -> u64 {
+        self.automatic_bytes.max(self.rewrite_bytes)
+    }
+
+    /// Promises the part of the output that is not written yet.
+    pub(super) fn update(&mut self, families: &Families) {
+        // The measurement lists a directory, so skip it while space is plentiful.
+        let mut unwritten_bytes = self.bytes();
+        if unwritten_bytes > 0 && free_bytes(families.path()) < 2 * COMPACTION_BYTES_MAX {
+            unwritten_bytes = unwritten_bytes.saturating_sub(unfinished_sst_bytes(families));
+        }
+        self.promise.resize(unwritten_bytes);
+    }
+}
+
+/// Returns the size of the SST files that are not, or no longer, a part of the database.
+///
+/// These include the output of a flush, and inputs that RocksDB is about to delete. Neither is an
+/// error: the flush has a promise of its own, and the space of the inputs returns.
+fn unfinished_sst_bytes(families: &Families) -> u64 {
+    let all_bytes = files_len(families.path(), "sst").unwrap_or(0);
+    let (raft_bytes, application_bytes) = families.sst_bytes();
+    all_bytes.saturating_sub(raft_bytes + application_bytes)
+}
