@@ -6,6 +6,7 @@
 mod application;
 mod nodes;
 mod random;
+mod rows;
 
 use std::io::Write;
 

@@ -23,5 +23,6 @@ mod machines;
 mod random;
 mod ranges;
 mod recovery;
+mod rows;
 mod transfers;
 mod votes;

@@ -6,6 +6,8 @@
 //! messages. Half of the machines freeze their states. After the faults, the group has a bounded
 //! time to commit a command and apply it on all members.
 //!
+//! In each third run, all nodes have the snapshots of a `RowMachine`, and some commands delete a range.
+//!
 //! `RAFT_ROCKS_CLUSTER_SEEDS` is the number of runs, and `RAFT_ROCKS_SEED` the seed of the first.
 
 use std::collections::BTreeMap;
@@ -18,7 +20,7 @@ use raft_rocks::StoreOptions;
 use raft_rocks::node::Envelope;
 use raft_rocks_testkit::environment::var;
 
-use crate::harness::counters::Place;
+use crate::harness::counters::{Place, RESET};
 use crate::harness::history::{History, is_change};
 use crate::harness::link::LINK_KINDS;
 use crate::harness::member::Member;
@@ -54,6 +56,9 @@ struct Run {
 /// Draws the options for a run whose longest command has `long_len` bytes.
 fn random_setup(seed: u64, long_len: usize, rng: &mut Rng) -> Setup {
     let mut setup = Setup::new(Place::Memory);
+    if seed.is_multiple_of(3) {
+        setup.place = Place::Rows;
+    }
 
     // Only one seed in 50 has the default sizes, because they make each open several times slower.
     if seed % 50 == 49 {
@@ -66,6 +71,10 @@ fn random_setup(seed: u64, long_len: usize, rng: &mut Rng) -> Setup {
     // A snapshot with the longest command has about six chunks, and that command just fits.
     let config = &mut setup.config;
     config.raft.max_size_per_msg = ((setup.ballast)(0) + long_len as u64) / 5;
+    if setup.place == Place::Rows {
+        // These snapshots are compressed.
+        config.raft.max_size_per_msg = 64;
+    }
     config.envelope_bytes_max = (long_len as u64 + 256).max(16 * KIB);
 
     config.raft.election_tick = ELECTION_TICKS;
@@ -219,6 +228,7 @@ impl Run {
                 self.any_member().input(|node| node.report_unreachable(to));
             }
             153..159 => self.propose_burst(),
+            159..175 if self.cluster.setup.place == Place::Rows => self.propose(RESET.into()),
             _ => {}
         }
     }

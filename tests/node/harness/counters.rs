@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
-use std::sync::mpsc::{Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::time::Duration;
 
 use raft_rocks::DatabaseReader;
 use raft_rocks::node::{Context, DataLocation, FrozenState, MachineResult, StateMachine};
@@ -28,16 +29,55 @@ pub const PLACES: [Place; 4] = [
 /// store, the command `large` also adds a row of a MiB.
 pub type Counters = BTreeMap<String, u64>;
 
+/// This command first deletes all counters from [`RESET_FROM`] on. A plain node does not know that.
+pub const RESET: &str = "reset";
+pub const RESET_FROM: &str = "b";
+
 /// The place where a machine keeps its counters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Place {
     Memory,
     Store,
+    /// In the store, with the snapshots of a `RowMachine`, which have no ballast. No other place can
+    /// restore these, so all nodes of a cluster must use this one.
+    Rows,
     /// A file outside the store. The machine writes it at each `sync`, and otherwise only at every
     /// third index, so a stop can lose the latest commands.
     File,
     /// Like `File`, but the machine cannot sync on request.
     UnsyncedFile,
+}
+
+impl Place {
+    fn is_in_store(self) -> bool {
+        matches!(self, Place::Store | Place::Rows)
+    }
+}
+
+/// Supplies the snapshots and restores of [`Place::Rows`].
+struct CounterRows;
+
+impl raft_rocks::node::RowMachine for CounterRows {
+    type Output = ();
+
+    fn families(&self) -> Vec<&str> {
+        vec![FAMILY]
+    }
+
+    fn apply(&mut self, _: &[u8], _: &mut Context) -> MachineResult<()> {
+        unreachable!("`Machine` applies the commands")
+    }
+}
+
+/// Returns a job that writes the rows once the test ends it. A restore cancels this job and waits
+/// for it, so the job keeps asking its stream.
+fn delayed(write_rows: FrozenState, ends: Receiver<JobEnd>) -> FrozenState {
+    Box::new(move |out| {
+        while let Err(RecvTimeoutError::Timeout) = ends.recv_timeout(Duration::from_millis(5)) {
+            out.flush()?;
+        }
+        write_rows(out)
+    })
 }
 
 /// The last act of a job, after it has written the state.
@@ -92,7 +132,7 @@ impl Machine {
     }
 
     pub fn read(&self, database: &DatabaseReader<'_>) -> Counters {
-        if self.place != Place::Store {
+        if !self.place.is_in_store() {
             return self.counters.clone();
         }
         let rows = database.scan(FAMILY, ..).unwrap().map(Result::unwrap);
@@ -161,7 +201,13 @@ impl StateMachine for Machine {
 
     fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<(u64, u64)> {
         let name = str::from_utf8(command.split(|byte| *byte == b' ').next().unwrap())?;
-        let count = if self.place == Place::Store {
+        if name == RESET && self.place.is_in_store() {
+            context.delete_range(FAMILY, RESET_FROM..);
+        } else if name == RESET {
+            self.counters.split_off(RESET_FROM);
+        }
+
+        let count = if self.place.is_in_store() {
             let count = context.get(FAMILY, name)?.as_deref().map_or(0, decode);
             context.put(FAMILY, name, (count + 1).to_be_bytes());
             if name == "large" {
@@ -177,6 +223,10 @@ impl StateMachine for Machine {
     }
 
     fn snapshot(&self, out: &mut dyn Write, context: &Context) -> MachineResult<()> {
+        if self.place == Place::Rows {
+            return CounterRows.snapshot(out, context);
+        }
+
         let counters = self.read(context.stored()?);
         let ballast = (self.ballast)(counters.values().sum());
         write_state(out, &counters, ballast)?;
@@ -190,8 +240,14 @@ impl StateMachine for Machine {
         }
 
         let (job, ends) = channel();
-        assert!(self.open_job.replace(Some(job)).is_none(), "two jobs run");
+        assert!(!self.end_job(|_| Ok(())), "two jobs run");
+        self.open_job.set(Some(job));
         self.freezes += 1;
+        if self.place == Place::Rows {
+            return Ok(CounterRows
+                .freeze(context)?
+                .map(|write_rows| delayed(write_rows, ends)));
+        }
 
         let counters = self.read(context.stored()?);
         let ballast = (self.ballast)(counters.values().sum());
@@ -203,6 +259,10 @@ impl StateMachine for Machine {
     }
 
     fn restore(&mut self, snapshot: &mut dyn Read, context: &mut Context) -> MachineResult<()> {
+        if self.place == Place::Rows {
+            return CounterRows.restore(snapshot, context);
+        }
+
         let mut snapshot = BufReader::new(snapshot);
         let mut line = String::new();
         snapshot.read_line(&mut line)?;
@@ -226,9 +286,13 @@ impl StateMachine for Machine {
         let applied_index = self.index;
         match self.place {
             Place::Memory => DataLocation::Memory,
-            Place::Store => DataLocation::Store,
+            Place::Store | Place::Rows => DataLocation::Store,
             Place::File | Place::UnsyncedFile => DataLocation::External { applied_index },
         }
+    }
+
+    fn row_families(&self) -> Option<Vec<&str>> {
+        (self.place == Place::Rows).then(|| vec![FAMILY])
     }
 
     fn sync(&mut self, index: u64) -> MachineResult<bool> {

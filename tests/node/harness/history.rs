@@ -8,7 +8,7 @@ use raft::{Config, RawNode, StateRole};
 use raft_rocks::node::Outcome;
 use raft_rocks::{RaftMachineStorage, RaftMessage};
 
-use super::counters::Counters;
+use super::counters::{Counters, RESET, RESET_FROM};
 
 #[derive(Debug)]
 pub enum Request {
@@ -203,6 +203,9 @@ impl History {
     fn counters_at(&self, index: u64) -> Counters {
         let mut counters = Counters::new();
         for (_, entry) in self.entries.range(..=index) {
+            if entry.data == RESET.as_bytes() {
+                counters.split_off(RESET_FROM);
+            }
             if !is_change(entry) && !entry.data.is_empty() {
                 *counters
                     .entry(str::from_utf8(&entry.data).unwrap().into())

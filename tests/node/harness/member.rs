@@ -13,7 +13,7 @@ use raft_rocks::RaftMachineStorage;
 use raft_rocks::node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId, has_node};
 use raft_rocks_testkit::fail_wal_writes;
 
-use super::counters::{Machine, PLACES};
+use super::counters::{Machine, PLACES, Place};
 use super::embed_async::{self, Result};
 use super::history::History;
 use super::network::{Network, Payload};
@@ -132,7 +132,8 @@ impl Member {
             .links
             .message_bytes_max
             .is_some();
-        self.is_plain = rng.u8(..4) == 0 && !has_limit;
+        let has_rows = self.setup.place == Place::Rows;
+        self.is_plain = rng.u8(..4) == 0 && !has_limit && !has_rows;
         if self.is_plain
             && let Some(voters) = initial_members
         {
@@ -140,7 +141,9 @@ impl Member {
         }
         self.initial_members = initial_members.map(Vec::from);
         self.setup.can_freeze = rng.bool();
-        self.setup.place = rng.choice(PLACES).unwrap();
+        if !has_rows {
+            self.setup.place = rng.choice(PLACES).unwrap();
+        }
         self.probe = Some(Probe::new(storage, self.shared.history.clone()));
         self.rng = rng;
     }

@@ -9,6 +9,7 @@
 #![allow(dead_code, reason = "two test programs use different parts")]
 
 pub mod counters;
+pub mod group;
 pub mod history;
 pub mod link;
 pub mod member;

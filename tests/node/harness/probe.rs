@@ -57,7 +57,8 @@ impl Probe {
 
         let probe = Rc::downgrade(self);
         logging::listen(move |record| {
-            if ["raft_rocks::node::ready", "raft_rocks::node::state"].contains(&record.target()) {
+            let module = record.target().strip_prefix("raft_rocks::node::");
+            if matches!(module, Some("ready" | "rows" | "state")) {
                 probe.upgrade().unwrap().stop_point(0);
             }
         });

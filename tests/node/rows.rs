@@ -1,0 +1,271 @@
+//! Machines whose rows the node snapshots and restores.
+
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use expect_test::expect;
+use raft::eraftpb::ConfChangeType::AddLearnerNode;
+use raft::eraftpb::{Message, MessageType};
+use raft_rocks::ErrorKind::{Failed, InvalidInput};
+use raft_rocks::node::{Context, DurableNode, Envelope, MachineResult, MachineTester, RowMachine};
+
+use crate::common::{assert_refused, copy_live, logging, snapshot};
+use crate::harness::counters::{FAMILY, Place};
+use crate::harness::group::Group;
+use crate::harness::setup::{CLUSTER, MIB, Setup};
+use crate::harness::{Cluster, Load, Node};
+
+const FAMILIES: &[&str] = &["a", "b", "c"];
+
+/// `FAMILY KEY LEN` sets a key to that many bytes of noise, and `FAMILY KEY` deletes it.
+struct Tables {
+    families: &'static [&'static str],
+    /// The number of rows in the first family at each `reload`.
+    reloads: Vec<usize>,
+}
+
+/// Returns a machine that owns the first `count` of the [`FAMILIES`].
+fn tables(count: usize) -> Tables {
+    Tables {
+        families: &FAMILIES[..count],
+        reloads: Vec::new(),
+    }
+}
+
+impl RowMachine for Tables {
+    type Output = ();
+
+    fn families(&self) -> Vec<&str> {
+        self.families.to_vec()
+    }
+
+    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<()> {
+        match Vec::from_iter(str::from_utf8(command)?.split(' '))[..] {
+            [family, key] => context.delete(family, key),
+            [family, key, len] => {
+                let mut value = vec![0; len.parse()?];
+                fastrand::Rng::with_seed(context.index()).fill(&mut value);
+                context.put(family, key, value);
+            }
+            _ => return Err("unknown command".into()),
+        }
+        Ok(())
+    }
+
+    fn reload(&mut self, context: &Context) -> MachineResult<()> {
+        self.reloads
+            .push(context.stored()?.scan(self.families[0], ..)?.count());
+        Ok(())
+    }
+}
+
+/// Returns a group whose node 3 has the key `old` in two families, and is stopped. The others have
+/// deleted these keys, applied `commands`, and compacted their logs.
+fn with_absent_member(commands: &[&str]) -> Group<Tables> {
+    let mut group = Group::new(FAMILIES);
+    group.config.kept_entries = Some(0);
+    group.bootstrap(3, || tables(3));
+    group.apply("a old 1");
+    group.apply("b old 1");
+
+    group.nodes.remove(&3);
+    group.wait_seconds(17);
+    for command in ["a old", "b old"].iter().chain(commands) {
+        group.apply(*command);
+    }
+    group
+}
+
+fn has_rows_of_leader(group: &Group<Tables>, id: u64) -> bool {
+    FAMILIES
+        .iter()
+        .all(|family| group.rows(id, family) == group.rows(1, family))
+}
+
+/// The member has an older version, which lacks the empty third family. The snapshot has an empty
+/// key and value, and no rows of the second family.
+#[test]
+fn restore_replaces_all_owned_rows_and_is_followed_by_a_reload() {
+    for last_command in ["a small 10", "a large 1000000"] {
+        let mut group = with_absent_member(&["a  0", last_command]);
+
+        group.restart(3, tables(2));
+        group.wait_seconds(1);
+
+        assert!(has_rows_of_leader(&group, 3));
+        assert_eq!(group.node(3).machine().reloads, [1, 2]);
+    }
+}
+
+#[test]
+fn snapshot_with_an_unknown_family_stops_the_node_and_keeps_its_rows() {
+    for command in ["c small 10", "c large 1000000"] {
+        let mut group = with_absent_member(&[command]);
+        group.restart(3, tables(2));
+        group.wait_seconds(1);
+        assert_refused(
+            Err::<(), _>(group.errors.remove(&3).unwrap()),
+            Failed,
+            "\"c\"",
+        );
+
+        // The snapshot was not installed, so even the old version starts again.
+        group.restart(3, tables(2));
+        assert_eq!(group.rows(3, "b").len(), 1);
+
+        group.restart(3, tables(3));
+        group.wait_seconds(3);
+        assert!(has_rows_of_leader(&group, 3));
+    }
+}
+
+#[test]
+fn snapshot_of_another_format_stops_the_node_and_keeps_its_rows() {
+    let mut group = with_absent_member(&[]);
+    for (data, advice) in [
+        ("RRROWS\0\x02", "version 2"),
+        ("{}", "same kind of machine"),
+    ] {
+        group.restart(3, tables(2));
+        let mut message = Message::default();
+        message.set_msg_type(MessageType::MsgSnapshot);
+        message.from = 1;
+        message.to = 3;
+        message.term = 2;
+        message.set_snapshot(snapshot(99, 2, &[1, 2, 3], data));
+
+        let envelope = Envelope::from_plain(CLUSTER, message).unwrap();
+        assert_refused(group.node(3).step(envelope), Failed, advice);
+        assert_eq!(group.rows(3, "a").len(), 1);
+    }
+}
+
+/// The restore has four writes: the deletion, two parts of the first family, and the third family.
+#[test]
+fn kill_after_any_write_of_a_restore_is_followed_by_a_complete_one() {
+    for writes in 1..=4 {
+        let mut group = with_absent_member(&["a 1 5000000", "a 2 1", "c 1 1"]);
+        group.restart(3, tables(3));
+        let writes_left = Cell::new(writes);
+        logging::listen(move |record| {
+            if record.target() == "raft_rocks::node::rows" {
+                writes_left.set(writes_left.get() - 1);
+                assert_ne!(writes_left.get(), 0, "a planned panic");
+            }
+        });
+        catch_unwind(AssertUnwindSafe(|| group.wait_seconds(1))).unwrap_err();
+
+        let image = group.dirs[&3].with_extension("killed");
+        copy_live(group.nodes[&3].storage().store(), &group.dirs[&3], &image);
+        group.dirs.insert(3, image);
+        group.restart(3, tables(3));
+
+        assert!(has_rows_of_leader(&group, 3));
+    }
+}
+
+/// The job reads the rows only after 20 more commands, which the learner also gets as entries.
+#[test]
+fn job_writes_the_rows_from_the_time_of_its_freeze() {
+    let mut cluster = Cluster::with(
+        1,
+        Setup {
+            can_freeze: true,
+            ..Setup::new(Place::Rows)
+        },
+    );
+    cluster.propose(1);
+    cluster.start(2, Node::join).unwrap();
+    cluster.change(AddLearnerNode, 2);
+
+    cluster.run(1, Load::writes(20, 2));
+    assert!(cluster.finish_job(1));
+
+    assert_eq!(cluster.count(2), 21);
+}
+
+/// The stored snapshot has the machine's former format, and would suit the learner otherwise.
+#[test]
+fn machine_with_its_own_snapshots_can_become_a_row_machine() {
+    let mut cluster = Cluster::new(1, Place::Store);
+    cluster.propose(1);
+    cluster.start(2, Node::join).unwrap();
+    cluster.lose(Envelope::is_snapshot);
+    cluster.change(AddLearnerNode, 2);
+
+    cluster.setup.place = Place::Rows;
+    cluster.start(1, Node::restart).unwrap();
+    cluster.start(2, Node::restart).unwrap();
+    cluster.lose(|_| false);
+
+    cluster.wait_until(|cluster| cluster.count(2) == 1);
+    assert!(
+        cluster
+            .node(2)
+            .storage()
+            .store()
+            .database()
+            .get(FAMILY, "x")
+            .unwrap()
+            .is_some()
+    );
+}
+
+#[test]
+fn start_refuses_families_that_are_missing_or_have_an_owner() {
+    let mut group = Group::<Tables>::new(&FAMILIES[..2]);
+    let (storage, config) = group.open(1);
+    let start = |id, machine| {
+        DurableNode::bootstrap(storage.store().group(id)?, config.clone(), machine, &[1])
+    };
+
+    assert_refused(start(1, tables(0)), InvalidInput, "at least one");
+    assert_refused(start(1, tables(3)), InvalidInput, "column_families");
+
+    let owner = start(1, tables(1)).unwrap();
+    assert_refused(start(2, tables(2)), InvalidInput, "another running node");
+    drop(owner);
+    start(2, tables(2)).unwrap();
+}
+
+#[test]
+fn change_of_a_family_that_the_machine_does_not_name_stops_the_node() {
+    let mut group = Group::new(FAMILIES);
+    group.bootstrap(1, || tables(1));
+
+    group.node(1).propose("b key 1").unwrap();
+
+    assert_refused(
+        group.node(1).handle_readies(drop),
+        Failed,
+        "RowMachine::families",
+    );
+    assert_eq!(group.rows(1, "b"), []);
+}
+
+#[test]
+fn format_is_stable_and_each_truncation_is_refused() {
+    let mut group = Group::<Tables>::new(FAMILIES);
+    let mut tester = MachineTester::with_storage(tables(3), group.open(1).0);
+    tester.apply("b key 0").unwrap();
+
+    let bytes = tester.snapshot().unwrap();
+
+    let hex = String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
+    expect!["5252524f575300010000000000000000020162000000000000000005036b65790000000000000000000000000000000000030000000000000001"].assert_eq(&hex);
+    for len in 0..bytes.len() {
+        assert_refused(tester.restore(&bytes[..len]), Failed, "restore");
+    }
+}
+
+#[test]
+fn snapshot_of_text_is_compressed() {
+    let mut group = Group::new(FAMILIES);
+    group.bootstrap(1, || tables(1));
+    group.apply(format!("a {} 0", "text".repeat(MIB as usize / 4)));
+
+    group.join(2, tables(1));
+
+    assert!(has_rows_of_leader(&group, 2));
+    assert!(group.snapshot_bytes < MIB / 10);
+}
