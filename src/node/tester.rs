@@ -1,12 +1,15 @@
 //! Unit tests of an application's state machine.
 
+mod check;
+
 use super::context::{Context, WriteMode};
 use super::machine::{self, DataLocation, StateMachine};
 use crate::error::Result;
 use crate::storage::RaftMachineStorage;
 
 /// Calls a [`StateMachine`] as a node does, but without a log or a cluster. Each command and each
-/// restore gets the next index, from 1 on.
+/// restore gets the next index, from 1 on. [`check`](Self::check) finds the usual mistakes of a
+/// machine in one call.
 ///
 /// ```
 /// use raft_rocks::node::{Context, MachineResult, MachineTester, StateMachine};
@@ -44,6 +47,8 @@ pub struct MachineTester<M> {
     storage: Option<RaftMachineStorage>,
     /// The index of the last command or restore.
     index: u64,
+    /// Whether the machine has had the `reload` of its start.
+    is_started: bool,
 }
 
 impl<M: StateMachine> MachineTester<M> {
@@ -53,6 +58,7 @@ impl<M: StateMachine> MachineTester<M> {
             machine,
             storage: None,
             index: 0,
+            is_started: false,
         }
     }
 
@@ -74,6 +80,7 @@ impl<M: StateMachine> MachineTester<M> {
     /// # Errors
     /// The errors of the machine and of the store, with which a node would stop.
     pub fn apply(&mut self, command: impl AsRef<[u8]>) -> Result<M::Output> {
+        self.start()?;
         self.index += 1;
         self.call(WriteMode::ByCommand, |machine, context| {
             machine::apply(machine, command.as_ref(), context)
@@ -85,6 +92,8 @@ impl<M: StateMachine> MachineTester<M> {
     /// # Errors
     /// As [`apply`](Self::apply).
     pub fn snapshot(&mut self) -> Result<Vec<u8>> {
+        self.start()?;
+
         let mut out = Vec::new();
         self.call(
             WriteMode::Refused,
@@ -100,10 +109,32 @@ impl<M: StateMachine> MachineTester<M> {
     ///
     /// # Errors
     /// As [`apply`](Self::apply).
-    pub fn restore(&mut self, mut snapshot: &[u8]) -> Result<()> {
-        self.index += 1;
+    pub fn restore(&mut self, snapshot: &[u8]) -> Result<()> {
+        self.restore_at(self.index + 1, snapshot)
+    }
+
+    fn restore_at(&mut self, index: u64, mut snapshot: &[u8]) -> Result<()> {
+        self.start()?;
+
+        self.index = index;
         self.call(WriteMode::InParts, |machine, context| {
             machine::restore(machine, &mut snapshot, context)
+        })?;
+        self.reload()
+    }
+
+    /// Lets the machine reload before its first call, as the start of a node does.
+    fn start(&mut self) -> Result<()> {
+        if !self.is_started {
+            self.is_started = true;
+            self.reload()?;
+        }
+        Ok(())
+    }
+
+    fn reload(&mut self) -> Result<()> {
+        self.call(WriteMode::Refused, |machine, context| {
+            machine::reload(machine, context)
         })
     }
 

@@ -13,6 +13,7 @@ mod harness;
 mod heap;
 
 mod calls;
+mod checks;
 mod envelopes;
 mod flow;
 mod handovers;
