@@ -3,7 +3,7 @@
 //!
 //! [`METRICS`] lists them with kind, unit and description; [Metrics] explains which to
 //! watch. All stores of a process share the metrics: counters and histograms cover all of them, a
-//! gauge has the value of the store that changed it last.
+//! gauge has the value of the store that changed it last. [`NODE_METRICS`] lists those of each node.
 //!
 //! ```
 //! // After installing a recorder, and before opening the first store:
@@ -11,6 +11,9 @@
 //! ```
 //!
 //! [Metrics]: crate::docs::metrics
+
+#[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+pub(crate) mod node;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -158,9 +161,79 @@ const BLOCK_CACHE_BYTES: Metric = Metric {
     description: "Block cache of the stores that share a memory budget.",
 };
 
+/// All metrics that a `DurableNode` records, with the labels `group` and `node`. The counters of
+/// outcomes, refusals and snapshots also have the label `kind`. Install the recorder before the start
+/// of the node.
+pub const NODE_METRICS: &[Metric] = &[
+    NODE_ROLE,
+    NODE_TERM,
+    NODE_LEADER_CHANGES,
+    NODE_COMMIT_INDEX,
+    NODE_APPLIED_INDEX,
+    NODE_OUTCOMES,
+    NODE_REFUSALS,
+    NODE_SNAPSHOTS,
+];
+
+const NODE_ROLE: Metric = Metric {
+    name: "raft_rocks_node_role",
+    kind: Kind::Gauge,
+    unit: Unit::Count,
+    description: "The role: 0 stopped, 1 no member, 2 learner, 3 follower, 4 candidate, 5 leader.",
+};
+
+const NODE_TERM: Metric = Metric {
+    name: "raft_rocks_node_term",
+    kind: Kind::Gauge,
+    unit: Unit::Count,
+    description: "The current term.",
+};
+
+const NODE_LEADER_CHANGES: Metric = Metric {
+    name: "raft_rocks_node_leader_changes_total",
+    kind: Kind::Counter,
+    unit: Unit::Count,
+    description: "Terms whose leader the node has learned of.",
+};
+
+const NODE_COMMIT_INDEX: Metric = Metric {
+    name: "raft_rocks_node_commit_index",
+    kind: Kind::Gauge,
+    unit: Unit::Count,
+    description: "The last index that is known to be committed.",
+};
+
+const NODE_APPLIED_INDEX: Metric = Metric {
+    name: "raft_rocks_node_applied_index",
+    kind: Kind::Gauge,
+    unit: Unit::Count,
+    description: "The last applied index.",
+};
+
+const NODE_OUTCOMES: Metric = Metric {
+    name: "raft_rocks_node_outcomes_total",
+    kind: Kind::Counter,
+    unit: Unit::Count,
+    description: "Ended requests, by kind: applied, readable, members_changed, handed_over, dropped, unknown.",
+};
+
+const NODE_REFUSALS: Metric = Metric {
+    name: "raft_rocks_node_refusals_total",
+    kind: Kind::Counter,
+    unit: Unit::Count,
+    description: "Refused requests, by kind: not_leader, busy, storage_full, invalid_input, failed.",
+};
+
+const NODE_SNAPSHOTS: Metric = Metric {
+    name: "raft_rocks_node_snapshots_total",
+    kind: Kind::Counter,
+    unit: Unit::Count,
+    description: "Snapshots, by kind: created, sent, restored.",
+};
+
 /// Describes all metrics to the installed recorder.
 pub fn describe() {
-    for &metric in METRICS {
+    for &metric in METRICS.iter().chain(NODE_METRICS) {
         let Metric {
             name,
             unit,

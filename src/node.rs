@@ -21,6 +21,7 @@ mod inbox;
 mod job;
 pub(crate) mod logger;
 pub(crate) mod machine;
+mod meter;
 mod options;
 mod pacing;
 mod ready;
@@ -223,13 +224,13 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::Failed`]: the node has stopped.
     pub fn propose(&mut self, command: impl Into<Vec<u8>>) -> Result<RequestId> {
         let command = command.into();
-        if command.is_empty() {
-            let reason = "it is empty; pass at least one byte";
-            return Err(Error::invalid("command", reason));
-        }
-        self.check_size("command", command.len() as u64)?;
+        self.request(|node| {
+            if command.is_empty() {
+                let reason = "it is empty; pass at least one byte";
+                return Err(Error::invalid("command", reason));
+            }
 
-        self.guarded(|node| {
+            node.check_size("command", command.len() as u64)?;
             node.check_is_leader()?;
             node.check_capacity(command.len() as u64)?;
             node.append(|raw| raw.propose(Vec::new(), command))
@@ -252,7 +253,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::InvalidInput`]: there is no change, an id is 0, a promoted or removed node is
     ///   not a member, no voter would remain, or the changes do not fit in an envelope.
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) -> Result<RequestId> {
-        self.guarded(|node| {
+        self.request(|node| {
             node.check_is_leader()?;
             let change =
                 changes::validate(&node.raw.raft, &node.followers, node.members(), changes)?;
@@ -278,7 +279,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::InvalidInput`]: there is no other voter.
     /// - [`ErrorKind::Failed`]: the node has stopped.
     pub fn hand_over(&mut self) -> Result<RequestId> {
-        self.guarded(|node| node.begin_handover(node.members().voters.clone()))
+        self.request(|node| node.begin_handover(node.members().voters.clone()))
     }
 
     /// Passes the lead to the voter `id`, as [`hand_over`](Self::hand_over) does. If that voter
@@ -287,7 +288,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// # Errors
     /// As `hand_over`, with `id` as the only choice.
     pub fn hand_over_to(&mut self, id: u64) -> Result<RequestId> {
-        self.guarded(|node| node.begin_handover(vec![id]))
+        self.request(|node| node.begin_handover(vec![id]))
     }
 
     /// Starts the transfer of the leadership to the best successor among `candidates`.
@@ -372,12 +373,32 @@ impl<M: StateMachine> DurableNode<M> {
         &mut self,
         mut send: impl FnMut(Envelope),
     ) -> Result<Vec<(RequestId, Outcome<M::Output>)>> {
-        self.guarded(|node| {
+        let result = self.guarded(|node| {
             node.handle_pending_work(&mut send)
-                .map_err(fuse::into_fatal)?;
+                .map_err(fuse::into_fatal)
+        });
+        self.report_state();
+        result?;
 
-            Ok(node.requests.take_ended(node.state.index()))
-        })
+        let ended = self.requests.take_ended(self.state.index());
+        for (_, outcome) in &ended {
+            self.state
+                .metrics
+                .count_outcome(meter::outcome_label(outcome));
+        }
+        Ok(ended)
+    }
+
+    /// Updates the gauges and the count of leader changes.
+    fn report_state(&mut self) {
+        let raft = &self.raw.raft;
+        let role = meter::role_number(self.role());
+        self.state
+            .metrics
+            .set_state(role, raft.term, raft.raft_log.committed, self.state.index());
+        if self.leader().is_some() {
+            self.state.metrics.saw_leader(raft.term);
+        }
     }
 
     /// Returns the state machine. It can lag behind the group; see [`read`](Self::read). After its
@@ -425,18 +446,9 @@ impl<M: StateMachine> DurableNode<M> {
     /// Returns the role, the indexes, and on a leader the lag of each follower.
     pub fn status(&self) -> Status {
         let raft = &self.raw.raft;
-        let role = match raft.state {
-            _ if self.fuse.has_stopped() => Role::Stopped,
-            StateRole::Leader => Role::Leader,
-            StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
-            StateRole::Follower if raft.promotable() => Role::Follower,
-            StateRole::Follower if raft.prs().get(raft.id).is_some() => Role::Learner,
-            StateRole::Follower => Role::NonMember,
-        };
-
         Status {
             id: raft.id,
-            role,
+            role: self.role(),
             term: raft.term,
             leader: self.leader(),
             first_index: raft.raft_log.first_index(),
@@ -447,6 +459,18 @@ impl<M: StateMachine> DurableNode<M> {
             is_state_too_large: self.state.capacity.is_exceeded,
             is_stalled: self.stall.exists(raft),
             followers: self.followers.status(raft),
+        }
+    }
+
+    fn role(&self) -> Role {
+        let raft = &self.raw.raft;
+        match raft.state {
+            _ if self.fuse.has_stopped() => Role::Stopped,
+            StateRole::Leader => Role::Leader,
+            StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
+            StateRole::Follower if raft.promotable() => Role::Follower,
+            StateRole::Follower if raft.prs().get(raft.id).is_some() => Role::Learner,
+            StateRole::Follower => Role::NonMember,
         }
     }
 
@@ -465,6 +489,17 @@ impl<M: StateMachine> DurableNode<M> {
         self.fuse.begin_call()?;
         let result = call(self);
         self.fuse.end_call(result.as_ref().err());
+        result
+    }
+
+    /// Runs a [guarded](Self::guarded) call that starts a request, and counts its refusal.
+    fn request(&mut self, call: impl FnOnce(&mut Self) -> Result<RequestId>) -> Result<RequestId> {
+        let result = self.guarded(call);
+        if let Err(error) = &result {
+            self.state
+                .metrics
+                .count_refusal(meter::refusal_label(error.kind()));
+        }
         result
     }
 

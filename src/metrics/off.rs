@@ -28,3 +28,29 @@ pub(crate) fn poisoned() {}
 
 #[inline]
 pub(crate) fn memory(_memtable_bytes: u64, _block_cache_bytes: u64) {}
+
+#[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+pub(crate) mod node {
+    pub(crate) struct NodeMetrics;
+
+    impl NodeMetrics {
+        pub(crate) fn new(_group: u64, _node: u64) -> Self {
+            NodeMetrics
+        }
+
+        #[inline]
+        pub(crate) fn set_state(&self, _role: u64, _term: u64, _commit: u64, _applied: u64) {}
+
+        #[inline]
+        pub(crate) fn saw_leader(&mut self, _term: u64) {}
+
+        #[inline]
+        pub(crate) fn count_outcome(&mut self, _kind: &'static str) {}
+
+        #[inline]
+        pub(crate) fn count_refusal(&mut self, _kind: &'static str) {}
+
+        #[inline]
+        pub(crate) fn count_snapshot(&mut self, _kind: &'static str) {}
+    }
+}

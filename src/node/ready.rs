@@ -66,6 +66,9 @@ impl<M: StateMachine> DurableNode<M> {
             send(message, None);
         })?;
 
+        for _ in &snapshots {
+            self.state.metrics.count_snapshot("sent");
+        }
         self.receiver.send(&self.raw.raft, &mut send);
         if let Err(error) = self
             .followers

@@ -26,6 +26,7 @@ use super::shortage::Shortage;
 use super::streams::Attempt;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::batch::{IncomingSnapshot, entries_len};
+use crate::metrics::node::NodeMetrics;
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::{RaftMachineStorage, SnapshotRequest};
 
@@ -55,6 +56,7 @@ pub(super) struct AppliedState<M> {
     /// The shortage of disk space, if any, that has prevented this node's last snapshot.
     pub shortage: Shortage,
     pub capacity: CapacityWatch,
+    pub metrics: NodeMetrics,
     relief: Relief,
     /// The first entry that a follower needed at the last tick.
     needed_index: Option<u64>,
@@ -98,6 +100,7 @@ impl<M: StateMachine> AppliedState<M> {
             election_ticks: config.raft.election_tick,
             shortage: Shortage::default(),
             capacity: CapacityWatch::default(),
+            metrics: NodeMetrics::new(storage.group_id(), config.raft.id),
             relief: Relief::default(),
             needed_index: None,
             bytes_since_compaction: 0,
@@ -156,6 +159,7 @@ impl<M: StateMachine> AppliedState<M> {
         }
 
         self.applier.restore(&self.storage)?;
+        self.metrics.count_snapshot("restored");
         self.members = self.storage.conf_state();
         self.index = self.storage.applied_index();
         self.retention.record_compaction(self.index + 1);
@@ -359,6 +363,7 @@ impl<M: StateMachine> AppliedState<M> {
                 // raft-rs asks again if this snapshot does not serve its follower.
                 self.needs_snapshot.store(false, Ordering::Relaxed);
                 self.shortage = Shortage::default();
+                self.metrics.count_snapshot("created");
                 Ok(())
             }
         }

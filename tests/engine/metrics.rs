@@ -11,7 +11,7 @@ use metrics::{Key, KeyName, SharedString};
 use metrics_util::MetricKind;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use raft::{GetEntriesContext, Storage};
-use raft_rocks::metrics::{Kind, METRICS, Metric};
+use raft_rocks::metrics::{Kind, METRICS, Metric, NODE_METRICS};
 use raft_rocks::{MemoryBudget, RaftMachineStorage, Result, StoreOptions};
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
@@ -279,7 +279,7 @@ fn memory(recorded: &Recorded) {
 #[test]
 fn reference_page_lists_every_metric() {
     let guide = include_str!("../../docs/reference/metrics.md");
-    for &metric in METRICS {
+    for &metric in METRICS.iter().chain(NODE_METRICS) {
         let named = format!("`{}`", metric.name);
         let mut rows = guide.lines().filter(|line| line.starts_with('|'));
         assert!(

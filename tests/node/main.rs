@@ -21,6 +21,8 @@ mod jobs;
 mod limits;
 mod loads;
 mod machines;
+#[cfg(feature = "metrics")]
+mod metrics;
 mod random;
 mod ranges;
 mod recovery;

@@ -1,0 +1,97 @@
+//! The metrics of one `DurableNode`.
+
+use std::collections::BTreeMap;
+
+use ::metrics::{Counter, Gauge, Key, Label, with_recorder};
+
+use super::{
+    METADATA, Metric, NODE_APPLIED_INDEX, NODE_COMMIT_INDEX, NODE_LEADER_CHANGES, NODE_OUTCOMES,
+    NODE_REFUSALS, NODE_ROLE, NODE_SNAPSHOTS, NODE_TERM, catch_recorder_panic,
+};
+
+/// The recorder's handles, which are kept because a lookup has to hash the labels.
+pub(crate) struct NodeMetrics {
+    labels: Vec<Label>,
+    /// The role, the term, the commit index and the applied index.
+    gauges: [Gauge; 4],
+    /// The counters by name and kind.
+    counters: BTreeMap<(&'static str, Option<&'static str>), Counter>,
+    /// The last term whose leader the node has known.
+    leader_term: u64,
+}
+
+impl NodeMetrics {
+    pub(crate) fn new(group: u64, node: u64) -> Self {
+        let labels = vec![
+            Label::new("group", group.to_string()),
+            Label::new("node", node.to_string()),
+        ];
+        let gauges = [NODE_ROLE, NODE_TERM, NODE_COMMIT_INDEX, NODE_APPLIED_INDEX].map(|metric| {
+            let key = Key::from_parts(metric.name, labels.clone());
+            with_recorder(|recorder| recorder.register_gauge(&key, &METADATA))
+        });
+
+        NodeMetrics {
+            labels,
+            gauges,
+            counters: BTreeMap::new(),
+            leader_term: 0,
+        }
+    }
+
+    pub(crate) fn set_state(&self, role: u64, term: u64, commit_index: u64, applied_index: u64) {
+        catch_recorder_panic(|| {
+            for (gauge, value) in self
+                .gauges
+                .iter()
+                .zip([role, term, commit_index, applied_index])
+            {
+                gauge.set(value as f64);
+            }
+        });
+    }
+
+    /// Records that the node knows the leader of `term`.
+    pub(crate) fn saw_leader(&mut self, term: u64) {
+        if term > self.leader_term {
+            self.leader_term = term;
+            self.count(NODE_LEADER_CHANGES, None);
+        }
+    }
+
+    pub(crate) fn count_outcome(&mut self, kind: &'static str) {
+        self.count(NODE_OUTCOMES, Some(kind));
+    }
+
+    pub(crate) fn count_refusal(&mut self, kind: &'static str) {
+        self.count(NODE_REFUSALS, Some(kind));
+    }
+
+    pub(crate) fn count_snapshot(&mut self, kind: &'static str) {
+        self.count(NODE_SNAPSHOTS, Some(kind));
+    }
+
+    fn count(&mut self, metric: Metric, kind: Option<&'static str>) {
+        let register = || {
+            let mut labels = self.labels.clone();
+            labels.extend(kind.map(|kind| Label::new("kind", kind)));
+            let key = Key::from_parts(metric.name, labels);
+            with_recorder(|recorder| recorder.register_counter(&key, &METADATA))
+        };
+
+        catch_recorder_panic(|| {
+            self.counters
+                .entry((metric.name, kind))
+                .or_insert_with(register)
+                .increment(1);
+        });
+    }
+}
+
+/// Shows a dropped node as stopped.
+impl Drop for NodeMetrics {
+    fn drop(&mut self) {
+        let [role, ..] = &self.gauges;
+        catch_recorder_panic(|| role.set(0.0));
+    }
+}
