@@ -4,16 +4,16 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::env;
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::net::{TcpListener, TcpStream, ToSocketAddrs};
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use raft_rocks::node::{
     Context, DurableNode, Envelope, FrozenState, MachineResult, NodeConfig, Outcome, RequestId,
-    StateMachine,
+    StateMachine, has_node,
 };
 use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
@@ -41,7 +41,7 @@ impl StateMachine for Map {
 
     fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<usize> {
         let command = String::from_utf8_lossy(command);
-        let (key, value) = command.split_once(' ').unwrap_or((&command, ""));
+        let (key, value) = command.split_once(' ').ok_or("unknown command")?;
         let list = self.0.entry(key.to_owned()).or_default();
         list.push(value.into());
         Ok(list.len())
@@ -71,28 +71,43 @@ impl StateMachine for Map {
 
 fn main() -> Result<()> {
     env_logger::init();
-    let usage = "arguments: bootstrap|join|restart ID, or recover ID [BACKUP]";
-    let start = env::args().nth(1).ok_or(usage)?;
-    let id = env::args().nth(2).ok_or(usage)?.parse()?;
+    let usage = "arguments: ID, or ID recover [BACKUP]";
+    let id = env::args().nth(1).ok_or(usage)?.parse()?;
     let config = NodeConfig::new(env::var("CLUSTER").unwrap_or("map".into()), id);
-    let inputs = listen(id, config.envelope_bytes_max)?;
+    let len_max = config.envelope_bytes_max;
 
     let dir = format!("data/node-{id}");
-    let create = || RaftMachineStorage::create(&dir, StoreOptions::default());
-    let open = || RaftMachineStorage::open(&dir, StoreOptions::default());
-    let node = match start.as_str() {
-        "bootstrap" => DurableNode::bootstrap(create()?, config, Map::default(), &[1, 2, 3])?,
-        "join" => DurableNode::join(create()?, config, Map::default())?,
-        "restart" => DurableNode::restart(open()?, config, Map::default())?,
-        "recover" => {
+    let node = match env::args().nth(2).as_deref() {
+        None => start(&dir, config)?,
+        Some("recover") => {
             if let Some(backup) = env::args().nth(3) {
                 RaftStore::restore(backup, &dir)?;
             }
-            DurableNode::recover(open()?, config, Map::default())?
+            let storage = RaftMachineStorage::open(&dir, StoreOptions::default())?;
+            DurableNode::recover(storage, config, Map::default())?
         }
-        _ => return Err(usage.into()),
+        Some(_) => return Err(usage.into()),
     };
-    run(node, &inputs)
+    run(node, &listen(id, len_max)?)
+}
+
+/// Restarts the node of a store, or else waits for the operator to choose its first start.
+fn start(dir: &str, config: NodeConfig) -> Result<DurableNode<Map>> {
+    let storage = RaftMachineStorage::open_or_create(dir, StoreOptions::default())?;
+    let map = Map::default();
+    if has_node(&storage)? {
+        return Ok(DurableNode::restart(storage, config, map)?);
+    }
+
+    println!("start: the store is empty; type bootstrap or join");
+    for line in io::stdin().lines() {
+        match line?.as_str() {
+            "bootstrap" => return Ok(DurableNode::bootstrap(storage, config, map, &[1, 2, 3])?),
+            "join" => return Ok(DurableNode::join(storage, config, map)?),
+            line => println!("{line}: refused before bootstrap or join"),
+        }
+    }
+    Err("the store is empty, and no operator has chosen a start".into())
 }
 
 const TICK: Duration = Duration::from_millis(50);
@@ -182,7 +197,8 @@ impl Server {
         let node = &mut self.node;
         let id = match line.split_once(' ').unwrap_or((line, "")) {
             _ if self.is_stopping => return Err("the node is stopping".into()),
-            ("append", command) => node.propose(command)?,
+            ("append", command) if command.contains(' ') => node.propose(command)?,
+            ("append", _) => return Err("use append KEY VALUE".into()),
             ("get" | "backup", _) => node.read(),
             ("learner", id) => node.change_members(&[(AddLearnerNode, id.parse()?)])?,
             ("voter", id) => node.change_members(&[(AddNode, id.parse()?)])?,
@@ -243,9 +259,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 const BUFFER_LEN: usize = 64 << 10;
 
-/// Returns a node's address. For node 1, that is the variable `NODE_1`, or else local port 7001.
-fn address(id: u64) -> String {
-    env::var(format!("NODE_{id}")).unwrap_or_else(|_| format!("127.0.0.1:7{id:03}"))
+/// The addresses that peers have named at the beginning of their connections.
+static ADDRESSES: Mutex<BTreeMap<u64, String>> = Mutex::new(BTreeMap::new());
+
+/// Returns a node's address. Until node 1 names one, it is the variable `NODE_1` or local port 7001.
+fn address(id: u64) -> Result<String> {
+    let named = ADDRESSES.lock()?.get(&id).cloned();
+    let known = named.or(env::var(format!("NODE_{id}")).ok());
+    Ok(known.unwrap_or(format!("127.0.0.1:7{id:03}")))
 }
 
 /// Starts a thread that sends messages to one peer, and reconnects after errors.
@@ -264,11 +285,15 @@ fn link(&id: &u64) -> SyncSender<Envelope> {
 
 /// Sends messages on a new connection. Closes an idle connection before the peer's read times out.
 fn send(id: u64, first: Envelope, later: &Receiver<Envelope>) -> Result<()> {
-    let address = address(id).to_socket_addrs()?.next().ok_or("no address")?;
-    let stream = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
+    let peer = address(id)?.to_socket_addrs()?.next().ok_or("no address")?;
+    let stream = TcpStream::connect_timeout(&peer, CONNECT_TIMEOUT)?;
     stream.set_nodelay(true)?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     let mut stream = BufWriter::with_capacity(BUFFER_LEN, stream);
+
+    // The peer may have missed this node's join, and needs its address to respond.
+    let own_id = first.message().from;
+    writeln!(stream, "{own_id} {}", address(own_id)?)?;
 
     let mut next = Some(first);
     while let Some(envelope) = next {
@@ -291,6 +316,12 @@ fn receive(stream: TcpStream, len_max: u64, inputs: &SyncSender<Input>) -> Resul
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     let mut stream = BufReader::with_capacity(BUFFER_LEN, stream);
 
+    let mut greeting = String::new();
+    (&mut stream).take(len_max).read_line(&mut greeting)?;
+    let (id, address) = greeting.trim_end().split_once(' ').ok_or("no greeting")?;
+    let id = id.parse()?;
+    ADDRESSES.lock()?.insert(id, address.to_owned());
+
     let mut prefix = [0; 4];
     while stream.read_exact(&mut prefix).is_ok() {
         let len = u32::from_be_bytes(prefix);
@@ -307,7 +338,7 @@ fn receive(stream: TcpStream, len_max: u64, inputs: &SyncSender<Input>) -> Resul
 
 /// Starts the threads that read the terminal and the connections of peers.
 fn listen(id: u64, len_max: u64) -> Result<Receiver<Input>> {
-    let listener = TcpListener::bind(address(id))?;
+    let listener = TcpListener::bind(address(id)?)?;
     let (sender, inputs) = sync_channel(QUEUE_LEN);
 
     let lines = sender.clone();

@@ -81,12 +81,16 @@ impl Cluster {
 
     pub fn start(&mut self, id: u64, start: &str) -> Result<()> {
         let mut child = Command::new(std::env::current_exe()?.with_file_name("replicated-map"))
-            .args([start, &id.to_string()])
+            .arg(id.to_string())
             .envs(self.addresses.clone())
             .current_dir(&self.dir)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
+        if start != "restart" {
+            writeln!(child.stdin.as_ref().ok_or("no pipe")?, "{start}")?;
+        }
+
         let (output, sender) = (child.stdout.take().ok_or("no pipe")?, self.sender.clone());
         let mut lines = BufReader::new(output)
             .lines()
