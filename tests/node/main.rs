@@ -27,5 +27,6 @@ mod random;
 mod ranges;
 mod recovery;
 mod rows;
+mod services;
 mod transfers;
 mod votes;
