@@ -33,6 +33,13 @@ pub fn assert_refused<T>(result: raft_rocks::Result<T>, kind: ErrorKind, advice:
     assert!(error.to_string().contains(advice), "{error}");
 }
 
+/// Returns bytes that do not compress, and are the same in each run.
+pub fn noise(len: usize) -> Vec<u8> {
+    let mut bytes = vec![0; len];
+    fastrand::Rng::with_seed(len as u64).fill(&mut bytes);
+    bytes
+}
+
 pub fn entry(index: u64, term: u64, data: impl Into<Vec<u8>>) -> Entry {
     let mut entry = Entry::default();
     entry.index = index;

@@ -32,7 +32,8 @@ fn make_store(dir: &Path) {
     let mut batch = storage.batch();
     for row in 0..ROWS {
         // Incompressible, so that the table has many blocks.
-        let value: Vec<u8> = (0..100).map(|at| (row * 31 + at * at * 7) as u8).collect();
+        let mut value = vec![0; 100];
+        fastrand::Rng::with_seed(row).fill(&mut value);
         batch = batch.put(FAMILY, row.to_be_bytes(), value);
     }
     batch.write().unwrap();

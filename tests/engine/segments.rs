@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::common::{
     self, append_mib, churn, compact_keeping, conf_state, copy_live, database_dir, entries, entry,
-    hard_state, snapshot, table_bytes, tamper, unsynced,
+    hard_state, noise, snapshot, table_bytes, tamper, unsynced,
 };
 use raft_rocks::internal::record;
 use raft_rocks::internal::{STATE_COLUMN_FAMILY, ScrubPosition};
@@ -517,7 +517,7 @@ fn writes_wait_for_compactions_within_a_memory_budget() {
         group
             .batch()
             .append(&entries)
-            .put("rows", number.to_le_bytes(), [7; 16 << 10])
+            .put("rows", number.to_le_bytes(), noise(16 << 10))
             .write()
             .unwrap();
         let used = budget.usage().memtable_bytes;

@@ -2,7 +2,7 @@
 
 use raft_rocks::RaftStore;
 
-use crate::common::{self, append_mib, compact_keeping, conf_state, entries, unsynced};
+use crate::common::{self, append_mib, compact_keeping, conf_state, entries, noise, unsynced};
 
 const MIB: u64 = 1 << 20;
 
@@ -15,7 +15,7 @@ fn disk_usage_equals_the_lengths_of_the_files() {
     let store = RaftStore::open_or_create(dir.path(), options.clone()).unwrap();
     let group = store.group(1).unwrap();
     append_mib(&group, 2);
-    let row = group.batch().put("rows", "key", vec![7; 300_000]);
+    let row = group.batch().put("rows", "key", noise(300_000));
     row.write().unwrap();
     drop((group, store));
 

@@ -12,7 +12,8 @@ use std::os::unix::fs::MetadataExt;
 use crate::common::groups::Group;
 use crate::common::workload::{Expected, Workload};
 use crate::common::{
-    append_mib, compact_keeping, conf_state, database_dir, entry, hard_state, report, table_bytes,
+    append_mib, compact_keeping, conf_state, database_dir, entry, hard_state, noise, report,
+    table_bytes,
 };
 use crate::disk::{Disk, FileSystem};
 use raft::Storage;
@@ -89,7 +90,7 @@ fn write_until_full(store: &RaftStore, sizes: Sizes, seed: u64) -> Vec<u64> {
 
     for round in 0u64.. {
         let bulk = store.group(GROUPS).unwrap();
-        let value = vec![7; sizes.reserve_bytes() as usize / 512];
+        let value = noise(sizes.reserve_bytes() as usize / 512);
         if let Err(e) = bulk.batch().put(FAMILY, round.to_be_bytes(), value).write() {
             assert!(e.is_fatal() && e.is_storage_full(), "{e}");
             break;

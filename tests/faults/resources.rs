@@ -10,7 +10,7 @@ use raft_rocks::{RaftMachineStorage, RaftStore, Result, StoreOptions, tools};
 use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::{scratch, settle, until_blocking};
 
-use crate::common::{self, conf_state, entry, unsynced};
+use crate::common::{self, conf_state, entry, noise, unsynced};
 use crate::disk::{Disk, FileSystem};
 use crate::process::{test_name, test_process};
 
@@ -349,11 +349,14 @@ fn one_pass_of_the_scrub_finds_corruption_behind_the_caches() {
     let places = ["group 0", "group 1", "row", "snapshot"];
     let mut missed = Vec::new();
 
-    // Each round fills the data at one place with its own byte, `mark`, to find it in the image.
+    // Each round ends the data at one place with its own byte, `mark`, to find it in the image.
     for (place, mark) in places.into_iter().zip(0xa1_u8..) {
         let store = RaftStore::create(disk.store(), options()).unwrap();
-        let data =
-            |of: &str, is_last: bool| vec![if of == place && is_last { mark } else { 1 }; 8192];
+        let data = |of: &str, is_last: bool| {
+            // With this much noise, RocksDB does not compress a row.
+            let byte = if of == place && is_last { mark } else { 1 };
+            [noise(14 << 10), vec![byte; 1 << 10]].concat()
+        };
         let [zero, one] = [0, 1].map(|id| store.group(id).unwrap());
 
         // The corruption is in the second SST file of its family.

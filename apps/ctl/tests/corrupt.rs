@@ -479,7 +479,9 @@ fn verify_finds_a_corrupt_table_of_the_application() {
     let dir = tempfile::tempdir().unwrap();
     let store = with_corrupt_table(dir.path(), |store| {
         let storage = store.group(0).unwrap();
-        let row = storage.batch().put("rows", "key", vec![7; 100_000]);
+        // Distinct numbers keep the row large despite compression.
+        let value = Vec::from_iter((0..50_000_u16).flat_map(u16::to_be_bytes));
+        let row = storage.batch().put("rows", "key", value);
         row.write().unwrap();
     });
     let found = on(&store, &["verify", "--json"]);

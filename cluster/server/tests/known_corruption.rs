@@ -25,6 +25,10 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 const MEMTABLE_BYTES: usize = 256 << 10;
+/// The value of the key `k10` repeats these bytes. Compression leaves their first copy as it is.
+const MARK: &str = "QzJpWvKy";
+/// The values that cause flushes repeat these bytes.
+const HOT_MARK: &str = "GbXmRfLu";
 
 /// A node that runs as in the program, with its remedies.
 struct Program {
@@ -80,9 +84,9 @@ impl Program {
 
     /// Changes 8 bytes of the value of the key `k10`, whose block no start reads into the cache.
     fn corrupt(&self, is_of_log: bool) {
-        let table = &self.tables(is_of_log, "cccccccc")[0];
+        let table = &self.tables(is_of_log, MARK)[0];
         let bytes = fs::read(table).unwrap();
-        let at = bytes.windows(8).position(|part| part == b"cccccccc");
+        let at = bytes.windows(8).position(|part| part == MARK.as_bytes());
         let table = fs::File::options().write(true).open(table).unwrap();
         table.write_all_at(&[0; 8], at.unwrap() as u64).unwrap();
     }
@@ -105,9 +109,9 @@ async fn start_keeping(entries: u64) -> (Cluster, Program) {
     cluster.start_all(3).await;
     let mut client = cluster.client(3).await;
     for n in 0..21 {
-        let fill = if n == 10 { "c" } else { "x" };
+        let fill = if n == 10 { MARK } else { "xxxxxxxx" };
         client
-            .run::<()>(&format!("SET k{n} {}", fill.repeat(5_000)))
+            .run::<()>(&format!("SET k{n} {}", fill.repeat(625)))
             .await;
     }
     client.run::<String>("GET k20").await;
@@ -132,7 +136,7 @@ async fn start_keeping(entries: u64) -> (Cluster, Program) {
 /// Writes `count` quarters of a memtable through node 1.
 async fn write(cluster: &Cluster, count: usize) {
     let mut client = cluster.client(1).await;
-    let value = "w".repeat(MEMTABLE_BYTES / 4);
+    let value = HOT_MARK.repeat(MEMTABLE_BYTES / 4 / HOT_MARK.len());
     for n in 0..count {
         client.run::<()>(&format!("SET hot{} {value}", n % 4)).await;
     }
@@ -154,7 +158,7 @@ async fn serve_with_corruption(is_of_log: bool) -> (Cluster, Program) {
     })
     .await;
     until("30 flushes", || async {
-        (node.tables(is_of_log, "wwwwwwww").len() >= 30).then_some(())
+        (node.tables(is_of_log, HOT_MARK).len() >= 30).then_some(())
     })
     .await;
     (cluster, node)
@@ -199,7 +203,7 @@ async fn compaction_repairs_corrupt_log_while_a_node_is_down() {
     })
     .await;
     until("the drop", || async {
-        node.tables(true, "cccccccc").is_empty().then_some(())
+        node.tables(true, MARK).is_empty().then_some(())
     })
     .await;
     until("the end of the corruption", || async {

@@ -323,7 +323,9 @@ fn corrupt_table(dir: &Path, is_of_log: bool) -> (PathBuf, Vec<u8>) {
 /// returned value.
 fn cluster_with_tables() -> (common::Servers, String) {
     let mut cluster = common::processes(&["--scrub-kib", "4000"]);
-    let value = "x".repeat(10_000);
+    // Random letters keep their size in a compressed table.
+    let mut rng = fastrand::Rng::with_seed(1);
+    let value = String::from_iter((0..10_000).map(|_| rng.alphanumeric()));
     for n in 0..100 {
         let written = cluster.first().ask(&format!("SET k{n} {value}"));
         assert_eq!(written.as_deref(), Some("+OK\r\n"));

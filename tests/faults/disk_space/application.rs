@@ -4,7 +4,7 @@ use raft_rocks::{BulkWrite, RaftMachineStorage, StoreOptions};
 use raft_rocks_testkit::until_blocking;
 
 use super::{MIB, fits, on_disks, options};
-use crate::common::{compact_keeping, database_dir, entry, wal_files};
+use crate::common::{compact_keeping, database_dir, entry, noise, wal_files};
 use crate::disk::Disk;
 use crate::harness::setup::{is_full_size, scaled};
 
@@ -31,7 +31,7 @@ fn key(index: u64) -> [u8; 8] {
 /// Fills the disk with rows: appends entries, and copies each to a new row. Ends after three
 /// refusals in a row, between which compacting the log has not helped.
 fn outgrow_disk(log: &RaftMachineStorage) {
-    let value = vec![7; scaled(256 << 10) as usize];
+    let value = noise(scaled(256 << 10) as usize);
     let mut refusals = 0;
     while refusals < 3 {
         let index = log.log_range().end;
@@ -97,7 +97,7 @@ fn compactions_of_a_family_wait_while_its_copy_does_not_fit() {
     on_disks(scaled(1024), |disk| {
         let log = create(disk);
         let store = log.store();
-        let value = vec![7; scaled(256 << 10) as usize];
+        let value = noise(scaled(256 << 10) as usize);
 
         // At full scale, 2,800 values of 256 KiB take 700 of the 1,024 MiB.
         for index in 0..2800 {
@@ -184,7 +184,7 @@ fn full_store_reclaims_flushed_deletions_by_itself() {
 fn replaced_values_do_not_fill_a_tight_disk() {
     on_disks(scaled(1024), |disk| {
         let log = create(disk);
-        let value = vec![7; scaled(256 << 10) as usize];
+        let value = noise(scaled(256 << 10) as usize);
 
         // The state takes a third of the disk. At full scale it takes a quarter, because the
         // default reserve and memtables need a larger share.

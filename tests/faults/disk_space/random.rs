@@ -14,7 +14,7 @@ use raft_rocks_testkit::environment::{seed, skip, var};
 use raft_rocks_testkit::until_blocking;
 
 use super::{MIB, fits};
-use crate::common::{conf_state, database_dir, entry, hard_state, snapshot};
+use crate::common::{conf_state, database_dir, entry, hard_state, noise, snapshot};
 use crate::disk::{Disk, FileSystem};
 
 const FAMILY: &str = "rows";
@@ -72,7 +72,7 @@ impl Group {
         if let Some(rows) = &mut self.rows {
             let key = self.random.u64(..).to_be_bytes();
             log.batch()
-                .put(FAMILY, key, vec![7; len.min(256 << 10)])
+                .put(FAMILY, key, noise(len.min(256 << 10)))
                 .write()
                 .unwrap();
             rows.push(key);

@@ -15,6 +15,8 @@ use raft_rocks::DatabaseReader;
 use raft_rocks::node::{Context, DataLocation, FrozenState, MachineResult, StateMachine};
 use raft_rocks_testkit::DEADLINE;
 
+use crate::common::noise;
+
 pub const FAMILY: &str = "counters";
 pub const BALLAST_FAMILY: &str = "ballast";
 pub const ROW_BYTES: u64 = 16 << 10;
@@ -150,8 +152,7 @@ impl Machine {
             context.delete(FAMILY, name);
         }
 
-        let mut noise = vec![0; ROW_BYTES as usize];
-        fastrand::fill(&mut noise);
+        let noise = noise(ROW_BYTES as usize);
         let mut row = noise.clone();
         for key in (0_u64..).take_while(|_| ballast.read_exact(&mut row).is_ok()) {
             context.put(BALLAST_FAMILY, key.to_be_bytes(), noise.clone());
@@ -211,7 +212,7 @@ impl StateMachine for Machine {
             let count = context.get(FAMILY, name)?.as_deref().map_or(0, decode);
             context.put(FAMILY, name, (count + 1).to_be_bytes());
             if name == "large" {
-                context.put(BALLAST_FAMILY, count.to_be_bytes(), vec![7; 1 << 20]);
+                context.put(BALLAST_FAMILY, count.to_be_bytes(), noise(1 << 20));
             }
             decode(&context.get(FAMILY, name)?.unwrap())
         } else {
