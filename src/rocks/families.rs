@@ -197,6 +197,22 @@ impl Families {
         Ok(ssts.iter().map(|sst| sst.size as u64).sum())
     }
 
+    /// Returns the size of the keys and values in a family's SST files without their compression.
+    pub(super) fn raw_sst_bytes(&self, family: &str) -> Option<u64> {
+        let handle = self.rocks.cf_handle(family)?;
+        let text = self
+            .rocks
+            .property_value_cf(&handle, properties::AGGREGATED_TABLE_PROPERTIES)
+            .ok()??;
+
+        // RocksDB's C interface has these sums only as a text of `name=value; ` pairs.
+        let sum = |name| {
+            text.split("; ")
+                .find_map(|pair| pair.strip_prefix(name)?.parse::<u64>().ok())
+        };
+        Some(sum("raw key size=")? + sum("raw value size=")?)
+    }
+
     /// Returns the size of all memtables, also of those that are being flushed.
     pub(super) fn memtable_bytes(&self) -> u64 {
         self.names()

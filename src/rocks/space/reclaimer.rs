@@ -202,6 +202,25 @@ struct ReclaimTarget {
     family: Option<String>,
 }
 
+/// A measurement of a family whose SST files may be compressed.
+#[derive(Clone, Copy)]
+struct RowUsage {
+    /// An estimate, which assumes that live and dead rows compress equally well.
+    usage: Usage,
+    /// The most that a rewrite writes, even if they do not.
+    copy_bytes_max: u64,
+}
+
+impl RowUsage {
+    /// Returns a measurement with which the plan leaves the family alone.
+    fn all_live(sst_bytes: u64) -> Self {
+        RowUsage {
+            usage: Usage::of(sst_bytes, sst_bytes),
+            copy_bytes_max: sst_bytes,
+        }
+    }
+}
+
 /// Identifies a target across rounds.
 #[derive(PartialEq, Eq, Hash)]
 struct TargetKey {
@@ -259,7 +278,7 @@ struct ReclaimWorker {
     /// The earliest time at which those records are measured again.
     next_measurement: Instant,
     /// The last measurement of each family of the application.
-    application_usage: HashMap<String, Usage>,
+    application_usage: HashMap<String, RowUsage>,
     /// The bytes that the store had written when [`Self::shrink_wals`] last sealed [`WALS_MAX`]
     /// segments in a row. Another series of seals is tried only after further writes.
     sealed_at_bytes: Option<u64>,
@@ -564,8 +583,11 @@ impl ReclaimWorker {
     fn execute(&self, target: &ReclaimTarget) -> Result<bool> {
         let db = &self.db;
         let Candidate { usage, method } = target.candidate;
-        let rewrite =
-            |family| self.cancellable(|| db.rewrite(&Rewrite::of_family(family, usage.live)));
+        let rewrite = |family: &str| {
+            let rows = self.application_usage.get(family);
+            let copy_bytes = rows.map_or(usage.live, |rows| rows.copy_bytes_max);
+            self.cancellable(|| db.rewrite(&Rewrite::of_family(family, copy_bytes)))
+        };
 
         match (method, &target.sst) {
             (Method::Drop, Some(sst)) => db.drop_sst(sst),
@@ -691,22 +713,34 @@ impl ReclaimWorker {
             }
 
             let bytes = self.sst_bytes(family);
-            let usage = match self.application_usage.get(family) {
-                Some(usage) if usage.total() == bytes => *usage,
-                _ => self.scan_usage(family, bytes).unwrap_or_else(|e| {
+            let rows = match self.application_usage.get(family) {
+                Some(rows) if rows.usage.total() == bytes => *rows,
+                _ => self.scan_rows(family, bytes).unwrap_or_else(|e| {
                     log::warn!("cannot measure the deleted data of {family:?}: {e}");
-                    // With all bytes counted as live, the plan leaves the family alone.
-                    Usage::of(bytes, bytes)
+                    RowUsage::all_live(bytes)
                 }),
             };
 
-            self.application_usage.insert(family.clone(), usage);
+            self.application_usage.insert(family.clone(), rows);
             targets.push(ReclaimTarget {
                 family: Some(family.clone()),
-                ..ReclaimTarget::new(Method::RewriteApplication, usage, None)
+                ..ReclaimTarget::new(Method::RewriteApplication, rows.usage, None)
             });
         }
         targets
+    }
+
+    /// Measures a family of the application, whose SST files have `sst_bytes`.
+    fn scan_rows(&self, family: &str, sst_bytes: u64) -> Result<RowUsage> {
+        let families = &self.db.families;
+        let raw_bytes = families.raw_sst_bytes(family).unwrap_or(0).max(sst_bytes);
+        let raw_live_bytes = self.scan_usage(family, raw_bytes)?.live;
+
+        let live_share = raw_live_bytes as f64 / raw_bytes.max(1) as f64;
+        Ok(RowUsage {
+            usage: Usage::of(sst_bytes, (sst_bytes as f64 * live_share) as u64),
+            copy_bytes_max: raw_live_bytes.min(families.family_bytes(family)),
+        })
     }
 
     /// Reads a family to find out how many of its `sst_bytes` are live. If a close cancels the

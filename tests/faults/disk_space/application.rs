@@ -31,7 +31,10 @@ fn key(index: u64) -> [u8; 8] {
 /// Fills the disk with rows: appends entries, and copies each to a new row. Ends after three
 /// refusals in a row, between which compacting the log has not helped.
 fn outgrow_disk(log: &RaftMachineStorage) {
-    let value = noise(scaled(256 << 10) as usize);
+    outgrow_disk_with(log, noise(scaled(256 << 10) as usize));
+}
+
+fn outgrow_disk_with(log: &RaftMachineStorage, value: Vec<u8>) {
     let mut refusals = 0;
     while refusals < 3 {
         let index = log.log_range().end;
@@ -173,6 +176,37 @@ fn full_store_reclaims_flushed_deletions_by_itself() {
             (after < before / 20).then_some(())
         });
     });
+}
+
+/// Rows that compress to a quarter fill the disk, and half of them are deleted. Without their
+/// compression, the others are still larger than the SST files, and than the free space.
+#[test]
+fn full_store_reclaims_half_of_its_compressed_rows() {
+    for is_requested in [true, false] {
+        on_disks(scaled(1024), |disk| {
+            let log = create(disk);
+            let store = log.store();
+            outgrow_disk_with(&log, noise(4 << 10).repeat(4));
+            let before = store.disk_usage().unwrap().application_bytes;
+            for index in (1..log.log_range().end).filter(|index| index % 100 < 50) {
+                log.batch().delete(FAMILY, key(index)).write().unwrap();
+            }
+
+            store.seal_segment().unwrap();
+            if is_requested {
+                store.compact_family(FAMILY).unwrap();
+            }
+
+            until_blocking("the rewrite", || {
+                let after = store.disk_usage().unwrap().application_bytes;
+                (after < before / 3 * 2).then_some(())
+            });
+            let failures = store
+                .raw_database()
+                .property_int_value("rocksdb.background-errors");
+            assert_eq!(failures, Ok(Some(0)), "a compaction has run out of space");
+        });
+    }
 }
 
 /// A state of up to a third of the disk is overwritten several times. Appends may have to
