@@ -53,6 +53,9 @@ pub(super) struct Identity {
     /// Whether the node has joined, and has never caught up; see [`super::votes`].
     #[prost(bool, tag = "8")]
     pub is_joining: bool,
+    /// The families of the last `RowMachine` that has started.
+    #[prost(string, repeated, tag = "9")]
+    pub row_families: Vec<String>,
 }
 
 impl Identity {

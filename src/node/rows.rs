@@ -91,7 +91,8 @@ pub trait RowMachine {
     /// fails unless they are in [`StoreOptions::column_families`](crate::StoreOptions::column_families),
     /// and after `open_with_db`. A change of any other family stops the node.
     ///
-    /// A later version may add a family. Once that has rows, its snapshots stop older nodes.
+    /// A later version may add a family. Once that has rows, its snapshots stop older nodes, and a
+    /// start that no longer names it fails.
     fn families(&self) -> Vec<&str>;
 
     /// Applies a committed command, as [`StateMachine::apply`] does.

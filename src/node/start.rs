@@ -192,6 +192,7 @@ impl<M: StateMachine> DurableNode<M> {
         // get neither the former configuration changes nor a snapshot with the former members.
         identity.origin = crc32c::crc32c(&random_id()?).max(1);
         identity.has_data_in_store = former_identity.has_data_in_store;
+        identity.row_families = former_identity.row_families;
         identity.batch(&storage).compact(end).write()?;
 
         let state = AppliedState::new(&storage, &config, state.applier)?;
@@ -286,6 +287,10 @@ fn resume_machine<M: StateMachine>(
     identity: &mut Identity,
 ) -> Result<AppliedState<M>> {
     let mut applier = Applier::new(machine, storage)?;
+    if let Some(families) = &applier.families {
+        families.check_covers(&identity.row_families)?;
+        identity.row_families = families.names().to_vec();
+    }
     applier.resume(storage, identity.has_data_in_store)?;
 
     identity.has_data_in_store = applier.is_in_store();

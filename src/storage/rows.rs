@@ -56,6 +56,22 @@ impl OwnedFamilies {
         &self.names
     }
 
+    /// Refuses to give up one of the `former` families while it has rows. The snapshots of this node
+    /// would lack them, and so would each member that restores one.
+    pub(crate) fn check_covers(&self, former: &[String]) -> Result<()> {
+        let database = self.store.database();
+        for name in former {
+            if !self.names.contains(name) && database.scan(name, ..)?.next().is_some() {
+                let reason = format!(
+                    "it no longer names the column family {name:?}, which has rows; run the version \
+                     that names it, and delete the rows with a command if they are obsolete"
+                );
+                return Err(Error::invalid("machine", reason));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the size of the SST files and memtables, including replaced rows.
     pub(crate) fn bytes(&self) -> u64 {
         let families = &self.store.inner.db.families;

@@ -228,6 +228,26 @@ fn start_refuses_families_that_are_missing_or_have_an_owner() {
     start(2, tables(2)).unwrap();
 }
 
+/// Regression: after a rollback, the node's snapshots silently lacked the rows of the new family.
+#[test]
+fn start_refuses_to_give_up_a_family_that_has_rows() {
+    let mut group = Group::new(FAMILIES);
+    group.bootstrap(1, || tables(3));
+    group.apply("b key 1");
+
+    // The older versions do not know the later families in their options either.
+    group.options.column_families.pop();
+    group.restart(1, tables(2));
+    group.options.column_families.pop();
+    let (storage, config) = group.open(1);
+
+    assert_refused(
+        DurableNode::restart(storage, config, tables(1)),
+        InvalidInput,
+        "no longer names",
+    );
+}
+
 #[test]
 fn change_of_a_family_that_the_machine_does_not_name_stops_the_node() {
     let mut group = Group::new(FAMILIES);
