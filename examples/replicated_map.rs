@@ -18,7 +18,7 @@ use raft_rocks::node::{
 use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+type Result<T> = MachineResult<T>;
 
 /// Maps each key to a list of values. The command `KEY VALUE` appends to a list.
 #[derive(Clone, Default)]
@@ -186,8 +186,9 @@ impl Server {
         })?;
 
         for (id, outcome) in outcomes {
-            let line = self.waiting.remove(&id).unwrap_or_default();
-            self.respond(&line, outcome);
+            if let Some(line) = self.waiting.remove(&id) {
+                self.respond(&line, outcome);
+            }
         }
         Ok(())
     }
@@ -264,8 +265,9 @@ static ADDRESSES: Mutex<BTreeMap<u64, String>> = Mutex::new(BTreeMap::new());
 
 /// Returns a node's address. Until node 1 names one, it is the variable `NODE_1` or local port 7001.
 fn address(id: u64) -> Result<String> {
-    let named = ADDRESSES.lock()?.get(&id).cloned();
-    let known = named.or(env::var(format!("NODE_{id}")).ok());
+    let named = ADDRESSES.lock().or(Err("a thread has panicked"))?;
+    let variable = env::var(format!("NODE_{id}"));
+    let known = named.get(&id).cloned().or(variable.ok());
     Ok(known.unwrap_or(format!("127.0.0.1:7{id:03}")))
 }
 
@@ -306,9 +308,22 @@ fn send(id: u64, first: Envelope, later: &Receiver<Envelope>) -> Result<()> {
         if next.is_none() {
             stream.flush()?;
             next = later.recv_timeout(IO_TIMEOUT / 2).ok();
+
+            // If the peer has restarted meanwhile, this connection would swallow the message.
+            if is_closed(stream.get_ref())? {
+                return next.map_or(Ok(()), |envelope| send(id, envelope, later));
+            }
         }
     }
     Ok(())
+}
+
+/// Returns whether the peer has closed a connection on which it never writes.
+fn is_closed(stream: &TcpStream) -> Result<bool> {
+    stream.set_nonblocking(true)?;
+    let result = stream.peek(&mut [0]);
+    stream.set_nonblocking(false)?;
+    Ok(!result.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
 }
 
 /// Reads the messages of one connection, each prefixed with its length, and queues them as inputs.
@@ -320,7 +335,9 @@ fn receive(stream: TcpStream, len_max: u64, inputs: &SyncSender<Input>) -> Resul
     (&mut stream).take(len_max).read_line(&mut greeting)?;
     let (id, address) = greeting.trim_end().split_once(' ').ok_or("no greeting")?;
     let id = id.parse()?;
-    ADDRESSES.lock()?.insert(id, address.to_owned());
+    if let Ok(mut named) = ADDRESSES.lock() {
+        named.insert(id, address.to_owned());
+    }
 
     let mut prefix = [0; 4];
     while stream.read_exact(&mut prefix).is_ok() {
