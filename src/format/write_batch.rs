@@ -289,9 +289,9 @@ impl BatchEncoder {
         }
     }
 
-    /// Counts a range deletion of the application, which the caller adds with its other records.
-    pub(crate) fn count_range_deletion(&mut self) {
-        self.range_deletions += 1;
+    /// Counts range deletions of the application, which the caller adds with its other records.
+    pub(crate) fn count_range_deletions(&mut self, count: u32) {
+        self.range_deletions += count;
     }
 
     /// Adds an encoded batch that deletes one range of raft records.

@@ -12,10 +12,12 @@ pub(crate) mod entries;
 mod scan;
 mod states;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
+use parking_lot::Mutex;
 use raft::eraftpb::Entry;
 use rocksdb::{AsColumnFamilyRef, DB, WriteBatch};
 
@@ -41,6 +43,8 @@ pub(crate) struct Records {
     /// The number of 0xFF bytes that make a key higher than all unusually high keys of the
     /// application that this store has seen; see [`application`].
     open_end_len: AtomicUsize,
+    /// The families whose stored keys `open_end_len` covers.
+    searched_families: Mutex<BTreeSet<String>>,
 }
 
 impl Records {
@@ -58,6 +62,7 @@ impl Records {
             segments: None,
             compress_bytes_min,
             open_end_len: AtomicUsize::new(0),
+            searched_families: Mutex::default(),
         };
         if !families.is_borrowed() {
             records.segments = Some(records.load_segments()?);

@@ -232,7 +232,8 @@ impl<'a> Batch<'a> {
     /// `..high`, `low..high`, or a `rocksdb::PrefixRange`. An empty or reversed range deletes nothing.
     ///
     /// The deletion covers the earlier puts of this batch, but not the later ones. Each range slows
-    /// reads down until the next flush, and 2,048 of them cause one, so delete few keys one by one.
+    /// reads down until the next flush, and 512 of them cause one, so delete few keys one by one.
+    /// Overlapping ranges cost the most: trim a queue with `previous..next`, not with `..next`.
     ///
     /// After [`open_with_db`](crate::RaftStore::open_with_db), the write fails with
     /// [`ErrorKind::InvalidInput`], because the family may order its keys in another way.

@@ -45,7 +45,11 @@ impl Modelled {
     fn check_scans(&mut self, context: &Context) -> MachineResult<()> {
         let range = self.any_key()..self.any_key();
         let key = |row: raft_rocks::Result<raft_rocks::Row>| row.unwrap().0.into_vec();
-        let expected = self.model.keys().filter(|key| range.contains(*key)).cloned();
+        let expected = self
+            .model
+            .keys()
+            .filter(|key| range.contains(*key))
+            .cloned();
 
         let stored = context.stored()?;
         assert!(
@@ -220,7 +224,7 @@ fn many_ranges_cause_a_flush() {
     let storage = RaftMachineStorage::create(&dir, options).unwrap();
     let first_wal = wal_files(dir.path()).pop();
 
-    for _ in 0..2049 {
+    for _ in 0..513 {
         storage
             .batch()
             .delete_range(FAMILY, "a".."b")

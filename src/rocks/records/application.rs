@@ -15,6 +15,10 @@ use crate::format::write_batch::{self, BatchEncoder};
 /// The shortest key for an open end. Hardly any key reaches it, so the search for one is quick.
 const OPEN_END: [u8; 32] = [u8::MAX; 32];
 
+/// The number of the store's own ranges for which one of the application counts. These can overlap,
+/// and RocksDB 11.8 then needs quadratic time: 2,000 nested ranges delayed an open by 3 seconds.
+const RANGE_WEIGHT: u32 = 4;
+
 /// The keys from `start` to before `end`.
 ///
 /// Invariant: the range is not reversed.
@@ -115,7 +119,7 @@ impl Records {
                     let end = self.end_of(family, range)?;
                     if range.start < end {
                         batch.delete_range_cf(&handle, &range.start, &end);
-                        encoder.count_range_deletion();
+                        encoder.count_range_deletions(RANGE_WEIGHT);
                     }
                 }
             }
@@ -146,6 +150,19 @@ impl Records {
             return Ok(end.clone());
         }
 
+        // Search only once, because each search sorts all range deletions of the memtable.
+        let mut searched_families = self.searched_families.lock();
+        if !searched_families.contains(family) {
+            self.search_highest_key(family)?;
+            searched_families.insert(family.to_owned());
+        }
+
+        let len = self.open_end_len.load(Ordering::SeqCst);
+        Ok(vec![u8::MAX; len.max(OPEN_END.len())])
+    }
+
+    /// Makes later open ends cover the keys from before the open of the store.
+    fn search_highest_key(&self, family: &str) -> Result<()> {
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(OPEN_END);
         let handle = self.application_family(family)?;
@@ -154,8 +171,6 @@ impl Records {
         rows.status()
             .map_err(|e| self.health.read_failed(family, e))?;
         self.extend_open_end(rows.key().unwrap_or_default());
-
-        let len = self.open_end_len.load(Ordering::SeqCst);
-        Ok(vec![u8::MAX; len.max(OPEN_END.len())])
+        Ok(())
     }
 }
