@@ -7,7 +7,7 @@ use super::applier::Applier;
 use super::machine::StateMachine;
 use super::rows;
 use crate::error::Result;
-use crate::files::fs::free_bytes;
+use crate::files::fs::{files_len, free_bytes};
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::storage::RaftMachineStorage;
 
@@ -84,11 +84,17 @@ impl CapacityWatch {
         };
         let working_bytes = WORKING_MEMTABLES * store.options().memtable_capacity() as u64;
         let needed_bytes = state_bytes + working_bytes.min(state_bytes);
-        let usable_bytes = free_bytes(store.database().path())
-            .saturating_add(usage.total_bytes() - usage.reserve_bytes);
 
+        // Unlike `usage`, the directory also has the output of a running compaction.
+        let path = store.database().path();
+        let used_bytes =
+            files_len(path, "sst").unwrap_or(0) + usage.wal_bytes + usage.snapshot_bytes;
+        let usable_bytes = free_bytes(path).saturating_add(used_bytes);
+
+        // The warning ends at a lower size than it begins, because each compaction changes the size.
         let was_exceeded = self.is_exceeded;
-        self.is_exceeded = needed_bytes > usable_bytes / 16 * 15;
+        let allowed_sixteenths = if was_exceeded { 12 } else { 15 };
+        self.is_exceeded = needed_bytes > usable_bytes / 16 * allowed_sixteenths;
         if self.is_exceeded && !was_exceeded {
             log::warn!(
                 "group {}: the state is becoming too large to restore: that takes about {} MiB, and \
