@@ -23,6 +23,7 @@ use super::streams::read_snapshot;
 use crate::error::{ErrorKind, Result};
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::rocks::db::reader::DatabaseReader;
+use crate::rocks::records::application::{RowBuffer, RowChange};
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::rows::OwnedFamilies;
 use crate::storage::{RaftMachineStorage, RaftStore};
@@ -201,10 +202,9 @@ fn write_rows(
 
     let mut encoder = Encoder::begin(out, &with_rows)?;
     for family in with_rows {
-        for row in view.scan(family, ..)? {
-            let (key, value) = row?;
-            encoder.add_row(&key, &value)?;
-        }
+        view.visit_rows(family, |key, value| {
+            MachineResult::Ok(encoder.add_row(key, value)?)
+        })?;
         encoder.end_family()?;
     }
     Ok(encoder.finish()?)
@@ -256,7 +256,10 @@ fn restore_family(
 ) -> MachineResult<()> {
     let mut is_complete = false;
     while !is_complete {
-        let mut part = storage.batch();
+        let mut part = RowBuffer {
+            bytes: Vec::with_capacity(WRITE_BYTES),
+            lens: Vec::new(),
+        };
         let mut part_bytes = 0;
         while part_bytes < WRITE_BYTES && !is_complete {
             let block = codec::read_block(snapshot)?;
@@ -267,14 +270,19 @@ fn restore_family(
                 let key = codec::take_field(&mut fields)?;
                 let value = codec::take_field(&mut fields)?;
                 totals.add(key, value);
-                part = part.put(family, key, value);
+                part.bytes.extend_from_slice(key);
+                part.bytes.extend_from_slice(value);
+                part.lens.push((key.len(), value.len()));
                 part_bytes += key.len() + value.len() + MEMTABLE_ROW_OVERHEAD_BYTES;
             }
         }
 
+        let batch = storage
+            .batch()
+            .change_rows(family.to_owned(), RowChange::PutAll(part));
         storage
             .store()
-            .with_space(part_bytes as u64, || part.write_unsynced())?;
+            .with_space(part_bytes as u64, || batch.write_unsynced())?;
         log::trace!(
             "group {}: restored {} rows",
             storage.group_id(),

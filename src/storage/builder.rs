@@ -241,7 +241,7 @@ impl<'a> Batch<'a> {
         self.change_rows(family.into(), RowChange::DeleteRange(KeyRange::new(range)))
     }
 
-    fn change_rows(mut self, family: String, change: RowChange) -> Self {
+    pub(crate) fn change_rows(mut self, family: String, change: RowChange) -> Self {
         self.write
             .rare_parts()
             .application

@@ -21,6 +21,9 @@ const VERSION: u16 = 1;
 /// size of a snapshot predicts the size of its restored rows.
 const BLOCK_LEN: usize = 4 << 10;
 
+/// The blocks that stay uncompressed after a full one of which LZ4 has saved less than an eighth.
+const SKIPPED_BLOCKS: usize = 7;
+
 /// The sums at the end of a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Totals {
@@ -49,6 +52,8 @@ impl Totals {
 pub(super) struct Encoder<'a> {
     out: &'a mut dyn Write,
     block: Vec<u8>,
+    /// The number of blocks before the next attempt at compression.
+    blocks_to_skip: usize,
     totals: Totals,
 }
 
@@ -60,6 +65,7 @@ impl<'a> Encoder<'a> {
         let mut encoder = Encoder {
             out,
             block: Vec::new(),
+            blocks_to_skip: 0,
             totals: Totals::default(),
         };
         for family in families {
@@ -98,8 +104,23 @@ impl<'a> Encoder<'a> {
         Ok(())
     }
 
+    fn compress_block(&mut self) -> Option<Vec<u8>> {
+        // A block with a large row is always worth an attempt.
+        let len = self.block.len();
+        if self.blocks_to_skip > 0 && len < 2 * BLOCK_LEN {
+            self.blocks_to_skip -= 1;
+            return None;
+        }
+
+        let compressed = compress(&self.block).filter(|data| data.len() < len / 8 * 7);
+        if compressed.is_none() && len >= BLOCK_LEN {
+            self.blocks_to_skip = SKIPPED_BLOCKS;
+        }
+        compressed
+    }
+
     fn end_block(&mut self) -> io::Result<()> {
-        let compressed = compress(&self.block);
+        let compressed = self.compress_block();
         let data = compressed.as_ref().unwrap_or(&self.block);
         self.out.write_all(&[u8::from(compressed.is_some())])?;
         self.out.write_all(&(data.len() as u64).to_be_bytes())?;

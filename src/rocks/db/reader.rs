@@ -100,6 +100,32 @@ impl<'a> DatabaseReader<'a> {
         Ok(rows.map(move |row| row.map_err(|e| self.db.health.read_failed(family, e))))
     }
 
+    /// Passes all rows of a family to `visit`, without copying or caching them.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn visit_rows<E: From<crate::error::Error>>(
+        &self,
+        family: &str,
+        mut visit: impl FnMut(&[u8], &[u8]) -> std::result::Result<(), E>,
+    ) -> std::result::Result<(), E> {
+        /// Saves a system call for each small block.
+        const READAHEAD_LEN: usize = 256 << 10;
+
+        let mut options = self.options();
+        options.fill_cache(false);
+        options.set_readahead_size(READAHEAD_LEN);
+        let handle = self.db.records.application_family(family)?;
+        let mut rows = self.db.families.rocks.raw_iterator_cf_opt(&handle, options);
+
+        rows.seek_to_first();
+        while let Some((key, value)) = rows.item() {
+            visit(key, value)?;
+            rows.next();
+        }
+        Ok(rows
+            .status()
+            .map_err(|e| self.db.health.read_failed(family, e))?)
+    }
+
     fn options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
         if let Some(snapshot) = &self.snapshot {

@@ -53,9 +53,38 @@ impl IterateBounds for KeyRange {
 }
 
 pub(crate) enum RowChange {
-    Put { key: Vec<u8>, value: Vec<u8> },
-    Delete { key: Vec<u8> },
+    Put {
+        key: Vec<u8>,
+        value: Vec<u8>,
+    },
+    Delete {
+        key: Vec<u8>,
+    },
     DeleteRange(KeyRange),
+    #[cfg_attr(
+        any(feature = "fork-jopemachine", feature = "fork-rmqtt"),
+        allow(dead_code, reason = "only `DurableNode` restores rows")
+    )]
+    PutAll(RowBuffer),
+}
+
+/// Rows that share one allocation.
+pub(crate) struct RowBuffer {
+    /// The key and the value of each row.
+    pub bytes: Vec<u8>,
+    /// Their lengths, which sum up to that of `bytes`.
+    pub lens: Vec<(usize, usize)>,
+}
+
+impl RowBuffer {
+    fn rows(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let mut rest = self.bytes.as_slice();
+        self.lens.iter().map(move |&(key_len, value_len)| {
+            let (row, later) = rest.split_at(key_len + value_len);
+            rest = later;
+            row.split_at(key_len)
+        })
+    }
 }
 
 /// A change of the application's data.
@@ -68,14 +97,19 @@ impl ApplicationChange {
     /// Returns the most bytes that the change takes in a batch, where it also has a tag of 1 byte
     /// and three varints of up to 5: the id of the family and the lengths of key and value.
     pub(crate) fn len_max(&self) -> usize {
-        16 + self.field_lens().iter().sum::<usize>()
+        let records = match &self.change {
+            RowChange::PutAll(buffer) => buffer.lens.len(),
+            _ => 1,
+        };
+        16 * records + self.field_lens().iter().sum::<usize>()
     }
 
-    /// Returns the lengths of key and value, or of the ends of a range.
+    /// Returns the lengths of key and value, of the ends of a range, or of all rows of a buffer.
     fn field_lens(&self) -> [usize; 2] {
         match &self.change {
             RowChange::Put { key, value } => [key.len(), value.len()],
             RowChange::Delete { key } => [key.len(), 0],
+            RowChange::PutAll(buffer) => [buffer.bytes.len(), 0],
             RowChange::DeleteRange(range) => [
                 range.start.len(),
                 range.end.as_ref().map_or(OPEN_END.len(), Vec::len),
@@ -112,6 +146,12 @@ impl Records {
                 RowChange::Put { key, value } => {
                     self.extend_open_end(key);
                     batch.put_cf(&handle, key, value);
+                }
+                RowChange::PutAll(buffer) => {
+                    for (key, value) in buffer.rows() {
+                        self.extend_open_end(key);
+                        batch.put_cf(&handle, key, value);
+                    }
                 }
                 RowChange::Delete { key } => batch.delete_cf(&handle, key),
                 RowChange::DeleteRange(range) => {
