@@ -107,10 +107,17 @@ fn received_snapshot_wins_over_a_running_job() {
     // Node 3 is away until the leader has compacted the entries that it lacks.
     cluster.cut_off(&[3]);
     cluster.run(20, Load::writes(1, 2));
-    while cluster.finish_job(1) {}
+    while cluster.finish_job(1) {
+        cluster.step();
+    }
     cluster.cut_off(&[]);
     cluster.wait_until(|cluster| cluster.count(3) == 30);
 
+    assert_eq!(
+        cluster.node(3).machine().restores,
+        2,
+        "the start and the snapshot"
+    );
     assert!(cluster.finish_job(3));
     let [sent, received] = [1, 3].map(|id| cluster.node(id).storage().snapshot_metadata());
     assert_eq!(received, sent);

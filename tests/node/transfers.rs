@@ -167,8 +167,8 @@ fn transfer_repeats_few_chunks_on_any_link() {
     }
 }
 
-/// Node 3 needs a snapshot when node 2 fails. A window of chunks delays each heartbeat by several
-/// election timeouts, and nothing can be committed before the end of the transfer.
+/// Node 3 needs a snapshot when node 2 fails. Nothing can be committed before the end of the
+/// transfer, and for ten seconds no heartbeat passes the chunks.
 #[test]
 fn leader_keeps_the_lead_while_a_transfer_is_its_only_way_to_a_majority() {
     let mut setup = Setup::scaled(Place::Memory, |_| scaled(32 * MIB));
@@ -182,10 +182,15 @@ fn leader_keeps_the_lead_while_a_transfer_is_its_only_way_to_a_majority() {
     cluster.cut_off(&[2]);
     cluster.propose(1);
     cluster.wait_seconds(1);
+    cluster.lose(|envelope| envelope.message().get_msg_type() == MessageType::MsgHeartbeat);
+    cluster.wait_seconds(10);
+    cluster.lose(|_| false);
+
     cluster.wait_until(|cluster| {
         assert_eq!([1, 3].map(|id| cluster.node(id).leader()), [Some(1); 2]);
         cluster.count(3) == 2
     });
+    assert_eq!(cluster.node(1).status().term, 2);
 }
 
 #[test]

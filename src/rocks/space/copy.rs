@@ -33,11 +33,15 @@ impl ApplicationCopy {
     /// Promises the part of the output that is not written yet.
     pub(super) fn update(&mut self, families: &Families) {
         // The measurement lists a directory, so skip it while space is plentiful.
-        let mut unwritten_bytes = self.bytes();
-        if unwritten_bytes > 0 && free_bytes(families.path()) < 2 * COMPACTION_BYTES_MAX {
-            unwritten_bytes = unwritten_bytes.saturating_sub(unfinished_sst_bytes(families));
+        if self.bytes() > 0 && free_bytes(families.path()) < 2 * COMPACTION_BYTES_MAX {
+            self.promise.resize(self.unwritten_bytes(families));
+        } else {
+            self.promise.resize(self.bytes());
         }
-        self.promise.resize(unwritten_bytes);
+    }
+
+    fn unwritten_bytes(&self, families: &Families) -> u64 {
+        self.bytes().saturating_sub(unfinished_sst_bytes(families))
     }
 }
 
@@ -49,4 +53,25 @@ fn unfinished_sst_bytes(families: &Families) -> u64 {
     let all_bytes = files_len(families.path(), "sst").unwrap_or(0);
     let (raft_bytes, application_bytes) = families.sst_bytes();
     all_bytes.saturating_sub(raft_bytes + application_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::StoreOptions;
+    use crate::rocks::db::Db;
+
+    /// A file of 300 bytes stands for the output so far. The flushed SST file must not count.
+    #[test]
+    fn written_output_is_no_longer_promised() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
+        db.wal.seal().unwrap();
+        let mut copy = db.space.for_application.lock();
+        copy.automatic_bytes = 1000;
+        copy.rewrite_bytes = 800;
+
+        std::fs::write(db.families.path().join("999999.sst"), [0; 300]).unwrap();
+
+        assert_eq!(copy.unwritten_bytes(&db.families), 700);
+    }
 }
