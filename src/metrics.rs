@@ -3,7 +3,8 @@
 //!
 //! [`METRICS`] lists them with kind, unit and description; [Metrics] explains which to
 //! watch. All stores of a process share the metrics: counters and histograms cover all of them, a
-//! gauge has the value of the store that changed it last. [`NODE_METRICS`] lists those of each node.
+//! gauge has the value of the store that changed it last. [`NODE_METRICS`] lists those of each
+//! node.
 //!
 //! ```
 //! // After installing a recorder, and before opening the first store:
@@ -162,8 +163,8 @@ const BLOCK_CACHE_BYTES: Metric = Metric {
 };
 
 /// All metrics that a `DurableNode` records, with the labels `group` and `node`. The counters of
-/// outcomes, refusals and snapshots also have the label `kind`. Install the recorder before the start
-/// of the node.
+/// outcomes, refusals and snapshots also have the label `kind`. Install the recorder before the
+/// start of the node.
 pub const NODE_METRICS: &[Metric] = &[
     NODE_ROLE,
     NODE_TERM,

@@ -194,8 +194,9 @@ impl<M: StateMachine> DurableNode<M> {
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: the message is for another node or group, or is too large a
     ///   proposal of a plain `RawNode`. It was ignored.
-    /// - [`ErrorKind::Failed`]: the node has stopped, in this call or in an earlier one. It stops at
-    ///   a snapshot whose version or families its [`RowMachine`] does not know, and keeps its rows.
+    /// - [`ErrorKind::Failed`]: the node has stopped, in this call or in an earlier one. It stops
+    ///   at a snapshot whose version or families its [`RowMachine`] does not know, and keeps its
+    ///   rows.
     /// - [`ErrorKind::Corruption`]: the leader knows of entries that this node has acknowledged and
     ///   its store lacks. The node has stopped and refuses to restart; replace it under a new id.
     pub fn step(&mut self, envelope: Envelope) -> Result<()> {
@@ -416,7 +417,8 @@ impl<M: StateMachine> DurableNode<M> {
         self.known_leader()
     }
 
-    /// Returns the term in which this node leads, once it has applied all commands of earlier terms.
+    /// Returns the term in which this node leads, once it has applied all commands of earlier
+    /// terms.
     ///
     /// Start the leader's own work, such as the timers of leases, whenever this value changes. At
     /// [`Role::Leader`], the machine may still lack acknowledged commands. A leader that is cut off

@@ -91,7 +91,8 @@ impl CapacityWatch {
             files_len(path, "sst").unwrap_or(0) + usage.wal_bytes + usage.snapshot_bytes;
         let usable_bytes = free_bytes(path).saturating_add(used_bytes);
 
-        // The warning ends at a lower size than it begins, because each compaction changes the size.
+        // The warning ends at a lower size than it begins, because each compaction changes the
+        // size.
         let was_exceeded = self.is_exceeded;
         let allowed_sixteenths = if was_exceeded { 12 } else { 15 };
         self.is_exceeded = needed_bytes > usable_bytes / 16 * allowed_sixteenths;

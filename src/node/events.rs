@@ -1,7 +1,8 @@
 //! The log messages about the starts, transfers and handovers of a node.
 //!
-//! The tests in `tests/node` simulate a crash at each message of the modules `start`, `ready`, `rows`
-//! and `state`. The messages here mark no step between two writes, so they have a module of their own.
+//! The tests in `tests/node` simulate a crash at each message of the modules `start`, `ready`,
+//! `rows` and `state`. The messages here mark no step between two writes, so they have a module of
+//! their own.
 
 use raft::Raft;
 use raft::eraftpb::Message;

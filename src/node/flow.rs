@@ -9,10 +9,10 @@
 //!
 //! A rejected append does not prove a loss, because it may have overtaken an earlier one. The
 //! follower keeps it (see [`super::reorder`]), and the leader only stops sending. After a pause
-//! without an acknowledgement, a rejection counts as a loss, and raft-rs sends the entries again. To
-//! get an answer, the leader then follows each heartbeat with a *probe*, which is an append without
-//! entries. A probe can overtake entries too, so [`Pacing`] limits the cost of a mistake. The more
-//! bytes are in flight, the longer it waits.
+//! without an acknowledgement, a rejection counts as a loss, and raft-rs sends the entries again.
+//! To get an answer, the leader then follows each heartbeat with a *probe*, which is an append
+//! without entries. A probe can overtake entries too, so [`Pacing`] limits the cost of a mistake.
+//! The more bytes are in flight, the longer it waits.
 
 use std::collections::VecDeque;
 

@@ -38,9 +38,9 @@ pub trait StateMachine {
     /// Returns a function that writes the current state as [`snapshot`](Self::snapshot) would, even
     /// after further commands. After `None`, which is the default, the node calls `snapshot`.
     ///
-    /// The node waits for this call, so it should share the data instead of copying it. The function
-    /// then runs on another thread while the node goes on. At most one runs at a time, and its
-    /// error or panic has the same effect as one in `snapshot`.
+    /// The node waits for this call, so it should share the data instead of copying it. The
+    /// function then runs on another thread while the node goes on. At most one runs at a time, and
+    /// its error or panic has the same effect as one in `snapshot`.
     ///
     /// If the node is dropped or receives a newer snapshot, the function's writes fail, and its
     /// result is ignored. The drop waits until the function has returned.
@@ -70,8 +70,8 @@ pub trait StateMachine {
         DataLocation::Memory
     }
 
-    /// Returns the families of a [`RowMachine`](super::RowMachine). Implement this only in a wrapper
-    /// that passes `snapshot`, `freeze` and `restore` on to such a machine.
+    /// Returns the families of a [`RowMachine`](super::RowMachine). Implement this only in a
+    /// wrapper that passes `snapshot`, `freeze` and `restore` on to such a machine.
     fn row_families(&self) -> Option<Vec<&str>> {
         None
     }

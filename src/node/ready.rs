@@ -188,7 +188,8 @@ impl<M: StateMachine> DurableNode<M> {
     fn write_ready(&mut self, ready: &Ready) -> Result<()> {
         let raft = &self.raw.raft;
 
-        // The handle of raft-rs expects a reference to a staged file, and the other a whole snapshot.
+        // The handle of raft-rs expects a reference to a staged file, and the other a whole
+        // snapshot.
         let mut batch = match self.receiver.take_staged(ready.snapshot()) {
             Some(file) => raft.store().batch().staged_snapshot(file),
             None => self.state.storage.batch(),

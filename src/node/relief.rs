@@ -1,8 +1,8 @@
 //! The steps in which a node gives up its log for a write that lacks disk space.
 //!
 //! The store frees space in the background, which can take seconds. The node refuses writes
-//! meanwhile instead of waiting. Its followers may need the entries, so it deletes further ones only
-//! if the space of the last step has returned, and is not enough.
+//! meanwhile instead of waiting. Its followers may need the entries, so it deletes further ones
+//! only if the space of the last step has returned, and is not enough.
 
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftStore;

@@ -5,12 +5,12 @@
 //!    disk space. A refused snapshot thus leaves the log and the rows as they are.
 //! 2. A Ready installs the snapshot. From now on, each start repeats the restore until it is
 //!    complete (see [`super::applier`]).
-//! 3. One write deletes all rows. If disk space is short, a compaction frees theirs, which is why no
-//!    view may be pinned.
+//! 3. One write deletes all rows. If disk space is short, a compaction frees theirs, which is why
+//!    no view may be pinned.
 //! 4. The rows are written in parts.
 //!
-//! The rows go through the WAL. An ingestion of SST files would take sequence numbers outside of it,
-//! which loses later writes if WALs are recycled.
+//! The rows go through the WAL. An ingestion of SST files would take sequence numbers outside of
+//! it, which loses later writes if WALs are recycled.
 
 mod codec;
 
@@ -89,8 +89,9 @@ pub trait RowMachine {
     ///
     /// **A restore deletes all their rows.** A start therefore fails with
     /// [`ErrorKind::InvalidInput`] if another running node of the store names one of them. It also
-    /// fails unless they are in [`StoreOptions::column_families`](crate::StoreOptions::column_families),
-    /// and after `open_with_db`. A change of any other family stops the node.
+    /// fails unless they are in
+    /// [`StoreOptions::column_families`](crate::StoreOptions::column_families), and after
+    /// `open_with_db`. A change of any other family stops the node.
     ///
     /// A later version may add a family. Once that has rows, its snapshots stop older nodes, and a
     /// start that no longer names it fails.
@@ -327,8 +328,8 @@ pub(super) fn estimate_restore(families: &OwnedFamilies) -> u64 {
     snapshot_bytes + sst_bytes(snapshot_bytes, totals)
 }
 
-/// Estimates the size of a snapshot's rows in SST files, rather too high. RocksDB compresses a block
-/// only if that saves an eighth.
+/// Estimates the size of a snapshot's rows in SST files, rather too high. RocksDB compresses a
+/// block only if that saves an eighth.
 fn sst_bytes(snapshot_bytes: u64, totals: Totals) -> u64 {
     let data_bytes = totals.raw_bytes.min(snapshot_bytes / 7 * 8);
     data_bytes.saturating_add(totals.rows.saturating_mul(SST_ROW_OVERHEAD_BYTES))

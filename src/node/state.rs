@@ -4,8 +4,8 @@
 //! index, which may take a snapshot. The node compacts when the log exceeds the limits of
 //! [`LogRetention`], when a later snapshot might not fit on the disk, and when a write lacks space.
 //!
-//! If the machine can freeze its state, a [`SnapshotJob`] writes the snapshot, and the compaction is
-//! completed once that snapshot is stored.
+//! If the machine can freeze its state, a [`SnapshotJob`] writes the snapshot, and the compaction
+//! is completed once that snapshot is stored.
 //!
 //! A snapshot that does not fit never stops the node. The node postpones it (see [`Shortage`]), and
 //! meanwhile deletes only the entries up to the applied index that is already stored.

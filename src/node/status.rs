@@ -22,8 +22,9 @@ pub struct Status {
     pub applied_index: u64,
     /// Whether the node's disk was too full for proposals or for a snapshot at the last tick.
     pub is_disk_full: bool,
-    /// Whether the state is close to the size that a member with an equal disk can no longer restore,
-    /// or above it. The estimate includes replaced rows that RocksDB has not compacted yet.
+    /// Whether the state is close to the size that a member with an equal disk can no longer
+    /// restore, or above it. The estimate includes replaced rows that RocksDB has not compacted
+    /// yet.
     pub is_state_too_large: bool,
     /// Whether the node leads, but its entries have reached no majority for three election
     /// timeouts. It keeps the lead as long as a majority responds to its heartbeats.

@@ -4,14 +4,14 @@
 //! 1. raft-rs emits a `MsgSnapshot`. The [`sender`] opens the file, and sends an *offer* instead.
 //! 2. The [`receiver`] checks its disk space, and sends a *request* for each range.
 //! 3. The sender answers each request with a *chunk*.
-//! 4. The receiver checks the complete file, and passes the `MsgSnapshot` to raft-rs. The next Ready
-//!    installs the file, and its acknowledgement ends the transfer.
+//! 4. The receiver checks the complete file, and passes the `MsgSnapshot` to raft-rs. The next
+//!    Ready installs the file, and its acknowledgement ends the transfer.
 //!
 //! The follower knows what it lacks, so it repeats the requests. The leader repeats only its offer,
 //! which restarts a transfer that the follower has given up or forgotten.
 //!
-//! A snapshot that fits in one chunk, and any snapshot for a plain `RawNode`, is sent *whole*, as an
-//! ordinary `MsgSnapshot` with data.
+//! A snapshot that fits in one chunk, and any snapshot for a plain `RawNode`, is sent *whole*, as
+//! an ordinary `MsgSnapshot` with data.
 
 pub(super) mod receiver;
 pub(super) mod sender;
@@ -21,8 +21,8 @@ use raft::{Raft, Storage};
 
 use super::envelope::TRANSFER_TYPE;
 
-/// The election timeouts of silence after which a node gives up a transfer, and a leader the entries
-/// that a follower needs. A silent node may only be creating a snapshot, or restarting.
+/// The election timeouts of silence after which a node gives up a transfer, and a leader the
+/// entries that a follower needs. A silent node may only be creating a snapshot, or restarting.
 pub(super) const SILENT_ELECTIONS_MAX: usize = 16;
 
 /// Returns the Raft message of a step, without metadata or data.

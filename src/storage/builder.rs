@@ -229,7 +229,8 @@ impl<'a> Batch<'a> {
     }
 
     /// Deletes a range of keys from one of the application's column families: `..`, `low..`,
-    /// `..high`, `low..high`, or a `rocksdb::PrefixRange`. An empty or reversed range deletes nothing.
+    /// `..high`, `low..high`, or a `rocksdb::PrefixRange`. An empty or reversed range deletes
+    /// nothing.
     ///
     /// The deletion covers the earlier puts of this batch, but not the later ones. Each range slows
     /// reads down until the next flush, and 512 of them cause one, so delete few keys one by one.

@@ -56,8 +56,8 @@ impl OwnedFamilies {
         &self.names
     }
 
-    /// Refuses to give up one of the `former` families while it has rows. The snapshots of this node
-    /// would lack them, and so would each member that restores one.
+    /// Refuses to give up one of the `former` families while it has rows. The snapshots of this
+    /// node would lack them, and so would each member that restores one.
     pub(crate) fn check_covers(&self, former: &[String]) -> Result<()> {
         let database = self.store.database();
         for name in former {

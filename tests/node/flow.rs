@@ -72,7 +72,8 @@ fn catch_up_on_reordering_links_costs_at_most_three_times_as_much() {
     }
 }
 
-/// Commands of 256 KiB take two thirds of the bandwidth. The notices of their commits overtake them.
+/// Commands of 256 KiB take two thirds of the bandwidth. The notices of their commits overtake
+/// them.
 #[test]
 fn steady_load_on_streams_is_sent_once() {
     let mut cluster = Cluster::with(3, Setup::scaled(Place::Memory, |_| 0));
@@ -151,7 +152,8 @@ fn rejection_closes_the_window_and_only_acknowledgements_open_it() {
     cluster.settle();
     assert_eq!(propose_large(&mut cluster, 12), []);
 
-    // The probe after the next heartbeat confirms the loss. Each round trip then doubles the window.
+    // The probe after the next heartbeat confirms the loss. Each round trip then doubles the
+    // window.
     (0..HEARTBEAT_TICKS).for_each(|_| cluster.node(1).tick());
     let mut bursts = Vec::new();
     while cluster.exchange() {

@@ -6,7 +6,8 @@
 //! messages. Half of the machines freeze their states. After the faults, the group has a bounded
 //! time to commit a command and apply it on all members.
 //!
-//! In each third run, all nodes have the snapshots of a `RowMachine`, and some commands delete a range.
+//! In each third run, all nodes have the snapshots of a `RowMachine`, and some commands delete a
+//! range.
 //!
 //! `RAFT_ROCKS_CLUSTER_SEEDS` is the number of runs, and `RAFT_ROCKS_SEED` the seed of the first.
 

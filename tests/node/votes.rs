@@ -59,8 +59,8 @@ fn lose_entries_after(cluster: &Cluster, index: u64) {
     });
 }
 
-/// Only nodes 1 and 2 have 50 commands. Node 2 is wiped and joins under its old id, and node 1 fails
-/// when the others have 20. They must elect no leader, even after a restart.
+/// Only nodes 1 and 2 have 50 commands. Node 2 is wiped and joins under its old id, and node 1
+/// fails when the others have 20. They must elect no leader, even after a restart.
 ///
 /// Regression: they elected one, and lost 30 acknowledged commands.
 #[test]

@@ -31,13 +31,13 @@ impl<M: StateMachine<Output: PartialEq + Debug>> MachineTester<M> {
     /// - a restore over older states, which finds a restore that keeps old data;
     /// - a restore of a frozen state that is written after the remaining commands.
     ///
-    /// Restarts and restores follow each command, or 32 evenly spread ones. Pass a few dozen commands
-    /// of all kinds, including deletions. A [`RowMachine`](crate::node::RowMachine) gets a store in
-    /// the system's temporary directory.
+    /// Restarts and restores follow each command, or 32 evenly spread ones. Pass a few dozen
+    /// commands of all kinds, including deletions. A [`RowMachine`](crate::node::RowMachine) gets a
+    /// store in the system's temporary directory.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`] names the first difference and its likely cause. Other errors are
-    /// those of the machine and of the store.
+    /// [`ErrorKind::InvalidInput`] names the first difference and its likely cause. Other errors
+    /// are those of the machine and of the store.
     pub fn check<V: PartialEq + Debug>(
         new_machine: impl Fn() -> M,
         commands: &[impl AsRef<[u8]>],

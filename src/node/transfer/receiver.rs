@@ -23,8 +23,8 @@ struct Download {
     written_bytes: u64,
     /// The chunks that have overtaken an earlier one, by offset.
     early_chunks: BTreeMap<u64, Snapshot>,
-    /// The offsets of the chunks that are requested, and not given up for lost. Each has the tick of
-    /// its request, unless that was a repetition.
+    /// The offsets of the chunks that are requested, and not given up for lost. Each has the tick
+    /// of its request, unless that was a repetition.
     in_flight: BTreeMap<u64, Option<usize>>,
     /// The end of the furthest range that was ever requested.
     requested_bytes: u64,

@@ -71,7 +71,8 @@ impl SnapshotSender {
         self.has_sent_all
     }
 
-    /// Begins an attempt with a `MsgSnapshot` of raft-rs, and returns the snapshot if it goes whole.
+    /// Begins an attempt with a `MsgSnapshot` of raft-rs, and returns the snapshot if it goes
+    /// whole.
     ///
     /// # Errors
     /// The stored snapshot is unreadable, and the attempt is abandoned.

@@ -155,7 +155,8 @@ impl Records {
                 }
                 RowChange::Delete { key } => batch.delete_cf(&handle, key),
                 RowChange::DeleteRange(range) => {
-                    // RocksDB would log an empty range without storing it, and fail at a reversed one.
+                    // RocksDB would log an empty range without storing it, and fail at a reversed
+                    // one.
                     let end = self.end_of(family, range)?;
                     if range.start < end {
                         batch.delete_range_cf(&handle, &range.start, &end);
@@ -179,7 +180,8 @@ impl Records {
 
     /// Returns the key at which the deletion of a range ends.
     fn end_of(&self, family: &str, range: &KeyRange) -> Result<Vec<u8>> {
-        // Under the owner's comparator, the range could be reversed, which fails the whole database.
+        // Under the owner's comparator, the range could be reversed, which fails the whole
+        // database.
         if self.families.is_borrowed() {
             let reason = "the store does not know the order of the keys after open_with_db; delete \
                           them one by one";

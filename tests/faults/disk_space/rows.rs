@@ -1,8 +1,8 @@
 //! `RowMachine`s whose states take a large part of their disks.
 //!
-//! The sizes are those of `RAFT_ROCKS_FULL_SIZE=true`, which has the default options. Otherwise they
-//! and the memtables are an eighth as large. The stores free space in the background, so the ticks
-//! of these tests follow the real time.
+//! The sizes are those of `RAFT_ROCKS_FULL_SIZE=true`, which has the default options. Otherwise
+//! they and the memtables are an eighth as large. The stores free space in the background, so the
+//! ticks of these tests follow the real time.
 
 use std::time::{Duration, Instant};
 
@@ -74,8 +74,8 @@ impl Service {
         });
     }
 
-    /// Writes noise to the first `bytes` of the rows, whose keys are scattered. Repeats each refused
-    /// command.
+    /// Writes noise to the first `bytes` of the rows, whose keys are scattered. Repeats each
+    /// refused command.
     fn write(&mut self, bytes: u64) {
         let numbers = Vec::from_iter(0..bytes / ROW_BYTES);
         for numbers in numbers.chunks(128) {

@@ -40,8 +40,8 @@ pub const RESET_FROM: &str = "b";
 pub enum Place {
     Memory,
     Store,
-    /// In the store, with the snapshots of a `RowMachine`, which have no ballast. No other place can
-    /// restore these, so all nodes of a cluster must use this one.
+    /// In the store, with the snapshots of a `RowMachine`, which have no ballast. No other place
+    /// can restore these, so all nodes of a cluster must use this one.
     Rows,
     /// A file outside the store. The machine writes it at each `sync`, and otherwise only at every
     /// third index, so a stop can lose the latest commands.

@@ -113,7 +113,8 @@ impl<M: StateMachine> Group<M> {
             .collect()
     }
 
-    /// Lets each node handle its Readies, and delivers the messages. Returns whether there were any.
+    /// Lets each node handle its Readies, and delivers the messages. Returns whether there were
+    /// any.
     pub fn exchange(&mut self) -> bool {
         let mut sent = Vec::new();
         for (id, node) in &mut self.nodes {
