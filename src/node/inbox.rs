@@ -149,6 +149,7 @@ impl<M: StateMachine> DurableNode<M> {
             {
                 return Ok(());
             }
+
             // Drop a response to an entry beyond this node's log. A leader never shortens its log
             // within its term, so it cannot have sent that entry.
             MessageType::MsgAppendResponse
@@ -156,6 +157,7 @@ impl<M: StateMachine> DurableNode<M> {
             {
                 return Ok(());
             }
+
             // Only plain `RawNode`s send these requests. Drop them on a follower, where raft-rs
             // would forward them to the leader.
             MessageType::MsgPropose | MessageType::MsgTransferLeader if !is_leader => return Ok(()),
@@ -165,6 +167,7 @@ impl<M: StateMachine> DurableNode<M> {
                 self.pending_campaign = Some(message);
                 return Ok(());
             }
+
             MessageType::MsgReadIndex if is_leader => {
                 guards::tag_read_request(&mut message, self.requests.next_number());
             }

@@ -71,6 +71,7 @@ fn learner_catches_up_under_load_with_one_snapshot() {
             learner.lag
         );
         assert_eq!(snapshots, 1);
+        assert!(cluster.take_traffic(4).snapshot_bytes < scaled(32 * MIB) + KIB);
         assert_eq!(tally.busy, 0);
         assert_eq!(tally.unknown, 0);
         cluster.node(1).change_members(&[(AddNode, 4)]).unwrap();
@@ -92,6 +93,7 @@ fn log_is_kept_during_a_long_transfer() {
 
     let status = cluster.node(1).status();
     assert_eq!(cluster.node(2).machine().restores, 1);
+    assert!(cluster.take_traffic(2).snapshot_bytes < scaled(100 * MIB) + KIB);
     assert!(status.followers[0].is_caught_up, "{status:?}");
 
     // The log is back within twice `kept_bytes`: 32 MiB, or 512 commands of 64 KiB.

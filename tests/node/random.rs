@@ -40,7 +40,7 @@ const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
 const SHORT_ROUND: [u64; 11] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
-/// The number of different names that `Shared::count` gets. A round of 500 or more seeds must
+/// The number of different names that `Shared::count` gets. A round of 30 or more seeds must
 /// produce them all.
 const KINDS_OF_EVENTS: usize = 19;
 
@@ -433,7 +433,7 @@ fn nodes_survive_random_faults() {
     );
     assert!(failed.is_empty(), "seeds {failed:?}");
     assert!(
-        count < 500 || totals.len() == KINDS_OF_EVENTS,
+        count < 30 || totals.len() == KINDS_OF_EVENTS,
         "a kind of event is missing"
     );
 }
