@@ -66,3 +66,16 @@ fn largest_groups_are_those_with_the_most_live_bytes() {
     assert_eq!(largest(9), [(5, 128, 2), (0, 64, 1), (8, 998, 0)]);
     assert_eq!(largest(1), [(5, 128, 2)]);
 }
+
+/// The last byte of the reserve takes a whole block, as the extent tree of a fragmented file does.
+///
+/// Regression: the reported size depended on the layout of the file on the disk.
+#[test]
+fn usage_of_the_reserve_excludes_the_overhead_of_the_file_system() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = unsynced().with_reserve_bytes(MIB + 1);
+
+    let store = RaftStore::create(&dir, options).unwrap();
+
+    assert_eq!(store.disk_usage().unwrap().reserve_bytes, MIB + 1);
+}

@@ -111,9 +111,13 @@ impl Reserve {
         Some(Error(Reason::NoSpace { path, needed, free }))
     }
 
-    /// Returns the space that the deletion of the file would free.
+    /// Returns the allocated part of the file's length. `st_blocks` can be larger, because it also
+    /// counts the extent tree of a fragmented file.
     pub(super) fn present_bytes(&self) -> u64 {
-        fs::metadata(self.path()).map_or(0, |file| file.blocks().saturating_mul(STAT_BLOCK_LEN))
+        let Ok(file) = fs::metadata(self.path()) else {
+            return 0;
+        };
+        file.blocks().saturating_mul(STAT_BLOCK_LEN).min(file.len())
     }
 
     /// Returns whether the file is absent or has another size.
