@@ -230,8 +230,22 @@ impl Run {
             }
             153..159 => self.propose_burst(),
             159..175 if self.cluster.setup.place == Place::Rows => self.propose(RESET.into()),
+            175..179 => self.isolate_leader(),
             _ => {}
         }
+    }
+
+    /// Cuts off a leader with a new proposal, which the next leader is likely to replace.
+    fn isolate_leader(&mut self) {
+        let Some(leader) = self.any_leader() else {
+            return;
+        };
+        let id = leader.running.as_ref().unwrap().raw().raft.id;
+
+        self.cluster.cut_off(&[id]);
+        self.cluster
+            .member(id)
+            .input(|node| node.propose(vec![b'a']));
     }
 
     /// Passes its messages to a node. Faults lose, delay, repeat and reorder them.
