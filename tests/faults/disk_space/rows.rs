@@ -112,7 +112,11 @@ impl Service {
 
 /// Runs a check on a group whose nodes each have a disk of 1 GiB, and passes that of node 1.
 fn on_service(voters: u64, check: impl Fn(&mut Service, &Disk)) {
-    let new_disk = || Disk::tmpfs(mib(1024));
+    on_disks_of(mib(1024), voters, check);
+}
+
+fn on_disks_of(disk_bytes: u64, voters: u64, check: impl Fn(&mut Service, &Disk)) {
+    let new_disk = || Disk::tmpfs(disk_bytes);
     run_rounds("rows", new_disk, |first, _| {
         let others = Vec::from_iter((2..=voters).map(|_| new_disk().unwrap()));
         let mut group = Group::new(&[FAMILY]);
@@ -135,32 +139,46 @@ fn on_service(voters: u64, check: impl Fn(&mut Service, &Disk)) {
     });
 }
 
-/// Node 3 misses 40 MiB of writes to a state of 220 MiB, or of `RAFT_ROCKS_STATE_MIB`. It must
-/// restore a single snapshot, and accept entries afterwards.
+/// Node 3 misses 40 MiB of writes. It must restore a single snapshot, and accept entries afterwards.
+fn check_return_of_a_member(service: &mut Service, state_bytes: u64) {
+    service.write(state_bytes);
+    service.wait_until_applied();
+
+    service.group.nodes.remove(&3);
+    service.group.wait_seconds(17);
+    service.write(mib(40));
+    service.group.restart(3, Map);
+    service.wait_until_applied();
+    service.write(mib(40));
+    service.wait_until_applied();
+
+    let group = &service.group;
+    assert!(group.rows(3, FAMILY) == group.rows(1, FAMILY));
+    assert!(
+        (state_bytes..state_bytes / 10 * 11).contains(&group.snapshot_bytes),
+        "{}",
+        group.snapshot_bytes
+    );
+}
+
+/// The guide asks for three times the rows, twice the log of 32 MiB, and 648 MiB.
+///
+/// Regression: the snapshot of the guide's machine was too large for such a disk.
+#[test]
+fn returning_member_restores_on_a_disk_of_the_documented_size() {
+    on_disks_of(mib(3 * 100 + 2 * 32 + 648), 3, |service, _| {
+        check_return_of_a_member(service, mib(100));
+    });
+}
+
+/// The state has 220 MiB, or `RAFT_ROCKS_STATE_MIB`.
 ///
 /// Regression: it dropped each snapshot, although two thirds of its disk were free.
 #[test]
 fn returning_member_restores_a_fifth_of_its_disk() {
     let state_bytes = mib(var("RAFT_ROCKS_STATE_MIB").unwrap_or(220));
     on_service(3, |service, _| {
-        service.write(state_bytes);
-        service.wait_until_applied();
-
-        service.group.nodes.remove(&3);
-        service.group.wait_seconds(17);
-        service.write(mib(40));
-        service.group.restart(3, Map);
-        service.wait_until_applied();
-        service.write(mib(40));
-        service.wait_until_applied();
-
-        let group = &service.group;
-        assert!(group.rows(3, FAMILY) == group.rows(1, FAMILY));
-        assert!(
-            (state_bytes..state_bytes / 10 * 11).contains(&group.snapshot_bytes),
-            "{}",
-            group.snapshot_bytes
-        );
+        check_return_of_a_member(service, state_bytes);
     });
 }
 
