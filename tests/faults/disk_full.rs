@@ -15,11 +15,11 @@ use crate::common::{
     append_mib, compact_keeping, conf_state, database_dir, entry, hard_state, noise, report,
     table_bytes,
 };
-use crate::disk::{Disk, FileSystem};
 use raft::Storage;
 use raft::eraftpb::Entry;
 use raft_rocks::internal::Reason;
 use raft_rocks::{BulkWrite, Error, ErrorKind, RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::{seed, skip, var};
 use raft_rocks_testkit::{settle, until_blocking};
 

@@ -2,10 +2,10 @@
 
 use raft_rocks::internal::Reason;
 use raft_rocks::{Error, RaftMachineStorage, tools};
+use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::{scratch, small_files};
 
 use crate::common::entries;
-use crate::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::skip;
 
 /// A store has its WALs on another disk, so a snapshot of its own disk names the same WALs. The

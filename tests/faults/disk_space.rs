@@ -11,10 +11,10 @@ mod rows;
 use std::io::Write;
 
 use raft_rocks::{BulkWrite, ErrorKind, RaftMachineStorage, RaftStore, Result, StoreOptions};
+use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
 use crate::common::{append_mib, compact_keeping, conf_state, entry, hard_state, snapshot_files};
-use crate::disk::{Disk, FileSystem};
 use crate::disk_full::{leave_free, reserved, run_rounds};
 use crate::harness::setup::is_full_size;
 

@@ -10,7 +10,6 @@
 
 #[path = "../common/mod.rs"]
 mod common;
-mod disk;
 #[path = "../node/harness/mod.rs"]
 mod harness;
 mod io_shim;
@@ -27,3 +26,5 @@ mod io_faults;
 mod power_cut;
 mod requests;
 mod resources;
+
+raft_rocks_testkit::private_mounts!();

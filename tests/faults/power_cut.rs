@@ -28,10 +28,10 @@ use crate::common::groups::{Group, Place};
 use crate::common::report;
 use crate::common::workload::{Expected, Workload};
 use crate::common::{self, churn};
-use crate::disk::{Disk, FileSystem};
 use crate::process::{test_name, test_process};
 use raft::eraftpb::HardState;
 use raft_rocks::{FsyncPolicy, RaftStore, Result, StoreOptions, SyncMarkerPolicy};
+use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::{seed, skip, var};
 
 const CHILD: &str = "RAFT_ROCKS_CUT_CHILD";

@@ -9,10 +9,10 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use nix::sys::stat::{major, minor};
 use nix::unistd::{Whence, lseek};
 use raft_rocks::{RaftMachineStorage, StoreOptions};
+use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::skip;
 
 use crate::common::{append_mib, database_dir, entry, tables, wal_files};
-use crate::disk::{Disk, FileSystem};
 use crate::io_shim::{Places, Point, ShimRun, shim};
 use crate::process::{test_name, test_process};
 

@@ -7,11 +7,11 @@ use std::path::Path;
 use std::thread;
 
 use raft_rocks::{RaftMachineStorage, RaftStore, Result, StoreOptions, tools};
+use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::{scratch, settle, until_blocking};
 
 use crate::common::{self, conf_state, entry, noise, unsynced};
-use crate::disk::{Disk, FileSystem};
 use crate::process::{test_name, test_process};
 
 const FAMILY: &str = "rows";

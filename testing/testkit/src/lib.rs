@@ -3,6 +3,8 @@
 
 mod background;
 mod corruption;
+#[cfg(target_os = "linux")]
+pub mod disk;
 pub mod environment;
 mod foreign;
 mod full_wal;

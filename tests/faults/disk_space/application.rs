@@ -1,11 +1,11 @@
 //! Disks that a column family of the application fills.
 
 use raft_rocks::{BulkWrite, RaftMachineStorage, StoreOptions};
+use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::until_blocking;
 
 use super::{MIB, fits, on_disks, options};
 use crate::common::{compact_keeping, database_dir, entry, noise, wal_files};
-use crate::disk::Disk;
 use crate::harness::setup::{is_full_size, scaled};
 
 const FAMILY: &str = "rows";

@@ -4,13 +4,13 @@ use raft::eraftpb::ConfChangeType::{AddLearnerNode, RemoveNode};
 use raft_rocks::BulkWrite;
 use raft_rocks::ErrorKind::{Failed, NotLeader, StorageFull};
 use raft_rocks::node::Outcome;
+use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::until_blocking;
 
 use super::{fits, options};
 use crate::common::assert_refused;
 use crate::common::deadline::LoopDeadline;
 use crate::common::logging::warnings;
-use crate::disk::Disk;
 use crate::disk_full::{leave_free, run_rounds};
 use crate::harness::counters::Place;
 use crate::harness::network::is_chunk;

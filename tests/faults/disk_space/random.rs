@@ -10,12 +10,12 @@ use std::path::PathBuf;
 use fastrand::Rng;
 use raft::eraftpb::Entry;
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
+use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::{seed, skip, var};
 use raft_rocks_testkit::until_blocking;
 
 use super::{MIB, fits};
 use crate::common::{conf_state, database_dir, entry, hard_state, noise, snapshot};
-use crate::disk::{Disk, FileSystem};
 
 const FAMILY: &str = "rows";
 /// The most files that the database may have. About ten of them are neither WALs nor SST files.

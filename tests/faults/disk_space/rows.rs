@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use raft_rocks::node::{Context, MachineResult, RowMachine};
 use raft_rocks::{ErrorKind, StoreOptions};
+use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::environment::var;
 use raft_rocks_testkit::until_blocking;
 
 use crate::common::logging::warnings;
-use crate::disk::Disk;
 use crate::disk_full::{leave_free, run_rounds};
 use crate::harness::TICK;
 use crate::harness::group::Group;

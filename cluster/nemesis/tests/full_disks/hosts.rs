@@ -14,10 +14,10 @@ use raft_rocks_driver::recovery::{RecoveryError, RecoveryOptions, Store, supervi
 use raft_rocks_driver::{
     Consistency, Host, HostOptions, Node, NodeOptions, Origin, RequestError, Session,
 };
+use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::until;
 use tokio::task::{JoinSet, LocalSet};
 
-use crate::disk::Disk;
 use crate::{MIB, VALUE_BYTES, leave_free, noise, three_disks};
 
 const CLIENTS: u64 = 8;

@@ -7,14 +7,13 @@
     reason = "tests may panic"
 )]
 
-#[path = "../../../../tests/faults/disk.rs"]
-#[expect(dead_code, reason = "these tests cut no power")]
-mod disk;
 mod hosts;
 mod servers;
 
-use disk::Disk;
+use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::environment::skip;
+
+raft_rocks_testkit::private_mounts!();
 
 const MIB: u64 = 1 << 20;
 const VALUE_BYTES: u64 = 64 << 10;

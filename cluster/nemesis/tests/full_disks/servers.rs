@@ -8,13 +8,13 @@ use raft_rocks_cluster_testkit::{Server, command, free_address};
 use raft_rocks_driver::RequestError;
 use raft_rocks_nemesis::admin;
 use raft_rocks_nemesis::history::{Action, Outcome, Recorder};
+use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::{seed, var};
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 use raft_storage_conformance::linearizability;
 use redis::AsyncCommands;
 use tokio::task::{JoinSet, LocalSet};
 
-use crate::disk::{Disk, FileSystem};
 use crate::{MIB, VALUE_BYTES, leave_free, noise, three_disks};
 
 /// The fixed part of `docs/guide/sizing.md`, and 256 MiB.

@@ -18,22 +18,21 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::task::Poll;
 
-use disk::{Disk, FileSystem};
 use fastrand::Rng;
 use log::{Entry, Leader, Log, LogId, State};
 use process::{test_name, test_process};
 use raft_rocks_openraft::raft_rocks::StoreOptions;
+use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::{seed, skip, var};
 use tempfile::TempDir;
 
-#[path = "../../../../tests/faults/disk.rs"]
-#[expect(dead_code, reason = "these tests fill no disk")]
-mod disk;
 mod log;
 #[path = "../../../../tests/common/process.rs"]
 mod process;
 mod v0_10;
 mod v0_9;
+
+raft_rocks_testkit::private_mounts!();
 
 const CHILD_DIR: &str = "RAFT_ROCKS_CRASH_CHILD_DIR";
 const CHILD_SEED: &str = "RAFT_ROCKS_CRASH_CHILD_SEED";

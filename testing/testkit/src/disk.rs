@@ -1,4 +1,6 @@
 //! Small file systems that can be filled, or lose power with all unsynced data.
+//!
+//! A program that mounts them has to invoke [`private_mounts!`](crate::private_mounts).
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -19,25 +21,33 @@ const IOC_GOING_DOWN: libc::c_ulong = (2 << 30) | (4 << 16) | ((b'X' as libc::c_
 /// The flag for a shutdown that writes neither dirty data nor the journal.
 const GOING_FLAGS_NO_LOG_FLUSH: u32 = 2;
 
-/// Enters the mount namespace before `main`, so that all threads inherit it. A later call would
-/// affect only one test's thread and its children, but all tests share RocksDB's threads.
-#[used]
-#[expect(
-    unsafe_code,
-    reason = "the test harness has no hook before its threads start"
-)]
-#[unsafe(link_section = ".init_array")]
-static BEFORE_MAIN: extern "C" fn() = enter_private_namespace;
+/// Enters a private mount namespace before `main`, so that all threads inherit it. A later call
+/// would affect only one test's thread and its children, but all tests share RocksDB's threads.
+#[macro_export]
+macro_rules! private_mounts {
+    () => {
+        #[used]
+        #[allow(
+            unsafe_code,
+            reason = "the test harness has no hook before its threads start"
+        )]
+        #[unsafe(link_section = ".init_array")]
+        static BEFORE_MAIN: unsafe extern "C" fn() = $crate::disk::enter_private_namespace;
+    };
+}
 
 /// Hides the mounts of this process from others, and makes them end with it even after a kill.
 ///
 /// Otherwise another process could copy a mount into its own namespace. That copy would keep the
 /// file system alive after its power cut, and the next mount would get the dead file system again.
+///
+/// # Safety
+/// The process has no other thread.
 #[expect(
     unsafe_code,
     reason = "no other thread exists yet, and the string is static"
 )]
-extern "C" fn enter_private_namespace() {
+pub unsafe extern "C" fn enter_private_namespace() {
     // The child processes of a test stay in its namespace.
     const ENTERED: &str = "HAS_PRIVATE_MOUNTS";
     let none = std::ptr::null();
@@ -54,8 +64,11 @@ extern "C" fn enter_private_namespace() {
 /// A file system on an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileSystem {
+    /// ext4 with a journal.
     Ext4,
+    /// xfs, which needs at least 300 MiB.
     Xfs,
+    /// btrfs.
     Btrfs,
 }
 
@@ -70,7 +83,8 @@ impl FromStr for FileSystem {
 }
 
 impl FileSystem {
-    fn name(self) -> &'static str {
+    /// Returns the name that `mount` knows.
+    pub fn name(self) -> &'static str {
         match self {
             FileSystem::Ext4 => "ext4",
             FileSystem::Xfs => "xfs",
@@ -249,6 +263,7 @@ impl Disk {
     }
 
     /// Extends the [filling file](Disk::filling) until the disk is full, and returns its length.
+    #[expect(clippy::unwrap_used, reason = "a test may stop")]
     pub fn fill(&self) -> u64 {
         let mut options = File::options();
         let options = options.create(true).truncate(false).write(true);
@@ -276,6 +291,11 @@ impl Disk {
     ///
     /// `make_room(0)` thus frees all that [`Disk::fill`] took, and `make_room(fill() - n)` leaves
     /// `n` bytes free.
+    #[expect(
+        clippy::unwrap_used,
+        clippy::indexing_slicing,
+        reason = "a test may stop"
+    )]
     pub fn make_room(&self, left: u64) {
         if self.has_quota {
             // btrfs refuses a truncation while the quota is full, so delete and rewrite the file.
