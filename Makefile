@@ -44,7 +44,7 @@ WITH_VOLUME := $(if $(VOLUME),scripts/emulated-volume $(VOLUME_DIR))
 
 # Tests link a prebuilt RocksDB unless ROCKSDB_COMPILE=1. Benchmarks and packages never do, because that
 # of conda-forge computes checksums in software.
-ifneq ($(filter bench clusterbench microbench package manual deb,$(MAKECMDGOALS)),)
+ifneq ($(filter bench clusterbench microbench package clustermanual clusterdeb,$(MAKECMDGOALS)),)
 export ROCKSDB_COMPILE := 1
 else ifneq ($(filter-out help setup book,$(MAKECMDGOALS)),)
 PREBUILT := $(if $(filter 1 true,$(ROCKSDB_COMPILE)),,$(or $(ROCKSDB_LIB_DIR),$(shell scripts/prebuilt-rocksdb)))
@@ -55,7 +55,7 @@ export LD_LIBRARY_PATH := $(PREBUILT)$(if $(LD_LIBRARY_PATH),:$(LD_LIBRARY_PATH)
 endif
 
 help:
-	@sed -nE 's/^##@ (.*)/\n\1/p; s/^([a-z-]+):.*## (.*)/  \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
+	@sed -nE 's/^##@ (.*)/\n\1/p; s/^([a-z-]+):.*## (.*)/  \1\t\2/p' $(MAKEFILE_LIST) | expand -t 22
 
 ##@ For users
 

@@ -20,11 +20,11 @@ jobs:
         command:
           - make crash CRASH_ROUNDS=1000
           - make models
-          - make sim
+          - make clustersim
           - make clusterprost
-          - make corruption
-          - make nemesis
-          - make sharded
+          - make clustercorruption
+          - make clusternemesis
+          - make clustersharded
           - make powercuts
           - make soak
           - make soak SOAK=--only-logs

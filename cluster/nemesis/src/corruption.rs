@@ -236,7 +236,7 @@ impl Run {
                 false => "",
             };
             println!(
-                "{name} in case {number}: {:?}, {strike}: {text}\nrepeat: make corruption \
+                "{name} in case {number}: {:?}, {strike}: {text}\nrepeat: make clustercorruption \
                  CORRUPTION=\"--seed {}{processes} --only {number}\"",
                 case.moment, self.seed
             );

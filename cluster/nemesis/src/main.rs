@@ -1,4 +1,4 @@
-//! `raft-rocks-nemesis`: runs clusters under faults (`make nemesis`, `make serverdemo`).
+//! `raft-rocks-nemesis`: runs clusters under faults (`make clusternemesis`, `make clusterdemo`).
 
 use std::ffi::OsString;
 use std::process::ExitCode;

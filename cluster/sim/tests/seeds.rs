@@ -1,4 +1,4 @@
-//! Simulations of many seeds. `make sim` runs more.
+//! Simulations of many seeds. `make clustersim` runs more.
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
 use std::collections::BTreeMap;

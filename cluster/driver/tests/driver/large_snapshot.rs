@@ -92,7 +92,7 @@ fn memory(field: &str) -> u64 {
 
 /// Both nodes run in this process, so that their common memory is measured.
 #[tokio::test]
-#[ignore = "writes 2 GiB and reads them several times; `make large` runs it"]
+#[ignore = "writes 2 GiB and reads them several times; `make clusterlarge` runs it"]
 async fn a_state_of_1_gib_is_streamed_with_less_than_64_mib_of_memory() {
     let dirs = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let network = LocalNetwork::new(0);
@@ -166,7 +166,7 @@ impl StateMachine for Count {
 
 /// The memory grew by the size of the log.
 #[tokio::test]
-#[ignore = "measures the memory of the process; `make large` runs it"]
+#[ignore = "measures the memory of the process; `make clusterlarge` runs it"]
 async fn restart_with_250_mib_of_unapplied_entries_needs_little_memory() {
     const COMMANDS: u64 = 1000;
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
