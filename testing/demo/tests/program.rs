@@ -1,71 +1,48 @@
 //! The starts and connections of the guide's program.
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
-use std::io::{BufRead, BufReader, Lines, Write};
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::Command;
+use std::sync::mpsc::{Receiver, channel};
 
+use raft_rocks_demo::{Process, address_variables, free_addresses};
 use raft_rocks_testkit::until_blocking;
 
-/// A node. The drop kills it.
-struct Process {
-    child: Child,
-    output: Lines<BufReader<ChildStdout>>,
+struct Node {
+    process: Process,
+    output: Receiver<String>,
 }
 
-impl Process {
+impl Node {
     /// Starts a node with the addresses of the nodes from 1 on.
     fn start(dir: &Path, id: u64, addresses: &[String]) -> Self {
-        let variables = (1..).map(|id| format!("NODE_{id}"));
-        let mut child = Command::new(env!("CARGO_BIN_EXE_replicated-map"))
+        let mut command = Command::new(env!("CARGO_BIN_EXE_replicated-map"));
+        command
             .arg(id.to_string())
-            .envs(variables.zip(addresses))
-            .current_dir(dir)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
+            .envs(address_variables(addresses))
+            .current_dir(dir);
 
-        let output = BufReader::new(child.stdout.take().unwrap()).lines();
-        Process { child, output }
+        let (sender, output) = channel();
+        let process = Process::spawn(&mut command, move |line| drop(sender.send(line))).unwrap();
+        Node { process, output }
     }
 
     fn send(&mut self, line: &str) {
-        writeln!(self.child.stdin.as_ref().unwrap(), "{line}").unwrap();
+        self.process.send(line).unwrap();
     }
 
     fn ask(&mut self, request: &str) -> String {
         self.send(request);
         let prefix = format!("{request}: ");
         self.output
-            .find_map(|line| Some(line.unwrap().strip_prefix(&prefix)?.to_owned()))
+            .iter()
+            .find_map(|line| Some(line.strip_prefix(&prefix)?.to_owned()))
             .unwrap()
     }
 }
 
-impl Drop for Process {
-    fn drop(&mut self) {
-        drop(self.child.kill().and_then(|()| self.child.wait()));
-    }
-}
-
-/// Returns free addresses below the ports of outgoing connections.
-fn addresses(count: usize) -> Vec<String> {
-    let ports = std::iter::repeat_with(|| fastrand::u16(2_000..10_000));
-    let listeners = Vec::from_iter(
-        ports
-            .flat_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)))
-            .take(count),
-    );
-    listeners
-        .iter()
-        .map(|listener| listener.local_addr().unwrap().to_string())
-        .collect()
-}
-
 /// Repeats a request on the nodes in turn until one succeeds, and returns that response.
-fn ask_any(nodes: &mut [Process], request: &str) -> String {
+fn ask_any(nodes: &mut [Node], request: &str) -> String {
     until_blocking(request, || {
         nodes
             .iter_mut()
@@ -79,8 +56,8 @@ fn ask_any(nodes: &mut [Process], request: &str) -> String {
 #[test]
 fn fixed_command_line_restarts_a_node_and_never_bootstraps_one() {
     let dir = tempfile::tempdir().unwrap();
-    let addresses = addresses(3);
-    let start = || Process::start(dir.path(), 1, &addresses);
+    let addresses = free_addresses(3).unwrap();
+    let start = || Node::start(dir.path(), 1, &addresses);
     assert!(start().ask("status").starts_with("refused"));
 
     let mut node = start();
@@ -100,14 +77,14 @@ fn fixed_command_line_restarts_a_node_and_never_bootstraps_one() {
 #[test]
 fn node_responds_to_a_leader_whose_address_it_lacks() {
     let dir = tempfile::tempdir().unwrap();
-    let mut addresses = addresses(5);
-    let mut majority = [1, 2].map(|id| Process::start(dir.path(), id, &addresses));
+    let mut addresses = free_addresses(5).unwrap();
+    let mut majority = [1, 2].map(|id| Node::start(dir.path(), id, &addresses));
     majority.iter_mut().for_each(|node| node.send("bootstrap"));
     ask_any(&mut majority, "append fruit apple");
 
     // Only the third of the five addresses keeps its place.
     addresses.reverse();
-    let mut late = Process::start(dir.path(), 3, &addresses);
+    let mut late = Node::start(dir.path(), 3, &addresses);
     late.send("bootstrap");
 
     assert!(ask_any(&mut [late], "get fruit").contains("apple"));
