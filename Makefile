@@ -6,7 +6,7 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-rest crash bench microbench fuzz book
+.PHONY: help demo test test-rest crash nemesis bench microbench fuzz book
 .PHONY: check models powercuts soak package setup enginetest
 
 STAGE := scripts/stage
@@ -18,7 +18,7 @@ LOCKED := $(if $(CI),--locked)
 ENGINE := --features tools,metrics $(LOCKED)
 # All other packages.
 REST := --workspace $(LOCKED) $(addprefix --exclude ,raft-rocks raft-rocks-crash raft-rocks-demo \
-	raft-rocks-memstorage raft-rocks-testkit raft-storage-conformance)
+	raft-rocks-memstorage raft-rocks-node-nemesis raft-rocks-testkit raft-storage-conformance)
 # raft-rs supports one codec per build, so the crates for embedders are checked a second time with prost.
 # That build also covers `multi-threaded-cf`, with which an application changes the types of `rocksdb`.
 ENGINE_PROST := --package raft-rocks --package raft-storage-conformance --package raft-rocks-memstorage \
@@ -77,6 +77,11 @@ crash: setup ## Simulates kills, I/O errors and corrupt files, and as root power
 	@scripts/setup mounts
 	@$(BUILD_ENGINE_PROGRAM) raft-rocks-crash
 	@$(STAGE) "fault tests" $(CRASH_PROGRAM) --rounds $(CRASH_ROUNDS) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash $(CRASH)
+
+nemesis: setup ## Checks clusters of DurableNode for linearizability under kills, partitions and, as root, power cuts; NEMESIS passes flags (--minutes 45)
+	@scripts/setup mounts
+	@$(BUILD_ENGINE_PROGRAM) raft-rocks-node-nemesis
+	@$(STAGE) "nemesis: DurableNode under faults" $(CARGO_TARGET_DIR)/debug/raft-rocks-node-nemesis --seed $(SEED) --out $(CARGO_TARGET_DIR)/nemesis $(NEMESIS)
 
 # The test kit is selected, but not compiled, so that this target and the next share their RocksDB.
 bench: setup ## Compares the store with raft-engine, RocksDB and bare files; COMPARE passes flags (--quick); VOLUME=ext4 or xfs adds an emulated network volume (needs root)

@@ -113,7 +113,7 @@ fn start(dir: &str, config: NodeConfig) -> Result<DurableNode<Map>> {
 const TICK: Duration = Duration::from_millis(50);
 const QUEUE_LEN: usize = 1024;
 
-enum Input {
+pub(crate) enum Input {
     Message(Box<Envelope>),
     Line(String),
 }
@@ -272,7 +272,7 @@ fn address(id: u64) -> Result<String> {
 }
 
 /// Starts a thread that sends messages to one peer, and reconnects after errors.
-fn link(&id: &u64) -> SyncSender<Envelope> {
+pub(crate) fn link(&id: &u64) -> SyncSender<Envelope> {
     let (queue, envelopes) = sync_channel(QUEUE_LEN);
     thread::spawn(move || {
         while let Ok(first) = envelopes.recv() {
@@ -354,7 +354,7 @@ fn receive(stream: TcpStream, len_max: u64, inputs: &SyncSender<Input>) -> Resul
 }
 
 /// Starts the threads that read the terminal and the connections of peers.
-fn listen(id: u64, len_max: u64) -> Result<Receiver<Input>> {
+pub(crate) fn listen(id: u64, len_max: u64) -> Result<Receiver<Input>> {
     let listener = TcpListener::bind(address(id)?)?;
     let (sender, inputs) = sync_channel(QUEUE_LEN);
 

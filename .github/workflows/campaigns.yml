@@ -20,6 +20,7 @@ jobs:
         command:
           - make crash CRASH_ROUNDS=1000
           - make models
+          - make nemesis NEMESIS="--minutes 45"
           - make clustersim
           - make clusterprost
           - make clustercorruption

@@ -13,6 +13,9 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+/// The variable that keeps child processes in the mount namespace of their parent.
+pub const NAMESPACE_VARIABLE: &str = "HAS_PRIVATE_MOUNTS";
+
 const PAGE: u64 = 4096;
 /// How long other processes may keep the mount busy.
 const UNMOUNT_PATIENCE: Duration = Duration::from_secs(20);
@@ -48,15 +51,13 @@ macro_rules! private_mounts {
     reason = "no other thread exists yet, and the string is static"
 )]
 pub unsafe extern "C" fn enter_private_namespace() {
-    // The child processes of a test stay in its namespace.
-    const ENTERED: &str = "HAS_PRIVATE_MOUNTS";
     let none = std::ptr::null();
     let private = libc::MS_REC | libc::MS_PRIVATE;
     unsafe {
         // Without the privilege for this, the tests cannot mount either, and report that.
-        if std::env::var_os(ENTERED).is_none() && libc::unshare(libc::CLONE_NEWNS) == 0 {
+        if std::env::var_os(NAMESPACE_VARIABLE).is_none() && libc::unshare(libc::CLONE_NEWNS) == 0 {
             libc::mount(none, c"/".as_ptr(), none, private, none.cast());
-            std::env::set_var(ENTERED, "1");
+            std::env::set_var(NAMESPACE_VARIABLE, "1");
         }
     }
 }
@@ -135,7 +136,16 @@ impl Disk {
     ///
     /// Names what the machine lacks: root, loop devices, or the tools.
     pub fn new(system: FileSystem, bytes: u64) -> Result<Disk, String> {
-        Disk::on(None, system, bytes)
+        Disk::new_in(&default_dir(), system, bytes)
+    }
+
+    /// Creates and mounts a file system, with its image and mount point below `parent`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Disk::new`].
+    pub fn new_in(parent: &Path, system: FileSystem, bytes: u64) -> Result<Disk, String> {
+        Disk::unmounted(parent)?.create_image(system, bytes)
     }
 
     /// Creates and mounts a file system whose power can be cut.
@@ -144,24 +154,23 @@ impl Disk {
     ///
     /// As [`Disk::new`].
     pub fn with_power_switch(system: FileSystem, bytes: u64) -> Result<Disk, String> {
-        let host = match system {
-            FileSystem::Ext4 | FileSystem::Xfs => None,
-            // btrfs has no ioctl for a shutdown before Linux 6.19, so `cut` copies its image.
-            FileSystem::Btrfs => Some(Box::new(Disk::new(FileSystem::Xfs, 4 * bytes)?)),
-        };
-        Disk::on(host, system, bytes)
+        let mut disk = Disk::unmounted(&default_dir())?;
+
+        // btrfs has no ioctl for a shutdown before Linux 6.19, so `cut` copies its image.
+        if system == FileSystem::Btrfs {
+            disk.host = Some(Box::new(Disk::new(FileSystem::Xfs, 4 * bytes)?));
+        }
+        disk.create_image(system, bytes)
     }
 
-    fn on(host: Option<Box<Disk>>, system: FileSystem, bytes: u64) -> Result<Disk, String> {
-        let mut disk = Disk::unmounted()?;
-        disk.system = system;
-        disk.host = host;
+    fn create_image(mut self, system: FileSystem, bytes: u64) -> Result<Disk, String> {
+        self.system = system;
 
-        let image = File::create(disk.image()).map_err(|e| e.to_string())?;
+        let image = File::create(self.image()).map_err(|e| e.to_string())?;
         image.set_len(bytes).map_err(|e| e.to_string())?;
-        system.format(&disk.image())?;
-        disk.mount()?;
-        Ok(disk)
+        system.format(&self.image())?;
+        self.mount()?;
+        Ok(self)
     }
 
     /// Creates a larger disk whose quota allows the store `bytes`. `statvfs(2)` does not show this
@@ -188,7 +197,16 @@ impl Disk {
     ///
     /// Names what the machine lacks: root.
     pub fn tmpfs(bytes: u64) -> Result<Disk, String> {
-        let mut disk = Disk::unmounted()?;
+        Disk::tmpfs_in(&default_dir(), bytes)
+    }
+
+    /// Mounts a file system in memory below `parent`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Disk::tmpfs`].
+    pub fn tmpfs_in(parent: &Path, bytes: u64) -> Result<Disk, String> {
+        let mut disk = Disk::unmounted(parent)?;
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]);
         run(mount.arg(disk.mount_point()))?;
@@ -198,7 +216,7 @@ impl Disk {
 
     /// Mounts a copy of the image, as a snapshot of a volume would be.
     pub fn snapshot(&mut self) -> Result<Disk, String> {
-        let mut copy = Disk::unmounted()?;
+        let mut copy = Disk::unmounted(&default_dir())?;
         copy.system = self.system;
         self.unmount()?;
         std::fs::copy(self.image(), copy.image()).map_err(|e| e.to_string())?;
@@ -207,20 +225,14 @@ impl Disk {
         Ok(copy)
     }
 
-    fn unmounted() -> Result<Disk, String> {
+    fn unmounted(parent: &Path) -> Result<Disk, String> {
         // The errors of mkfs and mount would not name this cause.
         #[expect(unsafe_code, reason = "the call has no arguments and cannot fail")]
         if unsafe { libc::geteuid() } != 0 {
             return Err("not root".to_owned());
         }
 
-        let memory = Path::new("/dev/shm");
-        let dir = if memory.is_dir() {
-            tempfile::tempdir_in(memory)
-        } else {
-            tempfile::tempdir()
-        };
-        let dir = dir.map_err(|e| e.to_string())?;
+        let dir = tempfile::tempdir_in(parent).map_err(|e| e.to_string())?;
         let disk = Disk {
             dir,
             system: FileSystem::Ext4,
@@ -420,6 +432,16 @@ impl Drop for Disk {
             eprintln!("{e}; detaching instead");
             let _ = run(Command::new("umount").arg("--lazy").arg(self.mount_point()));
         }
+    }
+}
+
+/// Returns the directory for images, which is in memory if possible.
+fn default_dir() -> PathBuf {
+    let memory = PathBuf::from("/dev/shm");
+    if memory.is_dir() {
+        memory
+    } else {
+        std::env::temp_dir()
     }
 }
 

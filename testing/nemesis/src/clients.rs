@@ -1,0 +1,89 @@
+//! The clients, which swap unique values into the registers and read them.
+//!
+//! Each call is a client of its own, and waits for no earlier one. A fixed number of clients would
+//! soon all wait for a paused or isolated node. It would then get no read that begins after a write
+//! of the new leader, and only such a read can be stale.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use fastrand::Rng;
+
+use crate::cluster::Cluster;
+use crate::member::Member;
+use crate::protocol::{KEYS, Request, Response};
+
+/// The time between two calls on each member.
+pub const CALL_INTERVAL: Duration = Duration::from_millis(5);
+/// The calls on each member after which the clients choose another key.
+const CALLS_PER_KEY: u64 = 4;
+/// The backlog from which a member gets ever fewer calls. Each swap with an unknown outcome can
+/// double the work of the checker.
+const FULL_RATE_BACKLOG: usize = 4;
+
+pub struct Clients {
+    rng: Rng,
+    steps: u64,
+    /// The key of all current calls, so that they contend.
+    key: u64,
+    last_value: u64,
+}
+
+impl Clients {
+    pub fn new(seed: u64) -> Self {
+        Clients {
+            rng: Rng::with_seed(seed),
+            steps: 0,
+            key: 0,
+            last_value: 0,
+        }
+    }
+
+    /// Begins a swap or a read on each member. Only those that take themselves for the leader
+    /// accept a swap.
+    pub fn step(&mut self, cluster: &Cluster) {
+        self.steps += 1;
+        if self.steps.is_multiple_of(CALLS_PER_KEY) {
+            self.key = self.rng.u64(..KEYS);
+        }
+
+        for member in cluster.members() {
+            if let Some(backlog) = member.backlog()
+                && self.rng.usize(..=backlog) < FULL_RATE_BACKLOG
+            {
+                self.call(cluster, &member);
+            }
+        }
+    }
+
+    fn call(&mut self, cluster: &Cluster, member: &Member) {
+        self.last_value += 1;
+        let key = self.key;
+        let new_value = self.rng.bool().then_some(self.last_value);
+        let request = match new_value {
+            Some(value) => Request::Swap { key, value },
+            None => Request::Get { key },
+        };
+
+        let history = Arc::clone(&cluster.history);
+        let position = history.lock().begin_call(member.id, key, new_value);
+        member.send(&request, move |response| {
+            history.lock().end_call(position, response)
+        });
+    }
+}
+
+/// Reads each key, so that the checker also notices the loss of a last swap.
+pub fn read_all_keys(cluster: &Cluster) -> Result<()> {
+    for (key, member) in (0..KEYS).zip(cluster.members().iter().cycle()) {
+        cluster.wait_for("the last reads", || {
+            let position = cluster.history.lock().begin_call(member.id, key, None);
+            let response = member.ask(&Request::Get { key });
+            cluster.history.lock().end_call(position, response.clone());
+
+            matches!(response, Response::Register(_)).then_some(())
+        })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,330 @@
+//! A member of the cluster: its disk, and the processes that run on it one after the other.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::PathBuf;
+use std::process::{Command, ExitStatus};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use nix::sys::prctl::set_pdeathsig;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use parking_lot::Mutex;
+use raft_rocks_demo::{Process, address_variables};
+
+use crate::history::History;
+use crate::protocol::{
+    EXIT_STORAGE_FULL, Event, Request, Response, SETTINGS_VARIABLE, Settings, Start,
+};
+use crate::volume::Volume;
+
+/// Longer than a node's own timeout, which is two seconds.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most requests without a response. They fit in the pipe, so a node that hangs blocks nothing.
+const PENDING_MAX: usize = 1000;
+
+/// The handlers of the missing responses, by the numbers of their requests.
+type Pending = Mutex<HashMap<u64, Box<dyn FnOnce(Response) + Send>>>;
+
+/// The faults that can explain the end of a process.
+#[derive(Clone, Copy, Default)]
+struct Excuses {
+    was_killed: bool,
+    has_met_full_disk: bool,
+}
+
+impl Excuses {
+    fn explain(self, status: ExitStatus) -> bool {
+        match status.code() {
+            Some(code) => self.has_met_full_disk && code == i32::from(EXIT_STORAGE_FULL),
+            None => self.was_killed && status.signal() == Some(Signal::SIGKILL as i32),
+        }
+    }
+}
+
+struct Running {
+    process: Process,
+    pending: Arc<Pending>,
+    requests: u64,
+    excuses: Excuses,
+}
+
+struct State {
+    /// The settings of the next process.
+    settings: Settings,
+    running: Option<Running>,
+    /// Whether a fault keeps the supervisor from starting a process.
+    is_held_down: bool,
+    is_disk_full: bool,
+}
+
+/// Invariants:
+/// 1. Each end of a process is either explained by a fault, or a failure in the history.
+/// 2. No process outlives the supervisor's thread, even if the nemesis is killed.
+pub struct Member {
+    pub id: u64,
+    /// Precedes the volume, so that the drop ends the process before the unmount.
+    state: Mutex<State>,
+    pub volume: Mutex<Volume>,
+    log_path: PathBuf,
+    history: Arc<Mutex<History>>,
+}
+
+impl Member {
+    pub fn new(
+        settings: Settings,
+        volume: Volume,
+        log_path: PathBuf,
+        history: Arc<Mutex<History>>,
+    ) -> Self {
+        Member {
+            id: settings.id,
+            state: Mutex::new(State {
+                settings,
+                running: None,
+                is_held_down: false,
+                is_disk_full: false,
+            }),
+            volume: Mutex::new(volume),
+            log_path,
+            history,
+        }
+    }
+
+    /// Starts a process, unless one runs or the member is held down.
+    pub fn supervise(&self, addresses: &[String]) -> Result<()> {
+        let mut state = self.state.lock();
+        if let Some(running) = &mut state.running
+            && running.process.exit_status()?.is_none()
+        {
+            return Ok(());
+        }
+
+        if let Some(running) = state.running.take() {
+            self.reap(running)?;
+        }
+        if !state.is_held_down {
+            state.running = Some(self.spawn(&state, addresses)?);
+            state.settings.start = Start::Restart;
+        }
+        Ok(())
+    }
+
+    fn spawn(&self, state: &State, addresses: &[String]) -> Result<Running> {
+        let log = File::options()
+            .append(true)
+            .create(true)
+            .open(&self.log_path)?;
+
+        // This path stays valid if a build replaces the program during a long run.
+        let mut command = Command::new("/proc/self/exe");
+        command
+            .arg0(format!("{} (node {})", env!("CARGO_PKG_NAME"), self.id))
+            .env(SETTINGS_VARIABLE, serde_json::to_string(&state.settings)?)
+            .envs(address_variables(addresses))
+            .stderr(log);
+        end_with_this_thread(&mut command);
+
+        let pending = Arc::new(Pending::default());
+        let on_line = {
+            let id = self.id;
+            let pending = Arc::clone(&pending);
+            let history = Arc::clone(&self.history);
+            move |line: String| handle_output(id, &line, &pending, &history)
+        };
+
+        Ok(Running {
+            process: Process::spawn(&mut command, on_line)?,
+            pending,
+            requests: 0,
+            excuses: Excuses {
+                was_killed: false,
+                has_met_full_disk: state.is_disk_full,
+            },
+        })
+    }
+
+    /// Waits for the end of a process, and judges it (invariant 1).
+    fn reap(&self, mut running: Running) -> Result<()> {
+        let status = running.process.wait()?;
+
+        let mut history = self.history.lock();
+        if !running.excuses.explain(status) {
+            history.failures.push(format!(
+                "node {} has ended with {status}, which no fault explains",
+                self.id
+            ));
+        } else if status.code().is_some() {
+            history.counts.stops_on_full_disks += 1;
+        }
+        Ok(())
+    }
+
+    /// Sends a request, or refuses it if that is impossible. `on_response` is dropped if the
+    /// process ends before its response.
+    pub fn send(&self, request: &Request, on_response: impl FnOnce(Response) + Send + 'static) {
+        let mut state = self.state.lock();
+        let running = match &mut state.running {
+            Some(running)
+                if !running.excuses.was_killed && running.pending.lock().len() < PENDING_MAX =>
+            {
+                running
+            }
+            _ => return on_response(Response::Refused),
+        };
+
+        running.requests += 1;
+        running
+            .pending
+            .lock()
+            .insert(running.requests, Box::new(on_response));
+
+        // The write fails if the process has ended, which the supervisor will notice.
+        let line = serde_json::json!([running.requests, request]).to_string();
+        drop(running.process.send(&line));
+    }
+
+    /// Sends a request, and waits for its response.
+    pub fn ask(&self, request: &Request) -> Response {
+        let (sender, receiver) = mpsc::channel();
+        self.send(request, move |response| drop(sender.send(response)));
+        receiver
+            .recv_timeout(RESPONSE_TIMEOUT)
+            .unwrap_or(Response::Unknown)
+    }
+
+    /// Returns the number of requests without a response, or `None` if the member is down.
+    pub fn backlog(&self) -> Option<usize> {
+        let state = self.state.lock();
+        Some(state.running.as_ref()?.pending.lock().len())
+    }
+
+    /// Kills the process, and holds the member down until [`release`](Self::release).
+    pub fn kill(&self) -> Result<()> {
+        let mut state = self.state.lock();
+        state.is_held_down = true;
+
+        if let Some(running) = &mut state.running {
+            running.excuses.was_killed = true;
+            running.process.kill()?;
+        }
+        Ok(())
+    }
+
+    /// Waits until a killed process has ended.
+    pub fn wait(&self) -> Result<()> {
+        let running = self.state.lock().running.take();
+        running.map_or(Ok(()), |running| self.reap(running))
+    }
+
+    pub fn release(&self) {
+        self.state.lock().is_held_down = false;
+    }
+
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        if let Some(running) = &self.state.lock().running {
+            kill(Pid::from_raw(running.process.id().try_into()?), signal)?;
+        }
+        Ok(())
+    }
+
+    /// Makes this and later processes drop their messages to the nodes `ids`.
+    pub fn set_unreachable(&self, ids: &[u64]) {
+        self.state.lock().settings.unreachable = ids.to_vec();
+        self.send(&Request::SetUnreachable(ids.to_vec()), drop);
+    }
+
+    pub fn fill_disk(&self, free_bytes: u64) -> Result<()> {
+        let mut state = self.state.lock();
+        state.is_disk_full = true;
+        if let Some(running) = &mut state.running {
+            running.excuses.has_met_full_disk = true;
+        }
+        drop(state);
+
+        self.volume.lock().fill(free_bytes)
+    }
+
+    pub fn free_disk(&self) -> Result<()> {
+        self.volume.lock().free()?;
+        self.state.lock().is_disk_full = false;
+        Ok(())
+    }
+
+    /// Ends the process, and verifies the store.
+    pub fn retire(&self) -> Result<()> {
+        self.kill()?;
+        self.wait()?;
+
+        let verified = self.volume.lock().verify();
+        verified
+            .with_context(|| format!("the store of node {} fails its verification", self.id))?;
+        self.history.lock().counts.verified_stores += 1;
+        Ok(())
+    }
+}
+
+/// Lets the kernel kill the process when the thread that starts it ends, even during a pause.
+#[expect(
+    unsafe_code,
+    reason = "between fork and exec, the closure makes only system calls"
+)]
+fn end_with_this_thread(command: &mut Command) {
+    let parent = Pid::this();
+    let in_child = move || {
+        set_pdeathsig(Signal::SIGKILL)?;
+
+        // The parent may have ended before the call.
+        if Pid::parent() != parent {
+            return Err(std::io::ErrorKind::Interrupted.into());
+        }
+        Ok(())
+    };
+    unsafe { command.pre_exec(in_child) };
+}
+
+fn handle_output(id: u64, line: &str, pending: &Pending, history: &Mutex<History>) {
+    let event = serde_json::from_str(line)
+        .unwrap_or_else(|_| Event::Failed(format!("invalid output {line:?}")));
+    match event {
+        Event::Response { number, response } => {
+            let on_response = pending.lock().remove(&number);
+            if let Some(on_response) = on_response {
+                on_response(response);
+            }
+        }
+        Event::Installed { messages } => {
+            let counts = &mut history.lock().counts;
+            counts.snapshots += 1;
+            counts.snapshot_messages += messages;
+        }
+        Event::Failed(reason) => history.lock().failures.push(format!("node {id}: {reason}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_fault_explains_only_its_own_kind_of_stop() {
+        let exit = |code: u8| ExitStatus::from_raw(i32::from(code) << 8);
+        let signal = |signal: Signal| ExitStatus::from_raw(signal as i32);
+
+        for (was_killed, has_met_full_disk) in [(false, false), (true, false), (false, true)] {
+            let excuses = Excuses {
+                was_killed,
+                has_met_full_disk,
+            };
+
+            assert_eq!(excuses.explain(signal(Signal::SIGKILL)), was_killed);
+            assert_eq!(excuses.explain(exit(EXIT_STORAGE_FULL)), has_met_full_disk);
+            for status in [exit(0), exit(1), signal(Signal::SIGABRT)] {
+                assert!(!excuses.explain(status), "{status}");
+            }
+        }
+    }
+}

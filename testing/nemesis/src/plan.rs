@@ -1,0 +1,142 @@
+//! The cluster and the faults that follow from a seed. This module does no I/O.
+
+use std::fmt;
+
+use clap::ValueEnum;
+use fastrand::Rng;
+
+use crate::protocol::{Control, Setup};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Fault {
+    /// SIGKILL of any number of nodes.
+    Kill,
+    /// SIGSTOP of a minority.
+    Pause,
+    /// A minority can either not send or not receive.
+    OneWayPartition,
+    /// A minority can neither send nor receive.
+    TwoWayPartition,
+    /// Another program fills the disks of any number of nodes.
+    FullDisk,
+    /// The leader passes its lead on.
+    Handover,
+    /// A new node joins, and takes the place of a running or a lost one.
+    Replacement,
+    /// A power cut of one node.
+    CutOne,
+    /// A power cut of a majority.
+    CutMajority,
+    /// A power cut of all nodes.
+    CutAll,
+}
+
+impl Fault {
+    pub fn is_power_cut(self) -> bool {
+        matches!(self, Fault::CutOne | Fault::CutMajority | Fault::CutAll)
+    }
+
+    pub fn is_crash(self) -> bool {
+        self == Fault::Kill || self.is_power_cut()
+    }
+
+    pub fn needs_image(self) -> bool {
+        self == Fault::FullDisk || self.is_power_cut()
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Fault::Kill => "kill",
+            Fault::Pause => "pause",
+            Fault::OneWayPartition => "one-way partition",
+            Fault::TwoWayPartition => "two-way partition",
+            Fault::FullDisk => "full disk",
+            Fault::Handover => "handover",
+            Fault::Replacement => "replacement",
+            Fault::CutOne => "power cut of one",
+            Fault::CutMajority => "power cut of a majority",
+            Fault::CutAll => "power cut of all",
+        })
+    }
+}
+
+/// The faults between two times at which all members serve.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Round {
+    pub fault: Fault,
+    /// A kill or power cut during the fault or, if that is a crash itself, during the restart.
+    pub crash: Option<Fault>,
+    /// Chooses the victims and durations.
+    pub seed: u64,
+}
+
+#[derive(Debug, PartialEq)]
+pub struct Plan {
+    pub seed: u64,
+    pub setup: Setup,
+    pub rounds: Vec<Round>,
+}
+
+impl Plan {
+    /// Returns a plan with a round for each of `faults`, in a random order.
+    pub fn new(seed: u64, faults: &[Fault]) -> Self {
+        let mut rng = Rng::with_seed(seed);
+
+        // Any four seeds in a row have both sizes with both machines.
+        let setup = Setup {
+            voters: if seed % 4 < 2 { 3 } else { 5 },
+            has_data_in_store: seed % 2 == 1,
+            has_small_memtables: rng.bool(),
+            kept_bytes: if rng.bool() { 64 << 10 } else { 512 << 10 },
+            control: None,
+        };
+
+        let crashes = Vec::from_iter(faults.iter().copied().filter(|fault| fault.is_crash()));
+        let mut rounds = Vec::new();
+        for &fault in faults {
+            let crash = if rng.bool() {
+                rng.choice(&crashes).copied()
+            } else {
+                None
+            };
+            rounds.push(Round {
+                fault,
+                crash,
+                seed: rng.u64(..),
+            });
+        }
+
+        rng.shuffle(&mut rounds);
+        Plan {
+            seed,
+            setup,
+            rounds,
+        }
+    }
+
+    /// Returns a plan with a mistake, and the fault that exposes it.
+    pub fn of_control(seed: u64, control: Control) -> Self {
+        let fault = match control {
+            Control::NoSync => Fault::CutAll,
+            Control::LocalReads => Fault::TwoWayPartition,
+        };
+
+        let mut plan = Plan::new(seed, &[fault; 2]);
+        plan.setup.control = Some(control);
+        plan
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seed_decides_the_plan() {
+        let faults = Fault::value_variants();
+        assert_eq!(Plan::new(7, faults), Plan::new(7, faults));
+        assert_ne!(Plan::new(7, faults).rounds, Plan::new(8, faults).rounds);
+    }
+}

@@ -1,0 +1,62 @@
+//! One history, from the start of its cluster to the verification of the stores.
+
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::Result;
+
+use crate::clients::{self, CALL_INTERVAL, Clients};
+use crate::cluster::Cluster;
+use crate::faults::run_round;
+use crate::plan::Plan;
+use crate::protocol::Start;
+
+/// The longest time until the supervisor restarts a node.
+const SUPERVISOR_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Runs a plan, and records all results in the cluster's history. No process runs afterwards.
+pub fn run_history(cluster: &Cluster, plan: &Plan) {
+    let supervised = || {
+        cluster.record(run_plan(cluster, plan));
+        for member in cluster.members() {
+            cluster.record(member.retire());
+        }
+    };
+    repeat_during(SUPERVISOR_INTERVAL, || cluster.supervise(), supervised);
+}
+
+fn run_plan(cluster: &Cluster, plan: &Plan) -> Result<()> {
+    for _ in 0..plan.setup.voters {
+        cluster.add_member(Start::Bootstrap)?;
+    }
+
+    let mut clients = Clients::new(plan.seed);
+    let under_load = || {
+        cluster.wait_for_service()?;
+        plan.rounds
+            .iter()
+            .try_for_each(|round| run_round(cluster, *round))
+    };
+    repeat_during(CALL_INTERVAL, || clients.step(cluster), under_load)?;
+
+    clients::read_all_keys(cluster)?;
+    cluster.compare_replicas()
+}
+
+/// Repeats `step` on another thread until `work` has returned or panicked.
+fn repeat_during<T>(
+    interval: Duration,
+    mut step: impl FnMut() + Send,
+    work: impl FnOnce() -> T,
+) -> T {
+    thread::scope(|scope| {
+        let (_working, end) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while end.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
+                step();
+            }
+        });
+        work()
+    })
+}

@@ -1,0 +1,178 @@
+//! The disks of the nodes.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Error, Result, bail, ensure};
+use fastrand::Rng;
+use nix::fcntl::posix_fallocate;
+use nix::sys::statvfs::statvfs;
+use raft_rocks::tools::View;
+use raft_rocks_testkit::disk::{Disk, FileSystem};
+
+/// Enough for a store with the default options. The images are sparse.
+const IMAGE_BYTES: u64 = 1 << 30;
+/// The most images that exist at once: five voters and a new member.
+const IMAGES_MAX: u64 = 6;
+/// The last bytes of a disk, which are filled by writes. An allocation of the rest takes no memory.
+const WRITTEN_FILL_BYTES: u64 = 8 << 20;
+
+/// The means to create disk images.
+///
+/// Invariant: all images are in a tmpfs of the private mount namespace. The kernel thus frees them,
+/// their mounts and their loop devices with the last process, however that ends.
+pub struct Images {
+    tmpfs: Disk,
+    systems: Vec<FileSystem>,
+}
+
+impl Images {
+    /// Mounts the tmpfs below `parent`, and names each file system that does not work.
+    ///
+    /// # Errors
+    /// The machine can mount no image.
+    pub fn new(parent: &Path) -> Result<Self> {
+        let tmpfs = Disk::tmpfs_in(parent, IMAGES_MAX * IMAGE_BYTES).map_err(Error::msg)?;
+
+        let mut systems = Vec::new();
+        for system in [FileSystem::Ext4, FileSystem::Xfs] {
+            match Disk::new_in(&tmpfs.mount_point(), system, IMAGE_BYTES) {
+                Ok(_) => systems.push(system),
+                Err(error) => println!("left out: {} ({error})", system.name()),
+            }
+        }
+
+        ensure!(!systems.is_empty(), "no image can be mounted");
+        Ok(Images { tmpfs, systems })
+    }
+
+    /// Mounts a new image. Consecutive numbers get different file systems.
+    pub fn create(&self, number: u64) -> Result<(Volume, FileSystem)> {
+        let position = number as usize % self.systems.len();
+        let system = *self.systems.get(position).context("no file system")?;
+
+        let disk = Disk::new_in(&self.tmpfs.mount_point(), system, IMAGE_BYTES);
+        Ok((Volume::Image(disk.map_err(Error::msg)?), system))
+    }
+}
+
+/// The place of a node's store.
+pub enum Volume {
+    Image(Disk),
+    /// A directory among the files of the history, which can neither be filled nor lose power.
+    Directory(PathBuf),
+}
+
+impl Volume {
+    pub fn store(&self) -> PathBuf {
+        match self {
+            Volume::Image(disk) => disk.store(),
+            Volume::Directory(dir) => dir.clone(),
+        }
+    }
+
+    fn disk(&mut self) -> Result<&mut Disk> {
+        match self {
+            Volume::Image(disk) => Ok(disk),
+            Volume::Directory(_) => bail!("this fault needs a disk image"),
+        }
+    }
+
+    /// Loses all unsynced data or, in half of the calls, all but some random pages of it.
+    pub fn cut_power(&mut self, mut rng: Rng) -> Result<()> {
+        let disk = self.disk()?;
+        if rng.bool() {
+            disk.write_back_some(&mut rng, false)?;
+        }
+        disk.cut().map_err(Error::msg)
+    }
+
+    pub fn restore_power(&mut self) -> Result<()> {
+        self.disk()?.remount().map_err(Error::msg)
+    }
+
+    /// Fills the disk until only `free_bytes` are left.
+    pub fn fill(&mut self, free_bytes: u64) -> Result<()> {
+        let disk = self.disk()?;
+        let space = statvfs(&disk.mount_point())?;
+        let available_bytes = space.blocks_available() * space.fragment_size();
+        let allocated_bytes = available_bytes.saturating_sub(WRITTEN_FILL_BYTES);
+
+        // This fails if the node has just taken some space, and the writes then do the rest.
+        let _ = posix_fallocate(
+            File::create(disk.filling())?,
+            0,
+            allocated_bytes.try_into()?,
+        );
+
+        disk.make_room(disk.fill().saturating_sub(free_bytes));
+        Ok(())
+    }
+
+    pub fn free(&mut self) -> Result<()> {
+        self.disk()?.make_room(0);
+        Ok(())
+    }
+
+    /// Reads all WALs, SST files, entries and snapshots of a store whose node is down.
+    pub fn verify(&self) -> Result<()> {
+        let store = self.store();
+        let scratch = tempfile::tempdir_in(store.parent().context("no parent directory")?)?;
+        let view = View::open(&store, None, scratch.path())?;
+        if let Some(refusal) = view.refusal() {
+            bail!("{refusal}");
+        }
+
+        for family in view.families() {
+            view.check_sst_files(family)?;
+        }
+        view.check_group(0)?;
+        Ok(view.check_metadata(0)?)
+    }
+
+    /// Copies a store that would otherwise end with its image.
+    pub fn save(&self, to: &Path) -> Result<()> {
+        if let Volume::Image(disk) = self {
+            let mut copy = Command::new("cp");
+            copy.args(["-a", "--sparse=always"])
+                .arg(disk.store())
+                .arg(to);
+            ensure!(copy.status()?.success(), "cannot create {}", to.display());
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_rocks::RaftMachineStorage;
+
+    use super::*;
+
+    #[test]
+    fn verification_finds_an_altered_byte_in_a_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let volume = Volume::Directory(dir.path().join("store"));
+        let storage =
+            RaftMachineStorage::create(volume.store(), raft_rocks_testkit::small_files()).unwrap();
+        storage.bootstrap(([1], []), &[7; 200_000]).unwrap();
+        drop(storage);
+        volume.verify().unwrap();
+
+        let mut files = volume
+            .store()
+            .join("snapshots")
+            .read_dir()
+            .unwrap()
+            .map(|file| file.unwrap().path());
+        let path = files
+            .find(|path| path.extension() == Some("snap".as_ref()))
+            .unwrap();
+        let mut bytes = std::fs::read(&path).unwrap();
+        bytes[100_000] ^= 1;
+        std::fs::write(path, bytes).unwrap();
+
+        assert!(volume.verify().is_err());
+    }
+}
