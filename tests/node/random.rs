@@ -35,8 +35,7 @@ const FAULT_TICKS: usize = 150;
 /// The time that the group gets to recover after the faults. It must exceed the longest pause
 /// before a lost snapshot is sent again, which is 16 election timeouts.
 const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
-/// The seeds that find the planted bugs of docs/internals/testing.md, one with the default sizes,
-/// and one that proposes on a poisoned store.
+/// The seeds of `make test`. Three of them have rows, and one has the default sizes.
 const SHORT_ROUND: [u64; 11] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
@@ -49,6 +48,8 @@ struct Run {
     cluster: Cluster,
     rng: Rng,
     has_faults: bool,
+    /// The ticks until the partition of an isolated leader ends, or 0.
+    isolation_ticks: usize,
     /// The length of the longest command. A command is also the name of its counter, so a long one
     /// can make the snapshots so large that the store keeps them in files.
     long_len: usize,
@@ -113,6 +114,7 @@ impl Run {
             cluster,
             rng,
             has_faults: true,
+            isolation_ticks: 0,
             long_len,
         };
         for id in &initial_members {
@@ -204,6 +206,12 @@ impl Run {
     fn disturb(&mut self) {
         let committed = self.cluster.shared.history().committed();
         self.any_member().input(|node| node.read(committed));
+
+        if self.isolation_ticks == 1 {
+            self.cluster.cut_off(&[]);
+        }
+        self.isolation_ticks = self.isolation_ticks.saturating_sub(1);
+
         match self.rng.u32(..200) {
             0..70 => {
                 let name = self.rng.u8(b'a'..b'd');
@@ -217,7 +225,7 @@ impl Run {
                 self.cluster.network().cut_off = ids.filter(|_| self.rng.u8(..3) == 0).collect();
                 self.cluster.shared.count("partitions");
             }
-            128..144 => self.cluster.cut_off(&[]),
+            128..144 if self.isolation_ticks == 0 => self.cluster.cut_off(&[]),
             144..146 => self.any_member().fill_disk(),
             146 => self.any_member().crash(),
             147..151 => {
@@ -230,7 +238,9 @@ impl Run {
             }
             153..159 => self.propose_burst(),
             159..175 if self.cluster.setup.place == Place::Rows => self.propose(RESET.into()),
-            175..179 => self.isolate_leader(),
+            175..183 if self.isolation_ticks == 0 && self.configuration().voters.len() >= 3 => {
+                self.isolate_leader()
+            }
             _ => {}
         }
     }
@@ -242,6 +252,8 @@ impl Run {
         };
         let id = leader.running.as_ref().unwrap().raw().raft.id;
 
+        // This is long enough for an election, and shorter than the timeout of the proposal.
+        self.isolation_ticks = 5 * ELECTION_TICKS / 2;
         self.cluster.cut_off(&[id]);
         self.cluster
             .member(id)
