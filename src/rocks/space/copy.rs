@@ -45,14 +45,24 @@ impl ApplicationCopy {
     }
 }
 
-/// Returns the size of the SST files that are not, or no longer, a part of the database.
+/// Returns the size of the SST files that are not yet a part of the database.
 ///
-/// These include the output of a flush, and inputs that RocksDB is about to delete. Neither is an
+/// These include the output of a flush, and inputs that RocksDB is just deleting. Neither is an
 /// error: the flush has a promise of its own, and the space of the inputs returns.
 fn unfinished_sst_bytes(families: &Families) -> u64 {
+    // Read the sizes in the order of a file's life, so that none is missed while it advances.
     let all_bytes = files_len(families.path(), "sst").unwrap_or(0);
     let (raft_bytes, application_bytes) = families.sst_bytes();
-    all_bytes.saturating_sub(raft_bytes + application_bytes)
+
+    // Until a compaction ends, RocksDB 11.8 deletes no file that is newer than its start, not even
+    // a dropped segment (`VersionSet::GetObsoleteFiles`).
+    let Ok(Some(obsolete_bytes)) = families
+        .rocks
+        .property_int_value("rocksdb.obsolete-sst-files-size")
+    else {
+        return 0;
+    };
+    all_bytes.saturating_sub(raft_bytes + application_bytes + obsolete_bytes)
 }
 
 #[cfg(test)]
@@ -73,5 +83,24 @@ mod tests {
         std::fs::write(db.families.path().join("999999.sst"), [0; 300]).unwrap();
 
         assert_eq!(copy.unwritten_bytes(&db.families), 700);
+    }
+
+    /// RocksDB merges two SST files, and has to keep them as it would during a long compaction.
+    ///
+    /// Regression: such files counted as the output of that compaction, which then ran out of space.
+    #[test]
+    fn obsolete_files_are_no_output() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::open(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
+        let rocks = &db.families.rocks;
+        rocks.disable_file_deletions().unwrap();
+        for value in ["old", "new"] {
+            rocks.put("key", value).unwrap();
+            db.wal.seal().unwrap();
+        }
+
+        rocks.compact_range(None::<&[u8]>, None::<&[u8]>);
+
+        assert_eq!(super::unfinished_sst_bytes(&db.families), 0);
     }
 }
