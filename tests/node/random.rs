@@ -241,6 +241,13 @@ impl Run {
             175..183 if self.isolation_ticks == 0 && self.configuration().voters.len() >= 3 => {
                 self.isolate_leader()
             }
+            183..189 => {
+                let voters = self.configuration().voters;
+                let to = self.rng.choice(voters).unwrap();
+                if let Some(leader) = self.any_leader() {
+                    leader.input(|node| node.hand_over_to(to));
+                }
+            }
             _ => {}
         }
     }
