@@ -303,7 +303,7 @@ impl GroupCommit {
         // Then reserve queue capacity. If that fails, give the disk space back.
         let size = Size {
             bytes: bytes + WRITE_OVERHEAD_BYTES,
-            is_bounded: !matches!(submission, Submission::Unbounded | Submission::Checked),
+            is_bounded: submission != Submission::Checked,
         };
         self.queue
             .reserve(size)
@@ -454,10 +454,8 @@ impl Reserved<'_> {
 pub(crate) enum Submission {
     /// The caller waits for capacity if the queue is full.
     Bounded,
-    /// The caller never waits for capacity, because it limits its pending writes itself.
-    Unbounded,
-    /// Like `Unbounded`, and the write is not refused for lack of disk space, because the caller
-    /// has already checked the space.
+    /// The caller waits neither for capacity nor for disk space, because it limits its pending
+    /// writes itself, and has already checked the space.
     Checked,
     /// Like `Bounded`, but no thread is woken for the write. The caller must call
     /// [`GroupCommit::wait_written`], which writes on the calling thread.

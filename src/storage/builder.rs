@@ -353,36 +353,19 @@ impl<'a> Batch<'a> {
         self.log.submit(self.write, Submission::Bounded, on_durable)
     }
 
-    /// Submits like [`submit`](Batch::submit), but also when the queue is full. The caller has to
-    /// limit its unacknowledged writes, which stay in memory. Use it on a thread that sends
-    /// heartbeats: other writers of the store can fill the queue at any time.
+    /// Submits as [`submit`](Self::submit) does, but waits neither for a full queue nor for disk
+    /// space. Use it on a thread that sends heartbeats.
     ///
-    /// It still waits for a [`write`](Batch::write) of the group's log or states on another thread,
-    /// and for a [`StoreBatch::write`](crate::StoreBatch::write) with the group. It also waits for
-    /// disk space before it refuses entries, which [`check_space`](crate::RaftStore::check_space)
-    /// does not.
+    /// The caller has to limit its unacknowledged writes, which stay in memory. It also has to call
+    /// [`check_space`](crate::RaftStore::check_space) before it passes entries to raft-rs. Entries
+    /// that were not checked can fill the disk, which poisons the store.
     ///
-    /// # Errors
-    /// As [`submit`](Batch::submit).
-    pub fn submit_unbounded(
-        mut self,
-        on_durable: impl FnOnce(Result<()>) + Send + 'static,
-    ) -> Result<()> {
-        self.prepare()?;
-        self.log
-            .submit(self.write, Submission::Unbounded, on_durable)
-    }
-
-    /// Submits as [`submit_unbounded`](Self::submit_unbounded) does, but neither waits for disk
-    /// space nor fails for lack of it.
-    ///
-    /// This is for a driver that has called [`check_space`](crate::RaftStore::check_space) before
-    /// it passed these entries to raft-rs, and that must now write their `Ready` without blocking.
-    /// Entries that were not checked can fill the disk, which poisons the store.
+    /// The call still waits for a [`write`](Batch::write) of the group's log or states on another
+    /// thread, and for a [`StoreBatch::write`](crate::StoreBatch::write) with the group.
     ///
     /// # Errors
-    /// As `submit_unbounded`, except that entries are not refused with `StorageFull`. The file of a
-    /// snapshot still is.
+    /// As `submit`, except that entries are not refused with `StorageFull`. The file of a snapshot
+    /// still is.
     pub fn submit_checked(
         mut self,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,

@@ -97,7 +97,7 @@ async fn writes_of_the_application_to_a_stalled_disk_delay_no_heartbeat() {
     let storage = store.group(0).unwrap();
     // A bounded write of this size would wait for any late write of the host.
     let large = storage.batch().put(FAMILY, "large", vec![7; bytes]);
-    large.submit_unbounded(drop).unwrap();
+    large.submit_checked(drop).unwrap();
     assert!(store.stats().queued_bytes > bytes);
     let restore = std::thread::spawn(move || storage.batch().put(FAMILY, "key", "value").write());
     until("a stall", || async {
