@@ -260,8 +260,11 @@ pub struct StoreOptions {
 
     /// Size of the largest snapshot, in bytes, that is stored in the database and not in a file.
     /// Default: 64 KiB. Maximum: 64 MiB. Only the tests of this project change it.
+    #[cfg(feature = "internal")]
     #[doc(hidden)]
     pub snapshot_inline_bytes_max: usize,
+    #[cfg(not(feature = "internal"))]
+    pub(crate) snapshot_inline_bytes_max: usize,
 
     /// The data in the snapshots that raft gets. Default: [`SnapshotPayload::Inline`].
     pub snapshot_payload: SnapshotPayload,
@@ -295,8 +298,11 @@ pub struct StoreOptions {
     /// A recycled WAL ends in old records, so only the sync marker distinguishes a corrupt last
     /// write from an interrupted one. This option has no effect if disk space is scarce when the
     /// store is opened. Default: on. Only the tests of this project change it.
+    #[cfg(feature = "internal")]
     #[doc(hidden)]
     pub recycle_wal: bool,
+    #[cfg(not(feature = "internal"))]
+    pub(crate) recycle_wal: bool,
 
     /// The size of the reserve file in bytes. If another program has filled the disk or a quota is
     /// reached, an open deletes this file, so that the node can still vote and compact. The store

@@ -37,7 +37,12 @@ pub type Result<T> = std::result::Result<T, Error>;
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-pub struct Error(#[doc(hidden)] pub Reason);
+pub struct Error(
+    #[cfg(feature = "internal")]
+    #[doc(hidden)]
+    pub Reason,
+    #[cfg(not(feature = "internal"))] pub(crate) Reason,
+);
 
 /// The kinds of [`Error`] that callers handle differently.
 ///

@@ -184,6 +184,8 @@
 //! - `fork-jopemachine`, `fork-rmqtt`: adapt the store to a fork of raft-rs; see [Dependencies and
 //!   forks]. The forks change the API of `RawNode`, so they have no `DurableNode`.
 //! - `tools`: reads and repairs stores that [`RaftStore::open`] refuses, for `raft-rocks-ctl`.
+//! - `internal`, which `tools` implies: hidden items for the other crates of this project. They can
+//!   change in any release.
 //!
 //! [`DurableNode`]: node::DurableNode
 //! [`StateMachine`]: node::StateMachine
@@ -194,6 +196,14 @@
 //! [Dependencies and forks]: crate::docs::dependencies
 //! [Durability]: crate::docs::durability
 //! [Metrics]: crate::docs::metrics
+
+#![cfg_attr(
+    not(feature = "internal"),
+    allow(
+        dead_code,
+        reason = "the hidden items use more of the engine, and their build has this lint"
+    )
+)]
 
 #[cfg(all(feature = "prost-codec", feature = "protobuf-codec"))]
 compile_error!(
@@ -256,6 +266,7 @@ pub mod entry_codec {
 
 /// Types for the other crates of this project, which depend on an exact version of this one. They
 /// can change in any release, and so can the hidden methods.
+#[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod internal {
     pub use crate::config::{LOG_MEMTABLE_BYTES, STATE_COLUMN_FAMILY, has_segments};
@@ -265,8 +276,8 @@ pub mod internal {
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub use crate::node::{
         guards::{
-            accepts_empty_probe, may_campaign, propose_change, proves_lost_entries, step_down,
-            tag_read_request, untag_read_response,
+            accepts_empty_probe, propose_change, proves_lost_entries, step_down, tag_read_request,
+            untag_read_response,
         },
         logger::raft_logger,
         machine::call_without_store,

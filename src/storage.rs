@@ -7,7 +7,7 @@
 //! - [`open`] has the constructors, and [`groups`] keeps track of the open groups.
 //! - [`builder`] collects a write of one group, and [`store_batch`] a write of several groups.
 //! - [`reads`] implements [`raft::Storage`]. [`metadata`] reads a group's metadata records, and
-//!   [`supply`] reads entries for the repair of another node.
+//!   `supply` reads entries for the repair of another node.
 //! - [`stats`], [`sizes`] and [`corruption`] report the state of the store.
 //! - [`backup`] makes and restores backups.
 //!
@@ -18,6 +18,8 @@ pub(crate) mod backup;
 mod builder;
 pub(crate) mod corruption;
 mod groups;
+#[cfg(feature = "internal")]
+mod internal;
 mod metadata;
 mod open;
 mod reads;
@@ -26,6 +28,7 @@ pub(crate) mod rows;
 pub(crate) mod sizes;
 pub(crate) mod stats;
 pub(crate) mod store_batch;
+#[cfg(feature = "internal")]
 pub(crate) mod supply;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -312,39 +315,6 @@ impl RaftStore {
     /// [`RaftMachineStorage::batch`], together with the applied index.
     pub fn database(&self) -> DatabaseReader<'_> {
         DatabaseReader::new(&self.inner.db)
-    }
-
-    /// Returns the database itself, for tests that corrupt or flush it.
-    #[cfg(feature = "tools")]
-    #[doc(hidden)]
-    pub fn raw_database(&self) -> &crate::rocks::db::Database {
-        self.inner.db.families.rocks()
-    }
-
-    /// Syncs, seals the newest segment, and waits until all memtables are in SST files. Does
-    /// nothing after [`open_with_db`](Self::open_with_db). For tests; feature `tools`.
-    ///
-    /// # Errors
-    /// As [`sync`](Self::sync).
-    #[cfg(feature = "tools")]
-    #[doc(hidden)]
-    pub fn seal_segment(&self) -> Result<()> {
-        self.inner.db.wal.seal()
-    }
-
-    /// Waits until the store's background work on SST files is idle. Blocks that work and backups
-    /// until the result is dropped. For tests; feature `tools`.
-    #[cfg(feature = "tools")]
-    #[must_use]
-    #[doc(hidden)]
-    pub fn pause_reclaiming(&self) -> impl Sized {
-        self.inner.db.space.compactions.checkpoint.lock()
-    }
-
-    /// Returns [`StoreOptions::write_queue_bytes`], the size of the unacknowledged writes at which
-    /// [`Batch::submit`] blocks. A driver that must not block refuses proposals before that size.
-    pub fn write_queue_bytes(&self) -> usize {
-        self.inner.commits.bytes_max()
     }
 }
 
@@ -714,13 +684,12 @@ impl RaftMachineStorage {
             return Err(Error::invalid("discard_snapshot", reason));
         }
 
-        self.discard_redundant_snapshot(index)
+        self.discard_any_snapshot(index)
     }
 
     /// Discards a snapshot as [`discard_snapshot`](Self::discard_snapshot) does, but also one at
     /// the applied index. The caller must know that its machine's data is durable at `index`.
-    #[doc(hidden)]
-    pub fn discard_redundant_snapshot(&self, index: u64) -> Result<()> {
+    pub(crate) fn discard_any_snapshot(&self, index: u64) -> Result<()> {
         if !self.group.has_producer.load(Ordering::Acquire) {
             let reason = "a lagging follower could get no other snapshot; call \
                           set_snapshot_producer first";
@@ -871,15 +840,6 @@ impl RaftMachineStorage {
     /// [`ErrorKind::InvalidInput`]: it is past the log.
     pub fn term_at(&self, index: u64) -> Result<u64> {
         self.group.log.state(|state| state.term(index))
-    }
-
-    /// Returns whether the entries from `index` on are all in memory, or there are none.
-    ///
-    /// If the first unapplied entry is not cached, `RawNode::ready` may wait for the disk. An async
-    /// driver can then move that call to a thread that may block. The result is a hint, because a
-    /// write of any group can evict the entries.
-    pub fn is_cached_from(&self, index: u64) -> bool {
-        self.group.log.is_cached_from(index)
     }
 
     /// Returns the entries in `range`, up to a total encoded size of `max_size` bytes.

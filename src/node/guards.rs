@@ -83,7 +83,7 @@ pub fn untag_read_response(response: &mut Message) {
 ///   wins in the call that starts its campaign.
 /// - All committed entries must be applied. Otherwise raft-rs reads them all into memory, and gives
 ///   up the campaign if one changes the configuration.
-pub fn may_campaign<S: Storage>(raft: &Raft<S>) -> bool {
+pub(super) fn may_campaign<S: Storage>(raft: &Raft<S>) -> bool {
     let log = &raft.raft_log;
     log.persisted >= log.last_index() && log.applied >= log.committed
 }

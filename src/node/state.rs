@@ -170,7 +170,7 @@ impl<M: StateMachine> AppliedState<M> {
     pub(super) fn discard_redundant_snapshot(&self) -> Result<()> {
         match self.storage.snapshot_metadata() {
             Some(snapshot) if self.applier.is_in_store() => {
-                self.storage.discard_redundant_snapshot(snapshot.index)
+                self.storage.discard_any_snapshot(snapshot.index)
             }
             _ => Ok(()),
         }
@@ -270,7 +270,8 @@ impl<M: StateMachine> AppliedState<M> {
         self.bytes_at_space_check = self.bytes_since_compaction;
         self.storage
             .store()
-            .may_outgrow_disk(self.bytes_since_compaction)
+            .space()
+            .may_outgrow(self.bytes_since_compaction)
     }
 
     /// Returns whether the node can create a snapshot now. It cannot while the machine's data is

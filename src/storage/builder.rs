@@ -80,14 +80,20 @@ impl<'a> Batch<'a> {
             self.snapshot = Some(ready.snapshot());
         }
         self.write.must_sync |= ready.must_sync();
-        self.ready_parts(ready.entries(), ready.hs())
+        self.add_ready_parts(ready.entries(), ready.hs())
     }
 
     /// Adds entries and a hard state as if they came from a `Ready`. This is for the benchmark:
     /// only a `RawNode` can make a real `Ready`, and would add its own time to the measurement.
+    #[cfg(feature = "internal")]
     #[doc(hidden)]
     #[inline]
-    pub fn ready_parts(mut self, entries: &'a [Entry], hard_state: Option<&HardState>) -> Self {
+    pub fn ready_parts(self, entries: &'a [Entry], hard_state: Option<&HardState>) -> Self {
+        self.add_ready_parts(entries, hard_state)
+    }
+
+    #[inline]
+    fn add_ready_parts(mut self, entries: &'a [Entry], hard_state: Option<&HardState>) -> Self {
         self.write.is_ready = true;
         if let Some(hard_state) = hard_state {
             self = self.set_hard_state(hard_state);

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{RaftMachineStorage, RaftStore};
+use super::RaftStore;
 use crate::config::CorruptionReport;
 use crate::error::{Error, Result};
 use crate::log::scrub::Scrubber;
-use crate::rocks::health::scrub::ScrubPosition;
 
 /// The failures and the corruption that an open store knows of; see [`RaftStore::health`].
 #[derive(Debug)]
@@ -77,7 +76,7 @@ impl RaftStore {
             first_log_from(log.group().checked_add(1)?)
         });
 
-        let mut corruption = self.sst_corruption();
+        let mut corruption = self.corrupt_families();
         for log in open_logs {
             if let Some(cause) = log.corruption() {
                 corruption.push(CorruptionReport {
@@ -98,32 +97,16 @@ impl RaftStore {
         }
     }
 
-    /// Checks a part of the SST files for corruption: reads about `bytes_max` bytes at `from`,
-    /// while RocksDB compares each block with its checksum.
-    ///
-    /// To check all column families, begin with the default position, and pass each returned
-    /// position to the next call until the result is `None`. The [background
-    /// scrub](crate::StoreOptions::scrub_bytes_per_second) reads the files in the same way.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): an SST file is corrupt.
-    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): an SST file could not be read.
-    #[doc(hidden)]
-    pub fn scrub(&self, from: &ScrubPosition, bytes_max: u64) -> Result<Option<ScrubPosition>> {
-        self.inner.db.health.scrub(from, bytes_max)
-    }
-
     /// Reads all SST files of the application's column families.
     ///
     /// # Errors
-    /// As [`scrub`](Self::scrub).
+    /// A file is corrupt, or cannot be read.
     pub(crate) fn scrub_application(&self) -> Result<()> {
         self.inner.db.health.scrub_application()
     }
 
-    /// Returns the reports of [`Health::corruption`] that concern column families. This is cheaper
-    /// than [`health`](Self::health), which visits each open group.
-    pub fn sst_corruption(&self) -> Vec<CorruptionReport> {
+    /// Returns the reports of [`Health::corruption`] that concern column families.
+    pub(super) fn corrupt_families(&self) -> Vec<CorruptionReport> {
         let corrupt_families = self.inner.db.health.corruption().into_iter();
         corrupt_families
             .map(|corruption| CorruptionReport {
@@ -132,13 +115,6 @@ impl RaftStore {
                 cause: corruption.cause,
             })
             .collect()
-    }
-
-    /// Reports corruption that the store may not have seen, for example in a read through RocksDB's
-    /// own handle. Starts a full-speed scrub unless one is running, whereas
-    /// [`request_scrub`](Self::request_scrub) would restart a running one.
-    pub fn suspect_corruption(&self) {
-        self.inner.db.health.found_corruption(None, None, None);
     }
 
     /// Makes the background scrub read the whole store now, without pauses. Returns false if the
@@ -150,13 +126,5 @@ impl RaftStore {
 
         scrubber.request();
         true
-    }
-}
-
-impl RaftMachineStorage {
-    /// Returns a number that rises each time this group turns from intact to corrupt, or `None`
-    /// while [`Health::corruption`] does not report the group.
-    pub fn corruption_episode(&self) -> Option<u64> {
-        self.group.log.corruption_episode()
     }
 }

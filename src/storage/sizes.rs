@@ -112,21 +112,6 @@ impl RaftStore {
         self.inner.db.compact_application(family)
     }
 
-    /// Returns whether to create a snapshot and compact the log now, because the snapshot might not
-    /// fit on the disk later. A driver asks this in addition to its own limits for the log.
-    ///
-    /// `new_bytes` estimates the growth of the state. Pass the size of the entries that were
-    /// applied since the driver last stored its state in order to compact the log.
-    ///
-    /// The store takes its largest snapshot file plus the SST files of the application as the size
-    /// of the state. The result is true if the disk lacks space for a snapshot of that size plus
-    /// twice `new_bytes`, which allows for the same growth again. It is false while `new_bytes` is
-    /// less than an eighth of the state, so that a tight disk does not cause a snapshot after every
-    /// few entries.
-    pub fn may_outgrow_disk(&self, new_bytes: u64) -> bool {
-        self.inner.db.space.may_outgrow(new_bytes)
-    }
-
     /// Returns the space of the store on its disks. After [`open_with_db`](Self::open_with_db), the
     /// other column families and the WALs belong to the caller and count as 0.
     ///
@@ -190,6 +175,10 @@ impl RaftStore {
 
 #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
 impl RaftStore {
+    pub(crate) fn space(&self) -> &crate::rocks::space::Space {
+        &self.inner.db.space
+    }
+
     /// Estimates the size of some entries of a group, as [`GroupSize::sst_bytes`] does.
     pub(crate) fn entry_bytes(&self, group: u64, indexes: std::ops::Range<u64>) -> Result<u64> {
         self.inner.db.entry_bytes(group, indexes)
