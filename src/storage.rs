@@ -6,13 +6,15 @@
 //!
 //! - [`open`] has the constructors, and [`groups`] keeps track of the open groups.
 //! - [`builder`] collects a write of one group, and [`store_batch`] a write of several groups.
-//! - [`reads`] implements [`raft::Storage`]. [`metadata`] reads a group's metadata records, and
-//!   `supply` reads entries for the repair of another node.
+//! - [`reads`] implements [`raft::Storage`]. `supply` reads entries for the repair of another node.
 //! - [`stats`], [`sizes`] and [`corruption`] report the state of the store.
 //! - [`backup`] makes and restores backups.
 //!
 //! Every handle keeps the store open. Dropping the last one stops the threads and closes the
 //! database, in the order of the fields of [`StoreInner`].
+
+// rustdoc lists the methods in the order of their modules, and the constructors should come first.
+mod open;
 
 pub(crate) mod backup;
 mod builder;
@@ -20,8 +22,6 @@ pub(crate) mod corruption;
 mod groups;
 #[cfg(feature = "internal")]
 mod internal;
-mod metadata;
-mod open;
 mod reads;
 #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
 pub(crate) mod rows;
@@ -51,14 +51,15 @@ use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::files::snapshot::reference_of;
 use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
+use crate::format::record::CreationId;
 use crate::log::async_fetch::{Fetcher, Fetches};
 use crate::log::batch::{self, IncomingSnapshot, Write};
 use crate::log::entry_cache::budget::CacheBudget;
 use crate::log::group_commit::GroupCommit;
 use crate::log::raft_log::{RaftLog, metadata_of};
-use crate::log::recovery;
 use crate::log::scrub::Scrubber;
 use crate::log::watchdog::Watchdog;
+use crate::log::{metadata, recovery};
 use crate::rocks::build_warnings;
 use crate::rocks::db::Db;
 use crate::rocks::db::reader::DatabaseReader;
@@ -149,6 +150,7 @@ impl OpenHandles {
     }
 }
 
+/// # Groups, data and the close
 impl RaftStore {
     /// Builds the store on an open database, and starts its background threads.
     fn start(mut db: Db, mut snapshots: SnapshotDir, options: StoreOptions) -> Result<Self> {
@@ -357,37 +359,25 @@ pub struct RaftMachineStorage {
     payload: SnapshotPayload,
 }
 
+/// # The Ready loop
 impl RaftMachineStorage {
-    /// Closes the store, as [`RaftStore::close`] does.
+    /// Creates a group: stores a snapshot at index 1 and term 1 with the first configuration and
+    /// `data`, the initial state of the state machine. The first entry of the log will have
+    /// index 2.
+    ///
+    /// Only the initial members call it, each once and with the same arguments. A node that joins
+    /// later starts on an empty group, and learns the configuration from a snapshot of the leader.
+    /// That snapshot must name the new node: create one after each added node, or [register a
+    /// producer](Self::set_snapshot_producer).
     ///
     /// # Errors
-    /// As [`RaftStore::close`]. A `RawNode` holds a handle too, so drop it first.
-    pub fn close(self) -> Result<()> {
-        let RaftMachineStorage { group, store, .. } = self;
-        drop(group);
-        store.close()
-    }
-
-    /// Returns the group's id.
-    pub fn group_id(&self) -> u64 {
-        self.group.log.group()
-    }
-
-    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
-    pub(crate) fn log(&self) -> &RaftLog {
-        &self.group.log
-    }
-
-    /// Returns a handle that uses [`SnapshotPayload::Reference`], whatever the store's option is.
-    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
-    pub(crate) fn with_snapshot_references(mut self) -> Self {
-        self.payload = SnapshotPayload::Reference;
-        self
-    }
-
-    /// Returns the store of this group.
-    pub fn store(&self) -> &RaftStore {
-        &self.store
+    /// Nothing was written after these errors:
+    /// - [`ErrorKind::AlreadyExists`]: the group has a configuration or a log.
+    /// - [`ErrorKind::InvalidInput`]: the configuration is joint, has no voter, has the id 0, or
+    ///   has an id twice.
+    /// - [`ErrorKind::Io`]: the file for large `data` could not be written.
+    pub fn bootstrap(&self, conf_state: impl Into<ConfState>, data: &[u8]) -> Result<()> {
+        self.batch().bootstrap(conf_state, data).write()
     }
 
     /// Persists the snapshot, the entries and the hard state of a `Ready` in one atomic write.
@@ -401,83 +391,16 @@ impl RaftMachineStorage {
         self.batch().ready(ready).write()
     }
 
-    /// Submits the write of [`write_ready`](Self::write_ready) and returns without waiting for
-    /// the disk, for use with `RawNode::advance_append_async`. The new entries are readable at
-    /// once. `on_durable` gets `Ok` when the `persisted_messages` may be sent and
-    /// `RawNode::on_persist_ready` may be called; [`Batch::submit`] has the callback's rules.
-    ///
-    /// ```
-    /// # use raft_rocks::raft::{Config, RawNode};
-    /// # use raft_rocks::{RaftMachineStorage, StoreOptions};
-    /// # use std::sync::mpsc;
-    /// # let dir = tempfile::tempdir()?;
-    /// # let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default())?;
-    /// # storage.bootstrap((vec![1], vec![]), b"")?;
-    /// # let config = Config { id: 1, applied: 1, ..Default::default() };
-    /// # let logger = slog::Logger::root(slog::Discard, slog::o!());
-    /// # let mut node = RawNode::new(&config, storage.clone(), &logger)?;
-    /// let (persisted, reports) = mpsc::channel();
-    /// node.campaign()?;
-    /// let mut ready = node.ready();
-    /// // (examples/embed_async.rs also sends the other messages, and applies entries)
-    /// let number = ready.number();
-    /// let messages = ready.take_persisted_messages();
-    /// storage.submit_ready(&ready, move |result| {
-    ///     // The raft thread may be gone.
-    ///     let _ = persisted.send((number, messages, result));
-    /// })?;
-    /// node.advance_append_async(ready);
-    ///
-    /// // Later, on the raft thread:
-    /// let (number, messages, result) = reports.recv()?;
-    /// result?; // After an error: stop the node.
-    /// node.on_persist_ready(number);
-    /// # drop(messages); // Send them now.
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// # Errors
-    /// As [`Batch::submit`]. Stop the node: it and its storage disagree.
-    pub fn submit_ready(
-        &self,
-        ready: &Ready,
-        on_durable: impl FnOnce(Result<()>) + Send + 'static,
-    ) -> Result<()> {
-        self.batch().ready(ready).submit(on_durable)
-    }
-
-    /// Starts one atomic write of several parts.
-    #[inline]
-    pub fn batch(&self) -> Batch<'_> {
-        Batch::new(&self.group.log, self.payload, &self.group.has_producer)
-    }
-
-    /// Appends `entries`, replacing the tail from their first index on. Does nothing without
-    /// entries.
-    ///
-    /// This and the other methods that write one part are for tests, tools and migrations. A node
-    /// uses [`write_ready`](Self::write_ready): a crash between two separate writes leaves half a
-    /// `Ready`, such as entries of a term that the hard state lacks, and each write costs a sync.
+    /// Records that the state machine has applied all entries up to `index`, which also marks them
+    /// as committed. Write the machine's data in the same [`batch`](Self::batch), or before.
     ///
     /// # Errors
     /// Nothing was written after these errors:
-    /// - [`ErrorKind::InvalidInput`]: the entries leave a gap, their terms decrease, they would
-    ///   change a committed entry, or the log already contains them and later ones.
-    /// - [`ErrorKind::OutOfDate`]: the entries start before the log.
-    pub fn append(&self, entries: &[Entry]) -> Result<()> {
-        self.batch().append(entries).write()
-    }
-
-    /// Stores the term, the vote and the commit index, but never lowers the commit index.
-    ///
-    /// A node uses [`write_ready`](Self::write_ready) instead. If you store a `Ready` in parts,
-    /// store its snapshot and entries first, because the commit index may refer to them.
-    ///
-    /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the term would decrease, the vote of the term would change, or
-    /// the commit index is past the log. Nothing was written.
-    pub fn set_hard_state(&self, hard_state: &HardState) -> Result<()> {
-        self.batch().set_hard_state(hard_state).write()
+    /// - [`ErrorKind::OutOfDate`]: the applied index would decrease.
+    /// - [`ErrorKind::InvalidInput`]: the index is past the log, or it passes a configuration
+    ///   change, which needs [`set_applied_and_conf_state`](Self::set_applied_and_conf_state).
+    pub fn set_applied(&self, index: u64) -> Result<()> {
+        self.batch().set_applied(index).write()
     }
 
     /// Records that the state machine has durably applied all entries up to `applied`, and the
@@ -501,76 +424,6 @@ impl RaftMachineStorage {
         self.batch()
             .set_applied_and_conf_state(applied, conf_state)
             .write()
-    }
-
-    /// Raises the stored commit index to `index`, and ignores a lower one. A node that uses
-    /// [`write_ready`](Self::write_ready) need not call it.
-    ///
-    /// # Errors
-    /// [`ErrorKind::InvalidInput`]: `index` is past the log. Nothing was written.
-    pub fn set_commit(&self, index: u64) -> Result<()> {
-        self.batch().set_commit(index).write()
-    }
-
-    /// Records that the state machine has applied all entries up to `index`, which also marks them
-    /// as committed. Write the machine's data in the same [`batch`](Self::batch), or before.
-    ///
-    /// # Errors
-    /// Nothing was written after these errors:
-    /// - [`ErrorKind::OutOfDate`]: the applied index would decrease.
-    /// - [`ErrorKind::InvalidInput`]: the index is past the log, or it passes a configuration
-    ///   change, which needs [`set_applied_and_conf_state`](Self::set_applied_and_conf_state).
-    pub fn set_applied(&self, index: u64) -> Result<()> {
-        self.batch().set_applied(index).write()
-    }
-
-    /// Creates a group: stores a snapshot at index 1 and term 1 with the first configuration and
-    /// `data`, the initial state of the state machine. The first entry of the log will have
-    /// index 2.
-    ///
-    /// Only the initial members call it, each once and with the same arguments. A node that joins
-    /// later starts on an empty group, and learns the configuration from a snapshot of the leader.
-    /// That snapshot must name the new node: create one after each added node, or [register a
-    /// producer](Self::set_snapshot_producer).
-    ///
-    /// # Errors
-    /// Nothing was written after these errors:
-    /// - [`ErrorKind::AlreadyExists`]: the group has a configuration or a log.
-    /// - [`ErrorKind::InvalidInput`]: the configuration is joint, has no voter, has the id 0, or
-    ///   has an id twice.
-    /// - [`ErrorKind::Io`]: the file for large `data` could not be written.
-    pub fn bootstrap(&self, conf_state: impl Into<ConfState>, data: &[u8]) -> Result<()> {
-        self.batch().bootstrap(conf_state, data).write()
-    }
-
-    /// Gives an empty group its first configuration at index 0, as `MemStorage` does. Every initial
-    /// member needs the same one.
-    ///
-    /// **Use [`bootstrap`](Self::bootstrap) for a group that may grow.** This configuration is not
-    /// in the log. A new node that gets the log from index 1 therefore knows only the later
-    /// changes, can take itself for the only voter, and commits other entries than the group.
-    /// [`write_ready`](Self::write_ready) refuses that log on a node without a configuration
-    /// ([`ErrorKind::InvalidInput`]), and after [`append`](Self::append) the store refuses to
-    /// record the result of the log's first configuration change. If a group began this way, create
-    /// a snapshot and [`compact`](Self::compact) at least entry 1 on every member before you add a
-    /// node.
-    ///
-    /// # Errors
-    /// [`ErrorKind::AlreadyExists`]: the group has a configuration or a log. Nothing was written.
-    pub fn initialize_with_conf_state(&self, conf_state: impl Into<ConfState>) -> Result<()> {
-        self.batch().initialize_with_conf_state(conf_state).write()
-    }
-
-    /// Removes the entries before `to`, which becomes the first index.
-    ///
-    /// The call does nothing if they are already removed. The term at `to - 1` stays readable. The
-    /// store frees the disk space in the background, even if no further write follows.
-    ///
-    /// # Errors
-    /// [`ErrorKind::InvalidInput`]: `to` is past `applied + 1`, or `to - 1` is past the stored
-    /// snapshot and no producer is registered. Nothing was written.
-    pub fn compact(&self, to: u64) -> Result<()> {
-        self.batch().compact(to).write()
     }
 
     /// Stores `data`, the state of the machine at `index`, as the group's snapshot.
@@ -599,133 +452,6 @@ impl RaftMachineStorage {
         self.store_own(snapshot)
     }
 
-    /// Stores a snapshot of this node's own state. Unlike a received snapshot, it keeps the log.
-    pub(crate) fn store_own(&self, snapshot: IncomingSnapshot) -> Result<()> {
-        let log = &self.group.log;
-        let record = &snapshot.record;
-        log.warn_of_unchanged_members(record.index, &record.conf_state);
-        log.submit_and_wait(Write::creating(snapshot))
-    }
-
-    /// Turns off the warning that this group logs if an applied index or a snapshot passes a
-    /// configuration change with unchanged members. The setting lasts until the store is closed.
-    ///
-    /// Call it if you always record the result of `apply_conf_change`. The warning is then a false
-    /// alarm, caused by a change that raft-rs has rejected or that had no effect.
-    pub fn trust_conf_states(&self) {
-        self.group
-            .log
-            .trusts_conf_states
-            .store(true, Ordering::Relaxed);
-    }
-
-    /// Returns the term for a new snapshot at `index`. Fails if the stored snapshot is newer.
-    fn snapshot_term(&self, index: u64) -> Result<u64> {
-        self.group.log.state(|state| {
-            let current = state.snapshot_index().max(1);
-            if index < current {
-                return Err(Error(Reason::SnapshotOutOfDate { index, current }));
-            }
-            state.term(index)
-        })
-    }
-
-    /// Starts a snapshot file whose data is written piece by piece. Pass the finished file to
-    /// [`create_snapshot_from`](Self::create_snapshot_from), with the log's term at `index`, or
-    /// to [`Batch::staged_snapshot`], with the metadata of the received snapshot.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Io`]: the file could not be created. [`ErrorKind::Failed`]: the store is
-    /// poisoned.
-    pub fn stage_snapshot(
-        &self,
-        index: u64,
-        term: u64,
-        conf_state: &ConfState,
-    ) -> Result<SnapshotWriter> {
-        self.group
-            .log
-            .stage_snapshot(index, term, conf_state.into())
-    }
-
-    /// Stores a staged file as [`create_snapshot`](Self::create_snapshot) stores data.
-    ///
-    /// # Errors
-    /// As [`create_snapshot`](Self::create_snapshot), and [`ErrorKind::InvalidInput`] if the file
-    /// was staged for another store or group, or with another term than the log's. A refused file
-    /// is deleted.
-    pub fn create_snapshot_from(&self, staged: StagedSnapshot) -> Result<()> {
-        self.group.log.check_staged(&staged)?;
-        let snapshot = IncomingSnapshot::staged(staged);
-        self.store_own(snapshot)
-    }
-
-    /// Deletes the stored snapshot if it has this index, which frees its disk space. Does nothing
-    /// for another index, so a newer snapshot that has arrived meanwhile stays.
-    ///
-    /// This is for a machine that keeps its data durable by itself, and needs snapshots only for
-    /// followers. The [`SnapshotProducer`] is asked for the next one.
-    ///
-    /// # Errors
-    /// - [`ErrorKind::InvalidInput`]: no producer is registered, or the snapshot may be the only
-    ///   copy of the state, because no later index is recorded as applied. Nothing was written.
-    /// - [`ErrorKind::OutOfDate`], [`ErrorKind::Failed`]: as for [`Batch::write`].
-    pub fn discard_snapshot(&self, index: u64) -> Result<()> {
-        let stored = self.snapshot_metadata();
-        if stored.is_none_or(|snapshot| snapshot.index != index) {
-            return Ok(());
-        }
-
-        // Storing a snapshot raises the applied index to the snapshot's own. Only a later index
-        // shows that the machine has made its data durable elsewhere.
-        if self.applied_index() <= index {
-            let reason = "the snapshot may be the only copy of the state; keep it, or make the \
-                          data durable and record a later applied index first";
-            return Err(Error::invalid("discard_snapshot", reason));
-        }
-
-        self.discard_any_snapshot(index)
-    }
-
-    /// Discards a snapshot as [`discard_snapshot`](Self::discard_snapshot) does, but also one at
-    /// the applied index. The caller must know that its machine's data is durable at `index`.
-    pub(crate) fn discard_any_snapshot(&self, index: u64) -> Result<()> {
-        if !self.group.has_producer.load(Ordering::Acquire) {
-            let reason = "a lagging follower could get no other snapshot; call \
-                          set_snapshot_producer first";
-            return Err(Error::invalid("discard_snapshot", reason));
-        }
-
-        let mut write = Write::default();
-        write.rare_parts().discard = Some(index);
-        self.group.log.submit_and_wait(write)
-    }
-
-    /// Installs a snapshot from the leader, which replaces the whole log.
-    ///
-    /// The applied and commit indexes move to the index of the snapshot. Repeating the call with
-    /// the stored snapshot changes nothing.
-    ///
-    /// A node uses [`write_ready`](Self::write_ready) instead, which stores the whole `Ready`
-    /// atomically. For a snapshot of this node's own state, use
-    /// [`create_snapshot`](Self::create_snapshot).
-    ///
-    /// # Errors
-    /// Nothing was written after these errors:
-    /// - [`ErrorKind::OutOfDate`]: the commit index is past the snapshot.
-    /// - [`ErrorKind::InvalidInput`]: the snapshot is empty, its term contradicts the committed
-    ///   entries, or the log contains its last entry and later ones.
-    /// - [`ErrorKind::NotFound`]: the snapshot is a reference, whose file needs
-    ///   [`Batch::staged_snapshot`].
-    pub fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
-        if self.is_stored(snapshot) {
-            // Nothing has to change, but an empty write still reports a poisoned store or a
-            // destroyed group.
-            return self.batch().must_sync().write();
-        }
-        self.batch().apply_snapshot(snapshot).write()
-    }
-
     /// Opens the stored snapshot's data for reading; `None` when there is no snapshot.
     ///
     /// # Errors
@@ -734,71 +460,31 @@ impl RaftMachineStorage {
         self.group.log.open_snapshot()
     }
 
-    /// Returns index, term and configuration of the stored snapshot.
-    pub fn snapshot_metadata(&self) -> Option<SnapshotMetadata> {
-        let record = self.group.log.snapshot_record()?;
-        Some(metadata_of(&record))
-    }
-
-    /// Returns the size of the stored snapshot's data, or 0 without a snapshot. Reads no file.
-    pub fn snapshot_bytes(&self) -> u64 {
-        match self.group.log.snapshot_record() {
-            Some(record) => reference_of(&record).data_bytes,
-            None => 0,
-        }
-    }
-
-    /// Registers the producer of snapshots for followers that need a newer one than is stored;
-    /// `None` removes it. With a producer, [`compact`](Self::compact) may go past the stored
-    /// snapshot.
-    pub fn set_snapshot_producer(&self, producer: Option<Arc<dyn SnapshotProducer>>) {
-        let mut current = self.group.producer.write();
-        self.group
-            .has_producer
-            .store(producer.is_some(), Ordering::Release);
-        let old = std::mem::replace(&mut *current, producer);
-        drop(current);
-
-        // Drop the old producer outside the lock, because its destructor may call this group.
-        drop(old);
-    }
-
-    /// Moves the disk reads for lagging followers to a background thread.
+    /// Removes the entries before `to`, which becomes the first index.
     ///
-    /// When entries that a follower needs are not cached, the storage returns
-    /// `LogTemporarilyUnavailable` and loads them. It then calls `on_fetched` with the context of
-    /// that read. The callback runs on a thread of the store and must not block: send the context
-    /// to raft's thread, and call `RawNode::on_entries_fetched` there. `None`, the default, makes
-    /// reads synchronous again.
-    ///
-    /// One thread reads for all groups of the store. A group holds up to 16 results of
-    /// [`raft::Config::max_size_per_msg`] bytes each. An `on_fetched` that owns a storage keeps
-    /// the store open.
+    /// The call does nothing if they are already removed. The term at `to - 1` stays readable. The
+    /// store frees the disk space in the background, even if no further write follows.
     ///
     /// # Errors
-    /// [`ErrorKind::Io`]: the thread did not start.
-    pub fn set_async_fetch(
-        &self,
-        on_fetched: Option<Arc<dyn Fn(GetEntriesContext) + Send + std::marker::Sync>>,
-    ) -> Result<()> {
-        let fetches = match on_fetched {
-            Some(on_fetched) => {
-                let mut fetcher = self.store.inner.fetcher.lock();
-                let jobs = match &mut *fetcher {
-                    Some(fetcher) => fetcher.jobs(),
-                    None => fetcher.insert(Fetcher::start()?).jobs(),
-                };
-                Some(Fetches::new(jobs, on_fetched))
-            }
-            None => None,
-        };
-
-        let old = std::mem::replace(&mut *self.group.fetches.write(), fetches);
-        // Drop the old callback outside the lock, because its destructor may call this group.
-        drop(old);
-        Ok(())
+    /// [`ErrorKind::InvalidInput`]: `to` is past `applied + 1`, or `to - 1` is past the stored
+    /// snapshot and no producer is registered. Nothing was written.
+    pub fn compact(&self, to: u64) -> Result<()> {
+        self.batch().compact(to).write()
     }
 
+    /// Closes the store, as [`RaftStore::close`] does.
+    ///
+    /// # Errors
+    /// As [`RaftStore::close`]. A `RawNode` holds a handle too, so drop it first.
+    pub fn close(self) -> Result<()> {
+        let RaftMachineStorage { group, store, .. } = self;
+        drop(group);
+        store.close()
+    }
+}
+
+/// # Log and states
+impl RaftMachineStorage {
     /// Returns the indexes of the stored entries, half-open. The next entry to append has index
     /// `end`, also when the log is empty.
     pub fn log_range(&self) -> Range<u64> {
@@ -807,17 +493,17 @@ impl RaftMachineStorage {
             .state(|state| state.first_index()..state.last_index() + 1)
     }
 
+    /// Returns the applied index, for [`raft::Config::applied`].
+    pub fn applied_index(&self) -> u64 {
+        self.group.log.state(|state| state.applied)
+    }
+
     /// Returns the index of the last entry that is synced.
     ///
     /// Under [`FsyncPolicy::Always`](crate::FsyncPolicy::Always), this is the last index of the log
     /// unless a write is in progress.
     pub fn persisted_index(&self) -> u64 {
         self.group.log.persisted_index()
-    }
-
-    /// Returns the applied index, for [`raft::Config::applied`].
-    pub fn applied_index(&self) -> u64 {
-        self.group.log.state(|state| state.applied)
     }
 
     /// Returns term, vote and commit.
@@ -870,6 +556,111 @@ impl RaftMachineStorage {
         log.fetch(range.start, range.end, max_size.into())
     }
 
+    /// Returns the group's id.
+    pub fn group_id(&self) -> u64 {
+        self.group.log.group()
+    }
+
+    /// Returns the store of this group.
+    pub fn store(&self) -> &RaftStore {
+        &self.store
+    }
+
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn log(&self) -> &RaftLog {
+        &self.group.log
+    }
+}
+
+/// # Batches, asynchronous I/O and syncs
+impl RaftMachineStorage {
+    /// Starts one atomic write of several parts.
+    #[inline]
+    pub fn batch(&self) -> Batch<'_> {
+        Batch::new(&self.group.log, self.payload, &self.group.has_producer)
+    }
+
+    /// Submits the write of [`write_ready`](Self::write_ready) and returns without waiting for
+    /// the disk, for use with `RawNode::advance_append_async`. The new entries are readable at
+    /// once. `on_durable` gets `Ok` when the `persisted_messages` may be sent and
+    /// `RawNode::on_persist_ready` may be called; [`Batch::submit`] has the callback's rules.
+    ///
+    /// ```
+    /// # use raft_rocks::raft::{Config, RawNode};
+    /// # use raft_rocks::{RaftMachineStorage, StoreOptions};
+    /// # use std::sync::mpsc;
+    /// # let dir = tempfile::tempdir()?;
+    /// # let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default())?;
+    /// # storage.bootstrap((vec![1], vec![]), b"")?;
+    /// # let config = Config { id: 1, applied: 1, ..Default::default() };
+    /// # let logger = slog::Logger::root(slog::Discard, slog::o!());
+    /// # let mut node = RawNode::new(&config, storage.clone(), &logger)?;
+    /// let (persisted, reports) = mpsc::channel();
+    /// node.campaign()?;
+    /// let mut ready = node.ready();
+    /// // (examples/embed_async.rs also sends the other messages, and applies entries)
+    /// let number = ready.number();
+    /// let messages = ready.take_persisted_messages();
+    /// storage.submit_ready(&ready, move |result| {
+    ///     // The raft thread may be gone.
+    ///     let _ = persisted.send((number, messages, result));
+    /// })?;
+    /// node.advance_append_async(ready);
+    ///
+    /// // Later, on the raft thread:
+    /// let (number, messages, result) = reports.recv()?;
+    /// result?; // After an error: stop the node.
+    /// node.on_persist_ready(number);
+    /// # drop(messages); // Send them now.
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Batch::submit`]. Stop the node: it and its storage disagree.
+    pub fn submit_ready(
+        &self,
+        ready: &Ready,
+        on_durable: impl FnOnce(Result<()>) + Send + 'static,
+    ) -> Result<()> {
+        self.batch().ready(ready).submit(on_durable)
+    }
+
+    /// Moves the disk reads for lagging followers to a background thread.
+    ///
+    /// When entries that a follower needs are not cached, the storage returns
+    /// `LogTemporarilyUnavailable` and loads them. It then calls `on_fetched` with the context of
+    /// that read. The callback runs on a thread of the store and must not block: send the context
+    /// to raft's thread, and call `RawNode::on_entries_fetched` there. `None`, the default, makes
+    /// reads synchronous again.
+    ///
+    /// One thread reads for all groups of the store. A group holds up to 16 results of
+    /// [`raft::Config::max_size_per_msg`] bytes each. An `on_fetched` that owns a storage keeps
+    /// the store open.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Io`]: the thread did not start.
+    pub fn set_async_fetch(
+        &self,
+        on_fetched: Option<Arc<dyn Fn(GetEntriesContext) + Send + std::marker::Sync>>,
+    ) -> Result<()> {
+        let fetches = match on_fetched {
+            Some(on_fetched) => {
+                let mut fetcher = self.store.inner.fetcher.lock();
+                let jobs = match &mut *fetcher {
+                    Some(fetcher) => fetcher.jobs(),
+                    None => fetcher.insert(Fetcher::start()?).jobs(),
+                };
+                Some(Fetches::new(jobs, on_fetched))
+            }
+            None => None,
+        };
+
+        let old = std::mem::replace(&mut *self.group.fetches.write(), fetches);
+        // Drop the old callback outside the lock, because its destructor may call this group.
+        drop(old);
+        Ok(())
+    }
+
     /// Waits for the submitted writes of this group and syncs them, under every fsync policy.
     /// Returns at once if they are durable. Other groups continue meanwhile.
     ///
@@ -893,6 +684,291 @@ impl RaftMachineStorage {
     /// As [`RaftStore::sync`].
     pub fn sync(&self) -> Result<()> {
         self.group.log.sync()
+    }
+}
+
+/// # Snapshots
+impl RaftMachineStorage {
+    /// Returns index, term and configuration of the stored snapshot.
+    pub fn snapshot_metadata(&self) -> Option<SnapshotMetadata> {
+        let record = self.group.log.snapshot_record()?;
+        Some(metadata_of(&record))
+    }
+
+    /// Returns the size of the stored snapshot's data, or 0 without a snapshot. Reads no file.
+    pub fn snapshot_bytes(&self) -> u64 {
+        match self.group.log.snapshot_record() {
+            Some(record) => reference_of(&record).data_bytes,
+            None => 0,
+        }
+    }
+
+    /// Starts a snapshot file whose data is written piece by piece. Pass the finished file to
+    /// [`create_snapshot_from`](Self::create_snapshot_from), with the log's term at `index`, or
+    /// to [`Batch::staged_snapshot`], with the metadata of the received snapshot.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Io`]: the file could not be created. [`ErrorKind::Failed`]: the store is
+    /// poisoned.
+    pub fn stage_snapshot(
+        &self,
+        index: u64,
+        term: u64,
+        conf_state: &ConfState,
+    ) -> Result<SnapshotWriter> {
+        self.group
+            .log
+            .stage_snapshot(index, term, conf_state.into())
+    }
+
+    /// Stores a staged file as [`create_snapshot`](Self::create_snapshot) stores data.
+    ///
+    /// # Errors
+    /// As [`create_snapshot`](Self::create_snapshot), and [`ErrorKind::InvalidInput`] if the file
+    /// was staged for another store or group, or with another term than the log's. A refused file
+    /// is deleted.
+    pub fn create_snapshot_from(&self, staged: StagedSnapshot) -> Result<()> {
+        self.group.log.check_staged(&staged)?;
+        let snapshot = IncomingSnapshot::staged(staged);
+        self.store_own(snapshot)
+    }
+
+    /// Registers the producer of snapshots for followers that need a newer one than is stored;
+    /// `None` removes it. With a producer, [`compact`](Self::compact) may go past the stored
+    /// snapshot.
+    pub fn set_snapshot_producer(&self, producer: Option<Arc<dyn SnapshotProducer>>) {
+        let mut current = self.group.producer.write();
+        self.group
+            .has_producer
+            .store(producer.is_some(), Ordering::Release);
+        let old = std::mem::replace(&mut *current, producer);
+        drop(current);
+
+        // Drop the old producer outside the lock, because its destructor may call this group.
+        drop(old);
+    }
+
+    /// Deletes the stored snapshot if it has this index, which frees its disk space. Does nothing
+    /// for another index, so a newer snapshot that has arrived meanwhile stays.
+    ///
+    /// This is for a machine that keeps its data durable by itself, and needs snapshots only for
+    /// followers. The [`SnapshotProducer`] is asked for the next one.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::InvalidInput`]: no producer is registered, or the snapshot may be the only
+    ///   copy of the state, because no later index is recorded as applied. Nothing was written.
+    /// - [`ErrorKind::OutOfDate`], [`ErrorKind::Failed`]: as for [`Batch::write`].
+    pub fn discard_snapshot(&self, index: u64) -> Result<()> {
+        let stored = self.snapshot_metadata();
+        if stored.is_none_or(|snapshot| snapshot.index != index) {
+            return Ok(());
+        }
+
+        // Storing a snapshot raises the applied index to the snapshot's own. Only a later index
+        // shows that the machine has made its data durable elsewhere.
+        if self.applied_index() <= index {
+            let reason = "the snapshot may be the only copy of the state; keep it, or make the \
+                          data durable and record a later applied index first";
+            return Err(Error::invalid("discard_snapshot", reason));
+        }
+
+        self.discard_any_snapshot(index)
+    }
+
+    /// Turns off the warning that this group logs if an applied index or a snapshot passes a
+    /// configuration change with unchanged members. The setting lasts until the store is closed.
+    ///
+    /// Call it if you always record the result of `apply_conf_change`. The warning is then a false
+    /// alarm, caused by a change that raft-rs has rejected or that had no effect.
+    pub fn trust_conf_states(&self) {
+        self.group
+            .log
+            .trusts_conf_states
+            .store(true, Ordering::Relaxed);
+    }
+
+    /// Discards a snapshot as [`discard_snapshot`](Self::discard_snapshot) does, but also one at
+    /// the applied index. The caller must know that its machine's data is durable at `index`.
+    pub(crate) fn discard_any_snapshot(&self, index: u64) -> Result<()> {
+        if !self.group.has_producer.load(Ordering::Acquire) {
+            let reason = "a lagging follower could get no other snapshot; call \
+                          set_snapshot_producer first";
+            return Err(Error::invalid("discard_snapshot", reason));
+        }
+
+        let mut write = Write::default();
+        write.rare_parts().discard = Some(index);
+        self.group.log.submit_and_wait(write)
+    }
+
+    /// Stores a snapshot of this node's own state. Unlike a received snapshot, it keeps the log.
+    pub(crate) fn store_own(&self, snapshot: IncomingSnapshot) -> Result<()> {
+        let log = &self.group.log;
+        let record = &snapshot.record;
+        log.warn_of_unchanged_members(record.index, &record.conf_state);
+        log.submit_and_wait(Write::creating(snapshot))
+    }
+
+    /// Returns the term for a new snapshot at `index`. Fails if the stored snapshot is newer.
+    fn snapshot_term(&self, index: u64) -> Result<u64> {
+        self.group.log.state(|state| {
+            let current = state.snapshot_index().max(1);
+            if index < current {
+                return Err(Error(Reason::SnapshotOutOfDate { index, current }));
+            }
+            state.term(index)
+        })
+    }
+
+    /// Returns a handle that uses [`SnapshotPayload::Reference`], whatever the store's option is.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn with_snapshot_references(mut self) -> Self {
+        self.payload = SnapshotPayload::Reference;
+        self
+    }
+}
+
+/// # Metadata
+impl RaftMachineStorage {
+    /// Returns the 16 random bytes that the group got with its first write, or `None` before it.
+    ///
+    /// A group that is destroyed and written again gets another id. A backup keeps it, so identify
+    /// a replica by this id and the [store id](super::RaftStore::store_id) together. The id of a
+    /// group from `raft-rocks-ctl import` is zero.
+    pub fn creation_id(&self) -> Option<[u8; 16]> {
+        let id = self.group.log.state(|state| state.creation_id);
+        id.map(CreationId::to_bytes)
+    }
+
+    /// Returns the value of a metadata record, from RocksDB.
+    ///
+    /// Metadata records belong to the application or driver, and are destroyed with their group.
+    /// They suit data such as the identity of the node. Names and values can be any bytes, and
+    /// snapshots and compactions do not change them. A [submitted](super::Batch::submit) change is
+    /// readable at the latest when its callback runs.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// # let store = raft_rocks::RaftStore::open_or_create(dir.path(), Default::default())?;
+    /// let group = store.group(7)?;
+    /// group.batch().put_metadata("node", "3").must_sync().write()?;
+    /// assert_eq!(group.metadata("node")?, Some(b"3".to_vec()));
+    /// store.destroy_group(7)?;
+    /// assert_eq!(store.group(7)?.metadata("node")?, None);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption),
+    /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): the record cannot be read.
+    /// [`ErrorKind::OutOfDate`](crate::ErrorKind::OutOfDate): the group was destroyed.
+    pub fn metadata(&self, name: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
+        let value = metadata::get(&self.store.inner.db, self.group_id(), name.as_ref())?;
+
+        // Check after the read: if this group was destroyed meanwhile, the value may belong to a
+        // new group with the same id.
+        self.group.log.check_alive()?;
+        Ok(value)
+    }
+
+    /// Returns the metadata records whose names begin with `prefix`: names in order, with values.
+    ///
+    /// # Errors
+    /// As [`metadata`](Self::metadata).
+    pub fn metadata_with_prefix(
+        &self,
+        prefix: impl AsRef<[u8]>,
+    ) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+        let mut records = Vec::new();
+        let add = |name: &[u8], value: &[u8]| records.push((name.to_vec(), value.to_vec()));
+        metadata::scan(&self.store.inner.db, self.group_id(), prefix.as_ref(), add)?;
+
+        // Check after the read, for the same reason as in `metadata`.
+        self.group.log.check_alive()?;
+        Ok(records)
+    }
+}
+
+/// # Ports from `MemStorage`
+impl RaftMachineStorage {
+    /// Gives an empty group its first configuration at index 0, as `MemStorage` does. Every initial
+    /// member needs the same one.
+    ///
+    /// **Use [`bootstrap`](Self::bootstrap) for a group that may grow.** This configuration is not
+    /// in the log. A new node that gets the log from index 1 therefore knows only the later
+    /// changes, can take itself for the only voter, and commits other entries than the group.
+    /// [`write_ready`](Self::write_ready) refuses that log on a node without a configuration
+    /// ([`ErrorKind::InvalidInput`]), and after [`append`](Self::append) the store refuses to
+    /// record the result of the log's first configuration change. If a group began this way, create
+    /// a snapshot and [`compact`](Self::compact) at least entry 1 on every member before you add a
+    /// node.
+    ///
+    /// # Errors
+    /// [`ErrorKind::AlreadyExists`]: the group has a configuration or a log. Nothing was written.
+    pub fn initialize_with_conf_state(&self, conf_state: impl Into<ConfState>) -> Result<()> {
+        self.batch().initialize_with_conf_state(conf_state).write()
+    }
+
+    /// Appends `entries`, replacing the tail from their first index on. Does nothing without
+    /// entries.
+    ///
+    /// This and the other methods that write one part are for tests, tools and migrations. A node
+    /// uses [`write_ready`](Self::write_ready): a crash between two separate writes leaves half a
+    /// `Ready`, such as entries of a term that the hard state lacks, and each write costs a sync.
+    ///
+    /// # Errors
+    /// Nothing was written after these errors:
+    /// - [`ErrorKind::InvalidInput`]: the entries leave a gap, their terms decrease, they would
+    ///   change a committed entry, or the log already contains them and later ones.
+    /// - [`ErrorKind::OutOfDate`]: the entries start before the log.
+    pub fn append(&self, entries: &[Entry]) -> Result<()> {
+        self.batch().append(entries).write()
+    }
+
+    /// Stores the term, the vote and the commit index, but never lowers the commit index.
+    ///
+    /// A node uses [`write_ready`](Self::write_ready) instead. If you store a `Ready` in parts,
+    /// store its snapshot and entries first, because the commit index may refer to them.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`]: the term would decrease, the vote of the term would change, or
+    /// the commit index is past the log. Nothing was written.
+    pub fn set_hard_state(&self, hard_state: &HardState) -> Result<()> {
+        self.batch().set_hard_state(hard_state).write()
+    }
+
+    /// Raises the stored commit index to `index`, and ignores a lower one. A node that uses
+    /// [`write_ready`](Self::write_ready) need not call it.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`]: `index` is past the log. Nothing was written.
+    pub fn set_commit(&self, index: u64) -> Result<()> {
+        self.batch().set_commit(index).write()
+    }
+
+    /// Installs a snapshot from the leader, which replaces the whole log.
+    ///
+    /// The applied and commit indexes move to the index of the snapshot. Repeating the call with
+    /// the stored snapshot changes nothing.
+    ///
+    /// A node uses [`write_ready`](Self::write_ready) instead, which stores the whole `Ready`
+    /// atomically. For a snapshot of this node's own state, use
+    /// [`create_snapshot`](Self::create_snapshot).
+    ///
+    /// # Errors
+    /// Nothing was written after these errors:
+    /// - [`ErrorKind::OutOfDate`]: the commit index is past the snapshot.
+    /// - [`ErrorKind::InvalidInput`]: the snapshot is empty, its term contradicts the committed
+    ///   entries, or the log contains its last entry and later ones.
+    /// - [`ErrorKind::NotFound`]: the snapshot is a reference, whose file needs
+    ///   [`Batch::staged_snapshot`].
+    pub fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
+        if self.is_stored(snapshot) {
+            // Nothing has to change, but an empty write still reports a poisoned store or a
+            // destroyed group.
+            return self.batch().must_sync().write();
+        }
+        self.batch().apply_snapshot(snapshot).write()
     }
 }
 

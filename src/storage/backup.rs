@@ -30,6 +30,7 @@ use crate::rocks::offline;
 use crate::rocks::open::contents::{check_destination, classify};
 use crate::rocks::wal::files as wal_files;
 
+/// # Backups
 impl RaftStore {
     /// Returns the store's identity: 16 random bytes, made at its creation. A restored backup gets
     /// a new one, because it lacks later votes. A node that stores the identity elsewhere, with its

@@ -59,6 +59,7 @@ impl Health {
     }
 }
 
+/// # Health
 impl RaftStore {
     /// Returns the known failures and corruption. It reads no file, and visits each open group.
     pub fn health(&self) -> Health {

@@ -58,6 +58,7 @@ impl Expected {
     }
 }
 
+/// # Constructors
 impl RaftStore {
     /// Opens the store in `dir`, and never creates one: after a wrong path, or with a disk that is
     /// not mounted, a new store would let the node vote a second time.
@@ -250,6 +251,7 @@ impl RaftStore {
     }
 }
 
+/// # Constructors
 impl RaftMachineStorage {
     /// Opens the store in `dir` and its group 0, for a node with one group. Never creates a store.
     ///

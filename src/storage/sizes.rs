@@ -47,6 +47,7 @@ pub struct GroupSize {
     pub sst_bytes: u64,
 }
 
+/// # Disk space
 impl RaftStore {
     /// Checks whether the disk has space for a write of `bytes` now. The call reserves nothing and
     /// does not wait, and it is cheap enough for each proposal or message.

@@ -38,6 +38,7 @@ pub struct Stats {
     pub segments_dropped: u64,
 }
 
+/// # Statistics
 impl RaftStore {
     /// Returns the state of the write queue and the counters, from memory.
     /// [`disk_usage`](Self::disk_usage) measures the files.

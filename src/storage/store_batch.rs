@@ -56,6 +56,7 @@ enum OwnedPart {
     Destroy(u64),
 }
 
+/// # Writes of several groups
 impl RaftStore {
     /// Starts one atomic write of several groups.
     pub fn batch(&self) -> StoreBatch {
