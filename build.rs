@@ -1,5 +1,5 @@
 //! Tells the crate which RocksDB it is built for, and stops the build on an unsupported system with
-//! one error. It also converts the book to the module `docs`.
+//! one error. With the feature `docs`, it also converts the book to a module.
 
 use std::path::Path;
 use std::{env, fs, io};
@@ -8,21 +8,18 @@ use std::{env, fs, io};
 /// reports it (docs/guide/dependencies.md).
 const FORK: &str = "DEP_RUST_ROCKSDB_CARGO_MANIFEST_DIR";
 
+/// The modules of the pages that the package lacks (`include` in Cargo.toml).
+const SERVER_MANUALS: [&str; 4] = ["commands", "feature_parity", "operations", "redis"];
+
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    println!("cargo::rustc-check-cfg=cfg(has_book, rocksdb_10, rust_rocksdb)");
+    println!("cargo::rustc-check-cfg=cfg(rocksdb_10, rust_rocksdb)");
 
-    // Only the feature watches the pages, because each change compiles the whole workspace again.
     if cfg!(feature = "docs") {
         println!("cargo::rerun-if-changed=docs");
-    }
-    // Only rustdoc reads the module, so an ordinary build also works without the folder `docs`.
-    match write_docs_module() {
-        Ok(()) => println!("cargo::rustc-cfg=has_book"),
-        Err(error) if cfg!(feature = "docs") => {
+        if let Err(error) = write_docs_module() {
             return println!("cargo::error=cannot convert the book in docs/: {error}");
         }
-        Err(_) => {}
     }
 
     let system = env::var("CARGO_CFG_TARGET_OS").unwrap_or_default();
@@ -77,9 +74,16 @@ fn write_docs_module() -> io::Result<()> {
 
 /// Returns the text of a page in which the links to other files of the book work in rustdoc.
 fn with_rustdoc_links(page: &str) -> io::Result<String> {
+    if is_server_manual(page) {
+        return Ok(format!(
+            "This page about the server is `docs/{page}` in the repository."
+        ));
+    }
+
     let page = Path::new("docs").join(page);
     let text = fs::read_to_string(&page)?;
-    let (mut converted, mut rest) = (String::new(), text.as_str());
+    let mut converted = String::new();
+    let mut rest = text.as_str();
     while let Some((before, target, after)) = split_at_link(rest) {
         converted += &format!("{before}]({})", rustdoc_target(&page, target)?);
         rest = after;
@@ -102,14 +106,18 @@ fn rustdoc_target(page: &Path, target: &str) -> io::Result<String> {
     let path = page.with_file_name(file);
     Ok(match file.rsplit('.').next() {
         Some("md") if file.ends_with("README.md") => format!("crate::docs{anchor}"),
+        Some("md") if is_server_manual(file) => format!("crate::docs::{}", module_name(file)),
         Some("md") => format!("crate::docs::{}{anchor}", module_name(file)),
-        Some("png") => data_url("image/png", &path)?,
         Some("svg") => data_url("image/svg+xml", &path)?,
         _ => {
             let reason = format!("the link to {} names no page or image", path.display());
             return Err(io::Error::other(reason));
         }
     })
+}
+
+fn is_server_manual(page: &str) -> bool {
+    SERVER_MANUALS.contains(&module_name(page).as_str())
 }
 
 /// Returns `raw_node` for `guide/raw-node.md`.

@@ -180,7 +180,7 @@
 //!   one. The format on disk is the same.
 //! - `metrics`: reports to the recorder of the [`metrics`](https://docs.rs/metrics) crate;
 //!   [Metrics] explains the metrics.
-//! - `docs`: updates the [book] in this documentation whenever one of its pages changes.
+//! - `docs`: adds the [book] to this documentation.
 //! - `fork-jopemachine`, `fork-rmqtt`: adapt the store to a fork of raft-rs; see [Dependencies and
 //!   forks]. The forks change the API of `RawNode`, so they have no `DurableNode`.
 //! - `tools`: reads and repairs stores that [`RaftStore::open`] refuses, for `raft-rocks-ctl`.
@@ -290,8 +290,20 @@ pub mod internal {
 
 // The module `docs`, which build.rs makes from the book. Its examples are compiled by `Pages`
 // below, or by the crate `raft-rocks-guide` if they need more than the engine.
-#[cfg(all(has_book, doc, not(doctest)))]
+#[cfg(all(feature = "docs", doc, not(doctest)))]
 include!(concat!(env!("OUT_DIR"), "/docs.rs"));
+
+/// The place of the book, which `cargo doc -p raft-rocks --features docs` adds.
+#[cfg(all(not(feature = "docs"), doc))]
+pub mod docs {
+    // The links to the book's pages lead here.
+    #[doc(no_inline)]
+    pub use crate::{
+        docs as dependencies, docs as durability, docs as engine, docs as format,
+        docs as memstorage, docs as metrics, docs as node_operation, docs as raw_node,
+        docs as stores, docs as testing,
+    };
+}
 
 /// Compiles the examples in these documents.
 #[cfg(doctest)]
