@@ -7,7 +7,7 @@
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-rest crash nemesis bench microbench fuzz book
-.PHONY: check models powercuts soak package setup enginetest
+.PHONY: check models powercuts soak package setup fullsize openraftcrash
 
 STAGE := scripts/stage
 CARGO_TARGET_DIR ?= target
@@ -66,8 +66,6 @@ demo: setup ## Runs three processes on DurableNode under load, with kills and a 
 test: setup ## Tests the store, DurableNode, the conformance suite, the MemStorage interface and the demo
 	@scripts/setup test
 	@scripts/test --doc $(ENGINE)
-
-enginetest: test
 
 test-rest: setup ## Tests all other crates: the openraft adapter, the tool, the benchmarks and the cluster stack
 	@scripts/setup test-rest
@@ -133,6 +131,12 @@ powercuts: setup ## Divides POWER_CUTS (1,000) among ext4, xfs and btrfs, with a
 	@set -e; systems=($(FILE_SYSTEMS)); for system in $${systems[@]}; do \
 		RAFT_ROCKS_CUT_FS=$$system $(STAGE) "power cuts on $$system" $(CRASH_PROGRAM) --part "power cuts" --part control \
 			--rounds $$((($(POWER_CUTS) - 1) / $${#systems[@]} + 1)) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash/$$system; done
+
+fullsize: setup ## Runs the tests of loads and disk space at their full sizes, with the default options (some need root)
+	@scripts/setup mounts
+	@$(STAGE) "logs of several GiB" $(CAMPAIGN) $(ENGINE) --test engine --test faults -- --ignored --nocapture with_default_sizes
+	@$(STAGE) "nodes" env RAFT_ROCKS_FULL_SIZE=true $(CAMPAIGN) $(ENGINE) --test node --test faults -- --nocapture --test-threads 1 \
+		loads:: flow:: transfers:: machines:: disk_space::nodes disk_space::rows
 
 soak: setup ## Writes 20 GiB to 256 changing groups and fails if resources grow (SOAK="--rounds 6")
 	@$(STAGE) "soak" cargo run $(LOCKED) --package raft-rocks-bench -- soak $(SOAK)

@@ -567,7 +567,7 @@ fn opening_all_groups_reads_the_tables_a_few_times() {
 /// 10 entries. The SST files must shrink to about the size of those entries. Prints how long that
 /// takes, for 1 and for 256 groups.
 #[test]
-#[ignore = "writes 8 GiB"]
+#[ignore = "writes 8 GiB; `make fullsize` runs it"]
 fn space_of_2_gib_returns_with_default_sizes() {
     const TOTAL_MIB: usize = 2048;
 

@@ -1027,7 +1027,7 @@ fn sliding_logs_fit_the_documented_disk() {
 ///
 /// Regression: logs that took 37 % of a disk filled it.
 #[test]
-#[ignore = "writes 9 GiB"]
+#[ignore = "writes 9 GiB; `make fullsize` runs it"]
 fn sliding_logs_fit_the_documented_disk_with_default_sizes() {
     let options = StoreOptions::default();
     let live_mib = 1100;
