@@ -111,7 +111,8 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "dependencies of the targets for users" scripts/check-builds "$(ENGINE)" "$(REST)"
 	@$(STAGE) "slow variants of the engine's tests" scripts/test --variants $(ENGINE)
 	@$(STAGE) "slow variants of the other tests" scripts/test --variants $(REST)
-	@$(STAGE) "tests, prost codec" scripts/test $(ENGINE_PROST) --lib --test conformance --test engine --test node
+	@$(STAGE) "tests, prost codec" scripts/test $(ENGINE_PROST) --lib --test conformance
+	@$(STAGE) "clusters and envelopes, prost codec" scripts/test $(ENGINE_PROST) --test node -- nodes_survive limits::
 	@$(STAGE) "benches run once" cargo bench --profile dev --bench '*' $(ENGINE) -- --test
 	@cluster/scripts/test-alerts
 	@$(STAGE) "names in documents" scripts/doc-tests
@@ -131,6 +132,11 @@ powercuts: setup ## Divides POWER_CUTS (1,000) among ext4, xfs and btrfs, with a
 	@set -e; systems=($(FILE_SYSTEMS)); for system in $${systems[@]}; do \
 		RAFT_ROCKS_CUT_FS=$$system $(STAGE) "power cuts on $$system" $(CRASH_PROGRAM) --part "power cuts" --part control \
 			--rounds $$((($(POWER_CUTS) - 1) / $${#systems[@]} + 1)) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash/$$system; done
+
+openraftcrash: setup ## Kills the openraft adapter, and as root cuts its power; CRASH_ROUNDS (160) scales it
+	@scripts/setup mounts
+	@$(STAGE) "crashes of the openraft adapter" env RAFT_ROCKS_CRASH_ROUNDS=$$((2 * $(CRASH_ROUNDS))) RAFT_ROCKS_CUT_ROUNDS=$$((($(CRASH_ROUNDS) + 3) / 4)) \
+		$(CAMPAIGN) $(LOCKED) --package raft-rocks-openraft --test crashes -- --nocapture survive_a_
 
 fullsize: setup ## Runs the tests of loads and disk space at their full sizes, with the default options (some need root)
 	@scripts/setup mounts

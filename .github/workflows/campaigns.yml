@@ -19,6 +19,7 @@ jobs:
       matrix:
         command:
           - make crash CRASH_ROUNDS=1000
+          - make openraftcrash CRASH_ROUNDS=1000
           - make models
           - make nemesis NEMESIS="--minutes 45"
           - make clustersim

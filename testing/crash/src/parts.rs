@@ -17,7 +17,6 @@ const TINY_MEMTABLE_BYTES: u64 = 64 << 10;
 pub enum Program {
     Faults,
     Engine,
-    Openraft,
 }
 
 impl Program {
@@ -27,7 +26,6 @@ impl Program {
         match self {
             Program::Faults => ["--features=tools,metrics", "--test=faults"],
             Program::Engine => ["--features=tools,metrics", "--test=engine"],
-            Program::Openraft => ["--package=raft-rocks-openraft", "--test=crashes"],
         }
     }
 }
@@ -145,9 +143,6 @@ fn other_faults(rounds: u64) -> Vec<Part> {
         )
         .with("RAFT_ROCKS_CRASH_STATES", 2 * rounds)
         .with("RAFT_ROCKS_ALL_CASES", true),
-        Part::new("openraft", Program::Openraft, &["survive_a_"])
-            .with("RAFT_ROCKS_CRASH_ROUNDS", kills)
-            .with("RAFT_ROCKS_CUT_ROUNDS", rounds.div_ceil(4)),
     ]
 }
 
