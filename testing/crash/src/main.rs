@@ -56,8 +56,9 @@ fn run(arguments: &Arguments) -> Result<bool> {
     std::fs::create_dir_all(&arguments.out)
         .with_context(|| format!("creating {}", arguments.out.display()))?;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
+
     let is_selected = |name: &str| {
-        arguments.part.is_empty() || arguments.part.iter().any(|p| name.starts_with(p))
+        arguments.part.is_empty() || arguments.part.iter().any(|prefix| name.starts_with(prefix))
     };
     let parts: Vec<_> = parts::all(arguments.rounds)
         .into_iter()

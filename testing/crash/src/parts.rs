@@ -11,6 +11,8 @@ const CUTS_PER_FULL_DISK: u64 = 100;
 const SPACE_SEEDS_MAX: u64 = 200;
 /// Small enough to switch and recycle WALs all the time.
 const TINY_MEMTABLE_BYTES: u64 = 64 << 10;
+/// The size with which the tests of power cuts keep the default options.
+const DEFAULT_MEMTABLE: u64 = 0;
 
 /// A program of tests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,7 +100,7 @@ fn power_cuts(rounds: u64) -> Vec<Part> {
             "power_cut::submitted_writes_survive_in_recycled_logs",
             share,
         )
-        .with(MEMTABLE, 0),
+        .with(MEMTABLE, DEFAULT_MEMTABLE),
         cuts(
             "WALs on a second disk",
             "power_cut::submitted_writes_survive_with_logs_on_another_disk",

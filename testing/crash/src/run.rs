@@ -41,6 +41,7 @@ pub fn build(program: Program) -> Result<PathBuf> {
     let built = command.stderr(Stdio::inherit()).output();
     let built = built.context("running cargo to build the tests")?;
     ensure!(built.status.success(), "building the fault tests failed");
+
     let mut lines = built.stdout.lines().map_while(std::io::Result::ok);
     lines
         .find_map(|line| program_of(&line))
@@ -76,9 +77,9 @@ pub fn run(part: &Part, program: &Path, seed: u64, out: &Path) -> Result<PartRes
     let stderr = child.stderr.take().context("no stderr")?;
     for line in BufReader::new(stderr).lines() {
         let line = line.context("reading stderr")?;
-        match line.strip_prefix(PROGRESS).and_then(fraction) {
-            Some((done, of)) => {
-                bar.set_length(of);
+        match line.strip_prefix(PROGRESS).and_then(parse_progress) {
+            Some((done, total)) => {
+                bar.set_length(total);
                 bar.set_position(done);
             }
             None => writeln!(log, "{line}").context("writing the log")?,
@@ -89,7 +90,7 @@ pub fn run(part: &Part, program: &Path, seed: u64, out: &Path) -> Result<PartRes
     let skipped = std::fs::read_to_string(&skipped_path).context("reading the skipped tests")?;
     let result = PartResult {
         passed: status.success(),
-        counts: counts(&counts_path)?,
+        counts: read_counts(&counts_path)?,
         skipped: skipped_tests(&skipped),
     };
 
@@ -128,9 +129,10 @@ fn progress_bar(part: &Part) -> Result<ProgressBar> {
     Ok(bar)
 }
 
-fn fraction(text: &str) -> Option<(u64, u64)> {
-    let (done, of) = text.trim().split_once('/')?;
-    Some((done.parse().ok()?, of.parse().ok()?))
+/// Returns the two numbers of a text such as `3/20`.
+fn parse_progress(text: &str) -> Option<(u64, u64)> {
+    let (done, total) = text.trim().split_once('/')?;
+    Some((done.parse().ok()?, total.parse().ok()?))
 }
 
 fn print_tail(part: &Part, log: &Path) -> Result<()> {
@@ -143,10 +145,11 @@ fn print_tail(part: &Part, log: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Reads the counts of a test; none if it failed before it wrote them.
-fn counts(path: &Path) -> Result<BTreeMap<String, u64>> {
+/// Reads the counts of a part. There are none if it has failed before it wrote them.
+fn read_counts(path: &Path) -> Result<BTreeMap<String, u64>> {
     let text = std::fs::read_to_string(path).context("reading the counts")?;
     let mut counts: BTreeMap<String, u64> = BTreeMap::new();
+
     // Each line is an object of counts; a test may write several.
     for line in text.lines() {
         let more: BTreeMap<String, u64> =
