@@ -87,6 +87,7 @@ impl View {
     /// # Errors
     /// [`ErrorKind::Locked`]: the store is in use. [`ErrorKind::NotFound`],
     /// [`ErrorKind::InvalidInput`]: there is no store. [`ErrorKind::Io`]: its files cannot be read.
+    /// [`ErrorKind::Unsupported`]: its format is outdated.
     /// Corruption of the store is no error: [`refusal`](View::refusal) returns it.
     pub fn open(dir: &Path, snapshots: Option<&Path>, scratch: &Path) -> Result<View> {
         require_store(dir)?;
@@ -101,8 +102,17 @@ impl View {
         scratch: &Path,
         lock: Option<Lock>,
     ) -> Result<View> {
+        // A repair would mark an outdated store with the current version of the format.
+        let mut database = DatabaseView::open(dir, scratch)?;
+        if let Some(outdated) = database
+            .refusal
+            .take_if(|error| matches!(error.0, Reason::OutdatedFormat))
+        {
+            return Err(outdated);
+        }
+
         Ok(View {
-            database: DatabaseView::open(dir, scratch)?,
+            database,
             dir: dir.to_path_buf(),
             snapshots: snapshots_of(dir, snapshots),
             _lock: lock,

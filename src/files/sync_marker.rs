@@ -87,17 +87,6 @@ pub(crate) fn read(dir: &Path) -> Result<Option<(MarkerRecord, Slot)>> {
     ))
 }
 
-/// Returns whether `dir` has the file `witness`, the sync marker of builds before the first
-/// release.
-///
-/// Such a store lacks the present marker, but must not be reported as corrupt: a supervisor would
-/// react by replacing the store.
-pub(crate) fn is_outdated(dir: &Path) -> bool {
-    let mut magic = [0; 6];
-    let read = File::open(dir.join("witness")).and_then(|file| file.read_exact_at(&mut magic, 0));
-    read.is_ok() && magic == *b"RRWITN"
-}
-
 /// Creates or replaces the marker atomically and durably, with `record` in its first slot.
 pub(crate) fn write_new(dir: &Path, record: &MarkerRecord) -> Result<()> {
     let mut bytes = record.encode().to_vec();

@@ -93,9 +93,6 @@ pub fn classify(dir: &Path) -> Result<Contents> {
     if marker == FoundMarker::Synced {
         return Ok(Contents::Store);
     }
-    if marker == FoundMarker::Absent && sync_marker::is_outdated(dir) {
-        return Err(Error(Reason::OutdatedFormat));
-    }
 
     // Only a store has a valid file that names a separate directory for its WALs.
     if matches!(wal_dir::outside(dir), Ok(Some(_))) {
@@ -345,10 +342,10 @@ fn enclosing_store(dir: &Path) -> Option<PathBuf> {
     }
 }
 
-/// Returns whether `dir` has a valid sync marker of any format.
+/// Returns whether `dir` has a valid sync marker.
 fn has_marker(dir: &Path) -> bool {
     matches!(
         FoundMarker::read(dir),
         Ok(FoundMarker::Synced | FoundMarker::OfCreation)
-    ) || sync_marker::is_outdated(dir)
+    )
 }
