@@ -74,12 +74,12 @@ macro_rules! async_conformance_tests {
     };
 }
 
-/// One row per check: name, number of the rule, and the consequence of a breach.
+/// Lists each asynchronous check with the number of its rule and the consequence of a breach.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __async_conformance_catalogue {
-    ($($for_whom:tt)+) => {
-        $crate::__conformance_rows! { $($for_whom)+;
+    ($($mode:tt)+) => {
+        $crate::__conformance_rows! { $($mode)+;
             rule_06_cold_read_is_postponed_once, 6,
                 "raft-rs repeats the read after the report; postponed again, it would fetch \
                  indefinitely and never send.";
@@ -111,7 +111,8 @@ macro_rules! __async_conformance_catalogue {
             rule_07_votes_and_commits_are_readable_before_they_are_durable, 7,
                 "the hard state and the log would disagree about one and the same Ready.";
             rule_07_entries_can_be_applied_before_they_are_durable, 7,
-                "a leader with a slow disk applies entries that a majority of the others has stored.";
+                "a leader with a slow disk applies entries that a majority of the others has \
+                 stored.";
             rule_08_acknowledgements_come_once_and_in_order, 8,
                 "on_persist_ready(n) acknowledges every Ready up to n.";
             rule_08_nothing_is_acknowledged_after_a_failure, 8,
@@ -134,7 +135,8 @@ macro_rules! __async_conformance_catalogue {
             rule_19_failed_entries_never_count_as_persisted, 19,
                 "the persisted index is a promise.";
             rule_19_no_node_starts_with_failed_entries, 19,
-                "a new node takes its log for durable, and would acknowledge entries that no disk has.";
+                "a new node takes its log for durable, and would acknowledge entries that no \
+                 disk has.";
             rule_19_an_applied_index_never_survives_without_its_entries, 19,
                 "the node would start with an applied index and a commit beyond its log.";
             rule_19_acknowledged_writes_survive_a_failure, 19,

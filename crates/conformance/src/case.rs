@@ -1,7 +1,7 @@
 //! A store in a known state, with the operations and expectations of the checks.
 
 use std::fmt;
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot, SnapshotMetadata};
@@ -10,6 +10,12 @@ use raft::{Storage, StorageError};
 
 use super::check::{Checked, Failure};
 use super::store::{ReadyWrite, Step, StepError, StoreUnderTest};
+
+/// The node for which the checks request snapshots.
+const SNAPSHOT_RECEIVER: u64 = 2;
+
+/// The length of the longest list of entries that a failure shows in full.
+const SHOWN_ENTRIES_MAX: usize = 24;
 
 /// Fails the check unless the condition holds.
 macro_rules! ensure {
@@ -37,15 +43,24 @@ pub(super) fn entry(index: u64, term: u64) -> Entry {
     entry
 }
 
-/// Returns entries of one term.
-pub(super) fn run(indexes: RangeInclusive<u64>, term: u64) -> Vec<Entry> {
+/// Returns the entries with these indexes, all in the same term.
+pub(super) fn in_term(indexes: RangeInclusive<u64>, term: u64) -> Vec<Entry> {
     indexes.map(|index| entry(index, term)).collect()
 }
 
-/// Returns several runs in sequence.
+/// Returns entries of several terms. Each pair is a range of indexes and their term.
 pub(super) fn log(runs: &[(RangeInclusive<u64>, u64)]) -> Vec<Entry> {
     runs.iter()
-        .flat_map(|(indexes, term)| run(indexes.clone(), *term))
+        .flat_map(|(indexes, term)| in_term(indexes.clone(), *term))
+        .collect()
+}
+
+/// Returns those of `entries` whose index is in `indexes`.
+pub(super) fn within(entries: &[Entry], indexes: Range<u64>) -> Vec<Entry> {
+    entries
+        .iter()
+        .filter(|entry| indexes.contains(&entry.index))
+        .cloned()
         .collect()
 }
 
@@ -85,6 +100,7 @@ pub(super) fn snapshot(index: u64, term: u64, conf_state: &ConfState, data: &[u8
 
 /// Returns pseudorandom bytes, which neither compression nor truncation leaves unchanged.
 pub(super) fn noise(length: usize) -> Vec<u8> {
+    // This is the generator xorshift64, with a fixed seed.
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let step = || {
         state ^= state << 13;
@@ -105,7 +121,8 @@ pub(super) enum Beyond {
 /// The readable state of a store.
 #[derive(PartialEq)]
 pub(super) struct Observed {
-    bounds: (u64, u64),
+    first_index: u64,
+    last_index: u64,
     terms: Vec<u64>,
     entries: Vec<Entry>,
     hard_state: HardState,
@@ -119,8 +136,8 @@ impl fmt::Display for Observed {
         write!(
             f,
             "[{}, {}]: {}; {}; {}; applied {}; snapshot {}",
-            self.bounds.0,
-            self.bounds.1,
+            self.first_index,
+            self.last_index,
             show(&self.entries),
             show_hard_state(&self.hard_state),
             show_conf_state(&self.conf_state),
@@ -133,6 +150,12 @@ impl fmt::Display for Observed {
     }
 }
 
+/// The applied index with which a check begins.
+pub(super) struct Applied(pub u64);
+
+/// The index of the snapshot with which a check begins.
+pub(super) struct SnapshotAt(pub u64);
+
 /// A store under test. Its operations return a [`Failure`] instead of an error.
 pub(super) struct Case<S> {
     pub(super) store: S,
@@ -140,7 +163,7 @@ pub(super) struct Case<S> {
 
 impl<S: StoreUnderTest> Case<S> {
     pub(super) fn new() -> Checked<Self> {
-        let store = S::fresh().map_err(|error| said("fresh()", &error))?;
+        let store = S::fresh().map_err(|error| failure_of("fresh()", &error))?;
         Ok(Case { store })
     }
 
@@ -151,9 +174,13 @@ impl<S: StoreUnderTest> Case<S> {
         Ok(case)
     }
 
-    /// Creates a store with `entries`, applied up to `applied` under voters 1, 2 and 3, and a
-    /// snapshot at `snapshot_index`.
-    pub(super) fn settled(entries: &[Entry], applied: u64, snapshot_index: u64) -> Checked<Self> {
+    /// Creates a store with `entries` and a snapshot. The log is committed and applied up to
+    /// `applied`, and not compacted. The voters are 1, 2 and 3.
+    pub(super) fn with_snapshot(
+        entries: &[Entry],
+        Applied(applied): Applied,
+        SnapshotAt(snapshot_index): SnapshotAt,
+    ) -> Checked<Self> {
         let mut case = Self::with_log(entries)?;
         let term = entries.last().map_or(0, |entry| entry.term);
         case.set_hard_state(&hard_state(term, 1, applied))?;
@@ -163,46 +190,46 @@ impl<S: StoreUnderTest> Case<S> {
     }
 
     pub(super) fn append(&mut self, entries: &[Entry]) -> Checked {
-        must(
+        expect_ok(
             &format!("append of {}", show(entries)),
             self.store.append(entries),
         )
     }
 
     pub(super) fn set_hard_state(&mut self, state: &HardState) -> Checked {
-        must(
+        expect_ok(
             &format!("set_hard_state({})", show_hard_state(state)),
             self.store.set_hard_state(state),
         )
     }
 
     pub(super) fn set_commit(&mut self, commit: u64) -> Checked {
-        must(
+        expect_ok(
             &format!("set_commit({commit})"),
             self.store.set_commit(commit),
         )
     }
 
     pub(super) fn set_conf_state(&mut self, state: &ConfState, applied: u64) -> Checked {
-        must(
+        expect_ok(
             &format!("set_conf_state({}, {applied})", show_conf_state(state)),
             self.store.set_conf_state(state, applied),
         )
     }
 
     pub(super) fn set_applied(&mut self, applied: u64) -> Checked {
-        must(
+        expect_ok(
             &format!("set_applied({applied})"),
             self.store.set_applied(applied),
         )
     }
 
     pub(super) fn write(&mut self, write: &ReadyWrite) -> Checked {
-        must("write of a Ready", self.store.write(write))
+        expect_ok("write of a Ready", self.store.write(write))
     }
 
     pub(super) fn install(&mut self, snapshot: &Snapshot) -> Checked {
-        must(
+        expect_ok(
             &format!("install at {}", snapshot.get_metadata().index),
             self.store.install(snapshot),
         )
@@ -214,35 +241,36 @@ impl<S: StoreUnderTest> Case<S> {
         state: &ConfState,
         data: &[u8],
     ) -> Checked {
-        must(
+        expect_ok(
             &format!("create_snapshot({index})"),
             self.store.create_snapshot(index, state, data),
         )
     }
 
     pub(super) fn compact(&mut self, to: u64) -> Checked {
-        must(&format!("compact({to})"), self.store.compact(to))
+        expect_ok(&format!("compact({to})"), self.store.compact(to))
     }
 
     pub(super) fn reopen(&mut self) -> Checked {
-        must("reopen", self.store.reopen())
+        expect_ok("reopen", self.store.reopen())
     }
 
     /// Checks the open store, and again after a restart.
-    pub(super) fn now_and_reopened(&mut self, ask: impl Fn(&Self) -> Checked) -> Checked {
-        ask(self)?;
+    pub(super) fn now_and_reopened(&mut self, check: impl Fn(&Self) -> Checked) -> Checked {
+        check(self)?;
         self.reopen()?;
-        ask(self).map_err(|failure| Failure::new(format!("after reopening: {failure}")))
+        check(self).map_err(|failure| Failure::new(format!("after reopening: {failure}")))
     }
 
     /// Expects an error from the operation, and no change in memory or on disk.
-    pub(super) fn refuses(
+    pub(super) fn expect_refusal(
         &mut self,
         what: &str,
         operation: impl FnOnce(&mut S) -> Step,
     ) -> Checked {
         let before = self.observe()?;
         ensure!(operation(&mut self.store).is_err(), "{what} was accepted");
+
         self.now_and_reopened(|case| {
             let after = case.observe()?;
             ensure!(
@@ -255,17 +283,18 @@ impl<S: StoreUnderTest> Case<S> {
 
     /// Runs an operation that may succeed or fail.
     pub(super) fn may_refuse(&mut self, operation: impl FnOnce(&mut S) -> Step) {
-        let _either = operation(&mut self.store);
+        let _ = operation(&mut self.store);
     }
 
     /// Runs an operation that may succeed or fail, and expects no change.
-    pub(super) fn unchanged_by(
+    pub(super) fn expect_no_change(
         &mut self,
         what: &str,
         operation: impl FnOnce(&mut S) -> Step,
     ) -> Checked {
         let before = self.observe()?;
-        let _either = operation(&mut self.store);
+        self.may_refuse(operation);
+
         self.now_and_reopened(|case| {
             let after = case.observe()?;
             ensure!(
@@ -276,25 +305,31 @@ impl<S: StoreUnderTest> Case<S> {
         })
     }
 
+    /// Reads the whole state of the store, for a comparison with a later one.
     pub(super) fn observe(&self) -> Checked<Observed> {
-        let (first, last) = (self.first_index()?, self.last_index()?);
+        let first = self.first_index()?;
+        let last = self.last_index()?;
         let state = self.states()?;
+        let terms = (first..=last)
+            .map(|index| self.term(index))
+            .collect::<Checked<_>>()?;
+        let entries = if first <= last {
+            self.entries(first, last + 1, None)?
+        } else {
+            Vec::new()
+        };
+
         Ok(Observed {
-            bounds: (first, last),
-            terms: (first..=last)
-                .map(|index| self.term(index))
-                .collect::<Checked<_>>()?,
-            entries: if first <= last {
-                self.entries(first, last + 1, None)?
-            } else {
-                Vec::new()
-            },
+            first_index: first,
+            last_index: last,
+            terms,
+            entries,
             hard_state: state.hard_state,
             conf_state: state.conf_state,
             applied: self.applied()?,
             snapshot: self
                 .storage()
-                .snapshot(0, 2)
+                .snapshot(0, SNAPSHOT_RECEIVER)
                 .map_err(|error| error.to_string()),
         })
     }
@@ -306,19 +341,19 @@ impl<S: StoreUnderTest> Case<S> {
     pub(super) fn first_index(&self) -> Checked<u64> {
         self.storage()
             .first_index()
-            .map_err(|error| said("first_index()", &error))
+            .map_err(|error| failure_of("first_index()", &error))
     }
 
     pub(super) fn last_index(&self) -> Checked<u64> {
         self.storage()
             .last_index()
-            .map_err(|error| said("last_index()", &error))
+            .map_err(|error| failure_of("last_index()", &error))
     }
 
     fn states(&self) -> Checked<raft::RaftState> {
         self.store
             .states()
-            .map_err(|error| said("initial_state()", &error))
+            .map_err(|error| failure_of("initial_state()", &error))
     }
 
     pub(super) fn hard_state(&self) -> Checked<HardState> {
@@ -332,14 +367,14 @@ impl<S: StoreUnderTest> Case<S> {
     pub(super) fn applied(&self) -> Checked<u64> {
         self.store
             .applied()
-            .map_err(|error: StepError| said("applied()", &error))
+            .map_err(|error: StepError| failure_of("applied()", &error))
     }
 
     fn term(&self, index: u64) -> Checked<u64> {
         let what = format!("term({index})");
         self.storage()
             .term(index)
-            .map_err(|error| said(&what, &error))
+            .map_err(|error| failure_of(&what, &error))
     }
 
     /// Reads the entries `[low, high)` synchronously.
@@ -352,16 +387,20 @@ impl<S: StoreUnderTest> Case<S> {
         let what = format!("entries({low}, {high})");
         self.storage()
             .entries(low, high, max_size, GetEntriesContext::empty(false))
-            .map_err(|error| said(&what, &error))
+            .map_err(|error| failure_of(&what, &error))
     }
 
-    /// Reads entries with a context that allows a postponed read, then `None`.
-    pub(super) fn entries_or_wait(&self, low: u64, high: u64) -> Checked<Option<Vec<Entry>>> {
+    /// Reads the entries `[low, high)`, and returns `None` if the store postpones the read.
+    pub(super) fn entries_unless_postponed(
+        &self,
+        low: u64,
+        high: u64,
+    ) -> Checked<Option<Vec<Entry>>> {
         let context = GetEntriesContext::empty(true);
         match self.storage().entries(low, high, None, context) {
             Ok(entries) => Ok(Some(entries)),
             Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable)) => Ok(None),
-            Err(error) => Err(said(&format!("entries({low}, {high})"), &error)),
+            Err(error) => Err(failure_of(&format!("entries({low}, {high})"), &error)),
         }
     }
 
@@ -370,19 +409,22 @@ impl<S: StoreUnderTest> Case<S> {
         self.snapshot_from(0)
     }
 
+    /// Returns the snapshot that the store serves to a follower that needs at least
+    /// `request_index`.
     pub(super) fn snapshot_from(&self, request_index: u64) -> Checked<Snapshot> {
-        let what = format!("snapshot({request_index}, 2)");
+        let what = format!("snapshot({request_index}, {SNAPSHOT_RECEIVER})");
         self.storage()
-            .snapshot(request_index, 2)
-            .map_err(|error| said(&what, &error))
+            .snapshot(request_index, SNAPSHOT_RECEIVER)
+            .map_err(|error| failure_of(&what, &error))
     }
 
     pub(super) fn expect_no_snapshot(&self, request_index: u64) -> Checked {
-        match self.storage().snapshot(request_index, 2) {
+        let what = format!("snapshot({request_index}, {SNAPSHOT_RECEIVER})");
+        match self.storage().snapshot(request_index, SNAPSHOT_RECEIVER) {
             Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable)) => Ok(()),
-            Err(error) => Err(said(&format!("snapshot({request_index}, 2)"), &error)),
+            Err(error) => Err(failure_of(&what, &error)),
             Ok(snapshot) => Err(Failure::new(format!(
-                "snapshot({request_index}, 2) returned {}, expected SnapshotTemporarilyUnavailable",
+                "{what} returned {}, expected SnapshotTemporarilyUnavailable",
                 show_metadata(snapshot.get_metadata())
             ))),
         }
@@ -434,14 +476,15 @@ impl<S: StoreUnderTest> Case<S> {
         Ok(())
     }
 
-    /// Expects exactly these entries in the log, and at least one: their bounds and terms, as a
-    /// range and one by one.
+    /// Expects the log to consist of exactly these entries, of which there must be at least one. It
+    /// reads them one by one, and as a range.
     pub(super) fn expect_log(&self, entries: &[Entry]) -> Checked {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return Err(Failure::new(
                 "the check expects an empty log; it is mistaken",
             ));
         };
+
         self.expect_bounds(first.index, last.index)?;
         for entry in entries {
             self.expect_term(entry.index, entry.term)?;
@@ -509,16 +552,18 @@ impl<S: StoreUnderTest> Case<S> {
 }
 
 pub(super) fn expect_entries(found: &[Entry], expected: &[Entry]) -> Checked {
-    let (named, wanted) = (show(found), show(expected));
+    let found_ids = show(found);
+    let expected_ids = show(expected);
     ensure!(
-        named == wanted,
-        "the entries are {named}, expected {wanted}"
+        found_ids == expected_ids,
+        "the entries are {found_ids}, expected {expected_ids}"
     );
-    let differs = found
+
+    let first_difference = found
         .iter()
         .zip(expected)
         .find(|(found, expected)| found != expected);
-    if let Some((found, expected)) = differs {
+    if let Some((found, expected)) = first_difference {
         return Err(Failure::new(format!(
             "entry {} came back changed: {}, expected {}",
             expected.index,
@@ -534,7 +579,7 @@ pub(super) fn show(entries: &[Entry]) -> String {
     let name = |entry: &Entry| format!("{}@{}", entry.index, entry.term);
     match entries {
         [] => "none".to_string(),
-        [first, .., last] if entries.len() > 24 => {
+        [first, .., last] if entries.len() > SHOWN_ENTRIES_MAX => {
             format!("{} entries {}..={}", entries.len(), name(first), name(last))
         }
         _ => entries.iter().map(name).collect::<Vec<_>>().join(" "),
@@ -576,6 +621,7 @@ fn show_metadata(metadata: &SnapshotMetadata) -> String {
     format!("{}@{} with {conf_state}", metadata.index, metadata.term)
 }
 
+/// Returns the side of the log that a read has exceeded, or `None` for any other error.
 pub(super) fn beyond_of(error: &raft::Error) -> Option<Beyond> {
     match error {
         raft::Error::Store(StorageError::Compacted) => Some(Beyond::Compacted),
@@ -584,10 +630,12 @@ pub(super) fn beyond_of(error: &raft::Error) -> Option<Beyond> {
     }
 }
 
-pub(super) fn must(what: &str, outcome: Step) -> Checked {
-    outcome.map_err(|error| said(what, &error))
+/// Fails the check if the operation `what` has failed.
+pub(super) fn expect_ok(what: &str, outcome: Step) -> Checked {
+    outcome.map_err(|error| failure_of(what, &error))
 }
 
-pub(super) fn said(what: &str, error: &dyn std::fmt::Display) -> Failure {
+/// Returns the failure of a check in which the operation `what` has returned `error`.
+pub(super) fn failure_of(what: &str, error: &dyn std::fmt::Display) -> Failure {
     Failure::new(format!("{what} returned an error: {error}"))
 }

@@ -84,12 +84,12 @@ pub fn checks<S: StoreUnderTest>() -> Vec<Check> {
     crate::__conformance_catalogue!(@list S)
 }
 
-/// One row per check: name, number of the rule, and the consequence of a breach.
+/// Lists each check with the number of its rule and the consequence of a breach.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __conformance_catalogue {
-    ($($for_whom:tt)+) => {
-        $crate::__conformance_rows! { $($for_whom)+;
+    ($($mode:tt)+) => {
+        $crate::__conformance_rows! { $($mode)+;
             rule_01_fresh_store_is_an_empty_log, 1,
                 "raft-rs starts its log at first_index, and unwraps the result.";
             rule_01_bounds_answer_after_every_operation, 1,
@@ -161,8 +161,8 @@ macro_rules! __conformance_catalogue {
             rule_05_append_continues_after_full_compaction, 5,
                 "the log continues at last + 1 even if it is empty.";
             rule_09_install_removes_the_entries_above_its_index, 9,
-                "remaining entries move last_index past the snapshot, and raft-rs panics in a later \
-                 election.";
+                "remaining entries move last_index past the snapshot, and raft-rs panics in a \
+                 later election.";
             rule_09_no_old_entry_returns_after_an_install, 9,
                 "an old entry directly behind new ones is read as their successor.";
             rule_09_install_beyond_the_log, 9,

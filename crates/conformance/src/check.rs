@@ -8,7 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// A rule that raft-rs 0.7 imposes on its storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// Its number.
+    /// The number of the rule, which the names of its checks contain.
     pub number: u32,
     /// The rule in one sentence.
     pub title: &'static str,

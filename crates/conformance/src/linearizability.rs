@@ -79,7 +79,7 @@ pub enum Verdict<A = Action> {
 /// The first key that breaks linearizability, with its history in order of invocation.
 pub fn check<A: Transition>(history: &[Operation<A>]) -> Result<(), (u64, Vec<Operation<A>>)> {
     match check_within(history, usize::MAX) {
-        Verdict::Violated(key, own) => Err((key, own)),
+        Verdict::Violated(key, operations) => Err((key, operations)),
         Verdict::Linearizable | Verdict::Undecided(_) => Ok(()),
     }
 }
@@ -93,14 +93,15 @@ pub fn check_within<A: Transition>(
     let mut keys: Vec<u64> = history.iter().map(|operation| operation.key).collect();
     keys.sort_unstable();
     keys.dedup();
+
     let mut undecided = None;
     for key in keys {
-        let own = history.iter().filter(|operation| operation.key == key);
-        let mut own: Vec<Operation<A>> = own.cloned().collect();
-        own.sort_by_key(|operation| operation.invoked);
-        match is_linearizable(&own, configurations_max) {
+        let operations = history.iter().filter(|operation| operation.key == key);
+        let mut operations: Vec<Operation<A>> = operations.cloned().collect();
+        operations.sort_by_key(|operation| operation.invoked);
+        match is_linearizable(&operations, configurations_max) {
             Some(true) => {}
-            Some(false) => return Verdict::Violated(key, own),
+            Some(false) => return Verdict::Violated(key, operations),
             None => undecided = undecided.or(Some(key)),
         }
     }
@@ -110,28 +111,31 @@ pub fn check_within<A: Transition>(
 /// The completed operations as bits, and the resulting state.
 type Configuration<S> = (Vec<u64>, S);
 
-/// Returns `None` if the search exceeds the limit.
+/// Returns whether the operations on one key are linearizable, or `None` if the search exceeds the
+/// limit.
 fn is_linearizable<A: Transition>(
     operations: &[Operation<A>],
     configurations_max: usize,
 ) -> Option<bool> {
-    let must = operations
+    let answered_count = operations
         .iter()
         .filter(|operation| operation.returned.is_some())
         .count();
     let words = operations.len().div_ceil(64);
     let mut seen: HashSet<Configuration<A::State>> = HashSet::new();
     let mut pending = vec![((vec![0; words], A::State::default()), 0)];
+
     while let Some(((done, state), finished)) = pending.pop() {
-        if finished == must {
+        if finished == answered_count {
             return Some(true);
         }
         if seen.len() > configurations_max {
             return None;
         }
-        for (at, returned, next_state) in candidates(operations, &done, &state) {
+
+        for (position, returned, next_state) in candidates(operations, &done, &state) {
             let mut done = done.clone();
-            set(&mut done, at);
+            set(&mut done, position);
             let next = (done, next_state);
             if seen.insert(next.clone()) {
                 pending.push((next, finished + usize::from(returned)));
@@ -141,9 +145,9 @@ fn is_linearizable<A: Transition>(
     Some(false)
 }
 
-/// Returns the operations that can come next, and for each whether it had a response. An operation
-/// qualifies if it was invoked before any remaining one returned, and its result fits the state.
-/// The search tries the last candidate first.
+/// Returns the operations that can come next: for each its position, whether it had a response, and
+/// the resulting state. An operation qualifies if it was invoked before any remaining one returned,
+/// and its result fits the state. The search tries the last candidate first.
 ///
 /// Of equal operations without a response only the earliest one counts, which may take the place of
 /// any later one. They are tried last: most of them never took effect.
@@ -152,48 +156,54 @@ fn candidates<A: Transition>(
     done: &[u64],
     state: &A::State,
 ) -> Vec<(usize, bool, A::State)> {
-    let left = || {
+    let remaining = || {
         let numbered = operations.iter().enumerate();
-        numbered.filter(|(at, _)| !is_set(done, *at))
+        numbered.filter(|(position, _)| !is_set(done, *position))
     };
-    let first_return = left().filter_map(|(_, operation)| operation.returned).min();
-    // They are in order of invocation.
-    let may = left().take_while(|(_, operation)| {
+    let first_return = remaining()
+        .filter_map(|(_, operation)| operation.returned)
+        .min();
+    // The operations are in order of invocation.
+    let eligible = remaining().take_while(|(_, operation)| {
         first_return.is_none_or(|first_return| operation.invoked <= first_return)
     });
-    let mut open: Vec<&A> = Vec::new();
-    let (mut answered, mut unanswered) = (Vec::new(), Vec::new());
-    for (at, operation) in may {
+
+    let mut unanswered_actions: Vec<&A> = Vec::new();
+    let mut answered = Vec::new();
+    let mut unanswered = Vec::new();
+    for (position, operation) in eligible {
         let returned = operation.returned.is_some();
         if !returned {
-            if open.contains(&&operation.action) {
+            if unanswered_actions.contains(&&operation.action) {
                 continue;
             }
-            open.push(&operation.action);
+            unanswered_actions.push(&operation.action);
         }
+
         let Some(next) = operation.action.apply(state) else {
             continue;
         };
         match returned {
-            true => answered.push((at, true, next)),
+            true => answered.push((position, true, next)),
             // An operation without a response that changes nothing here can be left for later.
             false if next == *state => {}
-            false => unanswered.push((at, false, next)),
+            false => unanswered.push((position, false, next)),
         }
     }
+
     answered.reverse();
     unanswered.append(&mut answered);
     unanswered
 }
 
-fn is_set(bits: &[u64], at: usize) -> bool {
-    bits.get(at / 64)
-        .is_some_and(|word| word >> (at % 64) & 1 == 1)
+fn is_set(bits: &[u64], position: usize) -> bool {
+    bits.get(position / 64)
+        .is_some_and(|word| word >> (position % 64) & 1 == 1)
 }
 
-fn set(bits: &mut [u64], at: usize) {
-    if let Some(word) = bits.get_mut(at / 64) {
-        *word |= 1 << (at % 64);
+fn set(bits: &mut [u64], position: usize) {
+    if let Some(word) = bits.get_mut(position / 64) {
+        *word |= 1 << (position % 64);
     }
 }
 
@@ -250,6 +260,7 @@ mod tests {
         assert!(check(&both).is_err());
     }
 
+    /// Twenty writes of 7 have no response. They explain twenty swaps that find a 7, but not 21.
     #[test]
     fn equal_operations_without_response_may_each_happen() {
         let open = |invoked| swap(7, None, invoked, None);

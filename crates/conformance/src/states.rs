@@ -1,6 +1,8 @@
 //! Rules 3, 12, 13 and 14: hard state, applied index and configuration.
 
-use super::case::{Case, ensure, hard_state, joint, log, run, snapshot, voters};
+use super::case::{
+    Applied, Case, SnapshotAt, ensure, hard_state, in_term, joint, log, snapshot, voters,
+};
 use super::check::{Checked, Failure};
 use super::store::{ReadyWrite, StoreUnderTest};
 
@@ -15,7 +17,7 @@ pub(super) fn rule_03_commit_keeps_term_and_vote<S: StoreUnderTest>() -> Checked
 }
 
 pub(super) fn rule_12_hard_state_survives_a_restart<S: StoreUnderTest>() -> Checked {
-    let mut case = Case::<S>::with_log(&run(1..=5, 1))?;
+    let mut case = Case::<S>::with_log(&in_term(1..=5, 1))?;
     for state in [
         hard_state(1, 0, 0),
         hard_state(1, 3, 0),
@@ -26,16 +28,16 @@ pub(super) fn rule_12_hard_state_survives_a_restart<S: StoreUnderTest>() -> Chec
         case.set_hard_state(&state)?;
         case.now_and_reopened(|case| case.expect_hard_state(&state))?;
     }
-    case.expect_log(&run(1..=5, 1))
+    case.expect_log(&in_term(1..=5, 1))
 }
 
 pub(super) fn rule_12_entries_and_hard_state_share_one_write<S: StoreUnderTest>() -> Checked {
     let mut case = Case::<S>::new()?;
-    // The commit index of each write is that of one of its entries.
+    // The first two writes commit entries that they append themselves.
     for (entries, state) in [
-        (run(1..=4, 1), hard_state(1, 2, 3)),
-        (run(4..=6, 2), hard_state(2, 0, 6)),
-        (run(7..=7, 2), hard_state(2, 1, 6)),
+        (in_term(1..=4, 1), hard_state(1, 2, 3)),
+        (in_term(4..=6, 2), hard_state(2, 0, 6)),
+        (in_term(7..=7, 2), hard_state(2, 1, 6)),
     ] {
         let write = ReadyWrite {
             entries,
@@ -50,43 +52,47 @@ pub(super) fn rule_12_entries_and_hard_state_share_one_write<S: StoreUnderTest>(
 
 pub(super) fn rule_12_commit_beyond_last_is_refused<S: StoreUnderTest>() -> Checked {
     let mut case = Case::<S>::new()?;
-    case.refuses("a hard state with commit 1 on an empty log", |store| {
+    case.expect_refusal("a hard state with commit 1 on an empty log", |store| {
         store.set_hard_state(&hard_state(1, 1, 1))
     })?;
-    case.append(&run(1..=5, 1))?;
+
+    case.append(&in_term(1..=5, 1))?;
     for commit in [6, 100, u64::MAX] {
-        case.refuses(
+        case.expect_refusal(
             &format!("a hard state with commit {commit} and last index 5"),
             |store| store.set_hard_state(&hard_state(2, 1, commit)),
         )?;
     }
+
     case.set_hard_state(&hard_state(1, 1, 5))?;
     case.now_and_reopened(|case| case.expect_hard_state(&hard_state(1, 1, 5)))
 }
 
 pub(super) fn rule_12_a_refused_ready_leaves_nothing_behind<S: StoreUnderTest>() -> Checked {
-    let mut case = Case::<S>::with_log(&run(1..=5, 1))?;
+    let mut case = Case::<S>::with_log(&in_term(1..=5, 1))?;
     let refused = ReadyWrite {
-        entries: run(4..=7, 2),
+        entries: in_term(4..=7, 2),
         hard_state: Some(hard_state(2, 1, 8)),
         ..ReadyWrite::default()
     };
-    case.refuses("a Ready with last index 7 and commit 8", |store| {
+    case.expect_refusal("a Ready with last index 7 and commit 8", |store| {
         store.write(&refused)
     })?;
+
     let refused = ReadyWrite {
-        entries: run(7..=8, 2),
+        entries: in_term(7..=8, 2),
         hard_state: Some(hard_state(2, 1, 5)),
         ..ReadyWrite::default()
     };
-    case.refuses("a Ready with a gap and a good hard state", |store| {
+    case.expect_refusal("a Ready with a gap and a good hard state", |store| {
         store.write(&refused)
     })
 }
 
 pub(super) fn rule_12_commit_stays_within_the_log<S: StoreUnderTest>() -> Checked {
-    let within = |case: &Case<S>| {
-        let (first, last) = (case.first_index()?, case.last_index()?);
+    let commit_is_within_log = |case: &Case<S>| {
+        let first = case.first_index()?;
+        let last = case.last_index()?;
         let commit = case.hard_state()?.commit;
         ensure!(
             first - 1 <= commit && commit <= last,
@@ -95,19 +101,21 @@ pub(super) fn rule_12_commit_stays_within_the_log<S: StoreUnderTest>() -> Checke
         );
         Ok(())
     };
-    let mut case = Case::<S>::settled(&run(1..=10, 1), 6, 6)?;
-    case.now_and_reopened(within)?;
+
+    let mut case = Case::<S>::with_snapshot(&in_term(1..=10, 1), Applied(6), SnapshotAt(6))?;
+    case.now_and_reopened(commit_is_within_log)?;
     case.compact(7)?;
-    case.now_and_reopened(within)?;
-    case.append(&run(7..=7, 2))?;
-    case.now_and_reopened(within)?;
+    case.now_and_reopened(commit_is_within_log)?;
+    case.append(&in_term(7..=7, 2))?;
+    case.now_and_reopened(commit_is_within_log)?;
     case.install(&snapshot(30, 2, &voters(&[1, 2, 3]), b"state"))?;
-    case.now_and_reopened(within)
+    case.now_and_reopened(commit_is_within_log)
 }
 
 pub(super) fn rule_13_applied_is_offered_after_a_restart<S: StoreUnderTest>() -> Checked {
-    let mut case = Case::<S>::with_log(&run(1..=10, 1))?;
+    let mut case = Case::<S>::with_log(&in_term(1..=10, 1))?;
     case.set_hard_state(&hard_state(1, 1, 9))?;
+
     for applied in [1, 5, 9] {
         case.set_applied(applied)?;
         case.now_and_reopened(|case| {
@@ -119,19 +127,21 @@ pub(super) fn rule_13_applied_is_offered_after_a_restart<S: StoreUnderTest>() ->
 }
 
 pub(super) fn rule_13_applied_raises_commit<S: StoreUnderTest>() -> Checked {
-    let mut case = Case::<S>::with_log(&run(1..=10, 2))?;
+    let mut case = Case::<S>::with_log(&in_term(1..=10, 2))?;
     case.set_hard_state(&hard_state(3, 1, 4))?;
     case.set_applied(7)?;
     case.now_and_reopened(|case| case.expect_hard_state(&hard_state(3, 1, 7)))?;
+
     case.set_conf_state(&voters(&[1, 2, 3]), 9)?;
     case.now_and_reopened(|case| case.expect_hard_state(&hard_state(3, 1, 9)))
 }
 
 pub(super) fn rule_13_a_lagging_hard_state_does_not_undo_applied<S: StoreUnderTest>() -> Checked {
-    let mut case = Case::<S>::with_log(&run(1..=10, 2))?;
+    let mut case = Case::<S>::with_log(&in_term(1..=10, 2))?;
     case.set_hard_state(&hard_state(2, 1, 4))?;
     case.set_applied(7)?;
-    // The hard state of a Ready before the commit index increased.
+
+    // This hard state comes from a Ready that raft created before the commit index increased.
     case.set_hard_state(&hard_state(3, 0, 4))?;
     case.now_and_reopened(|case| {
         let found = case.hard_state()?;
@@ -146,24 +156,25 @@ pub(super) fn rule_13_a_lagging_hard_state_does_not_undo_applied<S: StoreUnderTe
 }
 
 pub(super) fn rule_13_applied_beyond_last_is_refused<S: StoreUnderTest>() -> Checked {
-    let mut case = Case::<S>::with_log(&run(1..=5, 1))?;
+    let mut case = Case::<S>::with_log(&in_term(1..=5, 1))?;
     case.set_hard_state(&hard_state(1, 1, 3))?;
-    case.refuses("applied 6 with last index 5", |store| store.set_applied(6))?;
-    case.refuses("a conf state at applied 6 with last index 5", |store| {
+    case.expect_refusal("applied 6 with last index 5", |store| store.set_applied(6))?;
+    case.expect_refusal("a conf state at applied 6 with last index 5", |store| {
         store.set_conf_state(&voters(&[1]), 6)
     })
 }
 
 pub(super) fn rule_13_applied_stays_within_the_log<S: StoreUnderTest>() -> Checked {
-    let mut case = Case::<S>::settled(&run(1..=10, 1), 8, 8)?;
+    let mut case = Case::<S>::with_snapshot(&in_term(1..=10, 1), Applied(8), SnapshotAt(8))?;
     case.compact(9)?;
     case.now_and_reopened(|case| case.expect_applied(8))?;
+
     case.install(&snapshot(50, 1, &voters(&[1, 2, 3]), b"state"))?;
     case.now_and_reopened(|case| case.expect_applied(50))
 }
 
 pub(super) fn rule_14_conf_state_and_applied_are_stored_together<S: StoreUnderTest>() -> Checked {
-    let mut case = Case::<S>::with_log(&run(1..=10, 1))?;
+    let mut case = Case::<S>::with_log(&in_term(1..=10, 1))?;
     case.set_hard_state(&hard_state(1, 1, 10))?;
     for (ids, applied) in [(&[1_u64][..], 3), (&[1, 2], 4), (&[1, 2, 3], 10)] {
         case.set_conf_state(&voters(ids), applied)?;
@@ -176,11 +187,11 @@ pub(super) fn rule_14_conf_state_and_applied_are_stored_together<S: StoreUnderTe
 }
 
 pub(super) fn rule_14_later_applies_keep_the_conf_state<S: StoreUnderTest>() -> Checked {
-    let mut case = Case::<S>::with_log(&run(1..=10, 1))?;
+    let mut case = Case::<S>::with_log(&in_term(1..=10, 1))?;
     case.set_hard_state(&hard_state(1, 1, 10))?;
     case.set_conf_state(&joint(), 3)?;
     case.set_applied(8)?;
-    case.append(&run(11..=12, 1))?;
+    case.append(&in_term(11..=12, 1))?;
     case.now_and_reopened(|case| {
         case.expect_conf_state(&joint())?;
         case.expect_applied(8)
@@ -188,10 +199,11 @@ pub(super) fn rule_14_later_applies_keep_the_conf_state<S: StoreUnderTest>() -> 
 }
 
 pub(super) fn rule_14_a_joint_conf_state_round_trips<S: StoreUnderTest>() -> Checked {
-    let mut case = Case::<S>::with_log(&run(1..=5, 1))?;
+    let mut case = Case::<S>::with_log(&in_term(1..=5, 1))?;
     case.set_hard_state(&hard_state(1, 1, 5))?;
     case.set_conf_state(&joint(), 4)?;
     case.now_and_reopened(|case| case.expect_conf_state(&joint()))?;
+
     // No list of the joint configuration may remain.
     case.set_conf_state(&voters(&[1, 2, 4]), 5)?;
     case.now_and_reopened(|case| case.expect_conf_state(&voters(&[1, 2, 4])))

@@ -31,6 +31,7 @@ pub fn verify_deviating<S: StoreUnderTest>(name: &str, deviations: &[Deviation])
     expect_outcome(&checks::<S>(), name, deviations);
 }
 
+/// Runs the check `name`, and panics unless it passes or fails as `deviations` predict.
 pub(crate) fn expect_outcome(checks: &[Check], name: &str, deviations: &[Deviation]) {
     let Some(check) = checks.iter().find(|check| check.name == name) else {
         panic!("there is no conformance check called {name}");

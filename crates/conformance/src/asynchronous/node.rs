@@ -7,12 +7,33 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Config, RawNode};
 
 use super::store::AsyncStoreUnderTest;
-use crate::case::{Case, ensure, must, said};
+use crate::case::{Case, ensure, expect_ok, failure_of};
 use crate::check::{Checked, Failure};
 use crate::store::Step;
 
-/// The id of the node; the others are 2 and 3.
-pub(super) const SELF: u64 = 1;
+/// The id of the node under test. Its peers are 2 and 3.
+const OWN_ID: u64 = 1;
+
+/// The sender of a message, with its current term.
+#[derive(Clone, Copy)]
+pub(super) struct Peer {
+    pub id: u64,
+    pub term: u64,
+}
+
+/// The index and the term of an entry.
+#[derive(Clone, Copy)]
+pub(super) struct EntryId {
+    index: u64,
+    term: u64,
+}
+
+pub(super) fn entry_id(index: u64, term: u64) -> EntryId {
+    EntryId { index, term }
+}
+
+/// The commit index in a leader's message.
+pub(super) struct Commit(pub u64);
 
 /// A submitted Ready.
 pub(super) struct Submitted {
@@ -32,7 +53,7 @@ pub(super) struct Report {
 
 pub(super) struct Node<S: AsyncStoreUnderTest> {
     pub raft: RawNode<S::Storage>,
-    told: Sender<Report>,
+    reporter: Sender<Report>,
     reports: Receiver<Report>,
 }
 
@@ -40,7 +61,7 @@ impl<S: AsyncStoreUnderTest> Node<S> {
     /// Starts a node from the state of the store.
     pub(super) fn start(case: &Case<S>) -> Checked<Self> {
         let config = Config {
-            id: SELF,
+            id: OWN_ID,
             election_tick: 10,
             heartbeat_tick: 1,
             applied: case.applied()?,
@@ -50,45 +71,49 @@ impl<S: AsyncStoreUnderTest> Node<S> {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raft = RawNode::new(&config, case.storage().clone(), &logger)
-            .map_err(|error| said("RawNode::new", &error))?;
-        let (told, reports) = mpsc::channel();
+            .map_err(|error| failure_of("RawNode::new", &error))?;
+
+        let (reporter, reports) = mpsc::channel();
         Ok(Node {
             raft,
-            told,
+            reporter,
             reports,
         })
     }
 
     pub(super) fn step(&mut self, message: Message) -> Checked {
         let what = format!("step of {:?}", message.get_msg_type());
-        self.raft.step(message).map_err(|error| said(&what, &error))
+        self.raft
+            .step(message)
+            .map_err(|error| failure_of(&what, &error))
     }
 
-    /// Submits the next Ready; the store may refuse it.
+    /// Submits the next Ready. The inner error is the text with which the store has refused it.
     pub(super) fn try_submit(&mut self, case: &mut Case<S>) -> Checked<Result<Submitted, String>> {
         ensure!(
             self.raft.has_ready(),
             "the check expects a Ready where raft has none; it is mistaken"
         );
+
         let mut ready = self.raft.ready();
-        let (number, must_sync) = (ready.number(), ready.must_sync());
+        let number = ready.number();
+        let must_sync = ready.must_sync();
         let messages = ready.take_messages();
-        let persisted = ready.take_persisted_messages();
-        let told = self.told.clone();
-        let submitted = case.store.submit_ready(
-            &mut ready,
-            Box::new(move |outcome| {
-                // The send fails if the check has already ended.
-                let _ = told.send(Report {
-                    number,
-                    outcome,
-                    messages: persisted,
-                });
-            }),
-        );
-        if let Err(refusal) = submitted {
+        let persisted_messages = ready.take_persisted_messages();
+
+        let reporter = self.reporter.clone();
+        let on_durable = Box::new(move |outcome| {
+            // The send fails if the check has already ended.
+            let _ = reporter.send(Report {
+                number,
+                outcome,
+                messages: persisted_messages,
+            });
+        });
+        if let Err(refusal) = case.store.submit_ready(&mut ready, on_durable) {
             return Ok(Err(refusal.to_string()));
         }
+
         self.raft.advance_append_async(ready);
         Ok(Ok(Submitted {
             number,
@@ -100,17 +125,17 @@ impl<S: AsyncStoreUnderTest> Node<S> {
     /// Submits the next Ready, which the store must accept.
     pub(super) fn submit(&mut self, case: &mut Case<S>) -> Checked<Submitted> {
         let submitted = self.try_submit(case)?;
-        submitted.map_err(|refusal| said("submit_ready", &refusal))
+        submitted.map_err(|refusal| failure_of("submit_ready", &refusal))
     }
 
     /// Steps a message, and submits the resulting Ready.
-    pub(super) fn take(&mut self, case: &mut Case<S>, message: Message) -> Checked<Submitted> {
+    pub(super) fn receive(&mut self, case: &mut Case<S>, message: Message) -> Checked<Submitted> {
         self.step(message)?;
         self.submit(case)
     }
 
     /// Waits for the next report.
-    pub(super) fn report(&self) -> Checked<Report> {
+    pub(super) fn wait_for_report(&self) -> Checked<Report> {
         self.reports
             .recv_timeout(S::callback_timeout())
             .map_err(|error| {
@@ -122,30 +147,30 @@ impl<S: AsyncStoreUnderTest> Node<S> {
     }
 
     /// Waits for the acknowledgement of this Ready, and returns its messages.
-    pub(super) fn persisted(&mut self, number: u64) -> Checked<Vec<Message>> {
-        let report = self.report()?;
+    pub(super) fn wait_until_persisted(&mut self, number: u64) -> Checked<Vec<Message>> {
+        let report = self.wait_for_report()?;
         ensure!(
             report.number == number,
             "Ready {} was acknowledged, expected Ready {number}",
             report.number
         );
-        must(&format!("persisting Ready {number}"), report.outcome)?;
+        expect_ok(&format!("persisting Ready {number}"), report.outcome)?;
         self.raft.on_persist_ready(number);
         Ok(report.messages)
     }
 
-    /// Submits, awaits and applies Readies until raft has none, and returns all messages. No other
-    /// Ready is in progress.
-    pub(super) fn settle(&mut self, case: &mut Case<S>) -> Checked<Vec<Message>> {
-        let mut left = Vec::new();
+    /// Submits, awaits and applies Readies until raft has none, and returns all their messages. No
+    /// other Ready may be in progress.
+    pub(super) fn drain_readies(&mut self, case: &mut Case<S>) -> Checked<Vec<Message>> {
+        let mut sent = Vec::new();
         while self.raft.has_ready() {
             let submitted = self.submit(case)?;
-            left.extend(submitted.messages);
-            left.extend(self.persisted(submitted.number)?);
+            sent.extend(submitted.messages);
+            sent.extend(self.wait_until_persisted(submitted.number)?);
             // A snapshot counts as applied only once it is persisted.
             self.raft.advance_apply();
         }
-        Ok(left)
+        Ok(sent)
     }
 
     /// Expects no acknowledgement since the last report.
@@ -160,76 +185,80 @@ impl<S: AsyncStoreUnderTest> Node<S> {
     }
 }
 
-fn message(kind: MessageType, from: u64, term: u64) -> Message {
+fn message(kind: MessageType, from: Peer) -> Message {
     let mut message = Message::default();
     message.set_msg_type(kind);
-    message.from = from;
-    message.to = SELF;
-    message.term = term;
+    message.from = from.id;
+    message.to = OWN_ID;
+    message.term = from.term;
     message
 }
 
-/// Returns a leader's append of `entries` behind `previous`, an index and its term.
+/// Returns a leader's append of `entries`, which follow the entry `previous`.
 pub(super) fn append(
-    (from, term): (u64, u64),
-    previous: (u64, u64),
+    from: Peer,
+    previous: EntryId,
     entries: &[Entry],
-    commit: u64,
+    Commit(commit): Commit,
 ) -> Message {
-    let mut message = message(MessageType::MsgAppend, from, term);
-    (message.index, message.log_term) = previous;
+    let mut message = message(MessageType::MsgAppend, from);
+    message.index = previous.index;
+    message.log_term = previous.term;
     message.set_entries(entries.to_vec().into());
     message.commit = commit;
     message
 }
 
 /// Returns a leader's heartbeat.
-pub(super) fn heartbeat((from, term): (u64, u64), commit: u64) -> Message {
-    let mut message = message(MessageType::MsgHeartbeat, from, term);
+pub(super) fn heartbeat(from: Peer, Commit(commit): Commit) -> Message {
+    let mut message = message(MessageType::MsgHeartbeat, from);
     message.commit = commit;
     message
 }
 
 /// Returns a leader's snapshot.
-pub(super) fn install((from, term): (u64, u64), snapshot: raft::eraftpb::Snapshot) -> Message {
-    let mut message = message(MessageType::MsgSnapshot, from, term);
+pub(super) fn install(from: Peer, snapshot: raft::eraftpb::Snapshot) -> Message {
+    let mut message = message(MessageType::MsgSnapshot, from);
     message.set_snapshot(snapshot);
     message
 }
 
-/// Returns the request of a candidate whose log ends at `last`, an index and its term.
-pub(super) fn request_vote((from, term): (u64, u64), last: (u64, u64)) -> Message {
-    let mut message = message(MessageType::MsgRequestVote, from, term);
-    (message.index, message.log_term) = last;
+/// Returns the request of a candidate whose log ends at `last`.
+pub(super) fn request_vote(from: Peer, last: EntryId) -> Message {
+    let mut message = message(MessageType::MsgRequestVote, from);
+    message.index = last.index;
+    message.log_term = last.term;
     message
 }
 
 /// Returns a granted vote.
-pub(super) fn grant((from, term): (u64, u64)) -> Message {
-    message(MessageType::MsgRequestVoteResponse, from, term)
+pub(super) fn grant_vote(from: Peer) -> Message {
+    message(MessageType::MsgRequestVoteResponse, from)
 }
 
-/// Returns the rejection of an append behind `rejected`, by a follower whose log ends at `last`.
-pub(super) fn reject((from, term): (u64, u64), rejected: u64, last: (u64, u64)) -> Message {
-    let mut message = message(MessageType::MsgAppendResponse, from, term);
+/// Returns the rejection of the append that follows the index `rejected`, by a follower whose log
+/// ends at `last`.
+pub(super) fn reject_append(from: Peer, rejected: u64, last: EntryId) -> Message {
+    let mut message = message(MessageType::MsgAppendResponse, from);
     message.index = rejected;
     message.reject = true;
-    (message.reject_hint, message.log_term) = last;
+    message.reject_hint = last.index;
+    message.log_term = last.term;
     message
 }
 
 /// Returns the appends with entries to one node.
-pub(super) fn appended<'a>(messages: &'a [Message], to: u64) -> Vec<&'a Message> {
-    let append = |message: &&'a Message| {
+pub(super) fn appends_to<'a>(messages: &'a [Message], to: u64) -> Vec<&'a Message> {
+    let is_append = |message: &&'a Message| {
         message.to == to
             && message.get_msg_type() == MessageType::MsgAppend
             && !message.get_entries().is_empty()
     };
-    messages.iter().filter(append).collect()
+    messages.iter().filter(is_append).collect()
 }
 
 /// Returns the indexes that the positive responses of one type confirm.
-pub(super) fn answers(messages: &[Message], kind: MessageType) -> Vec<u64> {
+pub(super) fn confirmed_indexes(messages: &[Message], kind: MessageType) -> Vec<u64> {
     let of_kind = |message: &&Message| message.get_msg_type() == kind && !message.reject;
     messages
         .iter()

@@ -7,10 +7,10 @@ use raft::{GetEntriesContext, Ready};
 
 use crate::store::{Step, StepError, StoreUnderTest};
 
-/// Called once with the result of a submitted Ready.
+/// A callback that the store calls once, with the result of a submitted Ready.
 pub type OnDurable = Box<dyn FnOnce(Step) + Send>;
 
-/// Called with the context of a postponed read when its entries are available.
+/// A callback that receives the context of a postponed read, once its entries are available.
 pub type OnFetched = Arc<dyn Fn(GetEntriesContext) + Send + Sync>;
 
 /// The asynchronous half of a raft-rs storage.

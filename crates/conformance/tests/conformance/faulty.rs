@@ -29,8 +29,9 @@ fn has(fault: Fault) -> bool {
 /// The state on disk.
 #[derive(Clone, Debug, Default)]
 pub struct Data {
-    /// By index. A sound store does not read outside of its bounds.
+    /// The entries by index. A sound store does not read those outside of its bounds.
     keys: BTreeMap<u64, Entry>,
+    /// The index and the term of the entry before the first one.
     truncated: (u64, u64),
     last: u64,
     hard_state: HardState,
@@ -71,6 +72,7 @@ impl Data {
             }
             return Ok(());
         };
+
         let empty_after_compaction = self.first() > 1 && self.last < self.first();
         let anywhere = has(Fault::AppendsAnywhere)
             || (empty_after_compaction && has(Fault::AppendAfterFullCompactionStartsAnywhere));
@@ -84,6 +86,7 @@ impl Data {
         if !has(Fault::AppendsGapsInside) && !indexes.eq((first..).take(entries.len())) {
             return Err("a gap inside".into());
         }
+
         let old_last = self.last;
         let last_term = self.keys.get(&old_last).map_or(0, |entry| entry.term);
         if has(Fault::OlderTermsAreRefused) && entries.iter().any(|entry| entry.term < last_term) {
@@ -94,6 +97,7 @@ impl Data {
         {
             return Ok(());
         }
+
         for entry in entries {
             if has(Fault::OverlapNeverGrows) && first <= old_last && entry.index > old_last {
                 break;
@@ -104,6 +108,7 @@ impl Data {
                 break;
             }
         }
+
         if has(Fault::TermsOfTheOldTailStay) {
             for (index, entry) in self.keys.range(first..) {
                 self.stale_terms.entry(*index).or_insert(entry.term);
@@ -174,7 +179,8 @@ impl Data {
 
     pub fn install(&mut self, snapshot: &Snapshot) -> Step {
         let metadata = snapshot.get_metadata();
-        let (index, term) = (metadata.index, metadata.term);
+        let index = metadata.index;
+        let term = metadata.term;
         let commit = self.hard_state.commit;
         let old = if has(Fault::InstallTakesWhatIsCommitted) {
             index < self.truncated.0
@@ -186,6 +192,7 @@ impl Data {
         if (old && !has(Fault::InstallTakesAnything)) || unwanted {
             return Err(format!("a snapshot at {index} with commit {commit}").into());
         }
+
         self.truncated = (
             index,
             if has(Fault::InstallForgetsTheTerm) {
@@ -202,6 +209,7 @@ impl Data {
                 self.keys.clear();
             }
         }
+
         if !has(Fault::InstallKeepsCommit) {
             self.hard_state.commit = index;
         }
@@ -213,12 +221,14 @@ impl Data {
         if has(Fault::InstallForgetsVote) {
             self.hard_state.vote = 0;
         }
+
         if !has(Fault::InstallKeepsApplied) {
             self.applied = index;
         }
         if !has(Fault::InstallKeepsConfState) {
             self.conf_state = metadata.get_conf_state().clone();
         }
+
         let mut snapshot = snapshot.clone();
         if has(Fault::InstalledDataAreDropped) {
             snapshot.data = Vec::new().into();
@@ -233,8 +243,12 @@ impl Data {
         {
             self.set_hard_state(hard_state)?;
         }
+
         let snapshot = write.snapshot.as_ref();
-        if let (Some(snapshot), false) = (snapshot, has(Fault::EntriesComeBeforeTheirSnapshot)) {
+        let entries_come_first = has(Fault::EntriesComeBeforeTheirSnapshot);
+        if let Some(snapshot) = snapshot
+            && !entries_come_first
+        {
             self.install(snapshot)?;
         }
         let old_last = self.last;
@@ -242,9 +256,12 @@ impl Data {
         if has(Fault::ReadiesDoNotTruncate) {
             self.last = self.last.max(old_last);
         }
-        if let (Some(snapshot), true) = (snapshot, has(Fault::EntriesComeBeforeTheirSnapshot)) {
+        if let Some(snapshot) = snapshot
+            && entries_come_first
+        {
             self.install(snapshot)?;
         }
+
         if let Some(hard_state) = &write.hard_state {
             let commit = self.hard_state.commit;
             self.set_hard_state(hard_state)?;
@@ -264,12 +281,14 @@ impl Data {
         } else if old || compacted || beyond {
             return Err(format!("a snapshot at {index}").into());
         }
+
         let ahead = index > self.applied && index <= self.last;
         if ahead && has(Fault::SnapshotsAheadKeepTheConfState) {
             self.set_applied(index)?;
         } else if ahead && !has(Fault::SnapshotsLeaveAppliedBehind) {
             self.set_conf_state(conf_state, index)?;
         }
+
         let mut snapshot = Snapshot::default();
         let cut = if has(Fault::SnapshotDataAreCut) {
             65_536
@@ -293,6 +312,7 @@ impl Data {
             }
             return Ok(());
         }
+
         let mut truncated = to - 1;
         let mut furthest = self.applied.min(self.snapshot_index());
         if has(Fault::CompactsPastTheSnapshot) {
@@ -304,6 +324,7 @@ impl Data {
         if truncated > furthest && !has(Fault::CompactsAnything) {
             return Err(format!("compact({to})").into());
         }
+
         if has(Fault::CompactsOneTooFew) {
             truncated -= 1;
         }
@@ -320,11 +341,13 @@ impl Data {
             },
         );
         if truncated == self.last && has(Fault::FullCompactionFallsBack) {
-            (self.truncated, self.last) = ((0, 0), 0);
+            self.truncated = (0, 0);
+            self.last = 0;
         }
         if !has(Fault::ReadsBelowFirst) {
             self.keys.retain(|index, _| *index > truncated);
         }
+
         if has(Fault::CompactionTouchesTheStates) {
             self.hard_state.vote = 0;
         }
@@ -359,6 +382,7 @@ impl Data {
     }
 }
 
+/// Returns an entry as the store keeps it, which loses a field under some faults.
 fn store(entry: &Entry) -> Entry {
     let mut entry = entry.clone();
     if has(Fault::TypeIsLost) {
@@ -373,12 +397,14 @@ fn store(entry: &Entry) -> Entry {
     entry
 }
 
+/// Applies the size limit of a read.
 fn cut(entries: &mut Vec<Entry>, max_size: Option<u64>) {
     let max_size = match max_size {
         Some(u64::MAX) | None if has(Fault::NoLimitIsHalfAMegabyte) => 500_000,
         Some(max_size) => max_size,
         None => return,
     };
+
     let mut sum = 0_u64;
     let fits = entries.iter().take_while(|entry| {
         sum += if has(Fault::LimitCountsPayloads) {
@@ -392,6 +418,7 @@ fn cut(entries: &mut Vec<Entry>, max_size: Option<u64>) {
             sum <= max_size
         }
     });
+
     let least = if has(Fault::LimitAppliesToTheFirst) {
         0
     } else {
@@ -432,6 +459,7 @@ impl raft::Storage for Data {
         if has(Fault::EveryoneMustWait) {
             return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
         }
+
         let high = if has(Fault::RangesAreClosed) {
             high + 1
         } else {
@@ -442,6 +470,7 @@ impl raft::Storage for Data {
             .iter()
             .filter(|(index, _)| (low..high).contains(index));
         let mut entries: Vec<Entry> = within.map(|(_, entry)| entry.clone()).collect();
+
         if has(Fault::KeysSortAsText) {
             entries.sort_by_key(|entry| entry.index.to_string());
         }
@@ -463,6 +492,7 @@ impl raft::Storage for Data {
                 StorageError::Unavailable
             }))
         };
+
         if index < self.truncated.0 {
             if has(Fault::TermBelowIsTheOldestKnown) {
                 return Ok(self.truncated.1);
@@ -478,6 +508,7 @@ impl raft::Storage for Data {
         if index > self.last {
             return missing(has(Fault::TermAboveIsCompacted));
         }
+
         if let Some(stale) = self.stale_terms.get(&index) {
             return Ok(*stale);
         }
@@ -524,6 +555,7 @@ impl raft::Storage for Data {
                 ));
             }
         };
+
         let metadata = snapshot.mut_metadata();
         if has(Fault::SnapshotIsLabelledWithCommit) {
             metadata.index = self.hard_state.commit;
@@ -534,6 +566,7 @@ impl raft::Storage for Data {
         if has(Fault::SnapshotIsRelabelled) {
             metadata.index = metadata.index.max(request_index);
         }
+
         if metadata.index < request_index {
             return Err(raft::Error::Store(
                 StorageError::SnapshotTemporarilyUnavailable,

@@ -28,6 +28,7 @@ pub enum Fault {
     FetchedEntriesAreForgotten,
     FetchedEntriesAreKept,
     OneReportPerPlace,
+
     // Submitting.
     SubmittedIsInvisible,
     SubmittedEntriesAreEvicted,
@@ -37,6 +38,7 @@ pub enum Fault {
     SubmittedIsPersisted,
     AppliesOnlyDurableEntries,
     AppliedIndexOvertakes,
+
     // Acknowledging.
     AcknowledgesAtOnce,
     AcknowledgesInReverse,
@@ -48,6 +50,7 @@ pub enum Fault {
     EntriesAreNotSynced,
     VotesAreNotSynced,
     CommitsAreSynced,
+
     // Failing.
     FailedWritesStay,
     FailedIsPersisted,
@@ -146,7 +149,8 @@ impl State {
             }
             return Err("the disk refuses".into());
         }
-        (self.memory, self.disk) = (draft.clone(), draft);
+        self.memory = draft.clone();
+        self.disk = draft;
         self.syncs += 1;
         Ok(())
     }
@@ -169,22 +173,27 @@ impl State {
         };
         let mut after = self.memory.clone();
         after.write(&write)?;
+
         let kept = match (&write.snapshot, write.entries.first()) {
             (Some(_), _) => 0,
             (None, Some(first)) => first.index - 1,
             (None, None) => u64::MAX,
         };
+
         let mut visible = self.memory.clone();
         if !has(Fault::SubmittedIsInvisible) {
             self.write_visibly(&mut visible, &write)?;
         }
         self.memory = visible;
-        let (entries, sync) = (kept < u64::MAX, ready.must_sync());
+
+        let entries = kept < u64::MAX;
+        let sync = ready.must_sync();
         if has(Fault::AcknowledgesAtOnce) || (has(Fault::UnsyncedOvertakes) && !sync) {
             on_durable(Ok(()));
             self.disk = after;
             return Ok(());
         }
+
         self.submitted.push_back(Submitted {
             after,
             kept,
@@ -201,7 +210,8 @@ impl State {
     fn write_visibly(&self, visible: &mut Data, write: &ReadyWrite) -> Step {
         let mut write = write.clone();
         if has(Fault::SubmittedSnapshotIsInvisible) {
-            (write.snapshot, write.hard_state) = (None, None);
+            write.snapshot = None;
+            write.hard_state = None;
         }
         if has(Fault::SubmittedHardStateIsInvisible) {
             write.hard_state = None;
@@ -247,6 +257,7 @@ impl State {
             }
             return Err("the disk refuses".into());
         }
+
         let sync = if submitted.entries {
             submitted.sync && !has(Fault::EntriesAreNotSynced)
         } else if submitted.sync {
@@ -284,6 +295,7 @@ impl State {
             }
             return read(&self.memory);
         }
+
         let under_way = self.answers.iter().any(|answer| answer.low == low);
         let entries = read(&self.memory)?;
         self.answers.push(Answer {
@@ -291,6 +303,7 @@ impl State {
             context: name,
             entries,
         });
+
         if has(Fault::FetchesAreNotReported) || (under_way && has(Fault::OneReportPerPlace)) {
             return wait();
         }
@@ -342,6 +355,7 @@ impl raft::Storage for Shared {
             !(pinned && has(Fault::SubmittedEntriesAreEvicted)),
             "neither in memory nor on disk"
         );
+
         let may_wait = context.can_async() || has(Fault::EveryoneHasToWait);
         let cold = low <= state.cold_to || has(Fault::EverythingIsFetched);
         let fetched = state.on_fetched.is_some() && may_wait && cold;
@@ -457,7 +471,7 @@ impl AsyncStoreUnderTest for FaultyAsync {
         self.0.lock().submit(ready, on_durable)
     }
 
-    /// The next Ready takes it to the disk.
+    /// Sets the applied index in memory. The next Ready takes it to the disk.
     fn submit_applied(&mut self, applied: u64) -> Option<Step> {
         let mut state = self.0.lock();
         if has(Fault::AppliesOnlyDurableEntries) {
@@ -487,7 +501,8 @@ impl AsyncStoreUnderTest for FaultyAsync {
 
     fn release(&mut self) -> Step {
         let mut state = self.0.lock();
-        (state.held, state.fetches_held) = (false, false);
+        state.held = false;
+        state.fetches_held = false;
         state.drain();
         state.report();
         Ok(())

@@ -70,6 +70,8 @@ fn every_asynchronous_check_can_fail() {
     check_faults(&checks, Fault::None, NOTICED_BY, break_rule);
 }
 
+/// Asserts that all checks pass without a fault, that `noticed_by` lists each check, and that each
+/// fault makes its listed checks fail.
 fn check_faults<F: Copy + Debug>(
     checks: &[Check],
     none: F,
@@ -87,6 +89,7 @@ fn check_faults<F: Copy + Debug>(
             check.name()
         );
     }
+
     for (fault, names) in noticed_by {
         break_rule(*fault);
         for name in *names {
