@@ -39,12 +39,14 @@ pub struct MemStorage {
 /// The content of a [`MemStorage`].
 #[derive(Debug)]
 pub struct MemStorageCore {
-    // Closed before its directory is deleted.
+    // Fields are dropped in order, so the store is closed before its directory is deleted.
     storage: RaftMachineStorage,
     _dir: TempDir,
+    /// The hard state as the test has set it. Its commit index can be ahead of the stored one.
     hard_state: HardState,
     snapshot_unavailable: bool,
     log_unavailable: bool,
+    /// The context of the last postponed read.
     context: Option<GetEntriesContext>,
 }
 
@@ -55,17 +57,18 @@ pub struct MutHardState<'a> {
     hard_state: HardState,
 }
 
-/// Ends the test if raft-rocks has refused a write.
-fn stored<T>(result: std::result::Result<T, impl Display>) -> T {
+/// Returns the value, or ends the test with the error of raft-rocks.
+fn or_panic<T>(result: std::result::Result<T, impl Display>) -> T {
     result.unwrap_or_else(|e| panic!("raft-rocks: {e}"))
 }
 
 impl Default for MemStorage {
     fn default() -> Self {
-        let dir = stored(tempfile::tempdir());
+        let dir = or_panic(tempfile::tempdir());
         let mut options = StoreOptions::default();
         options.reserve_bytes = Some(0);
-        let storage = stored(RaftMachineStorage::create(dir.path(), options));
+        let storage = or_panic(RaftMachineStorage::create(dir.path(), options));
+
         let core = MemStorageCore {
             storage,
             _dir: dir,
@@ -127,17 +130,17 @@ impl MemStorageCore {
     /// The commit index may refer to a snapshot or to entries that the test stores next. It is
     /// written as soon as the log has reached it.
     pub fn set_hardstate(&mut self, hard_state: HardState) {
-        let mut possible = hard_state.clone();
-        possible.commit = self.storage.hard_state().commit;
-        stored(self.storage.set_hard_state(&possible));
+        let mut storable = hard_state.clone();
+        storable.commit = self.storage.hard_state().commit;
+        or_panic(self.storage.set_hard_state(&storable));
         self.hard_state = hard_state;
     }
 
     /// Stores the commit index of the last hard state, as far as the log has its entries.
     fn store_commit(&mut self) {
-        let mut possible = self.hard_state.clone();
-        possible.commit = possible.commit.min(self.storage.log_range().end - 1);
-        stored(self.storage.set_hard_state(&possible));
+        let mut storable = self.hard_state.clone();
+        storable.commit = storable.commit.min(self.storage.log_range().end - 1);
+        or_panic(self.storage.set_hard_state(&storable));
     }
 
     /// Returns the hard state.
@@ -161,11 +164,13 @@ impl MemStorageCore {
     pub fn commit_to(&mut self, index: u64) -> Result<()> {
         let range = self.storage.log_range();
         assert!(range.contains(&index), "no entry {index} in {range:?}");
-        let term = stored(self.storage.term_at(index));
+
+        let term = or_panic(self.storage.term_at(index));
         let mut hard_state = self.hard_state.clone();
         hard_state.commit = index;
         if hard_state.term < term {
-            (hard_state.term, hard_state.vote) = (term, 0);
+            hard_state.term = term;
+            hard_state.vote = 0;
         }
         self.set_hardstate(hard_state);
         Ok(())
@@ -178,7 +183,7 @@ impl MemStorageCore {
     /// twice.
     pub fn set_conf_state(&mut self, conf_state: ConfState) {
         let applied = self.storage.applied_index();
-        stored(
+        or_panic(
             self.storage
                 .set_applied_and_conf_state(applied, &conf_state),
         );
@@ -210,19 +215,14 @@ impl MemStorageCore {
     /// [`StorageError::SnapshotOutOfDate`]: the snapshot is older than the log, or than its commit
     /// index.
     pub fn apply_snapshot(&mut self, snapshot: Snapshot) -> Result<()> {
-        let is_old = snapshot.get_metadata().index < self.storage.log_range().start;
-        if is_old || snapshot.get_metadata().index < self.storage.hard_state().commit {
+        let index = snapshot.get_metadata().index;
+        if index < self.storage.log_range().start || index < self.storage.hard_state().commit {
             return Err(Error::Store(StorageError::SnapshotOutOfDate));
         }
-        let end = snapshot.get_metadata().index.saturating_add(1);
-        stored(
-            self.storage
-                .batch()
-                .apply_snapshot(&snapshot)
-                .truncate(end)
-                .write(),
-        );
-        self.read_hard_state();
+
+        let batch = self.storage.batch().apply_snapshot(&snapshot);
+        or_panic(batch.truncate(index.saturating_add(1)).write());
+        self.reload_hard_state();
         Ok(())
     }
 
@@ -231,19 +231,21 @@ impl MemStorageCore {
     /// # Errors
     /// It returns no error, but panics if the entries before `index` do not exist.
     pub fn compact(&mut self, index: u64) -> Result<()> {
-        if index > self.storage.log_range().start {
-            self.store_commit();
-            let (last, conf_state) = (index - 1, self.storage.conf_state());
-            if self
-                .storage
-                .snapshot_metadata()
-                .is_none_or(|of| of.index < last)
-            {
-                stored(self.storage.create_snapshot(last, &conf_state, b""));
-            }
-            stored(self.storage.compact(index));
-            self.read_hard_state();
+        if index <= self.storage.log_range().start {
+            return Ok(());
         }
+        self.store_commit();
+
+        // Unlike `MemStorage`, raft-rocks compacts only entries that a snapshot covers.
+        let last = index - 1;
+        let conf_state = self.storage.conf_state();
+        let snapshot = self.storage.snapshot_metadata();
+        if snapshot.is_none_or(|snapshot| snapshot.index < last) {
+            or_panic(self.storage.create_snapshot(last, &conf_state, b""));
+        }
+
+        or_panic(self.storage.compact(index));
+        self.reload_hard_state();
         Ok(())
     }
 
@@ -257,7 +259,7 @@ impl MemStorageCore {
     pub fn append(&mut self, entries: &[Entry]) -> Result<()> {
         if let Some(last) = entries.last() {
             let batch = self.storage.batch().truncate(last.index.saturating_add(1));
-            stored(batch.append(entries).write());
+            or_panic(batch.append(entries).write());
         }
         self.store_commit();
         Ok(())
@@ -278,7 +280,7 @@ impl MemStorageCore {
         self.context.take()
     }
 
-    fn read_hard_state(&mut self) {
+    fn reload_hard_state(&mut self) {
         self.hard_state = self.storage.hard_state();
     }
 }
@@ -321,8 +323,9 @@ impl Storage for MemStorage {
         context: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
         let mut core = self.wl();
-        let context_of_read = GetEntriesContext::empty(false);
-        let entries = core.storage.entries(low, high, max_size, context_of_read)?;
+        let blocking = GetEntriesContext::empty(false);
+        let entries = core.storage.entries(low, high, max_size, blocking)?;
+
         if core.log_unavailable && context.can_async() {
             core.context = Some(context);
             return Err(Error::Store(StorageError::LogTemporarilyUnavailable));
@@ -349,11 +352,12 @@ impl Storage for MemStorage {
             let unavailable = StorageError::SnapshotTemporarilyUnavailable;
             return Err(Error::Store(unavailable));
         }
+
         let commit = core.hard_state.commit;
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();
         metadata.index = commit.max(request_index);
-        metadata.term = stored(core.storage.term_at(commit));
+        metadata.term = or_panic(core.storage.term_at(commit));
         metadata.set_conf_state(core.storage.conf_state());
         Ok(snapshot)
     }

@@ -7,14 +7,15 @@ use raft::{Config, GetEntriesContext, RawNode, Storage};
 fn entries(range: std::ops::Range<u64>, term: u64) -> Vec<Entry> {
     let entries = range.map(|index| {
         let mut entry = Entry::default();
-        (entry.index, entry.term) = (index, term);
+        entry.index = index;
+        entry.term = term;
         entry.data = vec![7; index as usize].into();
         entry
     });
     entries.collect()
 }
 
-/// Tests of a program, which name the type alone.
+/// Defines the tests for one storage type, which they know only as `MemStorage`.
 macro_rules! tests {
     ($name:ident, $type:ty) => {
         mod $name {
@@ -23,8 +24,8 @@ macro_rules! tests {
             type MemStorage = $type;
 
             fn all(storage: &MemStorage) -> Vec<Entry> {
-                let (first, last) = (storage.first_index(), storage.last_index());
-                let (first, end) = (first.unwrap(), last.unwrap() + 1);
+                let first = storage.first_index().unwrap();
+                let end = storage.last_index().unwrap() + 1;
                 let context = GetEntriesContext::empty(false);
                 storage.entries(first, end, None, context).unwrap()
             }
@@ -82,7 +83,9 @@ macro_rules! tests {
             fn parts_are_set_in_any_order() {
                 let storage = MemStorage::new();
                 let mut hard_state = HardState::default();
-                (hard_state.term, hard_state.vote, hard_state.commit) = (1, 1, 2);
+                hard_state.term = 1;
+                hard_state.vote = 1;
+                hard_state.commit = 2;
                 storage.wl().set_hardstate(hard_state.clone());
                 storage.wl().append(&entries(1..4, 1)).unwrap();
                 storage.initialize_with_conf_state((vec![1, 2], vec![]));
@@ -105,11 +108,14 @@ macro_rules! tests {
                 let storage = MemStorage::new();
                 storage.wl().append(&entries(1..9, 1)).unwrap();
                 let mut hard_state = HardState::default();
-                (hard_state.term, hard_state.commit) = (2, 7);
+                hard_state.term = 2;
+                hard_state.commit = 7;
                 storage.wl().set_hardstate(hard_state.clone());
                 storage.wl().append(&entries(5..8, 2)).unwrap();
                 assert_eq!(all(&storage), [entries(1..5, 1), entries(5..8, 2)].concat());
-                (hard_state.term, hard_state.commit) = (3, 12);
+
+                hard_state.term = 3;
+                hard_state.commit = 12;
                 storage.wl().set_hardstate(hard_state);
                 let mut snapshot = Snapshot::default();
                 snapshot.mut_metadata().index = 10;
@@ -120,13 +126,14 @@ macro_rules! tests {
                 assert_eq!(all(&storage), entries(11..13, 3));
             }
 
-            /// The loop of raft-rs's examples.
+            /// A single node runs the loop of raft-rs's examples.
             #[test]
             fn node_commits_on_it() {
                 let storage = MemStorage::new_with_conf_state((vec![1], vec![]));
                 let logger = slog::Logger::root(slog::Discard, slog::o!());
                 let mut node = RawNode::new(&Config::new(1), storage.clone(), &logger).unwrap();
                 node.campaign().unwrap();
+
                 let mut committed = Vec::new();
                 while node.has_ready() {
                     let mut ready = node.ready();
@@ -145,6 +152,7 @@ macro_rules! tests {
                         node.propose(vec![], vec![committed.len() as u8]).unwrap();
                     }
                 }
+
                 let data: Vec<u8> = committed
                     .iter()
                     .flat_map(|entry| entry.data.to_vec())
