@@ -52,12 +52,15 @@ pub trait Codec<T>: Debug + Send + Sync + 'static {
     fn decode(&self, bytes: &[u8]) -> io::Result<T>;
 }
 
-/// Refuses names under which this crate would read or write the entries of another codec by itself.
+/// Refuses an application's codec whose name is empty or reserved. With a reserved name, this crate
+/// would use its own codec in place of the application's.
 pub(crate) fn check_name<T>(codec: &impl Codec<T>) -> Result<()> {
-    let (name, codec): (_, &dyn Any) = (codec.name(), codec);
+    let name = codec.name();
+    let codec: &dyn Any = codec;
     if codec.is::<MessagePack>() || codec.is::<Postcard>() {
         return Ok(());
     }
+
     if name.is_empty() || name.starts_with('@') {
         let reason = format!("its name {name:?} is empty or begins with @; give it another one");
         return Err(Error::invalid("codec", reason));

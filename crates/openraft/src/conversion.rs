@@ -15,15 +15,20 @@ const CONVERTED_BYTES_MAX: u64 = 64 << 20;
 /// codec.
 pub(crate) fn warn_of_postcard(group: &RaftMachineStorage, codec: &str) {
     let log = group.log_range();
-    // A corrupt entry is reported when openraft needs it.
-    let is_old = |index| {
+    // Errors are ignored here, because a corrupt entry is reported when openraft needs it.
+    let is_postcard_at = |index| {
+        // A size limit of 0 reads exactly one entry.
         let read = group.read_entries(index..log.end, 0);
         read.is_ok_and(|entries| entries.iter().any(is_postcard))
     };
-    if codec != Postcard::NAME && !log.is_empty() && (is_old(log.start) || is_old(log.end - 1)) {
+
+    if codec != Postcard::NAME
+        && !log.is_empty()
+        && (is_postcard_at(log.start) || is_postcard_at(log.end - 1))
+    {
         log::warn!(
-            "group {} has entries that are encoded with postcard; do not change their types until they are \
-             purged, or converted with LogStorage::convert_entries",
+            "group {} has entries that are encoded with postcard; do not change their types \
+             until they are purged, or converted with LogStorage::convert_entries",
             group.group_id()
         );
     }
@@ -37,23 +42,29 @@ pub(crate) fn convert_entries<T: Types>(
     let mut rest = group.log_range();
     while !rest.is_empty() {
         let mut entries = group.read_entries(rest.clone(), CONVERTED_BYTES_MAX)?;
-        let converted = entries
+
+        // Skip the entries before the first postcard entry.
+        let skipped = entries
             .iter()
             .take_while(|entry| !is_postcard(entry))
             .count();
-        if converted > 0 {
-            rest.start += converted as u64;
+        if skipped > 0 {
+            rest.start += skipped as u64;
             continue;
         }
+
+        // The rest of the log must fit into one write.
         if entries.len() as u64 != rest.end - rest.start {
             return Ok(false);
         }
+
         // The later entries are encoded again too, so that the last one has the application's
         // codec.
         for entry in &mut entries {
             let decoded = decode_entry::<T>(codec, group.group_id(), entry)?;
             let new = encode_entry::<T>(codec, &decoded)?;
-            (entry.data, entry.context) = (new.data, new.context);
+            entry.data = new.data;
+            entry.context = new.context;
         }
         group.append(&entries)?;
         return Ok(!entries.iter().any(is_postcard));

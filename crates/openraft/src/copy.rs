@@ -11,8 +11,8 @@ use crate::error::{Error, Result};
 use crate::log_storage::{Bounds, GroupLog, acknowledgement, submit};
 use crate::types::Types;
 
-/// Entries per write.
-const ENTRIES: u64 = 1000;
+/// The number of entries that a copy reads and writes at a time.
+const ENTRIES_PER_WRITE: u64 = 1000;
 
 /// The records of the source other than its entries.
 pub(crate) struct Source<T: Types> {
@@ -26,10 +26,11 @@ impl<T: Types> Source<T> {
     /// Some storages report their last stored entry instead, or none, after a snapshot.
     fn log_bounds(&self) -> Bounds<T::LogId> {
         let Bounds { purged, last } = &self.bounds;
-        let is_purged = last.as_ref().map(T::index) < purged.as_ref().map(T::index);
+        let ends_before_purged = last.as_ref().map(T::index) < purged.as_ref().map(T::index);
+        let last = if ends_before_purged { purged } else { last };
         Bounds {
             purged: purged.clone(),
-            last: if is_purged { purged } else { last }.clone(),
+            last: last.clone(),
         }
     }
 }
@@ -48,19 +49,23 @@ impl<T: Types> GroupLog<T> {
 
     /// Moves the start of the log to that of the source, and returns the ranges to copy.
     pub(crate) async fn copy_log_start(&self, source: &Source<T>) -> Result<Vec<Range<u64>>> {
-        let after = |id: &Option<_>| id.as_ref().map_or(0, |id| T::index(id).saturating_add(1));
-        let end = after(&source.log_bounds().last);
+        let index_after =
+            |id: &Option<_>| id.as_ref().map_or(0, |id| T::index(id).saturating_add(1));
+        let end = index_after(&source.log_bounds().last);
         // A node votes before it receives entries, but it writes entry 0 itself.
         if source.vote.is_none() && end > 1 {
-            return Err(corrupt("it has entries, but no vote"));
+            return Err(corrupt_source("it has entries, but no vote"));
         }
+
         if let Some(purged) = &source.bounds.purged {
             self.purge(purged).await?;
         }
-        let starts = (after(&source.bounds.purged)..end).step_by(ENTRIES as usize);
-        Ok(starts
-            .map(|start| start..end.min(start.saturating_add(ENTRIES)))
-            .collect())
+
+        let first = index_after(&source.bounds.purged);
+        let ranges = (first..end)
+            .step_by(ENTRIES_PER_WRITE as usize)
+            .map(|start| start..end.min(start.saturating_add(ENTRIES_PER_WRITE)));
+        Ok(ranges.collect())
     }
 
     /// Appends the entries that the source has returned for `range`.
@@ -71,8 +76,11 @@ impl<T: Types> GroupLog<T> {
     ) -> Result<()> {
         let indexes = entries.iter().map(|entry| T::index(&T::log_id(entry)));
         if !indexes.eq(range.clone()) {
-            return Err(corrupt(&format!("it lacks some of the entries {range:?}")));
+            return Err(corrupt_source(&format!(
+                "it lacks some of the entries {range:?}"
+            )));
         }
+
         let (on_durable, outcome) = acknowledgement();
         self.append(entries, on_durable)?;
         outcome.await
@@ -84,21 +92,25 @@ impl<T: Types> GroupLog<T> {
         let encode = |vote: &T::Vote| encode_record(VOTE, vote);
         let vote = source.vote.as_ref().map(encode).transpose()?;
         let earlier_vote = before.vote.as_ref().map(encode).transpose()?;
-        if (&before.bounds, &before.committed, &earlier_vote)
-            != (&source.bounds, &source.committed, &vote)
+        if before.bounds != source.bounds
+            || before.committed != source.committed
+            || earlier_vote != vote
         {
             return Err(Error::invalid(
                 "source",
-                "it has changed during the copy; stop its node, delete this storage and repeat the copy",
+                "it has changed during the copy; stop its node, delete this storage and repeat \
+                 the copy",
             ));
         }
+
         if self.bounds()? != source.log_bounds() {
-            return Err(corrupt(
+            return Err(corrupt_source(
                 "its last entry has another log id than its log state",
             ));
         }
+
         self.save_committed(source.committed.as_ref())?;
-        // The last write, which also makes the others durable.
+        // This last write also makes the earlier ones durable.
         let mut batch = self.batch().delete_metadata(COPYING);
         if let Some(vote) = vote {
             batch = batch.put_metadata(VOTE, vote);
@@ -107,7 +119,7 @@ impl<T: Types> GroupLog<T> {
     }
 }
 
-fn corrupt(evidence: &str) -> Error {
+fn corrupt_source(evidence: &str) -> Error {
     Error::invalid(
         "source",
         format!("{evidence}; replace the node instead of copying its log"),

@@ -1,8 +1,8 @@
-//! openraft's entries as entries of the engine. Pure.
+//! Converts between openraft's entries and those of the engine, without I/O.
 //!
-//! openraft's indexes and terms begin at 0, the engine's at 1. The engine has no field for the node
-//! id of a leader, so its data is the whole entry with its log id. Its context is the name of the
-//! codec.
+//! openraft's indexes and terms begin at 0, the engine's at 1. An entry of the engine has no field
+//! for the node id of a leader, so its `data` is openraft's whole entry with its log id. Its
+//! `context` is the name of the codec.
 
 use std::fmt::Display;
 use std::io;
@@ -25,7 +25,7 @@ pub(crate) const PURGED: &str = "openraft/purged";
 /// The name of the empty record that marks an incomplete copy of another storage.
 pub(crate) const COPYING: &str = "openraft/copying";
 
-/// The first byte of these records, which names their encoding.
+/// The first byte of the records [`VOTE`] and [`PURGED`], which names their encoding.
 const MESSAGE_PACK: u8 = 1;
 
 /// Returns the engine's index of an entry.
@@ -33,7 +33,7 @@ pub(crate) fn engine_index(index: u64) -> u64 {
     index.saturating_add(1)
 }
 
-/// Returns a range as one of the engine's indexes.
+/// Converts a range of openraft's indexes to a half-open range of the engine's.
 pub(crate) fn engine_range(range: impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(index) => engine_index(*index),
@@ -61,20 +61,25 @@ pub(crate) fn encode_entry<T: Types>(
     codec: &dyn Codec<T::Entry>,
     entry: &T::Entry,
 ) -> Result<eraftpb::Entry> {
-    let (name, log_id) = (codec.name(), T::log_id(entry));
+    let name = codec.name();
+    let log_id = T::log_id(entry);
     let refuse = |e| {
         Error::invalid(
             "codec",
             format!(
-                "{name} cannot store entry {log_id}: {e}; change its type or serde attributes, or use another codec"
+                "{name} cannot store entry {log_id}: {e}; change its type or serde attributes, \
+                 or use another codec"
             ),
         )
     };
+
     let (name, data) = if name == MessagePack::NAME {
-        encode_unchanged(entry, &log_id).map_err(refuse)?
+        encode_with_fallback(entry, &log_id).map_err(refuse)?
     } else {
-        (name, round_trip(codec, entry).map_err(refuse)?.0)
+        let (data, _) = round_trip(codec, entry).map_err(refuse)?;
+        (name, data)
     };
+
     let mut encoded = eraftpb::Entry::default();
     encoded.index = engine_index(T::index(&log_id));
     encoded.term = engine_term::<T>(&log_id);
@@ -83,8 +88,8 @@ pub(crate) fn encode_entry<T: Types>(
     Ok(encoded)
 }
 
-/// Encodes a value and reads it again: an acknowledged one that cannot be read would prevent every
-/// later start.
+/// Encodes a value and decodes it again, and returns both results. An acknowledged value that
+/// cannot be decoded would prevent every later start.
 fn round_trip<T: 'static>(codec: &dyn Codec<T>, value: &T) -> io::Result<(Vec<u8>, T)> {
     let bytes = codec.encode(value)?;
     let read = codec.decode(&bytes)?;
@@ -94,35 +99,44 @@ fn round_trip<T: 'static>(codec: &dyn Codec<T>, value: &T) -> io::Result<(Vec<u8
 /// Returns the name and bytes of the first codec that keeps the structure of an entry, or else of
 /// the first that can read it. A refusal would stop each leader to which a client sends this
 /// command.
-fn encode_unchanged<T: Serialize + DeserializeOwned + 'static>(
+fn encode_with_fallback<T: Serialize + DeserializeOwned + 'static>(
     entry: &T,
     id: impl Display,
 ) -> io::Result<(&'static str, Vec<u8>)> {
-    static WITHOUT_NAMES: Once = Once::new();
-    static CHANGED: Once = Once::new();
+    static POSTCARD_WARNING: Once = Once::new();
+    static AMBIGUITY_WARNING: Once = Once::new();
+
     let codecs: [&'static dyn Codec<T>; 3] = [&MessagePack, &Ron, &Postcard];
     let shape = Shape::of(entry);
-    let (mut readable, mut errors) = (None, Vec::new());
+    let mut fallback = None;
+    let mut errors = Vec::new();
     for codec in codecs {
         let name = codec.name();
         match round_trip(codec, entry) {
             Ok((bytes, read)) if Shape::of(&read) == shape => {
                 if name == Postcard::NAME {
-                    WITHOUT_NAMES.call_once(|| log::warn!(
-                        "only postcard can store entry {id}; do not change the types of such entries until they are purged"
-                    ));
+                    POSTCARD_WARNING.call_once(|| {
+                        log::warn!(
+                            "only postcard can store entry {id}; do not change the types of such \
+                             entries until they are purged"
+                        )
+                    });
                 }
                 return Ok((name, bytes));
             }
-            Ok((bytes, _)) => readable = readable.or(Some((name, bytes))),
+            Ok((bytes, _)) => fallback = fallback.or(Some((name, bytes))),
             Err(e) => errors.push(format!("{name}: {e}")),
         }
     }
-    let readable = readable.ok_or_else(|| io::Error::other(errors.join(", ")))?;
-    CHANGED.call_once(|| log::warn!(
-        "no codec reads entry {id} as it was written; check its type for ambiguous untagged variants"
-    ));
-    Ok(readable)
+
+    let fallback = fallback.ok_or_else(|| io::Error::other(errors.join(", ")))?;
+    AMBIGUITY_WARNING.call_once(|| {
+        log::warn!(
+            "no codec reads entry {id} as it was written; check its type for ambiguous untagged \
+             variants"
+        )
+    });
+    Ok(fallback)
 }
 
 /// Returns whether an entry is encoded without names.
@@ -147,7 +161,8 @@ pub(crate) fn codec_of<'a, T: Types>(
         name => Err(Error::invalid(
             "codec",
             format!(
-                "group {group} has entries of the codec {name:?}, not {:?}; pass that codec to LogStorage::with_codec",
+                "group {group} has entries of the codec {name:?}, not {:?}; pass that codec to \
+                 LogStorage::with_codec",
                 codec.name()
             ),
         )),
@@ -199,8 +214,9 @@ fn undecodable(what: impl Display, group: u64, error: &io::Error) -> Error {
     Error::invalid(
         "types",
         format!(
-            "{what} of group {group} is intact, but does not fit the application's types: {error}; use the \
-             version of the application that wrote it, or add #[serde(default)] or #[serde(alias)]"
+            "{what} of group {group} is intact, but does not fit the application's types: \
+             {error}; use the version of the application that wrote it, or add \
+             #[serde(default)] or #[serde(alias)]"
         ),
     )
 }

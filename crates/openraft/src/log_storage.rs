@@ -47,7 +47,7 @@ use crate::types::{Record, Types};
 /// The size of the entries in one message to a follower, in bytes, unless the first one is larger.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
-/// An alias, so that the derived `Clone` does not require it of the entries.
+/// The codec of a log. The alias keeps a derived `Clone` from requiring `Clone` of the entries.
 type SharedCodec<T> = Arc<dyn Codec<<T as Types>::Entry>>;
 
 /// The log in one group. A clone is another handle of it. Indexes are those of openraft, unless a
@@ -68,32 +68,40 @@ pub(crate) struct Bounds<I> {
 }
 
 impl<T: Types> GroupLog<T> {
+    /// Opens the log in `group`, after checking that `codec` and the application's types can read
+    /// it.
     pub(crate) fn open(group: RaftMachineStorage, codec: impl Codec<T::Entry>) -> Result<Self> {
         check_name(&codec)?;
-        // Refuses a failed store. The caller may be an executor, so the first read does the
-        // waiting.
+
+        // This call fails if the store has failed. It does not wait for pending writes, because the
+        // caller may run on an executor; the first read waits for them.
         after_writes(&group, drop)?;
         if group.metadata(COPYING)?.is_some() {
             let id = group.group_id();
             return Err(Error::invalid(
                 "group",
                 format!(
-                    "group {id} is an incomplete copy without its vote; delete the store or destroy the group, \
-                     and repeat the copy"
+                    "group {id} is an incomplete copy without its vote; delete the store or \
+                     destroy the group, and repeat the copy"
                 ),
             ));
         }
+
+        // The codec must be able to read the last entry, if there is one (invariant 8).
         let Range { start, end } = group.log_range();
         for last in group.read_entries(start.max(end - 1)..end, None)? {
             codec_of::<T>(&codec, group.group_id(), &last)?;
         }
+
         group.set_snapshot_producer(Some(Arc::new(StateMachineSnapshots)));
         let log = GroupLog {
             group,
             rewrites: Arc::default(),
             codec: Arc::new(codec),
         };
-        // These fail if the group cannot be used, or has other types of node ids or leader ids.
+
+        // These reads fail if the group cannot be used, or has other types of node ids or leader
+        // ids.
         log.vote()?;
         log.purged()?;
         warn_of_postcard(&log.group, log.codec.name());
@@ -153,9 +161,9 @@ impl<T: Types> GroupLog<T> {
 
     /// Returns the entries of a message to a follower, or none if the log lacks the first one.
     pub(crate) fn message(&self, range: Range<u64>) -> Result<Vec<T::Entry>> {
-        let follows = |first: &T::Entry| T::index(&T::log_id(first)) == range.start;
+        let is_requested = |first: &T::Entry| T::index(&T::log_id(first)) == range.start;
         let mut entries = self.read(engine_range(range.clone()), MESSAGE_BYTES_MAX)?;
-        if !entries.first().is_some_and(follows) {
+        if !entries.first().is_some_and(is_requested) {
             entries.clear();
         }
         Ok(entries)
@@ -174,7 +182,7 @@ impl<T: Types> GroupLog<T> {
             return Ok(());
         };
         let index = engine_index(T::index(log_id));
-        // After a failure the store refuses the next write.
+        // The result can be dropped, because after a failure the store refuses the next write.
         Ok(self.group.batch().set_commit(index).submit(drop)?)
     }
 
@@ -199,16 +207,20 @@ impl<T: Types> GroupLog<T> {
 
     /// Deletes the entries up to `log_id`, which can lie beyond the log.
     pub(crate) async fn purge(&self, log_id: &T::LogId) -> Result<()> {
-        if self.purged()?.as_ref().map(T::index) >= Some(T::index(log_id)) {
+        if let Some(purged) = self.purged()?
+            && T::index(&purged) >= T::index(log_id)
+        {
             return Ok(());
         }
         self.submit_purge(log_id)?.await
     }
 
+    /// Reads and decodes a record of the group's metadata.
     fn record<R: Record>(&self, key: &str) -> Result<Option<R>> {
-        let bytes = self.group.metadata(key)?;
-        let decoded = bytes.map(|bytes| decode_record(self.group_id(), key, &bytes));
-        decoded.transpose()
+        let Some(bytes) = self.group.metadata(key)? else {
+            return Ok(None);
+        };
+        decode_record(self.group_id(), key, &bytes).map(Some)
     }
 
     fn purged(&self) -> Result<Option<T::LogId>> {
@@ -224,14 +236,16 @@ impl<T: Types> GroupLog<T> {
     /// Returns the existing entries in a range of the engine's indexes, up to `bytes_max` bytes,
     /// but at least one.
     fn read(&self, range: Range<u64>, bytes_max: impl Into<Option<u64>>) -> Result<Vec<T::Entry>> {
-        let unchanged = self.rewrites.read();
+        let no_rewrites = self.rewrites.read();
         let log = self.group.log_range();
-        let (start, end) = (range.start.max(log.start), range.end.min(log.end));
+        let start = range.start.max(log.start);
+        let end = range.end.min(log.end);
         if start >= end {
             return Ok(Vec::new());
         }
         let entries = self.group.read_entries(start..end, bytes_max)?;
-        drop(unchanged);
+        drop(no_rewrites);
+
         let group = self.group.group_id();
         let decoded = entries
             .iter()
@@ -246,31 +260,33 @@ impl<T: Types> GroupLog<T> {
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<()> {
         let log = self.group.log_range();
-        let follows = |first: &Entry| first.index == log.end;
-        if entries.first().is_none_or(follows) {
-            return Ok(self
-                .group
-                .batch()
-                .append(&entries)
-                .submit(for_store(on_durable))?);
+        let continues_log = |first: &Entry| first.index == log.end;
+        if entries.first().is_none_or(continues_log) {
+            let batch = self.group.batch().append(&entries);
+            return Ok(batch.submit(for_store(on_durable))?);
         }
+
+        // The entries may replace existing ones, so readers have to wait (invariant 2).
         let _exclusive = self.rewrites.write();
         let purged = self.purged()?.map(|id| engine_index(T::index(&id)));
         entries.retain(|entry| Some(entry.index) > purged);
-        let start = match entries.first() {
+
+        let new_start = match entries.first() {
             // openraft itself begins at 0, but its test suite begins logs at other indexes.
             Some(first) if log.is_empty() && purged.is_none() && first.index > log.end => {
                 Some(empty_log_after(first.index - 1, 1))
             }
             _ => None,
         };
+
         let mut batch = self.group.batch().append(&entries);
         if let Some(last) = entries.last() {
-            // The engine sees no conflict between two leaders of one term.
+            // Delete the old tail explicitly: the engine sees no conflict between two leaders of
+            // one term.
             batch = batch.truncate(last.index.saturating_add(1));
         }
-        if let Some(start) = &start {
-            batch = batch.apply_snapshot(start);
+        if let Some(new_start) = &new_start {
+            batch = batch.apply_snapshot(new_start);
         }
         Ok(batch.submit(for_store(on_durable))?)
     }
@@ -281,6 +297,7 @@ impl<T: Types> GroupLog<T> {
         let encoded = encode_record(PURGED, log_id)?;
         let index = engine_index(T::index(log_id));
         let is_in_log = self.log_id_at(index)?.as_ref() == Some(log_id);
+
         let mut rewrites = self.rewrites.write();
         let batch = self.group.batch().put_metadata(PURGED, encoded);
         if index < self.group.log_range().start {
@@ -289,9 +306,11 @@ impl<T: Types> GroupLog<T> {
         if is_in_log {
             return Ok(submit(batch.set_applied(index).compact(index + 1)));
         }
+
         *rewrites += 1;
         let start = empty_log_after(index, engine_term::<T>(log_id));
-        // The engine sees no conflict between two leaders of one term.
+        // Delete later entries explicitly: the engine sees no conflict between two leaders of one
+        // term.
         let batch = batch
             .apply_snapshot(&start)
             .truncate(index.saturating_add(1));
@@ -353,6 +372,7 @@ pub(crate) fn acknowledgement() -> (
         let text = "the store dropped a write without a result; open the store again";
         Error::new(raft_rocks::ErrorKind::Failed, text)
     };
+
     let on_durable = move |result| drop(sender.send(result));
     (on_durable, async move { outcome.await.map_err(lost)? })
 }

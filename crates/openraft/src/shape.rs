@@ -1,4 +1,4 @@
-//! Compares the structure of values that do not implement `PartialEq`. Pure.
+//! Compares the structure of values that do not implement `PartialEq`.
 //!
 //! Codecs keep numbers and text, but can lose a `Some` or select another untagged variant.
 
@@ -13,7 +13,7 @@ use serde::ser::{self, Serializer};
 pub(crate) struct Shape(u64);
 
 impl Shape {
-    /// Returns `None` if the value cannot be serialized.
+    /// Returns the shape of a value, or `None` if the value cannot be serialized.
     pub(crate) fn of(value: &impl Serialize) -> Option<Shape> {
         let mut shape = Shape(0);
         value.serialize(&mut shape).ok()?;
@@ -26,9 +26,11 @@ impl Shape {
     }
 }
 
-/// FNV-1a. It is `const`, so that each byte of a `Vec<u8>` costs one addition.
+/// Returns the FNV-1a hash of a text. The function is `const`, so that method names are hashed at
+/// compile time, and each byte of a `Vec<u8>` costs only one addition.
 const fn hash(text: &str) -> u64 {
-    let (mut hash, mut bytes) = (0xcbf2_9ce4_8422_2325_u64, text.as_bytes());
+    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
+    let mut bytes = text.as_bytes();
     while let [byte, rest @ ..] = bytes {
         hash = (hash ^ *byte as u64).wrapping_mul(0x0100_0000_01b3);
         bytes = rest;
@@ -36,7 +38,8 @@ const fn hash(text: &str) -> u64 {
     hash
 }
 
-/// Defines methods that add their own name and the arguments in brackets.
+/// Defines methods of a `Serializer`. Each adds to the shape the hash of its own name, and those of
+/// the arguments that are listed in brackets.
 macro_rules! parts {
     ($this:ident -> $output:ty = $result:expr; $($method:ident($($argument:tt)*) $([$($name:ident),*])?)*) => {$(
         #[inline]

@@ -106,7 +106,8 @@ impl<T: RaftTerm> LeaderTerm for leader_id_std::CommittedLeaderId<T> {
     }
 }
 
-/// Terms that do not fit share the greatest number, which keeps their order.
+/// Converts a term to `u64`. Terms that do not fit share the greatest number, which keeps their
+/// order.
 fn saturated(term: impl RaftTerm) -> u64 {
     term.as_u64().unwrap_or(u64::MAX)
 }
@@ -220,11 +221,13 @@ impl<C: SupportedConfig> LogStorage<C> {
     pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> io::Result<()> {
         to_io(self.log.begin_copy().await)?;
         let before = read_source(other).await?;
+
         let mut reader = other.get_log_reader().await;
         for range in to_io(self.log.copy_log_start(&before).await)? {
             let entries = reader.try_get_log_entries(range.clone()).await?;
             to_io(self.log.copy_entries(range, entries).await)?;
         }
+
         let after = read_source(other).await?;
         to_io(self.log.finish_copy(&before, &after).await)
     }
@@ -253,9 +256,11 @@ async fn read_source<C: SupportedConfig>(
     other: &mut impl RaftLogStorage<C>,
 ) -> io::Result<Source<TypesOf<C>>> {
     let state = other.get_log_state().await?;
-    let (purged, last) = (state.last_purged_log_id, state.last_log_id);
     Ok(Source {
-        bounds: Bounds { purged, last },
+        bounds: Bounds {
+            purged: state.last_purged_log_id,
+            last: state.last_log_id,
+        },
         committed: other.read_committed().await?,
         vote: other.get_log_reader().await.read_vote().await?,
     })
@@ -301,9 +306,12 @@ impl<C: SupportedConfig> RaftLogStorage<C> for LogStorage<C> {
     }
 
     async fn get_log_reader(&mut self) -> Self {
-        // A start reads the vote from its first reader. `read_vote` cannot wait, because
-        // replication calls it for each message. After a failure, `get_log_state` ends the start.
-        self.has_waited = self.has_waited || self.log.wait_until_durable().await.is_ok();
+        // A starting node reads its vote from the first reader, so wait here until that vote is
+        // durable. `read_vote` cannot wait, because replication calls it for each message. If the
+        // wait fails, `get_log_state` fails too, and ends the start.
+        if !self.has_waited {
+            self.has_waited = self.log.wait_until_durable().await.is_ok();
+        }
         self.clone()
     }
 

@@ -53,8 +53,9 @@ impl<C: RaftTypeConfig> Types for TypesOf<C> {
 #[derive(Clone, Debug)]
 pub struct LogStorage<C: RaftTypeConfig> {
     log: GroupLog<TypesOf<C>>,
-    /// The number of rewrites when a reader was created. The storage itself reads at any time.
-    unchanged_since: Option<u64>,
+    /// For a reader, the number of rewrites of the log at its creation. It is `None` for the
+    /// storage itself, whose reads stay valid after a rewrite.
+    rewrites_at_creation: Option<u64>,
 }
 
 impl<C: RaftTypeConfig> LogStorage<C> {
@@ -111,7 +112,7 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     pub fn with_codec(group: RaftMachineStorage, codec: impl Codec<C::Entry>) -> Result<Self> {
         Ok(LogStorage {
             log: GroupLog::open(group, codec)?,
-            unchanged_since: None,
+            rewrites_at_creation: None,
         })
     }
 
@@ -148,6 +149,7 @@ impl<C: RaftTypeConfig> LogStorage<C> {
     pub async fn copy_from<L: RaftLogStorage<C>>(&mut self, other: &mut L) -> StorageResult<C, ()> {
         self.log.begin_copy().await.map_err(write_error::<C>)?;
         let before = read_source(other).await?;
+
         let mut reader = other.get_log_reader().await;
         let ranges = self.log.copy_log_start(&before).await;
         for range in ranges.map_err(write_error::<C>)? {
@@ -155,6 +157,7 @@ impl<C: RaftTypeConfig> LogStorage<C> {
             let copied = self.log.copy_entries(range, entries).await;
             copied.map_err(write_error::<C>)?;
         }
+
         let after = read_source(other).await?;
         let finished = self.log.finish_copy(&before, &after).await;
         finished.map_err(write_error::<C>)
@@ -166,9 +169,11 @@ async fn read_source<C: RaftTypeConfig>(
     other: &mut impl RaftLogStorage<C>,
 ) -> StorageResult<C, Source<TypesOf<C>>> {
     let state = other.get_log_state().await?;
-    let (purged, last) = (state.last_purged_log_id, state.last_log_id);
     Ok(Source {
-        bounds: Bounds { purged, last },
+        bounds: Bounds {
+            purged: state.last_purged_log_id,
+            last: state.last_log_id,
+        },
         committed: other.read_committed().await?,
         vote: other.read_vote().await?,
     })
@@ -199,10 +204,12 @@ impl<C: RaftTypeConfig> RaftLogReader<C> for LogStorage<C> {
         end: u64,
     ) -> StorageResult<C, Vec<C::Entry>> {
         let mut entries = self.log.message(start..end).map_err(read_error::<C>)?;
+
         // Replication tasks outlive the leadership of their node, and only a later leader rewrites
         // the log. The check follows the read, which may have seen the change.
-        let is_changed = |since| since != self.log.rewrites();
-        if self.unchanged_since.is_some_and(is_changed) {
+        if let Some(rewrites) = self.rewrites_at_creation
+            && rewrites != self.log.rewrites()
+        {
             entries.clear();
         }
         Ok(entries)
@@ -213,9 +220,11 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStorage<C> {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> StorageResult<C, LogState<C>> {
-        let durable = self.log.wait_until_durable().await;
-        let bounds = durable.and_then(|()| self.log.bounds());
-        let bounds = bounds.map_err(read_error::<C>)?;
+        self.log
+            .wait_until_durable()
+            .await
+            .map_err(read_error::<C>)?;
+        let bounds = self.log.bounds().map_err(read_error::<C>)?;
         Ok(LogState {
             last_purged_log_id: bounds.purged,
             last_log_id: bounds.last,
@@ -225,7 +234,7 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStorage<C> {
     async fn get_log_reader(&mut self) -> Self {
         LogStorage {
             log: self.log.clone(),
-            unchanged_since: Some(self.log.rewrites()),
+            rewrites_at_creation: Some(self.log.rewrites()),
         }
     }
 

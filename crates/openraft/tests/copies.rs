@@ -1,4 +1,5 @@
-//! `copy_from` after random valid operations, compared with a model, and from corrupt and running sources.
+//! `copy_from` after random valid operations, compared with a model, and from corrupt and running
+//! sources.
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
 use std::fmt::Debug;
@@ -55,8 +56,8 @@ impl Model {
     }
 
     async fn step(&mut self, log: &mut Log, random: &mut Rng) {
-        let some = random.choice(&self.entries).map(|entry| entry.log_id);
-        match (random.u8(..12), some) {
+        let random_id = random.choice(&self.entries).map(|entry| entry.log_id);
+        match (random.u8(..12), random_id) {
             (0, _) => self.elect(log, random).await,
             (1 | 2, Some(id)) if Some(id) > self.committed => {
                 self.elect(log, random).await;
@@ -72,9 +73,10 @@ impl Model {
             (7, _) => self.purge(log, self.next_id(random.u64(..5))).await,
             _ => {
                 for _ in 0..random.u8(1..6) {
-                    let (key, value) = (random.u64(..).to_string(), String::new());
-                    let (log_id, payload) =
-                        (self.next_id(0), EntryPayload::Normal(Put { key, value }));
+                    let key = random.u64(..).to_string();
+                    let value = String::new();
+                    let log_id = self.next_id(0);
+                    let payload = EntryPayload::Normal(Put { key, value });
                     let entry = Entry { log_id, payload };
                     self.entries.push(entry.clone());
                     log.blocking_append([entry]).await.unwrap();
@@ -174,7 +176,8 @@ impl RaftLogStorage<TypeConfig> for Source {
 }
 
 async fn random_case(random: &mut Rng) {
-    let (dir, copy_dir) = (scratch().unwrap(), scratch().unwrap());
+    let dir = scratch().unwrap();
+    let copy_dir = scratch().unwrap();
     let mut model = Model::default();
     for _ in 0..random.u8(1..3) {
         let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
@@ -183,6 +186,7 @@ async fn random_case(random: &mut Rng) {
             model.step(&mut log, random).await;
         }
     }
+
     let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
     let mut faults = vec![Fault::Running];
     let some = [model.entries.first(), random.choice(&model.entries)];
@@ -191,17 +195,15 @@ async fn random_case(random: &mut Rng) {
             .flatten()
             .map(|entry| Fault::MissingEntry(entry.log_id.index)),
     );
-    faults.extend(
-        model
-            .last()
-            .filter(|last| last.index > 0)
-            .map(|_| Fault::LostVote),
-    );
+    // A log with only entry 0 is valid without a vote.
+    if model.last().is_some_and(|last| last.index > 0) {
+        faults.push(Fault::LostVote);
+    }
     faults.push(Fault::None);
 
     let store = RaftStore::open_or_create(copy_dir.path(), small_files()).unwrap();
     for fault in faults {
-        // The remedy for a failed copy.
+        // Each copy begins with the remedy for a failed one.
         store.destroy_group(0).unwrap();
         let mut source = Source {
             log: log.get_log_reader().await,
@@ -243,7 +245,8 @@ async fn copy_accepts_last_log_id_before_the_purged_one() {
     let dir = scratch().unwrap();
     let store = RaftStore::create(dir.path(), small_files()).unwrap();
     let open = |group| Log::new(store.group(group).unwrap()).unwrap();
-    let (mut model, mut log) = (Model::default(), open(0));
+    let mut model = Model::default();
+    let mut log = open(0);
     model.vote = Vote::new_committed(1, 1);
     log.save_vote(&model.vote).await.unwrap();
     model.purge(&mut log, id(20)).await;
@@ -260,6 +263,7 @@ async fn copy_accepts_last_log_id_before_the_purged_one() {
         open(group).copy_from(&mut intact).await.unwrap();
         model.assert_equals(&mut open(group)).await;
     }
+
     let mut lacks_vote = source(None, 20, Fault::LostVote);
     open(3).copy_from(&mut lacks_vote).await.unwrap_err();
     let mut lacks_committed_entry = source(None, 21, Fault::None);

@@ -156,7 +156,8 @@ async fn put(log: impl RaftLogStorage<TypeConfig>, machine: Legacy, key: &str) {
     }
     let wait = node.wait(Some(Duration::from_secs(60)));
     wait.state(ServerState::Leader, "a leader").await.unwrap();
-    let (key, value) = (key.to_owned(), String::new());
+    let key = key.to_owned();
+    let value = String::new();
     node.client_write(Put { key, value }).await.unwrap();
     node.shutdown().await.unwrap();
 }

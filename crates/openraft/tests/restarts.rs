@@ -11,7 +11,8 @@ use raft_rocks_testkit::{assert_durable_node_refuses, fail_wal_writes, scratch, 
 
 /// Holds back all writes of the store until the result is dropped.
 fn stall(store: &RaftStore) -> mpsc::Sender<()> {
-    let ((resume, resumed), (stop, stopped)) = (mpsc::channel(), mpsc::channel());
+    let (resume, resumed) = mpsc::channel();
+    let (stop, stopped) = mpsc::channel();
     // The store calls this on its only writing thread.
     let on_written = move |_| {
         stop.send(()).unwrap();
@@ -33,7 +34,8 @@ fn abandon(future: impl Future) {
 /// Defines the tests for one version. `start` reads the state as `Raft::new` does.
 macro_rules! tests {
     () => {
-        /// The new node found the entry of the failed write in memory, and took it for durable.
+        /// Regression: the new node found the entry of the failed write in memory, and took it for
+        /// durable.
         #[tokio::test]
         async fn node_with_a_full_disk_starts_again_only_on_a_reopened_store() {
             let dir = scratch().unwrap();
@@ -142,8 +144,11 @@ mod v0_10 {
     type Log = raft_rocks_openraft::v0_10::LogStorage<Types>;
 
     fn entry(index: u64) -> EntryOf<Types> {
-        let (term, node_id) = (1, 1);
-        RaftEntry::new_blank(LogId::new(LeaderId { term, node_id }, index))
+        let leader = LeaderId {
+            term: 1,
+            node_id: 1,
+        };
+        RaftEntry::new_blank(LogId::new(leader, index))
     }
 
     /// Returns the vote and the last index.

@@ -44,6 +44,7 @@ async fn reader_sees_entries_of_one_leader_during_truncations() {
     let options = small_files().with_entry_cache_bytes(0);
     let mut log = Log::open_or_create(dir.path(), options).unwrap();
     log.blocking_append(entries(0, 0..300)).await.unwrap();
+
     let mut reader = log.get_log_reader().await;
     let writer = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
@@ -54,6 +55,7 @@ async fn reader_sees_entries_of_one_leader_during_truncations() {
             }
         });
     });
+
     while !writer.is_finished() {
         let read = reader.try_get_log_entries(..).await.unwrap();
         let leaders = read.chunk_by(|a, b| a.log_id.leader_id == b.log_id.leader_id);
@@ -66,15 +68,19 @@ async fn reader_sees_entries_of_one_leader_during_truncations() {
 async fn messages_are_limited_in_size_but_not_empty() {
     let dir = scratch().unwrap();
     let mut log = Log::open_or_create(dir.path(), small_files()).unwrap();
+
+    // The limit is 1 MiB. Any two entries together exceed it, and the last one does so alone.
     let mut large = entries(1, 0..6);
     for entry in &mut large {
-        let (key, value) = (String::new(), "x".repeat(700_000));
+        let key = String::new();
+        let value = "x".repeat(700_000);
         entry.payload = EntryPayload::Normal(Put { key, value });
     }
-    let huge = "x".repeat(3_000_000);
-    let (key, value) = (String::new(), huge);
+    let key = String::new();
+    let value = "x".repeat(3_000_000);
     large[5].payload = EntryPayload::Normal(Put { key, value });
     log.blocking_append(large.clone()).await.unwrap();
+
     assert_eq!(log.limited_get_log_entries(0, 6).await.unwrap(), large[..1]);
     assert_eq!(log.limited_get_log_entries(5, 6).await.unwrap(), large[5..]);
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), large);
@@ -82,19 +88,23 @@ async fn messages_are_limited_in_size_but_not_empty() {
 
 #[tokio::test]
 async fn copied_log_equals_the_source() {
-    let (dir, copy_dir) = (scratch().unwrap(), scratch().unwrap());
+    let dir = scratch().unwrap();
+    let copy_dir = scratch().unwrap();
     let mut source = Log::open_or_create(dir.path(), small_files()).unwrap();
     let mut copy = Log::open_or_create(copy_dir.path(), small_files()).unwrap();
+    // The copy of so many entries takes three writes.
     source.blocking_append(entries(1, 0..2500)).await.unwrap();
     source.purge(log_id(1, 9)).await.unwrap();
     source.save_committed(Some(log_id(1, 2400))).await.unwrap();
     source.save_vote(&Vote::new(3, 2)).await.unwrap();
+
     copy.copy_from(&mut source).await.unwrap();
     let refused = copy.copy_from(&mut source).await.unwrap_err();
     assert!(
         refused.to_string().contains("copy into an empty group"),
         "{refused}"
     );
+
     drop(copy);
     let mut copy = Log::open_or_create(copy_dir.path(), small_files()).unwrap();
     let state = source.get_log_state().await.unwrap();
@@ -113,8 +123,10 @@ async fn interrupted_copy_is_repeated_after_a_destruction() {
     let mut source = open(1);
     source.blocking_append(entries(1, 0..5)).await.unwrap();
     source.save_vote(&Vote::new(3, 2)).await.unwrap();
+
     open(2).blocking_append(entries(1, 0..2)).await.unwrap();
     open(2).copy_from(&mut source).await.unwrap_err();
+
     store.destroy_group(2).unwrap();
     let mut copy = open(2);
     copy.copy_from(&mut source).await.unwrap();
@@ -128,7 +140,8 @@ async fn interrupted_copy_is_repeated_after_a_destruction() {
 #[tokio::test]
 async fn purged_and_empty_logs_can_be_copied() {
     for purged in [None, Some(9)] {
-        let (dir, copy_dir) = (scratch().unwrap(), scratch().unwrap());
+        let dir = scratch().unwrap();
+        let copy_dir = scratch().unwrap();
         let mut source = Log::open_or_create(dir.path(), small_files()).unwrap();
         if let Some(last) = purged {
             source
@@ -138,6 +151,7 @@ async fn purged_and_empty_logs_can_be_copied() {
             source.purge(log_id(1, last)).await.unwrap();
             source.save_vote(&Vote::new(1, 1)).await.unwrap();
         }
+
         let mut copy = Log::open_or_create(copy_dir.path(), small_files()).unwrap();
         copy.copy_from(&mut source).await.unwrap();
         let state = copy.get_log_state().await.unwrap();
@@ -149,7 +163,8 @@ async fn purged_and_empty_logs_can_be_copied() {
     }
 }
 
-/// The follower would append the entries directly after the one before the purged ones.
+/// A follower would append such a message directly after its last entry, and so skip the purged
+/// ones.
 #[tokio::test]
 async fn message_does_not_begin_after_purged_entries() {
     let dir = scratch().unwrap();
@@ -170,9 +185,11 @@ async fn reader_of_a_former_leader_sends_no_entries_of_the_next_one() {
     let mut former = log.get_log_reader().await;
     let read = former.limited_get_log_entries(0, 3).await.unwrap();
     assert_eq!(read, entries(1, 0..3));
+
     log.truncate(log_id(1, 2)).await.unwrap();
     log.blocking_append(entries(2, 2..5)).await.unwrap();
     assert_eq!(former.limited_get_log_entries(3, 5).await.unwrap(), []);
+
     let mut next = log.get_log_reader().await;
     let read = next.limited_get_log_entries(3, 5).await.unwrap();
     assert_eq!(read, entries(2, 3..5));
@@ -211,6 +228,7 @@ async fn append_refuses_a_gap_and_changes_nothing() {
     log.blocking_append(entries(1, 0..3)).await.unwrap();
     let refused = log.blocking_append(entries(1, 4..5)).await.unwrap_err();
     assert!(refused.to_string().contains("log gap"), "{refused}");
+
     log.purge(log_id(1, 9)).await.unwrap();
     log.blocking_append(entries(1, 11..12)).await.unwrap_err();
     log.blocking_append(entries(1, 10..11)).await.unwrap();
@@ -240,6 +258,7 @@ async fn groups_are_independent_and_can_be_destroyed() {
         log.blocking_append(entries(id, 0..5)).await.unwrap();
         log.purge(log_id(id, id)).await.unwrap();
     }
+
     let mut held = open(1);
     store.destroy_group(1).unwrap();
     held.blocking_append(entries(1, 5..6)).await.unwrap_err();
@@ -249,13 +268,15 @@ async fn groups_are_independent_and_can_be_destroyed() {
         let read = log.try_get_log_entries(..).await.unwrap();
         assert_eq!(read, entries(id, id + 1..5));
     }
-    // As new, so that openraft accepts an initialization.
+
+    // The destroyed group looks new, so that openraft accepts an initialization.
     let mut log = open(1);
     assert_eq!(log.read_vote().await.unwrap(), None);
     assert_eq!(log.get_log_state().await.unwrap(), LogState::default());
 }
 
-/// Vote and purged log id were stored outside the group, and returned after its deletion.
+/// Regression: vote and purged log id were stored outside the group, and returned after its
+/// deletion.
 #[tokio::test]
 async fn store_lists_and_destroys_the_vote_with_its_group() {
     let dir = scratch().unwrap();
@@ -284,10 +305,12 @@ async fn entries_of_another_type_are_refused() {
     let store = RaftStore::open_or_create(dir.path(), small_files()).unwrap();
     let group = store.group(0).unwrap();
     let mut entry = raft_rocks::raft::eraftpb::Entry::default();
-    (entry.index, entry.term) = (1, 1);
+    entry.index = 1;
+    entry.term = 1;
     entry.data = b"\xff".to_vec().into();
     entry.context = b"@postcard".to_vec().into();
     group.append(&[entry]).unwrap();
+
     let mut log = Log::new(group).unwrap();
     let refused = log.get_log_state().await.unwrap_err();
     assert!(
@@ -303,11 +326,13 @@ async fn nothing_is_acknowledged_after_a_failed_write() {
     let store = RaftStore::create(dir.path(), small_files()).unwrap();
     raft_rocks_testkit::fail_wal_writes(&store).unwrap();
     let mut log = Log::new(store.group(0).unwrap()).unwrap();
+
     let first = log.blocking_append(entries(1, 0..1)).await.unwrap_err();
     assert!(
         first.to_string().contains("RocksDB cannot write"),
         "{first}"
     );
+
     let refused: [StorageError<u64>; 4] = [
         log.blocking_append(entries(1, 1..2)).await.unwrap_err(),
         log.save_vote(&Vote::new(1, 1)).await.unwrap_err(),

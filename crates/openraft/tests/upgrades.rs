@@ -90,7 +90,7 @@ async fn append<C: RaftTypeConfig>(dir: &Path, entries: Vec<C::Entry>) {
     open::<C>(dir).blocking_append(entries).await.unwrap();
 }
 
-/// postcard read `Touch` as `Delete`, and could not read `Put`.
+/// Regression: postcard read `Touch` as `Delete`, and could not read `Put`.
 #[tokio::test]
 async fn entries_survive_new_variants_and_fields() {
     for (old, new) in [
@@ -201,24 +201,32 @@ enum Change {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Nothing;
 
+/// Each value is stored with the first of MessagePack, RON and postcard that reads it back
+/// unchanged.
 #[tokio::test]
 async fn default_codec_falls_back_for_values_that_it_would_change() {
     let json = serde_json::json!([null, -1, 0.1, 1.0, {"a": []}]);
     let rest = HashMap::from([("owner".to_owned(), Some(None))]);
     for (command, codec) in [
+        // MessagePack keeps these values, even if a set comes back in another order.
         (Subtle::Unit(None), "@msgpack"),
         (
             Subtle::Set((0..50).map(Some).chain([None]).collect()),
             "@msgpack",
         ),
         (Subtle::Untagged(Change::Set(vec![])), "@msgpack"),
+        // MessagePack writes a unit struct as an empty array, and would read it as a `Set`.
         (Subtle::Untagged(Change::Clear(Nothing)), "@ron"),
+        // MessagePack writes `Some(())` and `Some(None)` as nil, and would read `None`.
         (Subtle::Unit(Some(())), "@ron"),
         (Subtle::Flat { rest }, "@ron"),
+        // RON fails too, because the name of the variant is not an identifier.
         (Subtle::Renamed(Some(())), "@postcard"),
+        // MessagePack would read `Some(Null)` as `None`.
         (Subtle::Json(Some(serde_json::Value::Null), json), "@ron"),
     ] {
-        let (dir, written) = (scratch().unwrap(), entries(0, [command.clone()]));
+        let dir = scratch().unwrap();
+        let written = entries(0, [command.clone()]);
         append::<Subtleties>(dir.path(), written.clone()).await;
         assert_eq!(read::<Subtleties>(dir.path()).await, written, "{command:?}");
         let stored = group(dir.path()).read_entries(1..2, None).unwrap();
@@ -226,6 +234,7 @@ async fn default_codec_falls_back_for_values_that_it_would_change() {
     }
 }
 
+/// No codec can tell the untagged `Wide(1)` from `Narrow(1)`, but the storage must accept it.
 #[tokio::test]
 async fn ambiguous_value_does_not_stop_the_node() {
     let dir = scratch().unwrap();
@@ -260,8 +269,9 @@ async fn log_opens_only_with_the_codec_of_its_entries() {
     let with = |name| LogStorage::<V1>::with_codec(group(dir.path()), Json(name));
     append::<V1>(dir.path(), entries(0, [Old::Touch(0)])).await;
     let unnamed = with("").unwrap_err();
-    // A wrapper that passed on the name of its inner codec was bypassed.
+    // Regression: a wrapper that passed on the name of its inner codec was bypassed.
     with("@msgpack").unwrap_err();
+
     with("json")
         .unwrap()
         .blocking_append(entries(1, [Old::Touch(1)]))
@@ -271,6 +281,7 @@ async fn log_opens_only_with_the_codec_of_its_entries() {
     for error in [unnamed, default, with("other").unwrap_err()] {
         assert!(error.to_string().starts_with("invalid codec"), "{error}");
     }
+
     let read = with("json").unwrap().try_get_log_entries(..).await.unwrap();
     assert_eq!(read, entries(0, [0, 1].map(Old::Touch)));
 }
@@ -294,6 +305,7 @@ async fn write_postcard(dir: &Path, commands: &[Old], purged: Option<u64>) {
 async fn postcard_log_is_converted_and_survives_a_later_change_of_types() {
     let dir = scratch().unwrap();
     write_postcard(dir.path(), &[0, 1, 2].map(Old::Touch), Some(0)).await;
+
     // An open with the wrong types changes no entry.
     drop(open::<V2>(dir.path()));
     let mut log = open::<V1>(dir.path());
@@ -317,6 +329,7 @@ async fn postcard_log_is_converted_and_survives_a_later_change_of_types() {
     );
 }
 
+/// The log exceeds the 64 MiB that a conversion can write.
 #[tokio::test]
 async fn postcard_log_that_cannot_be_converted_stays_readable() {
     let dir = tempfile::tempdir().unwrap();
@@ -326,6 +339,7 @@ async fn postcard_log_that_cannot_be_converted_stays_readable() {
         Old::Touch(2),
     ];
     write_postcard(dir.path(), &commands[..2], None).await;
+
     let mut log = open::<V1>(dir.path());
     assert!(!log.convert_entries().unwrap());
     log.blocking_append(entries(2, [Old::Touch(2)]))

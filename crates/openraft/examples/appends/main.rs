@@ -1,4 +1,5 @@
-//! Durable appends per second: `cargo run --release -p raft-rocks-openraft --example appends [DIRECTORY]`.
+//! Durable appends per second:
+//! `cargo run --release -p raft-rocks-openraft --example appends [DIRECTORY]`.
 #![expect(clippy::unwrap_used, reason = "a benchmark may stop")]
 
 mod measure;

@@ -1,5 +1,5 @@
-//! Measures durable appends of one entry each. `scripts/openraft-comparison` runs the same code on the
-//! example store of openraft.
+//! Measures durable appends of one entry each. `scripts/openraft-comparison` runs the same code on
+//! the example store of openraft.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -7,12 +7,13 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-/// Short, because many disks are slower after a few seconds of syncs.
+/// The duration of a measurement. It is short, because many disks slow down after a few seconds of
+/// syncs.
 const BURST: Duration = Duration::from_millis(300);
 const BURSTS: usize = 9;
 
-/// Prints the median of durable appends per second, with 1, 8 and 64 at a time. `append` gets the index of
-/// its entry, and ends once it is durable.
+/// Prints the median of durable appends per second, with 1, 8 and 64 at a time. `append` gets the
+/// index of its entry, and ends once it is durable.
 pub async fn measure<F: Future<Output = ()> + 'static>(append: impl Fn(u64) -> F) {
     let mut next = 0;
     for in_flight in [1, 8, 64] {

@@ -25,7 +25,8 @@ const TIMEOUT: Option<Duration> = Some(Duration::from_secs(60));
 type Failure = Box<dyn Error + Send + Sync>;
 type Pairs = BTreeMap<String, String>;
 
-/// The operator decides this. A missing directory proves nothing: its node may have voted.
+/// Whether a node is new. The operator decides this, because a node whose directory is missing may
+/// still have voted.
 #[derive(Clone, Copy, PartialEq)]
 enum Start {
     First,
@@ -62,6 +63,7 @@ async fn run(dir: &Path, start: Start, put: Put) -> Result<Vec<Pairs>, Failure> 
         ..Config::default()
     };
     let config = Arc::new(config.validate()?);
+
     let network = Network::default();
     let mut nodes = BTreeMap::new();
     let mut machines = Vec::new();
@@ -78,17 +80,20 @@ async fn run(dir: &Path, start: Start, put: Put) -> Result<Vec<Pairs>, Failure> 
         nodes.insert(id, node);
         machines.push(machine);
     }
+
     if let Some(first) = nodes.values().next()
         && start == Start::First
     {
         first.initialize(BTreeSet::from(NODES)).await?;
     }
+
     let index = write(&nodes, put).await?;
     for node in nodes.values() {
         let wait = node.wait(TIMEOUT);
         wait.applied_index_at_least(Some(index), "the value")
             .await?;
     }
+
     for node in nodes.values() {
         node.shutdown().await?;
     }

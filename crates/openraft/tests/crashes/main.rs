@@ -1,9 +1,10 @@
-//! Process kills and power cuts. A child process writes to a log, with several appends under way, and
-//! reports its acknowledged writes. Afterwards the log must contain these, and perhaps some of the next
-//! ones. The same code tests both versions of openraft, and logs that alternate between them.
+//! Process kills and power cuts. A child process writes to a log, with several appends under way,
+//! and reports its acknowledged writes. Afterwards the log must contain these, and perhaps some of
+//! the next ones. The same code tests both versions of openraft, and logs that alternate between
+//! them.
 //!
-//! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (15), `RAFT_ROCKS_CUT_ROUNDS` that of power cuts (5),
-//! and `RAFT_ROCKS_SEED` repeats a run.
+//! `RAFT_ROCKS_CRASH_ROUNDS` sets the number of kills (15), `RAFT_ROCKS_CUT_ROUNDS` that of power
+//! cuts (5), and `RAFT_ROCKS_SEED` repeats a run.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -165,14 +166,14 @@ impl Workload {
 }
 
 fn open<L: Log>(dir: &Path) -> L {
-    // So small that kills also hit flushes and log switches.
+    // The memtable is so small that kills also hit flushes and switches of the WAL.
     let options = StoreOptions::default().with_memtable_bytes(64 << 10);
     L::open(dir, options)
 }
 
 /// Reports that all writes up to this one are acknowledged.
 fn report(done: u64) {
-    // A single write, so that a line is complete or missing.
+    // The line is a single write, so that it is either complete or missing.
     let mut out = std::io::stdout().lock();
     out.write_all(format!("acknowledged {done}\n").as_bytes())
         .unwrap();
@@ -184,6 +185,7 @@ async fn child<L: Log>(dir: &Path) {
     let mut done: u64 = var(CHILD_DONE).unwrap();
     workload.skip(done);
     let mut log = open::<L>(dir);
+
     let mut under_way = VecDeque::new();
     loop {
         let op = workload.next();
@@ -207,13 +209,13 @@ async fn child<L: Log>(dir: &Path) {
                 }
                 continue;
             }
-            // Not acknowledged by itself.
+            // A commit has no acknowledgement of its own.
             Op::Commit(upto) => {
                 log.commit(upto).await;
                 continue;
             }
             Op::Truncate { kept, first } => log.truncate(kept, first).await,
-            // Durable with the next report.
+            // A purge becomes durable with the next reported write.
             Op::Purge(upto) => {
                 log.purge(upto).await;
                 continue;
@@ -230,9 +232,9 @@ fn number_in(line: &str) -> Option<u64> {
 
 /// What a child has acknowledged.
 struct Acknowledged {
-    /// The last write that was reported before its end.
+    /// The last write that the child reported before the crash.
     before: u64,
-    /// The last one at all: a running sync can succeed on a disk without power.
+    /// The last write that it reported at all. A running sync can succeed on a disk without power.
     after: u64,
 }
 
@@ -260,17 +262,20 @@ impl Place {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
+
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut numbers = lines.filter_map(|line| number_in(&line.ok()?));
         let reports = random.usize(1..60);
         let reported: Vec<u64> = numbers.by_ref().take(reports).collect();
         assert_eq!(reported.len(), reports, "the child exited");
+
         if let Place::Disk(disk) = self {
             disk.write_back_some(random, true).unwrap();
             disk.cut().unwrap();
         }
         child.kill().unwrap();
         child.wait().unwrap();
+
         let before = reported.into_iter().fold(done, u64::max);
         let after = numbers.fold(before, u64::max);
         match self {
@@ -291,8 +296,8 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.unwrap().block_on(future)
 }
 
-/// Crashes logs in new places, and compares them with the expected states. After each crash the next of
-/// `versions` reads and continues the log. In a child process, writes until the crash.
+/// Crashes logs in new places, and compares them with the expected states. After each crash the
+/// next of `versions` reads and continues the log. In a child process, writes until the crash.
 fn crash_many(
     test: &str,
     versions: &[Version],
@@ -305,13 +310,16 @@ fn crash_many(
             Version::Ten => block_on(child::<v0_10::Storage>(&dir)),
         };
     }
+
     let mut random = Rng::with_seed(seed());
-    let (mut total, mut further) = (0, 0);
+    let mut total = 0;
+    let mut further = 0;
     for store in 0..u64::div_ceil(crashes, CRASHES_PER_STORE) {
         let mut place = match new() {
             Ok(place) => place,
             Err(e) => return skip("power cuts need root and loop devices", &e),
         };
+
         let seed = random.u64(..);
         let mut workload = Workload::new(seed);
         let mut done = 0;
@@ -321,10 +329,13 @@ fn crash_many(
             child.env(CHILD_SEED, seed.to_string());
             child.env(CHILD_VERSION, version.to_string());
             let acknowledged = place.crash(child, done, &mut random);
+
             let found = match versions[(version + 1) % versions.len()] {
                 Version::Nine => block_on(open::<v0_9::Storage>(&place.dir()).state()),
                 Version::Ten => block_on(open::<v0_10::Storage>(&place.dir()).state()),
             };
+
+            // The log must have the state after the last acknowledged write, or after a later one.
             workload.skip(acknowledged.before - done);
             total += acknowledged.before - done;
             done = acknowledged.before;

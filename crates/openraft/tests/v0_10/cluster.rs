@@ -92,6 +92,7 @@ fn cluster_survives_restarts_and_a_snapshot_beyond_a_log() {
     let dir = scratch().unwrap();
     let log = |id: u64| open(&dir.path().join(id.to_string()));
     let mut cluster = Cluster::default();
+
     block_on(async {
         for id in NODES {
             cluster.start(id, log(id)).await;
@@ -100,12 +101,15 @@ fn cluster_survives_restarts_and_a_snapshot_beyond_a_log() {
         cluster.replicate("first").await;
         cluster.stop().await;
     });
+
+    // Node 3 misses entries that the leader purges, and then receives a snapshot.
     let (before, purged) = block_on(async {
         for id in [2, 1] {
             cluster.start(id, log(id)).await;
         }
         cluster.replicate("missed").await;
         let last = cluster.replicate("also missed").await.len() as u64 - 1;
+
         let leader = cluster.leader();
         leader.trigger().snapshot().await.unwrap();
         let built = wait(leader)
@@ -114,11 +118,13 @@ fn cluster_survives_restarts_and_a_snapshot_beyond_a_log() {
         let purged = built.unwrap().snapshot;
         leader.trigger().purge_log(last).await.unwrap();
         wait(leader).purged(purged, "the purge").await.unwrap();
+
         cluster.start(3, log(3)).await;
         let history = cluster.replicate("after the snapshot").await;
         cluster.stop().await;
         (history, purged)
     });
+
     block_on(async {
         let state = log(3).get_log_state().await.unwrap();
         assert_eq!(state.last_purged_log_id, purged);
@@ -126,6 +132,7 @@ fn cluster_survives_restarts_and_a_snapshot_beyond_a_log() {
         cluster.machines.remove(&2);
         cluster.start(2, log(2)).await;
         assert_eq!(cluster.machines[&2].history(), before);
+
         for id in [3, 1] {
             cluster.start(id, log(id)).await;
         }

@@ -67,7 +67,8 @@ impl<C: RaftTypeConfig<R = ()>> RaftStateMachine<C> for Machine<C> {
         data: History,
     ) -> io::Result<()> {
         let mut state = self.0.lock();
-        (state.applied, state.history) = (meta.clone(), data.clone());
+        state.applied = meta.clone();
+        state.history = data.clone();
         state.snapshot = Some(Snapshot {
             meta: meta.clone(),
             snapshot: data,
@@ -85,7 +86,8 @@ impl<C: RaftTypeConfig> RaftSnapshotBuilder<C> for Machine<C> {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<C, History>> {
         let mut state = self.0.lock();
-        let (meta, snapshot) = (state.applied.clone(), state.history.clone());
+        let meta = state.applied.clone();
+        let snapshot = state.history.clone();
         Ok(state.snapshot.insert(Snapshot { meta, snapshot }).clone())
     }
 }

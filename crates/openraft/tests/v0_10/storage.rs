@@ -29,6 +29,7 @@ async fn appends_are_readable_at_once_and_acknowledged_before_a_later_vote() {
         assert_eq!(reader.try_get_log_entries(index..).await.unwrap(), entry);
         outcomes.push(outcome);
     }
+
     log.save_vote(&Vote::new(2, 3)).await.unwrap();
     assert_eq!(reader.read_vote().await.unwrap(), Some(Vote::new(2, 3)));
     for mut outcome in outcomes {
@@ -47,6 +48,7 @@ async fn message_is_empty_only_if_the_log_lacks_its_first_entry() {
     log.blocking_append([huge.clone()]).await.unwrap();
     log.blocking_append(entries(2, 4..5)).await.unwrap();
     log.purge(log_id(1, 2)).await.unwrap();
+
     assert!(reader.limited_get_log_entries(3, 5).await.unwrap() == [huge]);
     let after_purge = reader.limited_get_log_entries(2, 5).await.unwrap();
     assert!(after_purge.is_empty());
@@ -63,6 +65,7 @@ async fn truncation_keeps_committed_entries_and_the_purged_log_id() {
         let state = log.get_log_state().await.unwrap();
         assert_eq!(state.last_log_id, Some(log_id(1, 1)));
     }
+
     log.blocking_append(entries(2, 2..5)).await.unwrap();
     log.save_committed(Some(log_id(2, 3))).await.unwrap();
     for last in [Some(log_id(2, 2)), None] {
@@ -75,6 +78,7 @@ async fn truncation_keeps_committed_entries_and_the_purged_log_id() {
             "{refused}"
         );
     }
+
     log.truncate_after(Some(log_id(2, 3))).await.unwrap();
     assert_eq!(log.try_get_log_entries(..).await.unwrap(), entries(2, 2..4));
 }
@@ -97,16 +101,19 @@ async fn terms_beyond_64_bits_are_stored() {
 
 #[tokio::test]
 async fn copied_log_equals_the_source() {
-    let (dir, copy_dir) = (scratch().unwrap(), scratch().unwrap());
+    let dir = scratch().unwrap();
+    let copy_dir = scratch().unwrap();
     let mut source = open(dir.path());
     source.blocking_append(entries(1, 0..20)).await.unwrap();
     source.purge(log_id(1, 9)).await.unwrap();
     source.save_committed(Some(log_id(1, 15))).await.unwrap();
     source.save_vote(&Vote::new(3, 2)).await.unwrap();
+
     open(copy_dir.path()).copy_from(&mut source).await.unwrap();
     let mut copy = open(copy_dir.path());
     let refused = cause(copy.copy_from(&mut source).await.unwrap_err());
     assert_eq!(refused.kind(), ErrorKind::AlreadyExists);
+
     let state = source.get_log_state().await.unwrap();
     assert_eq!(copy.get_log_state().await.unwrap(), state);
     assert_eq!(

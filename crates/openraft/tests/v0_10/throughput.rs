@@ -14,7 +14,8 @@ use crate::cluster::{Cluster, NODES, block_on};
 use crate::network::Node;
 use crate::types::{Log, Types};
 
-/// Short, because many disks are slower after a few seconds of syncs.
+/// The duration of a measurement. It is short, because many disks slow down after a few seconds of
+/// syncs.
 const BURST: Duration = Duration::from_millis(300);
 const BURSTS: usize = 9;
 
@@ -68,7 +69,8 @@ struct Measured {
 impl Measured {
     async fn start<L: RaftLogStorage<Types>>(wrap: fn(Log) -> L) -> Measured {
         let dir = tempfile::tempdir().unwrap();
-        let (mut cluster, mut stores) = (Cluster::default(), Vec::new());
+        let mut cluster = Cluster::default();
+        let mut stores = Vec::new();
         for id in NODES {
             let store =
                 RaftStore::open_or_create(dir.path().join(id.to_string()), StoreOptions::default());
@@ -93,7 +95,8 @@ impl Measured {
 
     /// Returns the writes per second, and the syncs per write and node.
     async fn burst(&self, clients: usize) -> [f64; 2] {
-        let (syncs, start) = (self.syncs(), Instant::now());
+        let syncs = self.syncs();
+        let start = Instant::now();
         let client = |leader: Node| async move {
             let mut writes = 0.0;
             while writes == 0.0 || start.elapsed() < BURST {
@@ -130,7 +133,8 @@ fn cluster_is_measured_with_and_without_pipelined_appends() {
                 results[1].1.push(waiting.burst(clients).await);
             }
             for (name, mut bursts) in results {
-                let (rate, syncs) = (median(&mut bursts, 0), median(&mut bursts, 1));
+                let rate = median(&mut bursts, 0);
+                let syncs = median(&mut bursts, 1);
                 println!(
                     "{clients} clients, {name}: {rate:.0} writes/s, {syncs:.3} syncs per write"
                 );

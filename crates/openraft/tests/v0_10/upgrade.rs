@@ -1,4 +1,5 @@
-//! Logs that were written through openraft 0.9. `tests/crashes.rs` also alternates between the versions.
+//! Logs that were written through openraft 0.9. `tests/crashes` also alternates between the
+//! versions.
 
 use std::collections::BTreeSet;
 use std::io::Cursor;
@@ -41,6 +42,7 @@ fn cluster_continues_with_the_logs_of_0_9() {
         write_old_log(&dir_of(2), Postcard).await;
         write_old_log(&dir_of(3), Postcard).await;
         assert!(open(&dir_of(3)).convert_entries().unwrap());
+
         let mut cluster = Cluster::default();
         // The restarted leader campaigns only once, so its voters must already run.
         for id in [2, 3, 1] {
@@ -57,6 +59,7 @@ async fn open_refuses_log_with_another_type_of_leader_id() {
     let dirs = [scratch().unwrap(), scratch().unwrap()];
     write_old_log(dirs[0].path(), MessagePack).await;
     write_old_log(dirs[1].path(), Postcard).await;
+
     for dir in dirs {
         let opened =
             v0_10::LogStorage::<OneLeaderPerTerm>::open_or_create(dir.path(), small_files());
