@@ -16,14 +16,15 @@ use crate::proto::newcomer_client::NewcomerClient;
 use crate::proto::{Empty, Invitation};
 use crate::tls::Tls;
 
-/// Interval between two looks at the membership.
+/// The interval at which [`add_member`] polls the node and the membership.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A node to be added.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Newcomer {
-    /// The `host:port` at which other nodes reach the node. It must wait for an invitation, or be a learner.
+    /// The `host:port` at which other nodes reach the node. It must wait for an invitation, or be a
+    /// learner.
     pub address: String,
     /// The id of the node. With `None`, the node uses its configured id, or the leader assigns one.
     pub id: Option<NodeId>,
@@ -109,11 +110,13 @@ impl From<ClientError> for AddError {
     }
 }
 
+/// Returns the remedy that follows the message of a failed invitation, which may be empty.
 fn hint(error: &ClientError) -> &'static str {
     match error {
         // The flags have no effect on a directory that belongs to a node.
         ClientError::Unreachable { .. } | ClientError::Refused { .. } => {
-            "; start the node with an empty directory and --await-invitation, or --join and the address of a member"
+            "; start the node with an empty directory and --await-invitation, or --join and \
+             the address of a member"
         }
         _ => "",
     }
@@ -165,40 +168,42 @@ pub async fn add_member<M: BatchMachine>(
 ) -> Result<NodeId, AddError> {
     let deadline = Instant::now() + timeout;
     let status = node.status().await?.raft;
-    let mut nodes = status.membership.nodes.iter();
-    let known = nodes.find(|known| known.address == newcomer.address);
+    let members = &status.membership.nodes;
+    let known = members
+        .iter()
+        .find(|member| member.address == newcomer.address);
+
     let id = match known {
         Some(known) => {
             check_id(&newcomer, known.id)?;
-            let responds = timeout_at(
-                deadline.min(Instant::now() + CONNECT_TIMEOUT),
-                wait_for_response(known, tls),
-            );
-            responds
+
+            let response_deadline = deadline.min(Instant::now() + CONNECT_TIMEOUT);
+            timeout_at(response_deadline, wait_for_response(known, tls))
                 .await
                 .map_err(|_| AddError::MemberAbsent(known.id))?;
+
             if newcomer.as_voter && !is_voter(&status, known.id) {
                 node.promote(known.id).await?;
             }
             known.id
         }
         None => {
-            let members = status
-                .membership
-                .nodes
-                .iter()
-                .map(|node| node.address.clone());
-            let invited = timeout_at(deadline, invite(tls, &newcomer, members.collect())).await;
-            let not_joined = |_| AddError::NotJoined {
-                address: newcomer.address.clone(),
-                timeout,
+            let addresses = members.iter().map(|member| member.address.clone());
+            let invitation = invite(tls, &newcomer, addresses.collect());
+            let Ok(invited) = timeout_at(deadline, invitation).await else {
+                return Err(AddError::NotJoined {
+                    address: newcomer.address.clone(),
+                    timeout,
+                });
             };
-            invited.map_err(not_joined)??
+            invited?
         }
     };
+
     wait_for_member(node, id, &newcomer, timeout, deadline).await
 }
 
+/// Fails if the caller has requested another id than that of the member at the same address.
 fn check_id(newcomer: &Newcomer, found: NodeId) -> Result<(), AddError> {
     match newcomer.id {
         Some(expected) if expected != found => Err(AddError::OtherId {
@@ -210,7 +215,7 @@ fn check_id(newcomer: &Newcomer, found: NodeId) -> Result<(), AddError> {
     }
 }
 
-/// Waits until a member responds at its address. One that has just joined needs a moment.
+/// Waits until a member responds at its address, which takes a moment after it has joined.
 async fn wait_for_response(member: &NodeInfo, tls: Option<&Tls>) {
     loop {
         if let Ok(channel) = connect(&member.address, tls).await {
@@ -224,7 +229,7 @@ async fn wait_for_response(member: &NodeInfo, tls: Option<&Tls>) {
     }
 }
 
-/// Returns the node's id once it has joined.
+/// Invites a node to join through the addresses `members`, and returns its id once it has joined.
 async fn invite(
     tls: Option<&Tls>,
     newcomer: &Newcomer,
@@ -232,10 +237,12 @@ async fn invite(
 ) -> Result<NodeId, ClientError> {
     let address = &newcomer.address;
     let channel = connect(address, tls).await?;
+
     // The first response, even an error, proves that the receiver is a node that accepts our
     // certificate. Only then does a broken connection mean that the outcome is unknown.
-    let mut first = ClusterClient::with_interceptor(channel.clone(), AddVersion);
-    match timeout(CONNECT_TIMEOUT, first.status(Empty {})).await {
+    let mut probe = ClusterClient::with_interceptor(channel.clone(), AddVersion);
+    match timeout(CONNECT_TIMEOUT, probe.status(Empty {})).await {
+        // Only the status of a failed connection has a source.
         Ok(Err(status)) if status.source().is_some() => {
             return Err(ClientError::of_first_call(address, &status, tls.is_some()));
         }
@@ -247,17 +254,21 @@ async fn invite(
             });
         }
     }
+
     let mut client = NewcomerClient::with_interceptor(channel, AddVersion);
     let invitation = Invitation {
         id: newcomer.id.map_or(0, u64::from),
         members,
         promote: newcomer.as_voter,
     };
+
     let joined = client.invite(invitation).await;
     let joined = joined.map_err(|status| ClientError::of_invitation(address, &status))?;
     Ok(NodeId(joined.into_inner().id))
 }
 
+/// Waits until the node is a member and, if requested, a voter. The wait ends at `deadline`;
+/// `timeout` only appears in the error.
 async fn wait_for_member<M: BatchMachine>(
     node: &Node<M>,
     id: NodeId,
@@ -267,6 +278,7 @@ async fn wait_for_member<M: BatchMachine>(
 ) -> Result<NodeId, AddError> {
     let mut poll = interval(POLL_INTERVAL);
     poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         let unknown = |cause| AddError::ProgressUnknown { id, cause };
         let status = node.status().await.map_err(unknown)?.raft;
@@ -274,6 +286,7 @@ async fn wait_for_member<M: BatchMachine>(
         if is_member && (!newcomer.as_voter || is_voter(&status, id)) {
             return Ok(id);
         }
+
         if timeout_at(deadline, poll.tick()).await.is_err() {
             if is_member {
                 return Err(AddError::Behind { id, timeout });

@@ -13,7 +13,7 @@ pub const PROTOCOL: &str = "1";
 pub const PROTOCOL_KEY: &str = "raft-rocks-protocol";
 /// Metadata key of the leader's address in an error.
 pub const LEADER_KEY: &str = "raft-rocks-leader";
-/// Size of a packet with the message around it.
+/// The size limit of a gRPC message: the largest packet, and 1 KiB for the message around it.
 pub(crate) const MESSAGE_BYTES_MAX: usize = raft_rocks_driver::Packet::BYTES_MAX + (1 << 10);
 
 /// Checks protocol version and certificate of every call.
@@ -23,7 +23,7 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// Returns the party in the caller's certificate; `None` without TLS.
+    /// Checks a call, and returns the party in the caller's certificate, or `None` without TLS.
     pub(crate) fn check<T>(&self, request: &Request<T>) -> Result<Option<Party>, Status> {
         let version = request.metadata().get(PROTOCOL_KEY);
         if version.is_none_or(|version| version != PROTOCOL) {
@@ -31,9 +31,11 @@ impl Guard {
                 "this server requires protocol version {PROTOCOL} in the metadata {PROTOCOL_KEY}"
             )));
         }
+
         let Some(tls) = &self.tls else {
             return Ok(None);
         };
+
         let chain = request.peer_certs();
         let party = tls.check(chain.as_ref().map(|chain| &chain[..]));
         party.map(Some).map_err(Status::unauthenticated)
@@ -55,7 +57,7 @@ impl Interceptor for AddVersion {
 /// Maps an error of the driver to the status that the .proto file documents.
 pub(crate) fn to_status(error: RequestError) -> Status {
     let code = match &error {
-        // An election follows: the client retries.
+        // The group has yet to elect a leader, so the client should retry.
         RequestError::NotLeader { leader: None } => Code::Unavailable,
         RequestError::NotLeader { .. } | RequestError::InvalidChange(_) | RequestError::Removed => {
             Code::FailedPrecondition
@@ -69,6 +71,7 @@ pub(crate) fn to_status(error: RequestError) -> Status {
         RequestError::TooLarge { .. } | RequestError::Rejected(_) => Code::InvalidArgument,
         _ => Code::Internal,
     };
+
     let mut status = Status::new(code, error.to_string());
     if let RequestError::NotLeader { leader: Some(node) } = &error
         && let Ok(address) = node.address.parse()

@@ -1,5 +1,5 @@
-//! A private authority and certificates. You can also use your own authority, if its certificates name the cluster
-//! and the party in the same way.
+//! A private authority and certificates. You can also use your own authority, if its certificates
+//! name the cluster and the party in the same way.
 
 use std::fmt;
 
@@ -78,12 +78,14 @@ impl Authority {
     /// The name is invalid, or key generation failed.
     pub fn new(cluster: &str) -> Result<Self, CertsError> {
         check_name(cluster)?;
+
         let mut params = CertificateParams::new(Vec::new())?;
         params
             .distinguished_name
             .push(DnType::CommonName, format!("raft-rocks cluster {cluster}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+
         let key = KeyPair::generate()?;
         let pem = Pem {
             certificate: params.self_signed(&key)?.pem(),
@@ -124,10 +126,12 @@ impl Authority {
         if matches!(party, Party::Node(_)) {
             usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
+
         self.sign(names, usages)
     }
 
-    /// Issues a certificate for a server that clients reach under these host names and IP addresses.
+    /// Issues a certificate for a server that clients reach under these host names and IP
+    /// addresses.
     ///
     /// The certificate names no [`Party`], so its owner cannot use it to connect to a node.
     ///
@@ -137,6 +141,7 @@ impl Authority {
         self.sign(names, vec![ExtendedKeyUsagePurpose::ServerAuth])
     }
 
+    /// Generates a key, and a certificate for it. The first of `names` is also the common name.
     fn sign(
         &self,
         names: Vec<String>,
@@ -149,8 +154,9 @@ impl Authority {
         }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages;
-        // Python 3.13 refuses certificates without it.
+        // Python 3.13 refuses certificates without this extension.
         params.use_authority_key_identifier_extension = true;
+
         let certificate = params.signed_by(&key, &self.issuer)?;
         Ok(Pem {
             certificate: certificate.pem(),
@@ -159,16 +165,17 @@ impl Authority {
     }
 }
 
+/// Fails unless the name of a cluster can be a label of a DNS name.
 fn check_name(cluster: &str) -> Result<(), CertsError> {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     let is_valid = (1..=32).contains(&cluster.len())
         && cluster.bytes().all(is_allowed)
         && !cluster.starts_with('-')
         && !cluster.ends_with('-');
-    if is_valid {
-        return Ok(());
+    if !is_valid {
+        return Err(CertsError::Cluster(cluster.to_owned()));
     }
-    Err(CertsError::Cluster(cluster.to_owned()))
+    Ok(())
 }
 
 #[cfg(test)]
@@ -183,6 +190,7 @@ mod tests {
         let authority = Authority::new("blue").unwrap();
         let host = authority.issue_to_host(vec!["10.0.0.1".to_owned()]);
         let node = authority.issue(&Party::Node(NodeNumber(1)));
+
         for pem in [host.unwrap(), node.unwrap()] {
             let (_, pem) = x509_parser::pem::parse_x509_pem(pem.certificate.as_bytes()).unwrap();
             let certificate = pem.parse_x509().unwrap();

@@ -21,11 +21,11 @@ use crate::proto::{
     AddRequest, ChangeMembershipRequest, Empty, EntriesRequest, EntriesResponse, ProposeRequest,
     ReadRequest, StatusResponse, TransferLeaderRequest,
 };
-use crate::tls::Tls;
+use crate::tls::{ANY_NODE, Tls};
 
 /// Timeout for connecting.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time without a response of the node's kernel after which a connection fails.
+/// A connection fails if the node's kernel does not respond for this long.
 const KEEP_ALIVE: Duration = Duration::from_secs(6);
 /// Default timeout of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,15 +33,15 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a retry.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Redirects that one attempt follows.
+/// The maximum number of redirects that one attempt follows.
 const REDIRECTS_MAX: usize = 4;
 
 type VersionedCalls = Calls<InterceptedService<Channel, AddVersion>>;
 
 /// A connection to one node.
 ///
-/// If a request needs the leader, the node forwards it, or the client follows a redirect. The client retries
-/// requests that the cluster cannot serve yet, until its timeout.
+/// If a request needs the leader, the node forwards it, or the client follows a redirect. The
+/// client retries requests that the cluster cannot serve yet, until its timeout.
 ///
 /// ```no_run
 /// # async fn run() -> Result<(), raft_rocks_grpc::ClientError> {
@@ -53,6 +53,7 @@ type VersionedCalls = Calls<InterceptedService<Channel, AddVersion>>;
 /// ```
 #[derive(Clone)]
 pub struct ClusterClient {
+    /// The connection to the node that the caller named. Every attempt begins there.
     home: Connection,
     tls: Option<Tls>,
     timeout: Duration,
@@ -74,16 +75,19 @@ struct Connection {
     calls: VersionedCalls,
 }
 
+/// The reaction of the client when a node cannot serve a request.
 #[derive(Clone, Copy)]
 struct CallPolicy {
     follow_redirects: bool,
     retry: bool,
 }
 
+/// The policy of requests that need the leader.
 const ON_LEADER: CallPolicy = CallPolicy {
     follow_redirects: true,
     retry: true,
 };
+/// The policy of requests that concern the connected node itself.
 const ON_NODE: CallPolicy = CallPolicy {
     follow_redirects: false,
     retry: false,
@@ -92,8 +96,8 @@ const ON_NODE: CallPolicy = CallPolicy {
 impl ClusterClient {
     /// Connects to a node at the `host:port` on which it listens for other nodes.
     ///
-    /// With `tls`, the node must have a certificate of the same cluster. A client uses a certificate for
-    /// [`Party::Client`](crate::Party::Client).
+    /// With `tls`, the node must have a certificate of the same cluster. A client uses a
+    /// certificate for [`Party::Client`](crate::Party::Client).
     ///
     /// # Errors
     /// [`ClientError`]: no node responds there, or one side refuses the other's certificate.
@@ -119,7 +123,8 @@ impl ClusterClient {
     /// Returns the state of the node.
     ///
     /// # Errors
-    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See
+    /// [`ClientError::kind`].
     pub async fn status(&mut self) -> Result<StatusResponse, ClientError> {
         self.request(ON_NODE, (), |mut calls, ()| async move {
             calls.status(Empty {}).await
@@ -131,7 +136,8 @@ impl ClusterClient {
     /// several times is applied once. [`read`](Self::read) returns an index for [`Session::since`].
     ///
     /// # Errors
-    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See
+    /// [`ClientError::kind`].
     pub async fn propose(
         &mut self,
         command: impl Into<Vec<u8>>,
@@ -155,7 +161,8 @@ impl ClusterClient {
     /// bound of its applied index.
     ///
     /// # Errors
-    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See
+    /// [`ClientError::kind`].
     pub async fn read(&mut self, consistency: Consistency) -> Result<u64, ClientError> {
         let request = ReadRequest {
             consistency: consistency_to_proto(consistency).into(),
@@ -167,7 +174,8 @@ impl ClusterClient {
     /// Changes the membership; several changes are applied as one joint change.
     ///
     /// # Errors
-    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See
+    /// [`ClientError::kind`].
     pub async fn change_membership(
         &mut self,
         changes: Vec<MemberChange>,
@@ -201,7 +209,8 @@ impl ClusterClient {
             timeout_ms,
         };
         let call = |mut calls: VersionedCalls, request| async move { calls.add(request).await };
-        // The node's timeout error has more detail than ours.
+
+        // Wait longer than the node does, because its timeout error has more detail than ours.
         let client = self.clone().with_timeout(self.timeout + REPORT_TIMEOUT);
         Ok(NodeId(client.request(ON_LEADER, request, call).await?.id))
     }
@@ -209,7 +218,8 @@ impl ClusterClient {
     /// Transfers leadership to a voter and returns once it is the leader.
     ///
     /// # Errors
-    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See
+    /// [`ClientError::kind`].
     pub async fn transfer_leader(&mut self, to: impl Into<NodeId>) -> Result<(), ClientError> {
         let to = to.into().0;
         let request = TransferLeaderRequest { to };
@@ -222,7 +232,8 @@ impl ClusterClient {
     /// Removes the node from its cluster.
     ///
     /// # Errors
-    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See
+    /// [`ClientError::kind`].
     pub async fn leave(&mut self) -> Result<(), ClientError> {
         let policy = CallPolicy {
             retry: true,
@@ -236,7 +247,8 @@ impl ClusterClient {
     /// the index of the last one.
     ///
     /// # Errors
-    /// The node cannot be reached, refuses the request, or does not respond in time. See [`ClientError::kind`].
+    /// The node cannot be reached, refuses the request, or does not respond in time. See
+    /// [`ClientError::kind`].
     pub async fn snapshot(&mut self) -> Result<(), ClientError> {
         let call = |mut calls: VersionedCalls, ()| async move { calls.snapshot(Empty {}).await };
         self.request(ON_NODE, (), call).await.map(drop)
@@ -245,7 +257,8 @@ impl ClusterClient {
     /// Makes the node read its whole store to find corruption.
     ///
     /// # Errors
-    /// As [`status`](Self::status), or the server has no [scrub function](crate::Server::with_scrub).
+    /// As [`status`](Self::status), or the server has no
+    /// [scrub function](crate::Server::with_scrub).
     pub async fn scrub(&mut self) -> Result<(), ClientError> {
         let call = |mut calls: VersionedCalls, ()| async move { calls.scrub(Empty {}).await };
         self.request(ON_NODE, (), call).await.map(drop)
@@ -260,6 +273,8 @@ impl ClusterClient {
         self.request(ON_NODE, request, call).await
     }
 
+    /// Sends a request with `call`. Follows redirects and retries as far as `policy` and the
+    /// timeout allow.
     async fn request<Q: Clone, R, F>(
         &self,
         policy: CallPolicy,
@@ -272,6 +287,7 @@ impl ClusterClient {
         let deadline = Instant::now() + self.timeout;
         let mut redirects = 0;
         let mut target = self.home.clone();
+
         loop {
             let called = timeout_at(deadline, call(target.calls.clone(), request.clone())).await;
             let status = match called {
@@ -284,24 +300,30 @@ impl ClusterClient {
                     });
                 }
             };
+
             let may_follow = policy.follow_redirects && redirects < REDIRECTS_MAX;
-            let error = match leader_in(&status).filter(|_| may_follow) {
-                None => ClientError::of_call(&target.address, &status),
-                Some(leader) => match Connection::open(&leader, self.tls.as_ref()).await {
-                    Ok(leader) => {
-                        (target, redirects) = (leader, redirects + 1);
-                        continue;
+            let error = match leader_address(&status) {
+                Some(leader) if may_follow => {
+                    match Connection::open(&leader, self.tls.as_ref()).await {
+                        Ok(leader) => {
+                            target = leader;
+                            redirects += 1;
+                            continue;
+                        }
+                        // The node may know another leader soon.
+                        Err(error) => error,
                     }
-                    // The node may know another leader soon.
-                    Err(error) => error,
-                },
+                }
+                _ => ClientError::of_call(&target.address, &status),
             };
+
             let has_time = Instant::now() + RETRY_PAUSE < deadline;
             if !policy.retry || !error.is_retryable() || !has_time {
                 return Err(error);
             }
             sleep(RETRY_PAUSE).await;
-            (target, redirects) = (self.home.clone(), 0);
+            target = self.home.clone();
+            redirects = 0;
         }
     }
 }
@@ -312,9 +334,10 @@ impl Connection {
         let channel = connect(address, tls).await?;
         let calls = Calls::with_interceptor(channel, AddVersion);
         let calls = calls.max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let mut first = calls.clone();
+
+        let mut probe = calls.clone();
         let deadline = Instant::now() + CONNECT_TIMEOUT;
-        match timeout_at(deadline, first.status(Empty {})).await {
+        match timeout_at(deadline, probe.status(Empty {})).await {
             Ok(Ok(_)) => {}
             Ok(Err(status)) if is_starting(&status) => {}
             Ok(Err(status)) => {
@@ -327,6 +350,7 @@ impl Connection {
                 });
             }
         }
+
         Ok(Connection {
             address: address.to_owned(),
             calls,
@@ -334,7 +358,7 @@ impl Connection {
     }
 }
 
-/// Whether the status comes from a node that is starting, not from the connection.
+/// Returns whether the status comes from a node that is starting, not from the connection.
 fn is_starting(status: &Status) -> bool {
     status.code() == tonic::Code::Unavailable && std::error::Error::source(status).is_none()
 }
@@ -344,22 +368,26 @@ pub(crate) async fn connect(address: &str, tls: Option<&Tls>) -> Result<Channel,
     let invalid = || ClientError::Address(address.to_owned());
     let (_, port) = address.rsplit_once(':').ok_or_else(invalid)?;
     port.parse::<u16>().map_err(|_| invalid())?;
+
     let scheme = if tls.is_some() { "https" } else { "http" };
     let endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(|_| invalid())?;
     let endpoint = with_pings(endpoint, KEEP_ALIVE);
+
     let failed = |e| ClientError::of_connecting(address, &e);
     let endpoint = match tls {
         None => endpoint,
         Some(tls) => {
-            let config = tls.client_config(0).timeout(CONNECT_TIMEOUT);
+            let config = tls.client_config(ANY_NODE).timeout(CONNECT_TIMEOUT);
             endpoint.tls_config(config).map_err(failed)?
         }
     };
+
     let connected = endpoint.connect_with_connector(connector(CONNECT_TIMEOUT, KEEP_ALIVE));
     connected.await.map_err(failed)
 }
 
-fn leader_in(status: &Status) -> Option<String> {
+/// Returns the leader's address if the status is a redirect.
+fn leader_address(status: &Status) -> Option<String> {
     let leader = status.metadata().get(LEADER_KEY)?;
     leader.to_str().ok().map(str::to_owned)
 }

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::internal::EntrySupplier;
-use raft_rocks_driver::{BatchMachine, Node, NodeId, RequestError, Session};
+use raft_rocks_driver::{BatchMachine, Node, RequestError, Session};
 use tonic::{Request, Response, Status};
 
 use crate::add::{AddError, Newcomer, add_member};
 use crate::call::{Guard, to_status};
 use crate::convert::{
-    change_from_proto, consistency_from_proto, entries_response, node_info, status_response,
+    change_from_proto, consistency_from_proto, entries_response, id_from_proto, member_from_proto,
+    status_response,
 };
 use crate::invitation::Invitations;
 use crate::proto::cluster_server::Cluster;
@@ -23,10 +24,11 @@ use crate::tls::Party;
 
 /// Upper limit for the time in which an added node must catch up.
 const ADD_TIMEOUT_MAX: Duration = Duration::from_secs(600);
-/// Size of the entries in a response, unless the first one is larger.
+/// The size limit of the entries in a response. Only a single entry can exceed it.
 const ENTRIES_BYTES_MAX: u64 = 4 << 20;
 
-/// Returns a part of the running node, which a repair of its store replaces.
+/// Returns a part of the running node. It is a function because a repair of the store replaces the
+/// node.
 pub(crate) type Current<T> = Arc<dyn Fn() -> Option<T> + Send + Sync>;
 /// Starts to read the node's whole store.
 pub(crate) type StartScrub = Arc<dyn Fn() + Send + Sync>;
@@ -46,7 +48,8 @@ impl<M: BatchMachine> ClusterService<M> {
     /// Returns the node if the caller may use it.
     fn node_for<T>(&self, request: &Request<T>) -> Result<Node<M>, Status> {
         let party = self.guard.check(request)?;
-        let node = (self.node)().ok_or_else(|| self.starting())?;
+        let node = (self.node)().ok_or_else(|| self.not_running_status())?;
+
         if let Some(Party::Node(number)) = party
             && node.membership().has_left(number.first_id())
         {
@@ -57,7 +60,8 @@ impl<M: BatchMachine> ClusterService<M> {
         Ok(node)
     }
 
-    fn starting(&self) -> Status {
+    /// Returns the response to calls that arrive while the server has no node.
+    fn not_running_status(&self) -> Status {
         let invitations = self.invitations.as_ref();
         if invitations.is_some_and(Invitations::is_waiting) {
             Status::unavailable("the node waits for an invitation; add it from a member")
@@ -83,20 +87,21 @@ impl<M: BatchMachine> Cluster for ClusterService<M> {
     ) -> Result<Response<ProposeResponse>, Status> {
         let node = self.node_for(&request)?;
         let request = request.into_inner();
+
         let command = request.command.to_vec();
         let proposed = match request.client {
             None => node.propose(command).await,
             Some(client) => {
-                let (sequence, since) = (request.sequence, request.since);
                 let session = Session {
                     client,
-                    sequence,
-                    since,
+                    sequence: request.sequence,
+                    since: request.since,
                 };
                 node.propose_in(session, command).await
             }
         };
         let proposed = proposed.map_err(to_status)?;
+
         Ok(Response::new(ProposeResponse {
             index: proposed.index,
             answer: proposed.output.map(Into::into),
@@ -108,6 +113,7 @@ impl<M: BatchMachine> Cluster for ClusterService<M> {
         let consistency = request.into_inner().consistency;
         let consistency = Consistency::try_from(consistency)
             .map_err(|_| Status::invalid_argument(format!("unknown consistency {consistency}")))?;
+
         let read = node.read(consistency_from_proto(consistency)).await;
         let index = read.map_err(to_status)?;
         Ok(Response::new(ReadResponse { index }))
@@ -116,7 +122,7 @@ impl<M: BatchMachine> Cluster for ClusterService<M> {
     async fn join(&self, request: Request<Member>) -> Result<Response<Empty>, Status> {
         let node = self.node_for(&request)?;
         let member = request.into_inner();
-        empty(node.add_learner(node_info(member)).await)
+        empty_response(node.add_learner(member_from_proto(member)).await)
     }
 
     async fn add(&self, request: Request<AddRequest>) -> Result<Response<AddResponse>, Status> {
@@ -128,9 +134,10 @@ impl<M: BatchMachine> Cluster for ClusterService<M> {
         };
         let newcomer = Newcomer {
             address: request.address,
-            id: Some(request.id).filter(|id| *id != 0).map(NodeId),
+            id: id_from_proto(request.id),
             as_voter: request.voter,
         };
+
         let added = add_member(&node, self.guard.tls.as_ref(), newcomer, timeout).await;
         let id = added.map_err(AddError::into_status)?;
         Ok(Response::new(AddResponse { id: id.0 }))
@@ -144,7 +151,7 @@ impl<M: BatchMachine> Cluster for ClusterService<M> {
         let changes = request.into_inner().changes;
         let changes: Option<Vec<_>> = changes.into_iter().map(change_from_proto).collect();
         let changes = changes.ok_or_else(|| Status::invalid_argument("empty member change"))?;
-        empty(node.change_membership(changes).await)
+        empty_response(node.change_membership(changes).await)
     }
 
     async fn transfer_leader(
@@ -152,18 +159,18 @@ impl<M: BatchMachine> Cluster for ClusterService<M> {
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<Empty>, Status> {
         let node = self.node_for(&request)?;
-        empty(node.transfer_leader(request.into_inner().to).await)
+        empty_response(node.transfer_leader(request.into_inner().to).await)
     }
 
     async fn leave(&self, request: Request<Empty>) -> Result<Response<Empty>, Status> {
         let node = self.node_for(&request)?;
-        empty(node.leave().await)
+        empty_response(node.leave().await)
     }
 
     async fn snapshot(&self, request: Request<Empty>) -> Result<Response<Empty>, Status> {
         let node = self.node_for(&request)?;
         node.snapshot_now();
-        empty(Ok(()))
+        empty_response(Ok(()))
     }
 
     async fn scrub(&self, request: Request<Empty>) -> Result<Response<Empty>, Status> {
@@ -171,7 +178,7 @@ impl<M: BatchMachine> Cluster for ClusterService<M> {
         let start = self.scrub.as_ref();
         let start = start.ok_or_else(|| Status::unimplemented("the node has no such check"))?;
         start();
-        empty(Ok(()))
+        empty_response(Ok(()))
     }
 
     async fn entries(
@@ -183,6 +190,7 @@ impl<M: BatchMachine> Cluster for ClusterService<M> {
         let supplier = (self.entries)();
         let supplier =
             supplier.ok_or_else(|| refused("the node supplies no entries".to_owned()))?;
+
         let EntriesRequest {
             group,
             first,
@@ -193,6 +201,7 @@ impl<M: BatchMachine> Cluster for ClusterService<M> {
             let message = format!("the node has group {}, not {group}", supplier.group());
             return Err(refused(message));
         }
+
         let read = move || supplier.read(first..end, anchor, ENTRIES_BYTES_MAX);
         let read = tokio::task::spawn_blocking(read).await;
         let read = read.map_err(|e| Status::internal(e.to_string()))?;
@@ -202,6 +211,6 @@ impl<M: BatchMachine> Cluster for ClusterService<M> {
     }
 }
 
-fn empty(result: Result<(), RequestError>) -> Result<Response<Empty>, Status> {
+fn empty_response(result: Result<(), RequestError>) -> Result<Response<Empty>, Status> {
     result.map(|()| Response::new(Empty {})).map_err(to_status)
 }

@@ -1,15 +1,23 @@
 //! Conversions between messages of the protocol and types of the driver.
 
-use raft_rocks::internal::{EntryId, SuppliedEntries};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use raft::StateRole;
+use raft_rocks::internal::{EntryId, SuppliedEntries};
 use raft_rocks_driver::{Consistency, MemberChange, NodeId, NodeInfo, NodeStatus};
 
 use crate::proto::member_change::Change;
 use crate::proto::{self, EntriesResponse, Member, Progress, Role, StatusResponse};
 
-pub(crate) fn member(node: NodeInfo) -> Member {
+/// Converts an optional node id, for which the protocol uses 0 as "none".
+pub(crate) fn id_from_proto(id: u64) -> Option<NodeId> {
+    match id {
+        0 => None,
+        id => Some(NodeId(id)),
+    }
+}
+
+fn member_to_proto(node: NodeInfo) -> Member {
     Member {
         id: node.id.0,
         address: node.address,
@@ -20,19 +28,19 @@ pub(crate) fn member(node: NodeInfo) -> Member {
     }
 }
 
-pub(crate) fn node_info(member: Member) -> NodeInfo {
+pub(crate) fn member_from_proto(member: Member) -> NodeInfo {
     let mut info = NodeInfo::new(member.id, member.address);
     info.store_id = member.store_id.to_vec();
     info.context = member.context.to_vec();
     info.promote = member.promote;
-    info.replaces = Some(NodeId(member.replaces)).filter(|id| *id != 0);
+    info.replaces = id_from_proto(member.replaces);
     info
 }
 
 pub(crate) fn change_to_proto(change: MemberChange) -> proto::MemberChange {
     let change = match change {
-        MemberChange::Learner(node) => Change::Learner(member(node)),
-        MemberChange::Voter(node) => Change::Voter(member(node)),
+        MemberChange::Learner(node) => Change::Learner(member_to_proto(node)),
+        MemberChange::Voter(node) => Change::Voter(member_to_proto(node)),
         MemberChange::Promote(id) => Change::Promote(id.0),
         MemberChange::Remove(id) => Change::Remove(id.0),
         // The server refuses a message without a change.
@@ -46,8 +54,8 @@ pub(crate) fn change_to_proto(change: MemberChange) -> proto::MemberChange {
 /// Returns `None` for a message without a change.
 pub(crate) fn change_from_proto(change: proto::MemberChange) -> Option<MemberChange> {
     Some(match change.change? {
-        Change::Learner(node) => MemberChange::Learner(node_info(node)),
-        Change::Voter(node) => MemberChange::Voter(node_info(node)),
+        Change::Learner(node) => MemberChange::Learner(member_from_proto(node)),
+        Change::Voter(node) => MemberChange::Voter(member_from_proto(node)),
         Change::Promote(id) => MemberChange::Promote(NodeId(id)),
         Change::Remove(id) => MemberChange::Remove(NodeId(id)),
     })
@@ -84,17 +92,18 @@ pub(crate) fn status_response(
         StateRole::Leader => Role::LeaderRole,
         StateRole::PreCandidate => Role::PreCandidate,
     };
-    let members = raft.membership.nodes.into_iter().map(member);
+    let members = raft.membership.nodes.into_iter().map(member_to_proto);
     let progress = raft.progress.into_iter().map(|progress| Progress {
         id: progress.id.0,
         matched: progress.matched,
         active: progress.recent_active,
         pending_snapshot: progress.pending_snapshot,
     });
-    let clock = SystemTime::now().duration_since(UNIX_EPOCH);
-    let clock = clock.unwrap_or_default().as_millis();
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+    let clock_ms = since_epoch.unwrap_or_default().as_millis();
+
     StatusResponse {
-        clock_ms: u64::try_from(clock).unwrap_or(0),
+        clock_ms: u64::try_from(clock_ms).unwrap_or(0),
         id: raft.id.0,
         cluster_id: cluster_id.into(),
         role: role.into(),

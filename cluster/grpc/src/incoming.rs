@@ -28,20 +28,21 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 use crate::rate_limited_log::RateLimitedLog;
 use crate::tls::Tls;
 
-/// Minimum length of what an HTTP/2 client sends first, with or without TLS.
+/// The length of the HTTP/2 preface. A client begins with at least as many bytes, with or without
+/// TLS.
 const PREFACE_BYTES: usize = 24;
-/// Timeout for these bytes.
+/// The time in which a new connection must deliver [`PREFACE_BYTES`].
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// An accepted connection, which counts toward the limit until it is dropped.
 pub(crate) struct BoundedStream {
     stream: TcpStream,
-    /// Bytes of the preface that are still missing.
-    missing: usize,
-    deadline: Pin<Box<Sleep>>,
+    missing_preface_bytes: usize,
+    preface_deadline: Pin<Box<Sleep>>,
     abort: Pin<Box<WaitForCancellationFutureOwned>>,
     _permit: OwnedSemaphorePermit,
 }
@@ -53,8 +54,8 @@ pub(crate) struct BoundedIncoming {
     max: usize,
     permits: Arc<Semaphore>,
     abort: CancellationToken,
-    refused: RateLimitedLog,
-    /// Running after a failure to accept.
+    refusals: RateLimitedLog,
+    /// The timer that delays the next accept after a failed one.
     pause: Option<Pin<Box<Sleep>>>,
 }
 
@@ -65,24 +66,26 @@ impl BoundedIncoming {
             max,
             permits: Arc::new(Semaphore::new(max)),
             abort,
-            refused: RateLimitedLog::default(),
+            refusals: RateLimitedLog::default(),
             pause: None,
         }
     }
 
+    /// Counts a connection toward the limit, or closes it if the limit is reached.
     fn admit(&self, stream: TcpStream) -> Option<BoundedStream> {
         let Ok(_permit) = Arc::clone(&self.permits).try_acquire_owned() else {
             let max = self.max;
-            self.refused
+            self.refusals
                 .warn(|| format!("connection refused: limit of {max} reached"));
             return None;
         };
-        // Only an optimization: ignore an error.
+
+        // The connection also works without this option, so an error is ignored.
         let _ = stream.set_nodelay(true);
         Some(BoundedStream {
             stream,
-            missing: PREFACE_BYTES,
-            deadline: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)),
+            missing_preface_bytes: PREFACE_BYTES,
+            preface_deadline: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)),
             abort: Box::pin(self.abort.clone().cancelled_owned()),
             _permit,
         })
@@ -98,6 +101,7 @@ impl Stream for BoundedIncoming {
                 ready!(pause.as_mut().poll(context));
                 self.pause = None;
             }
+
             match ready!(self.listener.poll_accept(context)) {
                 Ok((stream, _)) => {
                     if let Some(stream) = self.admit(stream) {
@@ -119,7 +123,7 @@ pub(crate) struct TlsIncoming {
     connections: BoundedIncoming,
     tls: Tls,
     handshakes: JoinSet<Option<TlsStream<BoundedStream>>>,
-    refused: Arc<RateLimitedLog>,
+    refusals: Arc<RateLimitedLog>,
 }
 
 impl TlsIncoming {
@@ -128,19 +132,19 @@ impl TlsIncoming {
             connections,
             tls,
             handshakes: JoinSet::new(),
-            refused: Arc::default(),
+            refusals: Arc::default(),
         }
     }
 
     fn start_handshake(&mut self, connection: BoundedStream) {
         let from = connection.connect_info().remote_addr();
         let handshake = self.tls.acceptor().accept(connection);
-        let refused = Arc::clone(&self.refused);
+        let refusals = Arc::clone(&self.refusals);
         self.handshakes.spawn(async move {
             match timeout(HANDSHAKE_TIMEOUT, handshake).await {
                 Ok(Ok(stream)) => return Some(stream),
-                Ok(Err(e)) => refused.warn(|| refusal(from, &e)),
-                Err(_) => refused.warn(|| refusal(from, &"timeout")),
+                Ok(Err(e)) => refusals.warn(|| refusal_message(from, &e)),
+                Err(_) => refusals.warn(|| refusal_message(from, &"timeout")),
             }
             None
         });
@@ -156,6 +160,7 @@ impl Stream for TlsIncoming {
                 self.start_handshake(connection);
             }
         }
+
         while let Poll::Ready(Some(ended)) = self.handshakes.poll_join_next(context) {
             // An error means that the task panicked, which closed the connection.
             if let Ok(Some(stream)) = ended {
@@ -166,18 +171,20 @@ impl Stream for TlsIncoming {
     }
 }
 
-fn refusal(from: Option<SocketAddr>, cause: &dyn Display) -> String {
+fn refusal_message(from: Option<SocketAddr>, cause: &dyn Display) -> String {
     let from = from.map_or_else(|| "unknown address".to_owned(), |from| from.to_string());
     format!("connection from {from} refused: no certificate of this cluster: {cause}")
 }
 
 impl BoundedStream {
-    /// Fails after shutdown, or when the preface is late; wakes the task at that time.
-    fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+    /// Fails after shutdown, or if the preface is late. Otherwise, it registers the task to be
+    /// woken by either event.
+    fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.abort.as_mut().poll(context).is_ready() {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
-        if self.missing > 0 && self.deadline.as_mut().poll(context).is_ready() {
+        if self.missing_preface_bytes > 0 && self.preface_deadline.as_mut().poll(context).is_ready()
+        {
             return Err(io::ErrorKind::TimedOut.into());
         }
         Ok(())
@@ -198,11 +205,12 @@ impl AsyncRead for BoundedStream {
         context: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.check(context)?;
+        self.check_open(context)?;
+
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buf))?;
         let read = buf.filled().len() - before;
-        self.missing = self.missing.saturating_sub(read);
+        self.missing_preface_bytes = self.missing_preface_bytes.saturating_sub(read);
         Poll::Ready(Ok(()))
     }
 }
@@ -213,7 +221,7 @@ impl AsyncWrite for BoundedStream {
         context: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check(context)?;
+        self.check_open(context)?;
         Pin::new(&mut self.stream).poll_write(context, buf)
     }
 
@@ -230,7 +238,7 @@ impl AsyncWrite for BoundedStream {
         context: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check(context)?;
+        self.check_open(context)?;
         Pin::new(&mut self.stream).poll_write_vectored(context, bufs)
     }
 

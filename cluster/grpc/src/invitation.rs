@@ -12,13 +12,15 @@ use tokio::sync::{oneshot, watch};
 use tonic::{Request, Response, Status};
 
 use crate::call::Guard;
+use crate::convert::id_from_proto;
 use crate::proto::newcomer_server::Newcomer;
 use crate::proto::{self, AddResponse};
 
 /// An accepted invitation.
 ///
-/// Report the result with [`joined`](Self::joined) or another method that consumes the invitation. If you drop it
-/// instead, the sender gets an unknown outcome, and the node waits for another invitation.
+/// Report the result with [`joined`](Self::joined) or another method that consumes the invitation.
+/// If you drop it instead, the sender gets an unknown outcome, and the node waits for another
+/// invitation.
 pub struct Invitation {
     /// The requested id, if any.
     pub id: Option<NodeId>,
@@ -26,7 +28,8 @@ pub struct Invitation {
     pub members: Vec<String>,
     /// Whether the node becomes a voter once it has caught up.
     pub promote: bool,
-    /// Before `respond`, so that the node waits again when the sender learns of a drop.
+    /// This field is dropped before `respond`, so that the node already waits again when the sender
+    /// learns of the drop.
     joining: Joining,
     respond: Responder,
 }
@@ -41,7 +44,7 @@ impl fmt::Debug for Invitation {
     }
 }
 
-/// Lets the node wait again, unless a result has been reported.
+/// A guard whose drop lets the node wait for another invitation, unless a result was reported.
 struct Joining {
     state: Arc<watch::Sender<InvitationState>>,
     is_reported: bool,
@@ -75,7 +78,9 @@ type Responder = oneshot::Sender<Result<NodeId, Status>>;
 
 enum InvitationState {
     Waiting,
+    /// An invitation has arrived, and [`Invitations::next`] has not returned it yet.
     Invited(proto::Invitation, Responder),
+    /// The application has taken an invitation.
     Joining,
     Joined(NodeId),
 }
@@ -91,24 +96,26 @@ impl Default for Invitations {
 impl Invitations {
     /// Waits for an invitation. The future can be dropped without losing one.
     pub async fn next(&self) -> Invitation {
+        let is_invited = |state: &InvitationState| matches!(state, InvitationState::Invited(..));
         let mut changes = self.state.subscribe();
+
         loop {
-            let is_invited =
-                |state: &InvitationState| matches!(state, InvitationState::Invited(..));
-            // Cannot fail: `self` holds the sender.
+            // The wait cannot fail, because `self` holds the sender.
             let _ = changes.wait_for(is_invited).await;
+
             let mut taken = None;
             self.state.send_if_modified(|state| {
-                let is_invited = is_invited(state);
-                if is_invited {
-                    taken = Some(std::mem::replace(state, InvitationState::Joining));
+                if !is_invited(state) {
+                    return false;
                 }
-                is_invited
+                taken = Some(std::mem::replace(state, InvitationState::Joining));
+                true
             });
-            // Otherwise another clone was faster.
+
+            // If another clone has taken the invitation first, this one waits again.
             if let Some(InvitationState::Invited(invitation, respond)) = taken {
                 return Invitation {
-                    id: Some(invitation.id).filter(|id| *id != 0).map(NodeId),
+                    id: id_from_proto(invitation.id),
                     members: invitation.members,
                     promote: invitation.promote,
                     joining: Joining {
@@ -131,7 +138,7 @@ impl Invitations {
         if let InvitationState::Invited(_, respond) =
             self.state.send_replace(InvitationState::Joined(id))
         {
-            // Fails when the caller has disconnected.
+            // The send fails if the inviting party has disconnected.
             let _ = respond.send(Err(already_member(id)));
         }
     }
@@ -157,13 +164,18 @@ impl Invitations {
                 false
             }
         });
-        refused.map_or(Ok(response), Err)
+
+        match refused {
+            Some(status) => Err(status),
+            None => Ok(response),
+        }
     }
 }
 
 fn already_member(id: NodeId) -> Status {
     Status::failed_precondition(format!(
-        "the node is already node {id} of a cluster; to join another one, start it with an empty directory"
+        "the node is already node {id} of a cluster; to join another one, start it with an \
+         empty directory"
     ))
 }
 
@@ -192,7 +204,7 @@ impl Invitation {
 
     fn respond(mut self, result: Result<NodeId, Status>) {
         self.joining.is_reported = true;
-        // Fails when the caller has disconnected.
+        // The send fails if the inviting party has disconnected.
         let _ = self.respond.send(result);
     }
 }
@@ -213,6 +225,7 @@ impl Newcomer for NewcomerService {
         if invitation.members.is_empty() {
             return Err(Status::invalid_argument("the invitation names no members"));
         }
+
         match self.invitations.invite(invitation)?.await {
             Ok(Ok(id)) => Ok(Response::new(AddResponse { id: id.0 })),
             Ok(Err(status)) => Err(status),

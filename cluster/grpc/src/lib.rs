@@ -5,15 +5,15 @@
 //! partitions, but has no record of use in production. Its API and protocol may change until 1.0.
 //!
 //! - [`listen`] creates a host of the driver with its transport and its port.
-//! - [`GrpcTransport`], a [`Transport`], sends the driver's packets. It has three streams per receiving
-//!   host: for heartbeats and votes, for other messages, and for snapshots.
+//! - [`GrpcTransport`], a [`Transport`], sends the driver's packets. It has three streams per
+//!   receiving host: for heartbeats and votes, for other messages, and for snapshots.
 //! - [`Server`] receives the packets and serves the `Cluster` service of a node.
 //! - [`ClusterClient`] is the client of this service. [`add_member`] adds a node that waits for an
 //!   invitation with [`Invitations`].
-//! - [`Tls`] authenticates both sides with certificates that name their cluster and node. The owner of a node's
-//!   certificate can join and read every group, even after its removal, unless a
-//!   [`JoinFilter`](raft_rocks_driver::JoinFilter) refuses it.
-//!   The chapter "Server operations" in the book of [`raft_rocks`] lists its rights.
+//! - [`Tls`] authenticates both sides with certificates that name their cluster and node. The owner
+//!   of a node's certificate can join and read every group, even after its removal, unless a
+//!   [`JoinFilter`](raft_rocks_driver::JoinFilter) refuses it. The chapter "Server operations" in
+//!   the book of [`raft_rocks`] lists its rights.
 //!
 //! `proto/raft_rocks.proto` describes the services.
 //!

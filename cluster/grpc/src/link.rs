@@ -1,5 +1,9 @@
 //! The outgoing stream to one receiver in one lane.
 //!
+//! A link is a queue and a task. The task opens a stream for the first packet, and lends the queue
+//! to that stream. When the stream fails, the task takes the queue back, pauses, and opens another
+//! stream for the next packet. The task ends when the link is idle or dropped.
+//!
 //! Invariants:
 //! 1. Packets are sent in the order in which they were enqueued. When the stream breaks, all
 //!    packets in transit and in the queue are lost together.
@@ -27,18 +31,19 @@ use crate::call::{AddVersion, MESSAGE_BYTES_MAX};
 use crate::connector::{connector, with_pings};
 use crate::proto::Frame;
 use crate::proto::peer_client::PeerClient;
-use crate::tls::Tls;
+use crate::tls::{ANY_NODE, Tls};
 
-/// Idle timeout of a stream to a node without an id, which gets one response.
+/// The idle timeout of a stream to [`ANY_NODE`], such as a joining node that gets one response.
 const RESPONSE_IDLE: Duration = Duration::from_secs(5);
 /// A stream that lasted this long resets the pause after a failure.
-const STABLE: Duration = Duration::from_secs(10);
+const STABLE_STREAM_DURATION: Duration = Duration::from_secs(10);
 
 /// Limits and timeouts of a transport.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TransportOptions {
-    /// The maximum number of queued packets per receiver and lane. Further packets are refused. Default: 65,536.
+    /// The maximum number of queued packets per receiver and lane. Further packets are refused.
+    /// Default: 65,536.
     pub packets_max: usize,
     /// The maximum bytes of queued messages per receiver. Default: 32 MiB.
     pub message_bytes_max: usize,
@@ -46,9 +51,11 @@ pub struct TransportOptions {
     pub snapshot_bytes_max: usize,
     /// Timeout for connecting, and for the TLS handshake. Default: 2 s.
     pub connect_timeout: Duration,
-    /// A connection fails if the receiver's operating system does not respond for this long. Default: 4 s.
+    /// A connection fails if the receiver's operating system does not respond for this long.
+    /// Default: 4 s.
     pub keep_alive: Duration,
-    /// The pause before reconnecting after the first failure. It doubles with each further one. Default: 50 ms.
+    /// The pause before reconnecting after the first failure. It doubles with each further one.
+    /// Default: 50 ms.
     pub reconnect_min: Duration,
     /// The longest pause before reconnecting. Default: 2 s.
     pub reconnect_max: Duration,
@@ -92,6 +99,7 @@ impl LinkContext {
             let config = tls.client_config(to).timeout(options.connect_timeout);
             endpoint = endpoint.tls_config(config)?;
         }
+
         let connector = connector(options.connect_timeout, options.keep_alive);
         Ok(endpoint.connect_with_connector_lazy(connector))
     }
@@ -99,6 +107,7 @@ impl LinkContext {
 
 type Queue = mpsc::Receiver<Vec<u8>>;
 
+/// The handle through which the transport queues packets for one receiver.
 #[derive(Clone)]
 pub(crate) struct Link {
     queue: mpsc::Sender<Vec<u8>>,
@@ -107,12 +116,13 @@ pub(crate) struct Link {
 
 #[derive(Default)]
 struct LinkState {
-    bytes: AtomicUsize,
+    queued_bytes: AtomicUsize,
+    /// Whether the link pauses after a failure, and so refuses packets.
     is_down: AtomicBool,
 }
 
 impl Link {
-    /// Spawns the task of a link.
+    /// Spawns the task of a link to the node with the number `to`, or to [`ANY_NODE`].
     pub(crate) fn start(
         context: &Arc<LinkContext>,
         address: &str,
@@ -121,7 +131,8 @@ impl Link {
     ) -> Result<Self, tonic::transport::Error> {
         let (queue, queued) = mpsc::channel(context.options.packets_max);
         let state = Arc::<LinkState>::default();
-        // The driver's threads do not belong to the runtime.
+
+        // The channel needs a runtime, and the driver's threads do not belong to one.
         let _entered = context.runtime.enter();
         let task = Task {
             context: Arc::clone(context),
@@ -135,48 +146,60 @@ impl Link {
         Ok(Link { queue, state })
     }
 
-    /// Whether the task has ended because the link was idle.
+    /// Returns whether the task has ended because the link was idle.
     pub(crate) fn has_ended(&self) -> bool {
         self.queue.is_closed()
     }
 
-    /// Queues a packet of about `len` bytes. It calls `encode` only if the packet fits.
+    /// Queues a packet. It calls `encode` only if the estimated size fits into the queue.
     pub(crate) fn send(
         &self,
-        len: usize,
+        estimated_bytes: usize,
         bytes_max: usize,
         encode: impl FnOnce() -> Result<Vec<u8>, SendError>,
     ) -> Result<(), SendError> {
         if self.state.is_down.load(Ordering::Acquire) {
             return Err(SendError::Unreachable);
         }
+
         let place = self.queue.try_reserve().map_err(|e| match e {
             mpsc::error::TrySendError::Full(()) => SendError::Full,
             mpsc::error::TrySendError::Closed(()) => SendError::Unreachable,
         })?;
-        // An empty queue accepts a packet of any size.
-        let add = |queued| (queued == 0 || queued + len <= bytes_max).then_some(queued + len);
-        let bytes = &self.state.bytes;
-        let reserved = bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
+
+        // Reserve the estimated size. An empty queue accepts a packet of any size.
+        let add = |queued: usize| {
+            let total = queued + estimated_bytes;
+            let fits = queued == 0 || total <= bytes_max;
+            fits.then_some(total)
+        };
+        let queued_bytes = &self.state.queued_bytes;
+        let reserved = queued_bytes.fetch_update(Ordering::AcqRel, Ordering::Acquire, add);
         reserved.map_err(|_| SendError::Full)?;
+
+        // Replace the estimate by the real size.
         let packet = encode();
-        bytes.fetch_add(packet.as_ref().map_or(0, Vec::len), Ordering::AcqRel);
-        bytes.fetch_sub(len, Ordering::AcqRel);
-        packet.map(|packet| place.send(packet))
+        queued_bytes.fetch_add(packet.as_ref().map_or(0, Vec::len), Ordering::AcqRel);
+        queued_bytes.fetch_sub(estimated_bytes, Ordering::AcqRel);
+        place.send(packet?);
+        Ok(())
     }
 }
 
 impl LinkState {
-    fn remove_from_queue(&self, packet: &[u8]) {
-        self.bytes.fetch_sub(packet.len(), Ordering::AcqRel);
+    /// Frees the queue capacity of a packet that has left the queue.
+    fn release_bytes_of(&self, packet: &[u8]) {
+        self.queued_bytes.fetch_sub(packet.len(), Ordering::AcqRel);
     }
 }
 
+/// The task that sends the packets of a link.
 struct Task {
     context: Arc<LinkContext>,
     channel: Channel,
     state: Arc<LinkState>,
     address: String,
+    /// The receiver's number, or [`ANY_NODE`].
     to: u64,
     lane: Lane,
 }
@@ -186,31 +209,40 @@ impl Task {
         let options = &self.context.options;
         let mut pause = options.reconnect_min;
         let idle = match self.to {
-            0 => options.idle.min(RESPONSE_IDLE),
+            ANY_NODE => options.idle.min(RESPONSE_IDLE),
             _ => options.idle,
         };
-        // The link is idle or dropped if there is no packet.
+
+        // Each turn runs one stream. The loop ends when the link is idle or dropped.
         while let Ok(Some(first)) = timeout(idle, queued.recv()).await {
-            self.state.remove_from_queue(&first);
+            self.state.release_bytes_of(&first);
             let start = Instant::now();
             let (packets, lent) = Packets::new(first, queued, idle, Arc::clone(&self.state));
-            let ended = self.call(packets).await;
+            let ended = self.send_stream(packets).await;
+
+            // Take the queue back from the stream.
             let returned = lent.lock().take();
-            let Some(Lent { queue, has_ended }) = returned else {
+            let Some(LentQueue {
+                queue,
+                is_exhausted,
+            }) = returned
+            else {
                 return;
             };
             queued = queue;
             let cause = match ended {
-                Ok(()) if has_ended => continue,
+                Ok(()) if is_exhausted => continue,
                 // A receiver that ends a stream without an error is shutting down.
                 Ok(()) => Status::unavailable("the receiver ended the stream"),
                 Err(cause) => cause,
             };
-            if start.elapsed() > STABLE {
+
+            if start.elapsed() > STABLE_STREAM_DURATION {
                 pause = options.reconnect_min;
             }
             self.pause_after(&cause, pause, &mut queued).await;
             pause = (pause * 2).min(options.reconnect_max);
+
             // The certificates may have been renewed.
             match self.context.channel(&self.address, self.to) {
                 Ok(channel) => self.channel = channel,
@@ -220,7 +252,7 @@ impl Task {
     }
 
     /// Sends packets on one stream until it ends.
-    async fn call(&self, packets: Packets) -> Result<(), Status> {
+    async fn send_stream(&self, packets: Packets) -> Result<(), Status> {
         let mut client = PeerClient::with_interceptor(self.channel.clone(), AddVersion)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -231,77 +263,85 @@ impl Task {
         ended.map(drop)
     }
 
+    /// Reports the failure of a stream, refuses packets for about `pause`, and empties the queue.
     async fn pause_after(&self, cause: &Status, pause: Duration, queued: &mut Queue) {
-        let (address, code) = (&self.address, cause.code());
-        // No status shows that a seed cannot be reached, because it has no id yet.
-        let level = if self.to == 0 && pause == self.context.options.reconnect_min {
+        // Warn of an unreachable seed: it has no id yet, so the node's status cannot show it.
+        let is_first_failure = pause == self.context.options.reconnect_min;
+        let level = if self.to == ANY_NODE && is_first_failure {
             log::Level::Warn
         } else {
             log::Level::Info
         };
+        let address = &self.address;
+        let code = cause.code();
         log::log!(
             level,
             "stream to {address} failed: {code}: {}",
             cause.message()
         );
+
         self.state.is_down.store(true, Ordering::Release);
-        // A snapshot transfer sees the failure itself.
+        // Only the lane of messages notifies the host. A snapshot transfer sees the failure itself.
         if let Some(handle) = self.context.handle.get()
-            && self.to != 0
+            && self.to != ANY_NODE
             && self.lane == Lane::Messages
         {
-            handle.unreachable(
-                &self.address,
-                self.context.tls.is_some().then_some(NodeNumber(self.to)),
-            );
+            // Without certificates, `to` is not the receiver's real number.
+            let certified = self.context.tls.is_some().then_some(NodeNumber(self.to));
+            handle.unreachable(address, certified);
         }
-        // With jitter, so that senders do not return to a restarted receiver all at once.
+
+        // The jitter keeps senders from returning to a restarted receiver all at once.
         tokio::time::sleep(pause.mul_f64(0.5 + fastrand::f64())).await;
+
         // Packets from before the failure are outdated.
         while let Ok(packet) = queued.try_recv() {
-            self.state.remove_from_queue(&packet);
+            self.state.release_bytes_of(&packet);
         }
         self.state.is_down.store(false, Ordering::Release);
     }
 }
 
 /// The queue of a link while a stream sends from it.
-struct Lent {
+struct LentQueue {
     queue: Queue,
-    /// Whether the packets have ended: the link is idle or dropped.
-    has_ended: bool,
+    /// Whether the stream has ended for lack of packets, because the link is idle or dropped.
+    is_exhausted: bool,
 }
 
-/// The packets of one stream, which take no detour through another task.
+/// The packets of one stream. tonic reads them directly from the link's queue.
 struct Packets {
+    /// The packet that opened the stream, until it is sent.
     first: Option<Vec<u8>>,
-    /// Empty once the link has taken its queue back.
-    lent: Arc<Mutex<Option<Lent>>>,
+    /// The queue, or `None` once the link's task has taken it back.
+    lent: Arc<Mutex<Option<LentQueue>>>,
     state: Arc<LinkState>,
     idle: Duration,
-    last: Instant,
-    timer: Pin<Box<Sleep>>,
+    last_packet_at: Instant,
+    idle_timer: Pin<Box<Sleep>>,
 }
 
 impl Packets {
+    /// Returns the stream, and the slot from which the caller takes `queue` back afterwards.
     fn new(
         first: Vec<u8>,
         queue: Queue,
         idle: Duration,
         state: Arc<LinkState>,
-    ) -> (Self, Arc<Mutex<Option<Lent>>>) {
-        let lent = Lent {
+    ) -> (Self, Arc<Mutex<Option<LentQueue>>>) {
+        let lent = LentQueue {
             queue,
-            has_ended: false,
+            is_exhausted: false,
         };
         let lent = Arc::new(Mutex::new(Some(lent)));
+
         let packets = Packets {
             first: Some(first),
             lent: Arc::clone(&lent),
             state,
             idle,
-            last: Instant::now(),
-            timer: Box::pin(sleep(idle)),
+            last_packet_at: Instant::now(),
+            idle_timer: Box::pin(sleep(idle)),
         };
         (packets, lent)
     }
@@ -325,23 +365,24 @@ impl Stream for Packets {
         if let Some(first) = packets.first.take() {
             return Poll::Ready(Some(frame(first)));
         }
+
         match lent.queue.poll_recv(context) {
             Poll::Ready(Some(packet)) => {
-                packets.state.remove_from_queue(&packet);
-                packets.last = Instant::now();
+                packets.state.release_bytes_of(&packet);
+                packets.last_packet_at = Instant::now();
                 return Poll::Ready(Some(frame(packet)));
             }
-            Poll::Ready(None) => lent.has_ended = true,
+            Poll::Ready(None) => lent.is_exhausted = true,
             Poll::Pending => {
                 // The timer is set again when it expires, not for every packet.
-                ready!(packets.timer.as_mut().poll(context));
-                let until = packets.last + packets.idle;
+                ready!(packets.idle_timer.as_mut().poll(context));
+                let until = packets.last_packet_at + packets.idle;
                 if until > Instant::now() {
-                    packets.timer.as_mut().reset(until);
+                    packets.idle_timer.as_mut().reset(until);
                     context.waker().wake_by_ref();
                     return Poll::Pending;
                 }
-                lent.has_ended = true;
+                lent.is_exhausted = true;
             }
         }
         Poll::Ready(None)
@@ -352,20 +393,31 @@ impl Stream for Packets {
 mod tests {
     use super::*;
 
-    /// Leaders encoded 1,719 MiB to send 256 MiB to a returning host.
+    /// Regression: leaders encoded 1,719 MiB to send 256 MiB to a returning host.
     #[test]
     fn full_queue_refuses_a_packet_before_it_is_encoded() {
-        let ((queue, mut queued), state) = (mpsc::channel(2), Arc::default());
-        let link = Link { queue, state };
+        const PACKETS_MAX: usize = 2;
+        const BYTES_MAX: usize = 100;
+        let (queue, mut queued) = mpsc::channel(PACKETS_MAX);
+        let link = Link {
+            queue,
+            state: Arc::default(),
+        };
         let never = || panic!("a refused packet was encoded");
-        assert_eq!(link.send(70, 100, || Ok(vec![0; 60])), Ok(()));
-        assert_eq!(link.send(41, 100, never), Err(SendError::Full));
-        assert_eq!(link.send(40, 100, || Ok(vec![0; 10])), Ok(()));
-        assert_eq!(link.send(1, 100, never), Err(SendError::Full));
+
+        // The encoded size of 60 replaces the estimate of 70, so 40 more bytes fit.
+        assert_eq!(link.send(70, BYTES_MAX, || Ok(vec![0; 60])), Ok(()));
+        assert_eq!(link.send(41, BYTES_MAX, never), Err(SendError::Full));
+        assert_eq!(link.send(40, BYTES_MAX, || Ok(vec![0; 10])), Ok(()));
+        // The queue has free bytes, but has reached its limit of packets.
+        assert_eq!(link.send(1, BYTES_MAX, never), Err(SendError::Full));
+
+        // An empty queue accepts a packet of any size.
         while let Ok(packet) = queued.try_recv() {
-            link.state.remove_from_queue(&packet);
+            link.state.release_bytes_of(&packet);
         }
-        assert_eq!(link.send(200, 100, || Ok(vec![0; 200])), Ok(()));
+        assert_eq!(link.send(200, BYTES_MAX, || Ok(vec![0; 200])), Ok(()));
+
         link.state.is_down.store(true, Ordering::Release);
         assert_eq!(link.send(1, 1000, never), Err(SendError::Unreachable));
     }

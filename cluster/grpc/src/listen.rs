@@ -61,7 +61,7 @@ impl ListenError {
 #[derive(Debug)]
 #[must_use = "the host receives nothing once this is dropped"]
 pub struct Listening {
-    /// Its drop aborts the server.
+    /// The task of the server, which a drop of the set aborts.
     server: JoinSet<io::Result<()>>,
 }
 
@@ -74,8 +74,8 @@ impl Listening {
 
 /// Creates a host that sends over gRPC and listens on [`HostOptions::address`].
 ///
-/// Its groups and connections run on [`HostOptions::runtime`], or else on the current runtime. Other tasks must not
-/// block that runtime, because they would delay heartbeats.
+/// Its groups and connections run on [`HostOptions::runtime`], or else on the current runtime.
+/// Other tasks must not block that runtime, because they would delay heartbeats.
 ///
 /// With port 0 the system chooses a port, which [`Host::options`] then shows.
 ///
@@ -83,7 +83,8 @@ impl Listening {
 /// [`GrpcTransport`] and [`Server`] yourself.
 ///
 /// # Errors
-/// The port, the certificate or an option is unusable, or a thread did not start. Nothing keeps running.
+/// The port, the certificate or an option is unusable, or a thread did not start. Nothing keeps
+/// running.
 pub async fn listen(
     options: HostOptions,
     tls: Option<Tls>,
@@ -96,10 +97,12 @@ pub async fn listen(
 
 /// Creates a host like [`listen`], but on an existing listener.
 ///
-/// Other hosts connect to [`HostOptions::address`], which must lead to this listener, for instance through a proxy.
+/// Other hosts connect to [`HostOptions::address`], which must lead to this listener, for instance
+/// through a proxy.
 ///
 /// # Errors
-/// The port, the certificate or an option is unusable, or a thread did not start. Nothing keeps running.
+/// The port, the certificate or an option is unusable, or a thread did not start. Nothing keeps
+/// running.
 ///
 /// # Panics
 /// Panics outside of a tokio runtime, unless the options name one.
@@ -108,9 +111,12 @@ pub fn listen_on(
     mut options: HostOptions,
     tls: Option<Tls>,
 ) -> Result<(Host, Listening), ListenError> {
-    if let (Some(name), Ok(bound)) = (options.address.strip_suffix(":0"), listener.local_addr()) {
+    if let Some(name) = options.address.strip_suffix(":0")
+        && let Ok(bound) = listener.local_addr()
+    {
         options.address = format!("{name}:{}", bound.port());
     }
+
     let runtime = options.runtime.get_or_insert_with(Handle::current).clone();
     let _entered = runtime.enter();
     let transport = Arc::new(GrpcTransport::new(
@@ -119,6 +125,7 @@ pub fn listen_on(
     )?);
     let host = Host::new(transport.clone(), options)?;
     transport.report_to(host.transport_handle());
+
     let peers = Server::new(host.transport_handle(), tls);
     let mut server = JoinSet::new();
     server.spawn(peers.serve(listener, std::future::pending()));
@@ -129,7 +136,7 @@ pub fn listen_on(
 mod tests {
     use super::*;
 
-    /// The members sent their responses to port 0, so a join blamed its seeds.
+    /// Regression: the members sent their responses to port 0, so a join blamed its seeds.
     #[tokio::test]
     async fn host_announces_the_port_that_the_system_has_chosen() {
         let (host, _port) = listen(HostOptions::new("127.0.0.1:0"), None).await.unwrap();

@@ -14,7 +14,8 @@ use crate::tls::Tls;
 
 /// Time that each node has for all of its responses.
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Size of all entries, which are kept in memory. To copy the whole store is faster then.
+/// The size limit of all fetched entries, which stay in memory. Beyond it, a copy of the whole
+/// store is faster.
 const BYTES_MAX: usize = 256 << 20;
 
 /// Entries of one or more nodes.
@@ -24,7 +25,7 @@ pub struct FetchedEntries {
     pub entries: Vec<SuppliedEntries>,
     /// The addresses of the nodes that have supplied them.
     pub nodes: BTreeSet<String>,
-    /// The first of each range of corrupt entries that no node has supplied.
+    /// The first index of each range of corrupt entries that no node has supplied.
     pub missing: Vec<u64>,
 }
 
@@ -55,7 +56,7 @@ pub enum SupplyError {
 }
 
 impl SupplyError {
-    /// Whether the node may still supply other entries.
+    /// Returns whether the node may still supply other entries.
     fn may_have_others(&self) -> bool {
         match self {
             SupplyError::Client(ClientError::Refused { .. }) => true,
@@ -65,14 +66,17 @@ impl SupplyError {
     }
 }
 
+/// A node that is asked for entries.
 struct Supplier<'a> {
     address: &'a str,
+    /// The connection, which the first request opens.
     client: Option<ClusterClient>,
     time_left: Duration,
 }
 
 impl Supplier<'_> {
-    /// Gets the first of the corrupt entries and as many of the following as fit in a response.
+    /// Fetches the first of the corrupt entries and as many of the following ones as fit in a
+    /// response, and removes their indexes from `corrupt`.
     async fn fetch(
         &mut self,
         tls: Option<&Tls>,
@@ -85,16 +89,21 @@ impl Supplier<'_> {
             end: corrupt.indexes.end,
             anchor: corrupt.anchor.index,
         };
-        let (address, begun) = (self.address.to_owned(), Instant::now());
+
+        let address = self.address.to_owned();
+        let begun = Instant::now();
         let response = timeout(self.time_left, async {
             let client = match &mut self.client {
                 Some(client) => client,
-                none => none.insert(ClusterClient::connect(&address, tls.cloned()).await?),
+                unconnected => {
+                    unconnected.insert(ClusterClient::connect(&address, tls.cloned()).await?)
+                }
             };
             client.entries(request).await
         });
         let response = response.await;
         self.time_left = self.time_left.saturating_sub(begun.elapsed());
+
         let Ok(response) = response else {
             return Err(SupplyError::Timeout(address));
         };
@@ -102,6 +111,7 @@ impl Supplier<'_> {
         if cluster_id.is_some_and(|id| id != response.cluster_id) {
             return Err(SupplyError::ForeignCluster(address));
         }
+
         let entries = supplied_entries(response);
         let accepted = corrupt.accept(&entries);
         accepted.map_err(|cause| SupplyError::Entries { address, cause })?;
@@ -127,7 +137,9 @@ pub async fn fetch_entries(
         time_left: NODE_TIMEOUT,
     });
     let mut suppliers: Vec<_> = suppliers.collect();
-    let (mut fetched, mut bytes) = (FetchedEntries::default(), 0);
+    let mut fetched = FetchedEntries::default();
+    let mut bytes = 0;
+
     for mut corrupt in corrupt {
         // Each node may lack other entries, so all are asked again after a success.
         let mut failures = 0;
@@ -145,6 +157,7 @@ pub async fn fetch_entries(
                 }
                 Err(error) => error,
             };
+
             on_error(&error);
             if error.may_have_others() {
                 failures += 1;
@@ -153,14 +166,14 @@ pub async fn fetch_entries(
                 suppliers.remove(0);
             }
         }
+
         if bytes > BYTES_MAX {
             on_error(&SupplyError::TooLarge);
-        }
-        if !corrupt.indexes.is_empty() || bytes > BYTES_MAX {
             fetched.missing.push(corrupt.indexes.start);
-        }
-        if bytes > BYTES_MAX {
             break;
+        }
+        if !corrupt.indexes.is_empty() {
+            fetched.missing.push(corrupt.indexes.start);
         }
     }
     fetched

@@ -18,7 +18,8 @@ use crate::tls::Party;
 pub(crate) struct PeerService {
     pub handle: TransportHandle,
     pub guard: Guard,
-    /// Becomes true at shutdown, because senders never end their streams.
+    /// Whether the server shuts down. It must then end the streams itself, because senders keep
+    /// them open.
     pub shutdown: watch::Receiver<bool>,
 }
 
@@ -40,6 +41,8 @@ impl Peer for PeerService {
 }
 
 impl PeerService {
+    /// Passes the packets of one stream to the host, until the stream ends or the server shuts
+    /// down.
     async fn receive(
         &self,
         request: Request<Streaming<Frame>>,
@@ -54,6 +57,7 @@ impl PeerService {
                 ));
             }
         };
+
         let mut frames = request.into_inner();
         let mut shutdown = self.shutdown.clone();
         loop {
@@ -71,6 +75,8 @@ impl PeerService {
         }
     }
 
+    /// Checks a packet and passes it to the host. `certified` is the number in the sender's
+    /// certificate. An error ends the stream.
     fn accept(
         &self,
         packet: &[u8],
@@ -81,6 +87,7 @@ impl PeerService {
             PacketError::EarlierProtocol => Status::failed_precondition(e.to_string()),
             _ => Status::invalid_argument(e.to_string()),
         })?;
+
         if packet.lane() != lane {
             return Err(Status::invalid_argument("packet on the wrong stream"));
         }
@@ -92,15 +99,18 @@ impl PeerService {
                 packet.from
             )));
         }
+
         match self.handle.receive(packet) {
             Err(e @ ReceiveError::Stopped) => Err(Status::unavailable(e.to_string())),
-            // The stream also carries the packets of other groups.
+            // Other refusals must not end the stream, which also carries the packets of other
+            // groups.
             Ok(()) | Err(_) => Ok(()),
         }
     }
 }
 
-/// Broken streams are normal: nodes restart. An oversized packet is not.
+/// Logs a broken stream. Only an oversized packet causes a warning, because streams also break
+/// whenever a node restarts.
 fn log_broken(status: &Status) {
     match status.code() {
         Code::OutOfRange => log::warn!("stream ended: {}", status.message()),

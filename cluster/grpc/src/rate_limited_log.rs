@@ -25,7 +25,8 @@ impl RateLimitedLog {
         }
     }
 
-    /// Returns the number of suppressed lines if a line may be written now.
+    /// Records a line. Returns `None` if it must be suppressed, and otherwise the number of lines
+    /// suppressed since the last one.
     fn admit(&self) -> Option<u64> {
         let now = Instant::now();
         let mut last = self.last.lock();
@@ -33,6 +34,7 @@ impl RateLimitedLog {
             self.suppressed.fetch_add(1, Ordering::Relaxed);
             return None;
         }
+
         *last = Some(now);
         Some(self.suppressed.swap(0, Ordering::Relaxed))
     }

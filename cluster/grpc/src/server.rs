@@ -23,18 +23,19 @@ use crate::proto::newcomer_server::NewcomerServer;
 use crate::proto::peer_server::PeerServer;
 use crate::tls::Tls;
 
-/// Concurrent connections.
+/// The maximum number of open connections.
 const CONNECTIONS_MAX: usize = 1024;
-/// Concurrent calls per connection.
+/// The maximum number of concurrent calls on one connection.
 const CALLS_MAX: u32 = 64;
 /// Time that calls in progress get at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval of pings, which free the places of vanished clients. Proxies tolerate this.
+/// The interval of the pings that detect vanished clients. Proxies tolerate this rate.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// Time without a response after which a connection counts as dead.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Adds the `Cluster` service with the final settings of a server. It hides the type of the state machine.
+/// Adds the `Cluster` service with the final settings of a server. It hides the type of the state
+/// machine.
 type AddCluster = Box<dyn FnOnce(Server) -> Server + Send + Sync>;
 
 /// Receives the packets of other nodes and serves the `Cluster` service.
@@ -72,6 +73,7 @@ impl Server {
             shutdown: shutdown.subscribe(),
         };
         let peer = PeerServer::new(peer).max_decoding_message_size(MESSAGE_BYTES_MAX);
+
         Server {
             routes: Routes::new(peer),
             guard,
@@ -93,7 +95,8 @@ impl Server {
         }
     }
 
-    /// Lets the `Cluster` service supply entries to `raft-rocks-ctl repair`. This is not part of the API.
+    /// Lets the `Cluster` service supply entries to `raft-rocks-ctl repair`. This is not part of
+    /// the API.
     #[doc(hidden)]
     #[must_use]
     pub fn with_entries(
@@ -117,7 +120,8 @@ impl Server {
         }
     }
 
-    /// Lets the status of the `Cluster` service report whether the node knows of corruption in its store.
+    /// Lets the status of the `Cluster` service report whether the node knows of corruption in its
+    /// store.
     #[must_use]
     pub fn with_corruption(self, is_corrupt: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Server {
@@ -128,7 +132,8 @@ impl Server {
 
     /// Serves the `Cluster` service as soon as `node` is set.
     ///
-    /// The server can start earlier, because a joining node must receive packets before it exists as a [`Node`].
+    /// The server can start earlier, because a joining node must receive packets before it exists
+    /// as a [`Node`].
     #[must_use]
     pub fn with_cluster<M: BatchMachine>(self, node: Arc<OnceLock<Node<M>>>) -> Self {
         self.with_current_node(move || node.get().cloned())
@@ -136,7 +141,8 @@ impl Server {
 
     /// Serves the `Cluster` service with the node that `node` returns for each request.
     ///
-    /// Use it instead of [`with_cluster`](Server::with_cluster) if the node can restart while the server runs.
+    /// Use it instead of [`with_cluster`](Server::with_cluster) if the node can restart while the
+    /// server runs.
     #[must_use]
     pub fn with_current_node<M: BatchMachine>(
         self,
@@ -164,8 +170,8 @@ impl Server {
         }
     }
 
-    /// Serves until `shutdown` completes, then waits up to 5 s for calls in progress. The drop of the future
-    /// closes the port and all connections.
+    /// Serves until `shutdown` completes, then waits up to 5 s for calls in progress. The drop of
+    /// the future closes the port and all connections.
     ///
     /// # Errors
     /// HTTP/2 failed.
@@ -182,23 +188,30 @@ impl Server {
             let newcomer = NewcomerService { invitations, guard };
             self.routes = self.routes.add_service(NewcomerServer::new(newcomer));
         }
+
         let mut server = tonic::transport::Server::builder()
             .max_concurrent_streams(CALLS_MAX)
             .http2_keepalive_interval(Some(PING_INTERVAL))
             .http2_keepalive_timeout(Some(PING_TIMEOUT));
+
         let abort = CancellationToken::new();
-        // Connections have tasks of their own, which would keep the node after a drop of this future.
+        // Connections have tasks of their own, which would keep the node after a drop of this
+        // future.
         let _abort = abort.clone().drop_guard();
         let connections = BoundedIncoming::new(listener, CONNECTIONS_MAX, abort.clone());
-        let streams = self.shutdown;
+
+        // A shutdown ends the streams of other nodes at once, and all connections after the
+        // timeout.
+        let end_streams = self.shutdown;
         let shutdown = async move {
             shutdown.await;
-            streams.send_replace(true);
+            end_streams.send_replace(true);
             tokio::spawn(async move {
                 tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
                 abort.cancel();
             });
         };
+
         let router = server.add_routes(self.routes);
         let served = match &self.guard.tls {
             None => {

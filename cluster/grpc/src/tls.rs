@@ -24,7 +24,10 @@ use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Suffix of all names. No DNS server knows them, because certificates do not contain addresses.
+/// The receiver's number of a connection for which any node of the cluster will do.
+pub(crate) const ANY_NODE: u64 = 0;
+
+/// The suffix of all names in certificates. They identify parties, and are never resolved.
 const DOMAIN: &str = "raft-rocks.internal";
 
 /// Protocol above TLS, for ALPN.
@@ -55,7 +58,8 @@ pub enum TlsError {
     /// A host was given the certificate of a client.
     #[doc(hidden)]
     #[error(
-        "the certificate belongs to a client; create that of a node with `raft-rocks-server certs --node`"
+        "the certificate belongs to a client; create that of a node with `raft-rocks-server \
+         certs --node`"
     )]
     NotOfNode,
     /// Certificate, key and authority do not match, or are malformed.
@@ -127,7 +131,8 @@ struct Credentials {
 }
 
 impl Tls {
-    /// Reads the certificate of the authority, the certificate of this party and its key from PEM files.
+    /// Reads the certificate of the authority, the certificate of this party and its key from PEM
+    /// files.
     ///
     /// # Errors
     /// [`ErrorKind::Failed`]: a file cannot be read. Otherwise as [`from_pem`](Tls::from_pem).
@@ -144,12 +149,14 @@ impl Tls {
     /// Loads the certificates and the key like [`read`](Tls::read), but from PEM texts.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the texts are malformed or do not match, or the certificate names no [`Party`].
+    /// [`ErrorKind::InvalidInput`]: the texts are malformed or do not match, or the certificate
+    /// names no [`Party`].
     pub fn from_pem(authority: &str, certificate: &str, key: &str) -> Result<Self, TlsError> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes())
             .map_err(|e| TlsError::Name(e.to_string()))?;
-        let (cluster, party) = party_in(&pem.contents).map_err(TlsError::Name)?;
-        let credentials = credentials(authority, certificate, key).map_err(TlsError::Mismatch)?;
+        let (cluster, party) = party_in_certificate(&pem.contents).map_err(TlsError::Name)?;
+        let credentials = load_credentials(authority, certificate, key)
+            .map_err(|e| TlsError::Mismatch(e.to_string()))?;
         Ok(Tls {
             credentials: Arc::new(Mutex::new(credentials)),
             cluster,
@@ -157,23 +164,26 @@ impl Tls {
         })
     }
 
-    /// Uses the certificates of `new` for all later connections, and returns whether they have changed.
+    /// Uses the certificates of `new` for all later connections, and returns whether they have
+    /// changed.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the new certificate names another party, has expired, or is not signed by its
-    /// authority. The old certificates stay in use.
+    /// [`ErrorKind::InvalidInput`]: the new certificate names another party, has expired, or is not
+    /// signed by its authority. The old certificates stay in use.
     pub fn renew(&self, new: &Tls) -> Result<bool, TlsError> {
-        if (&new.cluster, &new.party) != (&self.cluster, &self.party) {
+        if new.cluster != self.cluster || new.party != self.party {
             return Err(TlsError::OtherParty);
         }
+
         let new = new.credentials.lock().clone();
         let mut credentials = self.credentials.lock();
-        let has_changed = credentials.pem != new.pem;
-        if has_changed {
-            new.verified.clone().map_err(TlsError::Untrusted)?;
-            *credentials = new;
+        if credentials.pem == new.pem {
+            return Ok(false);
         }
-        Ok(has_changed)
+
+        new.verified.clone().map_err(TlsError::Untrusted)?;
+        *credentials = new;
+        Ok(true)
     }
 
     /// Returns the name of the cluster.
@@ -191,7 +201,8 @@ impl Tls {
         Arc::clone(&self.credentials.lock().server).into()
     }
 
-    /// Returns the configuration of a client for node `to`; 0: for any node of the cluster.
+    /// Returns the configuration of a client that expects node `to`, or any node of the cluster if
+    /// `to` is 0.
     #[doc(hidden)]
     pub fn client_config(&self, to: u64) -> ClientTlsConfig {
         let [authority, certificate, key] = self.credentials.lock().pem.clone();
@@ -199,15 +210,16 @@ impl Tls {
             .identity(Identity::from_pem(certificate, key))
             .ca_certificate(Certificate::from_pem(authority))
             .domain_name(match to {
-                0 => member_name(&self.cluster),
+                ANY_NODE => member_name(&self.cluster),
                 to => node_name(&self.cluster, NodeId(to).number()),
             })
     }
 
-    /// Returns the party in the certificate of the other side.
+    /// Returns the party in the certificate of the other side, unless it belongs to another
+    /// cluster.
     pub(crate) fn check(&self, chain: Option<&[CertificateDer<'static>]>) -> Result<Party, String> {
         let first = chain.and_then(<[_]>::first).ok_or("no certificate")?;
-        let (cluster, party) = party_in(first)?;
+        let (cluster, party) = party_in_certificate(first)?;
         if cluster != self.cluster {
             return Err(format!("the certificate belongs to cluster {cluster}"));
         }
@@ -215,38 +227,43 @@ impl Tls {
     }
 }
 
-fn credentials(authority: &str, certificate: &str, key: &str) -> Result<Credentials, String> {
+/// Parses the PEM texts, and builds the configuration of a server from them.
+fn load_credentials(
+    authority: &str,
+    certificate: &str,
+    key: &str,
+) -> Result<Credentials, Box<dyn std::error::Error>> {
     let pem = [authority, certificate, key].map(str::to_owned);
-    let text = |e: &dyn ToString| e.to_string();
     let mut roots = RootCertStore::empty();
     for root in CertificateDer::pem_slice_iter(authority.as_bytes()) {
-        roots
-            .add(root.map_err(|e| text(&e))?)
-            .map_err(|e| text(&e))?;
+        roots.add(root?)?;
     }
-    let own: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect();
-    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|e| text(&e))?;
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes())?;
+
     #[allow(
         deprecated,
         reason = "rustls 0.23.48 deprecates ring for its lack of post-quantum algorithms"
     )]
     let provider = Arc::new(ring::default_provider());
-    let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
-    let clients = clients.build().map_err(|e| text(&e))?;
-    let own = own.map_err(|e| text(&e))?;
-    let (first, chain) = own.split_first().ok_or("no certificate")?;
-    let verified = clients.verify_client_cert(first, chain, UnixTime::now());
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build()?;
+
+    // Verify our own certificate as other nodes would. Only a renewal requires success.
+    let chain =
+        CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>()?;
+    let (leaf, intermediates) = chain.split_first().ok_or("no certificate")?;
+    let verified = verifier.verify_client_cert(leaf, intermediates, UnixTime::now());
+
     let mut config = ServerConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&version::TLS13])
-        .map_err(|e| text(&e))?
-        .with_client_cert_verifier(clients)
-        .with_single_cert(own, key)
-        .map_err(|e| text(&e))?;
+        .with_protocol_versions(&[&version::TLS13])?
+        .with_client_cert_verifier(verifier)
+        .with_single_cert(chain, key)?;
     config.alpn_protocols.push(HTTP_2.to_vec());
+
     Ok(Credentials {
         pem,
         server: Arc::new(config),
-        verified: verified.map(drop).map_err(|e| text(&e)),
+        verified: verified.map(drop).map_err(|e| e.to_string()),
     })
 }
 
@@ -266,7 +283,8 @@ pub(crate) fn client_name(cluster: &str) -> String {
     format!("client.{cluster}.{DOMAIN}")
 }
 
-fn party_in(certificate: &[u8]) -> Result<(String, Party), String> {
+/// Returns the cluster and the party of a certificate in DER, which must name exactly one party.
+fn party_in_certificate(certificate: &[u8]) -> Result<(String, Party), String> {
     let (_, certificate) = X509Certificate::from_der(certificate).map_err(|e| e.to_string())?;
     let names = certificate.subject_alternative_name();
     let names = names.map_err(|e| e.to_string())?.ok_or("no DNS names")?;
@@ -278,7 +296,8 @@ fn party_in(certificate: &[u8]) -> Result<(String, Party), String> {
             GeneralName::DNSName(name) => Some(*name),
             _ => None,
         });
-    let mut parties = names.filter_map(party_of);
+
+    let mut parties = names.filter_map(party_in_name);
     let first = parties.next().ok_or("no name of a node or client")?;
     if parties.next().is_some() {
         return Err("several names of nodes or clients".to_owned());
@@ -286,18 +305,20 @@ fn party_in(certificate: &[u8]) -> Result<(String, Party), String> {
     Ok(first)
 }
 
-/// Returns the cluster and party of a DNS name; `None` for the name that all nodes share.
-fn party_of(name: &str) -> Option<(String, Party)> {
+/// Returns the cluster and the party of a DNS name, or `None` for a foreign name and for the one
+/// that all nodes share.
+fn party_in_name(name: &str) -> Option<(String, Party)> {
     let rest = name.strip_suffix(DOMAIN)?.strip_suffix('.')?;
     let (party, cluster) = rest.split_once('.')?;
+
     let party = match party.strip_prefix("node-") {
         Some(number) => {
-            let number = number.parse().ok();
-            Party::Node(
-                number
-                    .map(NodeNumber)
-                    .filter(|number| *number != 0 && number.first_id().number() == *number)?,
-            )
+            let number = NodeNumber(number.parse().ok()?);
+            // A number of 10^9 or more does not survive the conversion to an id and back.
+            if number == 0 || number.first_id().number() != number {
+                return None;
+            }
+            Party::Node(number)
         }
         None if party == "client" => Party::Client,
         None => return None,
@@ -313,13 +334,13 @@ mod tests {
 
     #[test]
     fn name_maps_to_one_party_of_one_cluster() {
-        let named = |name: &str| party_of(name);
         assert_eq!(
-            named(&node_name("blue", NodeNumber(7))),
+            party_in_name(&node_name("blue", NodeNumber(7))),
             Some(("blue".to_owned(), Party::Node(NodeNumber(7))))
         );
-        let client = named("client.blue.raft-rocks.internal");
+        let client = party_in_name("client.blue.raft-rocks.internal");
         assert_eq!(client, Some(("blue".to_owned(), Party::Client)));
+
         for other in [
             &member_name("blue")[..],
             "node-0.blue.raft-rocks.internal",
@@ -330,7 +351,7 @@ mod tests {
             "node-1.blue.evilraft-rocks.internal",
             "",
         ] {
-            assert_eq!(named(other), None, "{other}");
+            assert_eq!(party_in_name(other), None, "{other}");
         }
     }
 }

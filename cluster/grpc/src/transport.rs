@@ -10,13 +10,18 @@ use tokio::runtime::Handle;
 
 use crate::link::{Link, LinkContext, TransportOptions};
 use crate::rate_limited_log::RateLimitedLog;
-use crate::tls::{Party, Tls, TlsError};
+use crate::tls::{ANY_NODE, Party, Tls, TlsError};
 
-/// Bounds the streams, because requests name the addresses for their responses.
+/// The receiver's number of all members without TLS. A host can have another id in each group, and
+/// its groups should still share their links.
+const ANY_MEMBER: u64 = 1;
+
+/// The maximum number of links. It is limited because incoming requests can name any address for
+/// their responses.
 const LINKS_MAX: usize = 1024;
 
-/// Sends packets to other hosts, at their `host:port`. The packets of all groups share the connections,
-/// and queued packets are sent together in one write.
+/// Sends packets to other hosts, at their `host:port`. The packets of all groups share the
+/// connections, and queued packets are sent together in one write.
 pub struct GrpcTransport {
     context: Arc<LinkContext>,
     links: Mutex<HashMap<Receiver, Link>>,
@@ -32,14 +37,15 @@ impl fmt::Debug for GrpcTransport {
     }
 }
 
-/// A node that moves, or an address that changes hands, is another receiver.
+/// The key of a link. A node that moves, or an address that changes hands, gets another link.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Receiver {
     address: String,
-    /// The number that its certificate must have. Without certificates 1 for members. 0 for any node.
+    /// The number that the receiver's certificate must have, [`ANY_NODE`] or [`ANY_MEMBER`].
     number: u64,
     lane: Lane,
-    /// Heartbeats and votes have a connection of their own: one group's entries must not cause elections in others.
+    /// Heartbeats and votes have a connection of their own: one group's entries must not cause
+    /// elections in others.
     is_urgent: bool,
 }
 
@@ -58,6 +64,7 @@ impl GrpcTransport {
         {
             return Err(TlsError::NotOfNode);
         }
+
         let context = Arc::new(LinkContext {
             options,
             tls,
@@ -85,12 +92,14 @@ impl GrpcTransport {
         {
             return Ok(link.clone());
         }
+
         links.retain(|_, link| !link.has_ended());
         if links.len() >= LINKS_MAX {
             self.refusals
                 .warn(|| format!("no stream to {address:?}: limit of {LINKS_MAX} reached"));
             return Err(SendError::Unreachable);
         }
+
         let link =
             Link::start(&self.context, address, receiver.number, receiver.lane).map_err(|e| {
                 self.refusals
@@ -112,36 +121,49 @@ impl Transport for GrpcTransport {
     }
 
     fn send(&self, address: &str, packet: Packet) -> Result<(), SendError> {
-        let (from, to) = (packet.from, packet.to);
+        let from = packet.from;
+        let to = packet.to;
         if let Some(number) = self.certified_number()
             && !packet.may_come_from(number)
         {
             // The receiver would end the stream, which other groups share.
             let group = packet.group;
-            self.refusals.warn(|| format!("node {from} of group {group} cannot send with the certificate of node {number}; start it with its own certificate"));
+            self.refusals.warn(|| {
+                format!(
+                    "node {from} of group {group} cannot send with the certificate of node \
+                     {number}; start it with its own certificate"
+                )
+            });
             return Err(SendError::Unreachable);
         }
+
+        let number = if self.context.tls.is_some() {
+            to.number().0
+        } else if to.0 == ANY_NODE {
+            ANY_NODE
+        } else {
+            ANY_MEMBER
+        };
         let receiver = Receiver {
             address: address.to_owned(),
-            number: if self.context.tls.is_some() {
-                to.number().0
-            } else {
-                to.0.min(1)
-            },
+            number,
             lane: packet.lane(),
             is_urgent: packet.is_urgent(),
         };
+
         let options = &self.context.options;
         let bytes_max = match receiver.lane {
             Lane::Messages => options.message_bytes_max,
             Lane::Snapshots => options.snapshot_bytes_max,
         };
-        self.link(receiver, to)?
-            .send(packet.bytes(), bytes_max, || {
-                packet.encode().map_err(|e| {
-                    log::warn!("cannot encode a packet for node {to}: {e}");
-                    SendError::Full
-                })
+        let estimated_bytes = packet.bytes();
+        let encode = || {
+            packet.encode().map_err(|e| {
+                log::warn!("cannot encode a packet for node {to}: {e}");
+                SendError::Full
             })
+        };
+        self.link(receiver, to)?
+            .send(estimated_bytes, bytes_max, encode)
     }
 }

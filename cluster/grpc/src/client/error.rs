@@ -74,7 +74,8 @@ pub enum ClientError {
         /// Response of the node.
         problem: String,
     },
-    /// The cluster has forgotten the session. Earlier attempts of the command may have been applied.
+    /// The cluster has forgotten the session. Earlier attempts of the command may have been
+    /// applied.
     #[doc(hidden)]
     #[error("{}", raft_rocks_driver::RequestError::SessionExpired)]
     SessionExpired,
@@ -87,7 +88,7 @@ pub enum ClientError {
         /// Response of the node, or error of the connection.
         problem: String,
     },
-    /// No response in time; a change may have taken effect, or may still.
+    /// The node did not respond in time. A change may have taken effect, or may still.
     #[doc(hidden)]
     #[error(
         "no response from {address} within {timeout:?}; the outcome of a change is unknown; check \
@@ -124,7 +125,8 @@ impl ClientError {
         self.kind() == ErrorKind::OutcomeUnknown
     }
 
-    /// Returns whether the cluster has forgotten the session. Earlier attempts of the command may have been applied.
+    /// Returns whether the cluster has forgotten the session. Earlier attempts of the command may
+    /// have been applied.
     pub fn is_session_expired(&self) -> bool {
         matches!(self, Self::SessionExpired)
     }
@@ -133,32 +135,34 @@ impl ClientError {
     pub(super) fn of_connecting(address: &str, error: &tonic::transport::Error) -> Self {
         of_transport(address, error).unwrap_or_else(|| ClientError::Unreachable {
             address: address.to_owned(),
-            problem: innermost(error),
+            problem: root_cause(error),
         })
     }
 
-    /// Classifies the error of a connection's first call. `is_verified`: the handshake proved that
-    /// the receiver's certificate belongs to the cluster.
-    pub(crate) fn of_first_call(address: &str, status: &Status, is_verified: bool) -> Self {
+    /// Classifies the error of a connection's first call. With `uses_tls`, the handshake has
+    /// already proved that the receiver's certificate belongs to the cluster.
+    pub(crate) fn of_first_call(address: &str, status: &Status, uses_tls: bool) -> Self {
         let address = address.to_owned();
+
         if let Some(source) = status.source() {
             if let Some(error) = of_transport(&address, source) {
                 return error;
             }
-            let problem = innermost(source);
-            if !is_verified {
+            let problem = root_cause(source);
+            if !uses_tls {
                 return ClientError::NotANode { address, problem };
             }
             // In TLS 1.3 a server checks the client's certificate after the client's handshake.
             let problem = format!("the node refuses our certificate ({problem})");
             return ClientError::Certificate { address, problem };
         }
+
         let problem = status.message().to_owned();
         match status.code() {
             Code::Unauthenticated | Code::PermissionDenied => {
                 ClientError::Certificate { address, problem }
             }
-            // A node with another protocol version.
+            // The receiver is a node with another protocol version.
             Code::FailedPrecondition => ClientError::Refused { address, problem },
             _ => ClientError::NotANode { address, problem },
         }
@@ -178,13 +182,15 @@ impl ClientError {
     /// Classifies the error of any other call.
     pub(super) fn of_call(address: &str, status: &Status) -> Self {
         let address = address.to_owned();
+        // Only the status of a failed connection has a source.
         if let Some(source) = status.source() {
-            let problem = innermost(source);
+            let problem = root_cause(source);
             if chain(source).any(|e| e.is::<tonic::ConnectError>()) {
                 return ClientError::Unreachable { address, problem };
             }
             return ClientError::OutcomeUnknown { address, problem };
         }
+
         let problem = status.message().to_owned();
         match status.code() {
             Code::Unavailable | Code::ResourceExhausted | Code::Aborted => {
@@ -212,19 +218,20 @@ fn of_transport(address: &str, error: &(dyn StdError + 'static)) -> Option<Clien
             _ => ClientError::Certificate { address, problem },
         });
     }
+
     let io = chain(error).find_map(|e| e.downcast_ref::<io::Error>())?;
-    let is_unreachable = matches!(
-        io.kind(),
-        io::ErrorKind::ConnectionRefused
-            | io::ErrorKind::HostUnreachable
-            | io::ErrorKind::NetworkUnreachable
-            | io::ErrorKind::TimedOut
-    );
     let problem = io.to_string();
-    is_unreachable.then_some(ClientError::Unreachable { address, problem })
+    match io.kind() {
+        io::ErrorKind::ConnectionRefused
+        | io::ErrorKind::HostUnreachable
+        | io::ErrorKind::NetworkUnreachable
+        | io::ErrorKind::TimedOut => Some(ClientError::Unreachable { address, problem }),
+        _ => None,
+    }
 }
 
-/// Also looks into I/O errors, whose `source()` omits the error that they wrap.
+/// Returns `error` as an error of TLS, if it is one or is an I/O error that wraps one. The
+/// `source()` of an I/O error skips the wrapped error.
 fn tls_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a rustls::Error> {
     let wrapped = error
         .downcast_ref::<io::Error>()
@@ -233,6 +240,7 @@ fn tls_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a rustls::Erro
     wrapped.or_else(|| error.downcast_ref())
 }
 
+/// Returns an error and all its sources, from the outermost to the innermost.
 fn chain<'a>(
     error: &'a (dyn StdError + 'static),
 ) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
@@ -241,7 +249,7 @@ fn chain<'a>(
 }
 
 /// Returns the text of the root cause; the outer errors only name layers of the library.
-fn innermost(error: &(dyn StdError + 'static)) -> String {
+fn root_cause(error: &(dyn StdError + 'static)) -> String {
     chain(error)
         .last()
         .map_or_else(String::new, ToString::to_string)
