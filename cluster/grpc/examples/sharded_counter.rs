@@ -1,13 +1,15 @@
 //! A host of replicated counters. Each counter is a shard with its own group; all groups of a host
-//! share one store and one port. With the driver's feature `recovery`, it repairs or replaces a corrupt store.
+//! share one store and one port. With the driver's feature `recovery`, it repairs or replaces a
+//! corrupt store.
 //!
 //! `cargo run --example sharded_counter -- one --clients 127.0.0.1:7001 --peers 127.0.0.1:8001`
 //!
-//! With `--tls CA CERT KEY` the hosts authenticate each other; `raft-rocks-server certs` creates these files. At
-//! SIGTERM, a host hands over its leaderships and exits.
+//! With `--tls CA CERT KEY` the hosts authenticate each other; `raft-rocks-server certs` creates
+//! these files. At SIGTERM, a host hands over its leaderships and exits.
 //!
 //! Clients send lines, for instance with `nc`. The response is a number, `retry: ...` if the
-//! request had no effect, or `error: ...`. To move a replica, `join` one host, await `voters`, `leave` another.
+//! request had no effect, or `error: ...`. To move a replica, `join` one host, await `voters`,
+//! `leave` another.
 //!
 //! | request | response |
 //! |---|---|
@@ -102,7 +104,8 @@ impl Shards {
 
     async fn start(&self, shard: GroupId, origin: Origin) -> Result<u64> {
         if self.node(shard).is_err() {
-            let (counter, options) = (Counter::default(), self.options.clone());
+            let counter = Counter::default();
+            let options = self.options.clone();
             let is_stored = matches!(origin, Origin::Existing);
             let node = match self.store.start(shard, counter, options, origin).await {
                 // A crash has interrupted the destruction, or the shard has removed a lost replica.
@@ -141,6 +144,7 @@ impl Shards {
         };
         let shard = shard.parse()?;
         let node = self.node(shard);
+
         match (*verb, arguments) {
             ("create", []) => {
                 self.start(shard, Origin::Bootstrap(self.initial_member))
@@ -155,15 +159,18 @@ impl Shards {
             ("voters", []) => {
                 self.node(shard)?.read(Consistency::Linearizable).await?;
                 let conf = node?.status().await?.raft.conf_state;
-                let is_final = conf.learners.is_empty() && conf.voters_outgoing.is_empty();
-                let count = is_final.then_some(conf.voters.len() as u64);
-                Ok(count.ok_or(RequestError::ChangeInProgress)?)
+                if !conf.learners.is_empty() || !conf.voters_outgoing.is_empty() {
+                    return Err(RequestError::ChangeInProgress.into());
+                }
+                Ok(conf.voters.len() as u64)
             }
             ("add", [amount]) => {
                 let applied = node?.propose(amount.parse::<u64>()?.to_be_bytes()).await?;
                 Ok(decode(&applied.output.unwrap_or_default())?)
             }
-            ("get", []) => Ok(node?.query(Consistency::Linearizable, |c| c.0).await?),
+            ("get", []) => Ok(node?
+                .query(Consistency::Linearizable, |counter| counter.0)
+                .await?),
             _ => Err("unknown request".into()),
         }
     }
@@ -188,7 +195,8 @@ impl Shards {
 /// Starts the stored replicas and serves clients. Recovery drops this future, and with it the
 /// tasks, to repair the store.
 async fn serve(shards: Arc<Shards>, clients: &TcpListener) -> Result<()> {
-    let (mut starts, mut connections) = (JoinSet::new(), JoinSet::new());
+    let mut starts = JoinSet::new();
+    let mut connections = JoinSet::new();
     for shard in shards.store.groups().await? {
         let shards = Arc::clone(&shards);
         starts.spawn(async move { shards.start(shard, Origin::Existing).await });
@@ -196,6 +204,7 @@ async fn serve(shards: Arc<Shards>, clients: &TcpListener) -> Result<()> {
     for started in starts.join_all().await {
         started?;
     }
+
     loop {
         let (stream, _) = clients.accept().await?;
         connections.spawn(Arc::clone(&shards).serve_client(stream));
@@ -206,9 +215,11 @@ async fn serve(shards: Arc<Shards>, clients: &TcpListener) -> Result<()> {
 /// Runs the host until it fails or is terminated.
 pub async fn run(flags: Flags, store: StoreOptions, options: NodeOptions) -> Result<()> {
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+
     let clients = TcpListener::bind(&flags.clients).await?;
     let peers = TcpListener::bind(&flags.peers).await?;
     let address = flags.advertise.unwrap_or(flags.peers);
+
     let tls = match flags.tls.as_slice() {
         [authority, certificate, key] => Some(Tls::read(authority, certificate, key)?),
         _ => None,
@@ -218,6 +229,7 @@ pub async fn run(flags: Flags, store: StoreOptions, options: NodeOptions) -> Res
         _ => NodeId(1),
     };
     let (host, _server) = raft_rocks_grpc::listen_on(peers, HostOptions::new(address), tls)?;
+
     let mut recovery = RecoveryOptions::default();
     recovery.store = store;
     let current = Mutex::new(Weak::new());
@@ -231,6 +243,7 @@ pub async fn run(flags: Flags, store: StoreOptions, options: NodeOptions) -> Res
         *current.lock() = Arc::downgrade(&shards);
         serve(shards, &clients)
     };
+
     let mut terminate = signal(SignalKind::terminate())?;
     let stop = async {
         terminate.recv().await;

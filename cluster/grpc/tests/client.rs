@@ -23,12 +23,13 @@ use tokio::net::TcpListener;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_proposes_reads_and_changes_membership() {
-    let mut cluster = Cluster::new(false);
+    let mut cluster = Cluster::without_tls();
     cluster.bootstrap().await;
     cluster.join(2).await;
     let mut client = ClusterClient::connect(&cluster.address(2), None)
         .await
         .unwrap();
+
     let session = Session {
         client: 7,
         sequence: 1,
@@ -49,11 +50,13 @@ async fn client_proposes_reads_and_changes_membership() {
         (status.snapshot_index >= first.index).then_some(())
     })
     .await;
+
     client.transfer_leader(2).await.unwrap();
     assert_eq!(cluster.nodes[&2].leader().leader, Some(NodeId(2)));
     let unknown = vec![MemberChange::Promote(NodeId(9))];
     let refused = client.change_membership(unknown).await.unwrap_err();
     assert!(matches!(refused, ClientError::Refused { .. }), "{refused}");
+
     client.leave().await.unwrap();
     until("it has left", || async {
         let status = cluster.nodes[&1].status().await.unwrap();
@@ -64,7 +67,7 @@ async fn client_proposes_reads_and_changes_membership() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_follows_redirect_and_retries_without_leader() {
-    let mut cluster = Cluster::new(false);
+    let mut cluster = Cluster::without_tls();
     cluster.redirect = true;
     cluster.bootstrap().await;
     cluster.join(2).await;
@@ -74,6 +77,7 @@ async fn client_follows_redirect_and_retries_without_leader() {
         .await
         .unwrap();
     client.propose("x", None).await.unwrap();
+
     // Without a leader the client retries until its timeout; the error says that nothing changed.
     cluster.stop(1).await;
     until("it has lost the leader", || async {
@@ -90,6 +94,7 @@ async fn client_follows_redirect_and_retries_without_leader() {
         }
     };
     assert!(refused.is_retryable(), "{refused}");
+
     // The leader returns while the client retries.
     let mut client = client.with_timeout(common::DEADLINE);
     let proposed = tokio::spawn(async move { client.propose("x", None).await });
@@ -99,7 +104,7 @@ async fn client_follows_redirect_and_retries_without_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_reports_certificate_of_other_authority() {
-    let mut cluster = Cluster::new(true);
+    let mut cluster = Cluster::with_tls();
     cluster.bootstrap().await;
     let address = cluster.address(1);
     let connect = async |tls| ClusterClient::connect(&address, tls).await.map(drop);
@@ -132,7 +137,7 @@ async fn connect_reports_certificate_of_other_authority() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_reports_receiver_that_is_no_node() {
-    let mut plain = Cluster::new(false);
+    let mut plain = Cluster::without_tls();
     plain.bootstrap().await;
     let authority = Authority::new("blue").unwrap();
     let pem = authority.issue(&Party::Client).unwrap();
@@ -144,11 +149,13 @@ async fn connect_reports_receiver_that_is_no_node() {
         matches!(without_tls, ClientError::NotANode { .. }),
         "{without_tls}"
     );
+
     let unreachable = connect(&common::free_address(), None).await.unwrap_err();
     assert!(
         matches!(unreachable, ClientError::Unreachable { .. }),
         "{unreachable}"
     );
+
     for bad in ["here", "127.0.0.1:", "127.0.0.1:99999", "a b:1"] {
         let refused = connect(bad, None).await.unwrap_err();
         assert!(
@@ -156,14 +163,15 @@ async fn connect_reports_receiver_that_is_no_node() {
             "{bad}: {refused}"
         );
     }
-    // A server of another protocol.
+
+    // The receiver is a server of another protocol.
     let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = other.local_addr().unwrap().to_string();
     let answering = tokio::spawn(async move {
         loop {
             let (mut stream, _) = other.accept().await.unwrap();
-            let mut some = [0; 24];
-            stream.read_exact(&mut some).await.unwrap();
+            let mut preface = [0; 24];
+            stream.read_exact(&mut preface).await.unwrap();
             let answer = b"-ERR unknown command 'PRI'\r\n";
             stream.write_all(answer).await.unwrap();
         }
@@ -195,10 +203,12 @@ async fn connect_to_silent_receiver_times_out() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_connects_once_its_node_runs_and_its_certificate_names_the_cluster() {
-    let mut cluster = Cluster::new(true);
+    let mut cluster = Cluster::with_tls();
     cluster.bootstrap().await;
-    let (address, own) = (cluster.address(1), cluster.tls_of(&Party::Client));
+    let address = cluster.address(1);
+    let own = cluster.tls_of(&Party::Client);
     let connect = async |tls| ClusterClient::connect(&address, tls).await.map(drop);
+
     let authority = cluster.authority.as_ref().unwrap().pem().clone();
     let red = Authority::from_pem("red", authority.clone()).unwrap();
     let red = red.issue(&Party::Client).unwrap();
@@ -208,12 +218,14 @@ async fn client_connects_once_its_node_runs_and_its_certificate_names_the_cluste
         matches!(refused, Err(ClientError::Certificate { .. })),
         "{refused:?}"
     );
+
     cluster.stop(1).await;
     let refused = connect(own.clone()).await;
     assert!(
         matches!(refused, Err(ClientError::Unreachable { .. })),
         "{refused:?}"
     );
+
     cluster.reopen(1).await;
     connect(own).await.unwrap();
 }
@@ -264,12 +276,12 @@ async fn host_listens_once_its_certificates_and_address_are_corrected() {
     let _second = listen(&common::free_address(), own).await.unwrap();
 }
 
-/// The `Cluster` service took its settings in `with_cluster`, and ignored later ones.
+/// Regression: the `Cluster` service took its settings in `with_cluster`, and ignored later ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_uses_settings_that_follow_with_cluster() {
     static SCRUBBED: AtomicBool = AtomicBool::new(false);
     static SUPPLIED: AtomicBool = AtomicBool::new(false);
-    let mut cluster = Cluster::new(false);
+    let mut cluster = Cluster::without_tls();
     cluster.bootstrap().await;
     let node = cluster.nodes.values().next().unwrap().clone();
     let server = Server::new(node.host().transport_handle(), None)
@@ -288,6 +300,7 @@ async fn server_uses_settings_that_follow_with_cluster() {
     assert!(client.status().await.unwrap().corrupt);
     client.scrub().await.unwrap();
     assert!(SCRUBBED.load(Ordering::SeqCst));
+
     let endpoint = tonic::transport::Endpoint::new(format!("http://{address}")).unwrap();
     let mut calls = proto::cluster_client::ClusterClient::new(endpoint.connect().await.unwrap());
     let mut request = tonic::Request::new(proto::EntriesRequest::default());

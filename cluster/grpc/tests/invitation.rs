@@ -14,6 +14,10 @@ use raft_rocks_driver::{NodeId, NodeNumber};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{AddError, ClientError, ClusterClient, Newcomer, Party, Tls, add_member};
 
+/// The values of `as_voter` in `ClusterClient::add`.
+const AS_VOTER: bool = true;
+const AS_LEARNER: bool = false;
+
 fn newcomer(address: &str) -> Newcomer {
     Newcomer::new(address)
 }
@@ -34,7 +38,7 @@ async fn voters(cluster: &Cluster) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiting_node_is_invited_and_promoted() {
-    let mut cluster = Cluster::new(false);
+    let mut cluster = Cluster::without_tls();
     cluster.bootstrap().await;
     for command in 0..50 {
         cluster.propose(command).await;
@@ -51,38 +55,41 @@ async fn waiting_node_is_invited_and_promoted() {
     let mut client = ClusterClient::connect(&cluster.address(1), None)
         .await
         .unwrap();
-    assert_eq!(client.add(&address, None, true).await.unwrap(), 2);
+    assert_eq!(client.add(&address, None, AS_VOTER).await.unwrap(), 2);
     assert_eq!(cluster.invited(waiting).await, Some(2));
     assert_eq!(voters(&cluster).await, [1, 2]);
     // Adding a voter again has no effect.
-    assert_eq!(client.add(&address, None, true).await.unwrap(), 2);
+    assert_eq!(client.add(&address, None, AS_VOTER).await.unwrap(), 2);
     let refused = client
-        .add(&address, Some(NodeId(3)), true)
+        .add(&address, Some(NodeId(3)), AS_VOTER)
         .await
         .unwrap_err();
     assert!(matches!(refused, ClientError::Refused { .. }), "{refused}");
 
-    // With an id, through a follower, as a learner first.
+    // The next node is added with an id, through a follower, and at first as a learner.
     let waiting = cluster.wait_for_invitation(3).await;
     let address = cluster.address(3);
     let mut client = ClusterClient::connect(&cluster.address(2), None)
         .await
         .unwrap();
     assert_eq!(
-        client.add(&address, Some(NodeId(7)), false).await.unwrap(),
+        client
+            .add(&address, Some(NodeId(7)), AS_LEARNER)
+            .await
+            .unwrap(),
         7
     );
     assert_eq!(cluster.invited(waiting).await, Some(7));
     assert_eq!(voters(&cluster).await, [1, 2]);
-    assert_eq!(client.add(&address, None, true).await.unwrap(), 7);
+    assert_eq!(client.add(&address, None, AS_VOTER).await.unwrap(), 7);
     assert_eq!(voters(&cluster).await, [1, 2, 7]);
-    cluster.agreed(50).await;
+    cluster.wait_for_commands(50).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invitation_fails_for_member_of_other_cluster() {
-    let mut blue = Cluster::new(false);
-    let mut red = Cluster::new(false);
+    let mut blue = Cluster::without_tls();
+    let mut red = Cluster::without_tls();
     blue.bootstrap().await;
     red.bootstrap().await;
     let waiting = blue.wait_for_invitation(2).await;
@@ -90,10 +97,12 @@ async fn invitation_fails_for_member_of_other_cluster() {
     let added = add_member(&blue.nodes[&1], None, newcomer(&address), DEADLINE).await;
     assert_eq!(added.unwrap(), 2);
     assert_eq!(blue.invited(waiting).await, Some(2));
+
     let refused = add_member(&red.nodes[&1], None, newcomer(&address), DEADLINE).await;
     assert!(is_refused(&refused), "{refused:?}");
     assert_eq!(voters(&red).await, [1]);
-    // The same for a node that never waited for an invitation.
+
+    // A node that never waited for an invitation refuses it too.
     let address = blue.address(1);
     let refused = add_member(&red.nodes[&1], None, newcomer(&address), DEADLINE).await;
     assert!(is_refused(&refused), "{refused:?}");
@@ -101,11 +110,12 @@ async fn invitation_fails_for_member_of_other_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invitation_requires_certificate_of_cluster() {
-    let mut cluster = Cluster::new(true);
+    let mut cluster = Cluster::with_tls();
     cluster.bootstrap().await;
     let waiting = cluster.wait_for_invitation(2).await;
     let address = cluster.address(2);
     let node = &cluster.nodes[&1];
+
     let impostor = Authority::new("blue").unwrap();
     let pem = impostor.issue(&Party::Node(NodeNumber(1))).unwrap();
     let ca = &cluster.authority.as_ref().unwrap().pem().certificate;
@@ -114,13 +124,17 @@ async fn invitation_requires_certificate_of_cluster() {
         let refused = add_member(node, tls, newcomer(&address), DEADLINE).await;
         assert!(matches!(refused, Err(AddError::Invite(_))), "{refused:?}");
     }
+
     let tls = cluster.tls_of(&Party::Client);
     let client = ClusterClient::connect(&cluster.address(1), tls)
         .await
         .unwrap();
     let mut client = client.with_timeout(DEADLINE);
     assert_eq!(
-        client.add(&address, Some(NodeId(2)), true).await.unwrap(),
+        client
+            .add(&address, Some(NodeId(2)), AS_VOTER)
+            .await
+            .unwrap(),
         2
     );
     assert_eq!(cluster.invited(waiting).await, Some(2));
@@ -128,7 +142,7 @@ async fn invitation_requires_certificate_of_cluster() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invitation_with_taken_id_is_refused() {
-    let mut cluster = Cluster::new(false);
+    let mut cluster = Cluster::without_tls();
     cluster.bootstrap().await;
     let waiting = cluster.wait_for_invitation(2).await;
     let mut taken = newcomer(&cluster.address(2));
@@ -142,9 +156,10 @@ async fn invitation_with_taken_id_is_refused() {
 /// Regression: the lost response was reported as a refusal, as if nothing had happened.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_response_to_invitation_is_outcome_unknown() {
-    let mut cluster = Cluster::new(false);
+    let mut cluster = Cluster::without_tls();
     cluster.bootstrap().await;
     let invitations = cluster.wait_without_joining(2).await;
+
     let there = cluster.address(2);
     let between = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = between.local_addr().unwrap().to_string();
@@ -153,6 +168,7 @@ async fn lost_response_to_invitation_is_outcome_unknown() {
         let mut far = tokio::net::TcpStream::connect(there).await.unwrap();
         tokio::io::copy_bidirectional(&mut near, &mut far).await
     });
+
     let node = cluster.nodes[&1].clone();
     let added =
         tokio::spawn(async move { add_member(&node, None, newcomer(&address), DEADLINE).await });
@@ -162,10 +178,10 @@ async fn lost_response_to_invitation_is_outcome_unknown() {
     assert!(error.is_outcome_unknown(), "{error:?}");
 }
 
-/// The node refused all later invitations, as if it were still joining.
+/// Regression: the node refused all later invitations, as if it were still joining.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_waits_again_after_the_drop_of_an_invitation() {
-    let mut cluster = Cluster::new(false);
+    let mut cluster = Cluster::without_tls();
     cluster.bootstrap().await;
     let invitations = cluster.wait_without_joining(2).await;
     for _ in 0..2 {
@@ -181,20 +197,20 @@ async fn node_waits_again_after_the_drop_of_an_invitation() {
     }
 }
 
-/// A call in progress kept its connection, and with it the node.
+/// Regression: a call in progress kept its connection, and with it the node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_server_ends_its_calls() {
-    let mut cluster = Cluster::new(false);
+    let mut cluster = Cluster::without_tls();
     cluster.bootstrap().await;
-    let (listener, invitations) = (
-        tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(),
-        raft_rocks_grpc::Invitations::default(),
-    );
-    let (node, address) = (&cluster.nodes[&1], listener.local_addr().unwrap());
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let invitations = raft_rocks_grpc::Invitations::default();
+    let node = &cluster.nodes[&1];
+    let address = listener.local_addr().unwrap();
     let server = raft_rocks_grpc::Server::new(node.host().transport_handle(), None);
     let served = server
         .with_invitations(&invitations)
         .serve(listener, std::future::pending());
+
     let followed = async {
         tokio::select! {
             ended = served => panic!("{ended:?}"),
@@ -208,7 +224,7 @@ async fn dropped_server_ends_its_calls() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn add_member_times_out_for_silent_node() {
-    let mut cluster = Cluster::new(false);
+    let mut cluster = Cluster::without_tls();
     cluster.bootstrap().await;
     let node = &cluster.nodes[&1];
     let unreachable = newcomer(&common::free_address());
@@ -220,6 +236,7 @@ async fn add_member_times_out_for_silent_node() {
         ),
         "{refused:?}"
     );
+
     // This one accepts the connection and stays silent.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = newcomer(&silent.local_addr().unwrap().to_string());
@@ -232,10 +249,11 @@ async fn add_member_times_out_for_silent_node() {
     .await;
 }
 
-/// The address alone counted as proof of the member: a lost learner was promoted, and the quorum lost.
+/// Regression: the address alone counted as proof of the member: a lost learner was promoted, and
+/// the quorum lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn absent_member_is_not_added_again() {
-    let mut cluster = Cluster::new(false);
+    let mut cluster = Cluster::without_tls();
     cluster.bootstrap().await;
     cluster.join(2).await;
     let leader = cluster.nodes[&1].clone();
@@ -245,6 +263,7 @@ async fn absent_member_is_not_added_again() {
         leader.add_learner(stored.clone()).await.ok()
     })
     .await;
+
     cluster.crash(2).await;
     let added = add_member(
         &leader,
@@ -262,12 +281,14 @@ async fn absent_member_is_not_added_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_is_added_once_each_refusal_is_corrected() {
-    let mut cluster = Cluster::new(false);
+    let mut cluster = Cluster::without_tls();
     cluster.bootstrap().await;
-    let (leader, address) = (cluster.nodes[&1].clone(), common::free_address());
+    let leader = cluster.nodes[&1].clone();
+    let address = common::free_address();
     let add = |id, timeout| {
         let mut learner = newcomer(&address);
-        (learner.id, learner.as_voter) = (id, false);
+        learner.id = id;
+        learner.as_voter = false;
         add_member(&leader, None, learner, timeout)
     };
     cluster.move_to(2, &address);

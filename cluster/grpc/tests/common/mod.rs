@@ -68,6 +68,7 @@ struct Serving {
 
 pub struct Cluster {
     pub authority: Option<Authority>,
+    /// Whether followers redirect requests to the leader, instead of forwarding them.
     pub redirect: bool,
     pub nodes: Nodes<Node<Journal>>,
     addresses: BTreeMap<u64, SocketAddr>,
@@ -75,11 +76,18 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(with_tls: bool) -> Self {
-        // Fails when another test has set it.
+    /// Creates a cluster whose nodes will have certificates of the authority "blue".
+    pub fn with_tls() -> Self {
+        let mut cluster = Cluster::without_tls();
+        cluster.authority = Some(Authority::new("blue").unwrap());
+        cluster
+    }
+
+    pub fn without_tls() -> Self {
+        // This fails if another test has already set the logger.
         let _ = env_logger::builder().is_test(true).try_init();
         Cluster {
-            authority: with_tls.then(|| Authority::new("blue").unwrap()),
+            authority: None,
             redirect: false,
             nodes: Nodes::default(),
             addresses: BTreeMap::new(),
@@ -113,13 +121,17 @@ impl Cluster {
         let address = address.unwrap_or_else(|| free_address().parse().unwrap());
         let listener = TcpListener::bind(address).await.unwrap();
         self.addresses.insert(id, listener.local_addr().unwrap());
+
         let mut options = raft_rocks_testkit::small_files();
         options.fsync = FsyncPolicy::Never;
         let dir = self.nodes.dir(id);
         let store = RaftMachineStorage::open_or_create(dir, store_options(options)).unwrap();
+
         let transport = GrpcTransport::new(TransportOptions::default(), self.tls(id)).unwrap();
         let transport = Arc::new(transport);
-        let (mut host, mut options) = (HostOptions::new(self.address(id)), NodeOptions::default());
+
+        let mut host = HostOptions::new(self.address(id));
+        let mut options = NodeOptions::default();
         host.tick = TICK;
         options.log.snapshot_entries = Some(20);
         options.log.kept_entries = 10;
@@ -127,6 +139,7 @@ impl Cluster {
         if self.redirect {
             options.forward_requests = false;
         }
+
         let builder =
             Host::new(transport.clone(), host)
                 .unwrap()
@@ -313,8 +326,8 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until all nodes have the same commands, `at_least` this many.
-    pub async fn agreed(&self, at_least: usize) -> Vec<u8> {
+    /// Waits until all nodes have the same commands, and at least this many. Returns the commands.
+    pub async fn wait_for_commands(&self, at_least: usize) -> Vec<u8> {
         let commands = |journal: &Journal| journal.0.clone();
         self.nodes.agreed(at_least, commands).await
     }

@@ -31,10 +31,8 @@ pub async fn run(dir: &str, address: &str, seed: Option<&str>) -> Result<(), Box
     let (host, _port) = raft_rocks_grpc::listen(HostOptions::new(address), None).await?;
     let join = |seed: &str| Origin::Join(vec![seed.to_owned()], JoinOptions::default());
     supervise(&host, dir, RecoveryOptions::default(), async |store| {
-        let (options, origin) = (
-            NodeOptions::default(),
-            seed.map_or(Origin::Bootstrap(NodeId(1)), join),
-        );
+        let options = NodeOptions::default();
+        let origin = seed.map_or(Origin::Bootstrap(NodeId(1)), join);
         let node = store.start(0, Counter(0), options, origin).await?;
         loop {
             if let Ok(Some(count)) = node.propose([]).await.map(|applied| applied.output) {

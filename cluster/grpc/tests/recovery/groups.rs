@@ -11,7 +11,9 @@ use raft_rocks_testkit::{DEADLINE, until};
 use crate::hosts::{COMMANDS, LOGGED, TestHost, corrupt_database, corrupt_entry, start_hosts};
 use crate::starts::{start, with_store};
 
+/// The amount by which the id of a node grows with each replacement of its store.
 pub const REPLACED: u64 = 1_000_000_000;
+/// The hosts of a group with three members.
 pub const THREE: &[u64] = &[1, 2, 3];
 const FIVE: &[u64] = &[1, 2, 3, 4, 5];
 
@@ -37,6 +39,7 @@ async fn corrupt_snapshot(host: &TestHost, group: u64) {
         (node.status().await.ok()?.raft.first_index >= applied).then_some(())
     })
     .await;
+
     let files = fs::read_dir(host.dir.path().join("store/snapshots")).unwrap();
     let commands: Vec<u8> = (0..COMMANDS).collect();
     let mut corrupt = 0;
@@ -60,7 +63,9 @@ async fn hosts_that_are_all_corrupt_heal_each_other() {
     for host in &mut hosts {
         host.stop().await;
     }
+
     for host in &mut hosts {
+        // Each host loses other entries, so that two intact copies of each entry remain.
         corrupt_entry(host.dir.path(), 1, 3 * host.id);
         corrupt_entry(host.dir.path(), 7, 12 - host.id);
         host.start();
@@ -71,7 +76,8 @@ async fn hosts_that_are_all_corrupt_heal_each_other() {
     }
 }
 
-/// Hosts that could not open a corrupt group responded that they had no entries, which was final.
+/// Regression: hosts that could not open a corrupt group responded that they had no entries, which
+/// was final.
 #[tokio::test(flavor = "multi_thread")]
 async fn host_that_cannot_read_one_group_supplies_the_others_and_is_asked_again() {
     let [mut first, mut second, mut third] = start_hosts(&[(41, THREE), (42, THREE)]).await;
@@ -80,6 +86,7 @@ async fn host_that_cannot_read_one_group_supplies_the_others_and_is_asked_again(
         corrupt_entry(host.dir.path(), 41, 3 * host.id);
     }
     corrupt_entry(third.dir.path(), 42, 3);
+
     // A group that is not started is not repaired.
     let origins = [&mut first, &mut second].map(|host| {
         let origin = host.groups.remove(&41).unwrap();
@@ -88,6 +95,7 @@ async fn host_that_cannot_read_one_group_supplies_the_others_and_is_asked_again(
     });
     first.assert_complete(1).await;
     second.assert_complete(2).await;
+
     third.options.members_timeout = 2 * DEADLINE;
     third.start();
     // Groups are repaired in the order of their ids.
@@ -96,6 +104,7 @@ async fn host_that_cannot_read_one_group_supplies_the_others_and_is_asked_again(
         LOGGED.lock().iter().any(is_repair).then_some(())
     })
     .await;
+
     for (host, origin) in [&mut first, &mut second].into_iter().zip(origins) {
         host.stop().await;
         host.groups.insert(41, origin);
@@ -114,6 +123,7 @@ async fn two_corrupt_hosts_are_replaced_only_when_every_group_can_spare_both() {
     second.stop().await;
     let current = second.dir.path().join("store/db/CURRENT");
     let intact = fs::read(&current).unwrap();
+
     for host in [&mut first, &mut second] {
         corrupt_database(host.dir.path());
         // Only the record knows group 3 now.
@@ -121,6 +131,7 @@ async fn two_corrupt_hosts_are_replaced_only_when_every_group_can_spare_both() {
         assert!(obstacle(host).await.awaited_group().is_some());
         host.groups.insert(3, origin);
     }
+
     // Once the second host has left group 3, it has a majority without both.
     fs::write(&current, intact).unwrap();
     second.start();
@@ -133,6 +144,7 @@ async fn two_corrupt_hosts_are_replaced_only_when_every_group_can_spare_both() {
     second.voter(1).await;
     second.store().destroy(3, |_| Ok(())).await.unwrap();
     second.groups.remove(&3);
+
     second.stop().await;
     corrupt_database(second.dir.path());
     first.start();
@@ -152,6 +164,7 @@ async fn host_with_corruption_in_another_group_is_not_counted() {
         .report(&raft_rocks_driver::Error::StateDiverged { index: 1 });
     first.stop().await;
     corrupt_database(first.dir.path());
+
     let is_only_third =
         |found: &Obstacle| matches!(found, Obstacle::NoMajority { intact, .. } if intact == &[3]);
     // On a slow machine the others may lack a leader at first.
@@ -161,26 +174,32 @@ async fn host_with_corruption_in_another_group_is_not_counted() {
     third.assert_complete(3).await;
 }
 
-/// The store was set aside, although the group could not commit the join of its replacement.
+/// Regression: the store was set aside, although the group could not commit the join of its
+/// replacement.
 #[tokio::test(flavor = "multi_thread")]
 async fn last_voter_of_a_zone_is_replaced_only_without_the_zones() {
     let [mut first, mut second, mut third] = start_hosts(&[(1, THREE)]).await;
     for host in [&mut first, &mut second] {
         host.stop().await;
+        // Node 3 is the only voter of zone 8.
         host.commit_zones = [(NodeId(1), 7), (NodeId(2), 7), (NodeId(3), 8)].into();
         host.start();
     }
     first.assert_complete(1).await;
     third.stop().await;
     corrupt_database(third.dir.path());
-    let (group, intact) = (GroupId(1), vec![NodeId(1), NodeId(2)]);
-    let expected = Obstacle::NoSecondZone { group, intact };
+
+    let expected = Obstacle::NoSecondZone {
+        group: GroupId(1),
+        intact: vec![NodeId(1), NodeId(2)],
+    };
     let nodes = [first.voter(1).await, second.voter(1).await];
     let set_zones = |zones: &BTreeMap<NodeId, u64>| {
         for node in &nodes {
             node.set_commit_zones(zones.clone());
         }
     };
+
     let mut found = None;
     for _ in 0..10 {
         // A new leader reports only after a commit in its term, which the zones prevent.
@@ -193,11 +212,14 @@ async fn last_voter_of_a_zone_is_replaced_only_without_the_zones() {
         }
     }
     assert_eq!(found, Some(expected));
+
     set_zones(&BTreeMap::new());
     third.start();
     third.assert_complete(REPLACED + 3).await;
 }
 
+/// The third host loses its record, and restarts without group 2. That group cannot spare the host,
+/// and must still prevent the replacement of its store.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_record_is_completed_with_groups_that_are_not_started() {
     let [_first, _second, mut third] = start_hosts(&[(1, THREE), (2, &[2, 3])]).await;
@@ -206,6 +228,7 @@ async fn lost_record_is_completed_with_groups_that_are_not_started() {
     third.groups.remove(&2);
     third.start();
     third.assert_complete(3).await;
+
     third.stop().await;
     corrupt_database(third.dir.path());
     while obstacle(&mut third).await.awaited_group() != Some(GroupId(2)) {}
@@ -222,10 +245,12 @@ async fn corruption_in_a_snapshot_for_a_follower_is_healed_in_place() {
         (node.leader().leader == Some(NodeId(1))).then_some(())
     })
     .await;
+
     // The machine ignores the repeated command, but the stopped host falls behind.
     for _ in 0..5 {
         until("a write", async || node.propose([COMMANDS - 1]).await.ok()).await;
     }
+
     corrupt_snapshot(&first, 1).await;
     fourth.start();
     fourth.assert_complete(4).await;
@@ -238,7 +263,7 @@ async fn corruption_in_a_snapshot_for_a_follower_is_healed_in_place() {
     assert_eq!([first.calls(), second.calls(), third.calls()], [1; 3]);
 }
 
-/// Its certificate stays valid, so the members have to refuse it.
+/// The certificate of a removed node stays valid, so the members themselves have to refuse it.
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_node_gets_no_entries() {
     let [first, second, mut third] = start_hosts::<3>(&[(1, THREE)]).await;
@@ -250,6 +275,7 @@ async fn removed_node_gets_no_entries() {
         })
         .await;
     }
+
     corrupt_entry(third.dir.path(), 1, 3);
     assert_eq!(
         obstacle(&mut third).await,
@@ -257,12 +283,14 @@ async fn removed_node_gets_no_entries() {
     );
 }
 
-/// An application that turned recovery on got an empty store, and created its cluster again.
+/// Regression: an application that turned recovery on got an empty store, and created its cluster
+/// again.
 #[tokio::test(flavor = "multi_thread")]
 async fn directory_of_a_store_is_refused() {
     let [mut host] = start_hosts(&[(1, &[1])]).await;
     host.stop().await;
-    let (dir, plain) = (host.dir.path().to_owned(), tempfile::tempdir().unwrap());
+    let dir = host.dir.path().to_owned();
+    let plain = tempfile::tempdir().unwrap();
     fs::rename(dir.join("store"), plain.path()).unwrap();
     let supervised = std::mem::replace(&mut host.dir, plain);
     host.start();
@@ -296,12 +324,13 @@ async fn assert_only_replica_lost(host: &mut TestHost) {
     }
 }
 
-/// The initial member created its cluster again, without the data.
+/// Regression: the initial member created its cluster again, without the data.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_member_does_not_start_without_its_store() {
     let [mut host] = start_hosts(&[(1, &[1])]).await;
     host.stop().await;
-    let (store, away) = (host.dir.path().join("store"), host.dir.path().join("away"));
+    let store = host.dir.path().join("store");
+    let away = host.dir.path().join("away");
     fs::rename(&store, &away).unwrap();
     assert_only_replica_lost(&mut host).await;
     assert!(!store.exists());
@@ -320,6 +349,7 @@ async fn group_without_other_members_can_be_given_up_after_the_loss_of_its_store
     host.stop().await;
     fs::remove_dir_all(host.dir.path().join("store")).unwrap();
     let origin = host.groups.remove(&1).unwrap();
+
     with_store(&host.host, host.dir.path(), async |store| {
         let refused = start(store, 1, origin.clone()).await.map(drop).unwrap_err();
         assert!(
@@ -335,6 +365,7 @@ async fn group_without_other_members_can_be_given_up_after_the_loss_of_its_store
         store.destroy(1, |_| Ok(())).await.unwrap();
     })
     .await;
+
     host.start();
     host.assert_complete(REPLACED + 1).await;
     start(&host.store(), 1, origin)
@@ -344,7 +375,7 @@ async fn group_without_other_members_can_be_given_up_after_the_loss_of_its_store
         .await;
 }
 
-/// The option was accepted, although the remedies know only the default directory.
+/// Regression: the option was accepted, although the remedies know only the default directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn separate_snapshot_directory_is_refused() {
     let [mut host] = start_hosts(&[(1, &[1])]).await;

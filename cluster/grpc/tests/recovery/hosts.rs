@@ -22,7 +22,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet, block_in_place};
 
-/// The commands of every group.
+/// The number of commands that [`start_hosts`] writes to every group.
 pub const COMMANDS: u8 = 20;
 
 /// The warnings and errors of all tests.
@@ -104,21 +104,20 @@ impl TestHost {
     }
 
     pub fn start(&mut self) {
-        let (host, dir, options) = (
-            self.host.clone(),
-            self.dir.path().to_owned(),
-            self.options.clone(),
-        );
-        let (groups, run, (stop, stopped)) = (
-            self.groups.clone(),
-            Arc::clone(&self.run),
-            watch::channel(()),
-        );
+        let host = self.host.clone();
+        let dir = self.dir.path().to_owned();
+        let options = self.options.clone();
+        let groups = self.groups.clone();
+        let run = Arc::clone(&self.run);
+        let (stop, stopped) = watch::channel(());
+
         *run.lock() = Run::default();
         let mut node = NodeOptions::default();
-        (node.log.kept_entries, node.log.kept_entries_max) = (1, 1);
+        node.log.kept_entries = 1;
+        node.log.kept_entries_max = 1;
         node.peer.commit_zones = self.commit_zones.clone();
         node.seeds = self.seeds.clone();
+
         let application = move |store| {
             serve(
                 store,
@@ -238,14 +237,13 @@ async fn serve(
     run.lock().calls += 1;
     run.lock().store = Some(store.clone());
     let start = |(group, origin)| {
-        let (store, options) = (store.clone(), options.clone());
+        let store = store.clone();
+        let options = options.clone();
         async move {
-            (
-                group,
-                store
-                    .start(group, Journal(Vec::new()), options, origin)
-                    .await,
-            )
+            let node = store
+                .start(group, Journal(Vec::new()), options, origin)
+                .await;
+            (group, node)
         }
     };
     let mut starts: JoinSet<_> = groups.into_iter().map(start).collect();
@@ -259,7 +257,8 @@ async fn serve(
     Err(RecoveryError::Closed)
 }
 
-/// Starts hosts with the ids from 1, and groups on these hosts. The first host of a group creates it.
+/// Starts the hosts 1 to `N`, and writes [`COMMANDS`] commands to each group. Each pair in `groups`
+/// is the id of a group and its hosts, of which the first creates the group.
 pub async fn start_hosts<const N: usize>(groups: &[(u64, &[u64])]) -> [TestHost; N] {
     let _ = env_logger::builder()
         .filter_level(log::LevelFilter::Warn)
@@ -275,6 +274,7 @@ pub async fn start_hosts<const N: usize>(groups: &[(u64, &[u64])]) -> [TestHost;
             )
         })
         .try_init();
+
     let mut hosts: Vec<TestHost> = Vec::new();
     for id in 1..=N as u64 {
         let mut host = TestHost::new(id).await;
@@ -298,12 +298,14 @@ pub async fn start_hosts<const N: usize>(groups: &[(u64, &[u64])]) -> [TestHost;
         }
         hosts.push(host);
     }
+
     for (group, members) in groups {
         let node = hosts[members[0] as usize - 1].voter(*group).await;
         for command in 0..COMMANDS {
             until("a write", async || node.propose([command]).await.ok()).await;
         }
     }
+
     for host in &hosts {
         host.assert_complete(host.id).await;
         let own = groups
@@ -319,7 +321,8 @@ pub async fn start_hosts<const N: usize>(groups: &[(u64, &[u64])]) -> [TestHost;
     hosts.try_into().ok().unwrap()
 }
 
-/// Corrupts the entry that lies `distance` before the last applied one, in the closed store of this directory.
+/// Corrupts the entry that lies `distance` before the last committed one, in the closed store of
+/// this directory.
 pub fn corrupt_entry(dir: &Path, group: u64, distance: u64) {
     let dir = dir.join("store");
     let store = raft_rocks::RaftStore::open_or_create(

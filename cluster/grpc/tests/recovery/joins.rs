@@ -25,7 +25,8 @@ fn host_options(address: String) -> HostOptions {
     options
 }
 
-/// Calls `run` with the address of host 1, and the stores of the hosts with the certificates 1 and 7.
+/// Calls `run` with the address of host 1, and the stores of the hosts with the certificates 1 and
+/// 7.
 async fn with_two_hosts(run: impl AsyncFn(&str, &Store, &Store)) {
     let authority = Authority::new("blue").unwrap();
     let host = async |number| {
@@ -34,8 +35,8 @@ async fn with_two_hosts(run: impl AsyncFn(&str, &Store, &Store)) {
         let options = host_options(free_address().unwrap().to_string());
         listen(options, Some(tls.unwrap())).await.unwrap()
     };
-    let ((first, _first_port), (second, _second_port)) =
-        (host(NodeNumber(1)).await, host(NodeNumber(7)).await);
+    let (first, _first_port) = host(NodeNumber(1)).await;
+    let (second, _second_port) = host(NodeNumber(7)).await;
     let dirs = [scratch().unwrap(), scratch().unwrap()];
     with_store(&first, dirs[0].path(), async |initial_member| {
         let run = async |store: &Store| run(&first.options().address, initial_member, store).await;
@@ -72,12 +73,13 @@ async fn leave(initial_member: &Node<Journal>, store: &Store, node: Node<Journal
     store.destroy(node.group_id(), |_| Ok(())).await.unwrap();
 }
 
-/// The certificate allowed only the id that the group had retired.
+/// Regression: the certificate allowed only the id that the group had retired.
 #[tokio::test(flavor = "multi_thread")]
 async fn host_with_a_certificate_joins_again_under_a_new_id() {
     with_two_hosts(async |seed, first, store| {
         let initial_member = start(first, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
         until("a write", async || initial_member.propose([5]).await.ok()).await;
+        // Each pair is the `id` and the `replaces` of a join.
         let forms = [
             (Some(7), None),
             (Some(7), None),
@@ -85,6 +87,7 @@ async fn host_with_a_certificate_joins_again_under_a_new_id() {
             (Some(7), Some(7)),
             (Some(REPLACED + 7), None),
         ];
+
         for (generation, (id, replaces)) in (0..).zip(forms) {
             let node = start(store, 1, join_as(seed, id, replaces)).await.unwrap();
             assert_eq!(
@@ -92,6 +95,7 @@ async fn host_with_a_certificate_joins_again_under_a_new_id() {
                 (NodeId(generation * REPLACED + 7), vec![5])
             );
             leave(&initial_member, store, node).await;
+
             // A recovery must not undo the removal.
             let refused = refusal(store, 1, join_as(seed, None, Some(7))).await;
             let retired = MembershipError::RetiredId(NodeId(7)).into();
@@ -118,6 +122,7 @@ async fn host_that_has_joined_again_replaces_its_lost_replica() {
         )
         .await;
         start(store, 1, learner).await.unwrap();
+
         for (generation, (id, replaces)) in
             (2..).zip([(None, Some(7)), (None, None), (Some(7), Some(7))])
         {
@@ -129,7 +134,8 @@ async fn host_that_has_joined_again_replaces_its_lost_replica() {
     .await;
 }
 
-/// The initial member could never send a packet, and the join blamed its seeds after the timeout.
+/// Regression: the initial member could never send a packet, and the join blamed its seeds after
+/// the timeout.
 #[tokio::test(flavor = "multi_thread")]
 async fn id_without_the_number_of_the_certificate_is_refused() {
     with_two_hosts(async |seed, _, store| {
@@ -153,13 +159,15 @@ async fn id_without_the_number_of_the_certificate_is_refused() {
 async fn application_refuses_the_join_of_a_removed_host() {
     with_two_hosts(async |seed, first, store| {
         let allowed = Arc::new(Mutex::new(vec![7]));
-        let (mut options, shared) = (NodeOptions::default(), Arc::clone(&allowed));
+        let mut options = NodeOptions::default();
+        let shared = Arc::clone(&allowed);
         options.join_filter = Some(JoinFilter::new(move |node, _| {
             let is_allowed = shared.lock().contains(&node.id.number().0);
             is_allowed
                 .then_some(())
                 .ok_or_else(|| "retired host".to_owned())
         }));
+
         let create = |group| {
             first.start(
                 group,
@@ -169,6 +177,7 @@ async fn application_refuses_the_join_of_a_removed_host() {
             )
         };
         let initial_members = [create(1).await.unwrap(), create(2).await.unwrap()];
+
         let origin = || join_as(seed, Some(7), None);
         leave(
             &initial_members[0],
@@ -176,6 +185,7 @@ async fn application_refuses_the_join_of_a_removed_host() {
             start(store, 1, origin()).await.unwrap(),
         )
         .await;
+
         allowed.lock().clear();
         for initial_member in initial_members.iter().rev() {
             let refused = refusal(store, initial_member.group_id().0, origin()).await;
@@ -186,6 +196,7 @@ async fn application_refuses_the_join_of_a_removed_host() {
             );
             assert_eq!(initial_member.membership().nodes.len(), 1);
         }
+
         allowed.lock().push(7);
         assert_eq!(start(store, 2, join(seed)).await.unwrap().id(), 7);
     })
@@ -203,21 +214,29 @@ impl Transport for Sent {
     }
 }
 
-/// Both would circumvent a join filter.
+/// Node 7 is no member. With either request, it would circumvent a join filter.
 #[tokio::test(flavor = "multi_thread")]
 async fn stranger_neither_gets_entries_nor_adds_itself() {
-    let (sent, dir) = (Arc::new(Sent::default()), scratch().unwrap());
+    // These are the version of the protocol and the numbers of variants on the wire.
+    const VERSION: u8 = 36;
+    const REQUEST_BODY: u8 = 1;
+    const RECOVERY_BODY: u8 = 8;
+    const CHANGE_REQUEST: u8 = 1;
+
+    let sent = Arc::new(Sent::default());
+    let dir = scratch().unwrap();
     let host = Host::new(sent.clone(), host_options("one".to_owned())).unwrap();
     with_store(&host, dir.path(), async |store| {
         let node = start(store, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
         let index = until("a write", async || node.propose("secret").await.ok())
             .await
             .index as u8;
+
         // `body` is as on the wire, with the number of its variant first.
         let ask = async |from: u64, body: Vec<u8>| {
             let report = (0, 0, 0, false, false);
             let header = (
-                36_u8,
+                VERSION,
                 1_u64,
                 node.cluster_id(),
                 from,
@@ -237,7 +256,9 @@ async fn stranger_neither_gets_entries_nor_adds_itself() {
                 .encode()
                 .unwrap()
         };
+
         let gets_entries = async |from: u8| {
+            // This is the protobuf encoding of a request for the entry at `index`.
             let range = [0x18, index, 0x20, index + 1, 0x28, index];
             let request = [
                 &[0x08, from, 0x22, 26, 0x08, 1, 0x12, 16][..],
@@ -247,22 +268,24 @@ async fn stranger_neither_gets_entries_nor_adds_itself() {
             .concat();
             let response = ask(
                 from.into(),
-                postcard::to_allocvec(&(8_u8, request)).unwrap(),
+                postcard::to_allocvec(&(RECOVERY_BODY, request)).unwrap(),
             )
             .await;
             response.windows(6).any(|part| part == b"secret")
         };
         let supplied = [gets_entries(1).await, gets_entries(7).await];
+
         let own = NodeInfo::new(7, "seven");
-        let (request, key, change) = (1_u8, (1_u64, 1_u64), 1_u8);
+        let key = (1_u64, 1_u64);
         let body = (
-            request,
+            REQUEST_BODY,
             key,
-            change,
+            CHANGE_REQUEST,
             vec![MemberChange::Learner(own)],
             None::<()>,
         );
         ask(7, postcard::to_allocvec(&body).unwrap()).await;
+
         commands(&node).await;
         assert_eq!(
             (supplied, node.membership().nodes.len()),

@@ -43,6 +43,7 @@ async fn machine_with_its_own_storage_returns_once_it_is_empty() {
     let [_first, _second, mut third] = start_hosts(&[(1, &[1, 2, 3])]).await;
     third.stop().await;
     corrupt_database(third.dir.path());
+
     let application = async |store: Store| {
         assert_eq!(
             (store.identity(1).await?, store.member_id(1).await?),
@@ -56,6 +57,7 @@ async fn machine_with_its_own_storage_returns_once_it_is_empty() {
         ));
         start(Stored(Journal(Vec::new()), 0)).await
     };
+
     let supervised = supervise(&third.host, &third.dir, third.options.clone(), application);
     let node = supervised.await.unwrap();
     let read = || node.query(Consistency::Linearizable, |machine| machine.0.0.clone());

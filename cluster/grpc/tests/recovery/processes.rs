@@ -8,6 +8,7 @@ use raft_rocks_testkit::until_blocking;
 use tempfile::TempDir;
 
 use crate::application;
+use crate::groups::REPLACED;
 use crate::hosts::{corrupt_database, corrupt_entry};
 
 /// The directory, the address and the seed, one per line.
@@ -30,7 +31,7 @@ async fn child() {
 }
 
 struct Counter {
-    /// Dropped before its directory.
+    /// The process, which is dropped before its directory.
     process: Option<Process>,
     dir: TempDir,
     address: String,
@@ -112,7 +113,7 @@ fn application_of_50_lines_heals_replaces_and_moves() {
     corrupt_database(&first.data());
     first.start();
     let (id, count) = first.counts_beyond(count);
-    assert_eq!(id, 1_000_000_001);
+    assert_eq!(id, REPLACED + 1);
     first.records("voter_id = 1000000001");
 
     third.process = None;

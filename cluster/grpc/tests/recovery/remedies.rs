@@ -1,4 +1,5 @@
-//! The remedies in the texts of the recovery, followed literally. `docs/internals/testing.md` lists the untested ones.
+//! The remedies in the texts of the recovery, followed literally. `docs/internals/testing.md` lists
+//! the untested ones.
 
 use std::fs;
 
@@ -10,6 +11,7 @@ use crate::groups::{REPLACED, THREE, obstacle};
 use crate::hosts::{COMMANDS, LOGGED, TestHost, corrupt_database, start_hosts};
 use crate::starts::{join, start, with_store};
 
+/// Waits until any test has logged this text. Tests that use it have group ids of their own.
 async fn logged(text: &str) {
     until(text, async || {
         LOGGED
@@ -27,7 +29,9 @@ async fn store_is_replaced_once_each_obstacle_is_removed() {
     third.stop().await;
     second.stop().await;
     corrupt_database(third.dir.path());
-    (third.options.is_enabled, third.options.replacements_max) = (false, 0);
+
+    third.options.is_enabled = false;
+    third.options.replacements_max = 0;
     assert_eq!(obstacle(&mut third).await, Obstacle::Disabled);
     third.options.is_enabled = true;
     assert_eq!(obstacle(&mut third).await, Obstacle::TooManyReplacements);
@@ -36,6 +40,7 @@ async fn store_is_replaced_once_each_obstacle_is_removed() {
         obstacle(&mut third).await,
         Obstacle::NoLeader { group: GroupId(1) }
     );
+
     second.start();
     third.start();
     third.assert_complete(REPLACED + 3).await;
@@ -51,6 +56,7 @@ async fn host_with_a_corrupt_record_and_no_store_joins_after_its_deletion() {
     third
         .groups
         .insert(1, Origin::Members(3.into(), members.unwrap()));
+
     third.start();
     match third.failure().await {
         RecoveryError::InvalidRecord { path, .. } => fs::remove_file(path).unwrap(),
@@ -69,12 +75,14 @@ async fn replaced_store_is_moved_away_to_copy_the_data() {
     fs::rename(&store, &old).unwrap();
     third.start();
     third.assert_complete(REPLACED + 3).await;
+
     third.stop().await;
     fs::remove_dir_all(&store).unwrap();
     fs::rename(&old, &store).unwrap();
     third.start();
     let failure = third.failure().await.to_string();
     assert!(failure.contains("move the store away"), "{failure}");
+
     fs::rename(&store, &old).unwrap();
     third.start();
     third.assert_complete(2 * REPLACED + 3).await;
@@ -89,6 +97,7 @@ async fn group_starts_after_a_shutdown_and_in_the_store_of_the_next_call() {
         matches!(refused, Some(RecoveryError::Running(GroupId(1)))),
         "{refused:?}"
     );
+
     host.voter(1).await.shutdown().await;
     start(&store, 1, Origin::Existing).await.unwrap();
     host.stop().await;
@@ -97,7 +106,7 @@ async fn group_starts_after_a_shutdown_and_in_the_store_of_the_next_call() {
     host.assert_complete(1).await;
 }
 
-/// The destruction failed with the error that had advised it.
+/// Regression: the destruction failed with the error that had advised it.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_groups_are_destroyed_although_none_has_other_members() {
     let [mut host] = start_hosts(&[(1, &[1]), (2, &[1])]).await;
@@ -126,6 +135,7 @@ async fn store_is_replaced_after_members_are_added() {
     let [first, second, mut third] = start_hosts(&[(61, &[1, 2]), (1, &[3])]).await;
     second.store().report(&Error::StateDiverged { index: 1 });
     logged("in group 61; start or add other members").await;
+
     third.stop().await;
     third.groups.insert(61, join(&first.address));
     third.start();
@@ -146,6 +156,7 @@ async fn store_is_replaced_after_the_start_of_a_voter_of_another_zone() {
         ]
         .into(),
     );
+
     fourth.stop().await;
     fifth.store().report(&Error::StateDiverged { index: 1 });
     logged("of group 62 do not span two commit zones").await;
@@ -157,7 +168,8 @@ async fn store_is_replaced_after_the_start_of_a_voter_of_another_zone() {
 /// Flips a bit in the snapshot files of a running host, and waits until the store is intact again.
 async fn corrupt_snapshot_and_wait(host: &TestHost, group: u64) {
     let storage = host.store().group(group).await.unwrap();
-    let (store, mut corrupted) = (storage.store(), Vec::new());
+    let store = storage.store();
+    let mut corrupted = Vec::new();
     for file in fs::read_dir(host.dir.path().join("store/snapshots")).unwrap() {
         let path = file.unwrap().path();
         if path.extension().is_some_and(|found| found == "snap") {
@@ -168,6 +180,7 @@ async fn corrupt_snapshot_and_wait(host: &TestHost, group: u64) {
             corrupted.push((path, bytes));
         }
     }
+
     assert!(!corrupted.is_empty() && store.request_scrub());
     until("a new snapshot", async || {
         let is_gone = corrupted
@@ -178,7 +191,8 @@ async fn corrupt_snapshot_and_wait(host: &TestHost, group: u64) {
     .await;
 }
 
-/// The logs advised restarts, after which neither host had its state, and the group no quorum.
+/// Regression: the logs advised restarts, after which neither host had its state, and the group no
+/// quorum.
 #[tokio::test(flavor = "multi_thread")]
 async fn running_hosts_replace_their_corrupt_snapshots() {
     let [first, second, third] = start_hosts(&[(63, THREE)]).await;
@@ -186,10 +200,12 @@ async fn running_hosts_replace_their_corrupt_snapshots() {
         corrupt_snapshot_and_wait(&second, 63),
         corrupt_snapshot_and_wait(&third, 63)
     );
+
     // The group could spare this host. Its second snapshot has the index of the corrupt one.
     for _ in 0..2 {
         corrupt_snapshot_and_wait(&first, 63).await;
     }
+
     for mut host in [first, second, third] {
         assert_eq!(host.calls(), 1);
         host.stop().await;
@@ -209,7 +225,7 @@ async fn running_hosts_replace_their_corrupt_snapshots() {
     );
 }
 
-/// The supervisor continued with a store that no node could use.
+/// Regression: the supervisor continued with a store that no node could use.
 #[tokio::test(flavor = "multi_thread")]
 async fn supervisor_returns_a_failed_write_on_a_disk_with_space() {
     let [mut host] = start_hosts(&[(1, &[1])]).await;

@@ -18,7 +18,7 @@ async fn assert_removed(store: &Store, group: u64, origin: Origin) {
     );
 }
 
-/// The replacement was refused at each start.
+/// Regression: the replacement was refused at each start.
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_host_recovers_without_the_replica_that_was_removed_meanwhile() {
     let [first, _second, mut third] =
@@ -27,11 +27,13 @@ async fn corrupt_host_recovers_without_the_replica_that_was_removed_meanwhile() 
     corrupt_database(third.dir.path());
     first.remove(2, 3).await;
     let origin = third.groups.remove(&2).unwrap();
+
     third.start();
     third.assert_complete(REPLACED + 3).await;
     assert!(third.was_replaced());
     let store = third.store();
     assert_eq!(store.groups().await.unwrap(), [1, 3, 4, 5]);
+
     for origin in [
         Origin::Bootstrap(NodeId(3)),
         Origin::Existing,
@@ -39,13 +41,14 @@ async fn corrupt_host_recovers_without_the_replica_that_was_removed_meanwhile() 
     ] {
         assert_removed(&store, 2, origin).await;
     }
+
     store.destroy(2, |_| Ok(())).await.unwrap();
     let node = start(&store, 2, origin).await.unwrap();
     node.halt().await;
     assert_eq!(node.id(), REPLACED + 3);
 }
 
-/// The join of the replacement failed at each start.
+/// Regression: the join of the replacement failed at each start.
 #[tokio::test(flavor = "multi_thread")]
 async fn host_without_its_store_learns_of_removals() {
     let [first, _second, mut third] = start_hosts(&[(1, THREE), (2, THREE), (3, THREE)]).await;
@@ -53,6 +56,7 @@ async fn host_without_its_store_learns_of_removals() {
     fs::remove_dir_all(third.dir.path().join("store")).unwrap();
     first.remove(2, 3).await;
     first.remove(3, 3).await;
+
     with_store(&third.host, third.dir.path(), async |store| {
         assert_removed(store, 2, Origin::Existing).await;
         // On a slow machine, reports may be late.
@@ -64,7 +68,7 @@ async fn host_without_its_store_learns_of_removals() {
     .await;
 }
 
-/// It had no peers, and so counted as the last copy of its group.
+/// Regression: the removed replica had no peers, and so counted as the last copy of its group.
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_that_has_left_is_not_the_only_member() {
     let [first, _second, mut third] = start_hosts(&[(1, THREE)]).await;
@@ -72,6 +76,7 @@ async fn replica_that_has_left_is_not_the_only_member() {
     third.records("peers = []").await;
     // The application still has to destroy it.
     assert_eq!(third.store().groups().await.unwrap(), [1]);
+
     third.stop().await;
     fs::remove_dir_all(third.dir.path().join("store")).unwrap();
     with_store(&third.host, third.dir.path(), async |store| {
@@ -79,6 +84,7 @@ async fn replica_that_has_left_is_not_the_only_member() {
         assert_removed(store, 1, join(&first.address)).await;
     })
     .await;
+
     fs::remove_file(third.dir.path().join("member.toml")).unwrap();
     third.start();
     third.assert_complete(REPLACED + 3).await;
@@ -95,12 +101,14 @@ async fn corrupt_host_without_any_membership_joins_with_an_empty_directory() {
         obstacle(&mut third).await,
         Obstacle::NotMember { group: GroupId(1) }
     );
+
     third.dir = tempfile::tempdir().unwrap();
     third.start();
     third.assert_complete(REPLACED + 3).await;
 }
 
-/// No member is left to report on these groups, and their destruction needed a store that opens.
+/// Regression: no member was left to report on groups 1 and 2, and their destruction needed a store
+/// that opens.
 #[tokio::test(flavor = "multi_thread")]
 async fn groups_without_members_are_destroyed_in_a_corrupt_store() {
     let [_first, second, mut third] = start_hosts(&[(1, &[3]), (2, &[2, 3]), (3, THREE)]).await;
@@ -111,6 +119,7 @@ async fn groups_without_members_are_destroyed_in_a_corrupt_store() {
         obstacle(&mut third).await,
         Obstacle::NoPeers { group: GroupId(1) }
     );
+
     let application = async |store: Store| {
         let first = store.destroy(1, |_| Ok(())).await;
         store.destroy(2, |_| Ok(())).await.and(first)?;
@@ -121,7 +130,7 @@ async fn groups_without_members_are_destroyed_in_a_corrupt_store() {
     assert!(third.was_replaced());
 }
 
-/// The group counted as one that had lost its only member.
+/// Regression: the group counted as one that had lost its only member.
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_destruction_stays_listed_and_is_no_loss() {
     let [host] = start_hosts(&[(1, &[1])]).await;

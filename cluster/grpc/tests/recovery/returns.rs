@@ -20,7 +20,7 @@ async fn add(host: &mut TestHost, group: u64, seed: &TestHost) {
     host.voter(group).await;
 }
 
-/// The initial member led alone, beside the two other voters.
+/// Regression: the initial member led alone, beside the two other voters.
 #[tokio::test(flavor = "multi_thread")]
 async fn copy_from_before_the_first_join_does_not_lead() {
     let [mut first, mut second, mut third] = start_hosts(&[(1, &[1]), (2, &[2, 3])]).await;
@@ -28,6 +28,7 @@ async fn copy_from_before_the_first_join_does_not_lead() {
     first.stop().await;
     let copied = Command::new("cp").arg("-R").args([&store, &copy]).status();
     assert!(copied.unwrap().success());
+
     first.start();
     add(&mut second, 1, &first).await;
     add(&mut third, 1, &first).await;
@@ -35,19 +36,22 @@ async fn copy_from_before_the_first_join_does_not_lead() {
     for host in [&mut first, &mut second, &mut third] {
         host.stop().await;
     }
+
     fs::remove_dir_all(&store).unwrap();
     fs::rename(&copy, &store).unwrap();
     assert_eq!(
         obstacle(&mut first).await,
         Obstacle::NoLeader { group: GroupId(1) }
     );
+
     for host in [&mut first, &mut second, &mut third] {
         host.start();
     }
     first.assert_complete(REPLACED + 1).await;
 }
 
-/// The other group joined again, and its error then advised to delete the store that had returned.
+/// Regression: the other group joined again, and its error then advised to delete the store that
+/// had returned.
 #[tokio::test(flavor = "multi_thread")]
 async fn store_with_an_only_replica_can_be_put_back() {
     let [mut host, _second, _third] = start_hosts(&[(1, &[1]), (2, THREE)]).await;
@@ -68,6 +72,7 @@ async fn store_with_an_only_replica_can_be_put_back() {
         );
     })
     .await;
+
     fs::rename(&away, &store).unwrap();
     host.start();
     host.assert_complete(1).await;
@@ -99,11 +104,13 @@ async fn host_whose_peers_have_all_moved_returns_through_a_seed() {
         fifth.remove(1, host.id).await;
         host.stop().await;
     }
+
     corrupt_database(third.dir.path());
     assert_eq!(
         obstacle(&mut third).await,
         Obstacle::NoLeader { group: GroupId(1) }
     );
+
     fs::rename(
         third.dir.path().join("store"),
         third.dir.path().join("away"),
@@ -120,7 +127,7 @@ async fn host_whose_peers_have_all_moved_returns_through_a_seed() {
     .await;
 }
 
-/// It took the place of a silent member with the same id.
+/// Regression: the replacement took the place of another cluster's silent member with the same id.
 #[tokio::test(flavor = "multi_thread")]
 async fn replacement_does_not_join_another_cluster() {
     let [first, mut second] = start_hosts(&[(1, &[1, 2])]).await;
@@ -129,6 +136,7 @@ async fn replacement_does_not_join_another_cluster() {
     namesake.stop().await;
     drop(first);
     fs::remove_dir_all(second.dir.path().join("store")).unwrap();
+
     let member = other.voter(1).await;
     with_store(&second.host, second.dir.path(), async |store| {
         let mut options = NodeOptions::default();
@@ -145,7 +153,8 @@ async fn replacement_does_not_join_another_cluster() {
     .await;
 }
 
-/// The other voter could miss the commit, and then waited for the vote of a destroyed node.
+/// Regression: the other voter could miss the commit, and then waited for the vote of a destroyed
+/// node.
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_of_two_voters_hands_over_before_its_removal() {
     let hosts: [_; 2] = start_hosts(&[(1, &[1, 2])]).await;

@@ -75,9 +75,17 @@ impl Wake for Woken {
     }
 }
 
-/// Polls a future once and drops it: at once, or when its result is ready.
-async fn abandon(future: impl Future, waits: bool) {
-    let (mut future, woken) = (pin!(future), Arc::new(Woken(Notify::new())));
+/// The moment at which [`abandon`] drops a future.
+#[derive(Clone, Copy, PartialEq)]
+enum Dropped {
+    AtOnce,
+    WhenReady,
+}
+
+/// Polls a future once and drops it.
+async fn abandon(future: impl Future, dropped: Dropped) {
+    let mut future = pin!(future);
+    let woken = Arc::new(Woken(Notify::new()));
     let waker = Waker::from(Arc::clone(&woken));
     assert!(
         future
@@ -85,25 +93,26 @@ async fn abandon(future: impl Future, waits: bool) {
             .poll(&mut Context::from_waker(&waker))
             .is_pending()
     );
-    if waits {
+    if dropped == Dropped::WhenReady {
         woken.0.notified().await;
     }
 }
 
-/// The node ran without a handle, and the next start asked to shut it down.
+/// Regression: the node ran without a handle, and the next start asked to shut it down.
 #[tokio::test]
 async fn dropped_start_leaves_no_node_running() {
-    let (host, dir) = (host(&LocalNetwork::new(0), "one"), scratch().unwrap());
+    let host = host(&LocalNetwork::new(0), "one");
+    let dir = scratch().unwrap();
     with_store(&host, dir.path(), async |store| {
-        for (group, waits) in [(1, false), (2, true)] {
-            abandon(start(store, group, Origin::Bootstrap(NodeId(1))), waits).await;
+        for (group, dropped) in [(1, Dropped::AtOnce), (2, Dropped::WhenReady)] {
+            abandon(start(store, group, Origin::Bootstrap(NodeId(1))), dropped).await;
             store.group(group).await.unwrap();
             assert!(host.status().groups.is_empty());
-            abandon(start(store, group, Origin::Existing), waits).await;
+            abandon(start(store, group, Origin::Existing), dropped).await;
             let node = start(store, group, Origin::Existing).await.unwrap();
             until("a write", async || node.propose([1]).await.ok()).await;
 
-            abandon(store.destroy(group, |_| Ok(())), waits).await;
+            abandon(store.destroy(group, |_| Ok(())), dropped).await;
             assert!(store.groups().await.unwrap().is_empty());
         }
     })
@@ -113,8 +122,10 @@ async fn dropped_start_leaves_no_node_running() {
 #[tokio::test]
 async fn dropped_start_ends_its_join() {
     let network = LocalNetwork::new(0);
-    let (first, second) = (host(&network, "one"), host(&network, "two"));
-    let (first_dir, second_dir) = (scratch().unwrap(), scratch().unwrap());
+    let first = host(&network, "one");
+    let second = host(&network, "two");
+    let first_dir = scratch().unwrap();
+    let second_dir = scratch().unwrap();
     with_store(&first, first_dir.path(), async |store| {
         let leader = start(store, 1, Origin::Bootstrap(NodeId(1))).await.unwrap();
         with_store(&second, second_dir.path(), async |store| {
@@ -157,9 +168,12 @@ impl StateMachine for SlowInitialMember {
 
 #[tokio::test]
 async fn stop_waits_for_a_dropped_start() {
-    let (host, dir) = (host(&LocalNetwork::new(0), "one"), scratch().unwrap());
-    let ((begun, has_begun), (resume, resumed)) = (oneshot::channel(), mpsc::channel::<()>());
+    let host = host(&LocalNetwork::new(0), "one");
+    let dir = scratch().unwrap();
+    let (begun, has_begun) = oneshot::channel();
+    let (resume, resumed) = mpsc::channel::<()>();
     let mut channels = Some((begun, resumed));
+
     let run = |store: Store| {
         let (begun, resumed) = channels.take().unwrap();
         async move {
@@ -174,12 +188,14 @@ async fn stop_waits_for_a_dropped_start() {
             pending().await
         }
     };
+
     let stop = async move {
         has_begun.await.unwrap();
         // The start continues after the supervisor has dropped it.
         tokio::spawn(async move { drop(resume) });
         Ok::<_, RecoveryError>(())
     };
+
     supervise_until(&host, dir.path(), options(), run, stop)
         .await
         .unwrap();
@@ -189,7 +205,8 @@ async fn stop_waits_for_a_dropped_start() {
 
 #[tokio::test]
 async fn group_with_a_full_disk_starts_again_only_on_a_reopened_store() {
-    let (host, dir) = (host(&LocalNetwork::new(0), "one"), scratch().unwrap());
+    let host = host(&LocalNetwork::new(0), "one");
+    let dir = scratch().unwrap();
     let supervised = supervise(&host, dir.path(), options(), |store| async move {
         let store = &store;
         // The supervisor would otherwise cancel this function as soon as it notices the failure.
@@ -222,14 +239,17 @@ async fn group_with_a_full_disk_starts_again_only_on_a_reopened_store() {
     .await;
 }
 
-/// Each start wrote the whole file.
+/// Regression: each start wrote the whole file.
 #[tokio::test]
 async fn unchanged_groups_start_without_a_write_of_the_record() {
     const GROUPS: u64 = 5;
     let network = LocalNetwork::new(0);
-    let (first, second) = (host(&network, "one"), host(&network, "two"));
-    let (dir, second_dir) = (scratch().unwrap(), scratch().unwrap());
+    let first = host(&network, "one");
+    let second = host(&network, "two");
+    let dir = scratch().unwrap();
+    let second_dir = scratch().unwrap();
     let path = dir.path().join("member.toml");
+
     with_store(&second, second_dir.path(), async |other| {
         with_store(&first, dir.path(), async |store| {
             for group in 1..=GROUPS {
@@ -249,6 +269,7 @@ async fn unchanged_groups_start_without_a_write_of_the_record() {
             .await;
         })
         .await;
+
         // An open file keeps its inode, and each write creates another one.
         let written = File::open(&path).unwrap();
         with_store(&first, dir.path(), async |store| {
@@ -261,6 +282,7 @@ async fn unchanged_groups_start_without_a_write_of_the_record() {
             }
         })
         .await;
+
         assert_eq!(
             fs::metadata(&path).unwrap().ino(),
             written.metadata().unwrap().ino()

@@ -22,6 +22,7 @@ async fn replace_volumes_in_turn(origin: impl Fn(u64, &[String]) -> Origin) {
             .into();
         host.start();
     }
+
     for group in GROUPS {
         let node = hosts[0].voter(group).await;
         for command in 0..COMMANDS {
@@ -31,6 +32,7 @@ async fn replace_volumes_in_turn(origin: impl Fn(u64, &[String]) -> Origin) {
     for host in &hosts {
         host.assert_complete(host.id).await;
     }
+
     for host in &mut hosts {
         host.stop().await;
         host.dir = tempfile::tempdir().unwrap();
@@ -47,12 +49,13 @@ async fn listed_hosts_keep_their_data_when_all_volumes_are_replaced() {
     .await;
 }
 
-/// The first host created a second cluster, and the others joined it.
+/// Regression: the first host created a second cluster, and the others joined it.
 #[tokio::test(flavor = "multi_thread")]
 async fn bootstrap_on_a_new_volume_joins_the_cluster_of_its_seeds() {
     replace_volumes_in_turn(|id, addresses| {
         let mut options = JoinOptions::default();
-        (options.id, options.replaces) = (Some(NodeId(id)), Some(NodeId(id)));
+        options.id = Some(NodeId(id));
+        options.replaces = Some(NodeId(id));
         match id {
             1 => Origin::Bootstrap(NodeId(1)),
             _ => Origin::Join(addresses[..1].to_vec(), options),
