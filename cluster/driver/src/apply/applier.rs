@@ -1,5 +1,5 @@
-//! Applies committed entries to the state machine. No threads: the host gives it one, the
-//! simulator calls it.
+//! Applies committed entries to the state machine. The applier has no thread of its own: a host
+//! calls it from a worker, and the simulator calls it directly.
 //!
 //! Invariants:
 //! 1. Every committed entry reaches the machine once and in order, also over restarts and
@@ -14,15 +14,16 @@
 
 pub(crate) mod snapshots;
 
-use raft_rocks::internal::Reason;
 use std::io;
 
 use prost::Message;
 use raft::GetEntriesContext;
 use raft::eraftpb::{ConfState, Entry, EntryType};
+use raft_rocks::internal::Reason;
 
 use crate::apply::digest::{Digest, Digester};
 use crate::consensus::peer::Committed;
+use crate::model::request::Session;
 use crate::model::{
     BatchMachine, Checkpoint, Command, CommandContext, CommandResult, DataLocation, Error,
     LogLimits, LogStore, LogUsage, METADATA, Membership, RequestKey, Result, SessionRecord,
@@ -31,15 +32,18 @@ use crate::model::{
 use crate::options::NodeOptions;
 
 pub(crate) const MEMBERSHIP_KEY: &[u8] = b"book";
-/// The applied index in 8 bytes, followed by the [`LogUsage`].
+/// The key of the record with the applied index in 8 bytes, followed by the [`LogUsage`].
 const MACHINE_KEY: &[u8] = b"machine";
 const SESSION_PREFIX: &[u8] = b"session/";
-/// Entries that the machine applies at once. Their changes are in memory, and can be much larger than they are.
+
+/// The most entries in one batch. Their writes are held in memory, and can be much larger than the
+/// entries.
 const BATCH_ENTRIES: u64 = 64;
-/// Their bytes, but at least one entry.
+/// The most bytes of entries in one batch. A larger entry forms a batch of its own.
 const BATCH_BYTES: u64 = 4 << 20;
-/// The bytes of applied entries between two looks at the free disk space.
+/// The bytes of applied entries between two checks of the free disk space.
 const SPACE_CHECK_BYTES: u64 = 1 << 20;
+/// The subject of the errors about inconsistent committed entries.
 const COMMITTED: &str = "committed entries";
 
 /// An entry that the state machine has applied.
@@ -56,9 +60,9 @@ pub struct AppliedEntry {
 #[derive(Debug)]
 pub struct Progress {
     pub(crate) applied: u64,
-    /// `None` after a restore.
+    /// The entries of the batch, or `None` after a restore.
     pub(crate) entries: Option<Vec<AppliedEntry>>,
-    /// Of an interval that has ended, with the configuration at its end.
+    /// The digest of an interval that ends with this batch, and the configuration at its end.
     pub(crate) digest: Option<(Digest, ConfState)>,
     pub(crate) checkpoint: Option<Checkpoint>,
 }
@@ -76,9 +80,11 @@ pub struct Applier<S, M> {
     sessions: Sessions,
     limits: LogLimits,
     usage: LogUsage,
-    /// The multiple of [`SPACE_CHECK_BYTES`] that the entries since the last checkpoint have reached.
+    /// The multiple of [`SPACE_CHECK_BYTES`] that the entries since the last checkpoint have
+    /// reached.
     space_checks: u64,
-    /// The store has a newer snapshot; nothing is applied until the machine is restored from it.
+    /// Whether the store has a newer snapshot. No entry is applied until the machine has restored
+    /// it.
     overtaken: bool,
     digester: Digester,
 }
@@ -87,6 +93,7 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
     /// Brings the machine to the durable state in the store, from the stored snapshot if necessary.
     pub fn open(store: S, machine: M) -> Result<Self> {
         store.wait_until_durable()?;
+
         let mut applier = Applier {
             location: machine.location(),
             machine,
@@ -102,6 +109,7 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
             digester: Digester::default(),
             store,
         };
+
         if let DataLocation::External { applied_index } = applier.location {
             applier.skip_to = applied_index;
         } else if applier.is_in_store() {
@@ -112,24 +120,30 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
         // A machine behind the snapshot was interrupted before its restore; one ahead of it only
         // needs the driver's part.
         applier.load_snapshot()?;
-        let (applied, first) = (applier.applied, applier.store.first_index()?);
+        let applied = applier.applied;
+        let first = applier.store.first_index()?;
         if applied + 1 < first {
             return Err(Error::MissingState { applied, first });
         }
         Ok(applier)
     }
 
+    /// Loads the applied index, the log usage, the membership and the sessions of a machine in the
+    /// store.
     fn load_records(&mut self) -> Result<()> {
         let Some(record) = self.store.get(METADATA, MACHINE_KEY)? else {
             return Ok(());
         };
+
         let (index, usage) = record
             .split_first_chunk()
             .ok_or_else(|| Error::format("applied index", format!("{} bytes", record.len())))?;
         self.applied = u64::from_be_bytes(*index);
         self.usage = decode("size of the log", usage)?;
+
         let membership = self.store.get(METADATA, MEMBERSHIP_KEY)?;
         self.membership = decode("membership", &membership.unwrap_or_default())?;
+
         for (_, record) in self.store.scan(METADATA, SESSION_PREFIX)? {
             self.sessions.record(decode("client session", &record)?);
         }
@@ -169,7 +183,8 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
     /// Adopts the interval of digests and the limits of the log. Returns the last checkpoint, whose
     /// compaction a crash may have prevented.
     pub(crate) fn configure(&mut self, options: &NodeOptions) -> Checkpoint {
-        (self.digester.len, self.limits) = (options.digest_entries, options.log);
+        self.digester.len = options.digest_entries;
+        self.limits = options.log;
         if self.is_checkpoint_due() {
             self.usage.advance(self.applied, 0);
         }
@@ -190,15 +205,19 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
     /// a later snapshot might not fit on the disk.
     fn next_checkpoint(&mut self) -> Result<Option<Checkpoint>> {
         let bytes = self.usage.new_bytes();
-        let checks = std::mem::replace(&mut self.space_checks, bytes / SPACE_CHECK_BYTES);
-        let is_tight = self.space_checks > checks && self.store.may_outgrow_disk(bytes);
-        if self.overtaken || !(is_tight || self.is_checkpoint_due()) {
+        let earlier_checks = self.space_checks;
+        self.space_checks = bytes / SPACE_CHECK_BYTES;
+        let is_space_low = self.space_checks > earlier_checks && self.store.may_outgrow_disk(bytes);
+        if self.overtaken || !(is_space_low || self.is_checkpoint_due()) {
             return Ok(None);
         }
+
         let first = self.store.first_index()?;
         self.usage.advance(self.applied, first);
+
         let mut checkpoint = self.checkpoint();
-        if is_tight {
+        if is_space_low {
+            // Keep at most half of the applied entries.
             let kept = &mut checkpoint.limits.kept_entries;
             *kept = (*kept).min(self.applied.saturating_sub(first) / 2);
         }
@@ -218,7 +237,8 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
     }
 
     fn checkpoint(&self) -> Checkpoint {
-        self.usage.checkpoint(self.limits, !self.is_in_store())
+        let needs_snapshot = !self.is_in_store();
+        self.usage.checkpoint(self.limits, needs_snapshot)
     }
 
     /// Returns whether another batch is due to reach the end of these entries.
@@ -231,37 +251,49 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
         if !self.is_behind(committed) {
             return Ok(Vec::new());
         }
-        let (low, context) = (self.applied + 1, GetEntriesContext::empty(false));
+
+        let low = self.applied + 1;
+        let context = GetEntriesContext::empty(false);
         let high = committed.indexes.end.min(low + BATCH_ENTRIES);
         let entries = self.store.entries(low, high, BATCH_BYTES, context);
         self.overtaken = self.store.first_index()? > low;
-        match entries {
-            _ if self.overtaken => Ok(Vec::new()),
-            Ok(none) if none.is_empty() => Err(Error::format("log", format!("no entry {low}"))),
-            entries => Ok(entries?),
+
+        if self.overtaken {
+            return Ok(Vec::new());
         }
+
+        let entries = entries?;
+        if entries.is_empty() {
+            return Err(Error::format("log", format!("no entry {low}")));
+        }
+        Ok(entries)
     }
 
-    /// Applies the entries of [`read`](Self::read), or the first of them, with one write.
+    /// Applies the entries of [`read`](Self::read), or a prefix of them, with one write.
     pub fn apply(&mut self, entries: &[Entry], committed: &Committed) -> Result<Progress> {
         let mut batch = Batch::default();
         for entry in entries {
-            if !self.stage(entry, committed, &mut batch)? || self.digester.is_end(entry.index) {
+            let is_staged = self.stage(entry, committed, &mut batch)?;
+            if !is_staged || self.digester.is_end(entry.index) {
                 break;
             }
         }
         self.run_commands(&mut batch)?;
+
         let last = self.applied + batch.results.len() as u64;
         if last > self.applied && self.is_in_store() {
-            self.overtaken = !self.write_applied(last, batch.changed, batch.writes)?;
+            let is_written = self.write_applied(last, batch.changed, batch.writes)?;
+            self.overtaken = !is_written;
         }
         if last == self.applied || self.overtaken {
             return self.progress(Some(Vec::new()));
         }
+
         self.applied = last;
         if let Some(changed) = batch.changed {
             (self.conf_state, self.membership) = changed.clone();
         }
+
         let mut progress = self.progress(Some(batch.results))?;
         if self.digester.is_end(last) {
             let reads = self.machine.take_read_checksum();
@@ -271,20 +303,23 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
         Ok(progress)
     }
 
-    /// Adds the next entry to a batch. Returns `false` if it has to begin the next one.
+    /// Adds the next entry to a batch. Returns `false` if the entry has to wait for the next batch.
     fn stage<'a>(
         &mut self,
         entry: &'a Entry,
         committed: &'a Committed,
         batch: &mut Batch<'a>,
     ) -> Result<bool> {
-        let (index, term, data) = (entry.index, entry.term, &entry.data[..]);
+        let index = entry.index;
+        let data = &entry.data[..];
         let expected = self.applied + 1 + batch.results.len() as u64;
         if index != expected {
             let found = format!("entry {index} instead of {expected}");
             return Err(Error::format(COMMITTED, found));
         }
-        let (mut key, mut result) = (None, Ok(None));
+
+        let mut key = None;
+        let mut result = Ok(None);
         if entry.get_entry_type() != EntryType::EntryNormal {
             let missing = || Error::format(COMMITTED, format!("no result of the change {index}"));
             match committed.changes.get(&index).ok_or_else(missing)? {
@@ -292,24 +327,17 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
                 Err(error) => result = Err(error.clone().into()),
             }
         } else if !data.is_empty() || !entry.context.is_empty() {
-            // Not the first entry of a new leader.
+            // This is a command: the first entry of a new leader has neither data nor context.
             let context: CommandContext = decode("context of a command", &entry.context)?;
             let session = context.session.as_ref();
             key = context.key;
             match session.and_then(|session| self.sessions.earlier_result(session)) {
-                // The output that it repeats may belong to this batch.
+                // The command is a repetition, and this batch may still produce its first output.
                 Some(Ok(None)) if !batch.commands.is_empty() => return Ok(false),
                 Some(earlier) => result = earlier,
                 None => {
-                    let record = session.map(|session| SessionRecord {
-                        client: session.client,
-                        sequence: session.sequence,
-                        index,
-                        output: None,
-                    });
-                    let forgotten = record.and_then(|record| self.sessions.record(record));
-                    if let Some(client) = forgotten.filter(|_| self.is_in_store()) {
-                        batch.writes.delete(METADATA, session_key(client));
+                    if let Some(session) = session {
+                        self.stage_session(session, index, &mut batch.writes);
                     }
                     if index > self.skip_to {
                         batch.commands.push(Command { index, data });
@@ -317,19 +345,37 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
                 }
             }
         }
+
         let bytes = (data.len() + entry.context.len()) as u64;
         self.usage.add(index, bytes, &self.limits);
         self.digester.add_entry(entry);
         if index <= self.skip_to {
             self.digester.skip_interval();
         }
+
         batch.results.push(AppliedEntry {
             index,
-            term,
+            term: entry.term,
             key,
             result,
         });
         Ok(true)
+    }
+
+    /// Records the command at `index` as the latest one of its session, which may evict another
+    /// session.
+    fn stage_session(&mut self, session: &Session, index: u64, writes: &mut Writes) {
+        let evicted = self.sessions.record(SessionRecord {
+            client: session.client,
+            sequence: session.sequence,
+            index,
+            output: None,
+        });
+        if let Some(client) = evicted
+            && self.is_in_store()
+        {
+            writes.delete(METADATA, session_key(client));
+        }
     }
 
     /// Passes the commands of a batch to the machine, and completes their results.
@@ -337,11 +383,9 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
         let (Some(first), Some(last)) = (batch.commands.first(), batch.commands.last()) else {
             return Ok(());
         };
-        let (group, count, is_in_store) = (
-            self.store.group_id(),
-            batch.commands.len(),
-            self.is_in_store(),
-        );
+
+        let group = self.store.group_id();
+        let count = batch.commands.len();
         let operation = || {
             format!(
                 "apply the entries {} to {} of group {group}",
@@ -358,11 +402,15 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
             }
             Ok(outputs)
         })?;
+
+        let is_in_store = self.is_in_store();
         let mut results = batch.results.iter_mut();
         for (Command { index, .. }, output) in batch.commands.iter().zip(outputs) {
             self.digester.add_output(&output);
             let record = self.sessions.complete(*index, &output);
-            if let Some(record) = record.filter(|_| is_in_store) {
+            if let Some(record) = record
+                && is_in_store
+            {
                 put_session(record, &mut batch.writes);
             }
             if let Some(entry) = results.find(|entry| entry.index == *index) {
@@ -376,7 +424,8 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
         self.location == DataLocation::Store
     }
 
-    /// Adds the records of a machine in the store at `applied`, and the membership if it has changed.
+    /// Adds the records of a machine in the store at `applied`, and the membership if it has
+    /// changed.
     fn put_records(&self, applied: u64, membership: Option<&Membership>, writes: &mut Writes) {
         let record = [&applied.to_be_bytes()[..], &self.usage.encode_to_vec()].concat();
         writes.put(METADATA, MACHINE_KEY, record);
@@ -385,17 +434,20 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
         }
     }
 
-    /// Writes the records of a machine in the store at `applied`. Returns `false`, with nothing written,
-    /// if a newer snapshot was stored meanwhile; the machine is about to be restored from it.
+    /// Writes the records of a machine in the store at `applied`. Returns `false`, with nothing
+    /// written, if a newer snapshot was stored meanwhile; the machine is about to be restored from
+    /// it.
     fn write_applied(
         &self,
         applied: u64,
         changed: Option<&(ConfState, Membership)>,
         mut writes: Writes,
     ) -> Result<bool> {
-        self.put_records(applied, changed.map(|changed| &changed.1), &mut writes);
+        let membership = changed.map(|(_, membership)| membership);
+        self.put_records(applied, membership, &mut writes);
+
         // The store also needs the configuration after a refused change.
-        let conf_state = changed.map_or(&self.conf_state, |changed| &changed.0);
+        let conf_state = changed.map_or(&self.conf_state, |(conf_state, _)| conf_state);
         match self.store.record_applied(applied, conf_state, &writes) {
             Ok(()) => Ok(true),
             Err(raft_rocks::Error(Reason::AppliedOutOfDate { .. })) => Ok(false),
@@ -407,7 +459,7 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
 /// The work of one call of [`Applier::apply`].
 #[derive(Default)]
 struct Batch<'a> {
-    /// One for each entry. Those of commands lack their outputs until the machine has run.
+    /// The result of each entry. A command lacks its output until the machine has run.
     results: Vec<AppliedEntry>,
     commands: Vec<Command<'a>>,
     writes: Writes,
@@ -429,7 +481,6 @@ mod tests {
     use raft_rocks::RaftMachineStorage;
 
     use super::*;
-    use crate::model::request::Session;
     use crate::model::sessions::SESSIONS_MAX;
     use crate::scratch::{Count, MACHINE_FAMILY, Scratch};
 
@@ -502,27 +553,31 @@ mod tests {
         }
     }
 
-    /// A repetition reached the machine before the first command was written: a machine that reads its own
-    /// writes lost the first.
+    /// Regression: a repetition reached the machine before the first command was written: a machine
+    /// that reads its own writes lost the first.
     #[test]
     fn repetition_within_a_batch_gets_the_first_output() {
         let scratch = Scratch::new();
         let log = scratch.store.clone();
+        // Entry 4 repeats entry 3. The output of a command is its index.
         let entries = [(1, 7, 1), (2, 8, 1), (3, 7, 2), (4, 7, 2), (5, 8, 2)]
             .map(|(index, client, sequence)| command(index, client, sequence));
         log.batch().append(&entries).write().unwrap();
         let mut applier = Applier::open(log.clone(), SharedCount(log.clone())).unwrap();
+
         let results = apply_all(&mut applier, &entries)
             .into_iter()
             .flat_map(|progress| progress.entries.unwrap());
         let outputs = Vec::from_iter(results.map(|entry| entry.result.unwrap().unwrap()[0]));
         assert_eq!(outputs, [1, 2, 3, 3, 5]);
         assert_eq!((applier.machine().read(), applier.applied()), (4, 5));
+
         let reopened = Applier::open(log.clone(), SharedCount(log)).unwrap();
         assert_eq!(reopened.sessions, applier.sessions);
     }
 
-    /// The log refused their writes, but the commands got results, and reads were served.
+    /// Regression: the store refused the writes of such commands, but the commands got results, and
+    /// reads were served.
     #[test]
     fn commands_overtaken_by_a_snapshot_get_no_result() {
         let scratch = Scratch::new();
@@ -531,7 +586,8 @@ mod tests {
             range.map(|index| command(index, index, 1)).collect()
         };
         let mut change = Entry::default();
-        (change.index, change.term) = (4, 1);
+        change.index = 4;
+        change.term = 1;
         change.set_entry_type(EntryType::EntryConfChangeV2);
         log.batch()
             .append(&entries(1..4))
@@ -540,17 +596,24 @@ mod tests {
             .unwrap();
         let mut applier = Applier::open(log.clone(), SharedCount(log.clone())).unwrap();
         apply_all(&mut applier, &entries(1..3));
+
         let changed = (ConfState::from((vec![7], vec![])), Membership::default());
-        let (indexes, changes) = (3..5, [(4, Ok(changed))].into());
+        let indexes = 3..5;
+        let changes = [(4, Ok(changed))].into();
         let late = Committed { indexes, changes };
         let read = applier.read(&late).unwrap();
+
+        // A snapshot is stored after the entries were read, and before they are applied.
         let snapshot = LogStore::stage_snapshot(&log, 10, 1, &ConfState::default()).unwrap();
         log.begin_with(snapshot.finish().unwrap()).unwrap();
+
         assert_eq!(
             applier.apply(&read, &late).unwrap().entries,
             Some(Vec::new())
         );
         assert!(!applier.is_behind(&late));
+
+        // A read detects the snapshot too.
         applier.overtaken = false;
         assert!(applier.read(&late).unwrap().is_empty() && !applier.is_behind(&late));
         assert_eq!((applier.applied(), applier.machine().read()), (2, 2));
@@ -566,7 +629,8 @@ mod tests {
             let scratch = Scratch::new();
             let mut applier = Applier::open(scratch.store.clone(), Count(0)).unwrap();
             applier.digester.len = 10;
-            let (mut rest, mut reports) = (&entries[..], Vec::new());
+            let mut rest = &entries[..];
+            let mut reports = Vec::new();
             for batch in batches.iter().cycle() {
                 let (next, later) = rest.split_at(rest.len().min(*batch));
                 reports.extend(apply_all(&mut applier, next));
@@ -581,6 +645,7 @@ mod tests {
                     .filter_map(|progress| Some(progress.digest?.0)),
             )
         };
+
         let together = digests(&[35]);
         let intervals = together.iter().map(|digest| (digest.first, digest.last));
         assert!(intervals.eq([(1, 10), (11, 20), (21, 30)]));
@@ -604,6 +669,7 @@ mod tests {
                 .0
                 .checksum
         };
+
         let right = digest(&|_| {}, 0);
         assert_eq!(digest(&|_| {}, 0), right);
         assert_ne!(digest(&|_| {}, 1), right, "another state");
@@ -616,14 +682,15 @@ mod tests {
         assert_ne!(digest(&change, 0), right, "another context");
     }
 
-    /// With a full table of sessions, a new client's command made room by forgetting the oldest
+    /// Regression: with a full table of sessions, a new client's command evicted the oldest
     /// session. Whether a repetition in that session was recognized depended on the batch, so that
     /// machines diverged.
     #[test]
     fn sessions_do_not_depend_on_batches() {
         let max = SESSIONS_MAX as u64;
         let full: Vec<Entry> = (1..=max).map(|at| command(at, at, 1)).collect();
-        let (newcomer, again) = (command(max + 1, max + 1, 1), command(max + 2, 1, 1));
+        let newcomer = command(max + 1, max + 1, 1);
+        let again = command(max + 2, 1, 1);
         let applied = |batches: &[&[Entry]]| {
             let scratch = Scratch::new();
             let mut applier = Applier::open(scratch.store.clone(), Count(0)).unwrap();
@@ -632,9 +699,11 @@ mod tests {
             }
             applier.machine().0
         };
+
         let together = applied(&[&full, &[newcomer.clone(), again.clone()]]);
         let apart = applied(&[&full, &[newcomer], &[again]]);
         assert_eq!(together, apart);
+
         let late = (1..5).map(|n| command(max + n, max + n, 1));
         assert_eq!(applied(&[&full, &late.collect::<Vec<_>>()]), max + 2);
     }

@@ -1,17 +1,17 @@
 //! Compares the digests of all nodes, to find one whose state has diverged: an entry or a value has
 //! changed in its memory or on its disk without an error.
 //!
-//! Each node sends its digests to the other members. A member with another digest of the same interval
-//! responds with its own one, and may object.
+//! Each node sends its digests to the other members. A member with another digest of the same
+//! interval responds with its own one, and may object.
 //!
 //! Invariants:
 //! 1. Only digests of the same interval and the same version are compared.
-//! 2. A node has diverged only if a majority of the voters object with the same digest. These are the
-//!    voters at the interval's end, the same on every node. A wrong leader therefore stops no follower,
-//!    and without a majority no node stops.
-//! 3. A node objects to one member a day. Two members need two majorities, which have a node in common,
-//!    so at most one of them stops: a machine that is not deterministic, or a fault of a majority, cannot
-//!    replace all other copies. A restarted node has forgotten its objections.
+//! 2. A node has diverged only if a majority of the voters object with the same digest. These are
+//!    the voters at the interval's end, the same on every node. A wrong leader therefore stops no
+//!    follower, and without a majority no node stops.
+//! 3. A node objects to one member a day. Two members need two majorities, which have a node in
+//!    common, so at most one of them stops: a machine that is not deterministic, or a fault of a
+//!    majority, cannot replace all other copies. A restarted node has forgotten its objections.
 //! 4. Memory is bounded: a node keeps its last digests, and those of members only if they differ.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -23,14 +23,14 @@ use serde::{Deserialize, Serialize};
 use crate::apply::digest::Digest;
 use crate::model::RaftId;
 
-/// Digests kept for members that lag or were down.
+/// The number of its own digests that a node keeps for members that lag or were down.
 const DIGESTS_MAX: usize = 256;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A node's digest, as the others receive it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DigestReport {
-    /// Of the driver and the application.
+    /// The checksums of the driver's and the application's version.
     version: u64,
     pub(crate) digest: Digest,
     /// Whether the sender considers the receiver's state wrong.
@@ -40,7 +40,7 @@ pub struct DigestReport {
 /// The effects of a received digest.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Compared {
-    /// To be sent back.
+    /// The report to send back.
     pub response: Option<DigestReport>,
     /// Whether this is the first difference from the sender.
     pub is_new: bool,
@@ -65,20 +65,20 @@ struct Interval {
     digest: Digest,
     /// The configuration at its end.
     conf_state: ConfState,
-    /// The members with other digests; with the checksum if they object.
+    /// The members that have another digest, each with its checksum if it objects.
     others: BTreeMap<RaftId, Option<u64>>,
 }
 
 impl Interval {
-    /// Returns whether a majority of the voters, of both halves of a joint configuration, object with
-    /// this checksum.
+    /// Returns whether a majority of the voters, of both halves of a joint configuration, object
+    /// with this checksum.
     fn is_refuted(&self, checksum: u64) -> bool {
         let objects = |id: &&RaftId| self.others.get(*id) == Some(&Some(checksum));
         let is_majority =
             |voters: &[RaftId]| voters.iter().filter(objects).count() > voters.len() / 2;
         let voters = self.conf_state.get_voters();
         let outgoing = self.conf_state.get_voters_outgoing();
-        // The state of a sole voter can be wrong as well as that of a learner.
+        // A sole voter refutes no learner, because either of the two may be wrong.
         voters.len() > 1 && is_majority(voters) && (outgoing.is_empty() || is_majority(outgoing))
     }
 }
@@ -99,20 +99,16 @@ impl Comparison {
         if self.own.len() >= DIGESTS_MAX {
             self.own.pop_front();
         }
-        let others = BTreeMap::new();
+
         self.own.push_back(Interval {
             digest,
             conf_state,
-            others,
+            others: BTreeMap::new(),
         });
-        self.report(digest, false)
-    }
-
-    fn report(&self, digest: Digest, objects: bool) -> DigestReport {
         DigestReport {
             version: self.version,
             digest,
-            objects,
+            objects: false,
         }
     }
 
@@ -121,37 +117,50 @@ impl Comparison {
         let other = report.digest;
         let is_same =
             |own: &&mut Interval| (own.digest.first, own.digest.last) == (other.first, other.last);
-        let own = self.own.iter_mut().rfind(is_same);
-        let Some(own) = own.filter(|own| report.version == self.version && own.digest != other)
-        else {
+        let Some(own) = self.own.iter_mut().rfind(is_same) else {
             return Compared::default();
         };
-        let is_first = !own.others.contains_key(&from);
+        if report.version != self.version || own.digest == other {
+            return Compared::default();
+        }
+
+        let is_first_report = !own.others.contains_key(&from);
         let objection = own.others.entry(from).or_default();
+        // A report without an objection withdraws none, because reports can be reordered.
         if report.objects {
-            // An earlier report may arrive later.
             *objection = Some(other.checksum);
         }
         let has_diverged = own.is_refuted(other.checksum);
-        let digest = is_first.then_some(own.digest);
+
+        // One response is enough: the other node responds to it if necessary.
+        let response = if is_first_report {
+            Some(DigestReport {
+                version: self.version,
+                digest: own.digest,
+                objects: self.try_object(from, now),
+            })
+        } else {
+            None
+        };
         Compared {
-            // One response is enough: the other node responds to it if necessary.
-            response: digest.map(|digest| {
-                let objects = self.may_object(from, now);
-                self.report(digest, objects)
-            }),
+            response,
             is_new: self.differing.insert(from),
             has_diverged,
         }
     }
 
-    fn may_object(&mut self, to: RaftId, now: Duration) -> bool {
-        let is_free = |(last, at): (RaftId, Duration)| last == to || now >= at + DAY;
-        let may_object = self.objected.is_none_or(is_free);
-        if may_object {
-            self.objected = Some((to, now));
+    /// Records an objection to the member `to`. Returns `false` instead if this node has objected
+    /// to another member within a day.
+    fn try_object(&mut self, to: RaftId, now: Duration) -> bool {
+        if let Some((member, objected_at)) = self.objected
+            && member != to
+            && now < objected_at + DAY
+        {
+            return false;
         }
-        may_object
+
+        self.objected = Some((to, now));
+        true
     }
 }
 
@@ -159,6 +168,7 @@ impl Comparison {
 mod tests {
     use super::*;
 
+    /// Returns the digest of the ten entries up to `last`.
     fn digest(last: u64, checksum: u64, conf_state: &ConfState) -> (Digest, ConfState) {
         let first = last - 9;
         (
@@ -179,8 +189,8 @@ mod tests {
             Nodes((0..count).map(|_| Comparison::new("")).collect())
         }
 
-        /// Exchanges the digests of one interval in random order, some of them twice. Returns the nodes that
-        /// have diverged.
+        /// Exchanges the digests of one interval in random order, some of them twice. Returns the
+        /// nodes that have diverged.
         fn exchange(
             &mut self,
             seed: u64,
@@ -194,6 +204,7 @@ mod tests {
             let mut waiting: Vec<(u64, u64)> = ids.clone().zip(checksums.iter().copied()).collect();
             let mut sent: Vec<(u64, u64, DigestReport)> = Vec::new();
             let mut diverged = BTreeSet::new();
+
             while !waiting.is_empty() || !sent.is_empty() {
                 if !waiting.is_empty() && (sent.is_empty() || rng.bool()) {
                     let (id, checksum) = waiting.swap_remove(rng.usize(..waiting.len()));
@@ -202,8 +213,10 @@ mod tests {
                     sent.extend(others.map(|to| (id, to, report.clone())));
                     continue;
                 }
+
                 let at = rng.usize(..sent.len());
-                let (from, to, report) = if rng.u8(..) < 20 {
+                let is_duplicated = rng.u8(..) < 20;
+                let (from, to, report) = if is_duplicated {
                     sent[at].clone()
                 } else {
                     sent.swap_remove(at)
@@ -223,6 +236,8 @@ mod tests {
         let voters = |count: u64| ConfState::from(((1..=count).collect::<Vec<_>>(), vec![]));
         let mut joint = voters(3);
         joint.set_voters_outgoing(vec![1, 4, 5]);
+
+        // A case has the checksums of the nodes 1, 2 and so on, and the nodes that must stop.
         for (checksums, conf_state, expected) in [
             (&[7, 7, 7][..], voters(3), &[][..]),
             (&[9, 7, 7], voters(3), &[1]),
@@ -258,9 +273,11 @@ mod tests {
                 let now = Duration::from_secs(hours * 60 * 60);
                 nodes.exchange(seed, last, now, checksums, &conf_state)
             };
+
             let both = exchange(10, 0, &[9, 9, 7, 7, 7]);
             assert!(both.len() <= 1, "seed {seed}: {both:?}");
             assert_eq!(exchange(20, 25, &[9, 7, 7, 7, 7]), [1].into());
+            // Node 2 stops only once 24 hours have passed since the objections to node 1.
             assert_eq!(exchange(30, 48, &[7, 9, 7, 7, 7]), [].into());
             assert_eq!(exchange(40, 50, &[7, 9, 7, 7, 7]), [2].into());
         }
@@ -276,6 +293,7 @@ mod tests {
             let mut other = Comparison::new(version);
             own.receive(2, &other.add(digest), Duration::ZERO)
         };
+
         let mut longer = digest(20, 9, &conf_state);
         longer.0.first = 1;
         for (version, other) in [

@@ -1,11 +1,11 @@
 //! Digests of what a node has applied, by intervals of the log.
 //!
 //! Invariants:
-//! 1. An interval begins and ends at fixed indexes. Its digest does not depend on how the entries were
-//!    batched, and covers neither [`Writes`](crate::Writes) nor stored bytes: equal states may be stored
-//!    differently on each node, for instance after a snapshot.
-//! 2. An interval has a digest only if this node has passed all its entries to the machine. After a start
-//!    or a restored snapshot, the current one has none.
+//! 1. An interval begins and ends at fixed indexes. Its digest does not depend on how the entries
+//!    were batched, and covers neither [`Writes`](crate::Writes) nor stored bytes: equal states may
+//!    be stored differently on each node, for instance after a snapshot.
+//! 2. An interval has a digest only if this node has passed all its entries to the machine. After a
+//!    start or a restored snapshot, the current one has none.
 
 use raft::eraftpb::Entry;
 use serde::{Deserialize, Serialize};
@@ -24,11 +24,13 @@ pub struct Digest {
 /// Computes the digests of consecutive intervals.
 #[derive(Debug, Default)]
 pub(crate) struct Digester {
-    /// Entries per interval; 0: no digests.
+    /// The number of entries per interval. 0 disables digests.
     pub len: u64,
     /// The first index of the current interval, unless an entry of it is missing.
     first: Option<u64>,
+    /// The checksum of the interval's entries so far.
     entries: u32,
+    /// The checksum of their outputs.
     outputs: u32,
 }
 
@@ -40,11 +42,14 @@ impl Digester {
 
     pub(crate) fn add_entry(&mut self, entry: &Entry) {
         if self.is_end(entry.index - 1) {
-            (self.first, self.entries, self.outputs) = (Some(entry.index), 0, 0);
+            self.first = Some(entry.index);
+            self.entries = 0;
+            self.outputs = 0;
         }
         if self.first.is_none() {
             return;
         }
+
         let numbers = [
             entry.index,
             entry.term,

@@ -63,6 +63,7 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
         if index <= self.applied {
             return Ok(());
         }
+
         self.digester.skip_interval();
         let header = snapshot_data::read_header(&mut reader)?;
         if header.index != index {
@@ -70,6 +71,7 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
             return Err(Error::format("snapshot header", found));
         }
         let sessions = snapshot_data::read_sessions(&mut reader)?;
+
         if self.applied == 0 && self.is_in_store() {
             destruction::mark_machine_data(&self.store)?;
         }
@@ -80,20 +82,23 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
             // The reader verifies the checksum at the end of the data.
             io::copy(&mut reader, &mut io::sink()).map_err(Error::machine("read a snapshot"))?;
         }
-        // The next interval begins without these reads.
+
+        // Discard the checksum of the reads so far, which the next digest must not include.
         self.machine.take_read_checksum();
         self.usage = header.usage;
         self.usage.advance(index, self.store.first_index()?);
+
         let conf_state = ConfState::from_bytes(&header.conf_state);
         let conf_state = conf_state.map_err(|e| Error::format("configuration in a snapshot", e))?;
         let restored = (conf_state, header.membership);
-        let old = std::mem::take(&mut self.sessions);
+
+        let old_sessions = std::mem::take(&mut self.sessions);
         for record in sessions {
             self.sessions.record(record);
         }
         if self.is_in_store() {
             let mut writes = Writes::default();
-            for record in old.records() {
+            for record in old_sessions.records() {
                 writes.delete(METADATA, session_key(record.client));
             }
             for record in self.sessions.records() {
@@ -102,6 +107,7 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
             // If a newer snapshot was stored meanwhile, its restore comes next.
             self.write_applied(index, Some(&restored), writes)?;
         }
+
         (self.conf_state, self.membership) = restored;
         self.applied = index;
         Ok(())
@@ -115,6 +121,7 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
         if index < self.skip_to.max(1) || self.overtaken {
             return Ok(None);
         }
+
         let term = match self.store.term(index) {
             Ok(term) => term,
             Err(raft::Error::Store(StorageError::Compacted)) => return Ok(None),
@@ -131,6 +138,7 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
             membership: self.membership.clone(),
             usage: self.usage.clone(),
         };
+
         let source = self.machine.snapshot_source(index);
         Ok(SnapshotJob {
             index,
@@ -144,7 +152,8 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
     /// Stores the first snapshot of a cluster, at index 1. Later nodes learn the initial
     /// configuration from it, which no entry contains.
     pub fn begin(&mut self, conf_state: &ConfState, membership: Membership) -> Result<()> {
-        (self.conf_state, self.membership) = (conf_state.clone(), membership);
+        self.conf_state = conf_state.clone();
+        self.membership = membership;
         let staged = self.freeze(1, 1)?.stage(&self.store)?;
         self.store.begin_with(staged)?;
         self.load_snapshot()
@@ -157,12 +166,14 @@ impl<S: LogStore, M: BatchMachine> Applier<S, M> {
         conf_state: &ConfState,
         membership: Membership,
     ) -> Result<()> {
-        (self.conf_state, self.membership) = (conf_state.clone(), membership);
+        self.conf_state = conf_state.clone();
+        self.membership = membership;
         let Some(job) = self.snapshot()? else {
             let found = format!("ahead of the log, which ends at {}", self.applied);
             return Err(Error::format("state of the machine", found));
         };
         job.run(&self.store)?;
+
         let mut writes = Writes::default();
         if self.is_in_store() {
             self.put_records(self.applied, Some(&self.membership), &mut writes);
