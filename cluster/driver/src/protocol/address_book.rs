@@ -1,4 +1,5 @@
-//! The members of a group as one node knows them: where its packets go, and whose packets it accepts.
+//! The members of a group as one node knows them: where its packets go, and whose packets it
+//! accepts.
 
 mod copies;
 mod moving;
@@ -10,12 +11,12 @@ use raft::eraftpb::Message;
 use super::transport::{Body, Envelope, Packet, bytes_of};
 use crate::model::{GroupId, Identity, Membership, NodeId, NodeInfo, NodeReport, Request};
 
-/// Messages in one packet.
+/// The most messages in one packet.
 const PACKET_MESSAGES: usize = 1024;
-/// Bytes of messages in one packet, but at least one message.
+/// The most bytes of messages in one packet. A larger message is sent alone.
 const PACKET_BYTES: usize = 2 << 20;
 
-/// Maximum length of `learned`.
+/// The most learned addresses that a node remembers.
 const LEARNED_MAX: usize = 64;
 
 /// The reason why a node ignores a packet.
@@ -27,6 +28,7 @@ pub(crate) enum Rejection {
     Other(&'static str),
 }
 
+/// This node's identity, and the addresses of the other nodes of its group.
 #[derive(Default)]
 pub(crate) struct AddressBook {
     pub group: GroupId,
@@ -36,18 +38,19 @@ pub(crate) struct AddressBook {
     pub level: u32,
     /// The state of this node at the start of its turn.
     pub report: NodeReport,
-    /// This node; only the store's id before it has joined.
+    /// This node's identity. Until the node has joined, only the id of its store is set.
     pub identity: Identity,
     /// Whether the book has changed the identity since it was last saved.
     pub is_identity_unsaved: bool,
-    /// Whether the last membership with this node, since its start, had its address.
+    /// Whether this node's current address is in the last membership that has listed the node since
+    /// its start.
     pub is_published: bool,
     /// The committed membership.
     membership: Membership,
-    /// Senders with another address than in the membership, or not in it: they have moved, or were
-    /// added while this node was down, and it can hear of that only if it responds to them.
+    /// The senders that the membership lacks, or lists with another address. They have moved, or
+    /// were added while this node was down. This node can catch up only if it responds to them.
     learned: HashMap<NodeId, NodeInfo>,
-    /// Those of them that have not been reported again since the last [`age`](Self::age).
+    /// The learned nodes that have sent no packet since the last [`age`](Self::age).
     unconfirmed: HashSet<NodeId>,
     /// The listed addresses, and the stored ones that they have led to; empty without a list.
     trusted: BTreeSet<String>,
@@ -77,6 +80,7 @@ impl AddressBook {
     pub(crate) fn node(&self, id: impl Into<NodeId>) -> Option<&NodeInfo> {
         let id = id.into();
         let node = match (self.membership.node(id), self.learned.get(&id)) {
+            // A sender with another store is not that member.
             (Some(known), Some(learned)) if learned.store_id != known.store_id => Some(known),
             (_, learned) => learned.or_else(|| self.member(id)),
         };
@@ -123,16 +127,19 @@ impl AddressBook {
     pub(crate) fn learn(&mut self, packet: &Packet) {
         self.trust(packet.from, &packet.from_address);
 
-        let (id, known) = (packet.from, self.membership.node(packet.from));
+        let id = packet.from;
+        let known = self.membership.node(packet.from);
         if self.membership.level < self.level && known.is_some() {
             self.levels.insert(id, packet.level);
         }
+
         if known.is_some_and(|known| known.address == packet.from_address) {
             if !self.learned.is_empty() {
                 self.learned.remove(&id);
             }
             return;
         }
+
         if self.learned.len() >= LEARNED_MAX && !self.learned.contains_key(&id) {
             self.learned.clear();
         }
@@ -165,6 +172,7 @@ impl AddressBook {
         for message in messages {
             by_node.entry(NodeId(message.to)).or_default().push(message);
         }
+
         let known = by_node
             .into_iter()
             .filter_map(|(to, all)| Some((self.node(to)?, all)));
@@ -174,9 +182,10 @@ impl AddressBook {
         })
     }
 
-    /// Checks whether a packet, other than a response, is for this node and of a member.
+    /// Checks that a packet, other than a response, is for this node and comes from a member.
     pub(crate) fn check(&self, packet: &Packet) -> Result<(), Rejection> {
-        let (identity, membership) = (&self.identity, &self.membership);
+        let identity = &self.identity;
+        let membership = &self.membership;
         let is_retired = membership.is_retired(packet.from);
         let is_join = matches!(packet.body, Body::Request(_, Request::Join(_)));
         // A replacement names its cluster, because another one may have a member with the same id.
@@ -184,17 +193,20 @@ impl AddressBook {
         if is_join && may_join && packet.to == 0 && !is_retired {
             return Ok(());
         }
-        // First the reason for most packets of another cluster.
+
+        // This check comes first, because the others would give a misleading reason.
         if packet.cluster_id != identity.cluster_id {
             return Err(Rejection::Other("packet from another cluster"));
         }
-        if packet.to != identity.node_id && (packet.to != 0 || packet.body != Body::Moved) {
+        let is_announcement = packet.to == 0 && packet.body == Body::Moved;
+        if packet.to != identity.node_id && !is_announcement {
             return Err(Rejection::Other("packet for another node"));
         }
         // The sender counts on entries that this store may lack.
         if !packet.to_store.is_empty() && packet.to_store != identity.store_id {
             return Err(Rejection::Other("packet for another store of this node"));
         }
+
         if is_retired {
             return Err(Rejection::Removed);
         }
@@ -204,7 +216,8 @@ impl AddressBook {
                     "sender has a new store; join with a new id after the loss of a disk",
                 ))
             }
-            // Other packets may come from a node that has joined again, and leads while this one lags.
+            // Other packets may come from a node that has joined again, and leads while this one
+            // lags.
             None if matches!(packet.body, Body::Request(..))
                 && membership.has_left(packet.from) =>
             {
@@ -227,16 +240,16 @@ pub(crate) fn node_at(id: NodeId, address: String) -> NodeInfo {
 /// Splits messages into packets of bounded size.
 fn packets(messages: Vec<Message>) -> Vec<Vec<Message>> {
     let mut packets: Vec<Vec<Message>> = Vec::new();
-    let mut room = 0;
+    let mut free_bytes = 0;
     for message in messages {
         let bytes = bytes_of(&message);
         match packets.last_mut() {
-            Some(packet) if bytes <= room && packet.len() < PACKET_MESSAGES => {
-                room -= bytes;
+            Some(packet) if bytes <= free_bytes && packet.len() < PACKET_MESSAGES => {
+                free_bytes -= bytes;
                 packet.push(message);
             }
             _ => {
-                room = PACKET_BYTES.saturating_sub(bytes);
+                free_bytes = PACKET_BYTES.saturating_sub(bytes);
                 packets.push(vec![message]);
             }
         }
@@ -258,7 +271,9 @@ mod tests {
         ));
         book.learn_indirectly(node_at(NodeId(2), "former".to_owned()));
         let mut moved = book.envelope(&NodeInfo::default(), Body::Moved).packet;
-        (moved.from, moved.from_address) = (NodeId(3), "new".to_owned());
+        moved.from = NodeId(3);
+        moved.from_address = "new".to_owned();
+
         for expected in [["former", "new"], ["stored", "new"], ["stored", "new"]] {
             book.learn(&moved);
             book.age();
@@ -266,7 +281,7 @@ mod tests {
         }
     }
 
-    /// Only the size of a packet limited the addresses that a member could report.
+    /// Regression: only the size of a packet limited the addresses that a member could report.
     #[test]
     fn reported_addresses_are_bounded() {
         let mut book = AddressBook::default();
@@ -280,12 +295,14 @@ mod tests {
         let mut own = node_at(NodeId(1), "one".to_owned());
         own.store_id = vec![1];
         let mut book = AddressBook::default();
-        (book.identity.node_id, book.identity.store_id) = (NodeId(1), vec![1]);
+        book.identity.node_id = NodeId(1);
+        book.identity.store_id = vec![1];
         let mut membership = Membership::new([], [own.clone()]);
         membership.retired = vec![NodeId(3)];
         book.set_membership(membership);
         let valid = book.envelope(&own, Body::Moved).packet;
         assert_eq!(book.check(&valid), Ok(()));
+
         let reason = |change: fn(&mut Packet)| {
             let mut packet = valid.clone();
             change(&mut packet);
@@ -325,6 +342,7 @@ mod tests {
         };
         let sizes = [100, 100, PACKET_BYTES - 10, 200, PACKET_BYTES + 10];
         let messages = (0..).zip(sizes).map(|(index, bytes)| message(index, bytes));
+
         let packets = packets(messages.collect());
         let order: Vec<Vec<u64>> = packets
             .iter()

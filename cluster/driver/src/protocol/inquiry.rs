@@ -21,9 +21,9 @@ pub struct Question {
 pub enum Answer {
     /// The host has no record of a cluster.
     Empty {
-        /// Its future node, with the durable id of its store.
+        /// The host's future node, with the durable id of its store.
         node: NodeInfo,
-        /// The level that it supports.
+        /// The level that the host supports.
         level: u32,
         /// The numbers in its list of members, ascending; none if it only joins.
         #[serde(deserialize_with = "bounded")]
@@ -59,9 +59,14 @@ pub(crate) struct Inquiry {
 
 impl Inquiry {
     pub(crate) fn new(incarnation: u64, addresses: BTreeSet<String>) -> Self {
-        let mut inquiry = Inquiry::default();
-        (inquiry.round.incarnation, inquiry.addresses) = (incarnation, addresses);
-        inquiry
+        Inquiry {
+            addresses,
+            round: RequestKey {
+                incarnation,
+                counter: 0,
+            },
+            ..Inquiry::default()
+        }
     }
 
     /// Returns the questions of this round, which can be repeated.
@@ -88,7 +93,8 @@ impl Inquiry {
     /// Notes that this host tells the creating host that it is empty. An answer that is still on
     /// its way may describe a cluster that was lost with the creator's previous store.
     pub(crate) fn answer_creator(&mut self, question: &Question) {
-        if self.creator_round.replace(question.round) != Some(question.round) {
+        if self.creator_round != Some(question.round) {
+            self.creator_round = Some(question.round);
             self.next_round();
         }
     }

@@ -4,16 +4,19 @@ use std::collections::{HashMap, VecDeque};
 
 use crate::model::{NodeId, RequestKey};
 
-/// The number of a sender's latest requests that a node tells apart. More than are in progress by default.
+/// The number of a sender's latest requests that a node remembers. It exceeds the default limit of
+/// requests in progress.
 pub(crate) const REMEMBERED: u64 = 8 << 10;
-/// The starts of a sender that are remembered. A packet is not delayed for more.
+/// The number of a sender's starts that a node remembers. No packet is expected to outlast more.
 const STARTS_MAX: usize = 16;
 
-/// The keys of the requests that a node has received, by sender, in 1 KiB per start of the sender. A request
-/// that [`REMEMBERED`] later ones have overtaken counts as a repetition, so that none is carried out twice.
+/// The keys of the requests that a node has received, by sender, in 1 KiB per start of the sender.
+/// A request that [`REMEMBERED`] later ones have overtaken counts as a repetition, so that none is
+/// carried out twice.
 #[derive(Default)]
 pub(crate) struct ReceivedRequests(HashMap<NodeId, VecDeque<Window>>);
 
+/// The latest request counters of one start of a sender.
 struct Window {
     incarnation: u64,
     highest: u64,
@@ -24,24 +27,39 @@ struct Window {
 impl Window {
     /// Sets the bit of a counter, and returns its former value.
     fn replace(&mut self, counter: u64, is_seen: bool) -> bool {
-        let (at, bit) = ((counter % REMEMBERED / 64) as usize, 1 << (counter % 64));
-        self.seen.get_mut(at).is_some_and(|word| {
-            let new = if is_seen { *word | bit } else { *word & !bit };
-            std::mem::replace(word, new) & bit != 0
-        })
+        let position = (counter % REMEMBERED / 64) as usize;
+        let bit = 1 << (counter % 64);
+        let Some(word) = self.seen.get_mut(position) else {
+            return false;
+        };
+
+        let was_seen = *word & bit != 0;
+        if is_seen {
+            *word |= bit;
+        } else {
+            *word &= !bit;
+        }
+        was_seen
     }
 
+    /// Records a counter, and returns whether it is new.
     fn insert(&mut self, counter: u64) -> bool {
+        // Clear the bits that the ring reuses for the counters above `highest`.
         for back in 0..counter.saturating_sub(self.highest).min(REMEMBERED) {
             self.replace(counter - back, false);
         }
         self.highest = self.highest.max(counter);
-        self.highest - counter < REMEMBERED && !self.replace(counter, true)
+
+        if self.highest - counter >= REMEMBERED {
+            return false;
+        }
+        let was_seen = self.replace(counter, true);
+        !was_seen
     }
 }
 
 impl ReceivedRequests {
-    /// Returns whether the request is new.
+    /// Records a request, and returns whether it is new.
     pub(crate) fn insert(&mut self, from: NodeId, key: RequestKey) -> bool {
         let windows = self.0.entry(from).or_default();
         let known = windows
@@ -54,13 +72,14 @@ impl ReceivedRequests {
                 highest: key.counter,
                 seen: Box::new([0; _]),
             });
+
         let is_new = window.insert(key.counter);
         windows.push_front(window);
         windows.truncate(STARTS_MAX);
         is_new
     }
 
-    /// Forgets other senders.
+    /// Forgets the senders that are not members.
     pub(crate) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.0.retain(|from, _| is_member(*from));
     }
@@ -82,6 +101,7 @@ mod tests {
                 },
             )
         };
+
         for counter in (2..6 * REMEMBERED).step_by(3) {
             // The second one has been overtaken.
             for counter in [counter, counter - 1] {
@@ -93,6 +113,8 @@ mod tests {
                 assert!(!insert(NodeId(1), 1, counter));
             }
         }
+
+        // The loop has skipped both of these counters, but only the first is still in the window.
         assert!(insert(NodeId(1), 1, 5 * REMEMBERED + 2));
         assert!(!insert(NodeId(1), 1, 3), "too late to tell");
         assert!(insert(NodeId(1), 1, u64::MAX) && !insert(NodeId(1), 1, u64::MAX));

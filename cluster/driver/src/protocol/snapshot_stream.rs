@@ -11,8 +11,8 @@
 //! 2. The received data survives a broken stream: the next offer of the same snapshot, by any
 //!    sender, continues from there.
 //! 3. Neither side holds more than the window in memory.
-//! 4. The receiver ignores every chunk but the next one. After a silence the sender repeats its offer, and
-//!    continues where the response says.
+//! 4. The receiver ignores every chunk but the next one. After a silence the sender repeats its
+//!    offer, and continues where the response says.
 
 use std::error::Error;
 use std::io::{self, Read, Write};
@@ -63,15 +63,18 @@ impl<S: LogStore> Outgoing<S> {
         SnapshotFrame::Begin(self.message.clone())
     }
 
-    /// Returns the offset of the next chunk, if the window has room for one.
+    /// Returns the offset of the next chunk, unless the window is full or all data is sent.
     pub(crate) fn next_offset(&self) -> Option<u64> {
         let Range { start, end } = self.window.clone()?;
         (end < self.reference.data_bytes.min(start + WINDOW_BYTES)).then_some(end)
     }
 
-    /// Reads the chunk at that offset, and counts it as sent. Returns `None` if a newer snapshot is stored.
+    /// Reads the chunk at `offset`, and counts it as sent. Returns `None` if a newer snapshot is
+    /// stored.
     pub(crate) fn read(&mut self, offset: u64) -> io::Result<Option<SnapshotFrame>> {
         let end = self.reference.data_bytes.min(offset + CHUNK_BYTES);
+
+        // A reader cannot go back, so a repeated chunk needs a new one.
         let (mut reader, at) = match self.source.take().filter(|(_, at)| *at <= offset) {
             Some(source) => source,
             None => match self.store.open_snapshot().map_err(io::Error::other)? {
@@ -80,14 +83,17 @@ impl<S: LogStore> Outgoing<S> {
             },
         };
         io::copy(&mut (&mut reader).take(offset - at), &mut io::sink())?;
+
         let mut data = vec![0; (end - offset) as usize];
         reader.read_exact(&mut data)?;
         if end == self.reference.data_bytes {
             // The reader verifies the checksum at the end of the data.
             io::copy(&mut reader, &mut io::sink())?;
         }
+
         self.window = self.window.take().map(|sent| sent.start..end);
-        (self.source, self.has_offered) = (Some((reader, end)), false);
+        self.source = Some((reader, end));
+        self.has_offered = false;
         let crc = crc32c::crc32c(&data);
         Ok(Some(SnapshotFrame::Chunk(Chunk { offset, crc, data })))
     }
@@ -99,9 +105,10 @@ impl<S: LogStore> Outgoing<S> {
         };
         let offset = offset.min(self.reference.data_bytes);
         let is_new = self.window.as_ref().is_none_or(|sent| sent.start < offset);
+
         if self.has_offered && matches!(frame, SnapshotFrame::Resume(_)) {
             self.window = Some(offset..offset);
-        } else if let Some(sent) = self.window.as_mut().filter(|_| is_new) {
+        } else if is_new && let Some(sent) = &mut self.window {
             *sent = offset..sent.end.max(offset);
         }
         is_new
@@ -114,10 +121,16 @@ pub(crate) struct Incoming<S: LogStore> {
     /// Whether a restore writes the data to the disk of the store.
     pub restores_to_store: bool,
     partial: Option<Partial<S::Writer>>,
-    /// The result of the last stream, for a sender that missed it.
-    last: Option<(u64, bool)>,
+    /// The last stream that has ended, for a sender that missed its result.
+    last: Option<EndedStream>,
     /// A complete and durable snapshot, to be taken after each frame.
     pub finished: Option<(Message, S::Staged)>,
+}
+
+/// The result of a stream.
+struct EndedStream {
+    stream: u64,
+    is_received: bool,
 }
 
 /// A snapshot whose first bytes have arrived.
@@ -148,26 +161,36 @@ impl<S: LogStore> Incoming<S> {
         stream: u64,
         frame: SnapshotFrame,
     ) -> Option<SnapshotFrame> {
-        let response = match (frame, self.last) {
-            (_, Some((last, ok))) if last == stream => return Some(SnapshotFrame::Done(ok)),
-            (SnapshotFrame::Begin(message), _) => self
+        if let Some(last) = &self.last
+            && last.stream == stream
+        {
+            return Some(SnapshotFrame::Done(last.is_received));
+        }
+
+        let response = match frame {
+            SnapshotFrame::Begin(message) => self
                 .begin(from, stream, &message)
                 .map(SnapshotFrame::Resume),
-            (SnapshotFrame::Chunk(chunk), _) => {
+            SnapshotFrame::Chunk(chunk) => {
                 let partial = self.partial.as_mut().filter(|own| own.stream == stream)?;
                 partial.write(&chunk).map(SnapshotFrame::Ack)
             }
-            // These are for a sender.
+            // The other frames are for a sender.
             _ => return None,
         };
+
         let response = response.and_then(|response| self.finish_or(response));
         let response = response.unwrap_or_else(|e| {
             log::warn!("snapshot of node {from} refused: {e}");
             self.partial.take_if(|failed| failed.stream == stream);
             SnapshotFrame::Done(false)
         });
-        if let SnapshotFrame::Done(ok) = response {
-            self.last = Some((stream, ok));
+
+        if let SnapshotFrame::Done(is_received) = response {
+            self.last = Some(EndedStream {
+                stream,
+                is_received,
+            });
         }
         Some(response)
     }
@@ -176,7 +199,8 @@ impl<S: LogStore> Incoming<S> {
     fn begin(&mut self, from: RaftId, stream: u64, message: &[u8]) -> Result<u64, Box<dyn Error>> {
         let message = Message::from_bytes(message)?;
         let metadata = message.get_snapshot().get_metadata();
-        let (index, term) = (metadata.index, metadata.term);
+        let index = metadata.index;
+        let term = metadata.term;
         let reference = SnapshotReference::from_bytes(&message.get_snapshot().data)?;
         if message.get_msg_type() != MessageType::MsgSnapshot
             || message.from != from
@@ -188,16 +212,18 @@ impl<S: LogStore> Incoming<S> {
             let bytes = reference.data_bytes;
             return Err(format!("{bytes} bytes exceed {SNAPSHOT_BYTES_MAX}").into());
         }
+
         if let Some(partial) = &mut self.partial {
             if message.term < partial.message.term {
                 return Err("a snapshot of a later term is being received".into());
             }
             if partial.reference == reference {
-                (partial.stream, partial.message) = (stream, message);
+                partial.stream = stream;
+                partial.message = message;
                 return Ok(partial.offset);
             }
         }
-        // Frees its disk space before the next one takes any.
+        // Free the disk space of the earlier snapshot before the new one takes any.
         self.partial = None;
 
         // A restore that runs out of space would be repeated by each start.
@@ -230,6 +256,7 @@ impl<S: LogStore> Incoming<S> {
         if whole.crc != whole.reference.data_crc {
             return Err("checksum mismatch".into());
         }
+
         self.finished = Some((whole.message, self.store.finish_snapshot(whole.writer)?));
         Ok(SnapshotFrame::Done(true))
     }
@@ -244,7 +271,8 @@ impl<W: Write> Partial<W> {
             && crc32c::crc32c(data) == *crc
         {
             self.writer.write_all(data)?;
-            (self.offset, self.crc) = (end, crc32c::crc32c_append(self.crc, data));
+            self.offset = end;
+            self.crc = crc32c::crc32c_append(self.crc, data);
         }
         Ok(self.offset)
     }
@@ -265,7 +293,9 @@ mod tests {
     fn offer(data: &[u8], term: u64) -> Message {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgSnapshot);
-        (message.from, message.to, message.term) = (1, 2, term);
+        message.from = 1;
+        message.to = 2;
+        message.term = term;
         let reference = SnapshotReference {
             index: 10,
             term: 3,
@@ -305,7 +335,8 @@ mod tests {
         outgoing.read(outgoing.next_offset()?).unwrap()
     }
 
-    /// Runs a stream through a network that may change or lose frames, until 30 offers in a row have no effect.
+    /// Runs a stream through a network that may change or lose frames, until 30 offers in a row
+    /// have no effect.
     fn stream(
         incoming: &mut Receiver,
         stream: u64,
@@ -313,7 +344,8 @@ mod tests {
         mut network: impl FnMut(SnapshotFrame) -> Option<SnapshotFrame>,
     ) -> bool {
         let scratch = Scratch::new();
-        let (mut outgoing, mut offers) = (sender(&scratch, data), 0);
+        let mut outgoing = sender(&scratch, data);
+        let mut offers = 0;
         while offers < 30 {
             let frame = next_chunk(&mut outgoing).unwrap_or_else(|| {
                 offers += 1;
@@ -335,6 +367,7 @@ mod tests {
         for seed in 0..20 {
             let mut rng = fastrand::Rng::with_seed(seed);
             let mut incoming = Incoming::new(scratch.store.clone());
+            // Of 256 frames, about 50 are lost. Of 256 chunks, about 30 are corrupted.
             let ok = stream(&mut incoming, 1, &data, |mut frame| {
                 if let SnapshotFrame::Chunk(chunk) = &mut frame {
                     chunk.data[0] ^= u8::from(rng.u8(..) < 30);
@@ -358,11 +391,13 @@ mod tests {
         let scratch = Scratch::new();
         let data = data(8 * CHUNK_BYTES);
         let mut incoming = Incoming::new(scratch.store.clone());
+
         let mut chunks = 0;
         assert!(!stream(&mut incoming, 1, &data, |frame| {
             chunks += usize::from(matches!(frame, SnapshotFrame::Chunk(_)));
             (chunks <= 5).then_some(frame)
         }));
+
         let mut offsets = Vec::new();
         assert!(stream(&mut incoming, 2, &data, |frame| {
             if let SnapshotFrame::Chunk(Chunk { offset, .. }) = frame {
@@ -397,7 +432,8 @@ mod tests {
         assert_eq!(next_chunks(&mut outgoing), [8, 9]);
     }
 
-    /// On a slow network, each repeated offer made the sender repeat the chunks that had followed it.
+    /// Regression: on a slow network, each repeated offer made the sender repeat the chunks that
+    /// had followed it.
     #[test]
     fn late_response_to_an_offer_repeats_no_chunk() {
         let scratch = Scratch::new();
@@ -405,6 +441,7 @@ mod tests {
         outgoing.offer();
         outgoing.on_frame(&SnapshotFrame::Resume(0));
         next_chunks(&mut outgoing);
+
         outgoing.offer();
         outgoing.on_frame(&SnapshotFrame::Ack(WINDOW_BYTES));
         assert_eq!(next_chunks(&mut outgoing), Vec::from_iter(8..16));
@@ -420,6 +457,7 @@ mod tests {
         let mut reference = SnapshotReference::from_bytes(&message.get_snapshot().data).unwrap();
         reference.data_crc ^= 1;
         message.mut_snapshot().data = reference.to_bytes().into();
+
         let mut incoming = Incoming::new(scratch.store.clone());
         incoming.on_frame(1, 1, begin(&message));
         let reply = incoming.on_frame(1, 1, chunk_of(&good, 0, 10));
@@ -438,6 +476,7 @@ mod tests {
         let mut reference = SnapshotReference::from_bytes(&large.get_snapshot().data).unwrap();
         reference.data_bytes = SNAPSHOT_BYTES_MAX + 1;
         large.mut_snapshot().data = reference.to_bytes().into();
+
         assert!(is_refused(1, &large));
         assert!(!is_refused(2, &offer(&data(10), 5)));
         assert!(is_refused(3, &offer(&data(11), 4)));
@@ -452,6 +491,7 @@ mod tests {
         incoming.on_frame(1, 1, begin(&offer(&data, 5)));
         incoming.on_frame(1, 1, chunk_of(&data, 0, 10));
         assert!(incoming.finished.take().is_some());
+
         let again = incoming.on_frame(1, 1, begin(&offer(&data, 5)));
         assert_eq!(again, Some(SnapshotFrame::Done(true)));
         assert!(incoming.finished.is_none());

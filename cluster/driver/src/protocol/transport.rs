@@ -1,9 +1,9 @@
 //! Packets between nodes, and the transport that carries them.
 //!
 //! A transport carries packets to the address of a host, and passes received ones to the
-//! [`TransportHandle`](crate::TransportHandle) of that host. It may lose packets, and keeps their order
-//! per address and lane, except for [urgent](Packet::is_urgent) ones. It also authenticates the sender, by [`Packet::may_come_from`]: the driver trusts
-//! [`Packet::from`].
+//! [`TransportHandle`](crate::TransportHandle) of that host. It may lose packets, and keeps their
+//! order per address and lane, except for [urgent](Packet::is_urgent) ones. It also authenticates
+//! the sender, by [`Packet::may_come_from`]: the driver trusts [`Packet::from`].
 
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks::RaftMessage;
@@ -19,6 +19,8 @@ use crate::model::{
 
 /// The limit of raft messages in a received packet.
 const MESSAGES_MAX: usize = 4096;
+/// The approximate size of a raft message in memory, without its entries and its context.
+const MESSAGE_OVERHEAD_BYTES: usize = 128;
 
 /// The unit of communication between two nodes. Its content is for the driver alone.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -54,19 +56,19 @@ pub enum Body {
     Response(RequestKey, RequestResult),
     /// A part of the snapshot stream with this id, a random number of the sender.
     Snapshot(u64, SnapshotFrame),
-    /// The receiver is no longer a member; this one has taken its place.
+    /// The receiver is no longer a member. The value is the node that has replaced it, if any.
     Removed(Option<NodeInfo>),
     /// A digest of the sender's state.
     Digest(DigestReport),
     /// The sender has moved, and looks for the members of its cluster.
     Moved,
-    /// The response to that.
+    /// The response to [`Body::Moved`].
     Members(#[serde(deserialize_with = "bounded")] Vec<NodeInfo>),
     /// A message between the recoveries of two hosts, whose groups need not run.
     Recovery(#[serde(with = "serde_bytes")] Vec<u8>),
     /// The sender asks for the receiver's cluster. It may have another one, or none.
     Question(Question),
-    /// The response to that.
+    /// The response to [`Body::Question`].
     Answer(Question, Answer),
     /// A received request that the host had no memory for. It is never sent.
     #[serde(skip)]
@@ -178,8 +180,8 @@ impl Packet {
         !messages.is_empty()
     }
 
-    /// Returns the approximate size in bytes, without encoding the packet. A transport can use it to
-    /// refuse a packet cheaply when its queue is full.
+    /// Returns the approximate size in bytes, without encoding the packet. A transport can use it
+    /// to refuse a packet cheaply when its queue is full.
     pub fn bytes(&self) -> usize {
         let content = match &self.body {
             Body::Raft(messages) => messages.iter().map(bytes_of).sum(),
@@ -189,8 +191,8 @@ impl Packet {
         content + header.iter().sum::<usize>() + self.from_address.len()
     }
 
-    /// Returns whether it has only heartbeats, votes and their responses. A transport should not let these
-    /// wait behind the entries of other groups.
+    /// Returns whether the packet has only heartbeats, votes and their responses. A transport
+    /// should not let these wait behind the entries of other groups.
     pub fn is_urgent(&self) -> bool {
         use MessageType::*;
         let Body::Raft(messages) = &self.body else {
@@ -214,14 +216,15 @@ impl Packet {
     /// authenticates senders must refuse the packet otherwise.
     pub fn may_come_from(&self, number: NodeNumber) -> bool {
         match &self.body {
-            // A joining node has no id yet; it may request the one of its certificate, or replace the
-            // member of its certificate.
+            // A joining node has no id yet; it may request the one of its certificate, or replace
+            // the member of its certificate.
             Body::Request(_, request) if self.from == 0 || self.cluster_id.is_empty() => {
                 let is_own = match request {
-                    // Later ids are assigned by the leader alone.
-                    Request::Join(node) => node
-                        .replaces
-                        .map_or(node.id == number.first_id(), |lost| lost.number() == number),
+                    Request::Join(node) => match node.replaces {
+                        Some(lost) => lost.number() == number,
+                        // Later ids are assigned by the leader alone.
+                        None => node.id == number.first_id(),
+                    },
                     _ => false,
                 };
                 is_own && (self.from == 0 || self.from.number() == number)
@@ -257,10 +260,10 @@ pub enum ReceiveError {
 
 /// Carries packets to other hosts.
 pub trait Transport: Send + Sync + 'static {
-    /// Accepts a packet for the host at `address` without blocking. Each address and lane has its own
-    /// bounded queue, so that a slow host delays no other; the packets of all groups should share one
-    /// connection. Lost, repeated or reordered packets cost time but do no harm, unless a packet is repeated
-    /// after a restart of its receiver. Losses after this call are reported to
+    /// Accepts a packet for the host at `address` without blocking. Each address and lane has its
+    /// own bounded queue, so that a slow host delays no other; the packets of all groups should
+    /// share one connection. Lost, repeated or reordered packets cost time but do no harm, unless a
+    /// packet is repeated after a restart of its receiver. Losses after this call are reported to
     /// [`TransportHandle::unreachable`](crate::TransportHandle::unreachable).
     ///
     /// # Errors
@@ -280,7 +283,7 @@ pub(crate) fn has_entries(message: &Message) -> bool {
 
 /// Returns the approximate size of a message in memory.
 pub(crate) fn bytes_of(message: &Message) -> usize {
-    bytes_of_entries(message.get_entries()) + message.context.len() + 128
+    bytes_of_entries(message.get_entries()) + message.context.len() + MESSAGE_OVERHEAD_BYTES
 }
 
 /// Returns the size of a part of a packet.

@@ -1,5 +1,6 @@
-//! The encoding of packets: the version of the protocol in one byte, and then [postcard]. That identifies fields
-//! and variants by their order, so every change other than a new last variant needs a new version.
+//! The encoding of packets: the version of the protocol in one byte, and then [postcard]. That
+//! identifies fields and variants by their order, so every change other than a new last variant
+//! needs a new version.
 //!
 //! [postcard]: https://postcard.jamesmunns.com/wire-format
 
@@ -10,6 +11,8 @@ use crate::protocol::transport::Packet;
 const PROTOCOL: u8 = 36;
 /// The number of the variant with raft's messages in a body.
 const RAFT: u32 = 0;
+/// An allowance for the numbers and lengths that [`Packet::bytes`] does not count.
+const OVERHEAD_BYTES: usize = 64;
 
 /// The fields of a [`Packet`] before its body.
 type Header<'a> = (
@@ -31,11 +34,11 @@ pub enum PacketError {
     /// The sender's version of the protocol is no longer supported.
     #[error("sender runs an earlier version of the protocol; upgrade all nodes")]
     EarlierProtocol,
-    /// It has this many bytes, more than [`Packet::BYTES_MAX`].
+    /// The packet has this many bytes, more than [`Packet::BYTES_MAX`].
     #[error("invalid packet: {0} bytes exceed {max}", max = Packet::BYTES_MAX)]
     #[non_exhaustive]
     TooLarge(usize),
-    /// Its bytes or its content are invalid.
+    /// The packet's bytes or its content are invalid.
     #[error("invalid packet: {0}")]
     #[non_exhaustive]
     Invalid(String),
@@ -49,13 +52,14 @@ impl Packet {
     /// Encodes the packet.
     ///
     /// # Errors
-    /// It exceeds [`Packet::BYTES_MAX`].
+    /// The packet exceeds [`Packet::BYTES_MAX`].
     pub fn encode(self) -> Result<Vec<u8>, PacketError> {
-        let room = Vec::with_capacity(self.bytes() + 64);
-        match postcard::to_extend(&(PROTOCOL, self), room).map_err(invalid)? {
-            bytes if bytes.len() > Packet::BYTES_MAX => Err(PacketError::TooLarge(bytes.len())),
-            bytes => Ok(bytes),
+        let buffer = Vec::with_capacity(self.bytes() + OVERHEAD_BYTES);
+        let bytes = postcard::to_extend(&(PROTOCOL, self), buffer).map_err(invalid)?;
+        if bytes.len() > Packet::BYTES_MAX {
+            return Err(PacketError::TooLarge(bytes.len()));
         }
+        Ok(bytes)
     }
 
     /// Decodes a packet of any cluster. Transports use
@@ -68,19 +72,24 @@ impl Packet {
         Packet::decode_for(bytes, |_, _| true)
     }
 
-    /// Decodes a packet; without its raft messages unless `is_own` accepts its group and cluster.
+    /// Decodes a packet, but skips its raft messages unless `is_own` accepts its group and cluster.
     pub(crate) fn decode_for(
         bytes: &[u8],
         is_own: impl FnOnce(GroupId, &[u8]) -> bool,
     ) -> Result<Self, PacketError> {
+        if bytes.len() > Packet::BYTES_MAX {
+            return Err(PacketError::TooLarge(bytes.len()));
+        }
         let bytes = match bytes {
-            _ if bytes.len() > Packet::BYTES_MAX => return Err(PacketError::TooLarge(bytes.len())),
             [PROTOCOL, bytes @ ..] => bytes,
             [first, ..] if *first < PROTOCOL => return Err(PacketError::EarlierProtocol),
             _ => return Err(invalid("unknown version of the protocol")),
         };
+
         let (header, body) = postcard::take_from_bytes::<Header<'_>>(bytes).map_err(invalid)?;
-        if postcard::from_bytes(body) == Ok(RAFT) && !is_own(header.0, header.1) {
+        let (group, cluster_id, ..) = header;
+        if postcard::from_bytes(body) == Ok(RAFT) && !is_own(group, cluster_id) {
+            // Decode the same header with an empty list of messages.
             let empty = postcard::to_allocvec(&(header, RAFT, 0_usize)).map_err(invalid)?;
             return postcard::from_bytes(&empty).map_err(invalid);
         }
@@ -125,6 +134,7 @@ mod tests {
         }
     }
 
+    /// Returns samples of the bodies, requests, results and frames.
     fn bodies() -> Vec<Body> {
         let key = RequestKey::default();
         let node = NodeInfo {
@@ -133,7 +143,9 @@ mod tests {
             ..NodeInfo::default()
         };
         let mut message = Message::default();
-        (message.from, message.to, message.term) = (1, 2, 5);
+        message.from = 1;
+        message.to = 2;
+        message.term = 5;
         let mut bodies = vec![
             Body::Raft(vec![message; 3]),
             Body::Removed(None),
@@ -143,12 +155,12 @@ mod tests {
             Body::Recovery(vec![1]),
             Body::Digest(DigestReport::default()),
         ];
-        let (client, sequence) = (1, 2);
+
         let requests = [
             Request::Propose(Proposal {
                 session: Some(Session {
-                    client,
-                    sequence,
+                    client: 1,
+                    sequence: 2,
                     since: 4,
                 }),
                 command: vec![1, 2],
@@ -168,8 +180,11 @@ mod tests {
             Request::Publish(node.clone()),
         ];
         bodies.extend(requests.map(|request| Body::Request(key, request)));
-        let (index, output) = (4, Some(vec![8]));
-        let (id, membership) = (4, Membership::new([7; 16], [node.clone()]));
+
+        let index = 4;
+        let output = Some(vec![8]);
+        let id = 4;
+        let membership = Membership::new([7; 16], [node.clone()]);
         let responses = [
             Response::Applied(Applied { index, output }),
             Response::Joined {
@@ -178,7 +193,8 @@ mod tests {
                 abandoned: vec![node.clone()],
             },
         ];
-        let (leader, cause) = (Some(Box::new(node.clone())), "8".into());
+        let leader = Some(Box::new(node.clone()));
+        let cause = "8".into();
         let errors = [
             RequestError::NotLeader { leader },
             RequestError::Dropped,
@@ -211,7 +227,10 @@ mod tests {
         let errors = errors.into_iter().chain(invalid_changes.map(Into::into));
         let results = responses.map(Ok).into_iter().chain(errors.map(Err));
         bodies.extend(results.map(|result| Body::Response(key, result)));
-        let (offset, crc, data) = (2, 3, vec![4]);
+
+        let offset = 2;
+        let crc = 3;
+        let data = vec![4];
         let chunk = SnapshotFrame::Chunk(crate::protocol::transport::Chunk { offset, crc, data });
         let frames = [
             SnapshotFrame::Begin(vec![1]),
@@ -221,6 +240,7 @@ mod tests {
             SnapshotFrame::Done(true),
         ];
         bodies.extend(frames.map(|frame| Body::Snapshot(9, frame)));
+
         let answers = [
             Answer::Node {
                 membership: Membership::new([7; 16], [node.clone()]),
@@ -300,6 +320,7 @@ mod tests {
     #[test]
     fn raft_messages_of_other_clusters_are_skipped_in_every_encoding() {
         let mut bytes = packet(Body::Moved).encode().unwrap();
+        // Replace the body: variant 0 in two bytes, and then one message of length 0.
         bytes.pop();
         bytes.extend([0x80, 0, 1, 0]);
         assert_eq!(Packet::decode(&bytes).unwrap().raft_messages().len(), 1);
@@ -323,15 +344,17 @@ mod tests {
         assert!(decode(4096).is_ok() && decode(4097).is_err());
     }
 
-    /// A packet of 8 MiB from any cluster took 400 MB.
+    /// Regression: a packet of 8 MiB from any cluster took 400 MB.
     #[test]
     fn packet_with_too_many_nodes_or_changes_is_refused() {
         for (count, is_valid) in [(256, true), (257, false)] {
-            let (key, nodes) = (RequestKey::default(), vec![NodeInfo::default(); count]);
+            let key = RequestKey::default();
+            let nodes = vec![NodeInfo::default(); count];
             let changes =
                 Request::ChangeMembership(vec![MemberChange::Remove(NodeId(1)); count], None);
             let mut membership = Membership::default();
             membership.nodes.clone_from(&nodes);
+
             for body in [
                 Body::Members(nodes),
                 Body::Request(key, changes),
@@ -363,16 +386,19 @@ mod tests {
         }
     }
 
-    /// The node panicked, with the prost codec.
+    /// Regression: the node panicked, with the prost codec.
     #[test]
     fn messages_of_later_versions_are_refused() {
-        let (message_type, entry_type) = ([0x08, 99], [0x3a, 2, 0x08, 99]);
+        // These messages have the unknown type 99, or an entry with that type.
+        let message_type = [0x08, 99];
+        let entry_type = [0x3a, 2, 0x08, 99];
         assert!(Message::from_bytes(&message_type).is_err());
         assert!(Message::from_bytes(&entry_type).is_err());
         assert!(Message::from_bytes(&[0x08, 3, 0x3a, 2, 0x08, 2]).is_ok());
     }
 
-    /// protobuf 2 keeps unknown fields, so raft-rs parsed those of a forwarded change again.
+    /// Regression: protobuf 2 keeps unknown fields, so raft-rs parsed those of a forwarded change
+    /// again.
     #[test]
     fn unknown_fields_are_dropped() {
         // Field 100 with the value 1: alone, in an entry, and in the configuration of a snapshot.

@@ -2,8 +2,8 @@
 //!
 //! A copy has all ids of its original, so a receiver cannot tell it from a member that has moved.
 //! Only the copy has evidence: its own address is new, and its list of hosts has none of the stored
-//! addresses. It then *abandons* these addresses. A cluster that has moved as a whole does the same,
-//! and needs none of them.
+//! addresses. It then *abandons* these addresses. A cluster that has moved as a whole does the
+//! same, and needs none of them.
 //!
 //! Invariants:
 //! 1. A node sends nothing to an abandoned address, so the originals never learn of the copies.
@@ -63,6 +63,7 @@ impl AddressBook {
         if new.is_empty() {
             return;
         }
+
         log::warn!(
             "node {} of group {} has a new address, and its list has none of the stored ones; it may \
              be a copy, so it looks for its cluster only at the listed hosts",
@@ -86,6 +87,7 @@ impl AddressBook {
         }
     }
 
+    /// Returns the abandoned addresses that are trusted into use.
     fn resume(&mut self, is_trusted: impl Fn(&NodeInfo) -> bool) {
         let abandoned = &mut self.identity.abandoned;
         self.is_identity_unsaved |= abandoned.iter().any(&is_trusted);

@@ -1,4 +1,5 @@
-//! The addresses of members that have moved, until the log has them. `replica/moving.rs` exchanges them.
+//! The addresses of members that have moved, until the log has them. `replica/moving.rs` exchanges
+//! them.
 
 use super::{AddressBook, LEARNED_MAX};
 use crate::model::{Membership, NodeInfo};
@@ -6,9 +7,10 @@ use crate::model::{Membership, NodeInfo};
 impl AddressBook {
     /// Adopts the addresses of the next membership.
     pub(super) fn follow_log(&mut self, membership: &Membership) {
-        // What the log says now is newer.
+        // An address that the log has just changed is newer than a learned one.
         self.learned.retain(|id, _| {
-            let (old, new) = (self.membership.node(*id), membership.node(*id));
+            let old = self.membership.node(*id);
+            let new = membership.node(*id);
             old.map(|node| &node.address) == new.map(|node| &node.address)
         });
         if let Some(own) = membership.node(self.identity.node_id) {
@@ -21,8 +23,8 @@ impl AddressBook {
         self.learned.values()
     }
 
-    /// Remembers a member's address that another one has reported, unless the member itself has. The member may
-    /// have joined while this node was down, and may be the leader.
+    /// Remembers a member's address that another one has reported, unless the member itself has.
+    /// The member may have joined while this node was down, and may be the leader.
     pub(crate) fn learn_indirectly(&mut self, node: NodeInfo) {
         self.trust(node.id, &node.address);
 
@@ -32,8 +34,9 @@ impl AddressBook {
         }
     }
 
-    /// Forgets the learned addresses from which nothing has arrived since the last call. A late packet or a
-    /// lagging member may have named a former address, and its node may not know where to correct that.
+    /// Forgets the learned addresses from which nothing has arrived since the last call. A late
+    /// packet or a lagging member may have named a former address, and its node may not know where
+    /// to correct that.
     pub(crate) fn age(&mut self) {
         self.learned.retain(|id, _| !self.unconfirmed.contains(id));
         self.unconfirmed = self.learned.keys().copied().collect();
