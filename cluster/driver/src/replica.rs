@@ -1,8 +1,9 @@
-//! One member of one group, without threads, clock or sockets. A host runs it, and so does the simulator.
+//! One member of one group, without threads, clock or sockets. A host runs it, and so does the
+//! simulator.
 //!
-//! The caller passes any number of [`Input`]s, calls [`Replica::drain`], and carries out its [`Action`]s
-//! in order. It drains again when [`Replica::has_more`], and at
-//! [`Replica::deadline`]. After an error it calls [`Replica::stop`], and nothing else.
+//! The caller passes any number of [`Input`]s, calls [`Replica::drain`], and carries out its
+//! [`Action`]s in order. It drains again when [`Replica::has_more`], and at [`Replica::deadline`].
+//! After an error it calls [`Replica::stop`], and nothing else.
 //!
 //! Invariants:
 //! 1. Every request has exactly one response, from the one table in `requests.rs`.
@@ -38,7 +39,7 @@ pub use self::messages::{
 };
 use self::outbox::{Caller, Outbox};
 use self::rejections::Rejections;
-use self::requests::{Requests, Wait};
+use self::requests::{LAST_TICK, Requests, Wait};
 use crate::apply::{Applier, Comparison, Progress};
 use crate::consensus::peer::{self, OnDurable, Peer};
 use crate::model::{
@@ -50,8 +51,8 @@ use crate::protocol::{AddressBook, Body, ReceivedRequests};
 
 /// One member of one group. `R` identifies the caller of a request.
 ///
-/// Each part owns its state, and uses only the parts before it. The replica itself passes the inputs
-/// to them.
+/// Each part owns its state, and uses only the parts before it. The replica itself passes the
+/// inputs to them.
 pub struct Replica<S: LogStore, R> {
     peer: Peer<S>,
     outbox: Outbox<R>,
@@ -68,24 +69,35 @@ pub struct Replica<S: LogStore, R> {
     options: NodeOptions,
     preprocessor: Option<Preprocessor>,
     on_persisted: PersistedHook,
-    /// The last one that was published.
+    /// The leadership that was last published.
     leadership: Leadership,
     /// Whether the machine has the data of an earlier replica, until its first snapshot.
     has_leftover_data: bool,
-    /// Whether the applier's report has left work for the next drain.
+    /// Whether a checkpoint or a shutdown has left work for the next drain.
     is_due: bool,
 }
 
 impl<S: LogStore, R> Replica<S, R> {
     /// Starts the replica of an applier whose machine has the state in the store.
     pub fn new(config: ReplicaConfig, applier: &mut Applier<S, impl BatchMachine>) -> Result<Self> {
-        let (options, identity, memory) = (config.options, config.identity, config.memory);
-        let (checkpoint, store) = (applier.configure(&options), applier.store().clone());
+        let options = config.options;
+        let identity = config.identity;
+        let memory = config.memory;
+
+        let checkpoint = applier.configure(&options);
+        let store = applier.store().clone();
         let has_leftover_data = applier.applied() == 0 && has_machine_data(&store)?;
-        let state = (applier.applied(), applier.membership().clone());
-        let start = (identity.node_id.0, config.incarnation);
-        let mut peer = Peer::new(start, options.peer.clone(), store, state)?;
+
+        let mut peer = Peer::new(
+            identity.node_id.0,
+            config.incarnation,
+            options.peer.clone(),
+            store,
+            applier.applied(),
+            applier.membership().clone(),
+        )?;
         peer.compaction.on_checkpoint(checkpoint);
+
         let lifecycle = Lifecycle::new(&identity, peer.members.conf_state());
         let book = AddressBook::new(config.group, config.address, options.level, identity);
         let mut replica = Replica {
@@ -112,7 +124,8 @@ impl<S: LogStore, R> Replica<S, R> {
         Ok(replica)
     }
 
-    /// Begins to compare its cluster with that of the hosts at these addresses, which may include this one.
+    /// Begins to compare this node's cluster with that of the hosts at these addresses, which may
+    /// include its own.
     pub(crate) fn compare_with(&mut self, addresses: BTreeSet<String>) {
         let mut listed = addresses.clone();
         if !listed.is_empty() {
@@ -128,9 +141,13 @@ impl<S: LogStore, R> Replica<S, R> {
         &self.peer
     }
 
-    /// Handles an input. `now` never decreases and counts pauses of the process, as CLOCK_BOOTTIME does.
+    /// Handles an input. `now` never decreases and counts pauses of the process, as CLOCK_BOOTTIME
+    /// does.
     pub fn handle(&mut self, input: Input<R>, now: Duration) {
-        let (peer, requests, outbox) = (&mut self.peer, &mut self.requests, &mut self.outbox);
+        let peer = &mut self.peer;
+        let requests = &mut self.requests;
+        let outbox = &mut self.outbox;
+
         match input {
             Input::Tick => self.tick(now),
             Input::Packet(packet) => self.receive(packet, now),
@@ -160,33 +177,40 @@ impl<S: LogStore, R> Replica<S, R> {
         }
     }
 
-    /// Handles the leader's snapshot, whose data is complete and staged. Returns the data if raft refuses it.
+    /// Handles the leader's snapshot, whose data is complete and staged. Returns the data if raft
+    /// refuses it.
     pub fn on_snapshot_received(&mut self, message: Message, data: S::Staged) -> Option<S::Staged> {
         self.peer.step_snapshot(message, data)
     }
 
-    /// Handles the applier's report, and returns the responses that it completes. It handles no Ready, so
-    /// the applier's thread can call it and respond without a thread switch. Call it only after a
-    /// [`drain`](Self::drain), not between one and its inputs.
+    /// Handles the applier's report, and returns the responses that it completes. It handles no
+    /// Ready, so the applier's thread can call it and respond without a thread switch. Call it only
+    /// after a [`drain`](Self::drain), not between one and its inputs.
     pub fn on_applied(&mut self, progress: Progress) -> Vec<Action<R>> {
         self.peer.core.applied = self.peer.core.applied.max(progress.applied);
         match progress.entries {
-            Some(entries) => entries.into_iter().for_each(|entry| {
-                self.requests
-                    .settle(&self.peer.core, &mut self.outbox, entry)
-            }),
+            Some(entries) => {
+                for entry in entries {
+                    self.requests
+                        .settle(&self.peer.core, &mut self.outbox, entry);
+                }
+            }
+            // The machine has restored a snapshot.
             None => {
                 self.has_leftover_data = false;
                 self.forwarder
                     .end_tracing(&mut self.requests, &mut self.outbox);
             }
         }
+
         self.finish_changes();
-        self.requests.pass(&mut self.outbox, progress.applied);
+        self.requests
+            .skip_through(&mut self.outbox, progress.applied);
         self.requests.serve_reads(&self.peer.core, &mut self.outbox);
         self.peer
             .core
             .share_commits_at_once(self.requests.has_remote());
+
         if let Some(digest) = progress.digest {
             // An interval whose digests are lost is not compared.
             let report = self.comparison.add(digest);
@@ -195,6 +219,7 @@ impl<S: LogStore, R> Replica<S, R> {
         if let Some(checkpoint) = progress.checkpoint {
             self.peer.compaction.on_checkpoint(checkpoint);
         }
+
         // A shutdown ends with the last request.
         self.is_due |= progress.checkpoint.is_some() || self.lifecycle.is_stopping();
         self.outbox.take()
@@ -205,23 +230,28 @@ impl<S: LogStore, R> Replica<S, R> {
         if let Some(cause) = self.lifecycle.take_cause() {
             return Err(cause);
         }
+
         self.admission.release(&mut self.peer);
         self.release_proposals();
         self.release_changes();
         self.delays.share_due_commit(&mut self.peer, now);
+
         let output = self.drain_peer()?;
         self.admission
             .set_unpersisted(self.peer.persistence.bytes());
+
         // The application learns of a new leader before other nodes can report it.
         self.follow_leader();
         self.carry_out(output, now)?;
         self.finish_changes();
         self.delays.watch_commit(&self.peer, now);
+
         // The last responses and messages leave first; the next drain returns the cause.
         self.is_due = self.lifecycle.try_end(&self.peer, self.requests.len());
         Ok(self.outbox.take())
     }
 
+    /// Drains the peer, and records in the identity if the store has lost acknowledged entries.
     fn drain_peer(&mut self) -> Result<peer::Output> {
         self.outbox.book.report = self.peer.report();
         let acknowledge = |number, messages| -> OnDurable {
@@ -230,6 +260,7 @@ impl<S: LogStore, R> Replica<S, R> {
             Box::new(move |result| on_persisted(number, result.map(|()| envelopes)))
         };
         let output = self.peer.drain(&acknowledge);
+
         if let Err(Error::AcknowledgedEntriesLost { acknowledged, .. }) = output {
             // The store is not opened again, whatever happens next.
             self.outbox.book.identity.lost = Some(acknowledged);
@@ -238,54 +269,78 @@ impl<S: LogStore, R> Replica<S, R> {
         output
     }
 
+    /// Turns the output of the peer into actions.
     fn carry_out(&mut self, output: peer::Output, now: Duration) -> Result<()> {
-        let has_changed =
+        let affects_members =
             output.restore || output.committed.iter().any(|part| !part.changes.is_empty());
-        if has_changed {
+        if affects_members {
             self.lifecycle.follow_roles(&self.peer, &output);
         }
+
         self.outbox.send_messages(output.messages);
         for message in output.snapshots {
-            let Some(to) = self.outbox.book.node(message.to) else {
-                self.peer.compaction.report_snapshot(
-                    &mut self.peer.core,
-                    message.to,
-                    SnapshotStatus::Failure,
-                );
-                continue;
-            };
-            let envelope = self.outbox.book.envelope(to, Body::Raft(Vec::new()));
-            self.outbox
-                .push(Action::SendSnapshot(Box::new(message), envelope));
+            self.send_snapshot(message);
         }
-        if has_changed {
+
+        if affects_members {
             self.follow_membership()?;
         }
         for (round, index) in output.confirmed {
             self.requests
                 .confirm_reads(&self.peer.core, &mut self.outbox, round, index);
         }
+
         if output.restore {
-            let earlier = self.delays.take_collected(true, now);
-            self.outbox.extend(earlier.map(Action::Apply));
+            self.apply_collected();
             self.outbox.push(Action::Restore);
         }
         for part in output.committed {
             self.delays.collect(part, now);
         }
+
         let is_awaited = self.peer.core.is_leader()
             || output.snapshot_wanted
             || self.outbox.has_responses()
             || self.requests.has(Wait::ENTRIES)
             || self.requests.has(Wait::MACHINE);
-        let collected = self.delays.take_collected(is_awaited, now);
-        self.outbox.extend(collected.map(Action::Apply));
-        self.outbox
-            .extend(output.discard.map(Action::DiscardSnapshot));
-        self.outbox.extend(output.compact.map(Action::Compact));
-        self.outbox
-            .extend(output.snapshot_wanted.then_some(Action::MakeSnapshot));
+        if is_awaited || self.delays.is_apply_due(now) {
+            self.apply_collected();
+        }
+
+        if let Some(index) = output.discard {
+            self.outbox.push(Action::DiscardSnapshot(index));
+        }
+        if let Some(index) = output.compact {
+            self.outbox.push(Action::Compact(index));
+        }
+        if output.snapshot_wanted {
+            self.outbox.push(Action::MakeSnapshot);
+        }
+
         Ok(())
+    }
+
+    /// Asks the caller to stream a snapshot. The stream fails at once if its receiver has no known
+    /// address.
+    fn send_snapshot(&mut self, message: Message) {
+        let Some(to) = self.outbox.book.node(message.to) else {
+            self.peer.compaction.report_snapshot(
+                &mut self.peer.core,
+                message.to,
+                SnapshotStatus::Failure,
+            );
+            return;
+        };
+
+        let envelope = self.outbox.book.envelope(to, Body::Raft(Vec::new()));
+        self.outbox
+            .push(Action::SendSnapshot(Box::new(message), envelope));
+    }
+
+    fn apply_collected(&mut self) {
+        if let Some(entries) = self.delays.take_collected() {
+            self.outbox.push(Action::Apply(entries));
+        }
     }
 
     /// Returns whether [`drain`](Self::drain) has work without another input.
@@ -296,13 +351,14 @@ impl<S: LogStore, R> Replica<S, R> {
             || (self.is_holding() && self.admission.has_capacity())
     }
 
-    /// Returns whether inputs wait for capacity in [`MemoryLimits::unpersisted`], which other groups may free.
+    /// Returns whether inputs wait for capacity in [`MemoryLimits::unpersisted`], which other
+    /// groups may free.
     pub fn is_holding(&self) -> bool {
         self.admission.is_holding()
             || (self.requests.has(Wait::DISK) && !self.admission.lacks_space())
     }
 
-    /// Returns when [`drain`](Self::drain) has work that waits for more of its kind.
+    /// Returns the time at which [`drain`](Self::drain) has work that was delayed to form a batch.
     pub fn deadline(&self) -> Option<Duration> {
         self.delays.deadline()
     }
@@ -313,20 +369,21 @@ impl<S: LogStore, R> Replica<S, R> {
             leaders: u64::from(self.peer.core.is_leader()),
         });
         self.admission.tick(&mut self.peer, &self.options, now);
-        if self.lifecycle.is_quiet
-            || self
-                .listed
-                .is_contradicted(&self.peer, &self.outbox.book.identity)
-        {
+
+        let identity = &self.outbox.book.identity;
+        if self.lifecycle.is_quiet || self.listed.is_contradicted(&self.peer, identity) {
             self.peer.tick_quietly(now);
         } else {
             self.peer.tick(now);
         }
-        let (peer, outbox) = (&mut self.peer, &mut self.outbox);
+
+        let peer = &mut self.peer;
+        let outbox = &mut self.outbox;
         self.listed.ask(peer, outbox);
         moving::follow_addresses(peer, outbox, &mut self.forwarder, &self.options);
         self.lifecycle.stop_removed_learner(peer, outbox);
         self.ask_for_notices();
+
         self.requests
             .expire(&mut self.outbox, self.peer.core.ticks());
         if self.options.level > self.peer.members.membership().level {
@@ -336,31 +393,36 @@ impl<S: LogStore, R> Replica<S, R> {
         }
     }
 
+    /// Publishes a new leader or term, and ends the transfers to that leader.
     fn follow_leader(&mut self) {
         let leadership = Leadership {
             term: self.peer.core.term(),
             leader: self.peer.core.leader().map(NodeId),
         };
-        if std::mem::replace(&mut self.leadership, leadership) != leadership {
+        if self.leadership != leadership {
+            self.leadership = leadership;
             self.outbox.push(Action::Leadership(leadership));
         }
         self.requests
             .finish_transfers(&self.peer.core, &mut self.outbox);
     }
 
-    /// Adopts the committed membership. A downgraded node may find the level in force only when it reads
-    /// its log again.
+    /// Adopts the committed membership. A downgraded node may find the level in force only when it
+    /// reads its log again.
     fn follow_membership(&mut self) -> Result<()> {
         let membership = self.peer.members.membership();
-        let (level, supported) = (membership.level, self.options.level);
+        let level = membership.level;
+        let supported = self.options.level;
         if level > supported {
             return Err(Error::UnsupportedLevel { level, supported });
         }
+
         self.outbox.book.set_membership(membership.clone());
         self.received
             .retain(|id| self.outbox.book.member(id).is_some());
         self.forwarder.retain(&self.outbox.book);
         self.outbox.push(Action::Membership(membership.clone()));
+
         if membership.is_retired(self.peer.core.id()) {
             let successor = membership.successor(self.peer.core.id()).cloned();
             self.lifecycle
@@ -369,22 +431,22 @@ impl<S: LogStore, R> Replica<S, R> {
         Ok(())
     }
 
-    /// Ends all requests, because the node stops. No message leaves.
+    /// Ends all requests, because the node stops. No packets leave other than their responses.
     pub fn stop(&mut self) -> Vec<Action<R>> {
-        self.requests.expire(&mut self.outbox, u64::MAX);
+        self.requests.expire(&mut self.outbox, LAST_TICK);
         self.admission.clear();
         self.load.update(Load::default());
         self.outbox.take_at_stop()
     }
 
-    /// Returns the status, without the mailbox and the clock of the host.
+    /// Returns the status. Its `disk_stall` is zero, because only the host knows the length of a
+    /// tick.
     pub fn status(&self) -> NodeStatus {
         let mut raft = self.peer.status();
         raft.has_pending_change |= self.requests.has(Wait::VOTERS);
         raft.proposals = self.requests.count(Wait::ENTRIES);
-        raft.reads = self
-            .requests
-            .count(Wait::Round(0)..=Wait::Machine(u64::MAX));
+        raft.reads = self.requests.count(Wait::READS);
+
         let is_member = |id: &RaftId| contains(&raft.conf_state, *id);
         let differing = self.comparison.differing.iter().copied();
         NodeStatus {

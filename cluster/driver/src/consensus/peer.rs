@@ -1,4 +1,5 @@
-//! One `RawNode`, with the checks that raft-rs leaves to its caller. `ready.rs` has the order of a Ready.
+//! One `RawNode`, with the checks that raft-rs leaves to its caller. `ready.rs` has the order of a
+//! Ready.
 //!
 //! Invariants:
 //! 1. A node takes no part in elections for an election timeout after its start: it may have
@@ -25,7 +26,7 @@ mod status;
 use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
-use raft_rocks::internal::proves_lost_entries;
+use raft_rocks::internal::{EntryId, proves_lost_entries};
 
 use self::compaction::Compaction;
 pub(crate) use self::core::Core;
@@ -40,7 +41,9 @@ use self::reads::Reads;
 use self::replication::Replication;
 use self::space::Space;
 use self::stall::Stall;
-use crate::model::{Error, LogStore, Membership, NodeReport, RaftId, Result};
+use crate::model::{
+    Error, LogStore, MemberChange, Membership, NodeReport, RaftId, RequestError, Result, Roles,
+};
 
 /// One node of one group. An error of its output stops the node.
 ///
@@ -62,20 +65,24 @@ pub struct Peer<S: LogStore> {
     priorities: Priorities,
     /// A received snapshot and its index, for the Ready with its metadata.
     staged: Option<(u64, S::Staged)>,
+    /// Whether raft-rs may have a Ready that the last drain has not handled.
     has_more: bool,
+    /// Whether a requested campaign waits for the end of the replay.
     campaigns_after_replay: bool,
 }
 
 impl<S: LogStore> Peer<S> {
     /// Starts a node whose machine is at `applied`, with the membership of that index.
     pub(crate) fn new(
-        start: (RaftId, u64),
+        id: RaftId,
+        incarnation: u64,
         options: PeerOptions,
         store: S,
-        (applied, membership): (u64, Membership),
+        applied: u64,
+        membership: Membership,
     ) -> Result<Self> {
         let initial = store.initial_state()?;
-        let mut core = Core::new(start, options, store, applied)?;
+        let mut core = Core::new(id, incarnation, options, store, applied)?;
         Ok(Peer {
             members: Members::new(&mut core, initial.conf_state, membership),
             core,
@@ -100,24 +107,32 @@ impl<S: LogStore> Peer<S> {
         if !self.must_not_campaign() {
             self.core.raw.tick();
         } else if self.core.leader().is_some() {
-            // raft-rs refuses votes until the leader has been silent for an election timeout, so that
-            // time must pass. The timeout of a candidate begins only when its own vote is durable.
+            // raft-rs refuses votes until the leader has been silent for an election timeout, so
+            // that time must pass. The timeout of a candidate begins only when its own vote is
+            // durable.
             self.core.raw.raft.election_elapsed += 1;
         }
-        let (ticks, core) = (self.core.ticks(), &mut self.core);
+
+        let ticks = self.core.ticks();
+        let core = &mut self.core;
         self.replication.share_commit(core);
         self.reads.ask_quorum(core);
+
         if ticks.is_multiple_of(core.options.heartbeat_ticks as u64) {
             self.followers.record_applied(core.applied);
             self.members.promote_learner(core, &self.followers);
             self.compaction.check_snapshots(core);
         }
+
         if self.persistence.is_host_stalled(core)
             && let Some(to) = self.successor()
-            && self.stall.hands_over(&mut self.core, &self.persistence, to)
+            && self
+                .stall
+                .try_begin_handover(&mut self.core, &self.persistence, to)
         {
             self.transfer_leader(to);
         }
+
         if ticks.is_multiple_of(self.core.election_ticks()) {
             self.members.leave_joint(&mut self.core, &self.followers);
             self.end_round(self.core.store().is_corrupt());
@@ -133,8 +148,10 @@ impl<S: LogStore> Peer<S> {
 
     /// Hands over to a better leader, or works around corruption. Runs once in an election timeout.
     fn end_round(&mut self, is_corrupt: bool) {
-        let (core, followers) = (&mut self.core, &self.followers);
+        let core = &mut self.core;
+        let followers = &self.followers;
         self.compaction.renew_snapshot(core, is_corrupt);
+
         let condition = Condition {
             is_corrupt,
             is_disk_full: self.space.stays_full(core),
@@ -147,7 +164,7 @@ impl<S: LogStore> Peer<S> {
             .end_round(core, followers, &self.members, condition)
         {
             Some(to) => self.transfer_leader(to),
-            // The pauses after failed handovers leave rounds for this.
+            // This is also reached during the pause after a failed handover.
             None => self
                 .compaction
                 .lead_despite_corruption(core, followers, is_corrupt),
@@ -173,25 +190,22 @@ impl<S: LogStore> Peer<S> {
         self.followers.successor(&self.core, voters)
     }
 
-    /// Returns whether the next inputs may cause reads from the disk: of committed entries, of a received snapshot,
-    /// or of a follower's entries, which are read in place after a failure.
+    /// Returns whether the next inputs may cause reads from the disk: of committed entries, of a
+    /// received snapshot, or of a follower's entries, which are read in place after a failure.
     pub(crate) fn may_read_disk(&self) -> bool {
-        let mut first = self.core.raw.raft.raft_log.applied + 1;
-        for (id, follower) in self
-            .core
-            .raw
-            .raft
-            .prs()
-            .iter()
-            .filter(|_| self.core.is_leader())
-        {
-            let lags = follower.next_idx < first && follower.pending_snapshot == 0;
-            if lags && self.followers.is_recent_active(&self.core, *id) {
-                first = follower.next_idx;
+        let raft = &self.core.raw.raft;
+        let mut first_needed = raft.raft_log.applied + 1;
+        if self.core.is_leader() {
+            for (id, follower) in raft.prs().iter() {
+                let lags = follower.next_idx < first_needed && follower.pending_snapshot == 0;
+                if lags && self.followers.is_recent_active(&self.core, *id) {
+                    first_needed = follower.next_idx;
+                }
             }
         }
-        let installs = self.staged.is_some() || self.persistence.has_snapshot();
-        installs || !self.core.store().is_cached_from(first)
+
+        let installs_snapshot = self.staged.is_some() || self.persistence.has_snapshot();
+        installs_snapshot || !self.core.store().is_cached_from(first_needed)
     }
 
     /// Advances the time of a node that neither campaigns nor leads. It still votes: after its
@@ -207,6 +221,7 @@ impl<S: LogStore> Peer<S> {
         self.core.count_tick();
         self.reads.set_time(now);
         self.followers.tick(&self.core);
+
         if self.space.is_full() {
             let spares_followers = self.space.spares_followers(&self.core);
             self.compaction.make_space(&self.core, spares_followers);
@@ -222,38 +237,48 @@ impl<S: LogStore> Peer<S> {
             self.followers.record(&self.core, &message);
             self.replication.resume_flow(&mut self.core, &message);
         }
+
         self.check_acknowledged(&message);
-        if !self.is_unwelcome(&message) && message.get_msg_type() != MessageType::MsgSnapshot {
-            if self.core.is_leader() && message.get_msg_type() == MessageType::MsgReadIndex {
-                self.reads.tag_question(&mut message);
-            }
-            if message.get_msg_type() == MessageType::MsgHeartbeatResponse
-                && self.followers.is_disk_full(message.from)
-            {
-                return self
-                    .replication
-                    .step_without_resending(&mut self.core, message);
-            }
-            // raft refuses stale messages and those of strangers.
+        let kind = message.get_msg_type();
+        // A snapshot comes with its data, through `step_snapshot`.
+        if self.must_ignore(&message) || kind == MessageType::MsgSnapshot {
+            return;
+        }
+
+        if self.core.is_leader() && kind == MessageType::MsgReadIndex {
+            self.reads.tag_request(&mut message);
+        }
+        if kind == MessageType::MsgHeartbeatResponse && self.followers.is_disk_full(message.from) {
+            self.replication
+                .step_without_resending(&mut self.core, message);
+        } else {
+            // raft-rs refuses stale messages and those of unknown nodes.
             let _ = self.core.raw.step(message);
         }
     }
 
-    /// Handles the leader's snapshot, whose data is complete and staged. Returns the data if raft refuses it.
+    /// Handles the leader's snapshot, whose data is complete and staged. Returns the data if raft
+    /// refuses it.
     pub(crate) fn step_snapshot(&mut self, message: Message, data: S::Staged) -> Option<S::Staged> {
-        if self.is_unwelcome(&message)
+        if self.must_ignore(&message)
             || message.get_msg_type() != MessageType::MsgSnapshot
-            // One at a time: the Ready with the other one is still to come.
+            // An earlier snapshot still waits for its Ready.
             || self.core.raw.snap().is_some()
         {
             return Some(data);
         }
+
         self.staged = Some((message.get_snapshot().get_metadata().index, data));
         let _ = self.core.raw.step(message);
-        Some(self.staged.take_if(|_| self.core.raw.snap().is_none())?.1)
+        let is_accepted = self.core.raw.snap().is_some();
+        if is_accepted {
+            return None;
+        }
+        self.staged.take().map(|(_, data)| data)
     }
 
-    /// Detects that the store is an older copy.
+    /// Fails the node if a message proves that it has lost acknowledged entries, as an older copy
+    /// of its store has.
     fn check_acknowledged(&mut self, message: &Message) {
         let raft = &self.core.raw.raft;
         if proves_lost_entries(raft, message) {
@@ -263,7 +288,8 @@ impl<S: LogStore> Peer<S> {
         }
     }
 
-    fn is_unwelcome(&self, message: &Message) -> bool {
+    /// Returns whether a received message must not reach raft-rs.
+    fn must_ignore(&self, message: &Message) -> bool {
         let refused = match message.get_msg_type() {
             MessageType::MsgRequestVote if message.context == raft::CAMPAIGN_TRANSFER => false,
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.has_just_started(),
@@ -287,13 +313,16 @@ impl<S: LogStore> Peer<S> {
     /// Returns whether a campaign would be in vain, because this node cannot vote for itself until
     /// its disk has caught up, or would break an assumption of raft-rs, which panics then.
     fn must_not_campaign(&self) -> bool {
-        let (is_leader, persistence) = (self.core.is_leader(), &self.persistence);
+        let is_leader = self.core.is_leader();
+        let persistence = &self.persistence;
         let unsubmitted = &self.core.raw.raft.raft_log.unstable;
         let has_received = unsubmitted.snapshot.is_some() || !unsubmitted.entries.is_empty();
         if !is_leader && (has_received || self.is_replaying()) {
-            // In a replay, raft-rs would read all entries at once, to look for configuration changes.
+            // In a replay, raft-rs would read all entries at once, to look for configuration
+            // changes.
             return true;
         }
+
         // raft-rs expects a new leader's log to be durable, but a sole voter wins at once.
         let wins_too_early = self.members.is_sole_voter(self.core.id()) && !persistence.is_empty();
         // raft-rs reads committed entries, but a pending snapshot has replaced them.
@@ -303,14 +332,26 @@ impl<S: LogStore> Peer<S> {
     /// Starts an election, unless this node must not.
     pub(crate) fn campaign(&mut self) {
         self.campaigns_after_replay = self.is_replaying();
+
         // A node that may have promised a leader its lease does not break it.
         let promised = self.core.options.lease.is_some()
             && (self.core.leader().is_some() || self.has_just_started());
         // Without a configuration raft-rs wins the election, and panics.
         if self.core.raw.raft.promotable() && !self.must_not_campaign() && !promised {
-            // Refused on the leader.
+            // A leader ignores this call.
             let _ = self.core.raw.campaign();
         }
+    }
+
+    /// Proposes a change of the members on the leader. [`Members::propose_change`] has the rules.
+    pub(crate) fn propose_change(
+        &mut self,
+        changes: Vec<MemberChange>,
+        seen: Option<Roles>,
+        roll_call: Option<u64>,
+    ) -> Result<EntryId, RequestError> {
+        self.members
+            .propose_change(&mut self.core, &self.followers, changes, seen, roll_call)
     }
 
     /// Transfers leadership to the voter `to`, if it catches up within an election timeout.

@@ -73,8 +73,9 @@ impl Admission {
         self.lacks_space = peer.space.blocks_proposals();
     }
 
-    /// Returns whether a leader may propose a command of this size now.
-    pub(super) fn admits_proposal(&mut self, store: &impl LogStore, bytes: usize) -> bool {
+    /// Returns whether a leader may propose a command of this size now. If the disk lacks the
+    /// space, all proposals wait for the next tick.
+    pub(super) fn try_admit_proposal(&mut self, store: &impl LogStore, bytes: usize) -> bool {
         if self.lacks_space || !self.has_capacity() {
             return false;
         }
@@ -104,7 +105,8 @@ impl Admission {
 
     /// Passes a message to raft. Messages with entries wait while the disk is busy.
     pub(super) fn step(&mut self, peer: &mut Peer<impl LogStore>, message: Message) {
-        // raft would reject an empty append that overtakes entries, and the leader would send those again.
+        // raft would reject an empty append that overtakes entries, and the leader would send those
+        // again.
         let follows_held = self.is_holding() && message.get_msg_type() == MessageType::MsgAppend;
         if !has_entries(&message) && !follows_held {
             peer.step(message);
@@ -113,11 +115,12 @@ impl Admission {
         } else if let Some(reservation) = self.memory.held.try_reserve(bytes_of(&message)) {
             self.held.push_back((message, reservation));
         } else {
-            // The leader repeats it.
+            // The leader sends the entries again.
             self.messages_dropped += 1;
         }
     }
 
+    /// Passes an append to raft-rs, or drops it if the disk has no space for its commands.
     fn append(&mut self, peer: &mut Peer<impl LogStore>, message: Message) {
         let is_command = |entry: &Entry| {
             entry.get_entry_type() == EntryType::EntryNormal
@@ -127,10 +130,11 @@ impl Admission {
         if message.entries.iter().any(is_command)
             && !self.has_space(peer.core.store(), BulkWrite::Entries, bytes)
         {
-            // The leader repeats it.
+            // The leader sends the entries again.
             self.messages_dropped += 1;
             return;
         }
+
         self.add(bytes);
         peer.step(message);
     }

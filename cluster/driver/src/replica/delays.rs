@@ -7,7 +7,8 @@ use crate::model::LogStore;
 
 /// How long a commit waits for entries that carry it to the followers.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
-/// How long a follower collects committed entries for which no request waits: each batch costs a write.
+/// How long a follower collects committed entries for which no request waits: each batch costs a
+/// write.
 const APPLY_DELAY: Duration = Duration::from_millis(5);
 
 /// The delayed work of a replica, with the times at which it is due.
@@ -27,24 +28,30 @@ impl Delays {
         }
     }
 
-    /// Returns the collected entries if they are awaited or due.
-    pub(super) fn take_collected(&mut self, is_awaited: bool, now: Duration) -> Option<Committed> {
-        Some(
-            self.collected
-                .take_if(|(_, due)| is_awaited || *due <= now)?
-                .0,
-        )
+    /// Takes the collected entries, whether they are due or not.
+    pub(super) fn take_collected(&mut self) -> Option<Committed> {
+        self.collected.take().map(|(entries, _)| entries)
+    }
+
+    /// Returns whether the collected entries have waited long enough.
+    pub(super) fn is_apply_due(&self, now: Duration) -> bool {
+        self.collected.as_ref().is_some_and(|(_, due)| *due <= now)
     }
 
     /// Starts the delay of a commit that no entries have carried to the followers.
     pub(super) fn watch_commit(&mut self, peer: &Peer<impl LogStore>, now: Duration) {
-        let (commit, shared) = (
-            peer.core.commit(),
-            peer.replication.shared_commit(&peer.core),
-        );
-        if self.unshared.is_none_or(|(commit, _)| commit <= shared) {
-            self.unshared = (commit > shared).then(|| (commit, now + COMMIT_DELAY));
+        let commit = peer.core.commit();
+        let shared = peer.replication.shared_commit(&peer.core);
+        let is_waiting = self.unshared.is_some_and(|(earlier, _)| earlier > shared);
+        if is_waiting {
+            return;
         }
+
+        self.unshared = if commit > shared {
+            Some((commit, now + COMMIT_DELAY))
+        } else {
+            None
+        };
     }
 
     pub(super) fn share_due_commit(&mut self, peer: &mut Peer<impl LogStore>, now: Duration) {

@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 use raft::eraftpb::ConfState;
 
 use super::outbox::Outbox;
-use crate::consensus::peer::Output;
-use crate::consensus::peer::Peer;
+use crate::consensus::peer::{Output, Peer};
 use crate::model::{Error, Identity, LogStore, NodeInfo, RaftId, contains};
+
+/// Election timeouts after which a shutdown ends even with requests in progress.
+const SHUTDOWN_ELECTIONS: u64 = 2;
 
 /// The progress of a node towards its end.
 pub(super) struct Lifecycle {
-    /// Set on a removed node while it neither campaigns nor leads.
+    /// Whether this node is removed, and currently neither campaigns nor leads.
     pub is_quiet: bool,
     /// The members that have told this node of its removal.
     pub notified_by: BTreeSet<RaftId>,
@@ -36,9 +38,14 @@ impl Lifecycle {
         lifecycle
     }
 
-    /// Follows each configuration of an output: a promotion and the removal can be committed together.
+    /// Follows each configuration of an output: a promotion and the removal can be committed
+    /// together.
     pub(super) fn follow_roles(&mut self, peer: &Peer<impl LogStore>, output: &Output) {
-        self.is_learner &= !output.restore;
+        // A snapshot may hide a promotion.
+        if output.restore {
+            self.is_learner = false;
+        }
+
         let changes = output
             .committed
             .iter()
@@ -55,8 +62,8 @@ impl Lifecycle {
         }
     }
 
-    /// Stops a removed learner, once its log can reveal no promotion. A voter continues: members that have lost the
-    /// commit of its removal may need its vote.
+    /// Stops a removed learner, once its log can reveal no promotion. A voter continues: members
+    /// that have lost the commit of its removal may need its vote.
     pub(super) fn stop_removed_learner<R>(
         &mut self,
         peer: &mut Peer<impl LogStore>,
@@ -64,7 +71,8 @@ impl Lifecycle {
     ) {
         let identity = &mut outbox.book.identity;
         if identity.removed && self.is_learner && peer.core.applied >= peer.core.commit() {
-            if !std::mem::replace(&mut identity.removed_as_learner, true) {
+            if !identity.removed_as_learner {
+                identity.removed_as_learner = true;
                 outbox.save_identity();
             }
             self.begin_shutdown(peer, Error::Removed);
@@ -79,25 +87,31 @@ impl Lifecycle {
         successor: Option<NodeInfo>,
     ) {
         let identity = &mut outbox.book.identity;
-        if identity.removed && (identity.successor.is_some() || successor.is_none()) {
+        let learns_successor = identity.successor.is_none() && successor.is_some();
+        if identity.removed && !learns_successor {
             return;
         }
+
         log::warn!(
             "node {} was removed from group {}",
             identity.node_id,
             outbox.book.group
         );
-        (identity.removed, identity.successor) = (true, successor.clone());
+        identity.removed = true;
+        identity.successor = successor.clone();
         outbox.save_identity();
+
         if let Some(successor) = successor.filter(|node| node.address == outbox.book.address) {
             self.begin_shutdown(peer, Error::StoreReplaced { by: successor.id });
         }
     }
 
-    /// Hands over and completes the requests in progress. Corruption takes precedence as the cause.
+    /// Begins to hand over and to complete the requests in progress. The first cause stays, unless
+    /// it is only a requested shutdown.
     pub(super) fn begin_shutdown(&mut self, peer: &mut Peer<impl LogStore>, cause: Error) {
         if matches!(self.stopping, None | Some((Error::ShutDown, _))) {
-            self.stopping = Some((cause, peer.core.ticks() + 2 * peer.core.election_ticks()));
+            let until = peer.core.ticks() + SHUTDOWN_ELECTIONS * peer.core.election_ticks();
+            self.stopping = Some((cause, until));
             if let Some(to) = peer.successor() {
                 peer.transfer_leader(to);
             }
@@ -118,6 +132,9 @@ impl Lifecycle {
 
     /// Returns the cause of a shutdown that has ended.
     pub(super) fn take_cause(&mut self) -> Option<Error> {
-        Some(self.stopping.take_if(|_| self.has_ended)?.0)
+        if !self.has_ended {
+            return None;
+        }
+        self.stopping.take().map(|(cause, _)| cause)
     }
 }

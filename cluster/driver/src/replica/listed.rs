@@ -79,6 +79,7 @@ impl ListedHosts {
         }
     }
 
+    /// Records the answer of a listed host. Enough answers stop this node, or end the inquiry.
     pub(super) fn on_answer<R>(
         &mut self,
         peer: &mut Peer<impl LogStore>,
@@ -103,16 +104,19 @@ impl ListedHosts {
                 outbox.book.identity.node_id
             );
         }
+
         self.inquiry.receive(from, question, answer);
         self.forget_contradictions(&mut outbox.book);
 
-        let (identity, listed) = (&outbox.book.identity, &self.inquiry.addresses);
+        let identity = &outbox.book.identity;
+        let listed = &self.inquiry.addresses;
         let id = identity.node_id;
         let others = listed.len() - usize::from(listed.contains(&outbox.book.address));
         let (removing, keeping): (Vec<&Membership>, Vec<_>) = (self.inquiry.nodes())
             .map(|(.., membership)| membership)
             .filter(|membership| membership.cluster_id == identity.cluster_id)
             .partition(|membership| membership.is_retired(id));
+
         if let Some(addresses) = self.contradicting_hosts(peer, outbox) {
             if is_alone(peer) {
                 outbox.book.identity.contradicted_by.clone_from(&addresses);
@@ -173,16 +177,19 @@ pub(super) fn answer<R>(
     packet: &Packet,
     question: Question,
 ) {
-    let (identity, latest) = (&outbox.book.identity, peer.members.membership());
-    let mut first = identity.members.iter();
+    let identity = &outbox.book.identity;
+    let latest = peer.members.membership();
+    // An empty host whose store is an initial member gets the initial membership.
+    let mut first_members = identity.members.iter();
     let is_initial = identity.is_initial_member
         && packet.cluster_id.is_empty()
-        && first.any(|node| node.store_id == packet.from_store);
+        && first_members.any(|node| node.store_id == packet.from_store);
     let membership = if is_initial || latest.nodes.is_empty() {
         identity.first_membership()
     } else {
         latest.clone()
     };
+
     let answer = Answer::Node {
         membership,
         is_initial,

@@ -16,25 +16,25 @@ use crate::options::{HostOptions, NodeOptions};
 use crate::protocol::{Body, Envelope, Packet, SnapshotFrame, has_entries};
 
 /// Called with the number of a Ready when it is durable or has failed. It has to cause an
-/// [`Input::Persisted`], and then to send the packets, which acknowledge the entries. It must not block: it
-/// runs on the thread that syncs the log store.
+/// [`Input::Persisted`], and then to send the packets, which acknowledge the entries. It must not
+/// block: it runs on the thread that syncs the log store.
 pub type PersistedHook = Arc<dyn Fn(u64, raft_rocks::Result<Vec<Envelope>>) + Send + Sync>;
 
 /// The arguments of a replica.
 pub struct ReplicaConfig {
-    /// The group in its packets.
+    /// The replica's group.
     pub group: GroupId,
     /// The stored identity.
     pub identity: Identity,
     /// A random number per start, and the only source of randomness.
     pub incarnation: u64,
-    /// The address of its host.
+    /// The address of the replica's host.
     pub address: String,
-    /// Its options.
+    /// The options of the node.
     pub options: NodeOptions,
-    /// The limits of its host.
+    /// The limits of the replica's host.
     pub memory: MemoryLimits,
-    /// Receives the results of its writes.
+    /// The hook that receives the results of the replica's writes.
     pub on_persisted: PersistedHook,
 }
 
@@ -47,7 +47,8 @@ pub struct MemoryLimits {
     pub held: Arc<Budget>,
     /// Submitted entries that are not durable.
     pub unpersisted: Arc<Budget>,
-    /// Groups whose machines block leave a share for the others.
+    /// The part of `requests` that one group may use, so that a blocked machine leaves capacity for
+    /// the other groups.
     pub(super) group_request_bytes: usize,
     pub(super) load: HostLoad,
     pub(super) disk: HostDisk,
@@ -74,8 +75,8 @@ impl MemoryLimits {
     reason = "most inputs are packets, and a box would add an allocation to each"
 )]
 pub enum Input<R> {
-    /// One tick has passed. Missed ticks must not be repeated: a burst of them would let the leases and
-    /// elections of a paused node run ahead of its clock.
+    /// One tick has passed. Missed ticks must not be repeated: a burst of them would let the leases
+    /// and elections of a paused node run ahead of its clock.
     Tick,
     /// A packet for this group has arrived.
     Packet(Packet),
@@ -85,11 +86,13 @@ pub enum Input<R> {
     Read(Consistency, R),
     /// The Ready with this number is durable, or lost.
     Persisted(u64, raft_rocks::Result<()>),
-    /// Entries for a follower can be read ([`LogStore::set_async_fetch`](crate::model::LogStore::set_async_fetch)).
+    /// Entries for a follower can be read
+    /// ([`LogStore::set_async_fetch`](crate::model::LogStore::set_async_fetch)).
     Fetched(GetEntriesContext),
     /// The transport has not accepted a packet.
     Refused(Refusal),
-    /// Packets to this address were lost, or may have been: for all nodes there, or for those with this number.
+    /// Packets to this address were lost, or may have been: for all nodes there, or for those with
+    /// this number.
     Unreachable(String, Option<NodeNumber>),
     /// An [`Action::MakeSnapshot`] has ended.
     SnapshotMade(SnapshotOutcome),
@@ -108,11 +111,11 @@ pub enum Input<R> {
 /// The description of a packet that has not left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It had raft's messages for this node.
+    /// The packet had raft's messages for this node.
     Messages(RaftId),
-    /// It had the forwarded request with this number.
+    /// The packet had the forwarded request with this number.
     Request(u64),
-    /// It had entries and met a full queue, so the earlier packets are still on their way.
+    /// The packet had entries and met a full queue, so the earlier packets are still on their way.
     Entries {
         /// The receiver.
         to: RaftId,
@@ -124,7 +127,8 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Returns what to report if the transport's queue is too full for this packet. Raft repeats messages without entries.
+    /// Returns what to report if the transport's queue is too full for this packet. Raft repeats
+    /// messages without entries.
     pub fn at_full_queue(packet: &Packet) -> Option<Self> {
         let Body::Raft(messages) = &packet.body else {
             return Refusal::of(packet);
@@ -152,7 +156,8 @@ pub enum Action<R> {
     Send(Envelope),
     /// Apply entries in as many batches as they need, and report the progress of each.
     Apply(Committed),
-    /// Restore the machine from the stored snapshot after the earlier entries, and report as above.
+    /// Restore the machine from the stored snapshot after the earlier entries, and report the
+    /// progress.
     Restore,
     /// Freeze the machine's state and store it as a snapshot.
     MakeSnapshot,
@@ -160,9 +165,10 @@ pub enum Action<R> {
     Compact(u64),
     /// Delete the stored snapshot if it has this index.
     DiscardSnapshot(u64),
-    /// Stream the snapshot of this message, in packets like this one.
+    /// Stream the snapshot of this message. The envelope is the template for its packets.
     SendSnapshot(Box<Message>, Envelope),
-    /// Pass a frame of the snapshot stream with this id to its side on this node, which replies like this.
+    /// Pass a frame to this node's side of the snapshot stream with this id. The envelope is the
+    /// template for the reply.
     SnapshotFrame(u64, SnapshotFrame, Envelope),
     /// Write the identity, synced.
     SaveIdentity(Identity),

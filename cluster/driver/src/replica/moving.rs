@@ -1,15 +1,18 @@
 //! Nodes that start with another address or context than their group has stored.
 //!
-//! The log replicates the addresses. But the leader sends its messages to the old one until this node has
-//! reported to it. If the leader has moved too, this node learns its address from any member that it finds.
+//! The log replicates the addresses. But the leader sends its messages to the old one until this
+//! node has reported to it. If the leader has moved too, this node learns its address from any
+//! member that it finds.
 //!
 //! Invariants:
-//! 1. A node compares its description for as long as it runs, so a late request of an earlier start is undone.
+//! 1. A node compares its description for as long as it runs, so a late request of an earlier start
+//!    is undone.
 //! 2. The leader changes nothing but address and context, so a concurrent change of the role stays.
-//! 3. A removed node that may have moved announces its address for as long as it runs. Members that have missed
-//!    the commit of the removal need its vote, and one that has sent a notice can still lose that commit.
-//! 4. A learner without a leader announces its address too. It never campaigns, so no other packet of it would
-//!    get the notice of its removal.
+//! 3. A removed node that may have moved announces its address for as long as it runs. Members that
+//!    have missed the commit of the removal need its vote, and one that has sent a notice can still
+//!    lose that commit.
+//! 4. A learner without a leader announces its address too. It never campaigns, so no other packet
+//!    of it would get the notice of its removal.
 //! 5. A node that replays its log neither calls nor reports the addresses of former memberships.
 
 use std::collections::BTreeSet;
@@ -27,10 +30,11 @@ use crate::protocol::{Body, node_at};
 
 /// Election timeouts without a leader after which the operator is told about seeds.
 const ELECTIONS_LOGGED: u64 = 15;
-/// Election timeouts for which a learned address lasts at least. A node that has moved repeats it sooner.
+/// Election timeouts for which a learned address lasts at least. A node that has moved repeats it
+/// sooner.
 const ADDRESS_ELECTIONS: u64 = 3;
 
-fn is_same(node: &NodeInfo, address: &str, context: &[u8]) -> bool {
+fn has_description(node: &NodeInfo, address: &str, context: &[u8]) -> bool {
     node.address == address && node.context == context
 }
 
@@ -41,6 +45,7 @@ pub(super) fn follow_addresses<R>(
     forwarder: &mut Forwarder,
     options: &NodeOptions,
 ) {
+    // During a replay, the membership may be a former one.
     if peer.has_more() {
         return;
     }
@@ -50,32 +55,36 @@ pub(super) fn follow_addresses<R>(
     } else if !outbox.book.is_published {
         announce_address(peer, outbox, options);
     }
+
     let period = ADDRESS_ELECTIONS * peer.core.election_ticks();
     if peer.core.ticks().is_multiple_of(period) {
         outbox.book.age();
     }
 }
 
-/// Takes the next step if the group has another description of this node.
+/// Publishes this node's address and context if the group has stored others. A leader proposes
+/// them, a follower sends them to its leader, and a node without a leader announces its address.
 fn publish_address<R>(
     peer: &mut Peer<impl LogStore>,
     outbox: &mut Outbox<R>,
     forwarder: &mut Forwarder,
     options: &NodeOptions,
 ) {
-    let (id, address, context) = (peer.core.id(), &outbox.book.address, &options.context);
+    let id = peer.core.id();
+    let address = &outbox.book.address;
+    let context = &options.context;
+
     // A new member has only the description from its join, until its first snapshot.
-    if outbox
-        .book
-        .member(id)
-        .is_none_or(|stored| is_same(stored, address, context))
-    {
+    let stored = outbox.book.member(id);
+    if stored.is_none_or(|stored| has_description(stored, address, context)) {
         if may_be_removed_learner(peer, outbox) {
             announce_address(peer, outbox, options);
         }
         return;
     }
-    let (ticks, group) = (peer.core.ticks() - 1, outbox.book.group);
+
+    let ticks = peer.core.ticks() - 1;
+    let group = outbox.book.group;
     if ticks == 0 {
         log::info!("node {id} tells group {group} its new description, with the address {address}");
     } else if ticks == ELECTIONS_LOGGED * peer.core.election_ticks() {
@@ -84,6 +93,7 @@ fn publish_address<R>(
              addresses of the members, or pass one of them in NodeOptions::seeds"
         );
     }
+
     let mut own = node_at(NodeId(id), address.clone());
     own.context.clone_from(context);
     if peer.core.is_leader() {
@@ -104,7 +114,8 @@ fn publish_address<R>(
 
 /// Returns whether this node has no vote, and has not heard of a leader for an election timeout.
 fn may_be_removed_learner<R>(peer: &Peer<impl LogStore>, outbox: &Outbox<R>) -> bool {
-    let (id, known) = (peer.core.id(), peer.members.conf_state());
+    let id = peer.core.id();
+    let known = peer.members.conf_state();
     peer.core.leader().is_none()
         && peer.core.ticks() > peer.core.election_ticks()
         && !outbox.book.identity.removed
@@ -127,12 +138,11 @@ fn announce_address<R>(peer: &Peer<impl LogStore>, outbox: &mut Outbox<R>, optio
 
 /// Responds to a member that has moved with the latest known addresses of the others.
 pub(super) fn send_members<R>(peer: &Peer<impl LogStore>, outbox: &mut Outbox<R>, to: RaftId) {
-    if let Some(to) = outbox
-        .book
-        .node(to)
-        .filter(|_| to != peer.core.id() && !peer.has_more())
-        .cloned()
-    {
+    if to == peer.core.id() || peer.has_more() {
+        return;
+    }
+
+    if let Some(to) = outbox.book.node(to).cloned() {
         let others = outbox.book.others().filter(|node| node.id != to.id);
         outbox.send(&to, Body::Members(others.cloned().collect()));
     }
@@ -145,10 +155,12 @@ pub(super) fn store_address(
 ) -> Result<Option<EntryId>, RequestError> {
     let stored = peer.members.membership().node(node.id);
     let mut stored = stored.ok_or(MembershipError::UnknownNode(node.id))?.clone();
-    if is_same(&stored, &node.address, &node.context) {
+    if has_description(&stored, &node.address, &node.context) {
         return Ok(None);
     }
-    (stored.address, stored.context) = (node.address, node.context);
+
+    stored.address = node.address;
+    stored.context = node.context;
     let seen = peer.members.conf_state();
     let change = if seen.get_voters().contains(&node.id.0) {
         MemberChange::Voter(stored)
@@ -156,7 +168,5 @@ pub(super) fn store_address(
         MemberChange::Learner(stored)
     };
     let seen = Some(roles(seen));
-    peer.members
-        .propose_change(&mut peer.core, &peer.followers, vec![change], seen, None)
-        .map(Some)
+    peer.propose_change(vec![change], seen, None).map(Some)
 }

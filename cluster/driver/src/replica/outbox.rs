@@ -13,8 +13,8 @@ pub(super) enum Caller<R> {
     Remote(Box<NodeInfo>, RequestKey),
 }
 
-/// Collects actions in order. Responses to local callers follow all other actions, so a caller finds
-/// the entries that were committed earlier in the queue of the state machine.
+/// Collects actions in order. Responses to local callers follow all other actions, so a caller
+/// finds the entries that were committed earlier in the queue of the state machine.
 pub(super) struct Outbox<R> {
     /// This node's identity, and the addresses of the others.
     pub book: AddressBook,
@@ -33,10 +33,6 @@ impl<R> Outbox<R> {
 
     pub(super) fn push(&mut self, action: Action<R>) {
         self.actions.push(action);
-    }
-
-    pub(super) fn extend(&mut self, action: Option<Action<R>>) {
-        self.actions.extend(action);
     }
 
     pub(super) fn send(&mut self, to: &NodeInfo, body: Body) {

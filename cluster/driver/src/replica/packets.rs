@@ -2,18 +2,21 @@
 
 use std::time::Duration;
 
-use raft::eraftpb::MessageType;
+use raft::eraftpb::{Message, MessageType};
 
 use super::messages::Action;
 use super::outbox::Caller;
 use super::{Replica, listed, moving};
 use crate::apply::DigestReport;
 use crate::model::{
-    Error, LogStore, MembershipError, NodeInfo, RaftId, Request, RequestError, RequestKey,
+    Error, LogStore, MembershipError, NodeInfo, NodeReport, RaftId, Request, RequestError,
+    RequestKey,
 };
 use crate::protocol::{Body, Packet, Rejection, node_at};
 
 impl<S: LogStore, R> Replica<S, R> {
+    /// Checks the origin of a packet, and handles or refuses it. Any host may ask and answer
+    /// questions.
     pub(super) fn receive(&mut self, packet: Packet, now: Duration) {
         let checked = match &packet.body {
             Body::Question(question) => {
@@ -43,9 +46,11 @@ impl<S: LogStore, R> Replica<S, R> {
             )),
             _ => self.outbox.book.check(&packet),
         };
+
         if let Err(error) = checked {
             return self.rejections.refuse(&mut self.outbox, packet, error);
         }
+
         let from = packet.from;
         if matches!(packet.body, Body::Raft(_) | Body::Moved | Body::Members(_))
             && from != self.peer.core.id()
@@ -54,21 +59,14 @@ impl<S: LogStore, R> Replica<S, R> {
         }
         self.forwarder
             .regain_contact(&mut self.requests, &mut self.outbox, from.0);
+        self.dispatch(packet, now);
+    }
+
+    /// Handles the body of an accepted packet.
+    fn dispatch(&mut self, packet: Packet, now: Duration) {
+        let from = packet.from;
         match packet.body {
-            Body::Raft(messages) => {
-                let own = messages
-                    .into_iter()
-                    .filter(|message| message.from == from.0);
-                for message in own {
-                    // The candidate still counts this removed node, and cannot win if its log is shorter.
-                    self.lifecycle.is_quiet &=
-                        message.get_msg_type() != MessageType::MsgRequestPreVote;
-                    self.peer
-                        .followers
-                        .record_report(&self.peer.core, &message, packet.report);
-                    self.admission.step(&mut self.peer, message);
-                }
-            }
+            Body::Raft(messages) => self.step_messages(from.0, messages, packet.report),
             Body::Request(key, request) => {
                 let from = node_at(from, packet.from_address);
                 self.on_forwarded(from, packet.level, key, request);
@@ -78,7 +76,8 @@ impl<S: LogStore, R> Replica<S, R> {
                 self.outbox.send(&node_at(from, packet.from_address), busy);
             }
             Body::Response(key, result) => {
-                let (requests, outbox) = (&mut self.requests, &mut self.outbox);
+                let requests = &mut self.requests;
+                let outbox = &mut self.outbox;
                 let returned =
                     self.forwarder
                         .on_response(requests, outbox, from.0, key.counter, result);
@@ -93,12 +92,15 @@ impl<S: LogStore, R> Replica<S, R> {
                         .push(Action::SnapshotFrame(stream, frame, reply));
                 }
             }
+            // Only a member may send these.
             Body::Members(_) | Body::Digest(_) | Body::Removed(_)
                 if self.outbox.book.member(from).is_none() => {}
             Body::Moved => moving::send_members(&self.peer, &mut self.outbox, from.0),
-            Body::Members(nodes) => nodes
-                .into_iter()
-                .for_each(|node| self.outbox.book.learn_indirectly(node)),
+            Body::Members(nodes) => {
+                for node in nodes {
+                    self.outbox.book.learn_indirectly(node);
+                }
+            }
             Body::Digest(report) => self.compare_digest(from.0, &report, now),
             Body::Removed(successor) => {
                 // The log will not report the removal; the node must not disturb elections.
@@ -109,43 +111,57 @@ impl<S: LogStore, R> Replica<S, R> {
                 self.requests
                     .expire_at_removal(&self.peer.core, &mut self.outbox);
             }
-            // A repetition, or a packet that is handled earlier.
+            // The request is a repetition, or the packet is handled before this function.
             Body::Shed(_) | Body::Recovery(_) | Body::Question(_) | Body::Answer(..) => {}
+        }
+    }
+
+    /// Passes the messages of a packet to raft-rs, except for those that name another sender.
+    fn step_messages(&mut self, from: RaftId, messages: Vec<Message>, report: NodeReport) {
+        for message in messages.into_iter().filter(|message| message.from == from) {
+            // A removed node campaigns again if a candidate still counts it, because that candidate
+            // cannot win with a shorter log.
+            if message.get_msg_type() == MessageType::MsgRequestPreVote {
+                self.lifecycle.is_quiet = false;
+            }
+
+            self.peer
+                .followers
+                .record_report(&self.peer.core, &message, report);
+            self.admission.step(&mut self.peer, message);
         }
     }
 
     /// Handles the request of a node that supports `level`.
     fn on_forwarded(&mut self, from: NodeInfo, level: u32, key: RequestKey, request: Request) {
-        // A packet that was delivered twice, or a command that was sent again. A repeated join does no harm.
+        // Ignore a packet that was delivered twice, or a command that was sent again. A repeated
+        // join does no harm.
         let is_joining = matches!(request, Request::Join(_));
         if !is_joining && !self.received.insert(from.id, key) {
             return;
         }
-        let error = match &request {
-            _ if is_joining && level < self.peer.members.membership().level => {
-                MembershipError::EarlierVersion.into()
-            }
-            Request::Publish(node) if node.id != from.id => {
-                MembershipError::UnexpectedNode(node.id).into()
-            }
-            // A stranger could add itself in spite of the join filter. A new leader may not know a new member yet.
-            _ if !is_joining
-                && self.peer.core.is_leader()
-                && self.peer.members.membership().node(from.id).is_none() =>
-            {
-                RequestError::Dropped
-            }
-            _ => return self.admit(request, Caller::Remote(Box::new(from), key)),
+
+        let membership = self.peer.members.membership();
+        let error = if is_joining && level < membership.level {
+            MembershipError::EarlierVersion.into()
+        } else if let Request::Publish(node) = &request
+            && node.id != from.id
+        {
+            MembershipError::UnexpectedNode(node.id).into()
+        } else if !is_joining && self.peer.core.is_leader() && membership.node(from.id).is_none() {
+            // An unknown node could add itself in spite of the join filter. The error allows a
+            // retry, because a new leader may not know a new member yet.
+            RequestError::Dropped
+        } else {
+            return self.admit(request, Caller::Remote(Box::new(from), key));
         };
         self.outbox.send(&from, Body::Response(key, Err(error)));
     }
 
     /// Compares the digest of another member, and stops this node if its state has diverged.
     fn compare_digest(&mut self, from: RaftId, report: &DigestReport, now: Duration) {
-        let (compared, index) = (
-            self.comparison.receive(from, report, now),
-            report.digest.last,
-        );
+        let compared = self.comparison.receive(from, report, now);
+        let index = report.digest.last;
         if compared.is_new {
             log::error!(
                 "node {from} of group {} has applied other entries than this one before index {}, or with other \
@@ -154,11 +170,13 @@ impl<S: LogStore, R> Replica<S, R> {
                 index + 1
             );
         }
+
         if let (Some(response), Some(to)) =
             (compared.response, self.outbox.book.node(from).cloned())
         {
             self.outbox.send(&to, Body::Digest(response));
         }
+
         if compared.has_diverged && self.outbox.book.identity.diverged.is_none() {
             // The store is not opened again, whatever happens next.
             self.outbox.book.identity.diverged = Some(index);

@@ -1,8 +1,8 @@
 //! The start of requests: within the limits, in order, and on the leader.
 //!
-//! A change of the voters is proposed only once a majority of the future voters has responded *after*
-//! its arrival. Earlier responses prove nothing about a node that has just stopped, and a new leader
-//! has none.
+//! A change of the voters is proposed only once a majority of the future voters has responded
+//! *after* its arrival. Earlier responses prove nothing about a node that has just stopped, and a
+//! new leader has none.
 //!
 //! A change succeeds when the remaining voters no longer need the others: one of them leads outside
 //! a joint configuration, or a majority of them has told the former leader of its removal.
@@ -25,6 +25,8 @@ use crate::protocol::{Body, encoded_len};
 const PROCESSED_BYTES_MAX: usize = 5 << 20;
 /// Election timeouts for which a change waits for the responses of the future voters.
 const ROLL_CALL_ELECTIONS: u64 = 2;
+/// Election timeouts for which a request for a transfer waits for the new leader.
+const TRANSFER_ELECTIONS: u64 = 2;
 
 impl<S: LogStore, R> Replica<S, R> {
     /// Starts a request within the limits. The host limits the number of local ones.
@@ -37,14 +39,15 @@ impl<S: LogStore, R> Replica<S, R> {
         let is_remote = matches!(caller, Caller::Remote(..));
         let is_full = is_remote && self.requests.len() >= self.options.requests_max;
         let mut waiting = self.waiting(caller);
-        waiting._memory = self.admission.reserve_request(bytes);
+        waiting.memory = self.admission.reserve_request(bytes);
+
         let error = if bytes > max && matches!(request, Request::Propose(_)) {
             RequestError::TooLarge { bytes, max }
         } else if self.outbox.book.identity.removed && !is_remote {
             RequestError::Removed
         } else if self.outbox.book.identity.removed || self.lifecycle.is_stopping() {
             RequestError::Dropped
-        } else if is_full || waiting._memory.is_none() {
+        } else if is_full || waiting.memory.is_none() {
             RequestError::Busy
         } else {
             return self.start_in_order(request, waiting);
@@ -59,7 +62,7 @@ impl<S: LogStore, R> Replica<S, R> {
             && (self.requests.has(Wait::DISK)
                 || !self
                     .admission
-                    .admits_proposal(self.peer.core.store(), proposal.command.len()))
+                    .try_admit_proposal(self.peer.core.store(), proposal.command.len()))
         {
             waiting.request = Some(Box::new(request));
             return self.requests.insert(Wait::Disk, waiting);
@@ -67,19 +70,25 @@ impl<S: LogStore, R> Replica<S, R> {
         self.start(request, waiting);
     }
 
-    /// Starts or refuses the proposals that have waited for the disk. Another leader has another disk.
+    /// Starts or refuses the proposals that have waited for the disk. A former leader releases all
+    /// of them, because its disk no longer matters.
     pub(super) fn release_proposals(&mut self) {
         let is_leader = self.peer.core.is_leader();
         let refuses = is_leader && self.peer.space.refuses_proposals(&self.peer.core);
-        while let Some(Request::Propose(proposal)) = self.requests.first(Wait::DISK)
-            && (!is_leader
-                || refuses
-                || self
-                    .admission
-                    .admits_proposal(self.peer.core.store(), proposal.command.len()))
-            && let Some((_, mut waiting)) = self.requests.pop(Wait::DISK)
-            && let Some(request) = waiting.request.take()
-        {
+
+        while let Some(Request::Propose(proposal)) = self.requests.first(Wait::DISK) {
+            let store = self.peer.core.store();
+            let bytes = proposal.command.len();
+            if is_leader && !refuses && !self.admission.try_admit_proposal(store, bytes) {
+                break;
+            }
+
+            let Some((_, mut waiting)) = self.requests.pop(Wait::DISK) else {
+                break;
+            };
+            let Some(request) = waiting.request.take() else {
+                break;
+            };
             if refuses {
                 waiting.finish(&mut self.outbox, Err(RequestError::StorageFull));
             } else {
@@ -88,32 +97,27 @@ impl<S: LogStore, R> Replica<S, R> {
         }
     }
 
-    /// Proposes or refuses the changes that wait for the responses of voters, as far as these suffice or are overdue.
+    /// Proposes each waiting change for which enough voters have responded, and refuses the overdue
+    /// ones.
     pub(super) fn release_changes(&mut self) {
         let all: Vec<_> = std::iter::from_fn(|| self.requests.pop(Wait::VOTERS)).collect();
         for (wait, waiting) in all {
-            let (proposed, until) = match (wait, waiting.request.as_deref()) {
-                (
-                    Wait::Voters(roll_call, until),
-                    Some(Request::ChangeMembership(changes, seen)),
-                ) if self.peer.core.is_leader() => (
-                    self.peer.members.propose_change(
-                        &mut self.peer.core,
-                        &self.peer.followers,
-                        changes.clone(),
-                        seen.clone(),
-                        Some(roll_call),
-                    ),
-                    until,
-                ),
-                _ => (Err(RequestError::Dropped), 0),
-            };
-            match proposed {
-                Err(
-                    RequestError::InvalidChange(MembershipError::NoLiveMajority { .. })
-                    | RequestError::Busy,
-                ) if self.peer.core.ticks() < until => self.requests.insert(wait, waiting),
-                proposed => self.await_entry(proposed.map(Some), waiting),
+            if self.peer.core.is_leader()
+                && let Wait::Voters(roll_call, until) = wait
+                && let Some(Request::ChangeMembership(changes, seen)) = waiting.request.as_deref()
+            {
+                let proposed =
+                    self.peer
+                        .propose_change(changes.clone(), seen.clone(), Some(roll_call));
+                if proposed.as_ref().is_err_and(is_due_to_late_voters)
+                    && self.peer.core.ticks() < until
+                {
+                    self.requests.insert(wait, waiting);
+                } else {
+                    self.await_entry(proposed.map(Some), waiting);
+                }
+            } else {
+                self.await_entry(Err(RequestError::Dropped), waiting);
             }
         }
     }
@@ -151,20 +155,18 @@ impl<S: LogStore, R> Replica<S, R> {
         let ticks_max = self.options.peer.request_ticks.div_ceil(2);
         let until = self.peer.core.ticks()
             + ticks_max.min(ROLL_CALL_ELECTIONS * self.peer.core.election_ticks());
+
         waiting.request = Some(Box::new(change));
-        self.requests.insert(
-            Wait::Voters(
-                self.peer.followers.begin_roll_call(&mut self.peer.core),
-                until,
-            ),
-            waiting,
-        );
+        let roll_call = self.peer.followers.begin_roll_call(&mut self.peer.core);
+        self.requests
+            .insert(Wait::Voters(roll_call, until), waiting);
     }
 
     fn start(&mut self, request: Request, mut waiting: Waiting<R>) {
         if !self.peer.core.is_leader() {
             return self.forward_to_leader(request, waiting);
         }
+
         let proposed = match request {
             Request::Propose(proposal) => self.propose(proposal, &waiting.caller).map(Some),
             Request::ChangeMembership(..) => return self.await_voters(request, waiting),
@@ -188,33 +190,41 @@ impl<S: LogStore, R> Replica<S, R> {
             Ok(None) => waiting.finish_at(&mut self.outbox, self.peer.core.applied),
             Err(error) => waiting.finish(&mut self.outbox, Err(error)),
         }
+
         // The client may read from the node that forwarded its request.
         self.peer
             .core
             .share_commits_at_once(self.requests.has_remote());
     }
 
+    /// Preprocesses and proposes a command. A traced command is accepted only in the term that it
+    /// names.
     fn propose(&mut self, mut proposal: Proposal, by: &Caller<R>) -> Result<EntryId, RequestError> {
         let mut context = CommandContext::default();
         context.session = proposal.session;
-        if let (Some(term), Caller::Remote(_, key)) = (proposal.term, by) {
+        if let Some(term) = proposal.term
+            && let Caller::Remote(_, key) = by
+        {
             if term != self.peer.core.term() {
                 return Err(self.not_leader());
             }
             context.key = Some(*key);
         }
+
         if let Some(preprocessor) = &self.preprocessor {
             proposal.command = preprocessor(proposal.command)?;
         }
-        let (bytes, max) = (proposal.command.len(), PROCESSED_BYTES_MAX);
+        let bytes = proposal.command.len();
+        let max = PROCESSED_BYTES_MAX;
         if bytes > max {
             return Err(RequestError::TooLarge { bytes, max });
         }
+
         self.admission.add(bytes + ENTRY_OVERHEAD_BYTES as usize);
         self.peer.core.propose(proposal.command, context)
     }
 
-    /// Adds a node as a learner, unless an earlier request of it or of a member has.
+    /// Adds a node as a learner, unless it is a member already. Sets `joined` to the node's id.
     fn join(
         &mut self,
         mut node: NodeInfo,
@@ -229,6 +239,7 @@ impl<S: LogStore, R> Replica<S, R> {
             *joined = Some(known.id);
             return Ok(None);
         }
+
         node = self
             .peer
             .members
@@ -241,26 +252,19 @@ impl<S: LogStore, R> Replica<S, R> {
             if let Some(member) = membership.node_with_number(former) {
                 return Err(MembershipError::StoreMismatch(member.id).into());
             }
-            // Its certificate allows no other number.
+            // The node's certificate allows no other number.
             node.id = membership.next_id_of(former);
         }
+
         if let Some(filter) = &self.options.join_filter {
             (filter.0)(&node, membership).map_err(RequestError::Rejected)?;
         }
+
         // After the loss of its store, the node may know only this id.
         node.replaces = node.replaces.or(former);
         *joined = Some(node.id);
         let change = vec![MemberChange::Learner(node)];
-        self.peer
-            .members
-            .propose_change(
-                &mut self.peer.core,
-                &self.peer.followers,
-                change,
-                None,
-                None,
-            )
-            .map(Some)
+        self.peer.propose_change(change, None, None).map(Some)
     }
 
     fn transfer_leader(&mut self, to: RaftId, mut waiting: Waiting<R>) {
@@ -270,11 +274,14 @@ impl<S: LogStore, R> Replica<S, R> {
                 Err(MembershipError::UnknownNode(NodeId(to)).into()),
             );
         }
+
         self.peer.transfer_leader(to);
-        waiting.until = self.peer.core.ticks() + 2 * self.peer.core.election_ticks() + 1;
+        waiting.until =
+            self.peer.core.ticks() + TRANSFER_ELECTIONS * self.peer.core.election_ticks() + 1;
         self.requests.insert(Wait::Leader(to), waiting);
     }
 
+    /// Serves or refuses a read, or lets it wait for a quorum or for the machine.
     pub(super) fn read(&mut self, consistency: Consistency, caller: R, now: Duration) {
         let waiting = self.waiting(Caller::Local(caller));
         if self.outbox.book.identity.removed && consistency != Consistency::Stale {
@@ -283,6 +290,7 @@ impl<S: LogStore, R> Replica<S, R> {
         if self.has_leftover_data || self.outbox.book.identity.diverged.is_some() {
             return waiting.finish(&mut self.outbox, Err(RequestError::Dropped));
         }
+
         let wait = match consistency {
             Consistency::Leader if !self.peer.core.is_leader() => {
                 let error = self.not_leader();
@@ -320,12 +328,15 @@ impl<S: LogStore, R> Replica<S, R> {
             RequestError::NotLeader {
                 leader: Some(leader),
             } if forwards => {
-                let term = matches!(request, Request::Propose(_)).then(|| self.peer.core.term());
+                let traced_term = match request {
+                    Request::Propose(_) => Some(self.peer.core.term()),
+                    _ => None,
+                };
                 self.forwarder.forward(
                     &mut self.requests,
                     &mut self.outbox,
                     &leader,
-                    term,
+                    traced_term,
                     request,
                     waiting,
                 );
@@ -334,8 +345,17 @@ impl<S: LogStore, R> Replica<S, R> {
         }
     }
 
+    /// Returns the record of a new request, which expires after `request_ticks` whole ticks.
     fn waiting(&self, caller: Caller<R>) -> Waiting<R> {
         let ticks = self.options.peer.request_ticks;
         Waiting::new(caller, ticks.saturating_add(self.peer.core.ticks() + 1))
     }
+}
+
+/// Returns whether a change was refused because future voters have not responded or caught up yet.
+fn is_due_to_late_voters(error: &RequestError) -> bool {
+    matches!(
+        error,
+        RequestError::InvalidChange(MembershipError::NoLiveMajority { .. }) | RequestError::Busy
+    )
 }

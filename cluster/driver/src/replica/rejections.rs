@@ -22,16 +22,20 @@ impl Rejections {
     }
 
     pub(super) fn refuse<R>(&mut self, outbox: &mut Outbox<R>, packet: Packet, error: Rejection) {
-        let (from, group) = (packet.from, outbox.book.group);
+        let from = packet.from;
+        let group = outbox.book.group;
         self.count += 1;
+
         if self.logged.len() >= REFUSALS_MAX {
             self.logged.clear();
         }
         if self.logged.insert((from, error)) {
             log::warn!("packets of node {from} for group {group} are refused: {error}");
         }
+
         if error == Rejection::Removed && !matches!(packet.body, Body::Removed(_)) {
-            // A removed node does not learn of it from the log. A lost notice is repeated with the next packet.
+            // The log may never tell a node of its removal. Its next packet causes another notice
+            // if this one is lost.
             let successor = outbox.book.membership().successor(from).cloned();
             outbox.send(
                 &node_at(from, packet.from_address),

@@ -3,9 +3,9 @@
 //! Invariants:
 //! 1. A proposal is applied only if the applied entry has its index *and* its term: after a change
 //!    of leaders another entry may be at its index.
-//! 2. It is dropped only if another entry is applied at its index, or one of a later term before it: terms
-//!    never decrease along the log. Its absence from this node's log proves nothing: a later leader may still
-//!    have it. Every other end has an unknown outcome.
+//! 2. It is dropped only if another entry is applied at its index, or one of a later term before
+//!    it: terms never decrease along the log. Its absence from this node's log proves nothing: a
+//!    later leader may still have it. Every other end has an unknown outcome.
 //! 3. A change of the members whose first entry is applied succeeds, or has an unknown outcome.
 //! 4. A linearizable read is served once the machine has applied the index of its round.
 
@@ -20,6 +20,9 @@ use crate::model::{
     SharedReservation,
 };
 
+/// The tick at which all requests expire, because the node stops or is removed.
+pub(super) const LAST_TICK: u64 = u64::MAX;
+
 /// The event that a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wait {
@@ -33,7 +36,7 @@ pub(super) enum Wait {
     Machine(u64),
     /// The leader's response to the forwarded request with this number.
     Response(u64),
-    /// The election of this node.
+    /// The election of the node with this id.
     Leader(RaftId),
     /// The answers of the future voters to the roll call with this number, until this tick.
     Voters(u64, u64),
@@ -48,21 +51,23 @@ impl Wait {
     pub(super) const ENTRIES: Waits = Wait::Entry(0, 0)..=Wait::Entry(u64::MAX, u64::MAX);
     pub(super) const VOTERS: Waits = Wait::Voters(0, 0)..=Wait::Voters(u64::MAX, u64::MAX);
     pub(super) const CHANGES: Waits = Wait::Change(0)..=Wait::Change(u64::MAX);
+    pub(super) const READS: Waits = Wait::Round(0)..=Wait::Machine(u64::MAX);
     pub(super) const MACHINE: Waits = Wait::Machine(0)..=Wait::Machine(u64::MAX);
     pub(super) const RESPONSES: Waits = Wait::Response(0)..=Wait::Response(u64::MAX);
 }
 
+/// A request that has no result yet.
 pub(super) struct Waiting<R> {
     pub caller: Caller<R>,
-    /// The tick at which it expires.
+    /// The tick at which the request expires.
     pub until: u64,
     /// The request, while it may have to be started or sent again.
     pub request: Option<Box<Request>>,
     /// The id that the caller gets if its request to join succeeds.
     pub joined: Option<NodeId>,
     pub forwarding: Forwarding,
-    /// Its bytes in the limits of the group and of the host.
-    pub _memory: Option<SharedReservation>,
+    /// The request's bytes in the limits of the group and of the host.
+    pub memory: Option<SharedReservation>,
 }
 
 impl<R> Waiting<R> {
@@ -73,7 +78,7 @@ impl<R> Waiting<R> {
             request: None,
             joined: None,
             forwarding: Forwarding::default(),
-            _memory: None,
+            memory: None,
         }
     }
 
@@ -81,8 +86,11 @@ impl<R> Waiting<R> {
         matches!(self.request.as_deref(), Some(Request::ChangeMembership(..)))
     }
 
+    /// Responds to the caller. A successful join gets the node's id and the membership.
     pub(super) fn finish(self, outbox: &mut Outbox<R>, mut result: RequestResult) {
-        if let (Some(id), Ok(response)) = (self.joined, &mut result) {
+        if let Some(id) = self.joined
+            && let Ok(response) = &mut result
+        {
             let membership = outbox.book.membership().clone();
             let abandoned = outbox.book.identity.abandoned.clone();
             *response = Response::Joined {
@@ -112,11 +120,13 @@ pub(super) struct Forwarding {
     pub attempts: u8,
 }
 
-/// A request leaves the table only by value, so that it has one result.
+/// The waiting requests. A request leaves the table only by value, so that it has one result.
 pub(super) struct Requests<R> {
-    /// Requests that wait for the same are in the order of their arrival.
+    /// The requests by their event, and then in the order of their insertion.
     waiting: BTreeMap<(Wait, u64), Waiting<R>>,
+    /// The number of insertions so far.
     inserted: u64,
+    /// The number of waiting requests that other nodes have forwarded.
     remote: usize,
     /// The highest term of an applied entry.
     applied_term: u64,
@@ -170,10 +180,11 @@ impl<R> Requests<R> {
 
     /// Returns the request that [`pop`](Self::pop) would remove, if it was kept.
     pub(super) fn first(&self, waits: Waits) -> Option<&Request> {
-        self.waiting.range(keys(waits)).next()?.1.request.as_deref()
+        let (_, waiting) = self.waiting.range(keys(waits)).next()?;
+        waiting.request.as_deref()
     }
 
-    /// Removes the first request that waits for one of these.
+    /// Removes the first request that waits for one of these events.
     pub(super) fn pop(&mut self, waits: Waits) -> Option<(Wait, Waiting<R>)> {
         let key = *self.waiting.range(keys(waits)).next()?.0;
         self.remove(key)
@@ -200,6 +211,7 @@ impl<R> Requests<R> {
         Some((key.0, waiting))
     }
 
+    /// Ends the requests for a transfer to the node that leads now.
     pub(super) fn finish_transfers(&mut self, core: &Core<impl LogStore>, outbox: &mut Outbox<R>) {
         while let Some(leader) = core.leader().map(Wait::Leader)
             && let Some((_, waiting)) = self.pop(leader..=leader)
@@ -208,6 +220,7 @@ impl<R> Requests<R> {
         }
     }
 
+    /// Lets the reads of all rounds up to `round` wait until the machine has applied `index`.
     pub(super) fn confirm_reads(
         &mut self,
         core: &Core<impl LogStore>,
@@ -221,6 +234,7 @@ impl<R> Requests<R> {
         self.serve_reads(core, outbox);
     }
 
+    /// Ends the confirmed reads whose index the machine has applied.
     pub(super) fn serve_reads(&mut self, core: &Core<impl LogStore>, outbox: &mut Outbox<R>) {
         let reached = Wait::Machine(0)..=Wait::Machine(core.applied);
         while let Some((_, waiting)) = self.pop(reached.clone()) {
@@ -235,10 +249,11 @@ impl<R> Requests<R> {
         outbox: &mut Outbox<R>,
         entry: AppliedEntry,
     ) {
-        let (index, term, key) = (entry.index, entry.term, entry.key);
-        let own = match key.filter(|key| key.incarnation == core.incarnation()) {
-            Some(key) => Wait::Response(key.counter),
-            None => Wait::Entry(index, term),
+        let index = entry.index;
+        let term = entry.term;
+        let own = match entry.key {
+            Some(key) if key.incarnation == core.incarnation() => Wait::Response(key.counter),
+            _ => Wait::Entry(index, term),
         };
         if let Some((_, waiting)) = self.pop(own..=own) {
             if waiting.is_change() && entry.result.is_ok() {
@@ -248,10 +263,14 @@ impl<R> Requests<R> {
                 waiting.finish(outbox, entry.result.map(applied));
             }
         }
+
+        // The entry has replaced the proposals of other terms at its index.
         while let Some((_, other)) = self.pop(Wait::Entry(index, 0)..=Wait::Entry(index, u64::MAX))
         {
             other.finish(outbox, Err(RequestError::Dropped));
         }
+
+        // No entry of an earlier term can follow this one.
         if term > self.applied_term {
             self.applied_term = term;
             let is_passed = |wait, waiting: &Waiting<R>| match wait {
@@ -272,7 +291,7 @@ impl<R> Requests<R> {
                 Wait::Entry(..) | Wait::Response(_) | Wait::Change(_) => {
                     RequestError::OutcomeUnknown
                 }
-                Wait::Leader(_) if tick == u64::MAX => RequestError::OutcomeUnknown,
+                Wait::Leader(_) if tick == LAST_TICK => RequestError::OutcomeUnknown,
                 Wait::Disk
                 | Wait::Round(_)
                 | Wait::Machine(_)
@@ -291,7 +310,7 @@ impl<R> Requests<R> {
             Wait::Entry(index, _) => waiting.is_change() && index <= core.commit(),
             _ => false,
         });
-        self.expire(outbox, u64::MAX);
+        self.expire(outbox, LAST_TICK);
 
         for (wait, waiting) in changes {
             self.insert(wait, waiting);
@@ -299,7 +318,7 @@ impl<R> Requests<R> {
     }
 
     /// Ends the proposals up to this index whose entries a snapshot has replaced.
-    pub(super) fn pass(&mut self, outbox: &mut Outbox<R>, applied: u64) {
+    pub(super) fn skip_through(&mut self, outbox: &mut Outbox<R>, applied: u64) {
         while let Some((_, waiting)) = self.pop(Wait::Entry(0, 0)..=Wait::Entry(applied, u64::MAX))
         {
             waiting.finish(outbox, Err(RequestError::OutcomeUnknown));

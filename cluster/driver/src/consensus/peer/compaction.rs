@@ -3,9 +3,9 @@
 //! Invariants:
 //! 1. One snapshot is made at a time. A compaction waits for it, because its receiver needs the
 //!    entries after it, and follows it whether it succeeds or not.
-//! 2. The pause before a failed snapshot is made or sent again doubles with each failure. The log is
-//!    not kept for a follower during such a pause. A stream has also failed if its receiver needs
-//!    another snapshot before it has caught up.
+//! 2. The pause before a failed snapshot is made or sent again doubles with each failure. The log
+//!    is not kept for a follower during such a pause. A stream has also failed if its receiver
+//!    needs another snapshot before it has caught up.
 
 mod corruption;
 
@@ -37,16 +37,17 @@ struct Backoff {
 
 impl Backoff {
     /// Counts a delivered stream as failed, because its receiver needs another snapshot.
-    fn repeat(&mut self, now: u64, election_ticks: usize) {
+    fn fail_if_delivered(&mut self, now: u64, election_ticks: usize) {
         if std::mem::take(&mut self.is_delivered) {
             self.fail(now, election_ticks, FREE_STREAMS);
         }
     }
 
-    fn fail(&mut self, now: u64, election_ticks: usize, free: u32) {
+    /// Counts a failure. The first `free_failures` in a row cause no pause.
+    fn fail(&mut self, now: u64, election_ticks: usize, free_failures: u32) {
         self.failures = self.failures.saturating_add(1);
-        if self.failures > free {
-            let doublings = (self.failures - free).min(DOUBLINGS_MAX);
+        if self.failures > free_failures {
+            let doublings = (self.failures - free_failures).min(DOUBLINGS_MAX);
             self.until = now + ((election_ticks as u64) << doublings);
         }
     }
@@ -58,7 +59,7 @@ enum Renewal {
     #[default]
     NotBegun,
     Wanted,
-    /// With the result of [`LogStore::corruption_episode`] at that time.
+    /// The snapshot was replaced during this [`LogStore::corruption_episode`].
     Done(Option<u64>),
 }
 
@@ -77,7 +78,9 @@ pub(crate) struct Compaction {
     /// Whether a follower was found in this turn that needs a newer snapshot.
     is_needed: bool,
     renewal: Renewal,
+    /// Whether a snapshot is being made.
     is_making: bool,
+    /// The failures to make a snapshot.
     making: Backoff,
     /// The failures of streams, by receiver.
     streams: HashMap<RaftId, Backoff>,
@@ -95,10 +98,9 @@ impl Compaction {
 
     pub(super) fn on_committed(&mut self, entries: &[Entry]) {
         let has_data = |entry: &&Entry| !entry.data.is_empty() || !entry.context.is_empty();
-        self.last_data = entries
-            .iter()
-            .rfind(has_data)
-            .map_or(self.last_data, |entry| entry.index);
+        if let Some(entry) = entries.iter().rfind(has_data) {
+            self.last_data = entry.index;
+        }
     }
 
     /// Reports a checkpoint of the applier: the last one at the start, and then each new one.
@@ -118,7 +120,8 @@ impl Compaction {
 
         let checkpoint = &mut self.checkpoint;
         checkpoint.index = checkpoint.index.max(core.applied.min(self.last_data));
-        (checkpoint.needs_snapshot, checkpoint.limits.kept_entries) = (self.needs_snapshots, 0);
+        checkpoint.needs_snapshot = self.needs_snapshots;
+        checkpoint.limits.kept_entries = 0;
         if drops_them {
             checkpoint.first_kept = checkpoint.index + 1;
         }
@@ -131,13 +134,16 @@ impl Compaction {
         self.needs_snapshots || core.store().has_space_for_snapshot()
     }
 
-    /// Deletes the snapshot of a machine that has its state in the store, unless a follower needs it.
+    /// Deletes the snapshot of a machine that has its state in the store, unless a follower needs
+    /// it.
     pub(super) fn discard_spare_snapshot(
         &self,
         core: &mut Core<impl LogStore>,
         followers: &Followers,
     ) {
-        let (stored, first, raft) = (core.snapshot_index(), core.first_index(), &core.raw.raft);
+        let stored = core.snapshot_index();
+        let first = core.first_index();
+        let raft = &core.raw.raft;
         let needs_it = |(id, follower): (&u64, &Progress)| {
             let waits = follower.matched + 1 < first && followers.is_recent_active(core, *id);
             follower.pending_snapshot > 0
@@ -145,8 +151,10 @@ impl Compaction {
         };
         let is_needed =
             self.needs_snapshots || (core.is_leader() && raft.prs().iter().any(needs_it));
+
         // The machine reads its state from a received snapshot, and the peer the membership.
-        if !is_needed && (1..=core.applied.min(raft.raft_log.applied)).contains(&stored) {
+        let is_applied = (1..=core.applied.min(raft.raft_log.applied)).contains(&stored);
+        if !is_needed && is_applied {
             core.out.discard = Some(stored);
         }
     }
@@ -161,7 +169,8 @@ impl Compaction {
         self.is_making = false;
         match outcome {
             SnapshotOutcome::Stored => {
-                (self.making, self.is_due) = (Backoff::default(), true);
+                self.making = Backoff::default();
+                self.is_due = true;
                 if self.renewal == Renewal::Wanted {
                     self.renewal = Renewal::Done(core.store().corruption_episode());
                     core.store().request_scrub();
@@ -208,7 +217,8 @@ impl Compaction {
         failures.fold(self.making.failures, u32::max)
     }
 
-    /// Returns whether this leader is making or sending a snapshot for a live member, without failures.
+    /// Returns whether this leader is making or sending a snapshot for a live member, without
+    /// failures.
     pub(super) fn is_serving_snapshot(
         &self,
         core: &Core<impl LogStore>,
@@ -216,9 +226,10 @@ impl Compaction {
     ) -> bool {
         let first = core.first_index();
         let mut progress = core.raw.raft.prs().iter();
-        progress.any(|(id, follower)| {
+        let is_awaited = progress.any(|(id, follower)| {
             follower.matched + 1 < first && followers.is_recent_active(core, *id)
-        }) && self.snapshot_failures(core, followers) == 0
+        });
+        is_awaited && self.snapshot_failures(core, followers) == 0
     }
 
     fn may_stream_to(&self, core: &Core<impl LogStore>, id: RaftId) -> bool {
@@ -228,15 +239,18 @@ impl Compaction {
 
     /// Outputs the message of a snapshot, if its receiver can use it now.
     pub(super) fn send_snapshot(&mut self, core: &mut Core<impl LogStore>, message: Message) {
-        let (to, metadata) = (message.to, message.get_snapshot().get_metadata());
+        let to = message.to;
+        let metadata = message.get_snapshot().get_metadata();
         if let Some(backoff) = self.streams.get_mut(&to) {
-            backoff.repeat(core.ticks(), core.options.election_ticks);
+            backoff.fail_if_delivered(core.ticks(), core.options.election_ticks);
         }
+
         if self.may_stream_to(core, to) {
             // The receiver ignores a snapshot that is older than its membership.
             if membership::contains(metadata.get_conf_state(), to) {
                 self.sent.insert(to, metadata.index);
-                return core.out.snapshots.push(message);
+                core.out.snapshots.push(message);
+                return;
             }
             self.is_needed = true;
         }
@@ -245,16 +259,19 @@ impl Compaction {
 
     /// Looks for live followers that need a newer snapshot, and forgets failures that have ended.
     pub(super) fn check_snapshots(&mut self, core: &Core<impl LogStore>) {
-        let (first, is_leader) = (core.first_index(), core.is_leader());
+        let first = core.first_index();
+        let is_leader = core.is_leader();
         let progress = core.raw.raft.prs();
+
         for (id, backoff) in &mut self.streams {
             if progress
                 .get(*id)
                 .is_some_and(|follower| follower.next_idx < first)
             {
-                backoff.repeat(core.ticks(), core.options.election_ticks);
+                backoff.fail_if_delivered(core.ticks(), core.options.election_ticks);
             }
         }
+
         let is_waiting = |(id, follower): (&u64, &Progress)| {
             follower.recent_active
                 && follower.next_idx < first
@@ -263,9 +280,11 @@ impl Compaction {
         };
         let is_needed = is_leader && progress.iter().any(is_waiting);
         self.is_needed |= is_needed;
+
         let lags = |follower: &Progress| is_leader && follower.matched + 1 < first;
         self.streams
             .retain(|id, _| progress.get(*id).is_some_and(lags));
+
         let forget_at = self.making.until + FORGET_ELECTIONS * core.election_ticks();
         if !self.is_making && core.ticks() > forget_at {
             self.making.failures = 0;
@@ -278,26 +297,36 @@ impl Compaction {
         if self.is_making {
             return;
         }
+
         if std::mem::take(&mut self.is_due) {
-            let mut stored = core.snapshot_index();
-            let checkpoint = &mut self.checkpoint;
-            checkpoint.needs_snapshot &= stored < checkpoint.index;
-            if !checkpoint.needs_snapshot {
-                stored = stored.max(checkpoint.index);
-            }
-            let to = self.compact_to(core, followers, stored);
-            let to = (to > core.first_index()).then_some(to);
-            core.out.compact = core.out.compact.max(to);
+            self.plan_compaction(core, followers);
         }
-        let is_due =
-            (is_needed || self.checkpoint.needs_snapshot) && self.making.until <= core.ticks();
-        self.is_making = std::mem::take(&mut self.is_requested) || is_due;
+
+        let is_wanted = is_needed || self.checkpoint.needs_snapshot;
+        let is_paused = core.ticks() < self.making.until;
+        let is_requested = std::mem::take(&mut self.is_requested);
+        self.is_making = is_requested || (is_wanted && !is_paused);
         core.out.snapshot_wanted = self.is_making;
     }
 
+    /// Outputs a compaction if the machine's durable state and the followers allow one.
+    fn plan_compaction(&mut self, core: &mut Core<impl LogStore>, followers: &Followers) {
+        let mut stored = core.snapshot_index();
+        let checkpoint = &mut self.checkpoint;
+        checkpoint.needs_snapshot &= stored < checkpoint.index;
+        if !checkpoint.needs_snapshot {
+            stored = stored.max(checkpoint.index);
+        }
+
+        let to = self.compact_to(core, followers, stored);
+        if to > core.first_index() {
+            core.out.compact = core.out.compact.max(Some(to));
+        }
+    }
+
     /// Returns the first index to keep if the machine's state at `stored` is durable. The limit in
-    /// bytes does not hold for the receiver of a snapshot until it has caught up: otherwise it would
-    /// need another snapshot each time.
+    /// bytes does not hold for the receiver of a snapshot until it has caught up: otherwise it
+    /// would need another snapshot each time.
     fn compact_to(
         &mut self,
         core: &Core<impl LogStore>,
@@ -305,9 +334,11 @@ impl Compaction {
         stored: u64,
     ) -> u64 {
         let checkpoint = self.checkpoint;
-        let (mut first_kept, limits) = (checkpoint.first_kept, checkpoint.limits);
+        let mut first_kept = checkpoint.first_kept;
+        let limits = checkpoint.limits;
         let log = &core.raw.raft.raft_log;
-        let (first, last) = (log.first_index(), log.last_index());
+        let first = log.first_index();
+        let last = log.last_index();
         let mut to = (stored + 1).saturating_sub(limits.kept_entries);
 
         // A follower may lead next, and then has to serve the slowest member.
@@ -318,12 +349,14 @@ impl Compaction {
 
         let sent = std::mem::take(&mut self.sent);
         for (&id, follower) in core.raw.raft.prs().iter() {
-            // A stream has its own timeout, and its receiver is silent while it stores the snapshot.
+            // A stream has its own timeout, and its receiver is silent while it stores the
+            // snapshot.
             let is_live =
                 followers.is_recent_active(core, id) || follower.state == ProgressState::Snapshot;
             if !core.is_leader() || id == core.id() || !is_live {
                 continue;
             }
+
             let needs_snapshot = follower.next_idx < first && follower.pending_snapshot == 0;
             let snapshot = if needs_snapshot {
                 self.snapshot_for(core, id, first)
@@ -333,10 +366,13 @@ impl Compaction {
             if needs_snapshot && snapshot.is_none() {
                 continue;
             }
+
             let needed = follower.matched.max(snapshot.unwrap_or(0)) + 1;
             to = to.min(needed);
             let lags = follower.matched.saturating_add(limits.kept_entries) < last;
-            if let Some(index) = snapshot.filter(|_| lags || follower.matched + 1 < first) {
+            if let Some(index) = snapshot
+                && (lags || follower.matched + 1 < first)
+            {
                 // A full follower may never catch up.
                 if !followers.is_disk_full(id) {
                     first_kept = first_kept.min(needed);
@@ -344,6 +380,8 @@ impl Compaction {
                 self.sent.insert(id, index);
             }
         }
+
+        // The limits of the log override the followers, but entries after `stored` always stay.
         to.max(first_kept)
             .max((last + 1).saturating_sub(limits.kept_entries_max))
             .min(stored + 1)

@@ -30,7 +30,8 @@ pub struct Core<S: LogStore> {
 
 impl<S: LogStore> Core<S> {
     pub(super) fn new(
-        (id, incarnation): (RaftId, u64),
+        id: RaftId,
+        incarnation: u64,
         options: PeerOptions,
         store: S,
         applied: u64,
@@ -68,7 +69,10 @@ impl<S: LogStore> Core<S> {
         let raft = &self.raw.raft;
         // A learner never campaigns, so raft would keep a leader that is gone.
         let is_gone = raft.state == StateRole::Follower && raft.pass_election_timeout();
-        Some(raft.leader_id).filter(|id| *id != raft::INVALID_ID && !is_gone)
+        if raft.leader_id == raft::INVALID_ID || is_gone {
+            return None;
+        }
+        Some(raft.leader_id)
     }
 
     /// Returns the term.
@@ -115,6 +119,7 @@ impl<S: LogStore> Core<S> {
         self.raw
             .raft
             .set_randomized_election_timeout(ticks + random);
+
         self.ticks += 1;
     }
 
@@ -124,6 +129,7 @@ impl<S: LogStore> Core<S> {
         command: Vec<u8>,
         mut context: CommandContext,
     ) -> Result<EntryId, RequestError> {
+        // The flag distinguishes an empty command from the empty entry of a new leader.
         context.empty = command.is_empty() && context == CommandContext::default();
         let proposed = self.raw.propose(context.encode_to_vec(), command);
         proposed.map_err(|_| RequestError::Dropped)?;
@@ -131,8 +137,10 @@ impl<S: LogStore> Core<S> {
     }
 
     pub(super) fn last_entry(&self) -> EntryId {
-        let (index, term) = (self.raw.raft.raft_log.last_index(), self.term());
-        EntryId { index, term }
+        EntryId {
+            index: self.raw.raft.raft_log.last_index(),
+            term: self.term(),
+        }
     }
 
     /// Ends the leadership of a node that lost its vote.
@@ -172,6 +180,7 @@ impl<S: LogStore> Core<S> {
         // raft-rs has no zone 0.
         let assigned = nodes.filter_map(|id| Some((id, zone_of(zones, id)?.saturating_add(1))));
         let assigned: Vec<(u64, u64)> = assigned.collect();
+
         raft.clear_commit_group();
         raft.assign_commit_groups(&assigned);
         raft.enable_group_commit(!zones.is_empty());

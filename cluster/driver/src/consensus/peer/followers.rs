@@ -4,8 +4,8 @@
 //!
 //! Invariants:
 //! 1. A report has no effect on a vote or a commit.
-//! 2. A machine is compared with the leader's machine of at least one heartbeat ago, so that a follower that keeps
-//!    up has no lag under any load.
+//! 2. A machine is compared with the leader's machine of at least one heartbeat ago, so that a
+//!    follower that keeps up has no lag under any load.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -84,8 +84,9 @@ impl Followers {
         self.applied_at_heartbeats = [last, applied];
     }
 
-    /// Returns whether a member has responded to this leader within an election timeout. raft-rs's flag does not
-    /// tell: it is false for a moment in every election timeout.
+    /// Returns whether a member has responded to this leader within an election timeout. The flag
+    /// `recent_active` of raft-rs is no substitute: it is false for a moment in every election
+    /// timeout.
     pub(super) fn is_recent_active(&self, core: &Core<impl LogStore>, id: RaftId) -> bool {
         let responded = self
             .followers
@@ -96,10 +97,10 @@ impl Followers {
         id == core.id() || core.ticks() <= last + core.election_ticks()
     }
 
-    /// Returns whether a node may be running. raft-rs's `recent_active` does not tell: it is false for a
-    /// moment in every election timeout.
+    /// Returns whether a node may be running: it has been silent for less than [`SILENT_ELECTIONS`]
+    /// election timeouts.
     pub(super) fn may_be_running(&self, core: &Core<impl LogStore>, id: RaftId) -> bool {
-        // A new leader has heard of few others before.
+        // Silence counts only since this node leads, because a follower hears from few nodes.
         let heard = self.heard.get(&id).copied().unwrap_or(0);
         let silent_since = heard.max(self.followed_at);
         let silent_ticks = SILENT_ELECTIONS * core.election_ticks();
@@ -212,7 +213,7 @@ impl Followers {
         })
     }
 
-    /// Returns whether a follower's machine has a state, and lacks at most so many entries.
+    /// Returns whether a follower's machine has a state, and lacks at most `lag_max` entries.
     pub(super) fn has_applied(&self, id: RaftId, lag_max: u64) -> bool {
         let lag = self.followers.get(&id).and_then(|follower| follower.lag);
         lag.is_some_and(|lag| lag <= lag_max)
@@ -224,28 +225,30 @@ impl Followers {
         core: &Core<impl LogStore>,
         voters: &[RaftId],
     ) -> Option<RaftId> {
+        if !core.is_leader() {
+            return None;
+        }
+
         let voters = voters.iter().copied();
-        let live = voters
-            .filter(|id| core.is_leader() && *id != core.id() && self.is_recent_active(core, *id));
+        let live = voters.filter(|id| *id != core.id() && self.is_recent_active(core, *id));
         live.min_by_key(|id| {
             let follower = self.followers.get(id).copied().unwrap_or_default();
             let is_late =
                 core.ticks() > follower.responded_at + 2 * core.options.heartbeat_ticks as u64;
-            let matched = core
-                .raw
-                .raft
-                .prs()
-                .get(*id)
-                .map(|progress| progress.matched.min(core.commit()));
+            let progress = core.raw.raft.prs().get(*id);
+            let matched = progress.map(|progress| progress.matched.min(core.commit()));
+
+            // A recent response counts most, then the lag of the machine, then the length of the
+            // log.
             let delay = (is_late, follower.lag.unwrap_or(u64::MAX), Reverse(matched));
             (delay, tie_breaker(core, *id, follower.host_leaders), *id)
         })
     }
 }
 
-/// Ranks equal successors, the lowest first. All leaders of this host may choose at once and by the same reports,
-/// so the random part grows with their number. Chance alone would leave three quarters of the leaders on one of
-/// three hosts during a rolling restart.
+/// Ranks equal successors, the lowest first. All leaders of this host may choose at once and by the
+/// same reports, so the random part grows with their number. Chance alone would leave three
+/// quarters of the leaders on one of three hosts during a rolling restart.
 fn tie_breaker(core: &Core<impl LogStore>, id: RaftId, host_leaders: u64) -> (u64, u64) {
     // Without the fork, similar seeds would have related numbers.
     let mut rng =

@@ -60,9 +60,10 @@ impl Members {
         self.conf_state.get_voters() == [id] && outgoing.iter().all(|voter| *voter == id)
     }
 
-    /// Proposes a change on the leader. An empty one leaves a joint configuration. With `seen`, the members
-    /// must still have these roles. A change of the voters needs their answers to the
-    /// [roll call](Followers::begin_roll_call) with this number; without one, only this node counts as live.
+    /// Proposes a change on the leader. An empty one leaves a joint configuration. With `seen`, the
+    /// members must still have these roles. A change of the voters needs their answers to the [roll
+    /// call](Followers::begin_roll_call) with this number; without one, only this node counts as
+    /// live.
     pub(crate) fn propose_change(
         &self,
         core: &mut Core<impl LogStore>,
@@ -79,7 +80,9 @@ impl Members {
                 changes.push(MemberChange::Remove(node.id));
             }
         }
-        let ((change, nodes), may_move) = (encode_changes(changes), seen.is_some());
+        let (change, nodes) = encode_changes(changes);
+        let may_move = seen.is_some();
+
         if !core.raw.raft.apply_to_current_term() {
             // A new leader may not have applied an earlier change yet.
             return Err(RequestError::Dropped);
@@ -88,15 +91,18 @@ impl Members {
             return Err(MembershipError::ConfigurationChanged.into());
         }
         self.membership.check(&change, &nodes)?;
+
         // raft-rs would silently replace the change by an empty entry.
         let is_joint = !self.conf_state.get_voters_outgoing().is_empty();
         let leaves_joint = change.get_changes().is_empty();
         if core.raw.raft.has_pending_conf() || is_joint != leaves_joint {
             return Err(RequestError::ChangeInProgress);
         }
+
         self.membership.check_addresses(&change, &nodes)?;
         self.check_live_majority(core, followers, &change, roll_call)?;
         self.check_promoted_learners(core, followers, &change)?;
+
         let merged = |node| self.merged(&change, node, may_move);
         let nodes = nodes.into_iter().map(merged).collect();
         let context = ChangeContext { nodes, level: 0 }.encode_to_vec();
@@ -105,8 +111,8 @@ impl Members {
         Ok(core.last_entry())
     }
 
-    /// Refuses a change after which the live voters could commit nothing, not even its reversal. Only a proposal is
-    /// checked: all nodes must apply a committed change alike.
+    /// Refuses a change after which the live voters could commit nothing, not even its reversal.
+    /// Only a proposal is checked: all nodes must apply a committed change alike.
     fn check_live_majority(
         &self,
         core: &Core<impl LogStore>,
@@ -124,13 +130,16 @@ impl Members {
                 }
             };
         }
+
         let is_live =
             |id: &RaftId| followers.has_answered(core, *id, roll_call.unwrap_or(u64::MAX));
         let (live, silent): (Vec<_>, Vec<_>) = voters.iter().copied().partition(is_live);
+
         let zones = &core.options.commit_zones;
         let all_zones: BTreeSet<_> = voters.iter().map(|id| zone_of(zones, *id)).collect();
         let live_zones: BTreeSet<_> = live.iter().filter_map(|id| zone_of(zones, *id)).collect();
         let spans_zones = zones.is_empty() || live_zones.len() >= all_zones.len().min(2);
+
         // raft-rs itself refuses the removal of all voters.
         if voters == before || silent.is_empty() || (live.len() > silent.len() && spans_zones) {
             return Ok(());
@@ -139,7 +148,8 @@ impl Members {
         Err(MembershipError::NoLiveMajority { silent })
     }
 
-    /// Refuses the promotion of a learner whose log lags, because commits might have to wait for it.
+    /// Refuses the promotion of a learner whose log lags, because commits might have to wait for
+    /// it.
     fn check_promoted_learners(
         &self,
         core: &Core<impl LogStore>,
@@ -155,21 +165,27 @@ impl Members {
         Ok(())
     }
 
-    /// Returns the description to store for a node. The caller's one of a member may be outdated,
-    /// so a change alters either the role or the addresses, and never causes a later promotion.
+    /// Returns the description to store for a node. The caller may have an outdated description of
+    /// a member, so a change alters either the role or the address, and never causes a later
+    /// promotion.
     fn merged(&self, change: &ConfChangeV2, node: NodeInfo, may_move: bool) -> NodeInfo {
         let Some(mut known) = self.membership.node(node.id).cloned() else {
             return node;
         };
+
         let is_learner = self.conf_state.get_learners().contains(&node.id.0);
         let as_learner = membership::changes(change, node.id, ConfChangeType::AddLearnerNode);
-        if may_move && is_learner == as_learner {
-            (known.address, known.context) = (node.address, node.context);
+        let keeps_role = is_learner == as_learner;
+        if may_move && keeps_role {
+            known.address = node.address;
+            known.context = node.context;
         }
         known.promote &= is_learner && node.promote;
         known
     }
 
+    /// Applies a committed change to raft-rs and to the membership. A leader that loses its vote
+    /// steps down.
     pub(super) fn apply_change(
         &mut self,
         core: &mut Core<impl LogStore>,
@@ -196,8 +212,8 @@ impl Members {
     /// member. Other nodes stay as they are.
     ///
     /// # Errors
-    /// [`MembershipError::StoreMismatch`]: the member is running.
-    /// [`MembershipError::RetiredId`], [`MembershipError::UnknownNode`]: it is none.
+    /// - [`MembershipError::StoreMismatch`]: the member may be running.
+    /// - [`MembershipError::RetiredId`], [`MembershipError::UnknownNode`]: there is no such member.
     pub(crate) fn replacement(
         &self,
         core: &Core<impl LogStore>,
@@ -207,6 +223,7 @@ impl Members {
         let Some(lost) = node.replaces else {
             return Ok(node);
         };
+
         let membership = &self.membership;
         // The node may not know that it was replaced before, and has lost that store too.
         let is_lost = |member: &&NodeInfo| {
@@ -214,14 +231,15 @@ impl Members {
             member.id == lost || (has_number && member.replaces >= Some(lost))
         };
         let Some(member) = membership.nodes.iter().rev().find(is_lost) else {
-            return Err(match membership.is_retired(lost) {
-                true => MembershipError::RetiredId(lost),
-                false => MembershipError::UnknownNode(lost),
-            });
+            if membership.is_retired(lost) {
+                return Err(MembershipError::RetiredId(lost));
+            }
+            return Err(MembershipError::UnknownNode(lost));
         };
         if followers.may_be_running(core, member.id.0) {
             return Err(MembershipError::StoreMismatch(member.id));
         }
+
         node.id = membership.next_id_of(member.id);
         node.replaces = Some(member.id);
         node.promote = member.promote || !self.conf_state.get_learners().contains(&member.id.0);
@@ -241,7 +259,7 @@ impl Members {
     /// Puts a level in force that all members support.
     pub(crate) fn raise_level(&self, core: &mut Core<impl LogStore>, level: u32) {
         if level > self.membership.level && self.can_change(core) {
-            // It changes nothing in the configuration.
+            // The promotion of the leader has no effect, and only carries the level.
             let (change, nodes) = encode_changes(vec![MemberChange::Promote(NodeId(core.id()))]);
             let context = ChangeContext { nodes, level }.encode_to_vec();
             // A dropped proposal is repeated.
@@ -257,37 +275,15 @@ impl Members {
         }
     }
 
-    /// Promotes a learner whose log and machine have caught up, and removes the members that it replaces.
+    /// Promotes a learner whose log and machine have caught up, and removes the members that it
+    /// replaces.
     pub(super) fn promote_learner(&self, core: &mut Core<impl LogStore>, followers: &Followers) {
         if !self.can_change(core) {
             return;
         }
-        let raft = &core.raw.raft;
-        let last = raft.raft_log.last_index();
-        let lag_max = core.options.promote_lag_max;
-        let has_caught_up = |id| {
-            let progress = raft.prs().get(id);
-            // A learner with all entries stays in the probing state until the next one.
-            progress.is_some_and(|progress| {
-                let is_replicating = progress.state == ProgressState::Replicate;
-                let lag_max = if is_replicating { lag_max } else { 0 };
-                progress.recent_active && progress.matched + lag_max >= last
-            })
-        };
-        let changes = self.membership.nodes.iter().find_map(|node| {
-            let is_learner = self.conf_state.get_learners().contains(&node.id.0);
-            let promoted = (node.promote && is_learner).then_some(MemberChange::Promote(node.id));
-            let replaced = self.membership.replaced_by(node);
-            // A member that is running was not lost.
-            let is_due = (promoted.is_some() || !replaced.is_empty())
-                && has_caught_up(node.id.0)
-                && followers.has_applied(node.id.0, lag_max)
-                && !replaced
-                    .iter()
-                    .any(|id| followers.may_be_running(core, id.0));
-            let removed = replaced.into_iter().map(MemberChange::Remove);
-            is_due.then(|| promoted.into_iter().chain(removed).collect())
-        });
+
+        let mut nodes = self.membership.nodes.iter();
+        let changes = nodes.find_map(|node| self.due_changes(core, followers, node));
         if let Some(changes) = changes {
             let (change, _) = encode_changes(changes);
             let context = ChangeContext::default().encode_to_vec();
@@ -295,4 +291,44 @@ impl Members {
             let _ = propose_change(&mut core.raw, context, change);
         }
     }
+
+    /// Returns the promotion of a node and the removal of the members that it replaces, if any of
+    /// these is due.
+    fn due_changes(
+        &self,
+        core: &Core<impl LogStore>,
+        followers: &Followers,
+        node: &NodeInfo,
+    ) -> Option<Vec<MemberChange>> {
+        let id = node.id.0;
+        let replaced = self.membership.replaced_by(node);
+        let mut changes = Vec::new();
+        if node.promote && self.conf_state.get_learners().contains(&id) {
+            changes.push(MemberChange::Promote(node.id));
+        }
+        changes.extend(replaced.iter().copied().map(MemberChange::Remove));
+
+        // A member that is running was not lost.
+        let may_be_running = |member: &NodeId| followers.may_be_running(core, member.0);
+        let is_due = !changes.is_empty()
+            && has_log_caught_up(core, id)
+            && followers.has_applied(id, core.options.promote_lag_max)
+            && !replaced.iter().any(may_be_running);
+        is_due.then_some(changes)
+    }
+}
+
+/// Returns whether a node is active, and its log is close enough for an automatic promotion.
+fn has_log_caught_up(core: &Core<impl LogStore>, id: RaftId) -> bool {
+    let raft = &core.raw.raft;
+    let Some(progress) = raft.prs().get(id) else {
+        return false;
+    };
+
+    // A learner with all entries stays in the probing state until the next one.
+    let lag_max = match progress.state {
+        ProgressState::Replicate => core.options.promote_lag_max,
+        ProgressState::Probe | ProgressState::Snapshot => 0,
+    };
+    progress.recent_active && progress.matched + lag_max >= raft.raft_log.last_index()
 }

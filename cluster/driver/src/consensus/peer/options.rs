@@ -21,16 +21,17 @@ pub struct PeerOptions {
     /// MiB. Maximum: 4 MiB.
     pub message_bytes_max: u64,
     /// The maximum number of unacknowledged append messages per follower. For a lagging follower
-    /// the leader reads this many messages at once, and handles nothing else meanwhile. Default:
-    /// 32.
+    /// the leader reads this many messages at once, and handles nothing else meanwhile.
+    /// Default: 32.
     pub inflight_max: usize,
     /// The maximum total size of uncommitted proposals. The leader refuses further ones. Default:
     /// 64 MiB.
     pub uncommitted_bytes_max: u64,
-    /// Bytes of committed entries that raft reads at once, for instance after a restart. Default: 4 MiB.
+    /// Bytes of committed entries that raft reads at once, for instance after a restart. Default: 4
+    /// MiB.
     pub committed_bytes_max: u64,
-    /// The preference for this node as the leader, for instance in the main data centre. Default:
-    /// 0.
+    /// The preference for this node as the leader, for instance in the main data centre.
+    /// Default: 0.
     ///
     /// A leader hands over to a voter with a higher priority once that voter has kept up for five
     /// election timeouts. Elections and requested transfers ignore priorities, so such a handover
@@ -62,8 +63,8 @@ pub struct PeerOptions {
     /// The number of entries by which a learner's log and state machine may lag when the leader
     /// promotes it. Default: 100.
     pub promote_lag_max: u64,
-    /// Committed entries that a leader may apply before they are on its own disk. A slow disk then does not
-    /// delay the responses, as long as a majority of the others is fast. Default: 0.
+    /// Committed entries that a leader may apply before they are on its own disk. A slow disk then
+    /// does not delay the responses, as long as a majority of the others is fast. Default: 0.
     #[cfg(feature = "unreleased-raft")]
     pub apply_unpersisted_max: u64,
 }
@@ -95,6 +96,7 @@ impl PeerOptions {
         // A follower's first tick may come directly after its promise.
         let promised_ticks = u32::try_from(self.election_ticks.saturating_sub(1));
         let promised = tick.saturating_mul(promised_ticks.unwrap_or(u32::MAX));
+
         let broken = if !(1..self.election_ticks).contains(&self.heartbeat_ticks) {
             (
                 "peer.heartbeat_ticks",
@@ -130,7 +132,7 @@ impl PeerOptions {
             max_inflight_msgs: self.inflight_max,
             max_uncommitted_size: self.uncommitted_bytes_max,
             max_committed_size_per_ready: self.committed_bytes_max,
-            // The next entries carry it, or `Replication::share_commit` does.
+            // The next entries carry the commit, or `Replication::share_commit` sends it.
             skip_bcast_commit: true,
             pre_vote: true,
             check_quorum: true,

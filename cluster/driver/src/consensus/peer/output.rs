@@ -11,8 +11,9 @@ use crate::model::{Membership, MembershipError, NodeId};
 /// Called when a Ready is durable or has failed, on the thread that syncs the log store.
 pub(crate) type OnDurable = Box<dyn FnOnce(raft_rocks::Result<()>) + Send>;
 
-/// Returns the callback for the Ready with this number. That has to send the messages, which acknowledge
-/// the entries, and to cause a call of [`Peer::on_persisted`](super::Peer::on_persisted).
+/// Returns the callback for the Ready with this number. The callback has to send the messages,
+/// which acknowledge the entries, and to cause a call of
+/// [`Peer::on_persisted`](super::Peer::on_persisted).
 pub(crate) type Acknowledge<'a> = &'a dyn Fn(u64, Vec<Message>) -> OnDurable;
 
 /// How recent the state of a read must be.
@@ -37,7 +38,7 @@ pub type ChangeResult = Result<(ConfState, Membership), MembershipError>;
 /// Committed entries for the state machine. They stay in the log until the applier reads them.
 #[derive(Clone, Debug, Default)]
 pub struct Committed {
-    /// Their indexes.
+    /// The indexes of the entries.
     pub indexes: Range<u64>,
     /// The results of the configuration changes among them, by index.
     pub changes: BTreeMap<u64, ChangeResult>,
@@ -54,7 +55,7 @@ impl Committed {
 /// The end of an attempt to make a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SnapshotOutcome {
-    /// The store has it, or a newer one.
+    /// The store has the snapshot, or a newer one.
     Stored,
     /// The machine's state has no index in the log now.
     Skipped,
@@ -73,7 +74,7 @@ pub(crate) struct Output {
     pub restore: bool,
     /// Entries to apply, in order.
     pub committed: Vec<Committed>,
-    /// Their bytes, which raft has read to find the configuration changes.
+    /// The size of the committed entries, which raft-rs has read to find the configuration changes.
     pub committed_bytes: usize,
     /// Rounds of reads that a quorum has confirmed, with the index that the machine must reach.
     pub confirmed: Vec<(u64, u64)>,
@@ -91,9 +92,9 @@ pub(crate) struct Output {
 pub struct RaftStatus {
     /// The node's id.
     pub id: NodeId,
-    /// Its role.
+    /// The node's role.
     pub role: StateRole,
-    /// Its term.
+    /// The node's current term.
     pub term: u64,
     /// The leader, if it is known.
     pub leader: Option<NodeId>,
@@ -118,8 +119,9 @@ pub struct RaftStatus {
     pub reads: usize,
     /// Ticks for which the oldest write that is not durable has been waiting.
     pub stalled_ticks: u64,
-    /// Whether this node's disk has been too full for commands for two election timeouts, although the
-    /// node has compacted its log. It still votes, and the state ends as soon as there is space.
+    /// Whether this node's disk has been too full for commands for two election timeouts, although
+    /// the node has compacted its log. It still votes, and the state ends as soon as there is
+    /// space.
     pub storage_full: bool,
     /// Whether this node leads and has a membership change in progress. The change either waits for
     /// responses of the voters, or may be in the log without being applied.
@@ -140,9 +142,9 @@ pub struct RaftStatus {
 pub struct PeerProgress {
     /// The node's id.
     pub id: NodeId,
-    /// The highest index that is durable there.
+    /// The highest index that is durable on the node.
     pub matched: u64,
-    /// Whether it has responded within an election timeout.
+    /// Whether the node has responded within an election timeout.
     pub recent_active: bool,
     /// The index of the snapshot that it is receiving, or 0.
     pub pending_snapshot: u64,

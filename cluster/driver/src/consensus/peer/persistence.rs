@@ -58,8 +58,8 @@ impl Persistence {
         }
     }
 
-    /// Adds a Ready with the messages that wait for it. Without `is_written`, they wait only for the
-    /// earlier Readies.
+    /// Adds a Ready with the messages that wait for it. If the Ready needed no write, they wait
+    /// only for the earlier Readies.
     pub(super) fn push(
         &mut self,
         core: &Core<impl LogStore>,
@@ -72,11 +72,12 @@ impl Persistence {
         } else if let Some(waiting) = self.unpersisted.back_mut().filter(|last| last.is_durable) {
             // Behind a slow disk a queue of heartbeat responses would grow without bound.
             waiting.number = ready.number();
-            messages
-                .into_iter()
-                .for_each(|message| waiting.add(message));
+            for message in messages {
+                waiting.add(message);
+            }
             return;
         }
+
         self.unpersisted.push_back(Unpersisted {
             number: ready.number(),
             messages,
@@ -142,7 +143,7 @@ impl Persistence {
     pub(crate) fn stalled_ticks(&self, core: &Core<impl LogStore>) -> u64 {
         let waited = |ready: &Unpersisted| core.ticks() - ready.tick;
         let oldest = self.unpersisted.iter().find(|ready| !ready.is_durable);
-        // It began during a tick.
+        // The write began between two ticks, so its first tick was not a whole one.
         oldest.map_or(0, waited).saturating_sub(1)
     }
 

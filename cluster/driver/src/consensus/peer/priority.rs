@@ -1,4 +1,5 @@
-//! The handover of leadership to nodes with a higher priority, and away from corrupt or full stores.
+//! The handover of leadership to nodes with a higher priority, and away from corrupt or full
+//! stores.
 //!
 //! In raft-rs 0.7.0 a voter refuses candidates with a lower priority than its own (`Raft::step`),
 //! also in a transfer. So raft-rs gets no priorities; followers report them in heartbeat responses.
@@ -23,7 +24,9 @@ use super::followers::Followers;
 use super::members::Members;
 use crate::model::{LogStore, RaftId};
 
+/// Election timeouts for which a preferred voter must keep up before the first handover.
 const HEALTHY_ELECTIONS: u64 = 5;
+/// The number of times that failed handovers double this time.
 const DOUBLINGS_MAX: u32 = 6;
 
 /// The state of this node at the end of a round.
@@ -34,6 +37,25 @@ pub(super) struct Condition {
     /// Whether its disk hangs, or did so recently.
     pub has_stalled: bool,
     pub is_serving_snapshot: bool,
+}
+
+impl Condition {
+    /// Returns whether any healthy voter would be a better leader than this node.
+    fn is_unfit(self) -> bool {
+        self.is_corrupt || self.is_disk_full
+    }
+
+    /// Returns whether this node leads, and has no work that a handover must wait for.
+    fn allows_handover(self, core: &Core<impl LogStore>, members: &Members) -> bool {
+        if !self.is_unfit() {
+            return members.can_change(core) && !self.is_serving_snapshot;
+        }
+
+        // If a snapshot has filled the disk, the next leader would fill its own with another one.
+        let awaits_snapshot = self.is_serving_snapshot && !self.is_corrupt;
+        // A pending change of the members is ignored: it may need data that this node cannot send.
+        core.is_leader() && core.raw.raft.lead_transferee.is_none() && !awaits_snapshot
+    }
 }
 
 /// The observations of a node, in rounds of one election timeout.
@@ -47,6 +69,7 @@ pub(super) struct Priorities {
     reported: BTreeMap<RaftId, i64>,
     /// The rounds for which each of the preferred followers has been healthy.
     healthy_rounds: BTreeMap<RaftId, u64>,
+    /// The attempts to hand over since the last handover that lasted.
     attempts: u32,
     /// The target of the last attempt, and the rounds for which it has led since.
     target: Option<RaftId>,
@@ -54,7 +77,7 @@ pub(super) struct Priorities {
 }
 
 impl Priorities {
-    /// Removes the priority from a received message.
+    /// Records the priority in a heartbeat response, and clears it in every received message.
     pub(super) fn receive(&mut self, message: &mut Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeatResponse {
             self.reported.insert(message.from, message.priority);
@@ -62,7 +85,8 @@ impl Priorities {
         message.priority = 0;
     }
 
-    /// Adds a priority to a message of a node whose own one is `priority`.
+    /// Puts this node's `priority` into a heartbeat response, or the lowest one if the node is not
+    /// healthy.
     pub(super) fn send(&self, message: &mut Message, priority: i64) {
         message.priority = match message.get_msg_type() {
             MessageType::MsgHeartbeatResponse if self.is_healthy => priority,
@@ -79,39 +103,37 @@ impl Priorities {
         members: &Members,
         condition: Condition,
     ) -> Option<RaftId> {
-        let is_unfit = condition.is_corrupt || condition.is_disk_full;
-        let (own, elections) = if is_unfit {
+        let is_unfit = condition.is_unfit();
+        let (own_priority, elections) = if is_unfit {
             (i64::MIN, 1)
         } else {
             (core.options.priority, HEALTHY_ELECTIONS)
         };
-        let (commit, leader) = (core.commit(), core.leader());
-        let id = core.id();
-        let can_change = if is_unfit {
-            // A change of the members may wait for data that this node cannot send.
-            core.is_leader() && core.raw.raft.lead_transferee.is_none()
-// If a snapshot has filled the disk, the next leader would fill its own with another one.
-&& (condition.is_corrupt || !condition.is_serving_snapshot)
-        } else {
-            members.can_change(core) && !condition.is_serving_snapshot
-        };
-        let earlier_commit = std::mem::replace(&mut self.commit, commit);
+
+        // Judge this node, and its last handover.
+        let leader = core.leader();
+        let earlier_commit = std::mem::replace(&mut self.commit, core.commit());
         self.is_healthy = core.applied >= earlier_commit && !condition.has_stalled && !is_unfit;
-        self.led_rounds += u64::from(leader.is_some() && leader == self.target);
+        if leader.is_some() && leader == self.target {
+            self.led_rounds += 1;
+        }
         if self.led_rounds >= HEALTHY_ELECTIONS {
             self.attempts = 0;
         }
 
+        // Find the voters with a higher priority that have kept up in this round.
         let outgoing = members.conf_state().get_voters_outgoing();
         let mut preferred = std::mem::take(&mut self.reported);
         preferred.retain(|id, priority| {
             let progress = core.raw.raft.prs().get(*id);
-            *priority > own
+            *priority > own_priority
                 && !followers.is_disk_full(*id)
                 && (members.conf_state().get_voters().contains(id)
                     || (is_unfit && outgoing.contains(id)))
                 && progress.is_some_and(|progress| progress.matched >= earlier_commit)
         });
+
+        // Keep those that have done so for enough rounds in a row.
         self.healthy_rounds
             .retain(|id, _| preferred.contains_key(id));
         let needed = elections << self.attempts.min(DOUBLINGS_MAX);
@@ -120,11 +142,20 @@ impl Priorities {
             *rounds += 1;
             *rounds >= needed
         });
-        let best = preferred.into_iter().max_by_key(|(_, priority)| *priority);
-        let (to, _) = best.filter(|_| can_change)?;
+
+        if !condition.allows_handover(core, members) {
+            return None;
+        }
+        let (to, _) = preferred
+            .into_iter()
+            .max_by_key(|(_, priority)| *priority)?;
+
         self.healthy_rounds.clear();
         self.attempts = self.attempts.saturating_add(1);
-        (self.target, self.led_rounds) = (Some(to), 0);
+        self.target = Some(to);
+        self.led_rounds = 0;
+
+        let id = core.id();
         if condition.is_disk_full {
             log::warn!("node {id} hands over to node {to}, because its disk is full");
         } else if condition.is_corrupt {

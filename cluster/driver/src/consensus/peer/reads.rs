@@ -16,14 +16,16 @@ use raft_rocks::internal::tag_read_request;
 use super::core::Core;
 use crate::model::LogStore;
 
-/// The questions to the quorum that confirm the same reads.
+/// The `ReadIndex` requests that confirm the same reads: the first one, and its repetitions.
 #[derive(Debug)]
 struct Round {
-    /// The number of the first question. A repeated one gets a new number: raft-rs takes the answer to
-    /// an earlier question with the same context for the answer to a later one, and for all before it.
+    /// The number of the first request. A repetition gets a new number. With the same context,
+    /// raft-rs would let a response to the earlier request confirm the later one, and all requests
+    /// between them.
     first: u64,
     begun: Duration,
     term: u64,
+    /// The tick of the last request.
     asked_tick: u64,
 }
 
@@ -37,8 +39,9 @@ pub struct Reads {
     open: Option<Round>,
     /// Whether a read waits for the next round.
     is_wanted: bool,
-    questions: u64,
-    /// The number of questions that followers have sent to this node.
+    /// The number of `ReadIndex` requests that this node has made.
+    sent: u64,
+    /// The number of `ReadIndex` requests that followers have sent to this node.
     received: u64,
     /// The term of the lease, and its end.
     lease: Option<(u64, Duration)>,
@@ -46,8 +49,9 @@ pub struct Reads {
     transfer_term: u64,
 }
 
-fn question_context(core: &Core<impl LogStore>, question: u64) -> Vec<u8> {
-    let parts = [core.id(), core.incarnation(), question];
+/// Returns the context of a `ReadIndex` request, which is unique among all nodes and starts.
+fn request_context(core: &Core<impl LogStore>, number: u64) -> Vec<u8> {
+    let parts = [core.id(), core.incarnation(), number];
     parts.iter().flat_map(|part| part.to_be_bytes()).collect()
 }
 
@@ -56,8 +60,8 @@ impl Reads {
         self.now = now;
     }
 
-    /// Asks the quorum to confirm a read that arrives at `now`. Returns its round, which a later output
-    /// confirms.
+    /// Asks the quorum to confirm a read that arrives at `now`. Returns its round, which a later
+    /// output confirms.
     pub(crate) fn request(&mut self, core: &mut Core<impl LogStore>, now: Duration) -> u64 {
         self.now = self.now.max(now);
         let round = self.next_round();
@@ -65,55 +69,66 @@ impl Reads {
         round
     }
 
-    /// Returns whether this leader may serve a read at `now` alone: until its lease ends no other node is
-    /// elected.
+    /// Returns whether this leader may serve a read at `now` alone: until its lease ends no other
+    /// node is elected.
     pub fn has_lease(&self, core: &Core<impl LogStore>, now: Duration) -> bool {
         core.is_leader()
             && core.raw.raft.commit_to_current_term()
             && self.is_leased(self.now.max(now), core.term())
     }
 
-    /// Asks the question that is due. raft drops it without a leader that has committed in its term.
+    /// Makes a `ReadIndex` request if one is due. raft-rs drops it unless the leader has committed
+    /// an entry of its term.
     pub(super) fn ask_quorum(&mut self, core: &mut Core<impl LogStore>) {
-        let every = core.options.heartbeat_ticks as u64;
-        if let Some(question) = self.ask(self.now, core.term(), core.ticks(), every) {
-            core.raw.read_index(question_context(core, question));
+        let retry_ticks = core.options.heartbeat_ticks as u64;
+        if let Some(number) = self.ask(self.now, core.term(), core.ticks(), retry_ticks) {
+            core.raw.read_index(request_context(core, number));
         }
     }
 
+    /// Outputs the open round as confirmed at `index`, if `context` belongs to one of its requests.
     pub(super) fn on_read_state(
         &mut self,
         core: &mut Core<impl LogStore>,
         index: u64,
         context: &[u8],
     ) {
-        // The leader has appended a tag to the three numbers of a follower's question.
+        // The leader has appended a tag to the three numbers of a follower's request.
         let context = context.get(..3 * size_of::<u64>()).unwrap_or_default();
-        let number = context.last_chunk().map(|bytes| u64::from_be_bytes(*bytes));
-        let lease = core.options.lease.filter(|_| core.is_leader());
-        if let Some(number) = number.filter(|number| question_context(core, *number) == context)
-            && let Some(round) = self.confirm(number, core.term(), lease)
-        {
+        let Some(number) = context.last_chunk().copied().map(u64::from_be_bytes) else {
+            return;
+        };
+        if request_context(core, number) != context {
+            return;
+        }
+
+        let lease = if core.is_leader() {
+            core.options.lease
+        } else {
+            None
+        };
+        if let Some(round) = self.confirm(number, core.term(), lease) {
             core.out.confirmed.push((round, index));
             self.ask_quorum(core);
         }
     }
 
-    /// Returns the round that will confirm a read that arrives now.
+    /// Asks for another round, which will confirm a read that arrives now, and returns its number.
     fn next_round(&mut self) -> u64 {
         self.is_wanted = true;
         self.rounds + 1
     }
 
-    /// Returns the number of a question to ask now: for a new round, or again after `every` ticks,
-    /// because it may be lost.
-    fn ask(&mut self, now: Duration, term: u64, tick: u64, every: u64) -> Option<u64> {
+    /// Returns the number of the request to make now, if any. It begins a new round, or repeats a
+    /// request that has had no response for `retry_ticks`.
+    fn ask(&mut self, now: Duration, term: u64, tick: u64, retry_ticks: u64) -> Option<u64> {
         match &mut self.open {
-            Some(round) if tick >= round.asked_tick + every => round.asked_tick = tick,
+            Some(round) if tick >= round.asked_tick + retry_ticks => round.asked_tick = tick,
             None if self.is_wanted => {
-                (self.rounds, self.is_wanted) = (self.rounds + 1, false);
+                self.rounds += 1;
+                self.is_wanted = false;
                 self.open = Some(Round {
-                    first: self.questions + 1,
+                    first: self.sent + 1,
                     begun: now,
                     term,
                     asked_tick: tick,
@@ -121,18 +136,19 @@ impl Reads {
             }
             _ => return None,
         }
-        self.questions += 1;
-        Some(self.questions)
+
+        self.sent += 1;
+        Some(self.sent)
     }
 
-    /// Appends a number to a follower's question, so that it differs from other copies of the packet, for
-    /// the reason at [`Round::first`]. The answer includes this number.
-    pub(super) fn tag_question(&mut self, message: &mut Message) {
+    /// Appends a number to a follower's request, so that it differs from other copies of the
+    /// packet, for the reason at [`Round::first`]. The response includes this number.
+    pub(super) fn tag_request(&mut self, message: &mut Message) {
         self.received += 1;
         tag_read_request(message, self.received);
     }
 
-    /// Returns the round that ends because a quorum has confirmed a question. On a leader in `term`,
+    /// Returns the round that ends because a quorum has confirmed a request. On a leader in `term`,
     /// `lease` is how long the confirmation keeps other leaders away.
     fn confirm(&mut self, number: u64, term: u64, lease: Option<Duration>) -> Option<u64> {
         let round = self.open.take_if(|round| number >= round.first)?;
@@ -162,25 +178,32 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
+    const TERM: u64 = 1;
+    const RETRY_TICKS: u64 = 2;
 
-    /// Returns reads with an open round, and the number of its question.
+    /// Returns reads whose open round began at one second, and the number of its request.
     fn begun(term: u64, tick: u64) -> (Reads, u64) {
         let mut reads = Reads::default();
         assert_eq!(reads.next_round(), 1);
-        let question = reads.ask(SECOND, term, tick, 2).unwrap();
-        (reads, question)
+        let request = reads.ask(SECOND, term, tick, RETRY_TICKS).unwrap();
+        (reads, request)
+    }
+
+    fn ask_at_tick(reads: &mut Reads, tick: u64) -> Option<u64> {
+        reads.ask(SECOND, TERM, tick, RETRY_TICKS)
     }
 
     #[test]
     fn read_during_a_round_waits_for_the_next() {
-        let (mut reads, first) = begun(1, 0);
+        let (mut reads, first) = begun(TERM, 0);
         assert_eq!(reads.next_round(), 2);
-        assert_eq!(reads.ask(SECOND, 1, 0, 2), None);
-        assert_eq!(reads.confirm(first, 1, None), Some(1));
-        let second = reads.ask(SECOND, 1, 0, 2).unwrap();
-        assert_eq!(reads.confirm(first, 1, None), None);
-        assert_eq!(reads.confirm(second, 1, None), Some(2));
-        assert_eq!(reads.ask(SECOND, 1, 9, 2), None);
+        assert_eq!(ask_at_tick(&mut reads, 0), None);
+        assert_eq!(reads.confirm(first, TERM, None), Some(1));
+
+        let second = ask_at_tick(&mut reads, 0).unwrap();
+        assert_eq!(reads.confirm(first, TERM, None), None);
+        assert_eq!(reads.confirm(second, TERM, None), Some(2));
+        assert_eq!(ask_at_tick(&mut reads, 9), None);
     }
 
     #[test]
@@ -209,10 +232,10 @@ mod tests {
 
     #[test]
     fn unanswered_round_is_repeated() {
-        let (mut reads, first) = begun(1, 5);
-        assert_eq!(reads.ask(SECOND, 1, 6, 2), None);
-        assert_ne!(reads.ask(SECOND, 1, 7, 2).unwrap(), first);
-        assert_eq!(reads.ask(SECOND, 1, 8, 2), None);
-        assert_eq!(reads.confirm(first, 1, None), Some(1));
+        let (mut reads, first) = begun(TERM, 5);
+        assert_eq!(ask_at_tick(&mut reads, 6), None);
+        assert_ne!(ask_at_tick(&mut reads, 7).unwrap(), first);
+        assert_eq!(ask_at_tick(&mut reads, 8), None);
+        assert_eq!(reads.confirm(first, TERM, None), Some(1));
     }
 }

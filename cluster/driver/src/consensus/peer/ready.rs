@@ -1,12 +1,14 @@
 //! The order of a Ready, from top to bottom:
 //!
-//! 1. [`handle_ready`](Peer::handle_ready) takes it, and holds back the messages that promise durability.
-//! 2. [`submit`](Peer::submit) passes its snapshot, entries and hard state to the store as one write.
+//! 1. [`handle_ready`](Peer::handle_ready) takes it, and holds back the messages that promise
+//!    durability.
+//! 2. [`submit`](Peer::submit) passes its snapshot, entries and hard state to the store as one
+//!    write.
 //! 3. raft continues. The other messages, confirmed reads and committed entries are output.
-//! 4. The store syncs. Acknowledgements leave from its thread, and [`on_persisted`](Peer::on_persisted)
-//!    follows.
-//! 5. [`release_persisted`](Peer::release_persisted) notifies raft, and outputs the held messages and the
-//!    snapshot.
+//! 4. The store syncs. Acknowledgements leave from its thread, and
+//!    [`on_persisted`](Peer::on_persisted) follows.
+//! 5. [`release_persisted`](Peer::release_persisted) notifies raft, and outputs the held messages
+//!    and the snapshot.
 //!
 //! Invariants:
 //! 1. A message that promises durability leaves only when its Ready and all earlier ones are
@@ -19,10 +21,11 @@
 //!    and membership are output with the entries, so that the applier records those of its index.
 //! 4. After a failed write no message leaves, and every output is an error.
 //! 5. No entry is durable before the commits that raft output earlier. In raft-rs a configuration
-//!    counts once it is committed. Nodes that keep the entries of two changes but forget the commits
-//!    would elect a leader with the old voters, without the entries committed by the new ones.
-//! 6. The commit of a configuration change is synced at once. In an idle group, a node would otherwise restart
-//!    in the former configuration, whose majority may be gone.
+//!    counts once it is committed. Nodes that keep the entries of two changes but forget the
+//!    commits would elect a leader with the old voters, without the entries committed by the new
+//!    ones.
+//! 6. The commit of a configuration change is synced at once. In an idle group, a node would
+//!    otherwise restart in the former configuration, whose majority may be gone.
 
 use std::collections::BTreeMap;
 
@@ -41,23 +44,33 @@ impl<S: LogStore> Peer<S> {
             Some(error) => Err(error),
             None => self.handle_readies(acknowledge),
         };
-        // The caller gets the cause only once.
-        drained.inspect_err(|_| self.core.failure = Some(Error::ShutDown))?;
+        if let Err(error) = drained {
+            // The caller gets the cause only once, but every later call fails too.
+            self.core.failure = Some(Error::ShutDown);
+            return Err(error);
+        }
+
         self.compaction.plan(&mut self.core, &self.followers);
         Ok(std::mem::take(&mut self.core.out))
     }
 
+    /// Handles Readies until there is none, or until the output has enough committed entries.
     fn handle_readies(&mut self, acknowledge: Acknowledge<'_>) -> Result<()> {
         loop {
             self.release_persisted()?;
-            if !self.is_replaying() && std::mem::take(&mut self.campaigns_after_replay) {
+            if self.campaigns_after_replay && !self.is_replaying() {
+                self.campaigns_after_replay = false;
                 self.campaign();
             }
-            let bytes = self.core.out.committed_bytes;
+
             self.has_more = self.core.raw.has_ready();
-            let is_full =
-                bytes as u64 > self.core.options.committed_bytes_max && self.is_replaying();
-            if !self.has_more || is_full {
+            if !self.has_more {
+                return Ok(());
+            }
+
+            // The limit postpones only a Ready that would add more committed entries.
+            let output_bytes = self.core.out.committed_bytes as u64;
+            if output_bytes > self.core.options.committed_bytes_max && self.is_replaying() {
                 return Ok(());
             }
             self.handle_ready(acknowledge)?;
@@ -79,20 +92,23 @@ impl<S: LogStore> Peer<S> {
     fn handle_ready(&mut self, acknowledge: Acknowledge<'_>) -> Result<()> {
         #[cfg(feature = "unreleased-raft")]
         if self.core.is_leader() {
-            // raft-rs aafb07c resets the limit in `become_follower`, also at its start. It adds the limit to an
-            // index, so the sum must fit.
+            // raft-rs aafb07c resets the limit in `become_follower`, also at its start. It adds the
+            // limit to an index, so the sum must fit.
             let limit = self.core.options.apply_unpersisted_max.min(u32::MAX.into());
             self.core
                 .raw
                 .raft
                 .set_max_apply_unpersisted_log_limit(limit);
         }
+
         let mut ready = self.core.raw.ready();
         let mut messages = ready.take_messages();
         let mut held = ready.take_persisted_messages();
+        // No message may leave in a term that is not durable.
         if self.core.raw.raft.term > self.persistence.durable_term() {
             held.append(&mut messages);
         }
+
         let read_states = ready.take_read_states();
         let committed = ready.take_committed_entries();
         let is_new_change = |entry: &Entry| {
@@ -102,7 +118,8 @@ impl<S: LogStore> Peer<S> {
         let must_sync = ready.must_sync() || committed.iter().any(is_new_change);
         self.submit(&ready, must_sync, held, acknowledge)?;
         self.core.raw.advance_append_async(ready);
-        // raft must not change before this point.
+
+        // The following steps change raft-rs, which is allowed only once it has the Ready back.
         self.send(messages);
         for state in read_states {
             self.reads
@@ -111,6 +128,7 @@ impl<S: LogStore> Peer<S> {
         self.output_committed(committed)
     }
 
+    /// Passes a Ready to the store if it must be synced, and holds `messages` until it is durable.
     fn submit(
         &mut self,
         ready: &Ready,
@@ -122,7 +140,9 @@ impl<S: LogStore> Peer<S> {
         let snapshot = ready.snapshot().get_metadata();
         let staged = self.staged.take_if(|(index, _)| *index == snapshot.index);
         let staged = staged.map(|(_, staged)| staged);
-        // These leave from the thread that syncs; the others need their order.
+
+        // Acknowledgements leave from the thread that syncs, unless they have to stay in order with
+        // other messages.
         let is_acknowledgement =
             |message: &Message| message.get_msg_type() == MessageType::MsgAppendResponse;
         let acknowledgements = if must_sync && messages.iter().all(is_acknowledgement) {
@@ -130,11 +150,11 @@ impl<S: LogStore> Peer<S> {
         } else {
             Vec::new()
         };
+
         // A commit alone is written with the next entries, or with an applied index.
         if must_sync {
             let on_durable = acknowledge(number, acknowledgements);
             let commit = self.core.commit();
-
             self.core
                 .store()
                 .submit_ready(ready, commit, staged, on_durable)?;
@@ -182,6 +202,7 @@ impl<S: LogStore> Peer<S> {
         Ok(())
     }
 
+    /// Adds messages to the output, except for the appends and snapshots that must not leave now.
     fn send(&mut self, messages: Vec<Message>) {
         for mut message in messages {
             self.priorities
@@ -189,7 +210,10 @@ impl<S: LogStore> Peer<S> {
             if message.get_msg_type() == MessageType::MsgAppend {
                 self.replication.send(&self.core, &mut message);
                 let is_disk_full = self.followers.is_disk_full(message.to);
-                if !self.replication.admits(&self.core, &message, is_disk_full) {
+                if !self
+                    .replication
+                    .try_admit(&self.core, &message, is_disk_full)
+                {
                     continue;
                 }
             }
@@ -201,11 +225,14 @@ impl<S: LogStore> Peer<S> {
         }
     }
 
+    /// Applies the configuration changes among committed entries, and outputs all entries for the
+    /// machine.
     fn output_committed(&mut self, entries: Vec<Entry>) -> Result<()> {
         let Some(last) = entries.last().map(|entry| entry.index) else {
             return Ok(());
         };
         self.compaction.on_committed(&entries);
+
         let mut changes = BTreeMap::new();
         for entry in &entries {
             if let Some((change, context)) = decode_change(entry)? {
@@ -214,6 +241,7 @@ impl<S: LogStore> Peer<S> {
                 changes.insert(entry.index, result);
             }
         }
+
         // For raft an entry is applied once its configuration change is; the machine may lag.
         self.core.raw.advance_apply_to(last);
         self.core.out.committed_bytes += bytes_of_entries(&entries);

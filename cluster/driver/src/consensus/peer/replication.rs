@@ -3,14 +3,16 @@
 //! raft-rs would send each commit in a message of its own. The next entries carry it as well, and
 //! then every node handles both in one turn. The caller soon sends the remaining commits.
 //!
-//! On a slow link, heartbeats overtake entries, and raft-rs repeats its probe with all entries after
-//! each heartbeat response. Its only reaction to a refused message is to send all unacknowledged
-//! entries again. Both would fill the link with copies.
+//! On a slow link, heartbeats overtake entries, and raft-rs repeats its probe with all entries
+//! after each heartbeat response. Its only reaction to a refused message is to send all
+//! unacknowledged entries again. Both would fill the link with copies.
 //!
 //! Invariants:
-//! 1. A repeated probe has no entries. It follows the first one on the link, so its response tells whether that was lost.
-//! 2. After a full queue, replication continues with the first refused entry, once the follower has acknowledged the
-//!    earlier ones or responds to a heartbeat. The window then grows from one message by one per acknowledgement.
+//! 1. A repeated probe has no entries. It follows the first one on the link, so its response tells
+//!    whether that was lost.
+//! 2. After a full queue, replication continues with the first refused entry, once the follower has
+//!    acknowledged the earlier ones or responds to a heartbeat. The window then grows from one
+//!    message by one per acknowledgement.
 
 use std::collections::HashMap;
 
@@ -28,7 +30,8 @@ struct Flow {
     probe: Option<(u64, u64)>,
     /// The limit of unacknowledged messages, once a full queue has lowered it.
     window: Option<usize>,
-    /// The number of the last election timeout in which the heartbeat of a full follower caused an append.
+    /// The number of the last election timeout in which the heartbeat of a full follower caused an
+    /// append.
     resent_in: Option<u64>,
     /// The term and the index of the last entry that was sent for the first time.
     sent_through: (u64, u64),
@@ -59,15 +62,18 @@ impl Replication {
         {
             let probe = Some((append.term, append.index));
             let flow = self.flows.entry(append.to).or_default();
-            if std::mem::replace(&mut flow.probe, probe) == probe {
+            let is_repeated = flow.probe == probe;
+            flow.probe = probe;
+            if is_repeated {
                 append.mut_entries().clear();
             }
         }
     }
 
-    /// Returns whether an append may leave. A full follower probably drops entries, so it gets them
-    /// again only after an acknowledgement, or once per election timeout.
-    pub(super) fn admits(
+    /// Records an append, and returns whether it may leave. A follower with a full disk probably
+    /// drops entries, so it gets them again only after an acknowledgement, or once per election
+    /// timeout.
+    pub(super) fn try_admit(
         &mut self,
         core: &Core<impl LogStore>,
         append: &Message,
@@ -86,12 +92,16 @@ impl Replication {
         let progress = core.raw.raft.prs().get(append.to);
         let repetition =
             progress.map(|progress| (core.ticks() / core.election_ticks(), progress.matched));
-        std::mem::replace(&mut flow.repetition, repetition) != repetition
+        let is_due = flow.repetition != repetition;
+        flow.repetition = repetition;
+        is_due
     }
 
-    /// Continues the replication if a message for this leader is an acknowledgement. Runs before raft handles it.
+    /// Continues the replication if a message for this leader is an acknowledgement. Runs before
+    /// raft handles it.
     pub(super) fn resume_flow(&mut self, core: &mut Core<impl LogStore>, message: &Message) {
-        let (raft, from) = (&mut core.raw.raft, message.from);
+        let raft = &mut core.raw.raft;
+        let from = message.from;
         if message.get_msg_type() != MessageType::MsgAppendResponse
             || message.reject
             || message.term != raft.term
@@ -103,6 +113,8 @@ impl Replication {
         else {
             return;
         };
+
+        // Each acknowledgement widens a window that a full queue has narrowed.
         if let Some(window) = &mut flow.window
             && *window < core.options.inflight_max
             && message.index > progress.matched
@@ -110,6 +122,7 @@ impl Replication {
             *window += 1;
             progress.ins.set_cap(*window);
         }
+
         if progress.state != ProgressState::Probe
             || flow.probe != Some((message.term, progress.next_idx - 1))
         {
@@ -125,8 +138,9 @@ impl Replication {
         }
     }
 
-    /// Handles the heartbeat response of a follower whose disk is full. raft-rs would answer each one with
-    /// a whole message of entries, which the follower drops. It gets one entry per election timeout instead.
+    /// Handles the heartbeat response of a follower whose disk is full. raft-rs would answer each
+    /// one with a whole message of entries, which the follower drops. It gets one entry per
+    /// election timeout instead.
     pub(super) fn step_without_resending(
         &mut self,
         core: &mut Core<impl LogStore>,
@@ -134,21 +148,28 @@ impl Replication {
     ) {
         let round = Some(core.ticks() / core.election_ticks());
         let flow = self.flows.entry(response.from).or_default();
-        let is_due = std::mem::replace(&mut flow.resent_in, round) != round;
+        let is_due = flow.resent_in != round;
+        flow.resent_in = round;
 
-        let (to, earlier) = (response.from, core.raw.raft.msgs.len());
+        let to = response.from;
+        let earlier_messages = core.raw.raft.msgs.len();
+        // With this limit, raft-rs puts a single entry into an append.
         core.raw.raft.max_msg_size = 0;
-        // raft refuses stale messages and those of strangers.
+        // raft-rs refuses stale messages and those of unknown nodes.
         let _ = core.raw.step(response);
         let raft = &mut core.raw.raft;
         raft.max_msg_size = core.options.message_bytes_max;
+
         let is_skipped = |message: &mut Message| {
             !is_due && message.to == to && message.get_msg_type() == MessageType::MsgAppend
         };
-        raft.msgs.extract_if(earlier.., is_skipped).for_each(drop);
+        raft.msgs
+            .extract_if(earlier_messages.., is_skipped)
+            .for_each(drop);
     }
 
-    /// Reports that a full queue has refused the entries after `index`, which this node sent in `term`.
+    /// Reports that a full queue has refused the entries after `index`, which this node sent in
+    /// `term`.
     pub(crate) fn report_full(
         &mut self,
         core: &mut Core<impl LogStore>,
@@ -163,6 +184,7 @@ impl Replication {
             && progress.state == ProgressState::Replicate
             && (progress.matched..progress.next_idx).contains(&index)
         {
+            // Rewind to the first refused entry, with a window of one message that is already full.
             progress.next_idx = index + 1;
             progress.ins = raft::Inflights::new(1);
             progress.ins.add(index);
@@ -178,12 +200,13 @@ impl Replication {
         if !core.is_leader() {
             return u64::MAX;
         }
+
         let last = core.raw.raft.raft_log.last_index();
         let progress = core.raw.raft.prs().iter();
         let receivers = progress.filter(|(id, follower)| {
-            let is_next = follower.state == ProgressState::Replicate && !follower.is_paused();
-            // The entries that the others lack will carry it.
-            **id != core.id() && is_next && follower.next_idx > last
+            let can_receive = follower.state == ProgressState::Replicate && !follower.is_paused();
+            // A follower that lacks entries gets the commit with them.
+            **id != core.id() && can_receive && follower.next_idx > last
         });
         let shared = receivers.map(|(id, _)| self.shared_commits.get(id).copied());
         shared

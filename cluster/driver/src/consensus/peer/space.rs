@@ -38,6 +38,7 @@ impl Space {
         } else {
             0
         };
+
         let group = core.store().group_id();
         match (was_reported, self.stays_full(core)) {
             (false, true) => log::error!(
@@ -62,10 +63,12 @@ impl Space {
         self.full_ticks > WAIT_ELECTIONS * core.election_ticks()
     }
 
+    /// Returns whether proposals have to wait for disk space.
     pub(crate) fn blocks_proposals(&self) -> bool {
         self.blocked_ticks > 0
     }
 
+    /// Returns whether the lack of space has lasted so long that proposals fail.
     pub(crate) fn refuses_proposals(&self, core: &Core<impl LogStore>) -> bool {
         // The refusal has to reach the caller before the request expires.
         let ticks_max = core.options.request_ticks / 2;

@@ -18,6 +18,7 @@ impl<S: LogStore> Peer<S> {
             }));
             progress.sort_unstable_by_key(|progress| progress.id);
         }
+
         RaftStatus {
             id: NodeId(self.core.id()),
             role: raft.state,
@@ -48,7 +49,8 @@ impl<S: LogStore> Peer<S> {
 #[cfg(feature = "metrics")]
 impl<S: LogStore> From<&Peer<S>> for crate::metrics::Sample {
     fn from(peer: &Peer<S>) -> Self {
-        let (raft, leader) = (&peer.core.raw.raft, peer.core.leader());
+        let raft = &peer.core.raw.raft;
+        let leader = peer.core.leader();
         let has_campaigned = peer.core.is_leader() || raft.state == raft::StateRole::Candidate;
         Self {
             is_running: true,
@@ -56,7 +58,7 @@ impl<S: LogStore> From<&Peer<S>> for crate::metrics::Sample {
             lacks_leader: leader.is_none(),
             storage_full: peer.space.stays_full(&peer.core),
             campaign_term: if has_campaigned { raft.term } else { 0 },
-            leader_term: leader.map_or(0, |_| raft.term),
+            leader_term: if leader.is_some() { raft.term } else { 0 },
             apply_lag: raft.raft_log.committed.saturating_sub(peer.core.applied),
             snapshot_failures: peer
                 .compaction

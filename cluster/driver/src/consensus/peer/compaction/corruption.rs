@@ -1,15 +1,18 @@
 //! Nodes with a corrupt store; `priority.rs` has the handover of their leadership.
 //!
 //! The stored snapshot may be the corrupt part, and a restart would then fail. Each node therefore
-//! stores its state again while it still has it. The scrub then finds out whether corruption is left.
+//! stores its state again while it still has it. The scrub then finds out whether corruption is
+//! left.
 //!
-//! A follower that needs a corrupt entry cannot catch up, and so cannot take over. If another node is down, the group
-//! commits nothing meanwhile. The leader therefore sends its state in place of the entry.
+//! A follower that needs a corrupt entry cannot catch up, and so cannot take over. If another node
+//! is down, the group commits nothing meanwhile. The leader therefore sends its state in place of
+//! the entry.
 //!
 //! Invariants:
-//! 1. The log is compacted for this only if a live follower's next entries are unreadable: other members may need the
-//!    intact ones for their own repair.
-//! 2. No snapshot can replace an entry that is not committed. The leader then stops with the error of the read.
+//! 1. The log is compacted for this only if a live follower's next entries are unreadable: other
+//!    members may need the intact ones for their own repair.
+//! 2. No snapshot can replace an entry that is not committed. The leader then stops with the error
+//!    of the read.
 
 use raft::{GetEntriesContext, StorageError};
 
@@ -35,7 +38,8 @@ impl Compaction {
             && core.snapshot_index() > 0
     }
 
-    /// Takes the next step for followers that wait for corrupt data. Runs once in an election timeout.
+    /// Takes the next step for followers that wait for corrupt data. Runs once in an election
+    /// timeout.
     pub(crate) fn lead_despite_corruption(
         &mut self,
         core: &mut Core<impl LogStore>,
@@ -45,6 +49,7 @@ impl Compaction {
         if !is_corrupt || !core.is_leader() {
             return;
         }
+
         let progress = core.raw.raft.prs().iter();
         let live =
             progress.filter(|(id, _)| **id != core.id() && followers.is_recent_active(core, **id));
@@ -54,7 +59,9 @@ impl Compaction {
         let Some((next, error)) = unreadable.min_by_key(|(next, _)| *next) else {
             return;
         };
-        let (id, stored) = (core.id(), core.snapshot_index());
+
+        let id = core.id();
+        let stored = core.snapshot_index();
         if next <= stored {
             log::warn!(
                 "node {id} sends a snapshot in place of the entries from {next} on: {error}"
@@ -68,13 +75,11 @@ impl Compaction {
     }
 }
 
-/// Returns the error at the entries of a message that begins with `next`.
+/// Reads the entries for one message from `next` on, and returns the store's error, if any.
 fn read_error(core: &Core<impl LogStore>, next: u64) -> Option<raft::Error> {
     let end = core.store().last_index().ok()? + 1;
-    let (bytes_max, context) = (
-        core.options.message_bytes_max,
-        GetEntriesContext::empty(false),
-    );
+    let bytes_max = core.options.message_bytes_max;
+    let context = GetEntriesContext::empty(false);
     let error = core
         .store()
         .entries(next.min(end), end, bytes_max, context)
