@@ -1,5 +1,5 @@
-//! Five nodes in one process, like raft-rs's `five_mem_node`, but durable. A client adds 100 numbers to a
-//! replicated sum. Meanwhile the leader is halted, and then all nodes at once.
+//! Five nodes in one process, like raft-rs's `five_mem_node`, but durable. A client adds 100
+//! numbers to a replicated sum. Meanwhile the leader is halted, and then all nodes at once.
 //!
 //! `cargo run -p raft-rocks-driver --example five_nodes`
 
@@ -24,8 +24,8 @@ const IDS: [u64; 5] = [1, 2, 3, 4, 5];
 const FAMILY: &str = "application";
 const KEY: &str = "sum";
 
-/// The sum of the commands' bytes. With [`DataLocation::Store`], the driver writes it in one batch with
-/// the applied index, so a restart applies no entry twice.
+/// The sum of the commands' bytes. With [`DataLocation::Store`], the driver writes it in one batch
+/// with the applied index, so a restart applies no entry twice.
 struct Sum {
     value: u64,
     storage: RaftMachineStorage,
@@ -85,7 +85,8 @@ fn prepare(
     Ok(host.builder(storage, machine, NodeOptions::default())?)
 }
 
-/// Repeats a request, also after an unknown outcome. That is safe for reads, and for commands in a session.
+/// Repeats a request, also after an unknown outcome. That is safe for reads, and for commands in a
+/// session.
 async fn repeated<T>(request: impl AsyncFn() -> Result<T, RequestError>) -> Result<T, Failure> {
     loop {
         match request().await {
@@ -108,6 +109,7 @@ async fn start_all(
         let origin = Origin::Members(id.into(), members.clone());
         starts.push((id, tokio::spawn(prepare(dir, network, id)?.start(origin))));
     }
+
     let mut nodes = BTreeMap::new();
     for (id, start) in starts {
         nodes.insert(id, start.await??);
@@ -129,6 +131,7 @@ async fn demonstrate(dir: &Path) -> Result<(), Failure> {
         let node = any(&nodes)?;
         repeated(async || node.propose_in(session, [number]).await).await?;
         session.sequence += 1;
+
         let halted = match number {
             30 => Vec::from_iter(node.leader().leader.map(u64::from)),
             60 => IDS.to_vec(),
@@ -151,6 +154,7 @@ async fn demonstrate(dir: &Path) -> Result<(), Failure> {
             other => return Err(format!("node {id} has the sum {other}").into()),
         }
     }
+
     for node in nodes.values() {
         node.shutdown().await;
     }

@@ -130,10 +130,11 @@ async fn demo(dirs: &Path) -> Result<(), Failure> {
     for node in others.iter().chain([&first]) {
         node.shutdown().await;
     }
-    match was == "green 3" {
-        true => Ok(()),
-        false => Err(format!("the colour was {was:?}").into()),
+
+    if was != "green 3" {
+        return Err(format!("the colour was {was:?}").into());
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -21,6 +21,8 @@ pub use raft_rocks_testkit::{DEADLINE, until};
 use crate::machines::{FAMILY, Journal};
 
 pub const TICK: Duration = Duration::from_millis(20);
+/// A replacement has the id of the node that it replaces, plus this step.
+pub const REPLACEMENT_ID_STEP: u64 = 1_000_000_000;
 pub const CLUSTER_ID: [u8; 16] = [7; 16];
 
 pub type TestNode = Node<Journal>;
@@ -45,7 +47,8 @@ pub struct Options {
 
 impl Options {
     pub fn new(address: &str) -> Self {
-        let (host, node) = (HostOptions::new(address), NodeOptions::default());
+        let host = HostOptions::new(address);
+        let node = NodeOptions::default();
         Options { host, node }
     }
 }
@@ -231,7 +234,7 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until every running node has the same commands, and returns them.
+    /// Waits until every running node has the same commands, at least so many, and returns them.
     pub async fn agreed(&self, at_least: usize) -> Vec<Vec<u8>> {
         let commands = |journal: &Journal| journal.commands.clone();
         self.nodes.agreed(at_least, commands).await

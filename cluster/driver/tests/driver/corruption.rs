@@ -11,6 +11,8 @@ use crate::cluster::{Cluster, address, node_options, prepare, retried, status_wh
 use crate::machines::FAMILY;
 
 const COMMANDS: usize = 20;
+/// A value of `kept_entries` with which these tests compact no entry.
+const KEEP_ALL: u64 = 1000;
 
 /// Returns a cluster in which only nodes 1 and 2 run and have the commands.
 async fn with_lagging_node(kept_entries: u64) -> Cluster {
@@ -71,12 +73,13 @@ async fn restart_without_old_entry(cluster: &mut Cluster) {
 
 #[tokio::test]
 async fn corrupt_leader_hands_over() {
-    let mut cluster = with_lagging_node(1000).await;
+    let mut cluster = with_lagging_node(KEEP_ALL).await;
     restart_without_old_entry(&mut cluster).await;
     retried("a transfer", || async {
         cluster.leader().await.transfer_leader(1).await
     })
     .await;
+
     cluster.reopen(3).await;
     cluster.agreed(COMMANDS).await;
     until("another leader", || async {
@@ -87,8 +90,9 @@ async fn corrupt_leader_hands_over() {
 
 #[tokio::test]
 async fn corrupt_leader_without_successor_sends_a_snapshot() {
-    let mut cluster = with_lagging_node(1000).await;
+    let mut cluster = with_lagging_node(KEEP_ALL).await;
     restart_without_old_entry(&mut cluster).await;
+
     cluster.halt(2).await;
     cluster.reopen(3).await;
     cluster.agreed(COMMANDS).await;
@@ -105,10 +109,12 @@ async fn leader_without_successor_replaces_its_corrupt_snapshot() {
         (status.first_index > COMMANDS as u64).then_some(())
     })
     .await;
+
     // Ends the snapshot that may be under way.
     restart(&mut cluster, |_| {}).await;
     cluster.propose("after the snapshot").await;
     let commands = cluster.agreed(COMMANDS + 2).await.len();
+
     cluster.halt(2).await;
     corrupt_snapshots(&cluster, 1);
     cluster.reopen(3).await;
@@ -117,7 +123,7 @@ async fn leader_without_successor_replaces_its_corrupt_snapshot() {
 
 #[tokio::test]
 async fn leader_stops_at_a_corrupt_entry_that_is_not_committed() {
-    let mut cluster = with_lagging_node(1000).await;
+    let mut cluster = with_lagging_node(KEEP_ALL).await;
     cluster.store_options.entry_cache_bytes = Some(0);
     cluster.reopen(3).await;
     let commit = cluster.node(1).status().await.unwrap().raft.commit;
@@ -125,15 +131,18 @@ async fn leader_stops_at_a_corrupt_entry_that_is_not_committed() {
         status.raft.commit >= commit
     })
     .await;
+
     cluster.halt(2).await;
     cluster.halt(3).await;
     restart(&mut cluster, |store| {
         let mut entry = Entry::default();
-        (entry.index, entry.term) = (store.log_range().end, store.hard_state().term);
+        entry.index = store.log_range().end;
+        entry.term = store.hard_state().term;
         store.append(&[entry.clone()]).unwrap();
         lose_entry(store, entry.index);
     })
     .await;
+
     cluster.reopen(3).await;
     let node = cluster.node(1);
     until("the stop", || async { node.stop_cause() }).await;
@@ -157,7 +166,8 @@ impl BatchMachine for StoredValue {
     }
 
     fn snapshot_source(&self, _index: u64) -> io::Result<SnapshotSource> {
-        let (store, read) = (self.0.clone(), self.1);
+        let store = self.0.clone();
+        let read = self.1;
         Ok(Box::new(move |out| {
             out.write_all(&read(&store).map_err(io::Error::other)?.unwrap_or_default())
         }))
@@ -175,6 +185,7 @@ fn store_corrupt_value(storage: &RaftMachineStorage) {
     database
         .flush_cf(&database.cf_handle(FAMILY).unwrap())
         .unwrap();
+
     let mut tables = database.live_files().unwrap().into_iter();
     let table = tables
         .find(|table| table.column_family_name == FAMILY)
@@ -190,7 +201,8 @@ async fn assert_snapshot_starts_the_scrub(read: ReadValue) {
     let mut cluster = Cluster::empty();
     // The scrub runs only after a report.
     cluster.store_options.scrub_bytes_per_second = Some(0);
-    let (storage, transport) = (cluster.store(1), cluster.network.endpoint(address(1)));
+    let storage = cluster.store(1);
+    let transport = cluster.network.endpoint(address(1));
     let store = storage.store();
     let machine = StoredValue(store.clone(), read);
     let builder = prepare(storage.clone(), machine, transport, node_options(1));
@@ -241,7 +253,8 @@ async fn snapshot_of_a_corrupt_table_starts_the_scrub_after_a_raw_read() {
     .await;
 }
 
-/// The error said that another program had written the store, and did not count as corruption.
+/// Regression: the error said that another program had written the store, and did not count as
+/// corruption.
 #[tokio::test]
 async fn snapshot_that_is_corrupt_after_the_open_is_reported_as_corruption() {
     let mut cluster = Cluster::empty();
@@ -249,6 +262,7 @@ async fn snapshot_that_is_corrupt_after_the_open_is_reported_as_corruption() {
     cluster.store_options.snapshot_inline_bytes_max = 0;
     let mut cluster = cluster.start(&[1]).await;
     cluster.halt(1).await;
+
     let builder = cluster.builder(1);
     corrupt_snapshots(&cluster, 1);
     let error = builder.start(Origin::Existing).await.err().unwrap();

@@ -11,6 +11,7 @@ async fn comparing(ids: &[u64]) -> Cluster {
     cluster.start(ids).await
 }
 
+/// Makes the outputs of a node's machine differ from those of the others.
 async fn spoil(cluster: &Cluster, id: u64) {
     let node = cluster.node(id);
     let spoil = node.query(Consistency::Stale, |journal| journal.shift.set(1));
@@ -30,16 +31,21 @@ async fn assert_no_difference(mut cluster: Cluster) {
     cluster.shutdown().await;
 }
 
-/// Finds and replaces a node with a wrong state, the leader or a follower.
-async fn replace_wrong_node(is_leader: bool) {
+enum Role {
+    Leader,
+    Follower,
+}
+
+/// Spoils the state of a node with this role, checks that only this node stops, and replaces it.
+async fn replace_wrong_node(role: Role) {
     let mut cluster = comparing(&[1, 2, 3]).await;
-    let wrong = if is_leader {
-        cluster.leader().await
-    } else {
-        cluster.follower().await
+    let wrong = match role {
+        Role::Leader => cluster.leader().await,
+        Role::Follower => cluster.follower().await,
     };
     let id = wrong.id().0;
     spoil(&cluster, id).await;
+
     until("the end of the wrong node", || async {
         if wrong.stop_cause().is_none() {
             // The leader may change.
@@ -50,6 +56,7 @@ async fn replace_wrong_node(is_leader: bool) {
     })
     .await;
     assert!(wrong.stopped().await.is_corruption());
+
     cluster.halt(id).await;
     drop(wrong);
     let refused = cluster
@@ -59,11 +66,13 @@ async fn replace_wrong_node(is_leader: bool) {
         .map(drop)
         .unwrap_err();
     assert!(refused.is_corruption(), "{refused}");
+
     for node in cluster.nodes.values() {
         assert!(node.stop_cause().is_none());
         let status = node.status().await.unwrap();
         assert_eq!(status.differing_members, [id]);
     }
+
     std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     let seeds = cluster.nodes.keys().map(|other| address(*other)).collect();
     let mut join = JoinOptions::default();
@@ -74,6 +83,7 @@ async fn replace_wrong_node(is_leader: bool) {
         .await
         .unwrap();
     cluster.nodes.insert(replacement.id().0, replacement);
+
     for node in cluster.nodes.values() {
         status_when(node, "the replacement", |status| {
             status.raft.conf_state.get_voters().len() == 3
@@ -88,15 +98,15 @@ async fn replace_wrong_node(is_leader: bool) {
 
 #[tokio::test]
 async fn follower_with_a_wrong_state_is_replaced() {
-    replace_wrong_node(false).await;
+    replace_wrong_node(Role::Follower).await;
 }
 
 #[tokio::test]
 async fn leader_with_a_wrong_state_is_replaced() {
-    replace_wrong_node(true).await;
+    replace_wrong_node(Role::Leader).await;
 }
 
-/// With two nodes, nobody knows which one is wrong.
+/// Neither of two nodes can tell which one is wrong.
 #[tokio::test]
 async fn difference_without_a_majority_is_only_reported() {
     let mut cluster = comparing(&[1, 2]).await;
@@ -104,12 +114,14 @@ async fn difference_without_a_majority_is_only_reported() {
     for _ in 0..20 {
         cluster.propose("command").await;
     }
+
     for (id, other) in [(1, 2), (2, 1)] {
         status_when(&cluster.node(id), "the difference", |status| {
             status.differing_members == [other]
         })
         .await;
     }
+
     for _ in 0..20 {
         cluster.propose("command").await;
     }

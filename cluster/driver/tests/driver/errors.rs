@@ -1,10 +1,10 @@
 //! The kinds and texts of all errors, in a golden file: `UPDATE_EXPECT=1` rewrites it.
 
-use raft_rocks::internal::Reason;
 use std::any::Any;
 use std::io;
 
 use expect_test::expect_file;
+use raft_rocks::internal::Reason;
 use raft_rocks_driver::{
     Error, ErrorKind, GroupId, MembershipError, NodeId, NodeInfo, Packet, ReceiveError,
     RequestError, SendError, StartError,

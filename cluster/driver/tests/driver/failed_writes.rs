@@ -18,15 +18,16 @@ fn is_poisoned(started: &Result<TestNode, StartError>) -> bool {
     )
 }
 
-/// The new node found the entry of the failed write in memory, and acknowledged it. The cluster lost it
-/// with its leader.
+/// Regression: the new node found the entry of the failed write in memory, and acknowledged it. The
+/// cluster lost it with its leader.
 #[tokio::test]
 async fn follower_with_a_full_disk_starts_again_only_on_a_reopened_store() {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| options.peer.election_ticks = 100);
     let mut cluster = cluster.start(&[1, 2, 3]).await;
-    let (leader, id) = (cluster.leader().await, cluster.follower().await.id().0);
-    let other = 6 - leader.id().0 - id;
+    let leader = cluster.leader().await;
+    let id = cluster.follower().await.id().0;
+    let other = (1 + 2 + 3) - leader.id().0 - id;
     cluster.halt(id).await;
     let store = cluster.store(id);
     let builder = |cluster: &Cluster| {
@@ -87,6 +88,7 @@ async fn follower_with_a_full_disk_starts_again_only_on_a_reopened_store() {
     assert_eq!(applied, [&b"first"[..], b"second"]);
 }
 
+/// Reading the initial state syncs the earlier writes, and fails after a failed write.
 #[test]
 fn memory_log_starts_a_node_like_the_engine() {
     let log = MemoryLog::with_held_syncs([1; 16]);

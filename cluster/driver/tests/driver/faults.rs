@@ -7,6 +7,9 @@ use raft_rocks_driver::Session;
 
 use crate::cluster::{Cluster, address, seed, until};
 
+/// The chance of a crash in each round, and that of a cut link, out of 256.
+const FAULT_CHANCE: u8 = 8;
+
 #[tokio::test]
 async fn commands_are_applied_once_under_faults_and_crashes() {
     let mut cluster = Cluster::empty();
@@ -25,6 +28,7 @@ async fn commands_are_applied_once_under_faults_and_crashes() {
         options.snapshot_timeout = Duration::from_secs(2);
         options.peer.request_ticks = 25;
     });
+
     let mut cluster = cluster.start(&[1, 2, 3]).await;
     cluster.network.set_faults(Faults {
         drop: 20,
@@ -33,14 +37,15 @@ async fn commands_are_applied_once_under_faults_and_crashes() {
         delay: Duration::from_millis(1),
         jitter: Duration::from_millis(4),
     });
+
     let mut cut = None;
     for round in 0..300_u64 {
-        if rng.u8(..) < 8 {
+        if rng.u8(..) < FAULT_CHANCE {
             let id = rng.u64(1..=3);
             cluster.halt(id).await;
             cluster.reopen(id).await;
         }
-        if rng.u8(..) < 8 && cut.is_none() {
+        if rng.u8(..) < FAULT_CHANCE && cut.is_none() {
             cut = Some(round + 20);
             cluster
                 .network
@@ -50,6 +55,7 @@ async fn commands_are_applied_once_under_faults_and_crashes() {
             cut = None;
             cluster.network.heal();
         }
+
         let session = Session {
             client: 5,
             sequence: round,
@@ -71,6 +77,7 @@ async fn commands_are_applied_once_under_faults_and_crashes() {
         })
         .await;
     }
+
     cluster.heal();
     let expected: Vec<_> = (0..300)
         .map(|round| format!("command {round}").into_bytes())
@@ -81,7 +88,9 @@ async fn commands_are_applied_once_under_faults_and_crashes() {
         traffic.dropped > 0 && traffic.duplicated > 0 && traffic.reordered > 0,
         "{traffic:?}"
     );
-    // A drop on the node's own runtime does not wait, and RocksDB aborts a process that exits during a close.
+
+    // A drop on the node's own runtime does not wait, and RocksDB aborts a process that exits
+    // during a close.
     for id in 1..=3 {
         cluster.halt(id).await;
     }

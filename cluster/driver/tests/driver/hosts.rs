@@ -6,7 +6,7 @@ mod stalls;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::ThreadId;
 
@@ -29,7 +29,11 @@ use crate::cluster::{
 use crate::machines::{FAMILY, Journal, PANIC};
 use crate::slow_store::SlowStore;
 
-/// Awaits a future, and fails after the deadline. Requests of these tests may have no timeout of their own.
+/// A timeout in ticks that no test reaches.
+const ENDLESS_TICKS: u64 = 100_000;
+
+/// Awaits a future, and fails after the deadline. Requests of these tests may have no timeout of
+/// their own.
 async fn within_deadline<T>(what: &str, future: impl Future<Output = T>) -> T {
     let result = tokio::time::timeout(DEADLINE, future).await;
     result.unwrap_or_else(|_| panic!("timed out after {DEADLINE:?}: {what}"))
@@ -39,7 +43,7 @@ async fn within_deadline<T>(what: &str, future: impl Future<Output = T>) -> T {
 #[derive(Clone, Default)]
 struct Gate {
     waiting: Arc<Mutex<Vec<mpsc::Sender<()>>>>,
-    is_closed: Arc<AtomicU64>,
+    is_closed: Arc<AtomicBool>,
 }
 
 impl Gate {
@@ -47,7 +51,7 @@ impl Gate {
         let (sender, opened) = mpsc::channel();
         {
             let mut waiting = self.waiting.lock();
-            if self.is_closed.load(Ordering::SeqCst) == 0 {
+            if !self.is_closed.load(Ordering::SeqCst) {
                 return;
             }
             waiting.push(sender);
@@ -56,15 +60,16 @@ impl Gate {
     }
 
     fn close(&self) {
-        self.is_closed.store(1, Ordering::SeqCst);
+        self.is_closed.store(true, Ordering::SeqCst);
     }
 
     fn open(&self) {
         let mut waiting = self.waiting.lock();
-        self.is_closed.store(0, Ordering::SeqCst);
+        self.is_closed.store(false, Ordering::SeqCst);
         waiting.clear();
     }
 
+    /// Waits until this many threads are blocked.
     async fn holds(&self, threads: usize) {
         until("blocked threads", || async {
             (self.waiting.lock().len() == threads).then_some(())
@@ -73,8 +78,8 @@ impl Gate {
     }
 }
 
-/// A journal that waits at a gate for the command "block", in snapshots after the command "large", and in
-/// restores of the command "slow".
+/// A journal that waits at a gate for the command "block", in snapshots after the command "large",
+/// and in restores of the command "slow".
 #[derive(Clone, Default)]
 struct Gated {
     journal: Journal,
@@ -104,10 +109,8 @@ impl BatchMachine for Gated {
             .commands
             .iter()
             .any(|command| command == b"large");
-        let (source, gate) = (
-            self.journal.snapshot_source(index)?,
-            is_large.then(|| self.gate.clone()),
-        );
+        let source = self.journal.snapshot_source(index)?;
+        let gate = is_large.then(|| self.gate.clone());
         Ok(Box::new(move |out| {
             gate.inspect(Gate::pass);
             source(out)
@@ -132,7 +135,11 @@ impl BatchMachine for Gated {
 type Streams = Arc<Mutex<BTreeMap<String, BTreeSet<u64>>>>;
 
 /// Counts heartbeats by group, and records snapshot streams.
-struct Counting(Arc<dyn Transport>, Arc<Mutex<BTreeMap<u64, u64>>>, Streams);
+struct Counting {
+    inner: Arc<dyn Transport>,
+    heartbeats: Arc<Mutex<BTreeMap<u64, u64>>>,
+    streams: Streams,
+}
 
 impl Transport for Counting {
     fn send(&self, address: &str, packet: Packet) -> Result<(), SendError> {
@@ -141,16 +148,16 @@ impl Transport for Counting {
             .iter()
             .map(|message| message.get_msg_type());
         if types.any(|kind| kind == MessageType::MsgHeartbeat) {
-            *self.1.lock().entry(packet.group.0).or_default() += 1;
+            *self.heartbeats.lock().entry(packet.group.0).or_default() += 1;
         }
         if packet.lane() == Lane::Snapshots {
-            let mut streams = self.2.lock();
+            let mut streams = self.streams.lock();
             streams
                 .entry(address.to_owned())
                 .or_default()
                 .insert(packet.group.0);
         }
-        self.0.send(address, packet)
+        self.inner.send(address, packet)
     }
 }
 
@@ -178,31 +185,27 @@ impl Drop for Hosts {
 
 impl Hosts {
     fn new(count: u64, adapt: fn(&mut HostOptions, &mut StoreOptions)) -> Self {
-        let (dir, network, heartbeats) = (
-            scratch().unwrap(),
-            LocalNetwork::new(seed()),
-            Arc::default(),
-        );
+        let dir = scratch().unwrap();
+        let network = LocalNetwork::new(seed());
+        let heartbeats = Arc::default();
         let streams = Streams::default();
+
         let start = |id| {
-            let (mut options, mut store) = (HostOptions::new(address(id)), unsynced());
+            let mut options = HostOptions::new(address(id));
+            let mut store = unsynced();
             options.tick = TICK;
             adapt(&mut options, &mut store);
-            let transport = Counting(
-                network.endpoint(address(id)),
-                Arc::clone(&heartbeats),
-                Arc::clone(&streams),
-            );
+            let transport = Counting {
+                inner: network.endpoint(address(id)),
+                heartbeats: Arc::clone(&heartbeats),
+                streams: Arc::clone(&streams),
+            };
             let host = Host::new(Arc::new(transport), options).unwrap();
             network.listen(address(id), host.transport_handle());
-            (
-                id,
-                (
-                    host,
-                    RaftStore::open_or_create(dir.path().join(address(id)), store).unwrap(),
-                ),
-            )
+            let store = RaftStore::open_or_create(dir.path().join(address(id)), store).unwrap();
+            (id, (host, store))
         };
+
         Hosts {
             nodes: BTreeMap::new(),
             hosts: (1..=count).map(start).collect(),
@@ -231,7 +234,8 @@ impl Hosts {
 
     /// Prepares a node whose reads from the disk wait while `disk` is closed.
     fn builder_with_gated_reads(&self, host: u64, group: u64) -> Builder<SlowStore, Gated> {
-        let ((host, store), gate) = (&self.hosts[&host], self.disk.clone());
+        let (host, store) = &self.hosts[&host];
+        let gate = self.disk.clone();
         let mut store = SlowStore::new(store.group(group).unwrap());
         store.before_read = Arc::new(move || gate.pass());
         host.builder(store, self.machine.clone(), self.options.clone())
@@ -284,7 +288,8 @@ impl Hosts {
 
     /// Stalls all writes and syncs of a store until `disk` is opened.
     async fn stall_disk(&self, host: u64) {
-        let (gate, unused) = (self.disk.clone(), self.hosts[&host].1.group(99).unwrap());
+        let gate = self.disk.clone();
+        let unused = self.hosts[&host].1.group(99).unwrap();
         gate.close();
         // The store calls this on its only writing thread.
         let on_written = move |_| gate.pass();
@@ -358,16 +363,19 @@ impl Hosts {
 async fn groups_share_the_threads_but_not_their_commands() {
     const GROUPS: u64 = 40;
     let mut hosts = Hosts::new(3, |options, _| {
-        (options.apply_threads, options.tick) = (2, 5 * TICK)
+        options.apply_threads = 2;
+        options.tick = 5 * TICK;
     });
     for group in 0..GROUPS {
         hosts.create_group(group, &[1, 2, 3]).await;
     }
+
     for group in 0..GROUPS {
         hosts
             .propose(group % 3 + 1, group, &group.to_string())
             .await;
     }
+
     for (host, group) in hosts.nodes.keys() {
         assert_eq!(hosts.commands(*host, *group).await, [group.to_string()]);
     }
@@ -379,15 +387,17 @@ async fn groups_share_the_threads_but_not_their_commands() {
     ));
 }
 
+/// The machines of groups 0 to 2 block, and that of group 3 panics. Group 4 must keep working.
 #[tokio::test]
 async fn blocked_machines_and_a_panic_do_not_stop_other_groups() {
     let mut hosts = Hosts::new(1, |options, _| {
         options.request_bytes_max = 400_000;
     });
-    hosts.options.peer.request_ticks = 100_000;
+    hosts.options.peer.request_ticks = ENDLESS_TICKS;
     for group in 0..5 {
         hosts.create_group(group, &[1]).await;
     }
+
     hosts.machine.gate.close();
     let mut waiting = JoinSet::new();
     for group in 0..3 {
@@ -395,6 +405,7 @@ async fn blocked_machines_and_a_panic_do_not_stop_other_groups() {
         let node = hosts.node(1, group);
         waiting.spawn(async move { node.propose("block").await });
         hosts.machine.gate.holds(group as usize + 1).await;
+
         // The group takes all the memory that it can get.
         let mut flood = JoinSet::new();
         for node in vec![hosts.node(1, group); 50] {
@@ -404,6 +415,7 @@ async fn blocked_machines_and_a_panic_do_not_stop_other_groups() {
         assert_eq!(refused.unwrap().unwrap(), Err(RequestError::Busy));
         flood.detach_all();
     }
+
     let panicking = hosts.node(1, 3);
     hosts.propose(1, 3, "first").await;
     assert_eq!(
@@ -420,20 +432,19 @@ async fn blocked_machines_and_a_panic_do_not_stop_other_groups() {
     assert!(results.iter().all(Result::is_ok));
 }
 
-/// Four groups took all memory for commands, until their requests expired.
+/// Regression: four groups took all memory for commands, until their requests expired.
 #[tokio::test]
 async fn groups_without_a_quorum_leave_memory_for_others() {
     const STUCK: u64 = 8;
     let mut hosts = Hosts::new(2, |options, _| options.request_bytes_max = 400_000);
-    (
-        hosts.options.peer.election_ticks,
-        hosts.options.peer.request_ticks,
-    ) = (100, 100_000);
+    hosts.options.peer.election_ticks = 100;
+    hosts.options.peer.request_ticks = ENDLESS_TICKS;
     for group in 0..STUCK {
         hosts.create_group(group, &[1, 2]).await;
     }
     hosts.create_group(STUCK, &[1]).await;
     hosts.propose(1, STUCK, "first").await;
+
     for group in 0..STUCK {
         let node = hosts.node(1, group);
         retried("a transfer", || node.transfer_leader(1)).await;
@@ -446,6 +457,7 @@ async fn groups_without_a_quorum_leave_memory_for_others() {
         assert!(refused.unwrap().unwrap().unwrap_err().is_retryable());
         flood.detach_all();
     }
+
     hosts
         .node(1, STUCK)
         .propose(vec![b'y'; 20_000])
@@ -453,18 +465,21 @@ async fn groups_without_a_quorum_leave_memory_for_others() {
         .unwrap();
 }
 
+/// The snapshots of groups 0 to 2 block their threads, while group 3 moves to another host.
 #[tokio::test]
 async fn large_snapshots_do_not_stop_other_groups() {
     let mut hosts = Hosts::new(2, |_, _| {});
     for group in 0..4 {
         hosts.create_group(group, &[1]).await;
     }
+
     hosts.machine.gate.close();
     for group in 0..3 {
         hosts.propose(1, group, "large").await;
         hosts.node(1, group).snapshot_now();
     }
     hosts.machine.gate.holds(3).await;
+
     // The new member needs a snapshot.
     hosts.propose(1, 3, "small").await;
     hosts.move_replica(3, 1, 2).await;
@@ -486,6 +501,7 @@ async fn snapshot_streams_are_limited_per_receiving_host() {
     for group in 0..=GROUPS {
         hosts.create_group(group, &[1]).await;
     }
+
     for group in 0..GROUPS {
         hosts.propose(1, group, "first").await;
         hosts.add_learner(2, group).await;
@@ -516,7 +532,8 @@ async fn snapshot_streams_are_limited_per_receiving_host() {
     }
 }
 
-/// The streams kept their places until their timeout, so no other group could send a snapshot to that host.
+/// Regression: the streams kept their places until their timeout, so no other group could send a
+/// snapshot to that host.
 #[tokio::test]
 async fn snapshot_streams_to_removed_members_end() {
     const STREAMS_MAX: u64 = 8;
@@ -529,6 +546,7 @@ async fn snapshot_streams_to_removed_members_end() {
         hosts.create_group(group, &[1]).await;
         hosts.propose(1, group, "first").await;
     }
+
     for group in 0..STREAMS_MAX {
         hosts.add_learner(2, group).await;
         let streams = Arc::clone(&hosts.streams);
@@ -540,13 +558,12 @@ async fn snapshot_streams_to_removed_members_end() {
                 .then_some(())
         };
         until("the stream", || async { has_begun() }).await;
-        let (node, learner) = (
-            hosts.node(1, group),
-            hosts.nodes.remove(&(2, group)).unwrap(),
-        );
+        let node = hosts.node(1, group);
+        let learner = hosts.nodes.remove(&(2, group)).unwrap();
         learner.halt().await;
         retried("the removal", || node.remove(learner.id())).await;
     }
+
     hosts.network.heal();
     hosts.add_learner(2, STREAMS_MAX).await;
     assert_eq!(hosts.commands(2, STREAMS_MAX).await, ["first"]);
@@ -559,9 +576,11 @@ async fn replica_moves_to_another_host_and_back_as_a_new_member() {
         hosts.create_group(group, &[1, 2, 3]).await;
     }
     hosts.propose(1, 1, "before").await;
+
     hosts.move_replica(1, 1, 4).await;
     assert_eq!(hosts.hosts[&1].1.groups().unwrap(), [0]);
     hosts.propose(4, 1, "moved").await;
+
     hosts.move_replica(1, 4, 1).await;
     assert_eq!(hosts.node(1, 1).id(), 5);
     assert_eq!(hosts.commands(1, 1).await, ["before", "moved"]);
@@ -576,9 +595,11 @@ async fn packets_for_a_destroyed_group_are_counted_and_create_nothing() {
         hosts.create_group(group, &[1, 2, 3]).await;
     }
     hosts.propose(3, 1, "before").await;
+
     hosts.nodes.remove(&(3, 1)).unwrap().halt().await;
     let (host, store) = &hosts.hosts[&3];
     destroy_replica(store.group(1).unwrap(), |_| Ok(())).unwrap();
+
     let before = host.status().packets_dropped;
     hosts.propose(1, 1, "after").await;
     until("dropped packets", || async {
@@ -592,28 +613,32 @@ async fn packets_for_a_destroyed_group_are_counted_and_create_nothing() {
     hosts.propose(3, 0, "other").await;
 }
 
-/// A follower with syncs of 20 to 200 ms fell thousands of entries behind: it applied each small batch with a
-/// separate write, which waited for a sync.
+/// Regression: a follower with syncs of 20 to 200 ms fell thousands of entries behind: it applied
+/// each small batch with a separate write, which waited for a sync.
 #[tokio::test]
 async fn waiting_entries_are_applied_together() {
     let mut hosts = Hosts::new(1, |_, _| {});
-    hosts.options.peer.request_ticks = 100_000;
+    hosts.options.peer.request_ticks = ENDLESS_TICKS;
     hosts.create_group(0, &[1]).await;
     hosts.propose(1, 0, "first").await;
+
     hosts.machine.gate.close();
-    let (node, mut committed) = (hosts.node(1, 0), JoinSet::new());
+    let node = hosts.node(1, 0);
+    let mut committed = JoinSet::new();
     for command in ["block", "a", "b", "c"] {
-        let (before, proposer) = (node.status().await.unwrap().raft.commit, node.clone());
+        let before = node.status().await.unwrap().raft.commit;
+        let proposer = node.clone();
         committed.spawn(async move { proposer.propose(command).await });
         status_when(&node, "the commit", |status| status.raft.commit > before).await;
         hosts.machine.gate.holds(1).await;
     }
+
     hosts.machine.gate.open();
     within_deadline("the proposals", committed.join_all()).await;
     assert_eq!(*hosts.machine.batches.lock(), [1, 1, 3]);
 }
 
-/// The request was dropped, and its client had an unknown outcome after ten seconds.
+/// Regression: the request was dropped, and its client had an unknown outcome after ten seconds.
 #[tokio::test]
 async fn forwarded_commands_beyond_the_limit_of_received_bytes_are_refused() {
     // The leader's task cannot take its packets while this test has the thread.
@@ -626,7 +651,9 @@ async fn forwarded_commands_beyond_the_limit_of_received_bytes_are_refused() {
     hosts.node(1, 0).campaign();
     hosts.add_learner(2, 0).await;
     hosts.commands(2, 0).await;
-    let (node, sent) = (hosts.node(2, 0), hosts.network.traffic().delivered);
+
+    let node = hosts.node(2, 0);
+    let sent = hosts.network.traffic().delivered;
     let proposals = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .build()
@@ -638,13 +665,16 @@ async fn forwarded_commands_beyond_the_limit_of_received_bytes_are_refused() {
                 .await
         })
     });
-    // A heartbeat and its response may be among them, and the last one may be on its way into the mailbox.
+
+    // A heartbeat and its response may be among them, and the last one may be on its way into the
+    // mailbox.
     until_blocking("the requests", || {
         (hosts.network.traffic().delivered >= sent + 10).then_some(())
     });
     let results = tokio::task::spawn_blocking(|| proposals.join().unwrap())
         .await
         .unwrap();
+
     let is_busy = |result: &Result<_, _>| *result == Err(RequestError::Busy);
     assert!(results.iter().any(is_busy), "{results:?}");
     assert!(
@@ -655,7 +685,9 @@ async fn forwarded_commands_beyond_the_limit_of_received_bytes_are_refused() {
     );
     let applied = results.iter().filter(|result| result.is_ok()).count();
     assert_eq!(hosts.commands(1, 0).await.len(), applied);
-    // A drop on the node's own runtime does not wait, and RocksDB aborts a process that exits during a close.
+
+    // A drop on the node's own runtime does not wait, and RocksDB aborts a process that exits
+    // during a close.
     hosts.node(1, 0).halt().await;
 }
 
@@ -667,7 +699,8 @@ fn node_stops_and_frees_its_group_when_the_runtime_ends() {
             .build()
             .unwrap()
     };
-    let (runtime, dir) = (new(), scratch().unwrap());
+    let runtime = new();
+    let dir = scratch().unwrap();
     let mut options = HostOptions::new("a");
     options.runtime = Some(runtime.handle().clone());
     let host = LocalNetwork::new(0).host(options).unwrap();
@@ -675,11 +708,13 @@ fn node_stops_and_frees_its_group_when_the_runtime_ends() {
     let builder = host.builder(store, Journal::default(), NodeOptions::default());
     let start = builder.unwrap().start(Origin::Bootstrap(NodeId(1)));
     let node = new().block_on(start).unwrap();
+
     drop(runtime);
     assert!(matches!(
         *new().block_on(node.stopped()),
         Error::RuntimeEnded
     ));
+
     let host = LocalNetwork::new(0).host(HostOptions::new("a")).unwrap();
     let store = RaftMachineStorage::open_or_create(&dir, unsynced()).unwrap();
     let builder = host.builder(store, Journal::default(), NodeOptions::default());

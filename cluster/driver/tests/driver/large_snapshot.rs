@@ -66,7 +66,8 @@ impl BatchMachine for Generated {
         let mut seed = [0; 8];
         source.read_exact(&mut seed)?;
         self.seed = u64::from_be_bytes(seed);
-        let (mut data, mut expected) = (vec![0; BLOCK], vec![0; BLOCK]);
+        let mut data = vec![0; BLOCK];
+        let mut expected = vec![0; BLOCK];
         let blocks = if self.seed == 0 {
             0
         } else {
@@ -83,6 +84,12 @@ impl BatchMachine for Generated {
     }
 }
 
+/// Resets the peak of this process's resident memory, which is the field `VmHWM`.
+fn reset_peak_memory() {
+    std::fs::write("/proc/self/clear_refs", "5").unwrap();
+}
+
+/// Returns a field of this process's status, in bytes.
 fn memory(field: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with(field)).unwrap();
@@ -106,6 +113,7 @@ async fn a_state_of_1_gib_is_streamed_with_less_than_64_mib_of_memory() {
         network.listen(name, builder.host().transport_handle());
         builder
     };
+
     let leader = builder("a")
         .start(Origin::Bootstrap(NodeId(1)))
         .await
@@ -115,8 +123,9 @@ async fn a_state_of_1_gib_is_streamed_with_less_than_64_mib_of_memory() {
     })
     .await;
     leader.propose(77_u64.to_be_bytes()).await.unwrap();
+
     let newcomer = builder("b");
-    std::fs::write("/proc/self/clear_refs", "5").unwrap();
+    reset_peak_memory();
     let before = memory("VmRSS:");
     let newcomer = newcomer
         .start(Origin::Join(vec!["a".to_owned()], JoinOptions::default()))
@@ -133,6 +142,7 @@ async fn a_state_of_1_gib_is_streamed_with_less_than_64_mib_of_memory() {
         }
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
+
     let taken = memory("VmHWM:").saturating_sub(before);
     eprintln!(
         "{} MiB more resident memory at the most, of both nodes",
@@ -164,7 +174,7 @@ impl StateMachine for Count {
     }
 }
 
-/// The memory grew by the size of the log.
+/// Regression: the memory grew by the size of the log.
 #[tokio::test]
 #[ignore = "measures the memory of the process; `make clusterlarge` runs it"]
 async fn restart_with_250_mib_of_unapplied_entries_needs_little_memory() {
@@ -177,14 +187,16 @@ async fn restart_with_250_mib_of_unapplied_entries_needs_little_memory() {
         let transport = LocalNetwork::new(0).endpoint("a");
         prepare(store, Count::default(), transport, options.clone()).unwrap()
     };
+
     let node = builder().start(Origin::Bootstrap(NodeId(1))).await.unwrap();
     for _ in 0..COMMANDS {
         retried("a proposal", || node.propose(vec![7; 256 << 10])).await;
     }
     node.shutdown().await;
     drop(node);
+
     let builder = builder();
-    std::fs::write("/proc/self/clear_refs", "5").unwrap();
+    reset_peak_memory();
     let before = memory("VmRSS:");
     let node = builder.start(Origin::Existing).await.unwrap();
     until("all commands are applied", || async {
@@ -192,8 +204,9 @@ async fn restart_with_250_mib_of_unapplied_entries_needs_little_memory() {
         (count == Ok(COMMANDS)).then_some(())
     })
     .await;
+
     let taken = memory("VmHWM:").saturating_sub(before);
     eprintln!("{} MiB more resident memory at the most", taken >> 20);
-    assert!(taken < 64 << 20, "{taken} bytes");
+    assert!(taken < MEMORY_MAX, "{taken} bytes");
     node.shutdown().await;
 }

@@ -43,6 +43,7 @@ async fn stopped_cluster_restarts_with_all_commands() {
 async fn store_belongs_to_one_node() {
     let mut cluster = Cluster::of(&[1]).await;
     cluster.shutdown().await;
+
     let refused = cluster
         .builder(1)
         .expect_id(2)
@@ -55,6 +56,7 @@ async fn store_belongs_to_one_node() {
         panic!("{refused}");
     };
     assert_eq!((stored, requested), expected);
+
     let refused = cluster
         .builder(1)
         .start(Origin::Bootstrap(NodeId(1)))
@@ -62,6 +64,7 @@ async fn store_belongs_to_one_node() {
         .map(drop)
         .unwrap_err();
     assert!(matches!(refused, StartError::HasIdentity(_)), "{refused}");
+
     let refused = cluster
         .builder(2)
         .start(Origin::Existing)
@@ -69,6 +72,7 @@ async fn store_belongs_to_one_node() {
         .map(drop)
         .unwrap_err();
     assert!(matches!(refused, StartError::NoIdentity), "{refused}");
+
     // A join opens the existing node.
     let node = cluster
         .builder(1)
@@ -78,8 +82,8 @@ async fn store_belongs_to_one_node() {
     assert_eq!(node.id(), 1);
 }
 
-/// The store was closed on a detached thread, and a process that ended meanwhile was aborted
-/// (`pthread lock: Invalid argument`): RocksDB cannot close during `exit`.
+/// Regression: the store was closed on a detached thread, and a process that ended meanwhile was
+/// aborted (`pthread lock: Invalid argument`): RocksDB cannot close during `exit`.
 #[tokio::test]
 async fn store_is_free_after_drop_of_last_handle() {
     let mut cluster = Cluster::of(&[1]).await;
@@ -116,7 +120,9 @@ async fn query_with_last_handle_does_not_deadlock() {
     log::set_logger(&WarningCounter).unwrap();
     log::set_max_level(log::LevelFilter::Warn);
     let mut cluster = Cluster::of(&[1]).await;
-    let (held, node) = (cluster.node(1), cluster.nodes.remove(&1).unwrap());
+    let held = cluster.node(1);
+    let node = cluster.nodes.remove(&1).unwrap();
+
     let (reached, reaches) = tokio::sync::oneshot::channel();
     let (go_on, goes_on) = std::sync::mpsc::channel::<()>();
     let (dropped, drops) = tokio::sync::oneshot::channel();
@@ -130,14 +136,17 @@ async fn query_with_last_handle_does_not_deadlock() {
         };
         node.query(Consistency::Stale, query).await
     });
+
     reaches.await.unwrap();
     asked.abort();
     assert!(asked.await.unwrap_err().is_cancelled());
     go_on.send(()).unwrap();
     // A drop that waits for its own thread gives up with a warning.
     assert_eq!(drops.await.unwrap(), 0);
+
     // RocksDB aborts a process that exits while a database closes.
-    let (dir, options) = (cluster.dir(1), &cluster.store_options);
+    let dir = cluster.dir(1);
+    let options = &cluster.store_options;
     until("the store is closed", async || {
         RaftMachineStorage::open_or_create(&dir, options.clone()).ok()
     })
@@ -175,6 +184,7 @@ async fn bootstrap_and_join_refuse_invalid_arguments() {
         node.store_id = u128::from(id).to_be_bytes().to_vec();
         node
     };
+
     for others in [
         vec![other(2, own.address.clone())],
         vec![other(1, "two".to_owned())],
@@ -200,6 +210,7 @@ async fn bootstrap_and_join_refuse_invalid_arguments() {
             "{refused:?}"
         );
     }
+
     let nobody = cluster
         .builder(1)
         .start(Origin::Join(vec![], JoinOptions::default()));
@@ -210,7 +221,7 @@ async fn bootstrap_and_join_refuse_invalid_arguments() {
     );
 }
 
-/// A partially forced cluster could be opened as a member of the old one.
+/// Regression: a partially forced cluster could be opened as a member of the old one.
 #[tokio::test]
 async fn open_refuses_partially_forced_cluster() {
     let mut cluster = Cluster::of(&[1]).await;
@@ -219,6 +230,7 @@ async fn open_refuses_partially_forced_cluster() {
     first.snapshot_now();
     cluster.halt(1).await;
     drop(first);
+
     cluster.machine.jammed.store(true, Ordering::SeqCst);
     let forced = cluster.builder(1).start(forced_origin()).await.map(drop);
     assert!(matches!(forced, Err(StartError::Node(_))), "{forced:?}");
@@ -227,6 +239,7 @@ async fn open_refuses_partially_forced_cluster() {
         matches!(opened, Err(StartError::ForceInterrupted)),
         "{opened:?}"
     );
+
     cluster.machine.jammed.store(false, Ordering::SeqCst);
     let node = cluster.builder(1).start(forced_origin()).await.unwrap();
     assert_eq!(commands(&node).await, [b"kept"]);
@@ -243,9 +256,10 @@ async fn forced_cluster_keeps_all_entries_of_the_survivor() {
         cluster.propose(&command.to_string()).await;
     }
     cluster.agreed(10).await;
+
     let leader = cluster.leader().await;
     let id = leader.id().0;
-    // It is never committed, because the others do not receive it.
+    // The next two entries are never committed, because the others do not receive them.
     cluster.network.isolate(&address(id));
     let last = leader.status().await.unwrap().raft.last_index;
     let learner = NodeInfo::new(4, address(4));
@@ -256,12 +270,14 @@ async fn forced_cluster_keeps_all_entries_of_the_survivor() {
         ended = learner => panic!("{ended:?}"),
         _ = status_when(&leader, "both are in the log", |status| status.raft.last_index > last + 1) => {}
     }
+
     drop(leader);
     let ids: Vec<u64> = cluster.nodes.keys().copied().collect();
     for id in ids {
         cluster.halt(id).await;
     }
     cluster.heal();
+
     let old = cluster.builder(id).identity().unwrap().unwrap();
     let node = cluster.builder(id).start(forced_origin()).await.unwrap();
     cluster.nodes.insert(id, node.clone());
@@ -272,6 +288,7 @@ async fn forced_cluster_keeps_all_entries_of_the_survivor() {
     .await;
     assert_eq!(status.raft.conf_state.get_voters(), [id]);
     assert_eq!(commands(&node).await.len(), 11);
+
     // The old members are refused, and their ids are retired.
     assert_eq!(status.raft.conf_state.get_learners(), []);
     assert!(status.raft.membership.is_retired(4));
@@ -279,6 +296,7 @@ async fn forced_cluster_keeps_all_entries_of_the_survivor() {
         assert!(status.raft.membership.is_retired(other));
         cluster.reopen(other).await;
     }
+
     let newcomer = cluster.builder(9);
     let newcomer = newcomer
         .start(Origin::Join(vec![address(id)], JoinOptions::default()))
@@ -295,6 +313,7 @@ async fn forced_cluster_keeps_all_entries_of_the_survivor() {
         status.packets_refused > 0
     })
     .await;
+
     // The state survives a restart.
     cluster.halt(id).await;
     drop(node);
@@ -317,12 +336,14 @@ async fn removed_node_restarts_alone_if_allowed() {
     .await;
     cluster.propose("together").await;
     cluster.agreed(2).await;
+
     let first = cluster.node(1);
     retried("a removal", || first.remove(2)).await;
     status_when(&removed, "it knows", |status| status.removed).await;
     cluster.nodes.remove(&2);
     removed.shutdown().await;
     drop(removed);
+
     let alone = cluster.builder(2).start(Origin::Existing).await.unwrap();
     status_when(&alone, "it leads", |status| {
         status.raft.leader == Some(NodeId(2))
@@ -333,6 +354,7 @@ async fn removed_node_restarts_alone_if_allowed() {
         commands(&alone).await,
         [&b"alone"[..], b"together", b"alone again"]
     );
+
     cluster.propose("without it").await;
     assert_eq!(cluster.agreed(3).await.len(), 3);
 }
@@ -367,14 +389,17 @@ async fn machine_in_log_store_makes_snapshots_only_for_followers() {
     let cluster = Cluster::empty();
     let builder = |id| {
         let store = cluster.store(id);
-        let (machine, transport) = (Durable::load(&store), cluster.network.endpoint(address(id)));
+        let machine = Durable::load(&store);
+        let transport = cluster.network.endpoint(address(id));
         let mut options = node_options(id);
-        (options.log.snapshot_entries, options.log.kept_entries) = (Some(20), 5);
+        options.log.snapshot_entries = Some(20);
+        options.log.kept_entries = 5;
         let builder = prepare(store, machine, transport, options).unwrap();
         let handle = builder.host().transport_handle();
         cluster.network.listen(address(id), handle);
         builder
     };
+
     let first = builder(1)
         .start(Origin::Bootstrap(NodeId(1)))
         .await
@@ -389,6 +414,8 @@ async fn machine_in_log_store_makes_snapshots_only_for_followers() {
     let compacted = |status: &NodeStatus| status.raft.first_index > 40;
     let status = status_when(&first, "a compacted log", compacted).await;
     assert_eq!(status.raft.snapshot_index, 1, "made at the bootstrap");
+
+    // A machine in memory cannot start from this store: no snapshot has the compacted entries.
     first.halt().await;
     let transport = cluster.network.endpoint(address(1));
     let other = prepare(cluster.store(1), InMemory(0), transport, node_options(1));
@@ -401,6 +428,7 @@ async fn machine_in_log_store_makes_snapshots_only_for_followers() {
     let StartError::Node(Error::MissingState { applied: 1, .. }) = refused else {
         panic!("{refused:?}");
     };
+
     let first = builder(1).start(Origin::Existing).await.unwrap();
     let joining = builder(2).start(Origin::Join(vec![address(1)], JoinOptions::default()));
     let second = joining.await.unwrap();
@@ -411,7 +439,7 @@ async fn machine_in_log_store_makes_snapshots_only_for_followers() {
     first.halt().await;
 }
 
-/// Their deadlines overflowed: the join failed, and the follower never got a snapshot.
+/// Regression: the deadlines overflowed, so the join failed, and the follower never got a snapshot.
 #[tokio::test]
 async fn node_joins_with_endless_timeouts() {
     let mut cluster = Cluster::empty();
@@ -425,34 +453,35 @@ async fn node_joins_with_endless_timeouts() {
     assert_eq!(cluster.agreed(1).await.len(), 1);
 }
 
-/// The join continued in the background, and kept its group in use until its timeout.
+/// Regression: the join continued in the background, and kept its group in use until its timeout.
 #[tokio::test]
 async fn dropped_join_frees_its_group_and_can_be_repeated() {
     let cluster = Cluster::of(&[1]).await;
-    let (mut options, leader) = (node_options(2), cluster.node(1));
+    let mut options = node_options(2);
+    let leader = cluster.node(1);
     options.join_timeout = Duration::MAX;
-    let (host, store) = (
-        cluster.network.host(options.host).unwrap(),
-        cluster.store(2),
-    );
+    let host = cluster.network.host(options.host).unwrap();
+    let store = cluster.store(2);
     let builder = || host.builder(store.clone(), Journal::default(), options.node.clone());
     let join = || {
         builder()
             .unwrap()
             .start(Origin::Join(vec![address(1)], JoinOptions::default()))
     };
+
     cluster.network.cut(&address(1), &address(2));
     tokio::select! {
         joined = join() => panic!("{:?}", joined.err()),
         _ = status_when(&leader, "a learner", |status| status.raft.membership.nodes.len() == 2) => {}
     }
+
     cluster.network.heal();
     let node = join().await.unwrap();
     assert_eq!((node.id(), leader.membership().nodes.len()), (NodeId(2), 2));
     node.halt().await;
 }
 
-/// A learner sends nothing by itself, so it never got the notice, and `leave` failed.
+/// Regression: a learner sends nothing by itself, so it never got the notice, and `leave` failed.
 #[tokio::test]
 async fn learner_that_was_removed_while_down_learns_of_it() {
     for has_snapshot in [true, false] {
@@ -466,12 +495,15 @@ async fn learner_that_was_removed_while_down_learns_of_it() {
         let learner = cluster
             .builder(2)
             .start(Origin::Join(vec![address(1)], options));
-        let (learner, leader) = (learner.await.unwrap(), cluster.node(1));
+        let learner = learner.await.unwrap();
+        let leader = cluster.node(1);
         if has_snapshot {
             retried("a read", || learner.read(Consistency::Linearizable)).await;
         }
+
         learner.halt().await;
         retried("the removal", || leader.remove(2)).await;
+
         // The second start needs no notice.
         for _ in 0..2 {
             let learner = cluster.reopen(2).await;
@@ -487,6 +519,7 @@ async fn learner_that_was_removed_while_down_learns_of_it() {
             cluster.halt(2).await;
             cluster.network.cut(&address(1), &address(2));
         }
+
         cluster.heal();
         raft_rocks_driver::destroy_replica(cluster.store(2), |_| Ok(())).unwrap();
         let joined = cluster

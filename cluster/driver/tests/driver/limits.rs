@@ -30,7 +30,8 @@ async fn log_shrinks_to<M: BatchMachine>(node: &Node<M>, entries: u64) {
     .await;
 }
 
-/// Runs a node eight times with 90 commands of 1,000 bytes each.
+/// Runs a node eight times with 90 commands of 1,000 bytes each, and checks that its log shrinks to
+/// `entries_max` each time.
 async fn restart_often<M: BatchMachine>(
     builder: impl Fn() -> Builder<raft_rocks::RaftMachineStorage, M>,
     entries_max: u64,
@@ -49,12 +50,14 @@ async fn restart_often<M: BatchMachine>(
     }
 }
 
-/// Entries were counted from the start of the node, so that short runs never compacted the log.
+/// Regression: entries were counted from the start of the node, so that short runs never compacted
+/// the log.
 #[tokio::test]
 async fn log_is_limited_in_entries_over_restarts() {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| {
-        (options.log.snapshot_entries, options.log.kept_entries) = (Some(100), 100)
+        options.log.snapshot_entries = Some(100);
+        options.log.kept_entries = 100;
     });
     restart_often(|| durable(&cluster, 1), 200).await;
 }
@@ -63,13 +66,15 @@ async fn log_is_limited_in_entries_over_restarts() {
 async fn log_is_limited_in_bytes_over_restarts() {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| {
-        (options.log.snapshot_bytes, options.log.kept_bytes) = (Some(100_000), 200_000);
+        options.log.snapshot_bytes = Some(100_000);
+        options.log.kept_bytes = 200_000;
     });
+    // The two limits add up to 300 commands, and the check allows 10% more.
     restart_often(|| cluster.builder(1), 330).await;
     restart_often(|| durable(&cluster, 2), 330).await;
 }
 
-/// A retry in a forgotten session was applied again.
+/// Regression: a retry in a forgotten session was applied again.
 #[tokio::test]
 async fn retry_in_a_forgotten_session_is_refused() {
     let mut cluster = Cluster::empty();
@@ -79,21 +84,26 @@ async fn retry_in_a_forgotten_session_is_refused() {
     let node = cluster.node(1);
     let first = retried("a session", || node.open_session()).await;
     retried("a proposal", || node.propose_in(first, "once")).await;
+
+    // 10,000 other clients fill the table of sessions, which evicts the first one.
     for round in 0..20 {
         let session = node.open_session().await.unwrap();
         let mut others = JoinSet::new();
         for client in 500 * round..500 * (round + 1) {
-            let (node, session) = (node.clone(), Session { client, ..session });
+            let node = node.clone();
+            let session = Session { client, ..session };
             others.spawn(async move { node.propose_in(session, "other").await.unwrap() });
         }
         others.join_all().await;
     }
+
     cluster.halt(1).await;
     let node = cluster.reopen(1).await;
     cluster.propose("after a restart").await;
     let retry = node.propose_in(first, "once").await;
     assert_eq!(retry, Err(RequestError::SessionExpired));
     assert_eq!(commands(&node).await.len(), 10_002);
+
     let next = node.open_session().await.unwrap();
     node.propose_in(next, "in a new session").await.unwrap();
 }
@@ -104,13 +114,15 @@ async fn retry_in_a_forgotten_session_is_refused() {
 fn contradictory_options_are_refused_before_anything_is_written() {
     let cluster = Cluster::empty();
     let refused = |change: fn(&mut crate::cluster::Options)| {
-        let (mut options, transport) = (node_options(1), cluster.network.endpoint(address(1)));
+        let mut options = node_options(1);
+        let transport = cluster.network.endpoint(address(1));
         change(&mut options);
         match prepare(cluster.store(1), Journal::default(), transport, options) {
             Err(StartError::InvalidOption { name, .. }) => name,
             built => built.map(|_| "none").unwrap(),
         }
     };
+
     assert_eq!(refused(|o| o.peer.lease = Some(8 * TICK)), "none");
     assert_eq!(refused(|o| o.peer.lease = Some(9 * TICK)), "peer.lease");
     assert_eq!(
@@ -157,7 +169,8 @@ impl BatchMachine for Large {
     }
 }
 
-/// The leader repeated the snapshot without a pause, and kept its whole log for the new node.
+/// Regression: the leader repeated the snapshot without a pause, and kept its whole log for the new
+/// node.
 #[tokio::test]
 async fn failed_snapshots_are_reported_and_do_not_delay_compactions() {
     let mut cluster = Cluster::empty();
@@ -165,8 +178,10 @@ async fn failed_snapshots_are_reported_and_do_not_delay_compactions() {
     let machine = Large {
         free: Arc::clone(&free),
     };
-    let (mut options, transport) = (node_options(1), cluster.network.endpoint(address(1)));
-    (options.log.snapshot_entries, options.log.kept_entries) = (Some(10), 10);
+    let mut options = node_options(1);
+    let transport = cluster.network.endpoint(address(1));
+    options.log.snapshot_entries = Some(10);
+    options.log.kept_entries = 10;
     let builder = prepare(cluster.store(1), machine, transport, options).unwrap();
     let handle = builder.host().transport_handle();
     cluster.network.listen(address(1), handle);
@@ -189,7 +204,7 @@ async fn failed_snapshots_are_reported_and_do_not_delay_compactions() {
     .await;
 }
 
-/// The driver's own column family selected the large memtables.
+/// Regression: the driver's own column family selected the large memtables.
 #[test]
 fn only_families_of_the_application_enlarge_the_reserve() {
     for (families, mib) in [(vec![], 34), (vec!["rows"], 136)] {
@@ -202,7 +217,7 @@ fn only_families_of_the_application_enlarge_the_reserve() {
     }
 }
 
-/// The restore filled the disk, and each start repeated it.
+/// Regression: the restore filled the disk, and each start repeated it.
 #[tokio::test]
 async fn snapshot_is_refused_until_its_restore_to_the_store_fits() {
     let cluster = Cluster::of(&[1]).await;

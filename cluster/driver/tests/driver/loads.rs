@@ -23,6 +23,7 @@ use crate::cluster::{
 use crate::machines::pause;
 
 const MIB: u64 = 1 << 20;
+/// 100 Mbit/s, in bytes per second.
 const FAST_LINK: u64 = 100_000_000 / 8;
 
 fn is_full_size() -> bool {
@@ -236,6 +237,7 @@ async fn learner_under_load_gets_one_snapshot_and_is_promoted_only_after_it() {
 async fn snapshots_add_few_bytes_to_each_command() {
     let state_bytes = if is_full_size() { 100 * MIB } else { 8 * MIB };
     let group = Group::new(state_bytes, FAST_LINK, options(1)).await;
+    // A burst has 100,000 bytes, so the commands add up to about 1.4 times the state.
     let bursts = state_bytes / 70_000;
 
     for _ in 0..bursts {

@@ -16,7 +16,7 @@ use raft_rocks_testkit::until_blocking;
 #[derive(Clone, Debug, Default)]
 pub struct Journal {
     pub commands: Vec<Vec<u8>>,
-    /// The duration of a command.
+    /// The duration of a command, in milliseconds.
     pub pause: Arc<AtomicU64>,
     /// Whether commands wait.
     pub held: Arc<AtomicBool>,
@@ -96,9 +96,11 @@ impl BatchMachine for Journal {
 
     fn preprocessor(&self) -> Option<Preprocessor> {
         let stamp = self.stamp?;
-        Some(Arc::new(move |command| match command.is_empty() {
-            true => Err(RequestError::Rejected("an empty command".to_owned())),
-            false => Ok([&[stamp][..], &command].concat()),
+        Some(Arc::new(move |command| {
+            if command.is_empty() {
+                return Err(RequestError::Rejected("an empty command".to_owned()));
+            }
+            Ok([&[stamp][..], &command].concat())
         }))
     }
 }

@@ -6,7 +6,9 @@ use raft_rocks_driver::{
     Error, JoinOptions, MemberChange, MembershipError, NodeId, Origin, RequestError, StartError,
 };
 
-use crate::cluster::{Cluster, DEADLINE, address, commands, retried, status_when, until};
+use crate::cluster::{
+    Cluster, DEADLINE, REPLACEMENT_ID_STEP, address, commands, retried, status_when, until,
+};
 
 #[tokio::test]
 async fn new_member_gets_id_and_becomes_voter() {
@@ -14,6 +16,7 @@ async fn new_member_gets_id_and_becomes_voter() {
     for command in 0..30 {
         cluster.propose(&command.to_string()).await;
     }
+
     let builder = cluster.builder(9);
     let node = builder
         .start(Origin::Join(vec![address(1)], JoinOptions::default()))
@@ -69,12 +72,15 @@ async fn empty_change_returns_at_once() {
 #[tokio::test]
 async fn leadership_is_transferred_on_request() {
     let cluster = Cluster::of(&[1, 2, 3]).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     retried("a transfer", || leader.transfer_leader(follower.id())).await;
     assert_eq!(leader.leader().leader, Some(follower.id()));
+
     // A follower forwards the request.
     retried("a transfer back", || leader.transfer_leader(leader.id())).await;
     assert_eq!(leader.leader().leader, Some(leader.id()));
+
     let refused = leader.transfer_leader(99).await;
     assert_eq!(
         refused,
@@ -82,7 +88,8 @@ async fn leadership_is_transferred_on_request() {
     );
 }
 
-/// A node repeated its role with its new address, and a demotion repeated the old address.
+/// Regression: a node repeated its role with its new address, and a demotion repeated the old
+/// address.
 #[tokio::test]
 async fn concurrent_changes_of_role_and_address_both_take_effect() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
@@ -91,11 +98,13 @@ async fn concurrent_changes_of_role_and_address_both_take_effect() {
     for round in 0..6 {
         cluster.halt(id).await;
         cluster.adapt = Box::new(move |options| options.context = vec![round]);
-        let (node, leader) = (cluster.reopen(id).await, cluster.leader().await);
+        let node = cluster.reopen(id).await;
+        let leader = cluster.leader().await;
         retried("a read", || {
             node.read(raft_rocks_driver::Consistency::Linearizable)
         })
         .await;
+
         let change = [MemberChange::Learner, MemberChange::Voter][usize::from(round % 2)];
         // The node publishes its context at a tick, before or after the role changes.
         for _ in 0..round * 10 {
@@ -111,6 +120,7 @@ async fn concurrent_changes_of_role_and_address_both_take_effect() {
         .await;
         let status = cluster.leader().await.status().await.unwrap().raft;
         assert_eq!(status.conf_state.get_voters().contains(&id), round % 2 == 1);
+
         retried("a repetition", || {
             leader.change_membership(vec![change(stored.clone())])
         })
@@ -129,6 +139,7 @@ async fn leader_transfers_leadership_at_shutdown() {
     // A leader without a response knows no successor.
     cluster.propose("before").await;
     cluster.agreed(1).await;
+
     let leader = cluster.leader().await;
     let term = leader.leader().term;
     cluster.nodes.remove(&leader.id().0);
@@ -139,12 +150,15 @@ async fn leader_transfers_leadership_at_shutdown() {
     assert_ne!(next.id(), leader.id());
     assert!(next.leader().term > term);
     cluster.propose("after").await;
+
     drop(leader);
     // The store is free.
-    drop(cluster.store(cluster.nodes.keys().fold(6, |rest, id| rest - id)));
+    let stopped = (1 + 2 + 3) - cluster.nodes.keys().sum::<u64>();
+    drop(cluster.store(stopped));
 }
 
-/// The successor dropped the removal, because it had not committed an entry of its term yet.
+/// Regression: the successor dropped the removal, because it had not committed an entry of its term
+/// yet.
 #[tokio::test]
 async fn leader_leaves_at_the_first_attempt() {
     let mut cluster = Cluster::empty();
@@ -175,6 +189,7 @@ async fn node_leaves_even_as_leader() {
         assert_eq!(status.await.raft.conf_state.get_voters().len(), left);
         cluster.propose("after").await;
     }
+
     let last = cluster.leader().await;
     assert!(matches!(
         last.leave().await,
@@ -189,13 +204,15 @@ async fn conditional_change_is_refused_in_another_configuration() {
     let cluster = Cluster::of(&[1, 2, 3]).await;
     let mut added = cluster.builder(4).node_info(4).unwrap();
     added.promote = false;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let seen = leader.status().await.unwrap().raft.conf_state;
     let add = || vec![MemberChange::Learner(added.clone())];
     retried("the first change", || {
         follower.change_membership_from(&seen, add())
     })
     .await;
+
     let refused = MembershipError::ConfigurationChanged;
     let mut other = added.clone();
     other.store_id = vec![9; 16];
@@ -208,6 +225,7 @@ async fn conditional_change_is_refused_in_another_configuration() {
         });
         assert_eq!(second.await, Err(refused.clone().into()));
     }
+
     // The order of the voters has no meaning.
     let mut seen = leader.status().await.unwrap().raft.conf_state;
     seen.mut_voters().reverse();
@@ -230,6 +248,7 @@ async fn entry_is_committed_only_when_two_zones_have_it() {
     retried("a transfer", || first.transfer_leader(1)).await;
     cluster.propose("before").await;
     cluster.agreed(1).await;
+
     cluster.network.isolate(&address(3));
     let leader = cluster.leader().await;
     let proposer = leader.clone();
@@ -242,14 +261,16 @@ async fn entry_is_committed_only_when_two_zones_have_it() {
     let status = stored.await;
     assert!(status.raft.commit < status.raft.last_index);
     assert!(!proposal.is_finished());
-    // After the loss of a zone.
+
+    // Clearing the zones is the remedy for the loss of one.
     for id in [1, 2] {
         cluster.node(id).set_commit_zones([].into());
     }
     proposal.await.unwrap().unwrap();
 }
 
-/// Returns a node without its store to the cluster.
+/// Wipes the host `id`, and lets it join through `seed` in place of the member `lost`. Returns the
+/// id of the new node.
 async fn replaced(cluster: &mut Cluster, id: u64, seed: u64, lost: u64) -> Result<u64, StartError> {
     if let Some(node) = cluster.nodes.remove(&id) {
         node.halt().await;
@@ -272,6 +293,7 @@ async fn node_without_its_store_gets_a_new_id_and_its_former_role() {
     cluster.propose("before").await;
     let leader = cluster.leader().await;
     let lost = cluster.follower().await.id().0;
+
     let mut id = lost;
     for _ in 0..2 {
         id = replaced(&mut cluster, lost, leader.id().0, id)
@@ -285,8 +307,12 @@ async fn node_without_its_store_gets_a_new_id_and_its_former_role() {
         .await;
         cluster.agreed(1).await;
     }
-    assert_eq!(id, lost + 2_000_000_000);
-    assert_eq!(leader.membership().retired, [lost, lost + 1_000_000_000]);
+    assert_eq!(id, lost + 2 * REPLACEMENT_ID_STEP);
+    assert_eq!(
+        leader.membership().retired,
+        [lost, lost + REPLACEMENT_ID_STEP]
+    );
+
     cluster.nodes.remove(&lost).unwrap().shutdown().await;
     let reopened = cluster
         .builder(lost)
@@ -295,6 +321,7 @@ async fn node_without_its_store_gets_a_new_id_and_its_former_role() {
         .await
         .unwrap();
     assert_eq!(reopened.id(), id);
+
     retried("a removal", || leader.remove(id)).await;
     reopened.halt().await;
     let refused = replaced(&mut cluster, lost, leader.id().0, id)
@@ -319,6 +346,7 @@ async fn level_comes_into_force_with_the_last_upgrade_and_keeps_earlier_versions
         status.raft.membership.level == 2
     })
     .await;
+
     let leader = leader.id().0;
     cluster.adapt = Box::new(|options| options.level = 1);
     let mut join = JoinOptions::default();
@@ -334,8 +362,9 @@ async fn level_comes_into_force_with_the_last_upgrade_and_keeps_earlier_versions
 #[tokio::test]
 async fn node_that_does_not_know_its_last_id_is_replaced() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
-    let (leader, lost) = (cluster.leader().await, cluster.follower().await.id().0);
-    let last = lost + 1_000_000_000;
+    let leader = cluster.leader().await;
+    let lost = cluster.follower().await.id().0;
+    let last = lost + REPLACEMENT_ID_STEP;
     let mut replacement = cluster.builder(9).node_info(last).unwrap();
     replacement.replaces = Some(NodeId(lost));
     retried("an earlier replacement", || {
@@ -348,18 +377,18 @@ async fn node_that_does_not_know_its_last_id_is_replaced() {
         conf_state.get_voters().contains(&last) && conf_state.get_voters_outgoing().is_empty()
     })
     .await;
+
     let seed = leader.id().0;
     let id = replaced(&mut cluster, lost, seed, lost).await.unwrap();
-    assert_eq!(id, lost + 2_000_000_000);
+    assert_eq!(id, lost + 2 * REPLACEMENT_ID_STEP);
 }
 
 #[tokio::test]
 async fn running_member_is_not_replaced() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
-    let (leader, running) = (
-        cluster.leader().await.id().0,
-        cluster.follower().await.id().0,
-    );
+    let leader = cluster.leader().await.id().0;
+    let running = cluster.follower().await.id().0;
+
     cluster.adapt = Box::new(|options| options.join_timeout = options.host.tick * 100);
     std::fs::create_dir(cluster.dir(9)).unwrap();
     let refused = replaced(&mut cluster, 9, leader, running)
@@ -376,16 +405,20 @@ async fn older_copy_of_a_store_is_recognised() {
     cluster.propose("before").await;
     let id = cluster.follower().await.id().0;
     cluster.agreed(1).await;
+
     cluster.halt(id).await;
-    let (dir, copy) = (cluster.dir(id), cluster.dir(9));
+    let dir = cluster.dir(id);
+    let copy = cluster.dir(9);
     let copied = Command::new("cp").arg("-r").args([&dir, &copy]).status();
     assert!(copied.unwrap().success());
+
     cluster.reopen(id).await;
     cluster.propose("after").await;
     cluster.agreed(2).await;
     cluster.halt(id).await;
     std::fs::remove_dir_all(&dir).unwrap();
     std::fs::rename(&copy, &dir).unwrap();
+
     let node = cluster.reopen(id).await;
     let cause = tokio::time::timeout(DEADLINE, node.stopped())
         .await
@@ -395,6 +428,7 @@ async fn older_copy_of_a_store_is_recognised() {
         "{cause}"
     );
     assert!(cause.is_corruption());
+
     // After a restart it would vote, perhaps for a node without the lost entries.
     cluster.halt(id).await;
     drop(node);
@@ -407,7 +441,8 @@ async fn older_copy_of_a_store_is_recognised() {
     assert!(refused.is_corruption(), "{refused}");
 }
 
-/// The leader would refuse its packet, and the outcome would be unknown.
+/// A packet has at most 256 changes. The leader would refuse a larger one, and the outcome would be
+/// unknown.
 #[tokio::test]
 async fn follower_refuses_change_with_too_many_parts() {
     let cluster = Cluster::of(&[1, 2]).await;
@@ -416,7 +451,8 @@ async fn follower_refuses_change_with_too_many_parts() {
     assert_eq!(refused, Err(MembershipError::TooLarge.into()));
 }
 
-/// The call returned within the joint configuration, which the last voter could not leave alone.
+/// Regression: the call returned within the joint configuration, which the last voter could not
+/// leave alone.
 #[tokio::test]
 async fn two_of_three_voters_can_stop_when_their_removal_has_succeeded() {
     for keeps_leader in [true, false] {

@@ -11,7 +11,8 @@ use crate::cluster::{Cluster, until};
 const PREFIX: &str = "raft_rocks_driver_";
 
 fn value(metrics: &PrometheusHandle, name: &str) -> f64 {
-    let (text, name) = (metrics.render(), format!("{PREFIX}{name} "));
+    let text = metrics.render();
+    let name = format!("{PREFIX}{name} ");
     let found = text.lines().find_map(|line| line.strip_prefix(&name));
     found.expect(&name).parse().unwrap()
 }
@@ -23,7 +24,8 @@ async fn reaches(metrics: &PrometheusHandle, name: &str, is_so: impl Fn(f64) -> 
 #[tokio::test]
 async fn metrics_follow_leaders_requests_and_snapshots() {
     let recorder = PrometheusBuilder::new().build_recorder();
-    let (metrics, _installed) = (&recorder.handle(), set_default_local_recorder(&recorder));
+    let metrics = &recorder.handle();
+    let _installed = set_default_local_recorder(&recorder);
     let mut cluster = Cluster::of(&[1]).await;
     cluster.propose("a").await;
     for name in [
@@ -64,11 +66,14 @@ async fn metrics_follow_leaders_requests_and_snapshots() {
 #[tokio::test]
 async fn apply_lag_shows_a_blocked_machine() {
     let recorder = PrometheusBuilder::new().build_recorder();
-    let (metrics, _installed) = (&recorder.handle(), set_default_local_recorder(&recorder));
+    let metrics = &recorder.handle();
+    let _installed = set_default_local_recorder(&recorder);
     let cluster = Cluster::of(&[1]).await;
     cluster.propose("a").await;
     reaches(metrics, "apply_lag_entries", |n| n == 0.0).await;
-    let (node, (release, released)) = (cluster.node(1), std::sync::mpsc::channel::<()>());
+
+    let node = cluster.node(1);
+    let (release, released) = std::sync::mpsc::channel::<()>();
     let (block, blocked) = tokio::sync::oneshot::channel();
     let query = node.query(Consistency::Stale, move |_| {
         (block.send(()), released.recv())
@@ -101,6 +106,7 @@ fn module_documentation_lists_exactly_the_registered_metrics() {
         Some(format!("//! | `{name}` | {kind} | {help} |"))
     };
     let registered: BTreeSet<_> = lines.windows(2).filter_map(row).collect();
+
     let documented = include_str!("../../src/metrics.rs").lines();
     let documented = documented.filter(|line| line.starts_with("//! | `"));
     assert_eq!(registered, documented.map(str::to_owned).collect());

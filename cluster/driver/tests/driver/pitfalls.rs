@@ -16,10 +16,11 @@ use crate::cluster::{
 };
 use crate::machines::{Durable, Journal, pause};
 
-/// Syncs writes continuously until it is dropped.
+/// Syncs writes on a thread until the returned flag is cleared.
 fn keep_syncing(log: &MemoryLog) -> (Arc<AtomicBool>, std::thread::JoinHandle<()>) {
     let is_syncing = Arc::new(AtomicBool::new(true));
-    let (log, goes_on) = (log.clone(), Arc::clone(&is_syncing));
+    let log = log.clone();
+    let goes_on = Arc::clone(&is_syncing);
     let thread = std::thread::spawn(move || {
         while goes_on.load(Ordering::SeqCst) {
             if !log.sync_one() {
@@ -61,6 +62,7 @@ async fn pitfall_1_node_starts_from_every_prefix_of_writes() {
     for number in 0..50_u32 {
         node.propose(number.to_be_bytes()).await.unwrap();
     }
+
     is_syncing.store(false, Ordering::SeqCst);
     thread.join().unwrap();
     let mut unacknowledged = tokio::task::JoinSet::new();
@@ -73,6 +75,7 @@ async fn pitfall_1_node_starts_from_every_prefix_of_writes() {
         (log.unsynced() > 0).then_some(())
     })
     .await;
+
     for kept in 0..=log.unsynced() {
         let left = log.after_crash(kept);
         let (is_syncing, thread) = keep_syncing(&left);
@@ -108,6 +111,7 @@ async fn pitfall_2_entries_are_applied_once_over_restarts() {
             0 => builder.start(Origin::Bootstrap(NodeId(1))).await.unwrap(),
             _ => builder.start(Origin::Existing).await.unwrap(),
         };
+
         status_when(&node, "it leads", |status| {
             status.raft.leader == Some(NodeId(1))
         })
@@ -120,6 +124,7 @@ async fn pitfall_2_entries_are_applied_once_over_restarts() {
         }
         node.halt().await;
     }
+
     // A machine in memory, with a snapshot below the commit index.
     let mut cluster = Cluster::of(&[1]).await;
     for number in 0..30 {
@@ -154,6 +159,7 @@ async fn pitfall_3_restart_restores_machine_from_snapshot() {
         cluster.propose(&number.to_string()).await;
     }
     compacted(&cluster.node(1)).await;
+
     cluster.halt(1).await;
     cluster.reopen(1).await;
     let expected: Vec<_> = (0..50)
@@ -167,7 +173,8 @@ async fn pitfall_3_restart_restores_machine_from_snapshot() {
 #[tokio::test]
 async fn pitfall_4_snapshot_under_load_leaves_no_gap() {
     let mut cluster = compacting().start(&[1]).await;
-    let (node, go_on) = (cluster.node(1), Arc::new(AtomicBool::new(true)));
+    let node = cluster.node(1);
+    let go_on = Arc::new(AtomicBool::new(true));
     let load = {
         let go_on = Arc::clone(&go_on);
         tokio::spawn(async move {
@@ -179,6 +186,7 @@ async fn pitfall_4_snapshot_under_load_leaves_no_gap() {
             number
         })
     };
+
     compacted(&cluster.node(1)).await;
     for id in 2..=4 {
         let node = cluster.join(id, 1).await;
@@ -187,6 +195,7 @@ async fn pitfall_4_snapshot_under_load_leaves_no_gap() {
         })
         .await;
     }
+
     go_on.store(false, Ordering::SeqCst);
     let count: usize = load.await.unwrap();
     let expected: Vec<_> = (0..count)
@@ -210,6 +219,7 @@ async fn pitfall_5_output_belongs_to_its_command_over_leader_changes() {
                 (name.into_bytes(), ended)
             });
         };
+
         for number in 0..20 {
             ask(&mut asked, &old, format!("{round} before {number}"));
         }
@@ -218,6 +228,7 @@ async fn pitfall_5_output_belongs_to_its_command_over_leader_changes() {
         for number in 0..20 {
             ask(&mut asked, &old, format!("{round} cut {number}"));
         }
+
         let new = until("another leads", || async {
             let others = cluster.nodes.values().filter(|node| node.id() != old.id());
             let led = |node: &&TestNode| ![None, Some(old.id())].contains(&node.leader().leader);
@@ -227,10 +238,12 @@ async fn pitfall_5_output_belongs_to_its_command_over_leader_changes() {
         for number in 0..20 {
             ask(&mut asked, &new, format!("{round} after {number}"));
         }
+
         // They end when the old leader hears of the new one, or earlier.
         cluster.propose(&format!("{round} last")).await;
         cluster.heal();
         let ended = asked.join_all().await;
+
         let journal = cluster.agreed(1).await;
         for (name, ended) in ended {
             let count = journal.iter().filter(|command| **command == name).count();
@@ -268,6 +281,7 @@ async fn pitfall_6_broken_snapshot_stream_blocks_no_peer() {
     }
     let leader = cluster.leader().await;
     compacted(&leader).await;
+
     let ways = [1, 2, 3].map(|id| (address(id), address(4)));
     for (from, to) in &ways {
         cluster.network.cut_lane(from, to, Lane::Snapshots);
@@ -291,6 +305,7 @@ async fn pitfall_6_broken_snapshot_stream_blocks_no_peer() {
         of_4.is_some_and(|follower| follower.pending_snapshot == 0)
     })
     .await;
+
     for number in 50..60 {
         cluster.propose(&number.to_string()).await;
     }
@@ -327,6 +342,7 @@ async fn pitfall_7_slow_snapshot_does_not_time_out() {
         let node = cluster.node(1);
         node.propose(vec![number; 512 << 10]).await.unwrap();
     }
+
     let node = cluster.node(1);
     cluster.network.set_faults(Faults {
         delay: Duration::from_millis(100),
@@ -350,7 +366,7 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
     cluster.propose("before").await;
     let wiped = cluster.follower().await.id().0;
-    let members = cluster
+    let mut members = cluster
         .leader()
         .await
         .status()
@@ -359,11 +375,11 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
         .raft
         .membership
         .nodes;
+
     cluster.halt(wiped).await;
     std::fs::remove_dir_all(cluster.dir(wiped)).unwrap();
     let impostor = cluster.builder(wiped);
     // With its former description it would not start.
-    let mut members = members;
     members[wiped as usize - 1] = impostor.node_info(wiped).unwrap();
     let impostor = impostor
         .start(Origin::BootstrapWith {
@@ -373,12 +389,14 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
         })
         .await
         .unwrap();
+
     let leader = cluster.leader().await;
     impostor.campaign();
     status_when(&leader, "it is refused", |status| {
         status.packets_refused > 0
     })
     .await;
+
     // It has no vote: without another node there is no majority.
     let third = [1, 2, 3]
         .into_iter()
@@ -395,6 +413,7 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
     })
     .await;
     assert_eq!(leader.leader().leader, None);
+
     cluster.reopen(third).await;
     impostor.halt().await;
     drop(impostor);
@@ -413,7 +432,8 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
 async fn pitfall_9_wildcard_is_refused_and_removed_node_is_quiet() {
     let network = LocalNetwork::new(0);
     for wildcard in ["0.0.0.0:7000", "[::]:7000", "http://0.0.0.0:1", ""] {
-        let (log, machine) = (MemoryLog::new([1; 16]), Journal::default());
+        let log = MemoryLog::new([1; 16]);
+        let machine = Journal::default();
         let options = crate::cluster::Options::new(wildcard);
         let refused = prepare(log, machine, network.endpoint("x"), options).map(drop);
         assert!(
@@ -421,12 +441,14 @@ async fn pitfall_9_wildcard_is_refused_and_removed_node_is_quiet() {
             "{wildcard}"
         );
     }
+
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
     let removed = cluster.follower().await;
     cluster.network.isolate(&address(removed.id()));
     let leader = cluster.leader().await;
     retried("a removal", || leader.remove(removed.id())).await;
     let term = leader.leader().term;
+
     cluster.network.heal();
     // It never receives the entry that removes it, and requests votes.
     status_when(&removed, "it knows", |status| status.removed).await;

@@ -19,7 +19,7 @@ async fn leads(cluster: &Cluster, id: u64) {
     .await;
 }
 
-/// The others refused their votes, and the transfer only deposed the leader.
+/// Regression: the others refused their votes, and the transfer only deposed the leader.
 #[tokio::test]
 async fn leadership_is_transferred_to_a_node_with_a_lower_priority() {
     let cluster = with_priorities([1, 1, 0]).await;

@@ -1,4 +1,5 @@
-//! The remedies in the texts of errors, followed literally. `docs/internals/testing.md` lists the untested ones.
+//! The remedies in the texts of errors, followed literally. `docs/internals/testing.md` lists the
+//! untested ones.
 
 use std::fs;
 use std::process::Command;
@@ -71,10 +72,12 @@ async fn stopped_node_opens_again_on_its_host_and_store() {
     let host = cluster.builder(1).host().clone();
     let store = cluster.store(1);
     let builder = || host.builder(store.clone(), Journal::default(), NodeOptions::default());
+
     assert!(matches!(
         builder().unwrap().start(Origin::Existing).await,
         Err(StartError::NoIdentity)
     ));
+
     let node = builder()
         .unwrap()
         .start(Origin::Bootstrap(NodeId(1)))
@@ -82,6 +85,7 @@ async fn stopped_node_opens_again_on_its_host_and_store() {
         .unwrap();
     retried("a proposal", || node.propose("kept")).await;
     assert!(matches!(builder(), Err(StartError::GroupInUse(GroupId(0)))));
+
     node.shutdown().await;
     let stopped = node.propose("refused").await.unwrap_err();
     assert!(matches!(stopped, RequestError::Stopped { .. }));
@@ -100,6 +104,7 @@ async fn stopped_node_opens_again_on_its_host_and_store() {
             ..
         })
     ));
+
     let node = builder()
         .unwrap()
         .expect_id(1)
@@ -112,13 +117,17 @@ async fn stopped_node_opens_again_on_its_host_and_store() {
 
 #[tokio::test]
 async fn log_without_a_node_needs_an_empty_directory() {
-    let (cluster, mut entry) = (Cluster::empty(), Entry::default());
-    (entry.index, entry.term) = (1, 1);
+    let cluster = Cluster::empty();
+    let mut entry = Entry::default();
+    entry.index = 1;
+    entry.term = 1;
     cluster.store(1).append(&[entry]).unwrap();
+
     for origin in [Origin::Bootstrap(NodeId(1)), Origin::Existing] {
         let refused = cluster.builder(1).start(origin).await;
         assert!(matches!(refused, Err(StartError::NotEmpty)), "{refused:?}");
     }
+
     cluster
         .builder(2)
         .start(Origin::Bootstrap(NodeId(1)))
@@ -135,6 +144,7 @@ async fn store_without_the_options_of_the_driver_is_opened_again_with_them() {
         let builder = host.builder(store.group(9)?, Journal::default(), NodeOptions::default())?;
         builder.start(Origin::Bootstrap(NodeId(1))).await
     };
+
     let options = raft_rocks::StoreOptions::default;
     let refused = start(options()).await.unwrap_err();
     assert_eq!(
@@ -142,11 +152,12 @@ async fn store_without_the_options_of_the_driver_is_opened_again_with_them() {
         raft_rocks_driver::ErrorKind::InvalidInput,
         "{refused}"
     );
+
     let node = start(raft_rocks_driver::store_options(options())).await;
     node.unwrap().shutdown().await;
 }
 
-/// The error also asked for a new id, which the member at the same address prevents.
+/// Regression: the error also asked for a new id, which the member at the same address prevents.
 #[tokio::test]
 async fn restored_copy_joins_with_an_empty_directory_or_forces_a_cluster() {
     let mut cluster = three().await;
@@ -157,6 +168,7 @@ async fn restored_copy_joins_with_an_empty_directory_or_forces_a_cluster() {
         cluster.builder(9).start(Origin::Existing).await,
         Err(StartError::RestoredCopy(NodeId(3)))
     ));
+
     join_with_an_empty_directory(&cluster, None).await;
     cluster.shutdown().await;
     let forced = cluster.builder(9).start(forced_origin()).await.unwrap();
@@ -168,7 +180,8 @@ async fn restored_copy_joins_with_an_empty_directory_or_forces_a_cluster() {
 async fn older_copy_joins_with_an_empty_directory() {
     let mut cluster = three().await;
     cluster.halt(3).await;
-    let (dir, copy) = (cluster.dir(3), cluster.dir(9));
+    let dir = cluster.dir(3);
+    let copy = cluster.dir(9);
     let copy_to = |from, to| {
         let _ = fs::remove_dir_all(to);
         assert!(
@@ -181,6 +194,7 @@ async fn older_copy_joins_with_an_empty_directory() {
         );
     };
     copy_to(&dir, &copy);
+
     cluster.reopen(3).await;
     // The leader must outlast node 3, to remember what it has acknowledged.
     let first = cluster.node(1);
@@ -188,6 +202,7 @@ async fn older_copy_joins_with_an_empty_directory() {
     cluster.propose("later").await;
     cluster.agreed(2).await;
     cluster.halt(3).await;
+
     for is_replaced in [false, true] {
         copy_to(&copy, &dir);
         let node = cluster.builder(3).start(Origin::Existing).await.unwrap();
@@ -199,7 +214,7 @@ async fn older_copy_joins_with_an_empty_directory() {
             Error::StoreReplaced { .. } if is_replaced => {}
             _ => panic!("{cause}"),
         }
-        // This error asked to open the node again.
+        // Regression: this error asked to open the node again.
         let stopped = node.propose("refused").await.unwrap_err().to_string();
         assert!(
             stopped.ends_with("join with an empty directory"),
@@ -218,22 +233,25 @@ async fn new_member_without_state_gets_it_from_the_running_cluster() {
         .cut_lane(&address(1), &address(2), Lane::Snapshots);
     cluster.join(2, 1).await;
     cluster.halt(2).await;
+
     assert!(matches!(
         cluster.builder(2).start(forced_origin()).await,
         Err(StartError::NoState)
     ));
+
     cluster.heal();
     // The stream to the halted node would last until its timeout.
     cluster.halt(1).await;
     cluster.reopen(1).await;
     cluster.reopen(2).await;
     cluster.agreed(1).await;
+
     cluster.shutdown().await;
     let forced = cluster.builder(2).start(forced_origin()).await.unwrap();
     assert_eq!(commands(&forced).await, [b"kept"]);
 }
 
-/// The error only asked for a join, which opens the removed node again.
+/// Regression: the error only asked for a join, which opens the removed node again.
 #[tokio::test]
 async fn removed_node_joins_again_after_its_replica_is_deleted() {
     let mut cluster = three().await;
@@ -244,6 +262,7 @@ async fn removed_node_joins_again_after_its_replica_is_deleted() {
         refusal(|| node.propose("refused")).await,
         RequestError::Removed
     );
+
     cluster.halt(3).await;
     cluster.propose("at another node").await;
     destroy_replica(cluster.store(3), |_| Ok(())).unwrap();
@@ -255,6 +274,7 @@ async fn node_with_a_new_store_joins_after_the_removal_of_its_member() {
     let mut cluster = three().await;
     cluster.halt(3).await;
     fs::remove_dir_all(cluster.dir(3)).unwrap();
+
     for (id, expected) in [
         (3, MembershipError::StoreMismatch(NodeId(3))),
         (4, MembershipError::AddressInUse(NodeId(3))),
@@ -265,6 +285,7 @@ async fn node_with_a_new_store_joins_after_the_removal_of_its_member() {
             "{refused:?}"
         );
     }
+
     let first = cluster.node(1);
     retried("the removal", || first.remove(3)).await;
     let retired = cluster.builder(3).node_info(3).unwrap();
@@ -276,12 +297,11 @@ async fn node_with_a_new_store_joins_after_the_removal_of_its_member() {
 #[tokio::test]
 async fn refused_changes_succeed_once_they_are_corrected() {
     let mut cluster = Cluster::of(&[1]).await;
-    let (node, unknown) = (
-        cluster.node(1),
-        MembershipError::UnknownNode(NodeId(2)).into(),
-    );
+    let node = cluster.node(1);
+    let unknown = MembershipError::UnknownNode(NodeId(2)).into();
     let seen = node.status().await.unwrap().raft.conf_state;
     assert_eq!(refusal(|| node.promote(2)).await, unknown);
+
     let mut info = cluster.builder(2).node_info(0).unwrap();
     let refused = refusal(|| node.add_learner(info.clone())).await;
     assert_eq!(refused, MembershipError::InvalidId(NodeId(0)).into());
@@ -303,9 +323,12 @@ async fn refused_changes_succeed_once_they_are_corrected() {
 #[tokio::test]
 async fn refused_commands_succeed_once_they_are_corrected() {
     let mut cluster = Cluster::empty();
-    cluster.adapt =
-        Box::new(|options| (options.command_bytes_max, options.forward_requests) = (4, false));
+    cluster.adapt = Box::new(|options| {
+        options.command_bytes_max = 4;
+        options.forward_requests = false;
+    });
     let cluster = cluster.start(&[1, 2]).await;
+
     let named = until("the name of the leader", async || {
         match cluster.follower().await.transfer_leader(1).await {
             Err(RequestError::NotLeader { leader }) => leader,
@@ -315,6 +338,7 @@ async fn refused_commands_succeed_once_they_are_corrected() {
     let leader = cluster.node(named.await.id.0);
     let too_large = leader.propose("abcdef").await;
     assert_eq!(too_large, Err(RequestError::TooLarge { bytes: 6, max: 4 }));
+
     let session = retried("a session", || leader.open_session()).await;
     let propose = async |sequence, part| {
         let session = Session {
@@ -343,12 +367,15 @@ async fn voter_leaves_once_the_silent_one_is_started_or_removed() {
         let dead = node.id().0 % 3 + 1;
         cluster.halt(dead).await;
         cluster.propose("before").await;
+
         let refused = refusal(|| node.leave()).await;
-        assert!(
-            matches!(&refused, RequestError::InvalidChange(MembershipError::NoLiveMajority { silent }) if silent.contains(&NodeId(dead))),
-            "{refused}"
-        );
+        let RequestError::InvalidChange(MembershipError::NoLiveMajority { silent }) = &refused
+        else {
+            panic!("{refused}");
+        };
+        assert!(silent.contains(&NodeId(dead)), "{refused}");
         cluster.propose("refused").await;
+
         if removes {
             retried("the removal", || node.remove(dead)).await;
         } else {
@@ -364,7 +391,8 @@ async fn voter_leaves_once_the_silent_one_is_started_or_removed() {
 #[tokio::test]
 async fn second_voter_is_added_as_a_learner_first() {
     let mut cluster = Cluster::of(&[1]).await;
-    let (node, info) = (cluster.node(1), cluster.builder(2).node_info(2).unwrap());
+    let node = cluster.node(1);
+    let info = cluster.builder(2).node_info(2).unwrap();
     let refused = refusal(|| node.change_membership(vec![MemberChange::Voter(info.clone())])).await;
     assert_eq!(
         refused,
@@ -373,13 +401,14 @@ async fn second_voter_is_added_as_a_learner_first() {
         }
         .into()
     );
+
     retried("a learner", || node.add_learner(info.clone())).await;
     cluster.join(2, 1).await;
     retried("the promotion", || node.promote(2)).await;
     cluster.propose("after").await;
 }
 
-/// The error said "retry after an election", which no remaining node can start.
+/// Regression: the error said "retry after an election", which no remaining node can start.
 #[tokio::test]
 async fn learner_of_a_lost_sole_voter_begins_a_new_cluster() {
     let mut cluster = Cluster::of(&[1]).await;

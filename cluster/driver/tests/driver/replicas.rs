@@ -30,12 +30,13 @@ async fn rejoin(cluster: &Cluster, id: u64) -> Result<TestNode, StartError> {
     let seeds = cluster.nodes.keys().copied().map(address).collect();
     let builder = cluster.builder(id);
     let mut options = JoinOptions::default();
-    (options.id, options.replaces) = (Some(NodeId(id)), Some(NodeId(id)));
+    options.id = Some(NodeId(id));
+    options.replaces = Some(NodeId(id));
     builder.start(Origin::Join(seeds, options)).await
 }
 
 /// Waits until the new node is one of three voters, and the old one is no member.
-async fn replaces(new: &TestNode, old: u64) {
+async fn assert_replaces(new: &TestNode, old: u64) {
     assert_ne!(new.id(), old);
     status_when(new, "three members, all voters", |status| {
         let voters = status.raft.conf_state.get_voters();
@@ -44,13 +45,15 @@ async fn replaces(new: &TestNode, old: u64) {
     .await;
 }
 
-/// The identity outlived its group. The node returned under its old id without log and vote, and
-/// elected a leader that lacked a committed write.
+/// Regression: the identity outlived its group. The node returned under its old id without log and
+/// vote, and elected a leader that lacked a committed write.
 #[tokio::test]
 async fn destroyed_replica_returns_as_a_new_member() {
     let mut cluster = three().await;
     cluster.propose("A").await;
     cluster.agreed(1).await;
+
+    // Node 2 misses "B", and node 3 loses it. Only the halted node 1 still has it.
     cluster.halt(2).await;
     cluster.propose("B").await;
     cluster.halt(1).await;
@@ -58,29 +61,34 @@ async fn destroyed_replica_returns_as_a_new_member() {
     destroy_group(&cluster, 3);
     cluster.reopen(2).await;
 
+    // Nodes 2 and 3 must not form a majority.
     cluster.adapt = Box::new(|options| options.join_timeout = 50 * options.host.tick);
     let refused = rejoin(&cluster, 3).await.map(|node| node.id());
     assert!(matches!(refused, Err(StartError::Join(_))), "{refused:?}");
     assert_eq!(cluster.node(2).leader().leader, None);
 
+    // With node 1, the group has a leader that can replace node 3.
     cluster.adapt = Box::new(|_| {});
     cluster.reopen(1).await;
     let new = rejoin(&cluster, 3).await.unwrap();
-    replaces(&new, 3).await;
+    assert_replaces(&new, 3).await;
     cluster.nodes.insert(new.id().0, new);
     cluster.propose("C").await;
     assert_eq!(cluster.agreed(3).await.concat(), b"ABC");
 }
 
-/// The initial member began its log again and elected itself: two clusters acknowledged writes.
+/// Regression: the initial member began its log again and elected itself: two clusters acknowledged
+/// writes.
 #[tokio::test]
 async fn destroyed_initial_member_does_not_create_its_cluster_again() {
     let mut cluster = Cluster::of(&[1]).await;
     let initial_members = cluster.node(1).membership().nodes;
     cluster.halt(1).await;
     destroy_group(&cluster, 1);
+
     let opened = cluster.builder(1).start(Origin::Existing).await.err();
     assert!(matches!(opened, Some(StartError::NoIdentity)), "{opened:?}");
+
     let created = cluster
         .builder(1)
         .start(Origin::BootstrapWith {
@@ -101,12 +109,12 @@ async fn replica_leaves_a_store_and_comes_back() {
     cluster.halt(old.id().0).await;
     destroy_group(&cluster, old.id().0);
     let new = rejoin(&cluster, old.id().0).await.unwrap();
-    replaces(&new, old.id().0).await;
+    assert_replaces(&new, old.id().0).await;
     retried("a read", || new.read(Consistency::Linearizable)).await;
     assert_eq!(commands(&new).await, [b"A"]);
 }
 
-/// It became a fourth voter, so that one more failure stopped the cluster.
+/// Regression: the node became a fourth voter, so that one more failure stopped the cluster.
 #[tokio::test]
 async fn node_without_its_disk_replaces_the_member_with_its_number() {
     let mut cluster = three().await;
@@ -127,16 +135,18 @@ async fn node_without_its_disk_replaces_the_member_with_its_number() {
     }
 
     let new = rejoin(&cluster, 3).await.unwrap();
-    replaces(&new, 3).await;
+    assert_replaces(&new, 3).await;
     cluster.nodes.insert(new.id().0, new);
     cluster.halt(1).await;
     cluster.propose("with two of three").await;
 }
 
 pub fn durable(cluster: &Cluster, id: u64) -> Builder<RaftMachineStorage, Durable> {
-    let (store, mut options) = (cluster.store(id), node_options(id));
+    let store = cluster.store(id);
+    let mut options = node_options(id);
     (cluster.adapt)(&mut options);
-    let (machine, transport) = (Durable::load(&store), cluster.network.endpoint(address(id)));
+    let machine = Durable::load(&store);
+    let transport = cluster.network.endpoint(address(id));
     let builder = prepare(store, machine, transport, options).unwrap();
     let handle = builder.host().transport_handle();
     cluster.network.listen(address(id), handle);
@@ -193,6 +203,7 @@ async fn new_member_does_not_serve_leftover_data() {
     count_once(&old).await;
     old.halt().await;
     destroy_group(&cluster, 2);
+
     let _leader = durable(&cluster, 1)
         .start(Origin::Bootstrap(NodeId(1)))
         .await
@@ -204,6 +215,7 @@ async fn new_member_does_not_serve_leftover_data() {
     let new = new.await.unwrap();
     let count = || new.query(Consistency::Stale, |machine| machine.count);
     assert_eq!(count().await, Err(RequestError::Dropped));
+
     cluster.heal();
     assert_eq!(retried("a read", count).await, 0);
 
@@ -213,7 +225,8 @@ async fn new_member_does_not_serve_leftover_data() {
     assert!(matches!(refused, Some(StartError::LeftoverData)));
 }
 
-/// With `alone_when_removed` it became a writable cluster with old data, next to the real one.
+/// Regression: with `alone_when_removed`, the copy became a writable cluster with old data, next to
+/// the real one.
 #[tokio::test]
 async fn older_copy_of_a_replaced_store_never_starts_alone() {
     let mut cluster = three().await;
@@ -228,7 +241,7 @@ async fn older_copy_of_a_replaced_store_never_starts_alone() {
     }
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
     let new = rejoin(&cluster, 3).await.unwrap();
-    replaces(&new, 3).await;
+    assert_replaces(&new, 3).await;
     new.halt().await;
 
     // At another address it is a removed node.
@@ -268,7 +281,8 @@ async fn older_copy_of_a_replaced_store_never_starts_alone() {
     );
 }
 
-/// `DurableNode::adopt` passed the driver's snapshot header to its machine as a part of the state.
+/// Regression: `DurableNode::adopt` passed the driver's snapshot header to its machine as a part of
+/// the state.
 #[tokio::test]
 async fn durable_node_refuses_a_group_of_the_driver() {
     let mut cluster = three().await;

@@ -26,7 +26,7 @@ async fn command_is_applied_everywhere_and_returns_output() {
     assert_eq!(cluster.agreed(20).await.len(), 20);
 }
 
-/// The panic stopped the node.
+/// Regression: the panic stopped the node.
 #[tokio::test]
 async fn panic_in_query_reaches_caller_only() {
     let cluster = Cluster::of(&[1]).await;
@@ -39,15 +39,17 @@ async fn panic_in_query_reaches_caller_only() {
     cluster.propose("still there").await;
 }
 
-/// After a crash of the leader the request waited for its timeout: ten seconds.
+/// Regression: after a crash of the leader the request waited for its timeout: ten seconds.
 #[tokio::test]
 async fn request_ends_when_its_node_is_unreachable() {
     let mut cluster = Cluster::empty();
     cluster.adapt = Box::new(|options| options.peer.request_ticks = 100_000);
     let cluster = cluster.start(&[1, 2, 3]).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     // A follower that has not heard of the leader would forward nothing.
     retried("a read", || follower.read(Consistency::Linearizable)).await;
+
     cluster.network.isolate(&address(leader.id()));
     let asking = follower.clone();
     let asked = tokio::spawn(async move { asking.propose("lost").await });
@@ -56,6 +58,7 @@ async fn request_ends_when_its_node_is_unreachable() {
         status.requests > 0 || asked.is_finished()
     })
     .await;
+
     // A transport reports a broken connection.
     follower
         .host()
@@ -74,11 +77,13 @@ async fn repeated_command_is_applied_once() {
         sequence,
         since: 0,
     };
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let first = leader.propose_in(session(1), "once").await.unwrap();
     leader.propose("between").await.unwrap();
     let again = follower.propose_in(session(1), "once").await.unwrap();
     assert_eq!(first.output, again.output);
+
     leader.propose_in(session(2), "next").await.unwrap();
     let stale = leader.propose_in(session(1), "once").await;
     assert_eq!(stale, Err(RequestError::StaleSequence));
@@ -97,7 +102,9 @@ async fn linearizable_read_sees_earlier_responses_on_every_node() {
             assert_eq!(seen.await, round);
         }
     }
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     assert!(leader.read(Consistency::Leader).await.is_ok());
     let refused = follower.read(Consistency::Leader).await;
     assert!(matches!(refused, Err(RequestError::NotLeader { .. })));
@@ -126,6 +133,7 @@ async fn request_over_the_limit_waits() {
     let cluster = cluster.start(&[1]).await;
     let node = cluster.node(1);
     cluster.machine.pause.store(100, Ordering::SeqCst);
+
     let propose = |name: &'static str| {
         let node = node.clone();
         async move { node.propose(name).await }
@@ -150,6 +158,7 @@ async fn slow_machine_delays_no_commit() {
     let cluster = cluster.start(&[1]).await;
     let node = cluster.node(1);
     cluster.machine.pause.store(5, Ordering::SeqCst);
+
     let mut proposals = tokio::task::JoinSet::new();
     for number in 0..200_u32 {
         let node = node.clone();
@@ -158,11 +167,13 @@ async fn slow_machine_delays_no_commit() {
             node.propose(command).await
         });
     }
+
     let status = status_when(&node, "all are committed", |status| {
         status.raft.commit > 200
     })
     .await;
     assert!(status.raft.applied < status.raft.commit, "{status:?}");
+
     let answers = proposals.join_all().await;
     let mut places: Vec<_> = answers
         .into_iter()
@@ -189,11 +200,13 @@ async fn node_with_failed_log_stops_with_cause() {
     })
     .await;
     node.propose("before").await.unwrap();
+
     log.fail();
     // The write of a commit index may have noticed the failure.
     let lost = node.propose("lost").await.unwrap_err();
     assert!(!lost.is_retryable(), "{lost:?}");
     node.stopped().await;
+
     let refused = node.propose("after").await.unwrap_err();
     let RequestError::Stopped { cause } = refused else {
         panic!("{refused:?}");
@@ -238,8 +251,8 @@ impl Transport for ReturnsLate {
     }
 }
 
-/// The leader committed a command before its follower knew that it had the entry, and a client of
-/// the follower did not find what it had just written.
+/// Regression: the leader committed a command before its follower knew that it had the entry, and a
+/// client of the follower did not find what it had just written.
 #[tokio::test]
 async fn client_reads_what_its_node_has_forwarded() {
     let cluster = Cluster::of(&[1]).await;
@@ -254,6 +267,7 @@ async fn client_reads_what_its_node_has_forwarded() {
         status.raft.conf_state.get_voters().contains(&2)
     })
     .await;
+
     for count in 1..=3 {
         node.propose("forwarded").await.unwrap();
         assert_eq!(commands(&node).await.len(), count);

@@ -11,7 +11,9 @@ use raft_rocks_driver::{
 };
 use tokio::task::JoinHandle;
 
-use crate::cluster::{CLUSTER_ID, Cluster, TestNode, address, retried, status_when, until};
+use crate::cluster::{
+    CLUSTER_ID, Cluster, REPLACEMENT_ID_STEP, TestNode, address, retried, status_when, until,
+};
 
 const HOSTS: [u64; 3] = [1, 2, 3];
 const ORDERS: [[u64; 3]; 6] = [
@@ -36,6 +38,7 @@ fn join(hosts: &[u64]) -> Origin {
 type Start = JoinHandle<Result<TestNode, StartError>>;
 
 impl Cluster {
+    /// Starts the three hosts from their common list, and applies the command "A".
     async fn listed() -> Self {
         let mut cluster = Cluster::empty();
         for (host, start) in HOSTS.map(|host| (host, cluster.begin(host, listed(host, &HOSTS)))) {
@@ -73,6 +76,7 @@ impl Cluster {
     }
 }
 
+/// Waits until the node is one of `count` members, all of which are voters.
 async fn is_one_of_voters(node: &TestNode, count: usize) {
     status_when(node, "only voters", |status| {
         let voters = status.raft.conf_state.get_voters();
@@ -82,7 +86,7 @@ async fn is_one_of_voters(node: &TestNode, count: usize) {
     .await;
 }
 
-/// With a fixed list, the empty node voted under its old id for the one that lagged.
+/// Regression: with a fixed list, the empty node voted under its old id for the one that lagged.
 #[tokio::test]
 async fn empty_store_does_not_elect_a_lagging_member() {
     let mut cluster = Cluster::listed().await;
@@ -90,12 +94,14 @@ async fn empty_store_does_not_elect_a_lagging_member() {
     cluster.propose("B").await;
     cluster.halt(1).await;
     cluster.lose_volume(2).await;
+
     let lagging = cluster.run(3, listed(3, &HOSTS)).await;
     let start = cluster.begin(2, listed(2, &HOSTS));
     cluster.exchange_packets().await;
     assert!(!start.is_finished() && lagging.leader().leader.is_none());
+
     cluster.run(1, listed(1, &HOSTS)).await;
-    assert_eq!(cluster.finish(2, start).await.id(), 1_000_000_002);
+    assert_eq!(cluster.finish(2, start).await.id(), 2 + REPLACEMENT_ID_STEP);
     assert_eq!(cluster.agreed(2).await.concat(), b"AB");
 }
 
@@ -148,7 +154,7 @@ async fn single_foreign_peer_stops_no_member() {
     }
 }
 
-/// The node started, and refused every write.
+/// Regression: the node started, and refused every write.
 #[tokio::test]
 async fn kept_volume_of_a_removed_node_is_refused() {
     for was_down in [false, true] {
@@ -168,11 +174,13 @@ async fn kept_volume_of_a_removed_node_is_refused() {
             retried("the removal", || leaving.leave()).await;
             status_when(&leaving, "it knows", |status| status.removed).await;
         }
+
         cluster.halt(id).await;
         for origin in [listed(id, &HOSTS), join(&HOSTS)] {
             let refused = cluster.builder(id).start(origin).await.unwrap_err();
             assert_eq!(refused.kind(), ErrorKind::Removed);
         }
+
         fs::remove_dir_all(cluster.dir(id)).unwrap();
         is_one_of_voters(&cluster.run(id, listed(id, &HOSTS)).await, 3).await;
     }
@@ -180,7 +188,8 @@ async fn kept_volume_of_a_removed_node_is_refused() {
 
 #[tokio::test]
 async fn members_that_have_all_moved_meet_through_their_list() {
-    let (mut cluster, mut hosts) = (Cluster::listed().await, HOSTS);
+    let mut cluster = Cluster::listed().await;
+    let mut hosts = HOSTS;
     for origin in [listed, |_, hosts: &[u64]| join(hosts)] {
         cluster.shutdown().await;
         hosts = hosts.map(|host| host + 10);
@@ -192,7 +201,7 @@ async fn members_that_have_all_moved_meet_through_their_list() {
     }
 }
 
-/// The intact member was evicted.
+/// Regression: the intact member was evicted.
 #[tokio::test]
 async fn new_host_at_the_address_of_a_stopped_member_is_refused() {
     let mut cluster = Cluster::listed().await;
@@ -202,12 +211,13 @@ async fn new_host_at_the_address_of_a_stopped_member_is_refused() {
         let refused = builder.start(origin).await.unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::Refused);
     }
+
     let node = cluster.run(3, listed(3, &HOSTS)).await;
     retried("a proposal", || node.propose("B")).await;
     is_one_of_voters(&node, 3).await;
 }
 
-/// It became a fourth voter.
+/// Regression: the host became a fourth voter.
 #[tokio::test]
 async fn host_that_loses_volume_and_address_replaces_its_number() {
     let mut cluster = Cluster::listed().await;
@@ -226,6 +236,7 @@ async fn second_host_with_the_number_of_a_running_member_is_refused() {
     cluster
         .run(2, Origin::Join(vec![address(1)], learner))
         .await;
+
     cluster.adapt = Box::new(|options| options.join_timeout = 30 * options.host.tick);
     let refused = cluster.builder(11).start(listed(1, &[11, 2])).await;
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Refused);
@@ -247,28 +258,35 @@ async fn cluster_of_one_grows_with_its_list() {
 async fn wrong_number_or_list_is_refused() {
     let mut cluster = Cluster::of(&[1]).await;
     cluster.halt(1).await;
+
+    // The store belongs to node 1. Number 2 is listed but contradicts the store, while number 4 is
+    // not in the list at all.
     for (number, kind) in [(2, ErrorKind::Refused), (4, ErrorKind::InvalidInput)] {
         let refused = cluster.builder(1).start(listed(number, &HOSTS)).await;
         assert_eq!(refused.unwrap_err().kind(), kind);
     }
+
+    // A list needs at least one `number=address`, valid numbers, and no duplicates.
     for text in ["", "a", "1=", "0=a", "1000000001=a", "1=a,1=b", "1=a,2=a"] {
         assert!(text.parse::<MemberList>().is_err(), "{text}");
     }
 }
 
-/// The only seed counted as a majority if it was not at the address of a member.
+/// Regression: the only seed counted as a majority if it was not at the address of a member.
 #[tokio::test]
 async fn foreign_host_at_the_only_seed_stops_no_member() {
     let mut cluster = Cluster::listed().await;
     let foreign = cluster.begin(9, Origin::Bootstrap(NodeId(1)));
     let _foreign = foreign.await.unwrap().unwrap();
+
     cluster.halt(2).await;
     let node = cluster.run(2, join(&[9])).await;
     cluster.exchange_packets().await;
     retried("a proposal", || node.propose("B")).await;
 }
 
-/// It ignored the listed hosts, because its own cluster had removed nodes with their numbers.
+/// Regression: the node ignored the listed hosts, because its own cluster had removed nodes with
+/// their numbers.
 #[tokio::test]
 async fn node_on_the_store_of_a_shrunk_cluster_stops() {
     let mut shrunk = Cluster::listed().await;
@@ -278,6 +296,7 @@ async fn node_on_the_store_of_a_shrunk_cluster_stops() {
         retried("a removal", || last.remove(other)).await;
     }
     shrunk.shutdown().await;
+
     let mut cluster = Cluster::listed().await;
     cluster.lose_volume(id).await;
     fs::rename(shrunk.dir(id), cluster.dir(id)).unwrap();
@@ -286,7 +305,8 @@ async fn node_on_the_store_of_a_shrunk_cluster_stops() {
     assert!(matches!(*cause, Error::OtherCluster { .. }), "{cause}");
 }
 
-/// Each host is tried alone, and then gets the common list. All three clusters kept serving.
+/// Regression: each host was tried alone, and then got the common list. All three clusters kept
+/// serving.
 #[tokio::test]
 async fn at_most_one_of_three_clusters_of_one_keeps_serving() {
     let mut cluster = Cluster::empty();

@@ -49,12 +49,14 @@ async fn watched_with(adapt: fn(&mut crate::cluster::Options)) -> Watched {
         options.host.tick = TICK;
         options.peer.heartbeat_ticks = 1;
     });
+
     let store = SlowStore::new(cluster.store(1));
     let heartbeats = Arc::default();
     let transport = Arc::new(Listening {
         inner: cluster.network.endpoint(address(1)),
         heartbeats: Arc::clone(&heartbeats),
     });
+
     let first = cluster.builder_on(1, store.clone(), transport);
     let others = [2, 3].map(|id| (id, cluster.builder(id)));
     let mut members = vec![first.node_info(1).unwrap()];
@@ -63,6 +65,7 @@ async fn watched_with(adapt: fn(&mut crate::cluster::Options)) -> Watched {
             .iter()
             .map(|(id, builder)| builder.node_info(*id).unwrap()),
     );
+
     let leader = first
         .start(Origin::BootstrapWith {
             id: NodeId(1),
@@ -81,6 +84,7 @@ async fn watched_with(adapt: fn(&mut crate::cluster::Options)) -> Watched {
             .await;
         cluster.nodes.insert(id, node.unwrap());
     }
+
     until("node 1 leads", || async {
         if leader.leader().leader.is_none() {
             leader.campaign();
@@ -100,13 +104,14 @@ async fn watched_with(adapt: fn(&mut crate::cluster::Options)) -> Watched {
 }
 
 impl Watched {
-    /// Proposes a command before each of several heartbeats, and checks that none of the commands has completed.
+    /// Proposes a command before each of several heartbeats, and checks that none of the commands
+    /// has completed.
     async fn assert_ticks_while_commands_wait(&self) {
-        let (mut proposals, heartbeats) = (tokio::task::JoinSet::new(), || {
-            self.heartbeats.load(Ordering::SeqCst)
-        });
+        let mut proposals = tokio::task::JoinSet::new();
+        let heartbeats = || self.heartbeats.load(Ordering::SeqCst);
         for _ in 0..6 {
-            let (leader, before) = (self.leader.clone(), heartbeats());
+            let leader = self.leader.clone();
+            let before = heartbeats();
             proposals.spawn(async move { leader.propose("waits").await });
             until("a heartbeat", async || {
                 (heartbeats() > before).then_some(())
@@ -138,8 +143,8 @@ async fn slow_sync_does_not_delay_tick() {
     watched.assert_ticks_while_commands_wait().await;
 }
 
-/// Of equal followers a leader may hand over to node 3. The others refused it for its priority, which
-/// cost another term.
+/// Regression: a leader may choose node 3 among equal followers. The others refused that node for
+/// its priority, which cost another term.
 async fn with_low_priority_of_node_3() -> Watched {
     let watched =
         watched_with(|options| options.peer.priority = (options.host.address != address(3)).into())
@@ -151,7 +156,8 @@ async fn with_low_priority_of_node_3() -> Watched {
 #[tokio::test]
 async fn shutdown_hands_over_despite_priorities() {
     let watched = with_low_priority_of_node_3().await;
-    let (term, other) = (watched.leader.leader().term, watched.cluster.node(2));
+    let term = watched.leader.leader().term;
+    let other = watched.cluster.node(2);
     watched.leader.shutdown().await;
     let next = until("another node leads", || async {
         Some(other.leader()).filter(|known| known.leader > Some(NodeId(1)))
@@ -164,8 +170,10 @@ async fn shutdown_hands_over_despite_priorities() {
 async fn leader_with_a_hanging_disk_hands_over() {
     let watched = with_low_priority_of_node_3().await;
     let term = watched.leader.leader().term;
+
     watched.store.delay_ms.store(60_000, Ordering::SeqCst);
-    let (leader, other) = (watched.leader.clone(), watched.cluster.node(2));
+    let leader = watched.leader.clone();
+    let other = watched.cluster.node(2);
     let stuck = tokio::spawn(async move { leader.propose("stuck").await });
     until("another node leads", || async {
         let known = other.leader().leader;
@@ -173,6 +181,7 @@ async fn leader_with_a_hanging_disk_hands_over() {
     })
     .await;
     assert_eq!(other.leader().term, term + 1, "the transfer has failed");
+
     watched.cluster.propose("after").await;
     // The new leader has the entry that the old one could not store.
     let commands = watched.cluster.agreed(3).await;
@@ -186,7 +195,8 @@ async fn leader_with_a_hanging_disk_hands_over() {
 #[tokio::test]
 async fn leader_applies_entries_before_its_disk_has_them() {
     let watched = watched_with(|options| {
-        (options.peer.apply_unpersisted_max, options.peer.stall_ticks) = (1_000, 0)
+        options.peer.apply_unpersisted_max = 1_000;
+        options.peer.stall_ticks = 0;
     })
     .await;
     watched.store.delay_ms.store(600_000, Ordering::SeqCst);
@@ -200,11 +210,13 @@ async fn machine_that_is_ahead_of_its_log_applies_nothing_twice() {
     let mut cluster = Cluster::of(&[1, 2, 3]).await;
     cluster.propose("durable").await;
     cluster.agreed(1).await;
+
     let ahead = cluster.follower().await.id().0;
     cluster.halt(ahead).await;
     let early = || async { cluster.leader().await.propose("early").await };
     let index = retried("a proposal", early).await.index;
     assert!(cluster.store(ahead).log_range().end <= index);
+
     cluster.machine.commands = cluster.agreed(2).await;
     cluster.machine.stored = Some(index);
     cluster.reopen(ahead).await;

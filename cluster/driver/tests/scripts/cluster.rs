@@ -144,7 +144,9 @@ impl Cluster {
     pub fn crash(&mut self, n: u64) {
         self.pending.retain(|(at, _)| *at != n);
         let node = self.node(n);
-        (node.process, node.store) = (None, node.store.after_crash(0));
+        let durable = node.store.after_crash(0);
+        node.process = None;
+        node.store = durable;
         self.lose_inbox(n);
     }
 
@@ -152,6 +154,7 @@ impl Cluster {
         let output = self.process(n).replica.stop();
         self.carry_out(n, output);
         self.print(n, format!("stops: {cause:?}"));
+
         let memory = &self.process(n).memory;
         let used =
             [&memory.requests, &memory.held, &memory.unpersisted].map(|budget| budget.used());
@@ -168,7 +171,8 @@ impl Cluster {
 
     /// Handles inputs, and drains the replica as long as it has work.
     pub fn turn(&mut self, n: u64, inputs: impl IntoIterator<Item = Input<String>>) {
-        let (now, mut inputs) = (self.now, inputs.into_iter());
+        let now = self.now;
+        let mut inputs = inputs.into_iter();
         while let Some(Process { replica, .. }) = &mut self.node(n).process {
             inputs.by_ref().for_each(|input| replica.handle(input, now));
             match replica.drain(now) {
@@ -206,7 +210,8 @@ impl Cluster {
                 }
                 Action::SaveIdentity(identity) => {
                     save_identity(&self.node(n).store, &identity).unwrap();
-                    let (removed, lost) = (identity.removed, identity.lost.unwrap_or(0));
+                    let removed = identity.removed;
+                    let lost = identity.lost.unwrap_or(0);
                     self.print(
                         n,
                         format!("saves its identity: removed {removed}, lost {lost}"),
@@ -232,6 +237,7 @@ impl Cluster {
                 Action::Respond(name, result) => self.respond(n, name, &result),
             }
         }
+
         if !reports.is_empty() {
             self.turn(n, reports);
         }
@@ -243,6 +249,7 @@ impl Cluster {
             .iter()
             .position(|request| *request == (n, name.clone()));
         self.pending.remove(at.expect("one result per request"));
+
         let text = match result {
             Ok(Response::Applied(applied)) if name.starts_with("read") => {
                 let commands = describe::list(&self.process(n).applier.machine().0);
@@ -252,6 +259,7 @@ impl Cluster {
             result => describe::result(result),
         };
         self.print(n, format!("{name} => {text}"));
+
         if !matches!(result, Ok(_) | Err(RequestError::OutcomeUnknown)) {
             self.refused.push(name);
         }
@@ -299,6 +307,7 @@ impl Cluster {
                 return None;
             }
         }
+
         let is_refused = self.stalled.contains(&(n, Part::Outbox));
         let fate = match to {
             _ if is_refused => " (refused)",
@@ -313,6 +322,7 @@ impl Cluster {
         for line in lines {
             self.print(n, format!("-> {} {line}{fate}", envelope.address));
         }
+
         if is_refused {
             return Refusal::of(&packet).map(Input::Refused);
         }
@@ -333,6 +343,7 @@ impl Cluster {
             self.print(n, format!("-> {address} Snapshot at {index} (lost)"));
             return Some(Input::SnapshotSent(message.to, SnapshotStatus::Failure));
         };
+
         self.print(n, format!("-> {address} Snapshot at {index}"));
         let mut data = Vec::new();
         reader.read_to_end(&mut data).unwrap();
@@ -358,11 +369,14 @@ impl Cluster {
             match mail {
                 Mail::Packet(packet) => self.turn(n, [Input::Packet(*packet)]),
                 Mail::Snapshot(from, message, data) => {
-                    let (store, at) = (&self.node(n).store, message.get_snapshot().get_metadata());
+                    let store = &self.node(n).store;
+                    let at = message.get_snapshot().get_metadata();
                     let writer = store.stage_snapshot(at.index, at.term, at.get_conf_state());
                     let mut writer = writer.unwrap();
                     writer.write_all(&data).unwrap();
-                    let (staged, to) = (store.finish_snapshot(writer).unwrap(), message.to);
+
+                    let staged = store.finish_snapshot(writer).unwrap();
+                    let to = message.to;
                     let replica = &mut self.process(n).replica;
                     replica.on_snapshot_received(*message, staged);
                     self.turn(n, []);
@@ -382,6 +396,7 @@ impl Cluster {
         let Some(process) = &self.node(n).process else {
             return false;
         };
+
         let mut inputs = Vec::new();
         for (number, result) in process.persisted.try_iter().collect::<Vec<_>>() {
             let mut envelopes = Vec::new();
@@ -397,14 +412,17 @@ impl Cluster {
 
     /// Runs the next task of a node's machine. Returns whether there was one.
     pub fn apply(&mut self, n: u64) -> bool {
-        let (shows, store) = (self.shows("applies"), self.node(n).store.clone());
+        let shows = self.shows("applies");
+        let store = self.node(n).store.clone();
         let Some(Process { tasks, applier, .. }) = &mut self.node(n).process else {
             return false;
         };
+
         let (progress, event) = match tasks.pop_front() {
             None => return false,
             Some(Action::Apply(committed)) => {
-                let (before, mut entries) = (applier.applied(), applier.read(&committed).unwrap());
+                let before = applier.applied();
+                let mut entries = applier.read(&committed).unwrap();
                 let progress = applier.apply(&entries, &committed).unwrap();
                 entries.truncate((applier.applied() - before) as usize);
                 if applier.is_behind(&committed) {
@@ -430,7 +448,10 @@ impl Cluster {
                 return true;
             }
         };
-        event.into_iter().for_each(|event| self.print(n, event));
+
+        if let Some(event) = event {
+            self.print(n, event);
+        }
         self.check_history(n);
         let output = self.process(n).replica.on_applied(progress);
         self.carry_out(n, output);
@@ -454,6 +475,7 @@ impl Cluster {
                     is_busy = true;
                 }
             }
+
             if !is_busy {
                 let running = self.running().into_iter();
                 let due = running.filter_map(|n| Some((self.process(n).replica.deadline()?, n)));

@@ -131,7 +131,8 @@ fn node_info(n: u64, id: u64, address: &str) -> NodeInfo {
 
 impl Cluster {
     fn set_option(&mut self, name: &str, value: &str) -> Result<(), Box<dyn Error>> {
-        let (host, options) = (&mut self.host, &mut self.options);
+        let host = &mut self.host;
+        let options = &mut self.options;
         match name {
             "command_bytes_max" => options.command_bytes_max = value.parse()?,
             "forward_requests" => options.forward_requests = value.parse()?,
@@ -172,11 +173,13 @@ impl Cluster {
             save_identity(&node.store, &identity).unwrap();
             self.nodes.insert(member.id.0, node);
             self.start(member.id.0);
+
             // A node does not vote in its first election timeout.
             for _ in 0..self.options.peer.election_ticks {
                 self.tick_alone(member.id.0);
             }
         }
+
         if let Some(leader) = leader {
             self.turn(leader, [Input::Campaign]);
             self.settle();
@@ -216,6 +219,7 @@ impl Cluster {
         let address = self.node(via).address.clone();
         self.send(n, Envelope { address, packet });
         self.settle();
+
         if let Some(Ok(Response::Joined { id, membership, .. })) = self.join_results.pop() {
             let mut identity = Identity::default();
             identity.node_id = id;
@@ -282,6 +286,7 @@ impl Runner for Script {
             Step::Deliver(ref nodes) => nodes.iter().for_each(|n| _ = cluster.deliver(*n)),
             Step::Sync(ref nodes) => nodes.iter().for_each(|n| _ = cluster.sync(*n)),
             Step::Apply(n) => while cluster.apply(n) {},
+
             Step::Propose(n, ref commands, bytes, times) => {
                 for command in std::iter::repeat_n(commands, times.unwrap_or(1)).flatten() {
                     let padded = format!("{command:0$}", bytes.unwrap_or(0));
@@ -302,10 +307,8 @@ impl Runner for Script {
             }
             Step::Change(n, ref parts) => cluster.change(n, parts)?,
             Step::Transfer(n, to) => {
-                let (name, request) = (
-                    format!("transfer to {to}"),
-                    Request::TransferLeader(NodeId(to)),
-                );
+                let name = format!("transfer to {to}");
+                let request = Request::TransferLeader(NodeId(to));
                 cluster.request(n, &name, |name| Input::Request(request, name));
             }
             Step::Join {
@@ -321,12 +324,14 @@ impl Runner for Script {
                     id.unwrap_or(0),
                     address.as_ref().unwrap_or(&format!("n{n}")),
                 );
-                (node.replaces, node.promote) = (replaces.map(NodeId), promote);
+                node.replaces = replaces.map(NodeId);
+                node.promote = promote;
                 cluster.join(n, via, node);
             }
             Step::Campaign(n) => cluster.turn(n, [Input::Campaign]),
             Step::Snapshot(n) => cluster.turn(n, [Input::MakeSnapshot]),
             Step::Shutdown(n) => cluster.turn(n, [Input::Shutdown]),
+
             Step::Partition(ref nodes) => cluster.minority = nodes.iter().copied().collect(),
             Step::Heal => cluster.minority.clear(),
             Step::Stall(part, ref nodes) => {
@@ -355,7 +360,8 @@ impl Runner for Script {
                     incarnation: incarnation.unwrap_or(cluster.process(node).incarnation),
                     counter: request,
                 };
-                (packet.from, packet.to) = (NodeId(from), NodeId(node));
+                packet.from = NodeId(from);
+                packet.to = NodeId(node);
                 *packet.body_mut() = Body::Response(key, Err(RequestError::Busy));
                 cluster
                     .node(node)
@@ -385,6 +391,7 @@ impl Runner for Script {
                 identity.removed = true;
                 save_identity(store, &identity)?;
             }
+
             Step::Status(ref nodes) => {
                 for n in cluster.or_running(nodes) {
                     let process = cluster.process(n);

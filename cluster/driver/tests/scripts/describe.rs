@@ -27,7 +27,8 @@ pub fn entries(entries: &[Entry]) -> String {
 }
 
 pub fn message(message: &Message) -> String {
-    let (kind, term) = (message.get_msg_type(), message.term);
+    let kind = message.get_msg_type();
+    let term = message.term;
     let details = match kind {
         _ if message.reject => " rejected".to_owned(),
         MessageType::MsgAppend => format!(
@@ -107,6 +108,7 @@ pub fn members(conf_state: &ConfState, membership: &Membership) -> String {
         ("learners", conf_state.get_learners()),
         ("retired", &retired),
     ];
+
     let mut parts = Vec::new();
     for (role, ids) in roles.into_iter().filter(|(_, ids)| !ids.is_empty()) {
         let mut ids = ids.to_vec();
@@ -142,7 +144,8 @@ pub fn status(status: &NodeStatus, commands: &[String]) -> String {
 /// Describes what a crash would leave of a store.
 pub fn durable(store: &MemoryLog) -> String {
     let store = store.after_crash(0);
-    let (first, last) = (store.first_index().unwrap(), store.last_index().unwrap());
+    let first = store.first_index().unwrap();
+    let last = store.last_index().unwrap();
     let log = store.entries(first, last + 1, None, GetEntriesContext::empty(false));
     let state = store.durable_hard_state();
     format!(

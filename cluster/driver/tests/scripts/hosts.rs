@@ -10,7 +10,8 @@ fn groups(leaders: impl IntoIterator<Item = u64>) -> Vec<Cluster> {
     let hosts = [1, 2, 3].map(|n| (n, MemoryLimits::new(&Cluster::new().host)));
     let start = |(leader, number): (u64, u64)| {
         let mut group = Cluster::new();
-        (group.shared_hosts, group.starts) = (hosts.clone().into(), number * 100);
+        group.shared_hosts = hosts.clone().into();
+        group.starts = number * 100;
         group.bootstrap(3, Some(leader));
         group
     };
@@ -54,11 +55,14 @@ fn quiet_leaders_hand_over_when_a_busy_group_fills_the_limit_of_a_hanging_disk()
     stall_disk(&mut groups, 1);
     // The machines would only trim the padding, which is slow.
     groups[0].stalled.extend([2, 3].map(|n| (n, Part::Machine)));
+    // These 17 MB exceed the host's limit of 16 MiB for entries that are not durable.
     (0..17).for_each(|at| propose(&mut groups[0], 2, &at.to_string(), 1_000_000));
     assert!(groups[0].process(1).memory.unpersisted.used() > 16 << 20);
+
     propose(&mut groups[1], 1, "waiting", 0);
     tick(&mut groups, 17);
     assert_eq!(leaders(&groups)[0], 0);
+
     for group in &mut groups[1..] {
         propose(group, 1, "a", 0);
         assert!(group.output.contains("n1 a => applied"), "{}", group.output);
@@ -82,6 +86,7 @@ fn quiet_follower_on_a_hanging_disk_is_neither_successor_nor_live_voter() {
     stall_disk(&mut groups, 3);
     propose(&mut groups[0], 1, "a", 0);
     tick(&mut groups, 15);
+
     let removal = Request::ChangeMembership(vec![MemberChange::Remove(NodeId(2))], None);
     groups[1].request(1, "removal", |name| Input::Request(removal, name));
     tick(&mut groups, 20);
@@ -89,6 +94,7 @@ fn quiet_follower_on_a_hanging_disk_is_neither_successor_nor_live_voter() {
         groups[1].output,
         "n1 removal => InvalidChange(NoLiveMajority { silent: [3] })\n"
     );
+
     for group in &mut groups {
         group.turn(1, [Input::Shutdown]);
         assert!(!group.node(2).inbox.is_empty() && group.node(3).inbox.is_empty());
@@ -99,6 +105,7 @@ fn quiet_follower_on_a_hanging_disk_is_neither_successor_nor_live_voter() {
 fn rolling_restart_spreads_the_leaders() {
     let mut groups = groups((0..150).map(|group| group % 3 + 1));
     tick(&mut groups, 4);
+
     let mut seen = Vec::new();
     for n in 1..=3 {
         for group in &mut groups {
@@ -109,6 +116,7 @@ fn rolling_restart_spreads_the_leaders() {
         tick(&mut groups, 10);
         seen.push(leaders(&groups));
     }
+
     println!("leaders after each restart: {seen:?}");
     assert!(
         seen.iter()

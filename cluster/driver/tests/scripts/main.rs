@@ -1,7 +1,8 @@
 //! Scripts for the pure `Replica`, without threads or a clock: commands, and after `---` what the
 //! nodes do. `commands.rs` lists the commands, and `cluster.rs` the checks that all scripts share.
 //!
-//! `UPDATE_GOLDENFILES=1 cargo test -p raft-rocks-driver --test scripts` writes the expected results.
+//! `UPDATE_GOLDENFILES=1 cargo test -p raft-rocks-driver --test scripts` writes the expected
+//! results.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -38,6 +39,7 @@ scripts! {
         moved_sole_voter_publishes_its_address
         node_that_moves_before_its_first_snapshot_publishes_its_address
     }
+
     elections {
         candidate_is_elected_by_durable_votes
         followers_elect_a_leader_after_a_timeout
@@ -47,6 +49,7 @@ scripts! {
         restarted_node_does_not_vote_for_an_election_timeout
         transfer_to_the_leader_calls_off_another
     }
+
     forwarding {
         command_is_not_sent_again_after_many_later_requests
         duplicate_request_is_carried_out_once
@@ -64,6 +67,7 @@ scripts! {
         traced_command_is_found_after_its_leader_fails
         traced_command_outlasts_an_unknown_outcome
     }
+
     limits {
         commands_beyond_the_memory_limit_are_refused
         empty_append_does_not_overtake_held_entries
@@ -73,6 +77,7 @@ scripts! {
         repeated_probe_has_no_entries
         waiting_proposal_is_released_when_the_leadership_ends
     }
+
     membership {
         change_that_removes_its_leader_waits_for_the_remaining_voters
         change_waits_for_a_late_voter
@@ -102,6 +107,7 @@ scripts! {
         removed_node_votes_for_a_member_that_forgot_the_removal
         repeated_join_gets_the_same_id
     }
+
     proposals {
         conflicting_entries_are_replaced_and_their_proposals_dropped
         empty_command_is_applied
@@ -111,6 +117,7 @@ scripts! {
         snapshot_hides_the_outcome_of_a_proposal
         two_proposals_wait_for_one_index
     }
+
     reads {
         confirmed_read_expires_behind_a_slow_machine
         deposed_leader_serves_no_linearizable_read
@@ -122,6 +129,7 @@ scripts! {
         read_during_a_round_waits_for_the_next
         round_of_an_earlier_term_grants_no_lease
     }
+
     ready {
         commit_is_written_with_the_next_entries
         entries_leave_before_the_sync_and_acknowledgements_after_it
@@ -130,6 +138,7 @@ scripts! {
         heartbeat_responses_wait_for_earlier_writes
         sole_voter_sends_nothing_before_its_term_is_durable
     }
+
     restarts {
         crash_loses_only_entries_that_were_not_acknowledged
         leader_hands_over_before_it_shuts_down
@@ -139,12 +148,14 @@ scripts! {
         shutdown_ends_with_the_last_response
         successor_has_applied_its_log
     }
+
     snapshots {
         lagging_follower_gets_a_snapshot
         log_is_not_kept_for_a_silent_follower
         lost_snapshot_is_sent_again
         snapshot_that_was_not_synced_is_sent_again
     }
+
     space {
         follower_that_waits_for_a_snapshot_does_not_replace_a_full_one
         full_disks_refuse_commands_but_elect_and_read

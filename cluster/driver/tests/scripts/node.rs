@@ -104,6 +104,7 @@ impl Node {
             membership.level = options.level;
             applier.begin(&ConfState::from((voters, vec![])), membership)?;
         }
+
         let (sender, persisted) = mpsc::channel();
         let config = ReplicaConfig {
             group: GroupId(self.store.group_id()),
@@ -114,6 +115,7 @@ impl Node {
             memory: memory.clone(),
             on_persisted: Arc::new(move |number, result| drop(sender.send((number, result)))),
         };
+
         self.process = Some(Process {
             replica: Replica::new(config, &mut applier)?,
             applier,

@@ -13,12 +13,14 @@ async fn restores_leave_threads_for_the_entries_and_snapshots_of_other_groups() 
     for group in restored.clone() {
         hosts.create_group(group, &[1]).await;
     }
+
     hosts.machine.gate.close();
     for group in restored.clone() {
         hosts.propose(1, group, "slow").await;
         hosts.add_learner(2, group).await;
     }
     hosts.machine.gate.holds(threads).await;
+
     hosts.propose(2, 0, "other").await;
     let joining = hosts
         .builder(1, 0)
@@ -26,6 +28,7 @@ async fn restores_leave_threads_for_the_entries_and_snapshots_of_other_groups() 
         .start(Origin::Join(vec![address(2)], JoinOptions::default()));
     hosts.nodes.insert((1, 0), joining.await.unwrap());
     assert_eq!(hosts.commands(1, 0).await, ["other"]);
+
     hosts.machine.gate.open();
     for group in restored {
         assert_eq!(hosts.commands(2, group).await, ["slow"]);
@@ -35,8 +38,8 @@ async fn restores_leave_threads_for_the_entries_and_snapshots_of_other_groups() 
 const ENTRY_BYTES: usize = 1 << 20;
 const QUEUED_MAX: usize = 6 * ENTRY_BYTES;
 
-/// A link that carries one large entry per heartbeat of group 0, whatever the speed of the machine. As in the gRPC
-/// transport, its queue is bounded, and urgent packets overtake it.
+/// A link that carries one large entry per heartbeat of group 0, whatever the speed of the machine.
+/// As in the gRPC transport, its queue is bounded, and urgent packets overtake it.
 struct SlowLink {
     inner: Arc<dyn Transport>,
     queue: Mutex<VecDeque<Packet>>,
@@ -96,8 +99,9 @@ async fn groups_that_catch_up_over_a_slow_link_get_their_entries_once() {
     *host = Host::new(link.clone(), host.options().clone()).unwrap();
     let handle = host.transport_handle();
     hosts.network.listen(address(1), handle.clone());
+
     // A repeated proposal would be one more entry.
-    hosts.options.peer.request_ticks = 100_000;
+    hosts.options.peer.request_ticks = ENDLESS_TICKS;
     for group in 0..=GROUPS {
         hosts.create_group(group, &[1]).await;
     }
@@ -105,6 +109,7 @@ async fn groups_that_catch_up_over_a_slow_link_get_their_entries_once() {
         hosts.add_learner(2, group).await;
         hosts.commands(2, group).await;
     }
+
     for group in 1..=GROUPS {
         hosts.nodes.remove(&(2, group)).unwrap().halt().await;
         handle.unreachable(&address(2), None);
@@ -132,10 +137,10 @@ async fn groups_that_catch_up_over_a_slow_link_get_their_entries_once() {
         })
         .await;
     }
-    let (sent, needed) = (
-        link.accepted.load(Ordering::SeqCst) / ENTRY_BYTES as u64,
-        GROUPS * ENTRIES,
-    );
+
+    let sent = link.accepted.load(Ordering::SeqCst) / ENTRY_BYTES as u64;
+    let needed = GROUPS * ENTRIES;
     println!("{sent} MiB were sent for {needed} MiB");
+    // The repeated entries add at most 20%.
     assert!(sent * 10 <= needed * 12);
 }

@@ -7,10 +7,11 @@ use super::*;
 async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats() {
     const GROUPS: u64 = 8;
     let mut hosts = Hosts::new(2, |options, store| {
-        (options.unpersisted_bytes_max, store.write_queue_bytes) = (400_000, 1 << 20);
+        options.unpersisted_bytes_max = 400_000;
+        store.write_queue_bytes = 1 << 20;
         options.request_bytes_max = 2 << 20;
     });
-    hosts.options.peer.request_ticks = 100_000;
+    hosts.options.peer.request_ticks = ENDLESS_TICKS;
     for group in 0..GROUPS {
         hosts.create_group(group, &[1]).await;
         hosts.propose(1, group, "first").await;
@@ -29,6 +30,7 @@ async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats
     assert!(refused.is_retryable());
     hosts.heartbeats_of(0..GROUPS).await;
     let status = hosts.hosts[&1].0.status();
+    // The last accepted command may exceed the limit.
     assert!(
         (400_000..460_000).contains(&status.unpersisted_bytes),
         "{status:?}"
@@ -52,21 +54,25 @@ async fn host_with_a_stalled_disk_refuses_proposals_and_keeps_sending_heartbeats
 async fn several_writes_share_one_sync() {
     const WRITES: u64 = 20;
     let mut hosts = Hosts::new(1, |_, store| store.fsync = raft_rocks::FsyncPolicy::Always);
-    hosts.options.peer.request_ticks = 100_000;
+    hosts.options.peer.request_ticks = ENDLESS_TICKS;
     hosts.create_group(0, &[1]).await;
     hosts.propose(1, 0, "first").await;
     hosts.stall_disk(1).await;
+
     let store = hosts.hosts[&1].1.clone();
-    let (storage, before) = (store.group(0).unwrap(), store.stats());
+    let storage = store.group(0).unwrap();
+    let before = store.stats();
     let mut proposals = JoinSet::new();
     for _ in 0..WRITES {
-        let (node, end) = (hosts.node(1, 0), storage.log_range().end);
+        let node = hosts.node(1, 0);
+        let end = storage.log_range().end;
         proposals.spawn(async move { node.propose("stalled").await });
         until("a write", || async {
             (storage.log_range().end > end).then_some(())
         })
         .await;
     }
+
     // Counts on the thread that syncs, before any later write can add a sync.
     let (sender, after) = tokio::sync::oneshot::channel();
     let count = move |_| sender.send(store.stats()).unwrap_or_default();
@@ -75,25 +81,27 @@ async fn several_writes_share_one_sync() {
     hosts.disk.open();
     let after = within_deadline("the sync", after).await.unwrap();
     assert_eq!(after.syncs - before.syncs, 1);
-    let (writes, batches) = (after.writes - before.writes, after.batches - before.batches);
+    let writes = after.writes - before.writes;
+    let batches = after.batches - before.batches;
     assert!(writes > WRITES && batches < WRITES, "{before:?} {after:?}");
     let results = within_deadline("the proposals", proposals.join_all()).await;
     assert!(results.iter().all(Result::is_ok), "{results:?}");
 }
 
-/// The restore of a machine in the store writes like this. It filled the store's queue and locked its group, so
-/// the next Ready blocked the one thread of all groups.
+/// Regression: the restore of a machine in the store, which writes like this test, filled the
+/// store's queue and locked its group. The next Ready then blocked the one thread of all groups.
 #[tokio::test]
 async fn writes_of_the_application_to_a_stalled_disk_delay_no_heartbeat() {
     let mut hosts = Hosts::new(2, |_, _| {});
-    hosts.options.peer.request_ticks = 100_000;
+    hosts.options.peer.request_ticks = ENDLESS_TICKS;
     for group in 0..2 {
         hosts.create_group(group, &[1]).await;
         hosts.add_learner(2, group).await;
         hosts.commands(2, group).await;
     }
     hosts.stall_disk(1).await;
-    let (store, bytes) = (&hosts.hosts[&1].1, unsynced().write_queue_bytes);
+    let store = &hosts.hosts[&1].1;
+    let bytes = unsynced().write_queue_bytes;
     let storage = store.group(0).unwrap();
     // A bounded write of this size would wait for any late write of the host.
     let large = storage.batch().put(FAMILY, "large", vec![7; bytes]);
@@ -114,7 +122,8 @@ async fn writes_of_the_application_to_a_stalled_disk_delay_no_heartbeat() {
     restore.join().unwrap().unwrap();
 }
 
-/// raft-rs reads committed entries in `ready`, which ran on the one thread of all groups.
+/// Regression: raft-rs reads committed entries in `ready`, which ran on the one thread of all
+/// groups.
 #[tokio::test]
 async fn stalled_read_of_committed_entries_does_not_stop_other_groups() {
     let mut hosts = Hosts::new(2, |_, store| store.entry_cache_bytes = Some(0));
@@ -127,6 +136,7 @@ async fn stalled_read_of_committed_entries_does_not_stop_other_groups() {
         .unwrap();
     hosts.nodes.insert((1, 1), node);
     hosts.propose(1, 1, "first").await;
+
     hosts.disk.close();
     tokio::join!(hosts.propose(1, 1, "stalled"), async {
         hosts.disk.holds(1).await;
@@ -137,7 +147,8 @@ async fn stalled_read_of_committed_entries_does_not_stop_other_groups() {
     assert_eq!(hosts.commands(1, 1).await, ["first", "stalled"]);
 }
 
-/// The store reads these in place after a failure in the background, as at a bad sector.
+/// The store reads a follower's entries in place after a failure in the background, as at a bad
+/// sector.
 #[tokio::test]
 async fn stalled_read_for_a_follower_does_not_stop_other_groups() {
     let mut hosts = Hosts::new(2, |_, store| store.entry_cache_bytes = Some(0));
@@ -153,6 +164,7 @@ async fn stalled_read_for_a_follower_does_not_stop_other_groups() {
     hosts.nodes.insert((1, 1), node.clone());
     hosts.add_learner(2, 1).await;
     hosts.commands(2, 1).await;
+
     hosts
         .network
         .cut_lane(&address(1), &address(2), Lane::Messages);
@@ -161,6 +173,7 @@ async fn stalled_read_for_a_follower_does_not_stop_other_groups() {
         .transport_handle()
         .unreachable(&address(2), None);
     node.status().await.unwrap();
+
     hosts.disk.close();
     hosts.network.heal();
     hosts.disk.holds(1).await;
@@ -182,6 +195,7 @@ async fn stalled_read_of_a_received_snapshot_does_not_stop_other_groups() {
         .builder_with_gated_reads(2, 1)
         .start(Origin::Join(vec![address(1)], JoinOptions::default()));
     hosts.nodes.insert((2, 1), joining.await.unwrap());
+
     hosts.disk.close();
     hosts.network.heal();
     hosts.disk.holds(1).await;
@@ -195,21 +209,25 @@ async fn stalled_read_of_a_received_snapshot_does_not_stop_other_groups() {
 async fn machines_apply_and_serve_stale_queries_while_the_disk_stalls() {
     const GROUPS: u64 = 4;
     let mut hosts = Hosts::new(1, |options, _| options.apply_threads = 1);
-    hosts.options.peer.request_ticks = 100_000;
+    hosts.options.peer.request_ticks = ENDLESS_TICKS;
     for group in 0..GROUPS {
         hosts.create_group(group, &[1]).await;
         hosts.propose(1, group, "first").await;
     }
+
     // Each group has a committed entry that waits for the thread.
     hosts.machine.gate.close();
     let mut committed = JoinSet::new();
     for node in (0..GROUPS).map(|group| hosts.node(1, group)) {
-        let (before, proposer) = (node.status().await.unwrap().raft.commit, node.clone());
+        let before = node.status().await.unwrap().raft.commit;
+        let proposer = node.clone();
         committed.spawn(async move { proposer.propose("block").await });
         status_when(&node, "the commit", |status| status.raft.commit > before).await;
     }
+
     hosts.stall_disk(1).await;
-    let (node, proposer) = (hosts.node(1, 0), hosts.node(1, 0));
+    let node = hosts.node(1, 0);
+    let proposer = hosts.node(1, 0);
     let stalled = tokio::spawn(async move { proposer.propose("stalled").await });
     status_when(&node, "a stalled write", |status| {
         status.raft.stalled_ticks > 0
@@ -234,7 +252,7 @@ async fn machines_apply_and_serve_stale_queries_while_the_disk_stalls() {
         .unwrap();
 }
 
-/// The start took the submitted entries of its predecessor for durable.
+/// Regression: the start took the submitted entries of its predecessor for durable.
 #[tokio::test]
 async fn start_waits_for_submitted_writes_while_other_groups_run() {
     let mut hosts = Hosts::new(2, |_, store| store.fsync = raft_rocks::FsyncPolicy::Always);
@@ -251,7 +269,8 @@ async fn start_waits_for_submitted_writes_while_other_groups_run() {
     let log = hosts.hosts[&1].1.group(0).unwrap();
     hosts.stall_disk(1).await;
     let mut entry = raft::eraftpb::Entry::default();
-    (entry.index, entry.term) = (log.log_range().end, log.hard_state().term);
+    entry.index = log.log_range().end;
+    entry.term = log.hard_state().term;
     let index = entry.index;
     log.batch().append(&[entry]).submit(drop).unwrap();
 

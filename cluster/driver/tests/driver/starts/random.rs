@@ -1,4 +1,5 @@
-//! Whole nodes on logs in memory, which start in any order under kills, partitions and lost volumes.
+//! Whole nodes on logs in memory, which start in any order under kills, partitions and lost
+//! volumes.
 //!
 //! `RAFT_ROCKS_START_SEEDS` sets the number of seeds. A seed repeats the choices, but not the
 //! schedule of the threads.
@@ -42,7 +43,8 @@ impl Site {
     fn start(&mut self) {
         if self.start.is_empty() && self.node.is_none() {
             let mut options = NodeOptions::default();
-            (options.join_timeout, options.snapshot_timeout) = (100 * TICK, 100 * TICK);
+            options.join_timeout = 100 * TICK;
+            options.snapshot_timeout = 100 * TICK;
             let builder = self
                 .host
                 .builder(self.volume.clone(), Journal::default(), options);
@@ -79,7 +81,8 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let (mut rng, network) = (Rng::with_seed(seed), LocalNetwork::new(seed));
+        let mut rng = Rng::with_seed(seed);
+        let network = LocalNetwork::new(seed);
         network.set_faults(Faults {
             drop: rng.u32(..50),
             duplicate: rng.u32(..50),
@@ -87,11 +90,13 @@ impl World {
             jitter: TICK * rng.u32(..3),
             ..Faults::default()
         });
+
         let numbers = 1..=rng.choice([2, 3, 3, 3, 4, 5, 5, 5]).unwrap();
         let members = MemberList::new(numbers.map(|n| (n, address(n)))).unwrap();
         let sites = members.iter().map(|(number, address)| {
             let mut options = HostOptions::new(address);
-            (options.tick, options.runtime) = (TICK, Some(tokio::runtime::Handle::current()));
+            options.tick = TICK;
+            options.runtime = Some(tokio::runtime::Handle::current());
             Site {
                 host: network.host(options).unwrap(),
                 origin: Origin::Members(number, members.clone()),
@@ -101,6 +106,7 @@ impl World {
                 node: None,
             }
         });
+
         World {
             sites: sites.collect(),
             seed,
@@ -112,13 +118,17 @@ impl World {
         }
     }
 
+    /// Takes one random step: a fault, a repair of the network, a start or a write.
     async fn act(&mut self) {
         let count = self.sites.len();
         let lost = self.sites.iter().filter(|site| site.is_lost).count();
         let stored = self.sites.iter().filter_map(Site::cluster_id).count();
         // The moment in which only some hosts know the new cluster is short.
         let is_spreading = self.led.is_empty() && (1..count).contains(&stored);
-        let has_fault = self.rng.u8(..100) < if is_spreading { 30 } else { 4 };
+        let fault_percent = if is_spreading { 30 } else { 4 };
+        let has_fault = self.rng.u8(..100) < fault_percent;
+
+        // The first host is chosen twice as often as each other one.
         let at = self.rng.usize(..=count) % count;
         let site = &mut self.sites[at];
         let event = match (has_fault, self.rng.u8(..12)) {
@@ -153,7 +163,8 @@ impl World {
             (false, 0) if self.rng.bool() => return self.network.heal(),
             (false, 0..8) => return site.start(),
             (false, _) => {
-                let (node, command) = (site.node.clone(), self.rng.u64(..).to_be_bytes().to_vec());
+                let node = site.node.clone();
+                let command = self.rng.u64(..).to_be_bytes().to_vec();
                 self.writes.spawn(async move {
                     node?.propose(command.clone()).await.ok().map(|_| command)
                 });
@@ -165,7 +176,9 @@ impl World {
 
     /// Checks that there is one cluster. Returns whether each host has one of its voters.
     async fn observe(&mut self) -> bool {
-        let (seed, count, mut settled) = (self.seed, self.sites.len(), 0);
+        let seed = self.seed;
+        let count = self.sites.len();
+        let mut settled = 0;
         for site in &mut self.sites {
             if let Some(started) = site.start.try_join_next() {
                 site.node = Some(
@@ -174,24 +187,25 @@ impl World {
                         .unwrap_or_else(|e| panic!("seed {seed}: {e}")),
                 );
             }
+
             let Some(node) = &site.node else { continue };
             let status = node
                 .status()
                 .await
                 .unwrap_or_else(|e| panic!("seed {seed}: {e}"))
                 .raft;
-            let (voters, outgoing) = (
-                status.conf_state.get_voters(),
-                status.conf_state.get_voters_outgoing(),
-            );
+            let voters = status.conf_state.get_voters();
+            let outgoing = status.conf_state.get_voters_outgoing();
             self.led.extend(status.leader.map(|_| node.cluster_id()));
             if status.leader.is_some() && voters.contains(&status.id.0) && outgoing.is_empty() {
                 assert_eq!(voters.len(), count, "seed {seed}: {voters:?}");
                 let was_replaced = site.is_lost && status.id != status.id.number().first_id();
                 *self.counts.entry("replacements").or_default() += usize::from(was_replaced);
-                (site.is_lost, settled) = (false, settled + 1);
+                site.is_lost = false;
+                settled += 1;
             }
         }
+
         let mut clusters = self.led.clone();
         clusters.extend(self.sites.iter().filter_map(Site::cluster_id));
         assert!(clusters.len() <= 1, "seed {seed}: two clusters");
@@ -199,13 +213,15 @@ impl World {
     }
 
     async fn run(mut self) -> Counts {
-        let (seed, mut clock) = (self.seed, interval(TICK));
+        let seed = self.seed;
+        let mut clock = interval(TICK);
         clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         for _ in 0..TICKS {
             clock.tick().await;
             self.act().await;
             self.observe().await;
         }
+
         self.network.heal();
         self.network.set_faults(Faults::default());
         self.sites.iter_mut().for_each(Site::start);
@@ -222,6 +238,7 @@ impl World {
                 );
             }
         }
+
         let acknowledged = Vec::from_iter(self.writes.join_all().await.into_iter().flatten());
         for site in &self.sites {
             let Some(node) = &site.node else { continue };
@@ -235,6 +252,7 @@ impl World {
             let has_all = acknowledged.iter().all(|write| commands.contains(write));
             assert!(has_all, "seed {seed}: an acknowledged write is lost");
         }
+
         self.counts
             .insert("acknowledged writes", acknowledged.len());
         self.counts
@@ -244,8 +262,11 @@ impl World {
 #[tokio::test]
 async fn fixed_configurations_form_one_cluster_and_lose_no_write() {
     let count = var("RAFT_ROCKS_START_SEEDS").unwrap_or(4);
-    let (mut seeds, mut running) = ((seed()..).take(count), JoinSet::new());
-    let (tasks, mut total) = (LocalSet::new(), Counts::new());
+    let mut seeds = (seed()..).take(count);
+    let mut running = JoinSet::new();
+    let tasks = LocalSet::new();
+    let mut total = Counts::new();
+
     loop {
         for seed in seeds.by_ref().take(CONCURRENT_SEEDS - running.len()) {
             running.spawn_local_on(World::new(seed).run(), &tasks);
