@@ -6,8 +6,8 @@ use raft_rocks::rocksdb::WaitForCompactOptions;
 /// Waits until no flush or compaction is running or due in any column family. Call it
 /// before a test counts, copies, corrupts or measures the files of an open store.
 ///
-/// The store's own thread may go on moving entries and dropping tables. Poll for its result, or call
-/// [`RaftStore::pause_reclaiming`] first.
+/// The store's own thread may go on moving entries and dropping tables. Poll for its result, or
+/// call [`RaftStore::pause_reclaiming`] first.
 ///
 /// # Panics
 /// The work has failed although the store is not poisoned.

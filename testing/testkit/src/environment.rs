@@ -14,23 +14,23 @@ pub fn var<T: FromStr>(name: &str) -> Option<T> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name}={text}")))
 }
 
-/// Returns `RAFT_ROCKS_SEED`, or a fixed seed, and prints it for a replay. The long targets of the Makefile
-/// set the variable to a new seed.
+/// Returns `RAFT_ROCKS_SEED`, or a fixed seed, and prints it for a replay. The long targets of the
+/// Makefile set the variable to a new seed.
 pub fn seed() -> u64 {
     let seed = var("RAFT_ROCKS_SEED").unwrap_or(1);
     eprintln!("RAFT_ROCKS_SEED={seed}");
     seed
 }
 
-/// Returns every fifth of many similar cases, or all of them if `RAFT_ROCKS_ALL_CASES` is `true`, as it is in the long
-/// targets of the Makefile.
+/// Returns every fifth of many similar cases, or all of them if `RAFT_ROCKS_ALL_CASES` is `true`,
+/// as it is in the long targets of the Makefile.
 pub fn some_of<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
     let wants_all = var("RAFT_ROCKS_ALL_CASES").unwrap_or(false);
     cases.into_iter().step_by(if wants_all { 1 } else { 5 })
 }
 
-/// Reports that this machine cannot run the current test, which then returns. `scripts/test` collects
-/// these lines in the file `SKIPPED_TESTS_FILE`.
+/// Reports that this machine cannot run the current test, which then returns. `scripts/test`
+/// collects these lines in the file `SKIPPED_TESTS_FILE`.
 ///
 /// # Panics
 /// Under `RAFT_ROCKS_FORBID_SKIPS=true`, which `.ci/run` sets.

@@ -2,9 +2,9 @@
 //!
 //! [`Script::from_bytes`] accepts any bytes, so property tests and fuzzers share a decoder.
 //! [`check`] runs a script on a store and on the model. After every step all readable data must be
-//! equal: bounds, terms, entries, states, snapshots, metadata, creation ids, application keys, and the
-//! list of groups. If the model refuses an operation, the store must refuse it for the same reason
-//! and change nothing.
+//! equal: bounds, terms, entries, states, snapshots, metadata, creation ids, application keys, and
+//! the list of groups. If the model refuses an operation, the store must refuse it for the same
+//! reason and change nothing.
 //!
 //! Each script has its own [`Settings`]: options of the store and of RocksDB, and a subset of the
 //! operations (Groce et al., "Swarm testing", 2012).

@@ -18,14 +18,14 @@ pub const GROUP_ZERO_FAMILY: &str = COLUMN_FAMILIES[2];
 #[expect(clippy::indexing_slicing, reason = "evaluated at compile time")]
 pub const SEGMENT_FAMILY: &str = COLUMN_FAMILIES[3];
 
-/// Reads and changes records without the engine's checks, each in its column family and segment. An open store does not
-/// notice a changed state or a new entry.
+/// Reads and changes records without the engine's checks, each in its column family and segment. An
+/// open store does not notice a changed state or a new entry.
 pub struct Records<'a>(pub &'a DB);
 
 /// A column family, and a key in it.
 type Place = (&'static str, Vec<u8>);
 
-fn place_of(segment: u64, group: u64, index: u64) -> Place {
+fn entry_place(segment: u64, group: u64, index: u64) -> Place {
     let family = match group {
         0 => GROUP_ZERO_FAMILY,
         _ => SEGMENT_FAMILY,
@@ -33,7 +33,6 @@ fn place_of(segment: u64, group: u64, index: u64) -> Place {
     (family, keys::entry_in_segment(segment, group, index))
 }
 
-#[expect(missing_docs, reason = "the methods of `DB`")]
 #[expect(clippy::unwrap_used, reason = "a test may panic")]
 impl Records<'_> {
     /// Returns the rows of a family in `[low, high)`.
@@ -55,29 +54,29 @@ impl Records<'_> {
         let decode = |(key, value): &Row| {
             let (group, first) = keys::parse_extent(key).unwrap();
             let extent = record::decode_extent(group, first, value).unwrap();
-            (
-                group,
-                first..if extent.is_open { u64::MAX } else { extent.end },
-                extent.segment,
-            )
+            let end = if extent.is_open { u64::MAX } else { extent.end };
+            (group, first..end, extent.segment)
         };
         Ok(rows.iter().map(decode).collect())
     }
 
-    /// Returns `None` for a key that is neither a state nor in the segment map.
+    /// Returns where a state, or an entry in the segment map, is stored. Other keys have no such
+    /// place.
     fn place(&self, key: &[u8]) -> Result<Option<Place>, Error> {
         let Some(Key::Entry(group, index)) = keys::parse(key) else {
             let is_state =
                 keys::state_of(key).is_some() && self.0.cf_handle(STATE_COLUMN_FAMILY).is_some();
             return Ok(is_state.then(|| (STATE_COLUMN_FAMILY, key.to_vec())));
         };
+
         let extent = self
             .extents()?
             .into_iter()
-            .find(|(of, indexes, _)| *of == group && indexes.contains(&index));
-        Ok(extent.map(|(_, _, segment)| place_of(segment, group, index)))
+            .find(|(owner, indexes, _)| *owner == group && indexes.contains(&index));
+        Ok(extent.map(|(_, _, segment)| entry_place(segment, group, index)))
     }
 
+    /// Returns the value of a record.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         match self.place(key.as_ref())? {
             Some((family, key)) => self.0.get_cf(&self.0.cf_handle(family).unwrap(), key),
@@ -85,17 +84,18 @@ impl Records<'_> {
         }
     }
 
+    /// Writes a record, and adds a new entry to the segment map.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
         if let Some((family, key)) = self.place(key.as_ref())? {
-            return self
-                .0
-                .put_cf(&self.0.cf_handle(family).unwrap(), key, value);
+            let family = self.0.cf_handle(family).unwrap();
+            return self.0.put_cf(&family, key, value);
         }
-        let states = self
-            .0
-            .cf_handle(SEGMENT_FAMILY)
-            .and(self.0.cf_handle(STATE_COLUMN_FAMILY));
-        if let Some((Key::Entry(group, index), states)) = keys::parse(key.as_ref()).zip(states) {
+
+        // In a store with segments, an entry outside all extents first gets an extent of its own.
+        if let Some(Key::Entry(group, index)) = keys::parse(key.as_ref())
+            && self.0.cf_handle(SEGMENT_FAMILY).is_some()
+            && let Some(states) = self.0.cf_handle(STATE_COLUMN_FAMILY)
+        {
             let extent = ExtentRecord {
                 end: index + 1,
                 ..ExtentRecord::default()
@@ -107,9 +107,11 @@ impl Records<'_> {
             )?;
             return self.put(key, value);
         }
+
         self.0.put(key, value)
     }
 
+    /// Deletes a record, and leaves the segment map unchanged.
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
         match self.place(key.as_ref())? {
             Some((family, key)) => self.0.delete_cf(&self.0.cf_handle(family).unwrap(), key),
@@ -117,17 +119,20 @@ impl Records<'_> {
         }
     }
 
-    /// Returns the entries of a group that the stored segment map makes live, with the keys that callers use.
+    /// Returns the entries of a group that the stored segment map makes live, with the keys that
+    /// callers use.
     pub fn entries(&self, group: u64) -> Result<Vec<Row>, Error> {
         let mut found = Vec::new();
-        for (_, indexes, segment) in self.extents()?.into_iter().filter(|(of, ..)| *of == group) {
-            let [(family, low), (_, high)] =
-                [indexes.start, indexes.end].map(|index| place_of(segment, group, index));
+        for (owner, indexes, segment) in self.extents()? {
+            if owner != group {
+                continue;
+            }
+
+            let (family, low) = entry_place(segment, group, indexes.start);
+            let (_, high) = entry_place(segment, group, indexes.end);
             for (key, value) in self.rows(family, &low, &high)? {
-                found.push((
-                    keys::entry(group, u64::from_be_bytes(*key.last_chunk().unwrap())).into(),
-                    value,
-                ));
+                let index = u64::from_be_bytes(*key.last_chunk().unwrap());
+                found.push((keys::entry(group, index).into(), value));
             }
         }
         Ok(found)
@@ -155,8 +160,10 @@ impl Deref for Records<'_> {
 /// Changes the records of the closed store in `dir`.
 #[expect(clippy::unwrap_used, reason = "a test may panic")]
 pub fn tamper<R>(dir: &Path, change: impl FnOnce(&Records) -> R) -> R {
-    let (mut options, path) = (Options::default(), dir.join("db"));
+    let path = dir.join("db");
+    let mut options = Options::default();
     options.set_track_and_verify_wals_in_manifest(true);
+
     let families = DB::list_cf(&options, &path).unwrap_or_default();
     change(&Records(&DB::open_cf(&options, path, families).unwrap()))
 }

@@ -8,45 +8,51 @@ use std::time::{Duration, Instant};
 use raft_rocks::StoreOptions;
 use tempfile::TempDir;
 
-/// Returns a new directory, in memory where the system offers that. The thread of a test does not end before the
-/// stores in it have closed.
+/// Returns a new directory, in memory where the system offers that. The thread of a test does not
+/// end before the stores in it have closed.
 pub fn scratch() -> io::Result<TempDir> {
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
-    // The runner names the thread of a test, and other threads may pass their stores on.
-    if std::thread::current()
-        .name()
-        .is_some_and(|name| !name.contains('-'))
-    {
-        CLOSES.with_borrow_mut(|closes| closes.0.push(dir.path().to_owned()));
+
+    // Only the thread of a test waits, because other threads may pass their stores on. The runner
+    // names that thread after the test, so its name has no hyphen.
+    let thread = std::thread::current();
+    let is_test_thread = thread.name().is_some_and(|name| !name.contains('-'));
+    if is_test_thread {
+        CLOSE_GUARD.with_borrow_mut(|guard| guard.dirs.push(dir.path().to_owned()));
     }
     Ok(dir)
 }
 
-thread_local!(static CLOSES: RefCell<Closes> = RefCell::default());
+thread_local!(static CLOSE_GUARD: RefCell<CloseGuard> = RefCell::default());
 
-/// Waits for the stores in these directories when it is dropped. The threads of a dropped node may still be closing
-/// its store, and RocksDB aborts a process that exits meanwhile.
+/// Waits for the stores in these directories when it is dropped. The threads of a dropped node may
+/// still be closing its store, and RocksDB aborts a process that exits meanwhile.
 #[derive(Default)]
-struct Closes(Vec<PathBuf>);
+struct CloseGuard {
+    dirs: Vec<PathBuf>,
+}
 
-impl Closes {
+impl CloseGuard {
     /// A store that is open after this time was leaked on purpose.
     const TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// Returns whether this process has the lock file of such a store open, which is closed after RocksDB.
+    /// Returns whether this process holds the lock file of a store in one of the deleted
+    /// directories. A store closes that file after RocksDB.
     fn is_any_open(&self) -> bool {
-        let files = std::fs::read_dir("/proc/self/fd")
-            .into_iter()
+        let Ok(descriptors) = std::fs::read_dir("/proc/self/fd") else {
+            return false;
+        };
+
+        let mut files = descriptors
             .flatten()
-            .flatten();
-        let mut files = files.filter_map(|file| file.path().read_link().ok());
+            .filter_map(|descriptor| descriptor.path().read_link().ok());
         files.any(|file| {
-            file.ends_with("lock (deleted)") && self.0.iter().any(|dir| file.starts_with(dir))
+            file.ends_with("lock (deleted)") && self.dirs.iter().any(|dir| file.starts_with(dir))
         })
     }
 }
 
-impl Drop for Closes {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         let start = Instant::now();
         while self.is_any_open() && start.elapsed() < Self::TIMEOUT {

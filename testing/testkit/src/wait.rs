@@ -23,7 +23,8 @@ impl Deadline {
         Deadline(Instant::now() + DEADLINE)
     }
 
-    /// Returns a tenth of the time so far, so that a long wait leaves the processors to the work that it awaits.
+    /// Returns the pause before the next poll. It is a tenth of the time so far, so that a long
+    /// wait leaves the processors to the work that it awaits.
     fn pause(&self) -> Duration {
         let left = self.0.saturating_duration_since(Instant::now());
         (DEADLINE.saturating_sub(left) / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
@@ -76,8 +77,9 @@ pub fn until_blocking<T>(condition: &str, mut poll: impl FnMut() -> Option<T>) -
         if let Some(result) = poll() {
             return result;
         }
-        let checked = deadline.check(condition);
-        checked.unwrap_or_else(|timed_out| panic!("{timed_out}"));
+        if let Err(timed_out) = deadline.check(condition) {
+            panic!("{timed_out}");
+        }
         std::thread::sleep(deadline.pause());
     }
 }
@@ -94,6 +96,7 @@ mod tests {
             (polls == 3).then_some("result")
         };
         assert_eq!(until("the third poll", third).await, "result");
+
         let third = || {
             polls += 1;
             (polls == 6).then_some("result")

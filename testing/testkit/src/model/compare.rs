@@ -6,29 +6,35 @@ use std::io::Read;
 use raft::eraftpb::{Entry, Snapshot};
 use raft::util::limit_size;
 use raft::{GetEntriesContext, Storage, StorageError};
-
-use super::database::FAMILY;
-use super::group::{Group, Refusal};
-use super::harness::{Checked, Play};
-use super::resolve::{NAMES, show_conf_state, show_entries, show_hard_state, show_snapshot};
-use crate::records::Records;
 use raft_rocks::{RaftMachineStorage, RaftMessage, SnapshotReference, keys};
 
-/// The keys that a script may write, and one more.
+use super::database::APPLICATION_FAMILY;
+use super::group::{Group, Refusal};
+use super::harness::{Checked, Harness};
+use super::resolve::{
+    METADATA_NAMES, show_conf_state, show_entries, show_hard_state, show_snapshot,
+};
+use crate::records::Records;
+
+/// The number of compared application keys: those that a script may write, and one more.
 const KEYS: u8 = 5;
 
-impl Play {
+impl Harness {
+    /// Compares all readable data of the store with the model.
     pub(super) fn compare(&self) -> Checked {
-        let ids = self.groups.keys().copied();
-        let present: Vec<u64> = ids
-            .filter(|id| self.groups.get(id).is_some_and(|g| g.exists))
+        let present: Vec<u64> = self
+            .groups
+            .iter()
+            .filter(|(_, group)| group.exists)
+            .map(|(id, _)| *id)
             .collect();
         let found = self.must("groups()", self.store()?.groups())?;
-        self.same("groups()", &present, &found)?;
+        self.check_equal("groups()", &present, &found)?;
         self.compare_application()?;
+
         for (id, group) in &self.groups {
             let storage = self.storage(*id)?;
-            self.same("corruption_episode()", &None, &storage.corruption_episode())?;
+            self.check_equal("corruption_episode()", &None, &storage.corruption_episode())?;
             self.compare_keys(*id, group)?;
             self.compare_bounds(&storage, group)?;
             self.compare_states(&storage, group)?;
@@ -42,14 +48,14 @@ impl Play {
         Ok(())
     }
 
-    fn same<T: PartialEq + Debug>(&self, what: &str, expected: &T, found: &T) -> Checked {
+    fn check_equal<T: PartialEq + Debug>(&self, what: &str, expected: &T, found: &T) -> Checked {
         if expected == found {
             return Ok(());
         }
         self.differ(what, format!("{expected:?}"), format!("{found:?}"))
     }
 
-    fn same_entries(&self, what: &str, expected: &[Entry], found: &[Entry]) -> Checked {
+    fn check_entries(&self, what: &str, expected: &[Entry], found: &[Entry]) -> Checked {
         let mut pairs = expected.iter().zip(found);
         let what = match pairs.find(|(expected, found)| expected != found) {
             Some((expected, _)) => format!("{what}, first at entry {}", expected.index),
@@ -63,8 +69,11 @@ impl Play {
         let database = self.store()?.database();
         for key in 0..KEYS {
             let expected = self.application.get(&key).map(|value| vec![*value]);
-            let found = self.must("the application's keys", database.get(FAMILY, [key]))?;
-            self.same("the application's keys", &expected, &found)?;
+            let found = self.must(
+                "the application's keys",
+                database.get(APPLICATION_FAMILY, [key]),
+            )?;
+            self.check_equal("the application's keys", &expected, &found)?;
         }
         Ok(())
     }
@@ -72,14 +81,16 @@ impl Play {
     /// Compacted, truncated and replaced entries must be deleted, or they would fill the disk or
     /// reappear.
     fn compare_keys(&self, id: u64, group: &Group) -> Checked {
-        let (low, high) = (keys::entry(id, 0), keys::entries_end(id));
+        let low = keys::entry(id, 0);
+        let high = keys::entries_end(id);
         let database = self.store()?.database();
         let rows = self.must("the keys", database.scan(self.log_family(), low..high))?;
-        let mut found = Vec::new();
         let in_segments = self.must(
             "the segments",
             Records(self.store()?.raw_database()).entries(id),
         )?;
+
+        let mut found = Vec::new();
         for row in rows.chain(in_segments.into_iter().map(Ok)) {
             let (key, _) = self.must("the keys of entries", row)?;
             match keys::parse(&key) {
@@ -87,22 +98,25 @@ impl Play {
                 _ => return self.differ("the keys of entries", "no other", keys::display(&key)),
             }
         }
+
         let expected: Vec<u64> = group.entries.iter().map(|entry| entry.index).collect();
-        self.same("the keys of entries", &expected, &found)
+        self.check_equal("the keys of entries", &expected, &found)
     }
 
     fn compare_bounds(&self, storage: &RaftMachineStorage, group: &Group) -> Checked {
-        let (first, last) = (group.first_index(), group.last_index());
-        self.same("log_range", &(first..last + 1), &storage.log_range())?;
-        self.same(
+        let first = group.first_index();
+        let last = group.last_index();
+        self.check_equal("log_range", &(first..last + 1), &storage.log_range())?;
+        self.check_equal(
             "raft's first_index",
             &Some(first),
             &storage.first_index().ok(),
         )?;
-        self.same("raft's last_index", &Some(last), &storage.last_index().ok())?;
-        self.same("applied_index", &group.applied, &storage.applied_index())?;
+        self.check_equal("raft's last_index", &Some(last), &storage.last_index().ok())?;
+        self.check_equal("applied_index", &group.applied, &storage.applied_index())?;
+
         let persisted = storage.persisted_index();
-        if persisted > last || (self.durable && persisted != last) {
+        if persisted > last || (self.is_durable && persisted != last) {
             return self.differ("persisted_index", last, persisted);
         }
         Ok(())
@@ -117,8 +131,9 @@ impl Play {
             show_hard_state(&storage.hard_state()),
             show_conf_state(&storage.conf_state()),
         );
-        self.same("hard_state, conf_state", &expected, &found)?;
-        if !self.durable {
+        self.check_equal("hard_state, conf_state", &expected, &found)?;
+
+        if !self.is_durable {
             // The call would sync, and so hide the unsynced writes from the next steps.
             return Ok(());
         }
@@ -128,38 +143,43 @@ impl Play {
                     show_hard_state(&state.hard_state),
                     show_conf_state(&state.conf_state),
                 );
-                self.same("initial_state", &expected, &found)
+                self.check_equal("initial_state", &expected, &found)
             }
             Err(error) => self.differ("initial_state", "success", error),
         }
     }
 
     fn compare_metadata(&self, storage: &RaftMachineStorage, group: &Group) -> Checked {
-        self.same("creation_id", &group.creation_id, &storage.creation_id())?;
-        // All records, and a name that differs between steps.
-        for name in NAMES
-            .first()
-            .into_iter()
-            .chain(NAMES.get(self.number() % NAMES.len()))
-        {
+        self.check_equal("creation_id", &group.creation_id, &storage.creation_id())?;
+
+        // The first name is empty, so it is a prefix of all records. The other differs between
+        // steps.
+        let names = [
+            METADATA_NAMES.first(),
+            METADATA_NAMES.get(self.step_number() % METADATA_NAMES.len()),
+        ];
+        for name in names.into_iter().flatten() {
             let found = self.must("metadata", storage.metadata(name))?;
-            self.same("metadata", &group.metadata.get(*name), &found.as_ref())?;
+            self.check_equal("metadata", &group.metadata.get(*name), &found.as_ref())?;
+
             let mut expected = Vec::from_iter(group.metadata.clone());
             expected.retain(|(other, _)| other.starts_with(name));
             let found = self.must("metadata_with_prefix", storage.metadata_with_prefix(name))?;
-            self.same("metadata_with_prefix", &expected, &found)?;
+            self.check_equal("metadata_with_prefix", &expected, &found)?;
         }
         Ok(())
     }
 
+    /// Compares the term of each entry, and the refusals beyond both ends of the log.
     fn compare_terms(&self, storage: &RaftMachineStorage, group: &Group) -> Checked {
-        let from = group.truncated.0.saturating_sub(2);
+        let from = group.truncated_index.saturating_sub(2);
         for index in (from..=group.last_index() + 2).chain([u64::MAX]) {
             let expected = group.term(index);
             let found = storage.term_at(index).map_err(|error| Refusal::of(&error));
-            self.same(&format!("term({index})"), &expected.map_err(Some), &found)?;
+            self.check_equal(&format!("term({index})"), &expected.map_err(Some), &found)?;
+
             let found = Storage::term(storage, index).map_err(|error| refusal_of(&error));
-            self.same(
+            self.check_equal(
                 &format!("raft's term({index})"),
                 &expected.map_err(Some),
                 &found,
@@ -169,43 +189,55 @@ impl Play {
     }
 
     fn compare_entries(&self, storage: &RaftMachineStorage, group: &Group) -> Checked {
-        let (first, end) = (group.first_index(), group.last_index() + 1);
+        let first = group.first_index();
+        let end = group.last_index() + 1;
         let found = self.must("entries", storage.read_entries(first..end, None))?;
-        self.same_entries("entries", &group.entries, &found)?;
+        self.check_entries("entries", &group.entries, &found)?;
+
         let found = self.must("an empty range", storage.read_entries(end..end, 0))?;
-        self.same_entries("an empty range", &[], &found)
+        self.check_entries("an empty range", &[], &found)
     }
 
-    /// Ranges that differ between steps, with raft-rs's own limit.
+    /// Compares three reads with a size limit. `limit_size` of raft-rs gives the expected result.
     fn compare_limited_entries(&self, storage: &RaftMachineStorage, group: &Group) -> Checked {
-        let (first, last) = (group.first_index(), group.last_index());
-        let length = last + 1 - first;
+        let first = group.first_index();
+        let end = group.last_index() + 1;
+        let length = end - first;
         if length == 0 {
             return Ok(());
         }
+
         for round in 0..3 {
-            let mix = self.number() as u64 * 7 + round * 5;
-            let low = first + mix % length;
-            let high = low + 1 + (mix / 3) % (last + 1 - low);
+            // The factors are arbitrary. They only vary the range between steps and rounds.
+            let seed = self.step_number() as u64 * 7 + round * 5;
+            let low = first + seed % length;
+            let high = low + 1 + (seed / 3) % (end - low);
             let mut expected = group.entries(low, high);
-            let fits = (mix % 4) as usize;
-            let sizes = expected.iter().take(fits).map(|entry| entry.size());
-            let limit = (sizes.sum::<u64>() + mix % 3).saturating_sub(1);
+
+            // The limit is the size of up to three entries, or one byte less or more.
+            let fitting_entries = expected.iter().take((seed % 4) as usize);
+            let exact_bytes: u64 = fitting_entries.map(|entry| entry.size()).sum();
+            let limit = (exact_bytes + seed % 3).saturating_sub(1);
             limit_size(&mut expected, Some(limit));
+
             let what = format!("entries({low}, {high}, {limit})");
             let found = self.must(&what, storage.read_entries(low..high, limit))?;
-            self.same_entries(&what, &expected, &found)?;
-            let context = GetEntriesContext::empty(round == 0);
+            self.check_entries(&what, &expected, &found)?;
+
+            let can_async = round == 0;
+            let context = GetEntriesContext::empty(can_async);
             match Storage::entries(storage, low, high, limit, context) {
-                Ok(found) => self.same_entries(&format!("raft's {what}"), &expected, &found)?,
+                Ok(found) => self.check_entries(&format!("raft's {what}"), &expected, &found)?,
                 Err(error) => return self.differ(format!("raft's {what}"), "success", error),
             }
         }
         Ok(())
     }
 
+    /// Checks that the store refuses ranges that reach beyond either end of the log.
     fn compare_entries_beyond(&self, storage: &RaftMachineStorage, group: &Group) -> Checked {
-        let (first, end) = (group.first_index(), group.last_index() + 1);
+        let first = group.first_index();
+        let end = group.last_index() + 1;
         for (low, high, expected) in [
             (first - 1, end, Refusal::Compacted),
             (first, end + 1, Refusal::Unavailable),
@@ -214,7 +246,7 @@ impl Play {
             let found = storage.read_entries(low..high, None);
             let found = found.map_err(|error| Refusal::of(&error));
             let what = format!("entries({low}, {high})");
-            self.same(&what, &Some(Some(expected)), &found.err())?;
+            self.check_equal(&what, &Some(Some(expected)), &found.err())?;
         }
         Ok(())
     }
@@ -222,27 +254,28 @@ impl Play {
     fn compare_snapshot(&self, storage: &RaftMachineStorage, group: &Group) -> Checked {
         let expected = group.snapshot.as_ref();
         let metadata = expected.map(|snapshot| snapshot.get_metadata().clone());
-        self.same("snapshot_metadata", &metadata, &storage.snapshot_metadata())?;
+        self.check_equal("snapshot_metadata", &metadata, &storage.snapshot_metadata())?;
+
         let mut data = None;
         if let Some(mut reader) = self.must("open_snapshot", storage.open_snapshot())? {
             let mut read = Vec::new();
-            if let Err(error) = reader.read_to_end(&mut read) {
-                return self.differ("the snapshot's data", "success", error);
-            }
+            self.must("the snapshot's data", reader.read_to_end(&mut read))?;
             data = Some(read);
         }
-        let wanted = expected.map(|snapshot| snapshot.data.to_vec());
-        self.same("the snapshot's data", &wanted, &data)?;
+        let expected_data = expected.map(|snapshot| snapshot.data.to_vec());
+        self.check_equal("the snapshot's data", &expected_data, &data)?;
 
         let index = group.snapshot_index();
         for request_index in [0, index, index + 1] {
-            let serves = index > 0 && index >= request_index && index >= group.truncated.0;
-            let expected = expected.filter(|_| serves);
+            let is_served = index > 0 && index >= request_index && index >= group.truncated_index;
+            let expected = if is_served { expected } else { None };
             self.compare_served(storage, request_index, expected)?;
         }
         Ok(())
     }
 
+    /// Compares the snapshot that raft-rs gets. Without `expected`, it must be temporarily
+    /// unavailable.
     fn compare_served(
         &self,
         storage: &RaftMachineStorage,
@@ -252,9 +285,9 @@ impl Play {
         let what = format!("raft's snapshot({request_index})");
         match (storage.snapshot(request_index, 0), expected) {
             (Ok(found), Some(expected)) => {
-                let same = found.get_metadata() == expected.get_metadata()
-                    && self.carries(&found, expected);
-                if !same {
+                let is_equal = found.get_metadata() == expected.get_metadata()
+                    && self.has_data_of(&found, expected);
+                if !is_equal {
                     return self.differ(what, show_snapshot(expected), show_snapshot(&found));
                 }
                 Ok(())
@@ -268,15 +301,18 @@ impl Play {
         }
     }
 
-    /// Returns whether the data of raft's snapshot matches `expected`.
-    fn carries(&self, found: &Snapshot, expected: &Snapshot) -> bool {
+    /// Returns whether `found` has the data of `expected`, or a reference to it if the options say
+    /// so.
+    fn has_data_of(&self, found: &Snapshot, expected: &Snapshot) -> bool {
         if !self.has_references() {
             return found.data == expected.data;
         }
+
         let metadata = expected.get_metadata();
         SnapshotReference::from_bytes(&found.data).is_ok_and(|reference| {
-            let place = (reference.index, reference.term, reference.data_bytes);
-            place == (metadata.index, metadata.term, expected.data.len() as u64)
+            reference.index == metadata.index
+                && reference.term == metadata.term
+                && reference.data_bytes == expected.data.len() as u64
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Databases of an application, with options in RocksDB's text form.
 //!
-//! The lists are independent of the engine's table of options. Random scripts draw from all three, and
-//! require only that the store refuses the database or matches the model.
+//! The lists are independent of the engine's table of options. Random scripts draw from all three,
+//! and require only that the store refuses the database or matches the model.
 
 use std::io;
 use std::path::Path;
@@ -13,9 +13,9 @@ use raft_rocks::rocksdb::{Cache, DB, Env, Options};
 pub const LOG_FAMILY: &str = "raft";
 
 /// The column family of the application keys.
-pub(super) const FAMILY: &str = "application";
+pub(super) const APPLICATION_FAMILY: &str = "application";
 
-/// Makes an open cheap, and flushes frequent.
+/// Options of all databases, which make an open cheap and flushes frequent.
 const BASE: &str = "create_if_missing=true;create_missing_column_families=true;write_buffer_size=65536;\
     manifest_preallocation_size=4096;max_file_opening_threads=1;info_log_level=HEADER_LEVEL";
 
@@ -90,7 +90,7 @@ pub const ACCEPTED: &[&str] = &[
     "wal_compression=kZSTD",
 ];
 
-/// Options that the store refuses unless the first one is accepted by name.
+/// Sets of options that the store refuses, unless `accepted_db_options` names the first of the set.
 pub const DOUBTFUL: &[&str] = &[
     "wal_recovery_mode=kSkipAnyCorruptedRecords",
     "paranoid_checks=false",
@@ -103,7 +103,7 @@ pub const DOUBTFUL: &[&str] = &[
     "table.checksum=kNoChecksum",
 ];
 
-/// Options that the store always refuses because of the first one.
+/// Sets of options that the store always refuses because of the first of the set.
 pub const UNSAFE: &[&str] = &[
     "best_efforts_recovery=true",
     "inplace_update_support=true;allow_concurrent_memtable_write=false",
@@ -117,39 +117,23 @@ pub const UNSAFE: &[&str] = &[
     "allow_2pc=true",
 ];
 
-/// Opens the database at `path`. `text` has the options of the database and of [`LOG_FAMILY`], separated
-/// by semicolons. Those of tables begin with `table.`, and those of the other families with `other.`;
-/// `wal_dir` and `row_cache` have no value. Options that the linked RocksDB lacks are ignored.
+/// Opens the database at `path`. `text` has the options of the database and of [`LOG_FAMILY`],
+/// separated by semicolons. Those of tables begin with `table.`, and those of the other families
+/// with `other.`; `wal_dir` and `row_cache` have no value. Options that the linked RocksDB lacks
+/// are ignored.
 ///
 /// # Errors
 /// RocksDB refuses the options, or cannot open the database.
 pub fn open_database(path: &Path, text: &str) -> io::Result<Arc<DB>> {
-    let lines = |text: &str, prefix: &str| -> String {
-        let options = text
-            .split(';')
-            .filter_map(|option| option.strip_prefix(prefix));
-        let options = options.filter(|option| {
-            option
-                .split_once('=')
-                .is_some_and(|(name, _)| !name.contains('.'))
-        });
-        options.map(|option| format!("{option}\n")).collect()
-    };
-    // The first value of an option counts.
-    let (base, table) = (lines(BASE, ""), lines(text, "table."));
-    let (general, other) = (lines(text, "") + &base, lines(text, "other.") + &base);
-    // Version 0.24 of the crate reads options as text only from a file. In a file of a later version, each
-    // section ignores the names that it does not know.
-    let file = format!(
-        "[Version]\nrocksdb_version=99.0.0\noptions_file_version=1.1\n[DBOptions]\n{general}\
-         [CFOptions \"default\"]\n{other}[CFOptions \"{FAMILY}\"]\n{other}\
-         [CFOptions \"{LOG_FAMILY}\"]\n{general}[TableOptions/BlockBasedTable \"{LOG_FAMILY}\"]\n{table}"
-    );
+    // Version 0.24 of the crate reads options as text only from a file.
     let dir = crate::scratch()?;
-    std::fs::write(dir.path().join("OPTIONS-000001"), file)?;
+    std::fs::write(dir.path().join("OPTIONS-000001"), options_file(text))?;
     let cache = || Cache::new_lru_cache(32 << 20);
-    let loaded = Env::new().and_then(|env| Options::load_latest(&dir, env, true, cache()));
+    let ignores_unknown = true;
+    let loaded =
+        Env::new().and_then(|env| Options::load_latest(&dir, env, ignores_unknown, cache()));
     let (mut options, families) = loaded.map_err(io::Error::other)?;
+
     for option in text.split(';') {
         match option {
             "wal_dir" => options.set_wal_dir(path.with_extension("logs")),
@@ -157,6 +141,41 @@ pub fn open_database(path: &Path, text: &str) -> io::Result<Arc<DB>> {
             _ => {}
         }
     }
+
     let opened = DB::open_cf_descriptors(&options, path, families);
     opened.map(Arc::new).map_err(io::Error::other)
+}
+
+/// Returns the contents of an OPTIONS file for the `text` of [`open_database`].
+fn options_file(text: &str) -> String {
+    // The first value of an option counts, so the base options come last.
+    let base = option_lines(BASE, "");
+    let general = option_lines(text, "") + &base;
+    let other = option_lines(text, "other.") + &base;
+    let table = option_lines(text, "table.");
+
+    // The file claims a later version, so that each section ignores the names that it does not
+    // know.
+    format!(
+        "[Version]\nrocksdb_version=99.0.0\noptions_file_version=1.1\n\
+         [DBOptions]\n{general}\
+         [CFOptions \"default\"]\n{other}\
+         [CFOptions \"{APPLICATION_FAMILY}\"]\n{other}\
+         [CFOptions \"{LOG_FAMILY}\"]\n{general}\
+         [TableOptions/BlockBasedTable \"{LOG_FAMILY}\"]\n{table}"
+    )
+}
+
+/// Returns a line `name=value` for each option in `text` whose name has exactly this prefix.
+fn option_lines(text: &str, prefix: &str) -> String {
+    let mut lines = String::new();
+    for option in text.split(';') {
+        if let Some(option) = option.strip_prefix(prefix)
+            && let Some((name, _)) = option.split_once('=')
+            && !name.contains('.')
+        {
+            lines += &format!("{option}\n");
+        }
+    }
+    lines
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
-
 use raft_rocks::Error;
 use raft_rocks::internal::Reason;
 
@@ -69,8 +68,10 @@ pub(super) struct Write {
     pub entries: Vec<Entry>,
     pub hard_state: Option<HardState>,
     pub commit: Option<u64>,
+    /// A configuration and its applied index.
     pub conf_state: Option<(ConfState, u64)>,
     pub applied: Option<u64>,
+    /// The name of a record and its new value; `None` deletes the record.
     pub metadata: Option<(Vec<u8>, Option<Vec<u8>>)>,
 }
 
@@ -79,8 +80,10 @@ pub(super) struct Write {
 pub(super) struct Group {
     /// Whether the group was ever written, so that a reopened store lists it.
     pub exists: bool,
-    /// The index and term before the first entry.
-    pub truncated: (u64, u64),
+    /// The index before the first entry.
+    pub truncated_index: u64,
+    /// The term at `truncated_index`.
+    pub truncated_term: u64,
     pub entries: Vec<Entry>,
     pub hard_state: HardState,
     pub conf_state: ConfState,
@@ -89,17 +92,17 @@ pub(super) struct Group {
     pub metadata: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The id that the store has chosen with the first write.
     pub creation_id: Option<[u8; 16]>,
-    /// Lost when the store is closed.
+    /// Whether a snapshot producer is registered. A reopen removes it.
     pub has_producer: bool,
 }
 
 impl Group {
     pub(super) fn first_index(&self) -> u64 {
-        self.truncated.0 + 1
+        self.truncated_index + 1
     }
 
     pub(super) fn last_index(&self) -> u64 {
-        self.truncated.0 + self.entries.len() as u64
+        self.truncated_index + self.entries.len() as u64
     }
 
     pub(super) fn commit(&self) -> u64 {
@@ -119,12 +122,13 @@ impl Group {
     }
 
     pub(super) fn term(&self, index: u64) -> Result<u64, Refusal> {
-        if index == self.truncated.0 {
-            return Ok(self.truncated.1);
+        if index == self.truncated_index {
+            return Ok(self.truncated_term);
         }
-        if index < self.truncated.0 {
+        if index < self.truncated_index {
             return Err(Refusal::Compacted);
         }
+
         let found = self.entries.iter().find(|entry| entry.index == index);
         found.map(|entry| entry.term).ok_or(Refusal::Unavailable)
     }
@@ -136,6 +140,7 @@ impl Group {
         if draft.last_index() < draft.commit() {
             return Err(Refusal::Inconsistent);
         }
+
         draft.exists |= draft != *self;
         *self = draft;
         Ok(())
@@ -152,8 +157,10 @@ impl Group {
         if metadata.term < self.term(self.commit())? {
             return Err(Refusal::InvalidSnapshot);
         }
+
         self.entries.clear();
-        self.truncated = (metadata.index, metadata.term);
+        self.truncated_index = metadata.index;
+        self.truncated_term = metadata.term;
         if metadata.term > self.hard_state.term {
             self.hard_state.term = metadata.term;
             self.hard_state.vote = 0;
@@ -183,11 +190,14 @@ impl Group {
         if first.index > self.last_index() + 1 {
             return Err(Refusal::Gap);
         }
-        for entry in entries.iter().take_while(|e| e.index <= self.commit()) {
+
+        let commit = self.commit();
+        for entry in entries.iter().take_while(|entry| entry.index <= commit) {
             if self.term(entry.index) != Ok(entry.term) {
                 return Err(Refusal::CommittedEntry);
             }
         }
+
         self.entries.retain(|entry| entry.index < first.index);
         for entry in entries {
             if entry.index != self.last_index() + 1 {
@@ -210,6 +220,7 @@ impl Group {
         if new.term == old.term && old.vote != 0 && new.vote != old.vote {
             return Err(Refusal::AlreadyVoted);
         }
+
         self.hard_state.term = new.term;
         self.hard_state.vote = new.vote;
         self.set_commit(new.commit)
@@ -223,19 +234,25 @@ impl Group {
         Ok(())
     }
 
-    pub(super) fn set_applied(&mut self, applied: u64) -> Outcome {
-        let passed = self.entries(self.applied + 1, applied.saturating_add(1));
-        self.set_conf_state(&self.conf_state.clone(), applied)?;
-        if passed
+    /// Returns whether a configuration change lies after the applied index and at or before
+    /// `index`.
+    fn has_unapplied_conf_change(&self, index: u64) -> bool {
+        self.entries(self.applied + 1, index.saturating_add(1))
             .iter()
             .any(|entry| entry.get_entry_type() != EntryType::EntryNormal)
-        {
+    }
+
+    pub(super) fn set_applied(&mut self, applied: u64) -> Outcome {
+        let skips_change = self.has_unapplied_conf_change(applied);
+        self.set_conf_state(&self.conf_state.clone(), applied)?;
+        if skips_change {
             return Err(Refusal::ConfChangeSkipped);
         }
         Ok(())
     }
 
-    /// Refuses a new configuration without a voter or with a repeated id. Scripts generate no other invalid ones.
+    /// Refuses a new configuration without a voter or with a repeated id. Scripts generate no other
+    /// invalid ones.
     fn check_members(&self, new: &ConfState) -> Outcome {
         let mut ids = [&new.voters[..], &new.learners, &new.learners_next].concat();
         ids.sort_unstable();
@@ -248,26 +265,26 @@ impl Group {
 
     pub(super) fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Outcome {
         self.check_members(conf_state)?;
-        let is_first = self.conf_state.voters.is_empty() && *conf_state != self.conf_state;
-        let passed = self.entries(self.applied + 1, applied.saturating_add(1));
-        let passes_change = passed
-            .iter()
-            .any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
-        if is_first && passes_change && self.first_index() == 1 {
+
+        // In a log from index 1, the initial members must be stored before a change is applied.
+        let is_first_conf = self.conf_state.voters.is_empty() && *conf_state != self.conf_state;
+        if is_first_conf && self.has_unapplied_conf_change(applied) && self.first_index() == 1 {
             return Err(Refusal::ConfStateMissing);
         }
         if applied < self.applied {
             return Err(Refusal::AppliedOutOfDate);
         }
+
         self.set_commit(applied)?;
         self.applied = applied;
         self.conf_state = conf_state.clone();
         Ok(())
     }
 
-    /// Applies all parts, or none.
+    /// Applies the parts in order. The caller uses [`Group::change`] to undo a refused write.
     pub(super) fn write(&mut self, write: &Write) -> Outcome {
         let old = self.clone();
+
         if let Some(snapshot) = &write.snapshot {
             self.install(snapshot)?;
         }
@@ -275,6 +292,7 @@ impl Group {
             self.truncate(from)?;
         }
         self.append(&write.entries)?;
+
         if let Some(hard_state) = &write.hard_state {
             self.set_hard_state(hard_state)?;
         }
@@ -292,23 +310,30 @@ impl Group {
             Some((name, None)) => drop(self.metadata.remove(&name)),
             None => {}
         }
-        let changes = |new: &HardState| {
+
+        let is_changed = |new: &HardState| {
             new.term > old.hard_state.term
                 || new.vote != old.hard_state.vote
                 || new.commit > old.commit()
         };
-        if write.hard_state.as_ref().is_some_and(changes) || write.truncate.is_some() {
+        if write.hard_state.as_ref().is_some_and(is_changed) || write.truncate.is_some() {
             return Ok(());
         }
-        // Without them, only a conflict after the commit index deletes entries.
-        if self
-            .term(old.commit())
-            .is_ok_and(|term| old.term(old.commit()) != Ok(term))
+        self.check_deletions(&old)
+    }
+
+    /// Checks a write that has neither a truncation nor a new hard state. Such a write may delete
+    /// entries of `old` only through a conflict after the commit index.
+    fn check_deletions(&self, old: &Group) -> Outcome {
+        if let Ok(term) = self.term(old.commit())
+            && old.term(old.commit()) != Ok(term)
         {
             return Err(Refusal::InvalidSnapshot);
         }
+
         let last = self.last_index();
-        if (self.commit()..old.last_index()).contains(&last) && old.term(last) == self.term(last) {
+        let is_shortened = (self.commit()..old.last_index()).contains(&last);
+        if is_shortened && old.term(last) == self.term(last) {
             return Err(Refusal::AlreadyInLog);
         }
         Ok(())
@@ -323,6 +348,7 @@ impl Group {
             return Err(Refusal::InvalidSnapshot);
         }
         self.check_members(metadata.get_conf_state())?;
+
         if metadata.index >= self.applied {
             self.set_conf_state(metadata.get_conf_state(), metadata.index)?;
         }
@@ -334,12 +360,15 @@ impl Group {
         if to <= self.first_index() {
             return Ok(());
         }
+
         let truncated = to - 1;
-        let covered = self.has_producer || truncated <= self.snapshot_index();
-        if truncated > self.applied || !covered {
+        let is_covered = self.has_producer || truncated <= self.snapshot_index();
+        if truncated > self.applied || !is_covered {
             return Err(Refusal::CompactUnsafe);
         }
-        self.truncated = (truncated, self.term(truncated)?);
+
+        self.truncated_term = self.term(truncated)?;
+        self.truncated_index = truncated;
         self.entries.retain(|entry| entry.index >= to);
         Ok(())
     }
@@ -348,6 +377,7 @@ impl Group {
         if self.conf_state != ConfState::default() || self.last_index() != 0 {
             return Err(Refusal::AlreadyInitialized);
         }
+
         self.check_members(conf_state)?;
         self.conf_state = conf_state.clone();
         Ok(())

@@ -1,4 +1,8 @@
 //! Runs a script on a store and on the model.
+//!
+//! Each step resolves its relative positions in the model, changes the model and the store, and
+//! compares their answers. `compare.rs` then compares their data. The first difference ends the run
+//! with a [`Divergence`], and so does an unexpected error of the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug, Display};
@@ -7,22 +11,22 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use raft::eraftpb::Snapshot;
-
-use super::GROUPS;
-use super::database::{FAMILY, LOG_FAMILY, open_database};
-use super::group::{Group, Outcome, Refusal, Write};
-use super::kill::Files;
-use super::resolve::{
-    NAMES, conf_state, place, show_conf_state, show_entries, show_hard_state, show_outcome,
-    show_snapshot,
-};
-use super::script::{Image, Op, Parts, Script, Step};
-use super::settings::{Settings, Stop};
 use raft_rocks::internal::Reason;
 use raft_rocks::{
     Batch, Error, FsyncPolicy, RaftMachineStorage, RaftStore, SnapshotPayload, SnapshotProducer,
     StagedSnapshot, StoreOptions,
 };
+
+use super::GROUPS;
+use super::database::{APPLICATION_FAMILY, LOG_FAMILY, open_database};
+use super::group::{Group, Outcome, Refusal, Write};
+use super::kill::Files;
+use super::resolve::{
+    METADATA_NAMES, conf_state, resolve_position, show_conf_state, show_entries, show_hard_state,
+    show_outcome, show_snapshot,
+};
+use super::script::{Image, Op, Parts, Script, Step};
+use super::settings::{Settings, Stop};
 
 /// The end of a script without a difference between store and model.
 #[derive(Debug)]
@@ -37,7 +41,7 @@ pub enum Run {
 
 /// The first difference between store and model, with the steps before it.
 pub struct Divergence {
-    played: Vec<String>,
+    history: Vec<String>,
     what: String,
     expected: String,
     found: String,
@@ -46,7 +50,7 @@ pub struct Divergence {
 impl Display for Divergence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "store and model differ after the last of these steps:")?;
-        for step in &self.played {
+        for step in &self.history {
             writeln!(f, "  {step}")?;
         }
         writeln!(f, "in {}", self.what)?;
@@ -71,7 +75,7 @@ pub(super) type Checked<T = ()> = Result<T, Divergence>;
 ///
 /// [`Divergence`]: the first difference.
 pub fn check(script: &Script, dir: &Path) -> Result<Run, Divergence> {
-    let mut play = Play {
+    let mut harness = Harness {
         dir: dir.to_owned(),
         settings: script.settings.clone(),
         options: script.settings.options(dir),
@@ -79,23 +83,28 @@ pub fn check(script: &Script, dir: &Path) -> Result<Run, Divergence> {
         groups: (0..GROUPS).map(|id| (id, Group::default())).collect(),
         application: BTreeMap::new(),
         creation_ids: BTreeSet::new(),
-        played: Vec::new(),
-        durable: true,
+        history: Vec::new(),
+        is_durable: true,
     };
-    if let Some(refusal) = play.open()? {
+    if let Some(refusal) = harness.open()? {
         return Ok(refusal);
     }
+
     for step in &script.steps {
-        play.step(step)?;
-        (0..GROUPS).try_for_each(|id| play.learn_creation_id(id))?;
-        play.compare()?;
+        harness.step(step)?;
+        for id in 0..GROUPS {
+            harness.learn_creation_id(id)?;
+        }
+        harness.compare()?;
     }
-    play.reopen(script.settings.end, None)?;
-    play.compare()?;
+
+    harness.reopen(script.settings.end, None)?;
+    harness.compare()?;
     Ok(Run::Complete)
 }
 
-pub(super) struct Play {
+/// A store and its model.
+pub(super) struct Harness {
     dir: PathBuf,
     settings: Settings,
     /// The options of the open store.
@@ -105,24 +114,26 @@ pub(super) struct Play {
     pub groups: BTreeMap<u64, Group>,
     /// The model of the application keys.
     pub application: BTreeMap<u8, u8>,
-    /// The ids of all groups, also of destroyed ones.
+    /// The creation ids of all groups so far, including destroyed ones.
     creation_ids: BTreeSet<[u8; 16]>,
-    played: Vec<String>,
+    /// The steps so far, as a [`Divergence`] lists them.
+    history: Vec<String>,
     /// Whether all writes are durable after the last step.
-    pub durable: bool,
+    pub is_durable: bool,
 }
 
-impl Play {
-    /// The number of steps so far.
-    pub(super) fn number(&self) -> usize {
-        self.played.len()
+impl Harness {
+    /// Returns the number of lines in the history, which varies payloads and reads between steps.
+    pub(super) fn step_number(&self) -> usize {
+        self.history.len()
     }
 
     fn log(&mut self, what: impl Display) {
-        self.played
-            .push(format!("{:>2}: {what}", self.played.len()));
+        self.history
+            .push(format!("{:>2}: {what}", self.history.len()));
     }
 
+    /// Fails with a [`Divergence`] in `what`.
     pub(super) fn differ<T>(
         &self,
         what: impl Display,
@@ -130,13 +141,14 @@ impl Play {
         found: impl Display,
     ) -> Checked<T> {
         Err(Divergence {
-            played: self.played.clone(),
+            history: self.history.clone(),
             what: what.to_string(),
             expected: expected.to_string(),
             found: found.to_string(),
         })
     }
 
+    /// Returns the value of a call that must succeed, and turns its error into a [`Divergence`].
     pub(super) fn must<T>(
         &self,
         what: impl Display,
@@ -156,17 +168,18 @@ impl Play {
         self.must(format!("group({id})"), self.store()?.group(id))
     }
 
-    /// Returns whether raft's snapshots carry references.
+    /// Returns whether the snapshots that raft-rs sees refer to a file instead of containing the
+    /// data.
     pub(super) fn has_references(&self) -> bool {
         self.options.snapshot_payload == SnapshotPayload::Reference
     }
 
     /// Returns the column family of raft's records.
     pub(super) fn log_family(&self) -> &'static str {
-        self.settings
-            .database
-            .as_ref()
-            .map_or("default", |_| LOG_FAMILY)
+        match self.settings.database {
+            Some(_) => LOG_FAMILY,
+            None => "default",
+        }
     }
 
     /// Opens the store, or returns why its options are refused.
@@ -191,10 +204,10 @@ impl Play {
             .column_families
             .retain(|name| db.cf_handle(name).is_some());
 
-        let before = db.latest_sequence_number();
+        let sequence_before = db.latest_sequence_number();
         match RaftStore::open_or_create_with_db(Arc::clone(&db), LOG_FAMILY, options) {
             Err(error @ Error(Reason::InvalidArgument { .. }))
-                if db.latest_sequence_number() == before =>
+                if db.latest_sequence_number() == sequence_before =>
             {
                 return Ok(Some(Run::Refused(error)));
             }
@@ -203,6 +216,7 @@ impl Play {
         Ok(None)
     }
 
+    /// Performs [`Op::Reopen`].
     fn reopen(&mut self, stop: Stop, change: Option<(u8, u8)>) -> Checked {
         self.log(format!("{stop:?} and open"));
         match (stop, self.store.take()) {
@@ -216,6 +230,7 @@ impl Play {
             }
             (_, store) => drop(store),
         }
+
         if let Some((number, byte)) = change {
             self.options = self.settings.change(number, byte, &self.dir, &self.options);
             self.log(format!("with {:?}", self.options));
@@ -223,7 +238,8 @@ impl Play {
         for group in self.groups.values_mut() {
             group.has_producer = false;
         }
-        self.durable = true;
+        self.is_durable = true;
+
         match self.open()? {
             None => Ok(()),
             Some(refusal) => self.differ("open", "success", format!("{refusal:?}")),
@@ -246,9 +262,11 @@ impl Play {
     fn flush(&mut self, compact: bool) -> Checked {
         self.log(format!("flush, compact {compact}"));
         let db = self.store()?.raw_database();
-        if self.settings.database.is_none() && !self.number().is_multiple_of(4) {
+        // Three in four flushes of the store's own database also seal the segment.
+        if self.settings.database.is_none() && !self.step_number().is_multiple_of(4) {
             self.must("seal", self.store()?.seal_segment())?;
         }
+
         // The application's family is not flushed, so the write-ahead log stays.
         let Some(family) = db.cf_handle(self.log_family()) else {
             return self.differ("the log's family", "open", "missing");
@@ -263,62 +281,82 @@ impl Play {
     fn step(&mut self, step: &Step) -> Checked {
         let id = step.group;
         let group = self.groups.get(&id).cloned().unwrap_or_default();
-        self.durable = self.options.fsync == FsyncPolicy::Always;
+        self.is_durable = self.options.fsync == FsyncPolicy::Always;
+
         match &step.op {
             Op::Append(tail) => {
-                let entries = tail.resolve(&group, self.number());
+                let entries = tail.resolve(&group, self.step_number());
                 let what = format!("append {}", show_entries(&entries));
                 let write = Write {
                     entries,
                     ..Write::default()
                 };
-                self.change(id, &what, |s| s.append(&write.entries), |g| g.write(&write))?;
+                self.run_on_both(
+                    id,
+                    &what,
+                    |storage| storage.append(&write.entries),
+                    |model| model.write(&write),
+                )?;
             }
             Op::SetHardState(ballot) => {
                 let state = ballot.resolve(&group);
                 let what = format!("set_hard_state {}", show_hard_state(&state));
-                self.change(
+                self.run_on_both(
                     id,
                     &what,
-                    |s| s.set_hard_state(&state),
-                    |g| g.set_hard_state(&state),
+                    |storage| storage.set_hard_state(&state),
+                    |model| model.set_hard_state(&state),
                 )?;
             }
             Op::SetCommit { to } => {
-                let to = place(group.commit(), group.last_index(), *to);
+                let to = resolve_position(group.commit(), group.last_index(), *to);
                 let what = format!("set_commit {to}");
-                self.change(id, &what, |s| s.set_commit(to), |g| g.set_commit(to))?;
+                self.run_on_both(
+                    id,
+                    &what,
+                    |storage| storage.set_commit(to),
+                    |model| model.set_commit(to),
+                )?;
             }
             Op::SetConfState { conf, applied } => {
                 let conf = conf_state(*conf);
-                let applied = place(group.applied, group.last_index(), *applied);
+                let applied = resolve_position(group.applied, group.last_index(), *applied);
                 let what = format!("set_conf_state {} at {applied}", show_conf_state(&conf));
-                self.change(
+                self.run_on_both(
                     id,
                     &what,
-                    |s| s.set_applied_and_conf_state(applied, &conf),
-                    |g| g.set_conf_state(&conf, applied),
+                    |storage| storage.set_applied_and_conf_state(applied, &conf),
+                    |model| model.set_conf_state(&conf, applied),
                 )?;
             }
             Op::SetApplied { to } => {
-                let to = place(group.applied, group.last_index(), *to);
+                let to = resolve_position(group.applied, group.last_index(), *to);
                 let what = format!("set_applied {to}");
-                self.change(id, &what, |s| s.set_applied(to), |g| g.set_applied(to))?;
+                self.run_on_both(
+                    id,
+                    &what,
+                    |storage| storage.set_applied(to),
+                    |model| model.set_applied(to),
+                )?;
             }
             Op::Compact { to } => {
-                let to = place(group.first_index(), group.applied + 1, *to);
+                let to = resolve_position(group.first_index(), group.applied + 1, *to);
                 let what = format!("compact {to}");
-                self.change(id, &what, |s| s.compact(to), |g| g.compact(to))?;
+                self.run_on_both(
+                    id,
+                    &what,
+                    |storage| storage.compact(to),
+                    |model| model.compact(to),
+                )?;
             }
             Op::CreateSnapshot(image) => self.create_snapshot(id, &group, image)?,
-            Op::ApplySnapshot(image) => self.batch(
-                id,
-                &group,
-                &Parts {
+            Op::ApplySnapshot(image) => {
+                let parts = Parts {
                     snapshot: Some(image.clone()),
                     ..Parts::default()
-                },
-            )?,
+                };
+                self.batch(id, &group, &parts)?;
+            }
             Op::Batch(parts) => self.batch(id, &group, parts)?,
             Op::StoreBatch { parts, submit } => self.store_batch(id, parts, *submit)?,
             Op::Metadata { name, value } => {
@@ -331,11 +369,11 @@ impl Play {
             Op::Initialize { conf } => {
                 let conf = conf_state(*conf);
                 let what = format!("initialize {}", show_conf_state(&conf));
-                self.change(
+                self.run_on_both(
                     id,
                     &what,
-                    |s| s.initialize_with_conf_state(conf.clone()),
-                    |g| g.initialize(&conf),
+                    |storage| storage.initialize_with_conf_state(conf.clone()),
+                    |model| model.initialize(&conf),
                 )?;
             }
             Op::SetProducer { present } => {
@@ -347,7 +385,7 @@ impl Play {
             Op::Sync => {
                 self.log("sync");
                 self.must("sync", self.store()?.sync())?;
-                self.durable = true;
+                self.is_durable = true;
             }
             Op::Flush { compact } => self.flush(*compact)?,
             Op::Reopen { stop, change } => self.reopen(*stop, *change)?,
@@ -356,8 +394,9 @@ impl Play {
         Ok(())
     }
 
-    /// Runs an operation on both sides, and returns whether both accepted it.
-    fn change(
+    /// Runs an operation on the model and on the store. Returns `true` if both accept it, and
+    /// `false` if both refuse it for the same reason.
+    fn run_on_both(
         &mut self,
         id: u64,
         what: &str,
@@ -366,6 +405,7 @@ impl Play {
     ) -> Checked<bool> {
         let expected = self.groups.entry(id).or_default().change(on_model);
         self.log(format!("group {id}: {what} -> {}", show_outcome(expected)));
+
         let found = on_store(&self.storage(id)?);
         match (expected, found) {
             (Ok(()), Ok(())) => Ok(true),
@@ -376,13 +416,15 @@ impl Play {
     }
 
     fn create_snapshot(&mut self, id: u64, group: &Group, image: &Image) -> Checked {
-        let snapshot = image.created(group, self.number());
-        let staged = image
-            .staged
-            .then(|| self.stage(id, &snapshot))
-            .transpose()?;
+        let snapshot = image.created(group, self.step_number());
+        let staged = if image.staged {
+            Some(self.stage(id, &snapshot)?)
+        } else {
+            None
+        };
         let how = if staged.is_some() { " (staged)" } else { "" };
         let what = format!("create_snapshot{how} {}", show_snapshot(&snapshot));
+
         let metadata = snapshot.get_metadata();
         let on_store = |storage: &RaftMachineStorage| match staged {
             Some(staged) => storage.create_snapshot_from(staged),
@@ -391,7 +433,9 @@ impl Play {
                 storage.create_snapshot(metadata.index, conf_state, &snapshot.data)
             }
         };
-        self.change(id, &what, on_store, |g| g.create_snapshot(&snapshot))?;
+        self.run_on_both(id, &what, on_store, |model| {
+            model.create_snapshot(&snapshot)
+        })?;
         Ok(())
     }
 
@@ -402,9 +446,7 @@ impl Play {
         let staged =
             storage.stage_snapshot(metadata.index, metadata.term, metadata.get_conf_state());
         let mut writer = self.must("stage_snapshot", staged)?;
-        if let Err(error) = writer.write_all(&snapshot.data) {
-            return self.differ("writing staged data", "success", error);
-        }
+        self.must("writing staged data", writer.write_all(&snapshot.data))?;
         self.must("finish", writer.finish())
     }
 
@@ -414,27 +456,40 @@ impl Play {
         let on_store = |storage: &RaftMachineStorage| {
             let batch = write.to_batch(storage, staged);
             if parts.submit {
-                wait(|callback| batch.submit(callback))
+                submit_and_wait(|callback| batch.submit(callback))
             } else {
                 batch.write()
             }
         };
-        let what = format!("batch{}", write.shown);
-        if self.change(id, &what, on_store, |group| write.apply(group))? {
+
+        let what = format!("batch{}", write.description);
+        if self.run_on_both(id, &what, on_store, |group| write.apply(group))? {
             self.put(parts.put);
         }
         Ok(())
     }
 
     /// Changes several groups at once. Each part refers to the state after the parts before it.
-    fn store_batch(&mut self, first: u64, parts: &[(u8, Option<Parts>)], submit: bool) -> Checked {
-        let (mut batch, mut groups) = (self.store()?.batch(), self.groups.clone());
-        let (mut destroyed, mut shown) = (BTreeSet::new(), String::new());
-        // The store finds a wrong snapshot payload when it gets the part, and all else at the write.
-        let (mut at_push, mut at_write) = (None, None);
+    fn store_batch(
+        &mut self,
+        first_group: u64,
+        parts: &[(u8, Option<Parts>)],
+        submit: bool,
+    ) -> Checked {
+        let mut batch = self.store()?.batch();
+        let mut groups = self.groups.clone();
+        let mut destroyed = BTreeSet::new();
+        let mut description = String::new();
+        // The store finds a wrong snapshot payload when it gets the part, and all else at the
+        // write.
+        let mut refusal_at_push = None;
+        let mut refusal_at_write = None;
+
         for (offset, parts) in parts {
-            let id = (first + u64::from(*offset)) % GROUPS;
-            let (group, mut single) = (groups.entry(id).or_default(), self.store()?.batch());
+            let id = (first_group + u64::from(*offset)) % GROUPS;
+            let group = groups.entry(id).or_default();
+            let mut single = self.store()?.batch();
+
             if let Some(parts) = parts {
                 let (write, staged) = self.resolve_write(id, group, parts)?;
                 single = single.push(write.to_batch(&self.storage(id)?, staged));
@@ -443,33 +498,41 @@ impl Play {
                 } else {
                     group.change(|group| write.apply(group))
                 };
-                at_push = at_push.or(write.mismatch.map(|refusal| (id, refusal)));
-                at_write = at_write.or(outcome.err().map(|refusal| (id, refusal)));
-                shown += &format!("; group {id}{}", write.shown);
+
+                if let Some(refusal) = write.mismatch {
+                    refusal_at_push.get_or_insert((id, refusal));
+                }
+                if let Err(refusal) = outcome {
+                    refusal_at_write.get_or_insert((id, refusal));
+                }
+                description += &format!("; group {id}{}", write.description);
             } else {
                 single = single.destroy_group(id);
                 *group = Group::default();
                 destroyed.insert(id);
-                shown += &format!("; destroy group {id}");
+                description += &format!("; destroy group {id}");
             }
             batch = batch.merge(single);
         }
-        let expected = at_push.or(at_write);
-        self.log(format!("store batch{shown} -> refusal {expected:?}"));
+
+        let expected = refusal_at_push.or(refusal_at_write);
+        self.log(format!("store batch{description} -> refusal {expected:?}"));
         let found = if submit {
-            wait(|callback| batch.submit(callback))
+            submit_and_wait(|callback| batch.submit(callback))
         } else {
             batch.write()
         };
+
         match (expected, found) {
             (None, Ok(())) => {
                 self.groups = groups;
-                let puts = parts.iter().filter_map(|(_, parts)| parts.as_ref());
-                puts.for_each(|parts| self.put(parts.put));
+                for parts in parts.iter().filter_map(|(_, parts)| parts.as_ref()) {
+                    self.put(parts.put);
+                }
                 Ok(())
             }
             (Some((id, refusal)), Err(Error(Reason::BatchRefused { group, source })))
-                if (group, Refusal::of(&source)) == (id, Some(refusal)) =>
+                if group == id && Refusal::of(&source) == Some(refusal) =>
             {
                 Ok(())
             }
@@ -483,33 +546,40 @@ impl Play {
         id: u64,
         group: &Group,
         parts: &Parts,
-    ) -> Checked<(Resolved, Option<StagedSnapshot>)> {
-        let (write, mut shown) = resolve(parts, group, self.number());
-        let (mut carried, mut staged, mut mismatch) = (write.snapshot.clone(), None, None);
-        if let (Some(image), Some(snapshot)) = (&parts.snapshot, &mut carried) {
+    ) -> Checked<(ResolvedWrite, Option<StagedSnapshot>)> {
+        let (write, mut description) = resolve(parts, group, self.step_number());
+        let mut sent_snapshot = write.snapshot.clone();
+        let mut staged = None;
+        let mut mismatch = None;
+
+        if let (Some(image), Some(snapshot)) = (&parts.snapshot, &mut sent_snapshot) {
             if image.staged {
                 let file = self.stage(id, snapshot)?;
                 if self.has_references() {
                     snapshot.data = file.reference().to_bytes().into();
                 }
                 staged = Some(file);
-                shown += " (staged)";
+                description += " (staged)";
             }
+
             // With references, only an empty snapshot needs no file.
-            let fits = if self.has_references() {
+            let fits_options = if self.has_references() {
                 image.staged || snapshot.data.is_empty()
             } else {
                 !image.staged
             };
-            mismatch = (!fits).then_some(Refusal::SnapshotPayloadMismatch);
+            if !fits_options {
+                mismatch = Some(Refusal::SnapshotPayloadMismatch);
+            }
         }
-        let resolved = Resolved {
+
+        let resolved = ResolvedWrite {
             write,
-            carried,
+            sent_snapshot,
             mismatch,
             put: parts.put,
             must_sync: parts.must_sync,
-            shown,
+            description,
         };
         Ok((resolved, staged))
     }
@@ -517,22 +587,31 @@ impl Play {
     /// Changes a key of the application in the model.
     fn put(&mut self, put: Option<(u8, u8)>) {
         match put {
-            Some((key, value)) if removes(value) => self.application.remove(&key),
+            Some((key, value)) if means_deletion(value) => self.application.remove(&key),
             Some((key, value)) => self.application.insert(key, value),
             None => None,
         };
     }
 
+    /// Performs [`Op::Destroy`], and checks that an earlier handle of the group refuses writes.
     fn destroy(&mut self, id: u64, is_closed: bool) -> Checked {
         if is_closed {
             self.reopen(Stop::Drop, None)?;
         }
+
         self.log(format!("group {id}: destroy_group"));
-        let held = (!is_closed).then(|| self.storage(id)).transpose()?;
+        let old_handle = if is_closed {
+            None
+        } else {
+            Some(self.storage(id)?)
+        };
         self.must("destroy_group", self.store()?.destroy_group(id))?;
         self.groups.insert(id, Group::default());
-        let Some(held) = held else { return Ok(()) };
-        match held.set_commit(0) {
+
+        let Some(old_handle) = old_handle else {
+            return Ok(());
+        };
+        match old_handle.set_commit(0) {
             Err(error) if Refusal::of(&error) == Some(Refusal::GroupDestroyed) => Ok(()),
             Err(error) => self.differ("a write to the destroyed group", "GroupDestroyed", error),
             Ok(()) => self.differ("a write to the destroyed group", "GroupDestroyed", "ok"),
@@ -541,20 +620,24 @@ impl Play {
 }
 
 /// The write of one group, for the store and for the model.
-struct Resolved {
+struct ResolvedWrite {
     write: Write,
-    /// The snapshot that raft would send: with its own data, or with a reference to the staged file.
-    carried: Option<Snapshot>,
+    /// The snapshot that raft would send: with its own data, or with a reference to the staged
+    /// file.
+    sent_snapshot: Option<Snapshot>,
     /// The refusal of a snapshot that does not fit the options.
     mismatch: Option<Refusal>,
     put: Option<(u8, u8)>,
     must_sync: bool,
-    shown: String,
+    description: String,
 }
 
-impl Resolved {
+impl ResolvedWrite {
     fn apply(&self, group: &mut Group) -> Outcome {
-        self.mismatch.map_or_else(|| group.write(&self.write), Err)
+        match self.mismatch {
+            Some(refusal) => Err(refusal),
+            None => group.write(&self.write),
+        }
     }
 
     fn to_batch<'a>(
@@ -562,11 +645,13 @@ impl Resolved {
         storage: &'a RaftMachineStorage,
         staged: Option<StagedSnapshot>,
     ) -> Batch<'a> {
-        let (write, mut batch) = (&self.write, storage.batch());
+        let write = &self.write;
+        let mut batch = storage.batch();
         if self.must_sync {
             batch = batch.must_sync();
         }
-        // Another order than that of their effect.
+
+        // The order of these calls must not matter, so it differs from the order of their effect.
         if let Some(applied) = write.applied {
             batch = batch.set_applied(applied);
         }
@@ -577,7 +662,7 @@ impl Resolved {
         if let Some(from) = write.truncate {
             batch = batch.truncate(from);
         }
-        if let Some(snapshot) = &self.carried {
+        if let Some(snapshot) = &self.sent_snapshot {
             batch = batch.apply_snapshot(snapshot);
         }
         if let Some(staged) = staged {
@@ -589,14 +674,15 @@ impl Resolved {
         if let Some(commit) = write.commit {
             batch = batch.set_commit(commit);
         }
+
         batch = match write.metadata.clone() {
             Some((name, Some(value))) => batch.put_metadata(name, value),
             Some((name, None)) => batch.delete_metadata(name),
             None => batch,
         };
         match self.put {
-            Some((key, value)) if removes(value) => batch.delete(FAMILY, [key]),
-            Some((key, value)) => batch.put(FAMILY, [key], [value]),
+            Some((key, value)) if means_deletion(value) => batch.delete(APPLICATION_FAMILY, [key]),
+            Some((key, value)) => batch.put(APPLICATION_FAMILY, [key], [value]),
             None => batch,
         }
     }
@@ -605,7 +691,9 @@ impl Resolved {
 type Callback = Box<dyn FnOnce(raft_rocks::Result<()>) + Send>;
 
 /// Submits a write, and waits for its result.
-fn wait(submit: impl FnOnce(Callback) -> raft_rocks::Result<()>) -> raft_rocks::Result<()> {
+fn submit_and_wait(
+    submit: impl FnOnce(Callback) -> raft_rocks::Result<()>,
+) -> raft_rocks::Result<()> {
     let (sender, result) = mpsc::channel();
     submit(Box::new(move |result| drop(sender.send(result))))?;
     let cause = "the store has dropped the callback".into();
@@ -614,67 +702,85 @@ fn wait(submit: impl FnOnce(Callback) -> raft_rocks::Result<()>) -> raft_rocks::
         .unwrap_or(Err(Error(Reason::Poisoned { cause })))
 }
 
-/// Resolves every part in the state after the parts before it.
-fn resolve(parts: &Parts, group: &Group, number: usize) -> (Write, String) {
+/// Resolves every part in the state after the parts before it. Returns the write and its
+/// description.
+fn resolve(parts: &Parts, group: &Group, step_number: usize) -> (Write, String) {
     let mut draft = group.clone();
     let mut write = Write::default();
-    let mut shown = String::new();
+    let mut description = String::new();
+
     // A refused part leaves the draft unchanged, because the whole write is refused.
     if let Some(image) = &parts.snapshot {
-        let snapshot = image.received(&draft, number);
-        shown += &format!(", snapshot {}", show_snapshot(&snapshot));
+        let snapshot = image.received(&draft, step_number);
+        description += &format!(", snapshot {}", show_snapshot(&snapshot));
         let _refused = draft.change(|draft| draft.install(&snapshot));
         write.snapshot = Some(snapshot);
     }
+
     if let Some(at) = parts.truncate {
-        let from = place(draft.commit() + 1, draft.last_index() + 1, at);
-        shown += &format!(", truncate from {from}");
+        let from = resolve_position(draft.commit() + 1, draft.last_index() + 1, at);
+        description += &format!(", truncate from {from}");
         let _refused = draft.change(|draft| draft.truncate(from));
         write.truncate = Some(from);
     }
+
     if let Some(tail) = &parts.entries {
-        write.entries = tail.resolve(&draft, number);
-        shown += &format!(", entries {}", show_entries(&write.entries));
+        write.entries = tail.resolve(&draft, step_number);
+        description += &format!(", entries {}", show_entries(&write.entries));
         let _refused = draft.change(|draft| draft.append(&write.entries));
     }
+
     if let Some(ballot) = &parts.hard_state {
         let state = ballot.resolve(&draft);
-        shown += &format!(", hard state {}", show_hard_state(&state));
+        description += &format!(", hard state {}", show_hard_state(&state));
         let _refused = draft.change(|draft| draft.set_hard_state(&state));
         write.hard_state = Some(state);
     }
+
     if let Some(at) = parts.commit {
-        let commit = place(draft.commit(), draft.last_index(), at);
-        shown += &format!(", commit {commit}");
+        let commit = resolve_position(draft.commit(), draft.last_index(), at);
+        description += &format!(", commit {commit}");
         let _refused = draft.change(|draft| draft.set_commit(commit));
         write.commit = Some(commit);
     }
+
     if let Some((conf, at)) = parts.conf_state {
         let conf = conf_state(conf);
-        let applied = place(draft.applied, draft.last_index(), at);
-        shown += &format!(", {} at {applied}", show_conf_state(&conf));
+        let applied = resolve_position(draft.applied, draft.last_index(), at);
+        description += &format!(", {} at {applied}", show_conf_state(&conf));
         let _refused = draft.change(|draft| draft.set_conf_state(&conf, applied));
         write.conf_state = Some((conf, applied));
     }
+
     if let Some(at) = parts.applied {
-        let applied = place(draft.applied, draft.last_index(), at);
-        shown += &format!(", applied {applied}");
+        let applied = resolve_position(draft.applied, draft.last_index(), at);
+        description += &format!(", applied {applied}");
         write.applied = Some(applied);
     }
+
     if let Some((key, value)) = parts.put {
-        let change = if removes(value) { "delete" } else { "put" };
-        shown += &format!(", {change} {key}={value}");
+        let change = if means_deletion(value) {
+            "delete"
+        } else {
+            "put"
+        };
+        description += &format!(", {change} {key}={value}");
     }
+
     if let Some((name, value)) = parts.metadata
-        && let Some(name) = NAMES.get(usize::from(name) % NAMES.len())
+        && let Some(name) = METADATA_NAMES.get(usize::from(name) % METADATA_NAMES.len())
     {
-        let value = (!removes(value)).then(|| vec![value; usize::from(value % 3)]);
-        shown += &format!(", metadata {name:?}={value:?}");
+        let value = if means_deletion(value) {
+            None
+        } else {
+            Some(vec![value; usize::from(value % 3)])
+        };
+        description += &format!(", metadata {name:?}={value:?}");
         write.metadata = Some((name.to_vec(), value));
     }
-    (write, shown)
+    (write, description)
 }
 
-fn removes(value: u8) -> bool {
+fn means_deletion(value: u8) -> bool {
     value.is_multiple_of(2)
 }

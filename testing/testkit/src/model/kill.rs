@@ -11,35 +11,40 @@ pub(super) struct Files(BTreeMap<PathBuf, Vec<u8>>);
 impl Files {
     /// Reads the files until two passes agree, because flushes and compactions continue meanwhile.
     pub(super) fn read(dir: &Path) -> io::Result<Files> {
-        let mut last = None;
+        let mut previous = None;
         loop {
-            last = match Files::read_once(dir) {
-                Ok(files) if last.as_ref() == Some(&files) => return Ok(files),
+            previous = match Files::read_once(dir) {
+                Ok(files) if previous.as_ref() == Some(&files) => return Ok(files),
                 Ok(files) => Some(files),
-                Err(e) if e.kind() == io::ErrorKind::NotFound => None,
-                Err(e) => return Err(e),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+                Err(error) => return Err(error),
             };
         }
     }
 
     fn read_once(dir: &Path) -> io::Result<Files> {
-        let read = |path: PathBuf| fs::read(&path).map(|bytes| (path, bytes));
-        list(dir)?
-            .into_iter()
-            .map(read)
-            .collect::<io::Result<_>>()
-            .map(Files)
+        let mut files = BTreeMap::new();
+        for path in list(dir)? {
+            let contents = fs::read(&path)?;
+            files.insert(path, contents);
+        }
+        Ok(Files(files))
     }
 
-    /// Undoes all later changes. The directories stay, because `wal_dir` recognises a store by them.
+    /// Undoes all later changes. The directories stay, because `wal_dir` recognises a store by
+    /// them.
     pub(super) fn restore(self, dir: &Path) -> io::Result<()> {
-        list(dir)?.into_iter().try_for_each(fs::remove_file)?;
-        self.0
-            .into_iter()
-            .try_for_each(|(path, bytes)| fs::write(path, bytes))
+        for path in list(dir)? {
+            fs::remove_file(path)?;
+        }
+        for (path, contents) in self.0 {
+            fs::write(path, contents)?;
+        }
+        Ok(())
     }
 }
 
+/// Returns the paths of all files below `dir`.
 fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {

@@ -4,10 +4,10 @@ use std::fmt;
 
 use super::settings::{SETTINGS_BYTES, Settings, Stop};
 
-/// The groups of a script.
+/// The number of groups in a script.
 pub const GROUPS: u64 = 3;
 
-/// The bytes of a step.
+/// The length of an encoded step.
 pub const STEP_BYTES: usize = 12;
 
 /// Further steps are ignored: a long script finds no more than two short ones, but is slower.
@@ -128,7 +128,7 @@ pub struct Tail {
     pub count: u8,
     /// The term, relative to that of the entry before them.
     pub term: i8,
-    /// The gap between the first and the second entry.
+    /// The offset of the indexes after the first: 1 leaves a gap, and -1 repeats an index.
     pub slip: i8,
     /// The size of each payload in bytes.
     pub bytes: u16,
@@ -165,8 +165,8 @@ pub struct Image {
 pub struct Parts {
     /// A received snapshot.
     pub snapshot: Option<Image>,
-    /// The position of the first entry to remove, between the one after the commit index and the end
-    /// of the log.
+    /// The position of the first entry to remove, between the one after the commit index and the
+    /// end of the log.
     pub truncate: Option<u8>,
     /// Entries.
     pub entries: Option<Tail>,
@@ -198,11 +198,20 @@ impl Script {
             .split_first_chunk()
             .unwrap_or((&[0; SETTINGS_BYTES], &[]));
         let settings = Settings::from_bytes(*settings);
-        let steps = steps.as_chunks().0.iter().take(STEPS_MAX);
-        let steps = steps.map(|bytes| Step::without(settings.omitted, *bytes));
-        let mut steps: Vec<Step> = steps.collect();
-        if let (true, [first, rest @ ..]) = (settings.has_one_group, &mut *steps) {
-            rest.iter_mut().for_each(|step| step.group = first.group);
+
+        let (encoded_steps, _incomplete) = steps.as_chunks();
+        let mut steps: Vec<Step> = encoded_steps
+            .iter()
+            .take(STEPS_MAX)
+            .map(|bytes| Step::from_bytes_omitting(settings.omitted, *bytes))
+            .collect();
+
+        if settings.has_one_group
+            && let [first, rest @ ..] = &mut *steps
+        {
+            for step in rest {
+                step.group = first.group;
+            }
         }
         Script { steps, settings }
     }
@@ -220,7 +229,7 @@ impl fmt::Debug for Script {
 
 impl Op {
     /// Returns the bit that omits this kind of operation from a script. Appends have none.
-    fn bit(&self) -> u16 {
+    fn omission_bit(&self) -> u16 {
         1 << match self {
             Op::Append(_) => return 0,
             Op::SetHardState(_) => 0,
@@ -245,17 +254,19 @@ impl Op {
 
 impl Step {
     /// Decodes a step, and replaces an omitted kind of operation by another.
-    fn without(omitted: u16, mut bytes: [u8; STEP_BYTES]) -> Step {
+    fn from_bytes_omitting(omitted: u16, mut bytes: [u8; STEP_BYTES]) -> Step {
         loop {
             let step = Step::from_bytes(&bytes);
-            if step.op.bit() & omitted == 0 {
+            if step.op.omission_bit() & omitted == 0 {
                 return step;
             }
-            // This sequence visits all 256 values.
+            // This sequence visits all 256 values, and appends are never omitted, so the loop ends.
             bytes[0] = bytes[0].wrapping_mul(37).wrapping_add(1);
         }
     }
 
+    /// Decodes a step. The first byte selects the operation, so the width of its range below is its
+    /// frequency. The other bytes are arguments, and their low bits also select optional parts.
     fn from_bytes(bytes: &[u8; STEP_BYTES]) -> Step {
         let [
             kind,
@@ -271,12 +282,13 @@ impl Step {
             conf,
             extra,
         ] = *bytes;
+
         let tail = Tail {
-            start: start_of(start),
-            count: count_of(count),
-            term: rise_of(term),
-            slip: slip_of(flags),
-            bytes: size_of(size),
+            start: tail_start(start),
+            count: entry_count(count),
+            term: term_change(term),
+            slip: index_slip(flags),
+            bytes: payload_bytes(size),
         };
         let ballot = Ballot {
             term: match ballot % 8 {
@@ -289,16 +301,17 @@ impl Step {
         };
         let image = Image {
             at,
-            term: rise_of(term),
+            term: term_change(term),
             conf,
-            bytes: size_of(extra),
+            bytes: payload_bytes(extra),
             staged: flags % 4 == 3,
         };
+
         let op = match kind {
             0..=49 => Op::Append(tail),
             50..=65 => Op::StoreBatch {
                 parts: (0..=kind % 4)
-                    .map(|number| part_of(*bytes, number))
+                    .map(|number| store_batch_part(*bytes, number))
                     .collect(),
                 submit: flags & 128 != 0,
             },
@@ -349,6 +362,7 @@ impl Step {
                 is_closed: flags % 4 == 3,
             },
         };
+
         Step {
             group: u64::from(group) % GROUPS,
             op,
@@ -356,14 +370,17 @@ impl Step {
     }
 }
 
-/// Derives a part of a batch of several groups. Three in four are plain appends, or most batches would be refused.
-fn part_of(mut bytes: [u8; STEP_BYTES], number: u8) -> (u8, Option<Parts>) {
+/// Derives a part of a batch of several groups. Three in four are plain appends, or most batches
+/// would be refused.
+fn store_batch_part(mut bytes: [u8; STEP_BYTES], number: u8) -> (u8, Option<Parts>) {
+    // The rotation gives each part other arguments.
     bytes.rotate_left(usize::from(number) * 2 + 1);
     let [choice, group, ..] = bytes;
     bytes[0] = BATCH_KIND;
     let Op::Batch(parts) = Step::from_bytes(&bytes).op else {
         return (group, None);
     };
+
     let parts = match choice % 16 {
         15 => None,
         12.. => Some(parts),
@@ -376,9 +393,9 @@ fn part_of(mut bytes: [u8; STEP_BYTES], number: u8) -> (u8, Option<Parts>) {
     (group, parts)
 }
 
-/// Mostly at the end of the log, often before it. Rarely after it, or so early that the store
-/// deletes the tail as a range.
-fn start_of(byte: u8) -> i8 {
+/// Selects [`Tail::start`]: mostly the end of the log, and often an index before it. Rarely the
+/// start is after the end, or so early that the store deletes the old tail as a range.
+fn tail_start(byte: u8) -> i8 {
     match byte {
         0..=149 => 0,
         150..=227 => -((byte % 8) as i8) - 1,
@@ -388,8 +405,8 @@ fn start_of(byte: u8) -> i8 {
     }
 }
 
-/// Mostly a few; rarely none, or enough for a range deletion.
-fn count_of(byte: u8) -> u8 {
+/// Selects [`Tail::count`]: mostly a few entries, and rarely none or enough for a range deletion.
+fn entry_count(byte: u8) -> u8 {
     match byte {
         0..=199 => byte % 6 + 1,
         200..=239 => byte - 200,
@@ -397,8 +414,8 @@ fn count_of(byte: u8) -> u8 {
     }
 }
 
-/// Mostly the same term, rarely a lower one.
-fn rise_of(byte: u8) -> i8 {
+/// Selects a relative term: mostly the same one, often a higher one, and rarely a lower one.
+fn term_change(byte: u8) -> i8 {
     match byte {
         0..=149 => 0,
         150..=209 => 1,
@@ -407,8 +424,8 @@ fn rise_of(byte: u8) -> i8 {
     }
 }
 
-/// Rarely a gap or a repeated index.
-fn slip_of(flags: u8) -> i8 {
+/// Selects [`Tail::slip`], which is rarely other than 0.
+fn index_slip(flags: u8) -> i8 {
     match flags {
         0..=239 => 0,
         240..=247 => 1,
@@ -416,8 +433,9 @@ fn slip_of(flags: u8) -> i8 {
     }
 }
 
-/// Mostly small, sometimes larger than an inline snapshot or a small cache.
-fn size_of(byte: u8) -> u16 {
+/// Selects a size: mostly a small one, sometimes more than an inline snapshot or a small cache
+/// holds.
+fn payload_bytes(byte: u8) -> u16 {
     match byte {
         0..=119 => u16::from(byte % 16),
         120..=239 => u16::from(byte),
@@ -456,18 +474,21 @@ mod tests {
                 length.saturating_sub(SETTINGS_BYTES) / STEP_BYTES
             );
         }
+
         let long = vec![7; 1 + 500 * STEP_BYTES];
         assert_eq!(Script::from_bytes(&long).steps.len(), STEPS_MAX);
     }
 
     #[test]
     fn random_bytes_yield_every_operation() {
+        const OP_VARIANTS: usize = 17;
+
         let mut drawn = std::collections::HashSet::new();
         for kind in 0..=255 {
             let mut bytes = [0; STEP_BYTES];
             bytes[0] = kind;
             drawn.insert(std::mem::discriminant(&Step::from_bytes(&bytes).op));
         }
-        assert_eq!(drawn.len(), 17);
+        assert_eq!(drawn.len(), OP_VARIANTS);
     }
 }

@@ -11,12 +11,12 @@ use raft_rocks::{
     VerifyOnOpen,
 };
 
-use super::database::{ACCEPTED, DOUBTFUL, FAMILY, UNSAFE};
+use super::database::{ACCEPTED, APPLICATION_FAMILY, DOUBTFUL, UNSAFE};
 
-/// The bytes of the settings at the start of a script.
+/// The length of the encoded settings at the start of a script.
 pub const SETTINGS_BYTES: usize = 40;
 
-/// The first of them: one for each option of the store.
+/// The length of the first part of the settings, in which each option of the store has one byte.
 const OPTION_BYTES: usize = 28;
 
 /// Defines `draw`, which selects a value for each field by one byte, and a pattern of all fields.
@@ -31,8 +31,8 @@ macro_rules! options {
             options
         }
 
-        /// Expands to a pattern of the fields of `StoreOptions` that scripts draw or excuse. Only the
-        /// engine can match the struct exhaustively, so one of its unit tests does.
+        /// Expands to a pattern of the fields of `StoreOptions` that scripts draw or excuse. Only
+        /// the engine can match the struct exhaustively, so one of its unit tests does.
         #[macro_export]
         macro_rules! drawn_fields {
             ($type:ident) => { $type { $($field: _,)* $($excused: _,)* } };
@@ -53,7 +53,7 @@ options! { |dir|
     memory: [None, Some(MemoryBudget::new(64 << 10, 16 << 10))],
     compress_bytes_min: [None, Some(0), Some(500)],
     snapshot_dir: [None, Some(dir.join("snapshots"))],
-    column_families: [names(&[FAMILY]), names(&["unused", FAMILY])],
+    column_families: [names(&[APPLICATION_FAMILY]), names(&["unused", APPLICATION_FAMILY])],
     wal_dir: [None, None, None, None, Some(dir.join("logs")), Some(dir.join("other-logs"))],
     recycle_wal: [true, false],
     reserve_bytes: [Some(0), Some(64 << 10)],
@@ -80,6 +80,7 @@ fn pick<T: Clone>(byte: u8, values: &[T]) -> Option<T> {
     values.get(usize::from(byte) % values.len()).cloned()
 }
 
+/// Returns the names in a text such as `a=1;b=2`.
 fn option_names(choice: &str) -> impl Iterator<Item = &str> {
     choice
         .split(';')
@@ -90,7 +91,7 @@ fn names(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-/// The end of an open store.
+/// The way in which an open store stops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
     /// Every handle is dropped.
@@ -105,8 +106,8 @@ pub enum Stop {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Settings {
     options: [u8; OPTION_BYTES],
-    /// The options of the application's database for [`open_database`](super::open_database); `None`
-    /// if the store has its own.
+    /// The options of the application's database for [`open_database`](super::open_database);
+    /// `None` if the store has its own.
     pub database: Option<String>,
     /// A bit for each omitted kind of operation.
     pub(super) omitted: u16,
@@ -133,6 +134,8 @@ impl Settings {
             low,
             end,
         ] = bytes;
+
+        // Each of six bytes selects a set of database options, or none if it is 0.
         let accepted = [a, b, c, d, e, f].map(|byte| pick(byte.checked_sub(1)?, ACCEPTED));
         // A refused database costs little, and few scripts reveal a wrongly accepted one.
         let risk = match risk {
@@ -140,6 +143,7 @@ impl Settings {
             80..=95 => pick(risk, DOUBTFUL),
             96..=255 => pick(risk, UNSAFE),
         };
+
         // The options of one choice belong together, so no other choice may replace one of them.
         let mut database: Vec<&str> = Vec::new();
         for choice in [risk].into_iter().chain(accepted).flatten() {
@@ -148,20 +152,23 @@ impl Settings {
                 database.push(choice);
             }
         }
+
+        // Three in four scripts use an application's database, and as many omit operations.
+        let borrows_database = owner % 4 != 0;
+        let omitted = match subset % 4 {
+            0 => 0,
+            _ => u16::from_be_bytes([high, low]),
+        };
+        let end = match end % 2 {
+            0 => Stop::Close,
+            _ => Stop::Kill,
+        };
         Settings {
             options,
-            database: (owner % 4 != 0).then(|| database.join(";")),
-            omitted: if subset % 4 == 0 {
-                0
-            } else {
-                u16::from_be_bytes([high, low])
-            },
+            database: borrows_database.then(|| database.join(";")),
+            omitted,
             has_one_group: subset >= 128,
-            end: if end % 2 == 0 {
-                Stop::Close
-            } else {
-                Stop::Kill
-            },
+            end,
         }
     }
 
@@ -170,7 +177,8 @@ impl Settings {
         draw(self.options, dir)
     }
 
-    /// Draws one option again, and returns those for the next open of a store that had `old`.
+    /// Draws the option `number` again from `byte`. Returns the options for the next open of a
+    /// store that had `old`.
     pub(super) fn change(
         &mut self,
         number: u8,
@@ -181,6 +189,7 @@ impl Settings {
         if let Some(option) = self.options.get_mut(usize::from(number) % FIELDS) {
             *option = byte;
         }
+
         let mut new = self.options(dir);
         // The store does not move its snapshots, and the database keeps its options.
         new.snapshot_dir.clone_from(&old.snapshot_dir);
