@@ -15,6 +15,13 @@ const CONCURRENT_WRITES: usize = 64;
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The way in which a node starts.
+pub enum Start {
+    Bootstrap,
+    Join,
+    Restart,
+}
+
 struct Node {
     process: Process,
     /// The requests without a response.
@@ -22,18 +29,22 @@ struct Node {
 }
 
 pub struct Cluster {
-    /// The node that has not refused a write yet.
+    /// The presumed leader. The client tries the next node when this one is down or refuses a
+    /// write.
     pub leader: u64,
     pub ledger: Ledger,
     pub kills: usize,
+    /// Whether the client keeps sending writes.
     pub has_load: bool,
     nodes: BTreeMap<u64, Node>,
     addresses: Vec<String>,
     sender: Sender<(u64, String)>,
+    /// The output of all nodes, each line with the id of its node.
     lines: Receiver<(u64, String)>,
-    writes: u64,
+    /// The number of sent writes, which is also the value of the last one.
+    sent_writes: u64,
     paused_until: Instant,
-    begun: Instant,
+    start_time: Instant,
     dir: tempfile::TempDir,
 }
 
@@ -49,20 +60,20 @@ impl Cluster {
             addresses: free_addresses(nodes_max)?,
             sender,
             lines,
-            writes: 0,
+            sent_writes: 0,
             paused_until: Instant::now(),
-            begun: Instant::now(),
+            start_time: Instant::now(),
             dir: tempfile::tempdir()?,
         })
     }
 
     pub fn say(&self, event: &str) {
-        let time = self.begun.elapsed().as_secs_f32();
+        let time = self.start_time.elapsed().as_secs_f32();
         let writes = self.ledger.positions.len();
         println!("{time:5.1} s {writes:6} writes   {event}");
     }
 
-    pub fn start(&mut self, id: u64, start: &str) -> Result<()> {
+    pub fn start(&mut self, id: u64, start: Start) -> Result<()> {
         let mut command = Command::new(std::env::current_exe()?.with_file_name("replicated-map"));
         command
             .arg(id.to_string())
@@ -71,8 +82,10 @@ impl Cluster {
 
         let sender = self.sender.clone();
         let mut process = Process::spawn(&mut command, move |line| drop(sender.send((id, line))))?;
-        if start != "restart" {
-            process.send(start)?;
+        match start {
+            Start::Bootstrap => process.send("bootstrap")?,
+            Start::Join => process.send("join")?,
+            Start::Restart => {}
         }
 
         let pending = BTreeSet::new();
@@ -81,6 +94,7 @@ impl Cluster {
     }
 
     pub fn kill(&mut self, id: u64) {
+        // The drop of the process kills it.
         self.nodes.remove(&id);
         self.kills += 1;
     }
@@ -88,28 +102,30 @@ impl Cluster {
     /// Returns when `count` more writes are acknowledged, and further ones are under way.
     pub fn write(&mut self, count: usize) -> Result<()> {
         let goal = self.ledger.positions.len() + count;
-        let begun = Instant::now();
+        let step_start = Instant::now();
         while self.ledger.positions.len() < goal {
-            self.poll(begun)?;
+            self.poll(step_start)?;
         }
         Ok(())
     }
 
     /// Repeats a request on a node, or else on the leader, until it succeeds. The load continues.
     pub fn request(&mut self, id: Option<u64>, request: &str) -> Result<String> {
-        let begun = Instant::now();
+        let step_start = Instant::now();
         loop {
             self.send(id.unwrap_or(self.leader), request)?;
-            while self
-                .nodes
-                .values()
-                .any(|node| node.pending.contains(request))
-            {
-                if let Some(response) = self.poll(begun)? {
+            while self.is_pending(request) {
+                if let Some(response) = self.poll(step_start)? {
                     return Ok(response);
                 }
             }
         }
+    }
+
+    fn is_pending(&self, request: &str) -> bool {
+        self.nodes
+            .values()
+            .any(|node| node.pending.contains(request))
     }
 
     fn send(&mut self, id: u64, request: &str) -> Result<()> {
@@ -119,18 +135,21 @@ impl Cluster {
     }
 
     fn try_next_node(&mut self) {
-        let mut next = self.nodes.range(self.leader + 1..).chain(&self.nodes);
-        self.leader = next.next().map_or(self.leader, |(id, _)| *id);
+        let mut candidates = self.nodes.range(self.leader + 1..).chain(&self.nodes);
+        if let Some((id, _)) = candidates.next() {
+            self.leader = *id;
+        }
         self.paused_until = Instant::now() + RETRY_PAUSE;
     }
 
+    /// Sends writes until the leader has [`CONCURRENT_WRITES`] pending requests.
     fn add_load(&mut self) -> Result<()> {
         match self.nodes.get(&self.leader) {
             None => self.try_next_node(),
             Some(leader) if self.has_load && Instant::now() >= self.paused_until => {
                 for _ in leader.pending.len()..CONCURRENT_WRITES {
-                    self.writes += 1;
-                    self.send(self.leader, &format!("append list {}", self.writes))?;
+                    self.sent_writes += 1;
+                    self.send(self.leader, &format!("append list {}", self.sent_writes))?;
                 }
             }
             Some(_) => {}
@@ -138,9 +157,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Handles at most one response, and returns it if it is the success of another request than a write.
-    fn poll(&mut self, begun: Instant) -> Result<Option<String>> {
-        if begun.elapsed() > STEP_TIMEOUT {
+    /// Adds load and handles at most one response. The outcome of a write goes into the ledger, and
+    /// the result of any other successful request is returned.
+    fn poll(&mut self, step_start: Instant) -> Result<Option<String>> {
+        if step_start.elapsed() > STEP_TIMEOUT {
             return Err("the cluster makes no progress".into());
         }
         for (id, node) in &mut self.nodes {

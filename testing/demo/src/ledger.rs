@@ -14,20 +14,26 @@ pub struct Ledger {
 impl Ledger {
     /// Counts the faults in the lists of all nodes.
     pub fn check(&self, lists: &[String]) -> Result<[(&'static str, usize); 3], ParseIntError> {
-        let (mut lost, mut twice, mut refused) = (0, 0, 0);
+        let mut lost = 0;
+        let mut twice = 0;
+        let mut refused = 0;
+
         for list in lists {
             let list: Vec<u64> = list
                 .split_whitespace()
                 .map(str::parse)
                 .collect::<Result<_, _>>()?;
             let distinct = BTreeSet::from_iter(list.iter().copied());
-            let acknowledged = self.positions.iter();
-            lost += acknowledged
-                .filter(|(value, at)| list.get(at.wrapping_sub(1)) != Some(value))
-                .count();
+
+            for (value, position) in &self.positions {
+                if list.get(position.wrapping_sub(1)) != Some(value) {
+                    lost += 1;
+                }
+            }
             twice += list.len() - distinct.len();
             refused += distinct.intersection(&self.refused).count();
         }
+
         Ok([
             ("acknowledged writes lost", lost),
             ("writes applied twice", twice),
@@ -36,18 +42,23 @@ impl Ledger {
     }
 }
 
+/// The writes 7 and 8 were acknowledged, 9 was refused, and the outcome of 5 is unknown.
 #[test]
 fn check_finds_each_kind_of_fault() {
-    let (positions, refused) = ([(7, 1), (8, 2)].into(), [9].into());
-    let ledger = Ledger { positions, refused };
+    let ledger = Ledger {
+        positions: [(7, 1), (8, 2)].into(),
+        refused: [9].into(),
+    };
     let counts = |list: &str| {
         ledger
             .check(&[list.into()])
             .unwrap()
             .map(|(_, count)| count)
     };
-    assert_eq!(
-        ["7 8 5", "7 5", "7 8 5 5", "7 8 9"].map(counts),
-        [[0, 0, 0], [1, 0, 0], [0, 1, 0], [0, 0, 1]]
-    );
+
+    // The counts are those of lost, repeated and refused writes.
+    assert_eq!(counts("7 8 5"), [0, 0, 0]);
+    assert_eq!(counts("7 5"), [1, 0, 0]);
+    assert_eq!(counts("7 8 5 5"), [0, 1, 0]);
+    assert_eq!(counts("7 8 9"), [0, 0, 1]);
 }
