@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::{Args, ValueEnum};
 use nix::sys::resource::{UsageWho, getrusage};
 use raft_rocks::{MemoryBudget, StoreOptions};
 use raft_rocks_bench::disk;
+use raft_rocks_bench::harness::join;
 use raft_rocks_bench::machine::cpu_time;
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +25,7 @@ use crate::settings::Settings;
 /// Entries per append when long logs are written.
 pub const BATCH: usize = 64;
 /// Data bytes per entry.
-pub const BYTES: usize = 256;
+pub const ENTRY_BYTES: usize = 256;
 
 /// Arguments of a measurement.
 #[derive(Args)]
@@ -81,10 +82,10 @@ pub struct Measurement {
     /// Data bytes of the appended entries.
     #[serde(default)]
     pub entry_bytes: u64,
-    /// CPU time of the process for the same.
+    /// CPU time of the process between the open and the close.
     #[serde(default)]
     pub cpu_seconds: f64,
-    /// Its minor page faults.
+    /// Minor page faults of the process in that time.
     #[serde(default)]
     pub page_faults: i64,
     /// Elapsed time of the appends to several stores, and of their close.
@@ -94,7 +95,7 @@ pub struct Measurement {
 
 /// Returns the resident memory of a new process with an open store, in KiB.
 pub fn resident_kib(settings: &Settings, system: System, dir: &Path) -> Result<u64> {
-    Ok(call(settings, system, dir, "resident", &[])?.resident_kib)
+    Ok(run_child(settings, system, dir, "resident", &[])?.resident_kib)
 }
 
 /// Appends `entries` to an empty store, compacts to the last `keep`, and returns the written bytes.
@@ -105,29 +106,33 @@ pub fn written(
     entries: u64,
     keep: u64,
 ) -> Result<Measurement> {
-    let (entries, keep) = (entries.to_string(), keep.to_string());
-    let more = ["--entries", &entries, "--keep", &keep];
-    call(settings, system, dir, "written", &more)
+    let extra_args = [
+        "--entries",
+        &entries.to_string(),
+        "--keep",
+        &keep.to_string(),
+    ];
+    run_child(settings, system, dir, "written", &extra_args)
 }
 
 /// Appends to several stores with short logs, and returns the time and the peak of their memory.
 pub fn stores(settings: &Settings, system: System, dir: &Path) -> Result<Measurement> {
-    let more = [
+    let extra_args = [
         format!("--stores={}", settings.budget_stores),
         format!("--budget-bytes={}", settings.budget_bytes),
         format!("--entries={}", settings.budget_entries),
         format!("--keep={}", settings.budget_entries / 100),
     ];
-    let more = more.each_ref().map(String::as_str);
-    call(settings, system, dir, "stores", &more)
+    let extra_args = extra_args.each_ref().map(String::as_str);
+    run_child(settings, system, dir, "stores", &extra_args)
 }
 
-fn call(
+fn run_child(
     settings: &Settings,
     system: System,
     dir: &Path,
     kind: &str,
-    more: &[&str],
+    extra_args: &[&str],
 ) -> Result<Measurement> {
     let program = std::env::current_exe().context("finding this program")?;
     let output = Command::new(program)
@@ -135,10 +140,11 @@ fn call(
         .arg(dir)
         .args(["--file-bytes", &settings.file_bytes.to_string()])
         .args(["--seed", &settings.seed.to_string()])
-        .args(more)
+        .args(extra_args)
         .stderr(Stdio::inherit())
         .output()
         .context("running a child process")?;
+
     ensure!(output.status.success(), "a child process failed");
     serde_json::from_slice(&output.stdout).context("parsing the output of a child process")
 }
@@ -155,6 +161,7 @@ pub fn run(task: &Task) -> Result<()> {
         live_bytes: 0,
     };
     let open = || contenders::open(store, &task.dir, setup);
+
     let measurement = match task.kind {
         Kind::Resident => {
             let _contender = open()?;
@@ -163,22 +170,7 @@ pub fn run(task: &Task) -> Result<()> {
                 ..Measurement::default()
             }
         }
-        Kind::Written => {
-            let contender = open()?;
-            let source = Source::new(Noise::new(task.seed), 0);
-            let page_faults = || getrusage(UsageWho::RUSAGE_SELF).map(|of| of.minor_page_faults());
-            // The kernel's count of dirty pages would miss the unsynced overwrites of a recycled file.
-            let before = (disk::bytes_passed_to_write()?, cpu_time()?, page_faults()?);
-            let entry_bytes = write(&*contender, task, source)?;
-            contender.close()?;
-            Measurement {
-                written: disk::bytes_passed_to_write()? - before.0,
-                entry_bytes,
-                cpu_seconds: (cpu_time()? - before.1).as_secs_f64(),
-                page_faults: page_faults()? - before.2,
-                ..Measurement::default()
-            }
-        }
+        Kind::Written => measure_writes(open()?, task)?,
         Kind::Submitted => {
             submit(&*open()?, task)?;
             Measurement::default()
@@ -189,32 +181,63 @@ pub fn run(task: &Task) -> Result<()> {
         }
         Kind::Stores => fill_stores(task, setup)?,
     };
+
     println!("{}", serde_json::to_string(&measurement)?);
     Ok(())
 }
 
-/// Not inlined, because `scripts/instructions` counts the instructions of its calls.
+/// Measures the appends and the close of one store.
+fn measure_writes(contender: Arc<dyn Contender>, task: &Task) -> Result<Measurement> {
+    let source = Source::new(Noise::new(task.seed), 0);
+    let page_faults = || getrusage(UsageWho::RUSAGE_SELF).map(|usage| usage.minor_page_faults());
+
+    // The kernel's count of dirty pages would miss the unsynced overwrites of a recycled file.
+    let written_before = disk::bytes_passed_to_write()?;
+    let cpu_before = cpu_time()?;
+    let faults_before = page_faults()?;
+
+    let entry_bytes = write(&*contender, task, source)?;
+    contender.close()?;
+
+    Ok(Measurement {
+        written: disk::bytes_passed_to_write()? - written_before,
+        entry_bytes,
+        cpu_seconds: (cpu_time()? - cpu_before).as_secs_f64(),
+        page_faults: page_faults()? - faults_before,
+        ..Measurement::default()
+    })
+}
+
+/// Appends `task.entries` to a log that keeps `task.keep`, and returns the size of their data.
+///
+/// This function is not inlined, because `scripts/instructions` counts the instructions of its
+/// calls.
 #[inline(never)]
 fn write(contender: &dyn Contender, task: &Task, mut source: Source) -> Result<u64> {
-    let (mut entries, mut compacted, mut unpurged) = (Vec::new(), 0, 0);
-    // Compacts often enough that the log never gets much longer than `keep`.
-    let step = (task.keep / 10).max(task.batch as u64);
+    let mut entries = Vec::new();
+    let mut compacted = 0;
+    let mut unpurged_bytes = 0;
+    // Compact often enough that the log never gets much longer than `keep`.
+    let compaction_interval = (task.keep / 10).max(task.batch as u64);
+
     while source.last_index() < task.entries {
-        source.fill(&mut entries, task.batch, BYTES);
+        source.fill(&mut entries, task.batch, ENTRY_BYTES);
         contender.append(0, &mut entries, None)?;
+
         let last = source.last_index();
-        if last >= compacted + task.keep + step {
+        if last >= compacted + task.keep + compaction_interval {
             compacted = last - task.keep;
             contender.set_applied(0, last)?;
             contender.compact(0, compacted + 1)?;
         }
-        unpurged += (task.batch * BYTES) as u64;
-        if unpurged >= task.file_bytes / 4 {
-            unpurged = 0;
+
+        unpurged_bytes += (task.batch * ENTRY_BYTES) as u64;
+        if unpurged_bytes >= task.file_bytes / 4 {
+            unpurged_bytes = 0;
             contender.purge()?;
         }
     }
-    Ok(source.last_index() * BYTES as u64)
+    Ok(source.last_index() * ENTRY_BYTES as u64)
 }
 
 /// Appends `task.entries` to each of `task.stores` stores, all at the same time.
@@ -224,30 +247,30 @@ fn fill_stores(task: &Task, setup: Setup) -> Result<Measurement> {
     if task.system == System::RaftRocksBudget {
         options.memory = Some(MemoryBudget::new(task.budget_bytes, BLOCK_CACHE_BYTES));
     }
+
     let noise = Noise::new(task.seed);
-    let base = resident()?;
+    let resident_before = resident()?;
     let open = |id: u64| RaftRocks::open(&task.dir.join(id.to_string()), setup, options.clone());
     let stores = (0..task.stores).map(open).collect::<Result<Vec<_>>>()?;
-    let (start, cpu) = (Instant::now(), cpu_time()?);
+
+    let start = Instant::now();
+    let cpu_before = cpu_time()?;
     let entry_bytes = thread::scope(|scope| -> Result<u64> {
         let mut threads = Vec::new();
         for (id, store) in (0..).zip(&stores) {
             let source = Source::new(noise.clone(), id);
             threads.push(scope.spawn(move || write(store, task, source)));
         }
-        let joined = threads.into_iter().map(|thread| {
-            let bytes = thread.join();
-            bytes.unwrap_or_else(|_| Err(anyhow!("a thread panicked")))
-        });
-        joined.sum()
+        threads.into_iter().map(join).sum()
     })?;
     for store in stores {
         Arc::new(store).close()?;
     }
+
     Ok(Measurement {
-        resident_kib: peak_resident()?.saturating_sub(base),
+        resident_kib: peak_resident()?.saturating_sub(resident_before),
         entry_bytes,
-        cpu_seconds: (cpu_time()? - cpu).as_secs_f64(),
+        cpu_seconds: (cpu_time()? - cpu_before).as_secs_f64(),
         seconds: start.elapsed().as_secs_f64(),
         ..Measurement::default()
     })
@@ -258,11 +281,12 @@ fn submit(contender: &dyn Contender, task: &Task) -> Result<()> {
     let noise = Noise::new(task.seed);
     let sources = (0..task.groups).map(|group| Source::new(noise.clone(), group));
     let mut sources: Vec<Source> = sources.collect();
+
     for _ in 0..task.entries / task.batch as u64 {
         let mut appends = Vec::with_capacity(sources.len());
         for (group, source) in (0..).zip(&mut sources) {
             let mut entries = Vec::with_capacity(task.batch);
-            source.fill(&mut entries, task.batch, BYTES);
+            source.fill(&mut entries, task.batch, ENTRY_BYTES);
             appends.push((group, entries, None));
         }
         submit_round(contender, task.system, appends)?;

@@ -1,4 +1,5 @@
-//! Clients that append and read. All contenders have the same clients, whose own cost is negligible.
+//! Clients that append and read. All contenders have the same clients, whose own cost is
+//! negligible.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,6 +17,9 @@ use crate::entries::{Noise, Source};
 
 /// Entries that remain after a compaction; a log is compacted at twice their number or more.
 const KEPT: u64 = 10_000;
+
+/// The initial capacity for the latencies of a turn.
+const LATENCIES_CAPACITY: usize = 1 << 12;
 
 /// The threads of the clients. Each group has one append in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,12 +66,12 @@ pub struct Shape {
     pub bytes: usize,
     /// Number of groups that append concurrently.
     pub groups: usize,
-    /// Whether each append has a hard state with a new commit index, as most Readys have.
+    /// Whether each append has a hard state with a new commit index, as most Readies have.
     pub hard_state: bool,
 }
 
 impl Shape {
-    /// Appends without hard states.
+    /// Describes appends without hard states.
     pub const fn new(batch: usize, bytes: usize, groups: usize) -> Self {
         Shape {
             batch,
@@ -77,7 +81,7 @@ impl Shape {
         }
     }
 
-    /// Appends with a new commit index, as in the Readies of a follower.
+    /// Describes appends with a new commit index, as in the Readies of a follower.
     pub const fn ready(batch: usize, bytes: usize, groups: usize) -> Self {
         Shape {
             hard_state: true,
@@ -135,6 +139,7 @@ impl Client {
         let hard_state = shape.hard_state.then(|| self.source.hard_state());
         self.source
             .fill(&mut self.entries, shape.batch, shape.bytes);
+
         let start = Instant::now();
         contender.append(self.group, &mut self.entries, hard_state.as_ref())?;
         Ok(start.elapsed())
@@ -171,26 +176,26 @@ pub fn burst(
     model: Model,
     clients: &mut [Client],
     shape: Shape,
-    length: Duration,
+    duration: Duration,
 ) -> Result<Burst> {
     let clients = clients.get_mut(..shape.groups).context("too few clients")?;
     match (model, clients) {
-        (Model::Threads, [client]) => append_until(contender, client, shape, length),
-        (Model::Threads, clients) => threads(contender, clients, shape, length),
-        (Model::Poller, clients) => poller(contender, clients, shape, length),
-        (Model::Rounds, clients) => rounds(contender, clients, shape, length),
+        (Model::Threads, [client]) => append_for(contender, client, shape, duration),
+        (Model::Threads, clients) => run_threads(contender, clients, shape, duration),
+        (Model::Poller, clients) => run_poller(contender, clients, shape, duration),
+        (Model::Rounds, clients) => run_rounds(contender, clients, shape, duration),
     }
 }
 
-fn append_until(
+fn append_for(
     contender: &dyn Contender,
     client: &mut Client,
     shape: Shape,
-    length: Duration,
+    duration: Duration,
 ) -> Result<Burst> {
-    let mut latencies = Vec::with_capacity(1 << 12);
+    let mut latencies = Vec::with_capacity(LATENCIES_CAPACITY);
     let start = Instant::now();
-    while start.elapsed() < length {
+    while start.elapsed() < duration {
         let latency = client.append(contender, shape)?;
         latencies.push(latency.as_nanos() as u64);
     }
@@ -200,20 +205,23 @@ fn append_until(
     })
 }
 
-fn threads(
+/// Runs a turn of [`Model::Threads`]. Its time counts from the start of the first thread.
+fn run_threads(
     contender: &dyn Contender,
     clients: &mut [Client],
     shape: Shape,
-    length: Duration,
+    duration: Duration,
 ) -> Result<Burst> {
-    let (ready, started) = (Barrier::new(clients.len()), OnceLock::new());
+    let ready = Barrier::new(clients.len());
+    let started = OnceLock::new();
     let run = |client: &mut Client| {
         ready.wait();
         let start = *started.get_or_init(Instant::now);
-        let mut burst = append_until(contender, client, shape, length)?;
+        let mut burst = append_for(contender, client, shape, duration)?;
         burst.elapsed = start.elapsed();
         Ok(burst)
     };
+
     let bursts: Vec<Result<Burst>> = thread::scope(|scope| {
         let threads: Vec<_> = clients
             .iter_mut()
@@ -225,6 +233,7 @@ fn threads(
         };
         threads.into_iter().map(join).collect()
     });
+
     let mut all = Burst::default();
     for burst in bursts {
         let burst = burst?;
@@ -237,25 +246,30 @@ fn threads(
 /// Submits appends of different groups, as one batch if the system has batches, and waits for all.
 /// Sleeps instead of polling, which would count as work.
 pub fn submit_round(contender: &dyn Contender, system: System, appends: Vec<Append>) -> Result<()> {
+    // The model is the same for any number of groups above one.
     if Model::of(system, 2) == Some(Model::Rounds) {
         return contender.append_all(&appends);
     }
-    let (ended, end) = mpsc::sync_channel::<Result<()>>(1);
-    let last: Done = Box::new(move |result| drop(ended.send(result)));
-    // Completions come in order, and none succeeds after a failure.
-    let dones = std::iter::repeat_with(|| Box::new(drop) as Done);
-    let dones = dones.take(appends.len() - 1).chain([last]);
-    for ((group, entries, hard_state), done) in appends.into_iter().zip(dones) {
+
+    let (sender, last_result) = mpsc::sync_channel::<Result<()>>(1);
+    let last: Done = Box::new(move |result| drop(sender.send(result)));
+    // Only the last callback matters: completions come in order, and none succeeds after a failure.
+    let callbacks = std::iter::repeat_with(|| Box::new(drop) as Done);
+    let callbacks = callbacks.take(appends.len() - 1).chain([last]);
+
+    for ((group, entries, hard_state), done) in appends.into_iter().zip(callbacks) {
         contender.submit(group, entries, hard_state, done)?;
     }
-    end.recv()?
+    last_result.recv()?
 }
 
 /// A usual `max_size_per_msg`. With the default of raft-rs, which is 0, a message has one entry.
 pub const MESSAGE_BYTES: u64 = 1 << 20;
 
 /// Reads entries as a leader does for a follower: it asks for all, and gets those of one message.
-/// Not inlined, because `scripts/instructions` counts the instructions of its calls.
+///
+/// This function is not inlined, because `scripts/instructions` counts the instructions of its
+/// calls.
 #[inline(never)]
 pub fn catch_up(
     contender: &dyn Contender,
@@ -290,13 +304,14 @@ struct Completed {
 #[derive(Default)]
 struct Completions {
     arrived: Mutex<Vec<Completed>>,
+    /// The length of `arrived`, which the poller reads without the lock.
     count: AtomicUsize,
     wake: Condvar,
 }
 
 /// Time to wait for further completions before the sleep.
 const YIELD_TIME: Duration = Duration::from_micros(50);
-/// Longer than any append, unless a contender loses a completion.
+/// No append takes this long, unless a contender loses its completion.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Completions {
@@ -304,7 +319,7 @@ impl Completions {
         let mut arrived = self.arrived.lock();
         arrived.push(completed);
         self.count.store(arrived.len(), Ordering::Release);
-        // Free while the poller is awake.
+        // This call is cheap while the poller is awake.
         self.wake.notify_one();
     }
 
@@ -315,6 +330,7 @@ impl Completions {
         while self.count.load(Ordering::Acquire) == 0 && since.elapsed() < YIELD_TIME {
             thread::yield_now();
         }
+
         let mut arrived = self.arrived.lock();
         while arrived.is_empty() {
             let waited = self.wake.wait_for(&mut arrived, TIMEOUT);
@@ -323,26 +339,30 @@ impl Completions {
                 "no append completed within {TIMEOUT:?}"
             );
         }
+
         std::mem::swap(&mut *arrived, into);
         self.count.store(0, Ordering::Release);
         Ok(())
     }
 }
 
-fn poller(
+/// Runs a turn of [`Model::Poller`].
+fn run_poller(
     contender: &dyn Contender,
     clients: &mut [Client],
     shape: Shape,
-    length: Duration,
+    duration: Duration,
 ) -> Result<Burst> {
     let completions = Arc::new(Completions::default());
     let mut in_flight = 0;
-    let mut latencies = Vec::with_capacity(1 << 12);
+    let mut latencies = Vec::with_capacity(LATENCIES_CAPACITY);
+
     let start = Instant::now();
     for number in 0..clients.len() {
         submit(contender, clients, number, shape, &completions)?;
         in_flight += 1;
     }
+
     let mut arrived = Vec::new();
     while in_flight > 0 {
         completions.take(&mut arrived)?;
@@ -350,45 +370,46 @@ fn poller(
             done.result?;
             in_flight -= 1;
             latencies.push(done.latency.as_nanos() as u64);
-            if start.elapsed() < length {
+            if start.elapsed() < duration {
                 submit(contender, clients, done.client, shape, &completions)?;
                 in_flight += 1;
             }
         }
     }
+
     Ok(Burst {
         latencies,
         elapsed: start.elapsed(),
     })
 }
 
-/// The latency of each append is that of its round.
-fn rounds(
+/// Runs a turn of [`Model::Rounds`]. The latency of each append is that of its round.
+fn run_rounds(
     contender: &dyn Contender,
     clients: &mut [Client],
     shape: Shape,
-    length: Duration,
+    duration: Duration,
 ) -> Result<Burst> {
-    let mut latencies = Vec::with_capacity(1 << 12);
+    let mut latencies = Vec::with_capacity(LATENCIES_CAPACITY);
     let start = Instant::now();
-    while start.elapsed() < length {
-        let round = Instant::now();
+    while start.elapsed() < duration {
+        let round_start = Instant::now();
         let appends: Vec<Append> = clients
             .iter_mut()
             .map(|client| client.next(shape))
             .collect();
         contender.append_all(&appends)?;
-        latencies.extend(std::iter::repeat_n(
-            round.elapsed().as_nanos() as u64,
-            appends.len(),
-        ));
+        let nanos = round_start.elapsed().as_nanos() as u64;
+        latencies.extend(std::iter::repeat_n(nanos, appends.len()));
     }
+
     Ok(Burst {
         latencies,
         elapsed: start.elapsed(),
     })
 }
 
+/// Submits the next append of the client with this number.
 fn submit(
     contender: &dyn Contender,
     clients: &mut [Client],
@@ -402,6 +423,7 @@ fn submit(
     contender.submit(group, entries, hard_state, done)
 }
 
+/// Returns the callback that queues the result and the latency of an append.
 fn completion(completions: &Arc<Completions>, client: usize, start: Instant) -> Done {
     let completions = Arc::clone(completions);
     Box::new(move |result| {

@@ -52,7 +52,7 @@ enum Data {
     Store,
 }
 
-/// A command sets a key, and returns whether it existed.
+/// A state machine whose commands each set a key, and return whether it existed.
 struct Map {
     data: Data,
     rows: HashMap<Vec<u8>, Vec<u8>>,
@@ -88,6 +88,7 @@ impl StateMachine for Map {
     }
 
     fn restore(&mut self, _: &mut dyn Read, context: &mut Context) -> MachineResult<()> {
+        // The snapshot at index 1 is the empty one of the bootstrap.
         if context.index() > 1 {
             return Err("no node lags in this load".into());
         }

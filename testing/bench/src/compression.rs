@@ -42,7 +42,7 @@ const PAYLOADS: [Payload; 3] = [
     },
 ];
 
-/// Records as applications write them: the names repeat, the values do not.
+/// Returns records as applications write them: the names repeat, the values do not.
 fn json(random: &mut Rng, bytes: usize) -> Vec<u8> {
     let mut text = String::new();
     while text.len() < bytes {
@@ -87,7 +87,7 @@ impl Contender {
         })
     }
 
-    fn entries(&mut self) -> Vec<Entry> {
+    fn next_entries(&mut self) -> Vec<Entry> {
         let next = self.storage.log_range().end;
         let entries = (next..next + ENTRIES_PER_APPEND).map(|index| {
             let mut entry = Entry::default();
@@ -103,7 +103,7 @@ impl Contender {
         let mut time = Duration::ZERO;
         let mut cpu = Duration::ZERO;
         for _ in 0..APPENDS_PER_TURN {
-            let entries = self.entries();
+            let entries = self.next_entries();
             let start = Instant::now();
             let cpu_before = cpu_time()?;
             self.storage.append(&entries)?;
@@ -118,7 +118,7 @@ impl Contender {
     }
 
     /// Returns the bytes in the WAL per byte of data.
-    fn written(&self) -> f64 {
+    fn wal_bytes_per_byte(&self) -> f64 {
         let entries = self.storage.log_range().end - 1;
         let written = self.storage.store().stats().wal_bytes;
         written as f64 / (entries * self.payload.bytes as u64) as f64
@@ -140,7 +140,7 @@ pub fn run(args: &TurnArgs) -> Result<()> {
 
         for (compressed, contender) in ["no", "yes"].into_iter().zip(contenders) {
             let name = payload.name;
-            let written = contender.written();
+            let written = contender.wal_bytes_per_byte();
             let cpu = median(contender.cpu_times_us.clone());
             let time = median(contender.latencies_us.clone());
             println!("| {name} | {compressed} | {written:.2} | {cpu:.0} | {time:.0} |");

@@ -4,7 +4,6 @@
 //! that differs from the default.
 
 mod contender;
-mod memory;
 mod message;
 mod raft_engine;
 mod raft_engine_writer;
@@ -21,7 +20,6 @@ use anyhow::Result;
 use clap::ValueEnum;
 
 pub use self::contender::{Append, Contender, Done, Setup};
-pub use self::memory::Memory;
 pub use self::raft_rocks::RaftRocks;
 
 /// A system in the comparison: a store and the way its clients use it.

@@ -7,14 +7,16 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use serde::Serialize;
 
-use crate::harness::{idle, median, percentile};
+use crate::harness::{idle, join, median, percentile};
 
-const PAGE: usize = 4096;
+const PAGE_BYTES: usize = 4096;
+/// The unit in which `stat` counts the blocks of a file.
+const STAT_BLOCK_BYTES: u64 = 512;
 /// A disk counts as throttled when a sync takes this many times the fastest one.
-const THROTTLED: f64 = 2.5;
+const THROTTLED_FACTOR: f64 = 2.5;
 /// Syncs of each file that [`SyncLatency::measure`] measures.
 const SYNCS: u32 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -24,26 +26,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Pace {
     /// Directory in RAM and number of bytes to touch before a turn.
     touched: Option<(PathBuf, u64)>,
-    /// `None` in RAM.
+    /// The file whose syncs show whether the disk is throttled; `None` for a directory in RAM.
     probe: Option<File>,
-    best: f64,
+    fastest_sync_seconds: f64,
     pause: Duration,
-    left: Duration,
+    recovery_left: Duration,
     waited: Duration,
 }
 
 impl Pace {
-    /// Creates the pace for a directory on a disk.
+    /// Creates the pace for a directory on a disk. Each turn waits for `pause`, and all turns
+    /// together wait at most `recovery` for a throttled disk.
     pub fn new(dir: &Path, pause: Duration, recovery: Duration) -> Result<Self> {
-        let mut probe = tempfile::tempfile_in(dir)?;
-        probe.write_all(&[1; PAGE])?;
-        probe.sync_all()?;
         Ok(Pace {
             touched: None,
-            probe: Some(probe),
-            best: f64::INFINITY,
+            probe: Some(create_probe(dir)?),
+            fastest_sync_seconds: f64::INFINITY,
             pause,
-            left: recovery,
+            recovery_left: recovery,
             waited: Duration::ZERO,
         })
     }
@@ -53,9 +53,9 @@ impl Pace {
         Pace {
             touched: Some((dir.to_owned(), touched_bytes)),
             probe: None,
-            best: f64::INFINITY,
+            fastest_sync_seconds: f64::INFINITY,
             pause,
-            left: Duration::ZERO,
+            recovery_left: Duration::ZERO,
             waited: Duration::ZERO,
         }
     }
@@ -67,17 +67,20 @@ impl Pace {
         if let Some((dir, bytes)) = &self.touched {
             touch_memory(dir, *bytes)?;
         }
+
         let Some(probe) = &self.probe else {
             return Ok(());
         };
         loop {
             let time = sync_time(probe)?;
-            self.best = self.best.min(time);
-            if time <= THROTTLED * self.best || self.left.is_zero() {
+            self.fastest_sync_seconds = self.fastest_sync_seconds.min(time);
+            let is_fast = time <= THROTTLED_FACTOR * self.fastest_sync_seconds;
+            if is_fast || self.recovery_left.is_zero() {
                 return Ok(());
             }
+
             idle(POLL_INTERVAL);
-            self.left = self.left.saturating_sub(POLL_INTERVAL);
+            self.recovery_left = self.recovery_left.saturating_sub(POLL_INTERVAL);
             self.waited += POLL_INTERVAL;
         }
     }
@@ -86,6 +89,14 @@ impl Pace {
     pub fn waited(&self) -> Duration {
         self.waited
     }
+}
+
+/// Creates a temporary file with one durable page.
+fn create_probe(dir: &Path) -> Result<File> {
+    let mut probe = tempfile::tempfile_in(dir)?;
+    probe.write_all(&[1; PAGE_BYTES])?;
+    probe.sync_all()?;
+    Ok(probe)
 }
 
 /// Returns the median time, in seconds, to overwrite and sync a page.
@@ -100,7 +111,7 @@ fn sync_time(probe: &File) -> Result<f64> {
 /// Overwrites and syncs a page, and returns the seconds that it took.
 fn sync_page(file: &File) -> Result<f64> {
     let start = Instant::now();
-    file.write_all_at(&[2; PAGE], 0)?;
+    file.write_all_at(&[2; PAGE_BYTES], 0)?;
     file.sync_data()?;
     Ok(start.elapsed().as_secs_f64())
 }
@@ -117,21 +128,17 @@ pub struct SyncLatency {
 impl SyncLatency {
     /// Measures the latency while `writers` files are synced at the same time.
     pub fn measure(dir: &Path, writers: usize) -> Result<Self> {
-        let one = || -> Result<Vec<f64>> {
-            let mut file = tempfile::tempfile_in(dir)?;
-            file.write_all(&[1; PAGE])?;
-            file.sync_all()?;
+        let measure_writer = || -> Result<Vec<f64>> {
+            let file = create_probe(dir)?;
             let micros = |_| Ok(sync_page(&file)? * 1e6);
             (0..SYNCS).map(micros).collect()
         };
+
         let latencies = thread::scope(|scope| {
-            let threads: Vec<_> = (0..writers).map(|_| scope.spawn(one)).collect();
-            let joined = threads.into_iter().map(|thread| {
-                let latencies = thread.join();
-                latencies.unwrap_or_else(|_| Err(anyhow!("a thread panicked")))
-            });
-            joined.collect::<Result<Vec<_>>>()
+            let threads: Vec<_> = (0..writers).map(|_| scope.spawn(measure_writer)).collect();
+            threads.into_iter().map(join).collect::<Result<Vec<_>>>()
         });
+
         let mut latencies = latencies?.concat();
         latencies.sort_unstable_by(f64::total_cmp);
         Ok(SyncLatency {
@@ -166,8 +173,8 @@ fn for_each_file(dir: &Path, visit: fn(&File) -> Result<()>) -> Result<()> {
             match File::open(file.path()) {
                 Ok(open) => visit(&open)?,
                 // RocksDB may delete files at any time.
-                Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
-                Err(e) => return Err(e).context(file.path().display().to_string()),
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error).context(file.path().display().to_string()),
             }
         }
     }
@@ -184,8 +191,8 @@ pub fn touch_memory(ram_dir: &Path, bytes: u64) -> Result<()> {
     while written < bytes {
         match file.write_all(&zeros) {
             Ok(()) => written += zeros.len() as u64,
-            Err(e) if e.kind() == std::io::ErrorKind::StorageFull => break,
-            Err(e) => return Err(e).context("writing to the RAM disk"),
+            Err(error) if error.kind() == std::io::ErrorKind::StorageFull => break,
+            Err(error) => return Err(error).context("writing to the RAM disk"),
         }
     }
     Ok(())
@@ -202,31 +209,39 @@ pub fn bytes_passed_to_write() -> Result<u64> {
     io_counter("wchar:")
 }
 
-/// Returns the allocated size of all files in a directory, without those that are deleted meanwhile.
+/// Returns the allocated size of all files in a directory, without those that are deleted
+/// meanwhile.
 pub fn bytes_used(dir: &Path) -> u64 {
-    let size = |file: fs::DirEntry| match file.metadata() {
-        Ok(found) if found.is_dir() => bytes_used(&file.path()),
-        found => found.map_or(0, |found| found.blocks() * 512),
+    let Ok(files) = fs::read_dir(dir) else {
+        return 0;
     };
-    fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(size)
-        .sum()
+
+    let size = |file: fs::DirEntry| match file.metadata() {
+        Ok(metadata) if metadata.is_dir() => bytes_used(&file.path()),
+        Ok(metadata) => metadata.blocks() * STAT_BLOCK_BYTES,
+        Err(_) => 0,
+    };
+    files.flatten().map(size).sum()
 }
 
 /// Returns the allocated size of the deleted files of a directory that this process still has open.
 pub fn bytes_held(dir: &Path) -> u64 {
     let dir = dir.canonicalize().unwrap_or_default();
-    let open = fs::read_dir("/proc/self/fd")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|link| link.path());
-    let own = open.filter(|link| link.read_link().is_ok_and(|file| file.starts_with(&dir)));
-    let deleted = own.flat_map(fs::metadata).filter(|file| file.nlink() == 0);
-    deleted.map(|file| file.blocks() * 512).sum()
+    let Ok(descriptors) = fs::read_dir("/proc/self/fd") else {
+        return 0;
+    };
+
+    let mut bytes = 0;
+    for descriptor in descriptors.flatten() {
+        let link = descriptor.path();
+        if link.read_link().is_ok_and(|file| file.starts_with(&dir))
+            && let Ok(metadata) = fs::metadata(link)
+            && metadata.nlink() == 0
+        {
+            bytes += metadata.blocks() * STAT_BLOCK_BYTES;
+        }
+    }
+    bytes
 }
 
 /// Returns the bytes that this process has read, also from the page cache.
@@ -277,7 +292,8 @@ pub fn counts_bytes(dir: &Path) -> Result<bool> {
     Ok(bytes_written()? - before >= BYTES as u64)
 }
 
-/// Waits until the process has read and written next to nothing for `quiet`, and returns its written bytes.
+/// Waits until the process has read and written next to nothing for `quiet`, and returns its
+/// written bytes.
 pub fn settled(quiet: Duration) -> Result<u64> {
     const NOISE_BYTES: u64 = 4 << 20;
     loop {

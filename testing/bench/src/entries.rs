@@ -3,8 +3,12 @@
 use bytes::Bytes;
 use raft_rocks::raft::eraftpb::{Entry, HardState};
 
-/// Larger than the window of every contender's compression, which would find repeated payloads.
+/// The noise is longer than the window of every contender's compression, which would otherwise find
+/// repeated payloads.
 const NOISE_BYTES: usize = 8 << 20;
+
+/// The distance between the first payloads of two neighbouring lanes.
+const LANE_DISTANCE_BYTES: usize = 65_537;
 
 /// Random bytes, shared by all clients.
 #[derive(Clone)]
@@ -31,8 +35,8 @@ impl Noise {
 /// Generates the entries of one log.
 pub struct Source {
     noise: Noise,
-    place: usize,
-    next: u64,
+    noise_offset: usize,
+    next_index: u64,
     term_length: u64,
 }
 
@@ -40,11 +44,11 @@ impl Source {
     /// Creates a log of one term that starts at index 1. Logs with different `lane` have different
     /// payloads.
     pub fn new(noise: Noise, lane: u64) -> Self {
-        let place = (lane as usize).wrapping_mul(65_537) % NOISE_BYTES;
+        let noise_offset = (lane as usize).wrapping_mul(LANE_DISTANCE_BYTES) % NOISE_BYTES;
         Source {
             noise,
-            place,
-            next: 1,
+            noise_offset,
+            next_index: 1,
             term_length: u64::MAX,
         }
     }
@@ -57,13 +61,13 @@ impl Source {
 
     /// Continues a log that ends at `last`.
     pub fn after(mut self, last: u64) -> Self {
-        self.next = last + 1;
+        self.next_index = last + 1;
         self
     }
 
     /// Returns the index of the last generated entry.
     pub fn last_index(&self) -> u64 {
-        self.next - 1
+        self.next_index - 1
     }
 
     /// Generates the next entries. Payloads are slices of the noise, because generation is part of
@@ -71,12 +75,13 @@ impl Source {
     pub fn fill(&mut self, entries: &mut Vec<Entry>, count: usize, bytes: usize) {
         entries.resize_with(count, Entry::default);
         for entry in entries {
-            entry.index = self.next;
-            entry.term = 1 + (self.next - 1) / self.term_length;
-            let from = self.place.min(NOISE_BYTES - bytes);
+            entry.index = self.next_index;
+            entry.term = 1 + (self.next_index - 1) / self.term_length;
+            let from = self.noise_offset.min(NOISE_BYTES - bytes);
             entry.data = self.noise.bytes.slice(from..from + bytes);
-            self.next += 1;
-            self.place = (self.place + bytes) % (NOISE_BYTES - bytes);
+
+            self.next_index += 1;
+            self.noise_offset = (self.noise_offset + bytes) % (NOISE_BYTES - bytes);
         }
     }
 

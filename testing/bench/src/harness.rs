@@ -1,9 +1,10 @@
 //! Turns of contenders, and statistics of their samples.
 
 use std::sync::mpsc;
+use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 
 /// The samples of one contender in one scenario.
 #[derive(Debug, Default)]
@@ -108,6 +109,13 @@ pub fn timed<T>(run: impl FnOnce() -> Result<T>) -> Result<(T, Duration)> {
     Ok((result, start.elapsed()))
 }
 
+/// Waits for the result of a thread, and turns its panic into an error.
+pub fn join<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
+    thread
+        .join()
+        .unwrap_or_else(|_| Err(anyhow!("a thread panicked")))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -122,12 +130,14 @@ mod tests {
         assert_eq!(percentile(&[], 50), 0.0);
     }
 
+    /// The median latencies of the three turns are 1.5, 0.5 and 1 microseconds.
     #[test]
     fn summary_has_rate_of_median_turn() {
         let mut samples = Samples::default();
         for rate in [30.0, 10.0, 20.0] {
             samples.add([0.0, 50.0 * rate, 9000.0], Some(rate));
         }
+
         let summary = samples.summary();
         assert_eq!((summary.per_s, summary.rounds), (Some(20.0), 3));
         assert_eq!((summary.p50_us, summary.p50_range_us), (1.0, [0.5, 1.5]));
@@ -136,10 +146,11 @@ mod tests {
     #[test]
     fn take_turns_gives_equal_turns() {
         let mut contenders = [("a", 0), ("b", 0), ("c", 0)];
-        let turn = |contender: &mut (&str, u32)| {
-            contender.1 += 1;
+        let turn = |(_, turns): &mut (&str, u32)| {
+            *turns += 1;
             Ok(())
         };
+
         take_turns(&mut contenders, 5, 1, turn).unwrap();
         assert!(contenders.iter().all(|(_, turns)| *turns == 5));
     }

@@ -18,9 +18,11 @@ impl Image {
     /// Creates and mounts a file system. Requires root.
     pub fn mount(ram_dir: &Path, bytes: u64) -> Result<Self> {
         let dir = TempDir::with_prefix_in("raft-rocks-bench-image-", ram_dir)?;
-        let (file, mount) = (dir.path().join("image"), dir.path().join("mount"));
+        let file = dir.path().join("image");
+        let mount = dir.path().join("mount");
         File::create(&file)?.set_len(bytes)?;
         fs::create_dir(&mount)?;
+
         run(Command::new("mkfs.ext4").arg("-q").arg(&file))?;
         run(Command::new("mount")
             .args(["-o", "loop"])
@@ -37,8 +39,8 @@ impl Image {
 
 impl Drop for Image {
     fn drop(&mut self) {
-        if let Err(e) = run(Command::new("umount").arg(&self.mount)) {
-            eprintln!("cannot unmount {}: {e:#}", self.mount.display());
+        if let Err(error) = run(Command::new("umount").arg(&self.mount)) {
+            eprintln!("cannot unmount {}: {error:#}", self.mount.display());
         }
     }
 }
@@ -54,7 +56,7 @@ fn run(command: &mut Command) -> Result<()> {
 
 /// Checks that this process can mount a file system: that takes root, mkfs.ext4 and a loop device.
 pub fn check(ram_dir: &Path) -> Result<()> {
-    const SMALLEST: u64 = 8 << 20;
-    let tried = Image::mount(ram_dir, SMALLEST);
-    tried.map(drop).context("mounting an ext4 image as root")
+    const PROBE_BYTES: u64 = 8 << 20;
+    Image::mount(ram_dir, PROBE_BYTES).context("mounting an ext4 image as root")?;
+    Ok(())
 }

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 use raft_rocks_bench::disk;
 use tempfile::TempDir;
 
-use crate::child::{BATCH, BYTES};
+use crate::child::{BATCH, ENTRY_BYTES};
 use crate::contenders::{self, Contender, Setup, Store, System};
 use crate::entries::{Noise, Source};
 use crate::settings::Settings;
@@ -19,7 +19,8 @@ use crate::settings::Settings;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum End {
     Closed,
-    /// With a drop, which leaves the files as a kill does: the last writes are in the write-ahead log.
+    /// The writer was dropped, which leaves the files as a kill does: the last writes are in the
+    /// WAL.
     Killed,
 }
 
@@ -49,11 +50,13 @@ impl Logs {
     /// Copies an applied log of `entries` entries, and writes it first if necessary.
     pub fn copy(&mut self, system: System, entries: u64, end: End) -> Result<TempDir> {
         let store = system.store().context("the system has no files")?;
-        if !self.written.contains_key(&(store, entries, end)) {
+        let key = (store, entries, end);
+        if !self.written.contains_key(&key) {
             let dir = self.write(store, entries, end)?;
-            self.written.insert((store, entries, end), dir);
+            self.written.insert(key, dir);
         }
-        let written = self.written.get(&(store, entries, end));
+
+        let written = self.written.get(&key);
         let copied = self.empty()?;
         copy(written.context("unknown log")?.path(), copied.path())?;
         disk::sync_all(copied.path())?;
@@ -63,19 +66,21 @@ impl Logs {
     /// Opens a copied log.
     pub fn open(&self, system: System, dir: &Path) -> Result<Arc<dyn Contender>> {
         let store = system.store().context("the system has no files")?;
-        contenders::open(store, dir, self.setup(true))
+        contenders::open(store, dir, self.setup())
     }
 
     fn write(&self, store: Store, entries: u64, end: End) -> Result<TempDir> {
         let dir = self.empty()?;
-        let contender = contenders::open(store, dir.path(), self.setup(false))?;
+        let contender = contenders::open(store, dir.path(), self.setup().unsynced())?;
+
         let mut source = Source::new(self.noise.clone(), 0);
         let mut batch = Vec::new();
         while source.last_index() < entries {
             let count = (entries - source.last_index()).min(BATCH as u64);
-            source.fill(&mut batch, count as usize, BYTES);
+            source.fill(&mut batch, count as usize, ENTRY_BYTES);
             contender.append(0, &mut batch, None)?;
         }
+
         contender.set_applied(0, entries)?;
         if end == End::Closed {
             contender.close()?;
@@ -83,10 +88,10 @@ impl Logs {
         Ok(dir)
     }
 
-    fn setup(&self, synced: bool) -> Setup {
+    fn setup(&self) -> Setup {
         Setup {
             groups: 1,
-            synced,
+            synced: true,
             // Preallocation would be part of the measured open.
             prefill: false,
             file_bytes: self.file_bytes,
@@ -107,12 +112,15 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     let is_log = |name: &OsString| Path::new(name).extension() == Some(OsStr::new("raftlog"));
     let names = files.iter().map(fs::DirEntry::file_name);
     let newest_log = names.filter(is_log).max();
+
     for file in files {
-        let (name, path) = (file.file_name(), file.path());
+        let name = file.file_name();
+        let path = file.path();
         let target = to.join(&name);
-        // RocksDB's tables, and all of raft-engine's logs but the newest.
+        // RocksDB never changes an SST file, and raft-engine appends only to its newest file.
         let is_final = path.extension() == Some(OsStr::new("sst"))
             || (is_log(&name) && newest_log.as_ref() != Some(&name));
+
         if file.file_type()?.is_dir() {
             fs::create_dir(&target)?;
             copy(&path, &target)?;

@@ -77,6 +77,7 @@ fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
+/// Returns the value in the first line `name: value` of a file, or "unknown".
 fn field(path: &str, name: &str) -> String {
     let text = read(path);
     let value = text.lines().find_map(|line| {
@@ -86,8 +87,8 @@ fn field(path: &str, name: &str) -> String {
     value.unwrap_or_else(|| "unknown".to_owned())
 }
 
-/// Returns the file system of a directory, and says whether it has a journal. A journal adds up to two
-/// requests to each sync of a growing file.
+/// Returns the file system of a directory, and says whether it has a journal. A journal adds up to
+/// two requests to each sync of a growing file.
 pub fn file_system(dir: &Path) -> String {
     let kind = mount_type(dir);
     let has_journal = match kind.as_str() {
@@ -118,12 +119,17 @@ fn mount_type(dir: &Path) -> String {
     let mounts = read("/proc/self/mounts");
     let mounts = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ');
-        let (_device, place, kind) = (fields.next()?, fields.next()?, fields.next()?);
-        dir.starts_with(place)
-            .then(|| (place.len(), kind.to_owned()))
+        let _device = fields.next()?;
+        let mount_point = fields.next()?;
+        let kind = fields.next()?;
+        dir.starts_with(mount_point)
+            .then(|| (mount_point.len(), kind.to_owned()))
     });
-    let longest = mounts.max_by_key(|(len, _)| *len);
-    longest.map_or_else(|| "unknown".to_owned(), |(_, text)| text)
+
+    match mounts.max_by_key(|(len, _)| *len) {
+        Some((_, kind)) => kind,
+        None => "unknown".to_owned(),
+    }
 }
 
 /// Returns the CPU time of all threads of this process.

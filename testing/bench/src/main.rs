@@ -31,8 +31,8 @@ use clap::{Parser, Subcommand};
 
 use crate::args::{CompareArgs, GroupsArgs, SoakArgs, TurnArgs};
 
-/// As in TiKV. Contenders with a writer thread free memory that other threads have allocated, which
-/// causes lock contention in glibc's allocator.
+/// The benchmark uses jemalloc, as TiKV does. Contenders with a writer thread free memory that
+/// other threads have allocated, which causes lock contention in glibc's allocator.
 #[cfg(not(feature = "system-allocator"))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -94,10 +94,11 @@ fn main() -> ExitCode {
         Command::SteadyRun(args) => steady::run(&args),
         Command::Child(task) => child::run(&task),
     };
+
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(e) => {
-            eprintln!("raft-rocks-bench: {e:#}");
+        Err(error) => {
+            eprintln!("raft-rocks-bench: {error:#}");
             ExitCode::FAILURE
         }
     }

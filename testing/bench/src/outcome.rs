@@ -19,7 +19,7 @@ pub struct Outcome {
     pub p99_us: Option<f64>,
     /// Entries per second; the median of the turns.
     pub per_s: Option<f64>,
-    /// The result of a scenario with a single one.
+    /// The result of a scenario that measures a single number.
     pub value: Option<f64>,
     /// The unit of `value`.
     pub unit: Option<&'static str>,
@@ -64,21 +64,24 @@ impl Outcome {
         Outcome {
             scenario,
             system,
-            p50_us: None,
-            p99_us: None,
-            per_s: None,
             value: Some(value),
             unit: Some(unit),
             rounds,
-            ranges: BTreeMap::new(),
-            details: BTreeMap::new(),
-            percentiles: Vec::new(),
+            ..Outcome::default()
         }
+    }
+
+    /// Returns the result of a system in a scenario.
+    pub fn find<'a>(results: &'a [Outcome], scenario: &str, system: &str) -> Option<&'a Outcome> {
+        results
+            .iter()
+            .find(|outcome| outcome.scenario == scenario && outcome.system == system)
     }
 
     /// Adds the value that the scenario measures.
     pub fn with_value(mut self, value: f64, unit: &'static str) -> Self {
-        (self.value, self.unit) = (Some(value), Some(unit));
+        self.value = Some(value);
+        self.unit = Some(unit);
         self
     }
 
@@ -122,11 +125,11 @@ impl Outcome {
     }
 }
 
-/// Formats a number with at least three significant digits.
+/// Formats a number with fewer decimals the larger it is.
 fn format_number(value: f64) -> String {
     match value {
-        v if v >= 100.0 => format!("{v:.0}"),
-        v if v >= 10.0 => format!("{v:.1}"),
-        v => format!("{v:.3}"),
+        100.0.. => format!("{value:.0}"),
+        10.0.. => format!("{value:.1}"),
+        _ => format!("{value:.3}"),
     }
 }

@@ -44,7 +44,7 @@ pub fn draw(out: &Path, name: &str, mut charts: Vec<Chart>) -> Result<bool> {
     if charts.is_empty() {
         return Ok(false);
     }
-    draw_all(&out.join(name), &charts).map_err(|e| anyhow!("drawing {name}: {e:#}"))?;
+    draw_all(&out.join(name), &charts).map_err(|error| anyhow!("drawing {name}: {error:#}"))?;
     Ok(true)
 }
 
@@ -54,6 +54,7 @@ fn draw_all(path: &Path, charts: &[Chart]) -> Result<()> {
     let size = (WIDTH * columns as u32, HEIGHT * rows as u32);
     let root = SVGBackend::new(path, size).into_drawing_area();
     root.fill(&WHITE)?;
+
     for (area, chart) in root.split_evenly((rows, columns)).iter().zip(charts) {
         chart.draw(area)?;
     }
@@ -62,17 +63,10 @@ fn draw_all(path: &Path, charts: &[Chart]) -> Result<()> {
 
 impl Chart {
     fn draw(&self, area: &Area<'_>) -> Result<()> {
-        let points = || {
-            let lines = self.lines.iter();
-            lines.flat_map(|line| line.points.iter().copied())
-        };
-        let range = |values: &dyn Fn() -> Vec<f64>| {
-            let values = values();
-            let low = values.iter().copied().fold(f64::INFINITY, f64::min);
-            (low, values.iter().copied().fold(0.0, f64::max))
-        };
-        let (left, right) = range(&|| points().map(|point| point.0).collect());
-        let (low, high) = range(&|| points().map(|point| point.1).collect());
+        let points = || self.lines.iter().flat_map(|line| &line.points);
+        let (left, right) = bounds(points().map(|(x, _)| *x));
+        let (low, high) = bounds(points().map(|(_, y)| *y));
+
         let mut builder = ChartBuilder::on(area);
         builder
             .caption(&self.title, ("sans-serif", 22))
@@ -80,31 +74,19 @@ impl Chart {
             .margin_right(40)
             .x_label_area_size(40)
             .y_label_area_size(80);
-        // Each combination of axes has another type.
-        let percentiles = left < 1.0;
-        match (percentiles, self.log_y) {
-            _ if !self.log_x && !self.log_y => {
-                let mut chart = builder.build_cartesian_2d(0.0..right, 0.0..high * 1.25)?;
-                self.draw_lines(&mut chart)
-            }
-            (true, _) => {
-                let axes = (left..right, (low.max(0.01)..high * 1.1).log_scale());
-                let mut chart = builder.build_cartesian_2d(axes.0, axes.1)?;
-                self.draw_lines(&mut chart)
-            }
-            (false, true) => {
-                let axes = (
-                    (left..right).log_scale(),
-                    (low.max(0.01)..high * 1.1).log_scale(),
-                );
-                let mut chart = builder.build_cartesian_2d(axes.0, axes.1)?;
-                self.draw_lines(&mut chart)
-            }
-            (false, false) => {
-                let axes = ((left..right).log_scale(), 0.0..high * 1.1);
-                let mut chart = builder.build_cartesian_2d(axes.0, axes.1)?;
-                self.draw_lines(&mut chart)
-            }
+
+        // Each combination of axes has another type, so each branch draws its own chart.
+        let log_x_axis = || (left..right).log_scale();
+        let log_y_axis = || (low.max(0.01)..high * 1.1).log_scale();
+        let shows_percentiles = left < 1.0;
+        if !self.log_x && !self.log_y {
+            self.draw_lines(&mut builder.build_cartesian_2d(0.0..right, 0.0..high * 1.25)?)
+        } else if shows_percentiles {
+            self.draw_lines(&mut builder.build_cartesian_2d(left..right, log_y_axis())?)
+        } else if self.log_y {
+            self.draw_lines(&mut builder.build_cartesian_2d(log_x_axis(), log_y_axis())?)
+        } else {
+            self.draw_lines(&mut builder.build_cartesian_2d(log_x_axis(), 0.0..high * 1.1)?)
         }
     }
 
@@ -124,6 +106,7 @@ impl Chart {
             .x_label_formatter(&|x| label(*x))
             .y_label_formatter(&|y| label(*y))
             .draw()?;
+
         for line in &self.lines {
             let colour = colour(line.system);
             let style = colour.stroke_width(2);
@@ -132,6 +115,7 @@ impl Chart {
                 .label(line.system)
                 .legend(move |(x, y)| PathElement::new(vec![(x, y), (x + 18, y)], style));
         }
+
         chart
             .configure_series_labels()
             .position(SeriesLabelPosition::UpperLeft)
@@ -139,6 +123,13 @@ impl Chart {
             .draw()?;
         Ok(())
     }
+}
+
+/// Returns the lowest and the highest of values that are not negative.
+fn bounds(values: impl Iterator<Item = f64> + Clone) -> (f64, f64) {
+    let lowest = values.clone().fold(f64::INFINITY, f64::min);
+    let highest = values.fold(0.0, f64::max);
+    (lowest, highest)
 }
 
 /// A line of the summary.
@@ -159,7 +150,7 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// Returns the ratio of the medians, within the ratios of any two rounds.
+    /// Returns the ratio of the medians, with a range that covers the ratio of any two rounds.
     pub fn ratio_to(self, other: Spread) -> Spread {
         Spread {
             median: self.median / other.median,
@@ -171,12 +162,57 @@ impl Spread {
     }
 }
 
+// The summary has a column of labels, and a panel of bars for each peer. Its sizes are in pixels.
+const LABELS_WIDTH: i32 = 350;
+const PANEL_WIDTH: i32 = 260;
+const ROW_HEIGHT: i32 = 22;
+/// The rows above the first line of the summary.
+const HEADER_ROWS: i32 = 3;
+
+const WIN_COLOUR: RGBColor = RGBColor(31, 119, 180);
+const LOSS_COLOUR: RGBColor = RGBColor(255, 127, 14);
+
 /// Returns an SVG with a bar for each ratio: to the left for a win, to the right for a loss.
 pub fn draw_ratios(peers: [&str; 3], rows: &[Bars]) -> Result<String> {
-    const LABELS: i32 = 350;
-    const PANEL: i32 = 260;
-    const ROW: i32 = 22;
-    const DOUBLING: f64 = 18.0;
+    let bottom = ROW_HEIGHT * (HEADER_ROWS + rows.len() as i32);
+    let width = (LABELS_WIDTH + 3 * PANEL_WIDTH) as u32;
+    let height = (bottom + 2 * ROW_HEIGHT) as u32;
+    let mut svg = String::new();
+    let root = SVGBackend::with_string(&mut svg, (width, height)).into_drawing_area();
+    root.fill(&WHITE)?;
+
+    let middles = [0, 1, 2].map(|panel| LABELS_WIDTH + panel * PANEL_WIDTH + PANEL_WIDTH / 2);
+    for (peer, middle) in peers.iter().zip(middles) {
+        draw_panel(&root, peer, middle, bottom)?;
+    }
+
+    let caption = "cost of raft-rocks divided by that of the peer \
+                   (logarithmic; line: range of the rounds; no bar: not measured)";
+    let caption_at = (LABELS_WIDTH + PANEL_WIDTH, bottom + ROW_HEIGHT);
+    root.draw_text(caption, &plain(HPos::Center), caption_at)?;
+
+    for (number, row) in (HEADER_ROWS..).zip(rows) {
+        let y = number * ROW_HEIGHT;
+        match *row {
+            Bars::Heading(label) => root.draw_text(label, &bold(HPos::Left), (10, y))?,
+            Bars::Ratios(label, ratios) => {
+                root.draw_text(label, &plain(HPos::Left), (24, y))?;
+                for (ratio, middle) in ratios.into_iter().zip(middles) {
+                    if let Some(ratio) = ratio {
+                        draw_bar(&root, ratio, middle, y)?;
+                    }
+                }
+            }
+        }
+    }
+
+    root.present()?;
+    drop(root);
+    Ok(svg)
+}
+
+/// Draws the headings and the grid of a peer's panel. The ratio 1 is at `middle`.
+fn draw_panel(area: &Area<'_>, peer: &str, middle: i32, bottom: i32) -> Result<()> {
     const TICKS: [(f64, &str); 5] = [
         (0.0625, "1/16"),
         (0.25, "1/4"),
@@ -184,80 +220,64 @@ pub fn draw_ratios(peers: [&str; 3], rows: &[Bars]) -> Result<String> {
         (4.0, "4"),
         (16.0, "16"),
     ];
-    let offset = |ratio: f64| (ratio.log2().clamp(-5.0, 5.0) * DOUBLING).round() as i32;
-    let (mut svg, bottom) = (String::new(), ROW * (rows.len() as i32 + 3));
-    let size = ((LABELS + 3 * PANEL) as u32, (bottom + 2 * ROW) as u32);
-    let root = SVGBackend::with_string(&mut svg, size).into_drawing_area();
-    root.fill(&WHITE)?;
-    let styled = |text: &str, weight: FontStyle, align, at| {
-        let style = TextStyle::from(("sans-serif", 16, weight));
-        root.draw_text(text, &style.pos(Pos::new(align, VPos::Center)), at)
+
+    let title = format!("against {peer}");
+    area.draw_text(&title, &bold(HPos::Center), (middle, ROW_HEIGHT * 3 / 4))?;
+    let y = ROW_HEIGHT * 7 / 4;
+    area.draw_text("raft-rocks wins", &plain(HPos::Right), (middle - 10, y))?;
+    area.draw_text("raft-rocks loses", &plain(HPos::Left), (middle + 10, y))?;
+
+    for (ratio, name) in TICKS {
+        let x = middle + ratio_offset(ratio);
+        let line = [(x, ROW_HEIGHT * 5 / 2), (x, bottom - ROW_HEIGHT / 2)];
+        let opacity = if ratio == 1.0 { 1.0 } else { 0.12 };
+        area.draw(&PathElement::new(line, BLACK.mix(opacity)))?;
+        area.draw_text(name, &plain(HPos::Center), (x, bottom))?;
+    }
+    Ok(())
+}
+
+/// Draws a bar from `middle` to the median, a line over the range, and the median as a number.
+fn draw_bar(area: &Area<'_>, ratio: Spread, middle: i32, y: i32) -> Result<()> {
+    let Spread { median, range } = ratio;
+    let [low, high] = range.map(|ratio| middle + ratio_offset(ratio));
+    let (colour, align, label_x) = if median <= 1.0 {
+        (WIN_COLOUR, HPos::Right, low - 5)
+    } else {
+        (LOSS_COLOUR, HPos::Left, high + 5)
     };
-    let text = |text: &str, align, at| styled(text, FontStyle::Normal, align, at);
-    let middles = [1, 3, 5].map(|halves| LABELS + PANEL * halves / 2);
-    for (peer, middle) in peers.iter().zip(middles) {
-        styled(
-            &format!("against {peer}"),
-            FontStyle::Bold,
-            HPos::Center,
-            (middle, ROW * 3 / 4),
-        )?;
-        text("raft-rocks wins", HPos::Right, (middle - 10, ROW * 7 / 4))?;
-        text("raft-rocks loses", HPos::Left, (middle + 10, ROW * 7 / 4))?;
-        for (ratio, name) in TICKS {
-            let (x, colour) = (
-                middle + offset(ratio),
-                BLACK.mix(if ratio == 1.0 { 1.0 } else { 0.12 }),
-            );
-            root.draw(&PathElement::new(
-                [(x, ROW * 5 / 2), (x, bottom - ROW / 2)],
-                colour,
-            ))?;
-            text(name, HPos::Center, (x, bottom))?;
-        }
-    }
-    let axis = "cost of raft-rocks divided by that of the peer (logarithmic; line: range of the rounds; \
-                no bar: not measured)";
-    text(axis, HPos::Center, (middles[1] - PANEL / 2, bottom + ROW))?;
-    for (row, y) in rows.iter().zip((3..).map(|line| line * ROW)) {
-        let (label, weight, indent, ratios) = match *row {
-            Bars::Heading(label) => (label, FontStyle::Bold, 10, [None; 3]),
-            Bars::Ratios(label, ratios) => (label, FontStyle::Normal, 24, ratios),
-        };
-        styled(label, weight, HPos::Left, (indent, y))?;
-        for (ratio, x) in ratios.into_iter().zip(middles) {
-            let Some(Spread {
-                median: ratio,
-                range,
-            }) = ratio
-            else {
-                continue;
-            };
-            let [low, high] = range.map(|ratio| x + offset(ratio));
-            let end = x + offset(ratio);
-            let (colour, align, label_x) = if ratio <= 1.0 {
-                (RGBColor(31, 119, 180), HPos::Right, low - 5)
-            } else {
-                (RGBColor(255, 127, 14), HPos::Left, high + 5)
-            };
-            root.draw(&Rectangle::new([(x, y - 7), (end, y + 7)], colour.filled()))?;
-            root.draw(&PathElement::new(
-                [(low, y), (high, y)],
-                BLACK.stroke_width(2),
-            ))?;
-            text(&format!("{ratio:.2}"), align, (label_x, y))?;
-        }
-    }
-    root.present()?;
-    drop(root);
-    Ok(svg)
+
+    let corners = [(middle, y - 7), (middle + ratio_offset(median), y + 7)];
+    area.draw(&Rectangle::new(corners, colour.filled()))?;
+    let line = [(low, y), (high, y)];
+    area.draw(&PathElement::new(line, BLACK.stroke_width(2)))?;
+    area.draw_text(&format!("{median:.2}"), &plain(align), (label_x, y))?;
+    Ok(())
+}
+
+/// Returns the distance of a ratio from the middle of its panel, which shows 1/32 to 32.
+fn ratio_offset(ratio: f64) -> i32 {
+    const PIXELS_PER_DOUBLING: f64 = 18.0;
+    (ratio.log2().clamp(-5.0, 5.0) * PIXELS_PER_DOUBLING).round() as i32
+}
+
+fn plain(align: HPos) -> TextStyle<'static> {
+    text_style(FontStyle::Normal, align)
+}
+
+fn bold(align: HPos) -> TextStyle<'static> {
+    text_style(FontStyle::Bold, align)
+}
+
+fn text_style(weight: FontStyle, align: HPos) -> TextStyle<'static> {
+    TextStyle::from(("sans-serif", 16, weight)).pos(Pos::new(align, VPos::Center))
 }
 
 fn label(value: f64) -> String {
     match value {
-        v if v >= 1e6 => format!("{}M", v / 1e6),
-        v if v >= 1e4 => format!("{}k", v / 1e3),
-        v => format!("{v}"),
+        1e6.. => format!("{}M", value / 1e6),
+        1e4.. => format!("{}k", value / 1e3),
+        _ => format!("{value}"),
     }
 }
 

@@ -58,9 +58,11 @@ impl Report {
             let path = out.join(name);
             fs::write(&path, text).with_context(|| path.display().to_string())
         };
+
         let json = serde_json::to_string_pretty(&self)?;
         write("compare.json", &json)?;
         write("summary.svg", &Results::parse(&json)?.plot()?)?;
+
         let mut plots = vec!["summary.svg"];
         for (name, charts) in [
             ("latency.svg", latency(&self.results)),
@@ -72,6 +74,7 @@ impl Report {
             }
         }
         write("compare.md", &self.markdown(&plots))?;
+
         println!("{}", self.machine.line());
         for note in &self.notes {
             println!("note: {note}");
@@ -93,8 +96,10 @@ impl Report {
         for note in &self.notes {
             let _ = writeln!(text, "- {note}");
         }
+
         text.push_str("\n## Targets\n\n");
         text.push_str(&targets::table(&self.targets));
+
         text.push_str("\n## Results\n");
         let mut scenario = "";
         for outcome in &self.results {
@@ -109,6 +114,7 @@ impl Report {
             let cells = outcome.cells().join(" | ") + &outcome.detail_text();
             let _ = writeln!(text, "| {} | {cells} |", outcome.system);
         }
+
         text.push_str("\n## Plots\n\n");
         for plot in plots {
             let _ = writeln!(text, "![{plot}]({plot})");
@@ -125,8 +131,11 @@ fn latency(results: &[Outcome]) -> Vec<Chart> {
         let percentiles = outcome.percentiles.iter().enumerate();
         let line = Line {
             system: outcome.system,
-            points: percentiles.map(|(p, us)| (p as f64, *us)).collect(),
+            points: percentiles
+                .map(|(percent, micros)| (percent as f64, *micros))
+                .collect(),
         };
+
         match charts.last_mut() {
             Some(chart) if chart.title == outcome.scenario => chart.lines.push(line),
             _ => charts.push(Chart {
@@ -142,6 +151,7 @@ fn latency(results: &[Outcome]) -> Vec<Chart> {
     charts
 }
 
+/// Returns a chart of the rate of appends over the number of groups.
 fn throughput(results: &[Outcome]) -> Chart {
     const SCENARIOS: [(&str, f64); 4] = [
         ("append_sync_1x256_g1", 1.0),
@@ -159,6 +169,7 @@ fn throughput(results: &[Outcome]) -> Chart {
     }
 }
 
+/// Returns a chart of the time of an open over the length of the log.
 fn log_length(results: &[Outcome]) -> Chart {
     const SCENARIOS: [(&str, f64); 3] = [
         ("open_10k_256", 10_000.0),
@@ -175,20 +186,24 @@ fn log_length(results: &[Outcome]) -> Chart {
     }
 }
 
-/// Returns a line for each system with results in at least two of the scenarios.
+/// Returns a line for each system with results in at least two of the scenarios. Each scenario
+/// comes with its value of x.
 fn lines(
     results: &[Outcome],
     scenarios: &[(&str, f64)],
     y: impl Fn(&Outcome) -> Option<f64>,
 ) -> Vec<Line> {
-    let line = |system: &System| {
+    let mut lines = Vec::new();
+    for system in System::all() {
         let system = system.name();
         let point = |(scenario, x): &(&str, f64)| {
-            let same = |o: &&Outcome| o.scenario == *scenario && o.system == system;
-            Some((*x, y(results.iter().find(same)?)?))
+            let outcome = Outcome::find(results, scenario, system)?;
+            Some((*x, y(outcome)?))
         };
         let points: Vec<_> = scenarios.iter().filter_map(point).collect();
-        (points.len() >= 2).then_some(Line { system, points })
-    };
-    System::all().iter().filter_map(line).collect()
+        if points.len() >= 2 {
+            lines.push(Line { system, points });
+        }
+    }
+    lines
 }

@@ -37,6 +37,7 @@ pub fn compare(args: &CompareArgs) -> Result<()> {
         "--ram-dir {} does not exist; name a directory in RAM, such as a tmpfs",
         settings.ram_dir.display()
     );
+
     let scenarios = select(&args.scenario)?;
     let systems = match args.system.as_slice() {
         [] => System::all().to_vec(),
@@ -49,7 +50,8 @@ pub fn compare(args: &CompareArgs) -> Result<()> {
         machine.add_volume(dir);
     }
 
-    let (scenarios, skipped) = possible(scenarios, &settings, !args.scenario.is_empty())?;
+    let by_name = !args.scenario.is_empty();
+    let (scenarios, skipped) = skip_impossible(scenarios, &settings, by_name)?;
     let turns = |scenario: &Scenario| {
         let participants = scenario.participants(&systems).len() as u64;
         participants * u64::from(scenario.rounds(&settings))
@@ -59,6 +61,7 @@ pub fn compare(args: &CompareArgs) -> Result<()> {
         total > 0,
         "the selected systems take part in none of the selected scenarios"
     );
+
     let noise = Noise::new(settings.seed);
     let mut run = Run {
         logs: Logs::new(&settings, &noise),
@@ -78,6 +81,7 @@ fn run_all(run: &mut Run, scenarios: &[Scenario]) -> Result<()> {
     // takes longer than a scenario.
     append::on_disk(run, scenarios)?;
     append::in_ram(run, scenarios)?;
+
     for scenario in scenarios {
         let result = match scenario.kind {
             Kind::Append(_) | Kind::AppendCpu(_) => Ok(()),
@@ -105,16 +109,18 @@ fn make_dir(flag: &str, dir: &Path) -> Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("{flag} {}", dir.display()))
 }
 
+/// Returns the scenarios whose names start with one of the prefixes, or all if there is no prefix.
 fn select(prefixes: &[String]) -> Result<Vec<Scenario>> {
+    let names = SCENARIOS.map(|scenario| scenario.name);
     for prefix in prefixes {
-        if !SCENARIOS.iter().any(|s| s.name.starts_with(prefix)) {
-            let names: Vec<_> = SCENARIOS.iter().map(|s| s.name).collect();
+        if !names.iter().any(|name| name.starts_with(prefix)) {
             bail!(
                 "--scenario {prefix} matches no name; the names are {}",
                 names.join(", ")
             );
         }
     }
+
     let is_selected = |scenario: &Scenario| {
         let starts = |prefix: &String| scenario.name.starts_with(prefix);
         prefixes.is_empty() || prefixes.iter().any(starts)
@@ -122,9 +128,9 @@ fn select(prefixes: &[String]) -> Result<Vec<Scenario>> {
     Ok(SCENARIOS.into_iter().filter(is_selected).collect())
 }
 
-/// Separates the scenarios that this machine cannot run, with the reasons. It is an error if they
-/// were selected by name.
-fn possible(
+/// Returns the scenarios that this machine can run, and a note on each of the others. A scenario
+/// that was selected by name causes an error instead of a note.
+fn skip_impossible(
     scenarios: Vec<Scenario>,
     settings: &Settings,
     by_name: bool,
@@ -136,11 +142,12 @@ fn possible(
             Kind::Kept(..) if settings.scale == "quick" && !by_name => {
                 Some(anyhow!("it takes too long for --quick"))
             }
-            Kind::Kept(..) => check_counted(&settings.dir).err(),
+            Kind::Kept(..) => check_writes_are_counted(&settings.dir).err(),
             Kind::Stall => image::check(&settings.ram_dir).err(),
             Kind::Volume(..) => scenario.dir(settings).err(),
             _ => None,
         };
+
         match obstacle {
             None => possible.push(scenario),
             Some(obstacle) if by_name => return Err(obstacle.context(scenario.name)),
@@ -150,7 +157,7 @@ fn possible(
     Ok((possible, skipped))
 }
 
-fn check_counted(dir: &Path) -> Result<()> {
+fn check_writes_are_counted(dir: &Path) -> Result<()> {
     ensure!(
         disk::counts_bytes(dir)?,
         "the kernel does not count the bytes written to {}; --dir must be on a block device",

@@ -48,13 +48,13 @@ pub struct Settings {
     pub crowd: u64,
     /// Groups of the appends with a skewed load.
     pub skewed_groups: u64,
-    /// Rounds of these appends per turn.
+    /// Rounds per turn of the skewed load.
     pub skewed_rounds: usize,
     /// Stores that run with and without a shared memory budget.
     pub budget_stores: u64,
-    /// Entries to append to each of these stores.
+    /// Entries to append to each of the `budget_stores`.
     pub budget_entries: u64,
-    /// Memory for the memtables of all these stores.
+    /// Memory for the memtables of all `budget_stores` together.
     pub budget_bytes: u64,
     /// Duration of the search for the longest append.
     #[serde(serialize_with = "seconds")]
@@ -75,6 +75,7 @@ impl Settings {
         } else {
             Settings::full(args)
         };
+
         if let Some(rounds) = args.rounds {
             settings.rounds = rounds;
             settings.long_rounds = settings.long_rounds.min(rounds);

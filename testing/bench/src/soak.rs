@@ -1,7 +1,7 @@
 //! The soak test: the resources of a store must follow its live data, not its history.
 //!
-//! In each round, groups are written, compacted, destroyed and replaced at random. Then all logs are
-//! compacted and the writes pause, so that every round ends with the same live data.
+//! In each round, groups are written, compacted, destroyed and replaced at random. Then all logs
+//! are compacted and the writes pause, so that every round ends with the same live data.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -24,21 +24,48 @@ const ENTRY_BYTES: usize = 4 << 10;
 const BATCH_ENTRIES: usize = 32;
 const BATCHES_PER_MIB: u64 = (1 << 20) / (ENTRY_BYTES * BATCH_ENTRIES) as u64;
 const KEPT_ENTRIES: u64 = 4;
-/// Half of the snapshots are files.
+/// This is twice the limit of an inline snapshot, so half of the snapshots are files.
 const SNAPSHOT_BYTES_MAX: usize = 128 << 10;
 /// The time without writes in which the space of deleted entries must return.
 const REST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Twice the live records of 256 groups after a round, and the deleted ones that a store tolerates.
+/// This limit allows for twice the live records of 256 groups after a round, and for the deleted
+/// records that a store tolerates.
 const TABLES_AT_REST_MIB_MAX: f64 = 24.0;
 
-/// A resource with its unit, and the growth that is within the variation of a sound store.
-type Resource = (&'static str, &'static str, fn(&Usage) -> f64, f64);
+/// A resource whose use must not grow with the history of the store.
+struct Resource {
+    name: &'static str,
+    unit: &'static str,
+    value: fn(&Usage) -> f64,
+    /// The growth that is within the variation of a sound store.
+    variation: f64,
+}
 
 const RESOURCES: [Resource; 4] = [
-    ("disk", "MiB", |usage| usage.disk_mib, 128.0),
-    ("memory", "MiB", |usage| usage.memory_mib, 128.0),
-    ("descriptors", "count", |usage| usage.descriptors, 20.0),
-    ("tables", "count", |usage| usage.tables, 20.0),
+    Resource {
+        name: "disk",
+        unit: "MiB",
+        value: |usage| usage.disk_mib,
+        variation: 128.0,
+    },
+    Resource {
+        name: "memory",
+        unit: "MiB",
+        value: |usage| usage.memory_mib,
+        variation: 128.0,
+    },
+    Resource {
+        name: "descriptors",
+        unit: "count",
+        value: |usage| usage.descriptors,
+        variation: 20.0,
+    },
+    Resource {
+        name: "tables",
+        unit: "count",
+        value: |usage| usage.tables,
+        variation: 20.0,
+    },
 ];
 
 #[derive(Debug, Default)]
@@ -65,12 +92,15 @@ impl Usage {
         for file in fs::read_dir(dir)? {
             let path = file?.path();
             // The store deletes files meanwhile.
-            let Ok(found) = path.metadata() else { continue };
-            let mib = (found.blocks() * 512) as f64 / MIB;
+            let Ok(metadata) = path.metadata() else {
+                continue;
+            };
+
+            let mib = (metadata.blocks() * 512) as f64 / MIB;
             self.disk_mib += mib;
-            if found.is_dir() {
+            if metadata.is_dir() {
                 self.add_files(&path)?;
-            } else if path.extension().is_some_and(|end| end == "sst") {
+            } else if path.extension().is_some_and(|extension| extension == "sst") {
                 self.tables += 1.0;
                 self.tables_mib += mib;
             }
@@ -100,6 +130,7 @@ struct Round {
 struct Workload {
     random: fastrand::Rng,
     noise: Noise,
+    /// The id of each current group, and the source of its entries.
     logs: Vec<(u64, Source)>,
     last_id: u64,
     batches: u64,
@@ -123,9 +154,11 @@ impl Workload {
     /// Appends to a random group, and sometimes compacts or replaces it.
     fn step(&mut self, store: &RaftStore) -> Result<()> {
         let (mut id, mut source) = self.logs.swap_remove(self.random.usize(..self.logs.len()));
-        let (group, mut entries) = (store.group(id)?, Vec::new());
+        let group = store.group(id)?;
+        let mut entries = Vec::new();
         let hard_state = source.hard_state();
         source.fill(&mut entries, BATCH_ENTRIES, ENTRY_BYTES);
+
         let mut batch = group.batch().append(&entries).set_hard_state(&hard_state);
         self.batches += 1;
         if !self.only_logs && self.batches.is_multiple_of(16 * BATCHES_PER_MIB) {
@@ -133,9 +166,11 @@ impl Workload {
             batch = batch.put(FAMILY, self.batches.to_be_bytes(), []);
         }
         batch.write()?;
+
         match self.random.u32(..64) {
             0 => {
                 store.destroy_group(id)?;
+                // Half of the new groups reuse the id of the destroyed one.
                 if self.random.bool() {
                     self.last_id += 1;
                     id = self.last_id;
@@ -157,6 +192,7 @@ impl Workload {
         Ok(group.compact(end - KEPT_ENTRIES)?)
     }
 
+    /// Checks that each log can be read, and ends with its last appended entry.
     fn check_logs(&self, store: &RaftStore) -> Result<()> {
         for (id, source) in &self.logs {
             let group = store.group(*id)?;
@@ -173,15 +209,19 @@ pub fn run(args: &SoakArgs) -> Result<()> {
     fs::create_dir_all(&args.dir)?;
     fs::create_dir_all(&args.out)?;
     let dir = tempfile::tempdir_in(&args.dir)?;
-    let options = StoreOptions::default().with_column_families((!args.only_logs).then_some(FAMILY));
+    let family = if args.only_logs { None } else { Some(FAMILY) };
+    let options = StoreOptions::default().with_column_families(family);
     let mut store = RaftStore::open_or_create(&dir, options.clone())?;
-    let (mut workload, mut rounds) = (Workload::new(args), Vec::new());
+
+    let mut workload = Workload::new(args);
+    let mut rounds = Vec::new();
     println!("seed {}", args.seed);
     for round in 1..=args.rounds {
         for _ in 0..args.round_mib * BATCHES_PER_MIB {
             workload.step(&store)?;
         }
         let loaded = Usage::measure(dir.path())?;
+
         for id in store.groups()? {
             workload.compact(&store, id)?;
         }
@@ -192,6 +232,7 @@ pub fn run(args: &SoakArgs) -> Result<()> {
         }
         let at_rest = Usage::at_rest(dir.path())?;
         workload.check_logs(&store)?;
+
         let written_gib = (round * args.round_mib) as f64 / 1024.0;
         println!("{written_gib:.1} GiB written, at rest: {at_rest:.0?}");
         rounds.push(Round {
@@ -200,8 +241,10 @@ pub fn run(args: &SoakArgs) -> Result<()> {
             at_rest,
         });
     }
+
     let charts = RESOURCES.iter().map(|resource| chart(resource, &rounds));
     plot::draw(&args.out, "soak.svg", charts.collect())?;
+
     let violations = violations(&rounds);
     ensure!(violations.is_empty(), "{}", violations.join("; "));
     println!(
@@ -215,14 +258,16 @@ pub fn run(args: &SoakArgs) -> Result<()> {
 fn violations(rounds: &[Round]) -> Vec<String> {
     let mut violations = Vec::new();
     let third = rounds.len().div_ceil(3);
-    for (name, unit, value, variation) in RESOURCES {
-        let values = rounds.iter().map(|round| value(&round.at_rest));
+    for resource in RESOURCES {
+        let Resource { name, unit, .. } = resource;
+        let values = rounds.iter().map(|round| (resource.value)(&round.at_rest));
         let early = values.clone().take(third).fold(0.0, f64::max);
         let late = values.rev().take(third).fold(0.0, f64::max);
-        if late > early + variation {
+        if late > early + resource.variation {
             violations.push(format!("{name} grew from {early:.0} to {late:.0} ({unit})"));
         }
     }
+
     let tables = rounds.iter().map(|round| round.at_rest.tables_mib);
     let tables = tables.fold(0.0, f64::max);
     if tables > TABLES_AT_REST_MIB_MAX {
@@ -231,16 +276,16 @@ fn violations(rounds: &[Round]) -> Vec<String> {
     violations
 }
 
-fn chart((name, unit, value, _): &Resource, rounds: &[Round]) -> Chart {
+fn chart(resource: &Resource, rounds: &[Round]) -> Chart {
     let line = |system, usage: fn(&Round) -> &Usage| {
-        let point = |round: &Round| (round.written_gib, value(usage(round)));
+        let point = |round: &Round| (round.written_gib, (resource.value)(usage(round)));
         let points = rounds.iter().map(point).collect();
         Line { system, points }
     };
     Chart {
-        title: (*name).to_owned(),
+        title: resource.name.to_owned(),
         x: "GiB written",
-        y: unit,
+        y: resource.unit,
         lines: vec![
             line("under load", |round| &round.loaded),
             line("at rest", |round| &round.at_rest),
@@ -254,6 +299,7 @@ fn chart((name, unit, value, _): &Resource, rounds: &[Round]) -> Chart {
 mod tests {
     use super::*;
 
+    /// The number of descriptors may vary by 20. It rises by 10 in one run, and by 30 in the other.
     #[test]
     fn growth_is_a_violation_and_variation_is_not() {
         let round = |descriptors| Round {
@@ -264,6 +310,7 @@ mod tests {
                 ..Usage::default()
             },
         };
+
         assert!(violations(&[20.0, 35.0, 30.0].map(round)).is_empty());
         assert_eq!(violations(&[20.0, 35.0, 50.0].map(round)).len(), 1);
     }

@@ -1,6 +1,7 @@
 //! The costs that warmed-up bursts hide: those of a steady load, and those of a start.
 //!
-//! Each run has a process of its own, which may be another build of this program. The contenders take turns.
+//! Each run has a process of its own, which may be another build of this program. The contenders
+//! take turns.
 
 mod figures;
 mod options;
@@ -98,20 +99,31 @@ struct Entrant {
 }
 
 impl Entrant {
+    fn new(name: String, program: &Path, system: System) -> Self {
+        Entrant {
+            name,
+            program: program.to_owned(),
+            system,
+            runs: Vec::new(),
+        }
+    }
+
+    /// Runs the load. The figures of a load with a kill are the means over the fill levels of the
+    /// WAL.
     fn run(&self, args: &SteadyArgs) -> Result<Figures> {
         let Load::Killed(load) = args.load else {
             return self.run_once(&args.load, args);
         };
-        let levels = load
-            .levels()
-            .map(|level| self.run_once(&Load::Killed(level), args));
+
+        let mut runs = Vec::new();
+        for level in load.levels() {
+            runs.push(self.run_once(&Load::Killed(level), args)?);
+        }
         let mean = |values: &[f64]| values.iter().sum::<f64>() / values.len() as f64;
-        Ok(Figures::combined(
-            &levels.collect::<Result<Vec<_>>>()?,
-            mean,
-        ))
+        Ok(Figures::combined(&runs, mean))
     }
 
+    /// Runs a load in a child process, on a new store.
     fn run_once(&self, load: &Load, args: &SteadyArgs) -> Result<Figures> {
         let dir = tempfile::tempdir_in(&args.dir)?;
         let json = serde_json::to_string(load)?;
@@ -123,17 +135,18 @@ impl Entrant {
                 .stderr(Stdio::inherit());
             command
         };
+
         let mut figures = Figures::default();
         if let Load::Killed(_) = load {
             let seconds = starts::kill_when_prepared(command().arg("--prepare"))?;
             figures.add("CPU time of the writes, s", seconds);
         }
+
         idle(Duration::from_millis(args.pause_ms));
         let output = command().output()?;
         ensure!(output.status.success(), "{}", output.status);
-        figures
-            .0
-            .extend(serde_json::from_slice::<Figures>(&output.stdout)?.0);
+        let Figures(measured) = serde_json::from_slice(&output.stdout)?;
+        figures.0.extend(measured);
         Ok(figures)
     }
 }
@@ -157,8 +170,9 @@ pub fn spreads(
     if systems.is_empty() {
         return Ok(Vec::new());
     }
+
     let parse = |more| Load::try_parse_from(format!("steady {load} {more}").split_whitespace());
-    let minimal = match parse("")? {
+    let smoke_args = match parse("")? {
         Load::Paced(_) => "--live-mib=3 --written-mib=9 --aged-mib=1 --mib-per-second=1000",
         Load::Sliding(_) => "--live-mib=1 --written-mib=2",
         Load::FirstWrites(_) => "--appends=3 --aged-mib=1",
@@ -166,54 +180,52 @@ pub fn spreads(
         Load::Policies(_) => "--burst-ms=5",
         Load::Machine(_) => "--written-mib=1",
     };
+    let extra_args = if settings.scale == "smoke" {
+        smoke_args
+    } else {
+        ""
+    };
+
     let columns = measure(&SteadyArgs {
-        load: parse(if settings.scale == "smoke" {
-            minimal
-        } else {
-            ""
-        })?,
+        load: parse(extra_args)?,
         dir: dir.to_owned(),
         system: systems.to_vec(),
         other_build: Vec::new(),
         runs,
         pause_ms: (settings.settle / 2).as_millis().try_into()?,
     })?;
-    Ok(columns
-        .iter()
-        .map(|(_, runs)| {
-            [0, 50, 100]
-                .map(|percent| Figures::combined(runs, |values| percentile(values, percent)))
-        })
-        .collect())
+
+    let spread = |runs: &[Figures]| {
+        [0, 50, 100].map(|percent| Figures::combined(runs, |values| percentile(values, percent)))
+    };
+    Ok(columns.iter().map(|(_, runs)| spread(runs)).collect())
 }
 
 /// Returns the name and the runs of each contender.
 fn measure(args: &SteadyArgs) -> Result<Vec<(String, Vec<Figures>)>> {
-    let this = std::env::current_exe().context("finding this program")?;
+    let this_program = std::env::current_exe().context("finding this program")?;
     let first = *args.system.first().context("--system names no contender")?;
-    let own = args
-        .system
-        .iter()
-        .map(|system| (system.name().to_owned(), &this, *system));
-    let others = args
-        .other_build
-        .iter()
-        .map(|program| (program.display().to_string(), program, first));
-    let entrants = own.chain(others).map(|(name, program, system)| Entrant {
-        name,
-        program: program.clone(),
-        system,
-        runs: Vec::new(),
-    });
-    let mut entrants: Vec<_> = entrants.collect();
+
+    let mut entrants = Vec::new();
+    for &system in &args.system {
+        let name = system.name().to_owned();
+        entrants.push(Entrant::new(name, &this_program, system));
+    }
+    for program in &args.other_build {
+        let name = program.display().to_string();
+        entrants.push(Entrant::new(name, program, first));
+    }
+
     fs::create_dir_all(&args.dir).context("creating --dir")?;
-    take_turns(&mut entrants, args.runs, 1, |entrant| {
-        let figures = entrant.run(args);
-        entrant
-            .runs
-            .push(figures.with_context(|| format!("running {}", entrant.name))?);
+    let seed = 1;
+    take_turns(&mut entrants, args.runs, seed, |entrant| {
+        let figures = entrant
+            .run(args)
+            .with_context(|| format!("running {}", entrant.name))?;
+        entrant.runs.push(figures);
         Ok(())
     })?;
+
     Ok(entrants
         .into_iter()
         .map(|entrant| (entrant.name, entrant.runs))
@@ -222,10 +234,9 @@ fn measure(args: &SteadyArgs) -> Result<Vec<(String, Vec<Figures>)>> {
 
 /// Runs one contender once, and prints its figures as JSON.
 pub fn run(args: &RunArgs) -> Result<()> {
-    let (store, dir) = (
-        args.system.store().context("the system has no files")?,
-        &args.dir,
-    );
+    let store = args.system.store().context("the system has no files")?;
+    let dir = &args.dir;
+
     let figures = match serde_json::from_str(&args.load)? {
         Load::Paced(load) => load.run(store, dir)?,
         Load::Sliding(load) => load.run(store, dir)?,
@@ -238,6 +249,7 @@ pub fn run(args: &RunArgs) -> Result<()> {
         Load::Policies(load) => load.run(dir)?,
         Load::Machine(load) => load.run(dir)?,
     };
+
     println!("{}", serde_json::to_string(&figures)?);
     Ok(())
 }

@@ -41,7 +41,7 @@ const PEERS: [(&str, &[System]); 3] = [
     ("default RocksDB", &[RocksdbUntuned, RocksdbUntunedBatch]),
 ];
 
-/// A figure. Only costs are plotted, so that less is always better there.
+/// A row of a table. Only costs are plotted, so that less is always better in the plot.
 struct Row {
     label: &'static str,
     unit: &'static str,
@@ -51,6 +51,7 @@ struct Row {
     is_plotted: bool,
 }
 
+/// Returns a row that appears in its table and in the plot.
 const fn plotted(
     label: &'static str,
     unit: &'static str,
@@ -67,6 +68,7 @@ const fn plotted(
     }
 }
 
+/// Returns a row that appears only in its table.
 const fn listed(
     label: &'static str,
     unit: &'static str,
@@ -160,9 +162,11 @@ struct Options {
 }
 
 impl Results {
+    /// Parses compare.json, and drops null fields and the scenarios that no document shows.
     pub fn parse(json: &str) -> Result<Self> {
         let mut parsed: Results = serde_json::from_str(json).context("parsing the results")?;
-        let rows = TABLES.iter().flat_map(|table| table.2);
+
+        let rows = TABLES.iter().flat_map(|(_, _, rows)| *rows);
         let shown = Vec::from_iter(
             rows.map(|row| row.scenario)
                 .chain([POLICIES])
@@ -173,6 +177,7 @@ impl Results {
                 .get("scenario")
                 .is_some_and(|name| shown.contains(name))
         });
+
         for result in &mut parsed.results {
             result.retain(|_, value| !value.is_null());
         }
@@ -183,9 +188,9 @@ impl Results {
     fn best(&self, scenario: &str, figure: &str, systems: &[System]) -> Option<Spread> {
         let figures = self.results.iter().filter_map(|result| {
             let has = |field, name: &str| result.get(field).is_some_and(|found| found == name);
-            if !has("scenario", scenario)
-                || !systems.iter().any(|system| has("system", system.name()))
-            {
+            let is_wanted = has("scenario", scenario)
+                && systems.iter().any(|system| has("system", system.name()));
+            if !is_wanted {
                 return None;
             }
 
@@ -229,7 +234,11 @@ impl Results {
 
     /// Compares the two ways to write the Readies of many groups.
     fn groups(&self) -> Result<String> {
-        let mut text = "| raft-rocks with 128 entries in flight | one `StoreBatch` | a `submit` per group |\n|---|---:|---:|\n".to_owned();
+        let mut text = String::from(
+            "| raft-rocks with 128 entries in flight | one `StoreBatch` | a `submit` per group |\n\
+             |---|---:|---:|\n",
+        );
+
         for (label, scenario, figure) in [
             (
                 "128 groups, median latency in us",
@@ -259,15 +268,18 @@ impl Results {
         Ok(text)
     }
 
+    /// Returns a Markdown table with a column for each peer that has a result in one of the rows.
     fn table(&self, workload: &str, rows: &[Row]) -> Result<String> {
         let cost = |row: &Row, systems| self.best(row.scenario, row.figure, systems);
         let mut peers = PEERS.to_vec();
         peers.retain(|(_, peer)| rows.iter().any(|row| cost(row, *peer).is_some()));
+
         let names = Vec::from_iter(peers.iter().map(|(name, _)| *name)).join(" | ");
         let mut text = format!(
             "| {workload} | unit | raft-rocks | {names} |\n|---|---|---:|{}\n",
             "---:|".repeat(peers.len())
         );
+
         for row in rows {
             let cell = |Spread { median, range }| match range.map(rounded) {
                 [low, high] if row.is_plotted && low != high => {
@@ -285,21 +297,41 @@ impl Results {
         Ok(text)
     }
 
+    /// Compares the rates of the fsync policies.
     fn policies(&self) -> Result<String> {
-        let mut text = "| appends per second, one thread | `Always` | `Interval`, 100 ms | `Never` |\n|---|---:|---:|---:|\n".to_owned();
+        let mut text = String::from(
+            "| appends per second, one thread | `Always` | `Interval`, 100 ms | `Never` |\n\
+             |---|---:|---:|---:|\n",
+        );
+
         for (label, batch) in [("1 entry", 1), ("64 entries", 64)] {
             write!(text, "| {label} of 256 B |")?;
             for policy in ["Always", "Interval", "Never"] {
                 let figure = format!("{policy}, {batch} x 256 B, appends per second");
-                write!(
-                    text,
-                    " {} |",
-                    rounded(self.required(POLICIES, &figure, OURS)?.median)
-                )?;
+                let rate = self.required(POLICIES, &figure, OURS)?;
+                write!(text, " {} |", rounded(rate.median))?;
             }
             text.push('\n');
         }
         Ok(text)
+    }
+
+    /// Returns the generated part with this name.
+    fn generate(&self, name: &str) -> Result<String> {
+        if let Some((_, workload, rows)) = TABLES.iter().find(|(table, ..)| *table == name) {
+            return self.table(workload, rows);
+        }
+
+        match name {
+            "groups" => self.groups(),
+            "policies" => self.policies(),
+            "machine" => Ok(format!(
+                "Scale: {}. Machine: {}.\n",
+                self.options.scale,
+                self.machine.line()
+            )),
+            _ => bail!("no table has the name {name:?}"),
+        }
     }
 
     /// Returns a document with its generated parts replaced.
@@ -307,20 +339,11 @@ impl Results {
         let mut parts = document.split(START);
         let mut text = parts.next().unwrap_or_default().to_owned();
         for part in parts {
-            let ends = part.split_once(" -->").zip(part.split_once(END));
-            let ((name, _), (_, rest)) =
-                ends.with_context(|| format!("a generated part lacks {END}"))?;
-            let generated = match (name, TABLES.iter().find(|table| table.0 == name)) {
-                (_, Some((_, workload, rows))) => self.table(workload, rows)?,
-                ("groups", _) => self.groups()?,
-                ("policies", _) => self.policies()?,
-                ("machine", _) => format!(
-                    "Scale: {}. Machine: {}.\n",
-                    self.options.scale,
-                    self.machine.line()
-                ),
-                _ => bail!("no table has the name {name:?}"),
-            };
+            let lacks_end = || format!("a generated part lacks {END}");
+            let (name, _) = part.split_once(" -->").with_context(lacks_end)?;
+            let (_, rest) = part.split_once(END).with_context(lacks_end)?;
+
+            let generated = self.generate(name)?;
             write!(text, "{START}{name} -->\n\n{generated}\n{END}{rest}")?;
         }
         Ok(text)
@@ -349,8 +372,11 @@ impl Results {
 /// Replaces the results, the plot and the tables of the repository in the current directory.
 /// Incomplete results change nothing.
 pub fn publish(results: &Path) -> Result<()> {
-    let json = serde_json::to_string_pretty(&Results::parse(&read(results)?)?)? + "\n";
+    let parsed = Results::parse(&read(results)?)?;
+    let json = serde_json::to_string_pretty(&parsed)? + "\n";
+    // The documents must follow from exactly the JSON that the repository keeps.
     let files = Results::parse(&json)?.files(Path::new(""))?;
+
     for (path, contents) in files.into_iter().chain([(RESULTS.into(), json)]) {
         fs::write(&path, contents).with_context(|| format!("writing {}", path.display()))?;
     }
@@ -361,7 +387,7 @@ fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))
 }
 
-/// Formats a figure with at most three significant digits.
+/// Formats a figure with at most three significant digits, and with commas between thousands.
 fn rounded(value: f64) -> String {
     let value: f64 = format!("{value:.2e}").parse().unwrap_or(value);
     match value as u64 {

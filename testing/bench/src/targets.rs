@@ -94,24 +94,26 @@ struct Bound {
 
 /// Compares the results with all targets.
 pub fn check(results: &[Outcome]) -> Vec<TargetResult> {
-    let targets = TARGETS.iter();
-    targets.map(|target| target.check(results)).collect()
+    TARGETS.iter().map(|target| target.check(results)).collect()
 }
 
 impl Target {
     fn check(&self, results: &[Outcome]) -> TargetResult {
         let value = |system: System| {
-            let same = |o: &&Outcome| o.scenario == self.scenario && o.system == system.name();
-            let outcome = results.iter().find(same)?;
+            let outcome = Outcome::find(results, self.scenario, system.name())?;
             match self.metric {
                 P50 => outcome.p50_us,
                 Value => outcome.value,
                 Detail(name) => outcome.details.get(name).copied(),
             }
         };
+
         let ours = value(self.system);
-        let theirs = self.against.map_or(Some(1.0), value);
-        let measured = ours.zip(theirs).map(|(ours, theirs)| ours / theirs);
+        let measured = match self.against {
+            Some(peer) => ours.zip(value(peer)).map(|(ours, theirs)| ours / theirs),
+            None => ours,
+        };
+
         let bound = |max: f64| Bound {
             max,
             met: measured.map(|measured| measured <= max),
@@ -149,6 +151,7 @@ pub fn table(targets: &[TargetResult]) -> String {
         "scenario", "metric", "system", "measured", "required", "aim",
     ];
     let mut rows = vec![header.map(str::to_owned)];
+
     let cell = |bound: Option<Bound>| bound.map_or_else(|| "-".to_owned(), Bound::cell);
     for target in targets {
         rows.push([
@@ -169,6 +172,7 @@ pub fn table(targets: &[TargetResult]) -> String {
     align(&rows)
 }
 
+/// Formats a header and further rows as a Markdown table whose columns line up.
 fn align(rows: &[[String; 6]]) -> String {
     let mut widths = [0; 6];
     for row in rows {
@@ -176,12 +180,14 @@ fn align(rows: &[[String; 6]]) -> String {
             *width = cell.len().max(*width);
         }
     }
+
     let mut text = String::new();
     for (number, row) in rows.iter().enumerate() {
         for (cell, width) in row.iter().zip(widths) {
             let _ = write!(text, "| {cell:width$} ");
         }
         text.push_str("|\n");
+
         if number == 0 {
             for width in widths {
                 let _ = write!(text, "|{}", "-".repeat(width + 2));
@@ -216,8 +222,11 @@ mod tests {
             open(RaftRocks, 400.0),
             open(RaftEngine, 100.0),
         ];
+
         let expected = ["0.250; <= 0.5 met; <= 0.1 MISSED", "4.000; -; -"];
         assert_eq!(measured(&results), expected);
+
+        // Without the result of the peer, there is no ratio.
         assert!(measured(&results[..2]).is_empty());
     }
 
@@ -225,6 +234,7 @@ mod tests {
     fn target_without_other_system_limits_value() {
         let outcome = Outcome::value("kept_1k_g1", RaftRocksQuick.name(), 2.5, "x", 1);
         let results = [outcome.with_detail("open_read_mib", 8.0)];
+
         let expected = [
             "2.500; <= 2.3 MISSED; <= 2.1 MISSED",
             "8.000; <= 64 met; <= 8 met",

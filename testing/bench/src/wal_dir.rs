@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Instant;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use raft_rocks::raft::eraftpb::Entry;
 use raft_rocks::{RaftMachineStorage, StoreOptions};
-use raft_rocks_bench::harness::{Samples, take_turns};
+use raft_rocks_bench::harness::{Samples, join, take_turns};
 
 use crate::args::TurnArgs;
 
@@ -82,7 +82,7 @@ pub fn run(args: &TurnArgs, second_disk: &Path) -> Result<()> {
             let loader = threads.spawn(|| load(first.path(), &stop));
             let measured = take_turns(&mut contenders, args.rounds, args.seed, Contender::turn);
             stop.store(true, Ordering::Relaxed);
-            loader.join().map_err(|_| anyhow!("a thread panicked"))??;
+            join(loader)?;
             measured
         })?;
 

@@ -42,40 +42,49 @@ const QUICK_OPENERS: [&str; 2] = ["raft-rocks-quick", "raft-engine"];
 const SUBMITTERS: [&str; 3] = ["raft-rocks", "raft-rocks-batch", "raft-engine-writer"];
 const IN_MEMORY: [&str; 2] = ["raft-rocks", "mem-storage"];
 
-/// The scenarios with their systems, and whether a machine may be unable to run them.
-const SCENARIOS: [(&str, &[&str], bool); 32] = [
-    ("append_sync_1x256_g1", &APPENDERS, false),
-    ("append_sync_64x256_g1", &APPENDERS, false),
-    ("append_sync_1x4096_g1", &APPENDERS, false),
-    ("append_sync_1x256_g8", &MANY_GROUPS, false),
-    ("append_sync_1x256_g32", &MANY_GROUPS, false),
-    ("append_sync_1x256_g128", &MANY_GROUPS, false),
-    ("entries_sync_1x256_g1", &APPENDERS, false),
-    ("entries_sync_1x256_g128", &MANY_GROUPS, false),
-    ("append_cpu_1x256", &APPENDERS, false),
-    ("append_cpu_64x256", &APPENDERS, false),
-    ("append_cpu_64x4096", &APPENDERS, false),
-    ("append_skewed_g1024", &SUBMITTERS, false),
-    ("catch_up", &OPENERS, false),
-    ("memory_budget", &["raft-rocks", "raft-rocks-budget"], false),
-    ("read_hot_64x256", &IN_MEMORY, false),
-    ("term_hot", &IN_MEMORY, false),
-    ("read_cold_1000x256", &STORES, false),
-    ("open_1m_256", &OPENERS, false),
-    ("open_killed_1m_256", &QUICK_OPENERS, false),
-    ("read_hot_8_of_10k", &["raft-rocks"], false),
-    ("append_cpu_1x256_g128", &MANY_GROUPS, false),
-    ("kept_1k_g1", &QUICK_OPENERS, true),
-    ("kept_256_g64", &QUICK_OPENERS, true),
-    ("compact_1m", &STORES, false),
-    ("ram_per_million_entries", &OPENERS, false),
-    ("write_amp_keep10k", &STORES, true),
-    ("write_amp_keep100k", &STORES, true),
-    ("stall_max", &STORES, true),
-    ("steady_first_writes", &OPENERS, false),
-    ("steady_paced_g64", &OPENERS, false),
-    ("steady_short_log", &OPENERS, false),
-    ("steady_long_killed", &QUICK_OPENERS, false),
+/// The scenarios that a machine may be unable to run.
+const OPTIONAL_SCENARIOS: [&str; 5] = [
+    "kept_1k_g1",
+    "kept_256_g64",
+    "write_amp_keep10k",
+    "write_amp_keep100k",
+    "stall_max",
+];
+
+/// The scenarios, with systems that must have a result in them.
+const SCENARIOS: [(&str, &[&str]); 32] = [
+    ("append_sync_1x256_g1", &APPENDERS),
+    ("append_sync_64x256_g1", &APPENDERS),
+    ("append_sync_1x4096_g1", &APPENDERS),
+    ("append_sync_1x256_g8", &MANY_GROUPS),
+    ("append_sync_1x256_g32", &MANY_GROUPS),
+    ("append_sync_1x256_g128", &MANY_GROUPS),
+    ("entries_sync_1x256_g1", &APPENDERS),
+    ("entries_sync_1x256_g128", &MANY_GROUPS),
+    ("append_cpu_1x256", &APPENDERS),
+    ("append_cpu_64x256", &APPENDERS),
+    ("append_cpu_64x4096", &APPENDERS),
+    ("append_skewed_g1024", &SUBMITTERS),
+    ("catch_up", &OPENERS),
+    ("memory_budget", &["raft-rocks", "raft-rocks-budget"]),
+    ("read_hot_64x256", &IN_MEMORY),
+    ("term_hot", &IN_MEMORY),
+    ("read_cold_1000x256", &STORES),
+    ("open_1m_256", &OPENERS),
+    ("open_killed_1m_256", &QUICK_OPENERS),
+    ("read_hot_8_of_10k", &["raft-rocks"]),
+    ("append_cpu_1x256_g128", &MANY_GROUPS),
+    ("kept_1k_g1", &QUICK_OPENERS),
+    ("kept_256_g64", &QUICK_OPENERS),
+    ("compact_1m", &STORES),
+    ("ram_per_million_entries", &OPENERS),
+    ("write_amp_keep10k", &STORES),
+    ("write_amp_keep100k", &STORES),
+    ("stall_max", &STORES),
+    ("steady_first_writes", &OPENERS),
+    ("steady_paced_g64", &OPENERS),
+    ("steady_short_log", &OPENERS),
+    ("steady_long_killed", &QUICK_OPENERS),
 ];
 
 fn compare(dir: &Path, more: &[&str]) -> Output {
@@ -108,7 +117,10 @@ fn results(report: &Value) -> BTreeMap<(String, String), Value> {
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let results = report["results"].as_array().unwrap().iter();
     results
-        .map(|r| ((text(&r["scenario"]), text(&r["system"])), r.clone()))
+        .map(|result| {
+            let key = (text(&result["scenario"]), text(&result["system"]));
+            (key, result.clone())
+        })
         .collect()
 }
 
@@ -122,8 +134,8 @@ fn compare_runs_every_contender_and_writes_report() {
     let report = report(dir.path());
     let results = results(&report);
     let notes = report["notes"].to_string();
-    for (scenario, systems, is_optional) in SCENARIOS {
-        if is_optional && notes.contains(scenario) {
+    for (scenario, systems) in SCENARIOS {
+        if OPTIONAL_SCENARIOS.contains(&scenario) && notes.contains(scenario) {
             continue;
         }
         for system in systems {
@@ -132,6 +144,7 @@ fn compare_runs_every_contender_and_writes_report() {
             check_result(result.unwrap_or_else(|| panic!("no {key:?} in {report:#}")));
         }
     }
+
     for part in ["machine", "options"] {
         assert!(report[part].is_object(), "{part}");
     }
@@ -139,12 +152,14 @@ fn compare_runs_every_contender_and_writes_report() {
         let is_skipped = notes.contains(target["scenario"].as_str().unwrap());
         assert!(is_skipped || target["measured"].is_number(), "{target}");
     }
+
     let table = String::from_utf8_lossy(&output.stdout);
-    let row = |line: &&str| {
+    let is_target_row = |line: &&str| {
         let words = ["append_sync_1x256_g128", "raft-engine-writer", "<= 0.85"];
         words.iter().all(|word| line.contains(word))
     };
-    assert_eq!(table.lines().filter(row).count(), 1, "{table}");
+    assert_eq!(table.lines().filter(is_target_row).count(), 1, "{table}");
+
     let markdown = fs::read_to_string(dir.path().join("compare.md")).unwrap();
     assert!(markdown.contains("### read_cold_1000x256"), "{markdown}");
     for plot in [
@@ -157,6 +172,7 @@ fn compare_runs_every_contender_and_writes_report() {
         assert!(svg.contains("raft-rocks"), "{plot}");
         assert!(markdown.contains(plot));
     }
+
     let left: Vec<_> = fs::read_dir(dir.path().join("data")).unwrap().collect();
     assert!(left.is_empty(), "the run has left {left:?}");
 }
@@ -214,8 +230,10 @@ fn compare_runs_selected_scenarios_and_systems() {
         "--rounds",
         "3",
     ];
+
     let output = compare(dir.path(), &chosen);
     assert!(output.status.success(), "{output:?}");
+
     let results = results(&report(dir.path()));
     let scenarios: BTreeSet<_> = results
         .keys()
@@ -228,6 +246,7 @@ fn compare_runs_selected_scenarios_and_systems() {
         "term_hot",
     ];
     assert!(scenarios.into_iter().eq(expected));
+    // raft-rocks takes part in all four scenarios, and `MemStorage` in two.
     assert_eq!(results.len(), 6);
     assert!(results.values().all(|result| result["rounds"] == 3));
 }
@@ -245,6 +264,7 @@ fn compare_refuses_invalid_selection() {
         let output = compare(dir.path(), flags);
         assert!(!output.status.success(), "{flags:?}");
     }
+
     let output = compare_with(Path::new("/no-such-dir"), dir.path(), &[]);
     assert!(!output.status.success());
     assert!(!dir.path().join("compare.json").exists());
@@ -259,6 +279,7 @@ fn commands_of_a_burst_share_their_messages_and_writes() {
     let output = command.arg(dir.path()).output().unwrap();
 
     let table = String::from_utf8_lossy(&output.stdout);
+    // The row has the costs per command: 8 messages and 3 writes of the leader for a burst of 64.
     assert!(table.ends_with("| 0.12 | 0.05 |\n"), "{output:?}");
 }
 
@@ -296,7 +317,11 @@ fn compression_and_wal_dir_print_a_row_for_each_case() {
 
 #[test]
 fn steady_reports_each_load_for_each_build() {
-    let (dir, program) = (new_dir(), env!("CARGO_BIN_EXE_raft-rocks-bench"));
+    let dir = new_dir();
+    let program = env!("CARGO_BIN_EXE_raft-rocks-bench");
+
+    // Each table has a column for each system, of which there are two by default, and one for the
+    // other build.
     for (load, row, columns) in [
         ("paced --live-mib 1", "p99.9", 3),
         (
@@ -336,6 +361,7 @@ fn steady_reports_each_load_for_each_build() {
             .output()
             .unwrap();
         assert!(output.status.success(), "{output:?}");
+
         let table = String::from_utf8(output.stdout).unwrap();
         let cells = table
             .lines()

@@ -10,8 +10,8 @@ use raft_rocks::raft::eraftpb::{Entry, HardState};
 pub struct Setup {
     /// Number of groups, with the ids `0..groups`.
     pub groups: u64,
-    /// Whether appends are synced. They are not where long logs are prepared and written bytes are
-    /// counted: with a sync per batch the kernel counts the last page of the file many times.
+    /// Whether appends are synced. Loads that prepare long logs or count written bytes do not sync,
+    /// because the kernel would count the last page of the file again after each sync.
     pub synced: bool,
     /// Whether to preallocate files, if the contender supports that.
     pub prefill: bool,
@@ -22,7 +22,7 @@ pub struct Setup {
 }
 
 impl Default for Setup {
-    /// One group with synced appends.
+    /// Returns the setup for one group with synced appends.
     fn default() -> Self {
         Setup {
             groups: 1,
@@ -35,20 +35,28 @@ impl Default for Setup {
 }
 
 impl Setup {
-    /// Returns the setup for logs that keep `live_bytes`. Short logs get smaller files, which saves
-    /// the peers disk space and time at a restart.
-    pub fn sliding(groups: u64, synced: bool, live_bytes: u64) -> Self {
+    /// Returns the setup for synced appends to logs that keep `live_bytes`. Short logs get smaller
+    /// files, which saves the peers disk space and time at a restart.
+    pub fn sliding(groups: u64, live_bytes: u64) -> Self {
         Setup {
             groups,
-            synced,
+            synced: true,
             prefill: false,
             file_bytes: live_bytes.clamp(16 << 20, 64 << 20),
             live_bytes,
         }
     }
+
+    /// Returns the same setup with appends that are not synced.
+    pub fn unsynced(self) -> Self {
+        Setup {
+            synced: false,
+            ..self
+        }
+    }
 }
 
-/// Called when a submitted append is durable or has failed.
+/// A callback that runs when a submitted append is durable or has failed.
 pub type Done = Box<dyn FnOnce(Result<()>) + Send>;
 
 /// A group with the contents of its append.

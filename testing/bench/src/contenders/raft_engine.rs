@@ -10,7 +10,7 @@ use raft_rocks::raft::eraftpb::{Entry, HardState};
 use super::contender::{Append, Contender, Setup};
 use super::message::{self, Entries};
 
-/// A short key in the group, as in TiKV.
+/// The key of a group's hard state. It is short, as in TiKV.
 pub const HARD_STATE_KEY: &[u8] = b"\x01hard_state";
 
 /// `raft-engine` with a batch buffer per group.
@@ -34,21 +34,25 @@ impl RaftEngine {
 
 /// Opens the engine with the best settings for this comparison.
 pub fn open(dir: &Path, setup: Setup) -> Result<Engine> {
-    let file = ReadableSize(setup.file_bytes);
     // A purge near the size of the logs saves space, but its rewrites delay syncs.
-    let spare = setup.live_bytes / if setup.synced { 1 } else { 4 };
+    let spare_bytes = if setup.synced {
+        setup.live_bytes
+    } else {
+        setup.live_bytes / 4
+    };
+
     let config = Config {
         dir: dir.to_string_lossy().into_owned(),
         // Payloads cannot be compressed; the default tries for each batch over 8 KiB.
         batch_compression_threshold: ReadableSize(0),
-        // At most half the default: a run should write only into reused files, which must exist before.
-        target_file_size: file,
-        // With the default of 10 GB a run would never reuse a file. This leaves room for the
-        // longest log.
-        purge_threshold: ReadableSize((4 * setup.file_bytes).max(setup.live_bytes + spare)),
+        // The files have at most half the default size, because a run should write only into reused
+        // files, which must exist before.
+        target_file_size: ReadableSize(setup.file_bytes),
+        // With the default of 10 GB a run would never reuse a file. The longest log still fits.
+        purge_threshold: ReadableSize((4 * setup.file_bytes).max(setup.live_bytes + spare_bytes)),
         enable_log_recycle: true,
-        // Syncs of preallocated files write no metadata. Disabled where the open is measured, which
-        // would include the allocation.
+        // Syncs of preallocated files write no metadata. Measurements of the open disable this
+        // option, because they would include the allocation.
         prefill_for_recycle: setup.prefill,
         prefill_limit: setup.prefill.then_some(ReadableSize(2 * setup.file_bytes)),
         ..Config::default()
@@ -79,7 +83,8 @@ pub fn fetch(
     high: u64,
     max_size: Option<u64>,
 ) -> Result<Vec<Entry>> {
-    let mut entries = Vec::with_capacity(max_size.map_or(high - low, |_| 0) as usize);
+    let capacity = if max_size.is_some() { 0 } else { high - low };
+    let mut entries = Vec::with_capacity(capacity as usize);
     let max_size = max_size.map(|bytes| bytes as usize);
     engine.fetch_entries_to::<Entries>(group, low, high, max_size, &mut entries)?;
     Ok(entries)
@@ -93,7 +98,7 @@ impl Contender for RaftEngine {
         hard_state: Option<&HardState>,
     ) -> Result<()> {
         let batch = self.batches.get(group as usize).context("unknown group")?;
-        // Reused as in TiKV, which keeps the buffer allocated.
+        // The batch is reused as in TiKV, which keeps its buffer allocated.
         let mut batch = batch.lock();
         add(&mut batch, group, entries, hard_state)?;
         self.engine.write(&mut batch, self.synced)?;

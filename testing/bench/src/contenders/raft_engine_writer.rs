@@ -57,10 +57,11 @@ impl RaftEngineWriter {
     pub fn open(dir: &Path, setup: Setup) -> Result<Self> {
         let engine = Arc::new(raft_engine::open(dir, setup)?);
         let (queue, tasks) = mpsc::channel();
-        let written = Arc::clone(&engine);
+        let writer_engine = Arc::clone(&engine);
         let writer = thread::Builder::new()
             .name("store-writer".to_owned())
-            .spawn(move || write_all(&written, &tasks, setup.synced))?;
+            .spawn(move || write_all(&writer_engine, &tasks, setup.synced))?;
+
         Ok(RaftEngineWriter {
             engine,
             queue: Some(queue),
@@ -91,18 +92,20 @@ impl Drop for RaftEngineWriter {
 /// Runs the writer: one batch and one sync for all queued appends.
 fn write_all(engine: &Engine, tasks: &Receiver<Task>, synced: bool) {
     let mut batch = LogBatch::default();
-    let mut written = Vec::new();
+    let mut batched_tasks = Vec::new();
     while let Ok(first) = tasks.recv() {
         let mut result = Ok(());
         for task in std::iter::once(first).chain(tasks.try_iter()) {
             let hard_state = task.hard_state.as_ref();
             let added = raft_engine::add(&mut batch, task.group, &task.entries, hard_state);
             result = result.and(added);
-            written.push(task);
+            batched_tasks.push(task);
         }
+
         let result = result.and_then(|()| Ok(engine.write(&mut batch, synced)?));
-        let failure = result.err().map(|e| format!("{e:#}"));
-        for task in written.drain(..) {
+        let failure = result.err().map(|error| format!("{error:#}"));
+
+        for task in batched_tasks.drain(..) {
             let result = match &failure {
                 None => Ok(()),
                 Some(failure) => Err(anyhow!("{failure}")),
@@ -150,6 +153,7 @@ impl Contender for RaftEngineWriter {
             hard_state: hard_state.cloned(),
             notification: Notification::Wake(Arc::clone(waiter)),
         })?;
+
         let written = waiter.wait();
         *entries = written.entries;
         written.result

@@ -21,6 +21,7 @@ impl RaftRocks {
         if !setup.synced {
             options.fsync = FsyncPolicy::Never;
         }
+
         let groups = if setup.groups == 1 {
             vec![RaftMachineStorage::open_or_create(dir, options)?]
         } else {
@@ -28,8 +29,9 @@ impl RaftRocks {
             let groups = (0..setup.groups).map(|id| store.group(id));
             groups.collect::<Result<_, _>>()?
         };
+
         for group in &groups {
-            // Allows compaction without a snapshot. No snapshot is requested here.
+            // A producer allows compactions without a snapshot. It gets no requests here.
             group.set_snapshot_producer(Some(Arc::new(drop)));
         }
         Ok(RaftRocks { groups })
@@ -102,6 +104,7 @@ impl Contender for RaftRocks {
     }
 
     fn write_snapshot(&self, chunks: &mut dyn Iterator<Item = &[u8]>) -> Result<()> {
+        // The file is never installed, so its index, term and members do not matter.
         let mut file = self
             .group(0)?
             .stage_snapshot(1, 1, &(vec![1], vec![]).into())?;

@@ -48,6 +48,7 @@ impl RawFile {
             len += noise.bytes().len() as u64;
         }
         file.sync_all()?;
+
         Ok(RawFile::new(file, Position::Within { next: 0, len }))
     }
 
@@ -95,6 +96,7 @@ impl Contender for RawFile {
         if let Some(hard_state) = hard_state {
             state.buffer.extend(message::encode_hard_state(hard_state)?);
         }
+
         state.write().context("writing to a plain file")
     }
 }

@@ -1,5 +1,5 @@
-//! The usual way to store a log in RocksDB: a key per entry, and a synced batch per write. It stores
-//! no bounds of the logs, and no checksums of its own.
+//! The usual way to store a log in RocksDB: a key per entry, and a synced batch per write. It
+//! stores no bounds of the logs, and no checksums of its own.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -32,15 +32,18 @@ impl RocksdbBatch {
         options.set_recycle_log_file_num(2);
         options.set_write_buffer_size(setup.file_bytes as usize);
         options.set_allow_concurrent_memtable_write(false);
+
         // A sync of the WAL must not wait until the disk has written a whole SST file.
         let mut options =
             options.get_options_from_string("bytes_per_sync=524288;strict_bytes_per_sync=true")?;
         // Payloads cannot be compressed.
         options.set_compression_type(DBCompressionType::None);
+
         // Reads cover many entries.
         let mut table = BlockBasedOptions::default();
         table.set_block_size(16 << 10);
         options.set_block_based_table_factory(&table);
+
         Self::open(dir, setup, options)
     }
 
@@ -59,11 +62,12 @@ impl RocksdbBatch {
     }
 }
 
-const LEN: usize = 17;
+/// A key consists of the group (8 bytes), the kind of record (1) and the index (8).
+const KEY_LEN: usize = 17;
 
 /// Returns a key; keys sort in the order of the log.
-fn key(group: u64, kind: u8, index: u64) -> [u8; LEN] {
-    let mut key = [0; LEN];
+fn key(group: u64, kind: u8, index: u64) -> [u8; KEY_LEN] {
+    let mut key = [0; KEY_LEN];
     let (head, tail) = key.split_at_mut(8);
     head.copy_from_slice(&group.to_be_bytes());
     if let Some((first, rest)) = tail.split_first_mut() {
@@ -115,7 +119,8 @@ impl Contender for RocksdbBatch {
     }
 
     fn append_all(&self, appends: &[Append]) -> Result<()> {
-        let (mut batch, mut value) = (WriteBatch::default(), Vec::new());
+        let mut batch = WriteBatch::default();
+        let mut value = Vec::new();
         for (group, entries, hard_state) in appends {
             add(&mut batch, &mut value, *group, entries, hard_state.as_ref())?;
         }
@@ -130,8 +135,11 @@ impl Contender for RocksdbBatch {
     }
 
     fn fetch(&self, group: u64, low: u64, high: u64, max_size: Option<u64>) -> Result<Vec<Entry>> {
-        let mut entries = Vec::with_capacity(max_size.map_or(high - low, |_| 0) as usize);
-        let (mut records, mut bytes) = (self.rocks.raw_iterator(), 0);
+        let capacity = if max_size.is_some() { 0 } else { high - low };
+        let mut entries = Vec::with_capacity(capacity as usize);
+        let mut bytes = 0;
+
+        let mut records = self.rocks.raw_iterator();
         records.seek(key(group, ENTRY, low));
         while let Some(value) = records.value() {
             entries.push(message::decode(value)?);

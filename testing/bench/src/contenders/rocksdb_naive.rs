@@ -53,14 +53,17 @@ impl Contender for RocksdbNaive {
             message::encode(entry, &mut value)?;
             self.put(key(group, &format!("entry/{}", entry.index)), &value)?;
         }
+
         let Some(last) = entries.last() else {
             return Ok(());
         };
         let index = last.index.to_string();
         self.put(key(group, "last_index"), index.as_bytes())?;
+
         // The layout stores the hard state with each append, changed or not.
         let mut unchanged = HardState::default();
-        (unchanged.term, unchanged.vote) = (last.term, 1);
+        unchanged.term = last.term;
+        unchanged.vote = 1;
         let hard_state = message::encode_hard_state(hard_state.unwrap_or(&unchanged))?;
         self.put(key(group, "hard_state"), &hard_state)
     }

@@ -32,38 +32,40 @@ pub fn on_disk(run: &mut Run, scenarios: &[Scenario]) -> Result<()> {
     let settings = &run.settings;
     let pace = Pace::new(&settings.dir, settings.pause, settings.recovery)?;
     let dir = settings.dir.clone();
-    let shape = |kind| match kind {
+    let shape_of = |kind| match kind {
         Kind::Append(shape) => Some(shape),
         _ => None,
     };
-    run_all(run, scenarios, &dir, pace, shape)
+    run_all(run, scenarios, &dir, pace, shape_of)
 }
 
 /// Runs the append scenarios in RAM.
 pub fn in_ram(run: &mut Run, scenarios: &[Scenario]) -> Result<()> {
     let dir = run.settings.ram_dir.clone();
-    let shape = |kind| match kind {
+    let shape_of = |kind| match kind {
         Kind::AppendCpu(shape) => Some(shape),
         _ => None,
     };
     let settings = &run.settings;
     let pace = Pace::in_ram(&dir, settings.pause, settings.touched_bytes);
-    run_all(run, scenarios, &dir, pace, shape)
+    run_all(run, scenarios, &dir, pace, shape_of)
 }
 
+/// Runs those scenarios for which `shape_of` returns a shape.
 fn run_all(
     run: &mut Run,
     scenarios: &[Scenario],
     dir: &Path,
     mut pace: Pace,
-    shape: impl Fn(Kind) -> Option<Shape>,
+    shape_of: impl Fn(Kind) -> Option<Shape>,
 ) -> Result<()> {
-    let with_shape = |scenario: &Scenario| Some((*scenario, shape(scenario.kind)?));
+    let with_shape = |scenario: &Scenario| Some((*scenario, shape_of(scenario.kind)?));
     let scenarios: Vec<_> = scenarios.iter().filter_map(with_shape).collect();
     let mut instances = open_all(run, &scenarios, dir)?;
+
     for (scenario, shape) in scenarios {
-        let here = || format!("scenario {}", scenario.name);
-        run_one(run, scenario, shape, &mut instances, &mut pace).with_context(here)?;
+        run_one(run, scenario, shape, &mut instances, &mut pace)
+            .with_context(|| format!("scenario {}", scenario.name))?;
     }
     run.report.add_wait(pace.waited());
     Ok(())
@@ -99,11 +101,13 @@ pub fn open(run: &Run, store: Store, dir: &Path, groups: u64) -> Result<Instance
     };
     let dir = new_dir(dir)?;
     let contender = contenders::open(store, dir.path(), setup)?;
+
     let client = |group| Client::new(group, &run.noise);
     let mut clients: Vec<_> = (0..groups).map(client).collect();
     if let Some(client) = clients.first_mut() {
         warm_up(&*contender, client, store, settings.file_bytes)?;
     }
+
     disk::sync_all(dir.path())?;
     Ok(Instance {
         contender,
@@ -120,23 +124,15 @@ fn warm_up(
     store: Store,
     file_bytes: u64,
 ) -> Result<()> {
-    let reuses = matches!(
-        store,
-        Store::RaftRocks | Store::RocksdbTuned | Store::RaftEngine | Store::RaftEngineWriter
-    );
-    let bytes = match store {
-        // The third log reuses the first one.
-        Store::RaftRocks | Store::RocksdbTuned => file_bytes * 5 / 2,
-        _ if reuses => file_bytes * 5 / 4,
-        _ => 0,
+    let (shape, bytes) = match store {
+        // The third WAL reuses the first one.
+        Store::RaftRocks | Store::RocksdbTuned => (WARM_UP, file_bytes * 5 / 2),
+        Store::RaftEngine | Store::RaftEngineWriter => (WARM_UP, file_bytes * 5 / 4),
+        _ => (Shape::new(1, 256, 1), 0),
     };
-    let per_append = (WARM_UP.batch * WARM_UP.bytes) as u64;
-    let shape = if reuses {
-        WARM_UP
-    } else {
-        Shape::new(1, 256, 1)
-    };
-    for _ in 0..=bytes / per_append {
+    let bytes_per_append = (shape.batch * shape.bytes) as u64;
+
+    for _ in 0..=bytes / bytes_per_append {
         client.append(contender, shape)?;
     }
     client.compact(contender)?;
@@ -170,6 +166,7 @@ fn run_one(
             });
         }
     }
+
     let settings = &run.settings;
     take_turns(
         &mut participants,
@@ -185,6 +182,7 @@ fn run_one(
             Ok(())
         },
     )?;
+
     for participant in participants {
         let summary = participant.samples.summary();
         run.add(Outcome::timed(scenario.name, participant.name, summary));
@@ -196,13 +194,14 @@ fn turn(
     participant: &mut Participant,
     instance: &mut Instance,
     shape: Shape,
-    length: std::time::Duration,
+    duration: std::time::Duration,
 ) -> Result<()> {
     let contender = &*instance.contender;
     let clients = &mut instance.clients;
-    let burst = clients::burst(contender, participant.model, clients, shape, length)?;
+    let burst = clients::burst(contender, participant.model, clients, shape, duration)?;
     burst.add_to(&mut participant.samples, shape);
-    // Outside of the measured time; `stall_max` measures appends during compactions.
+
+    // This compaction is not timed; `stall_max` measures appends during compactions.
     for client in clients {
         client.compact(contender)?;
     }

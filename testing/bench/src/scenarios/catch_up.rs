@@ -18,15 +18,15 @@ use crate::settings::Settings;
 
 const SHAPE: Shape = Shape::ready(1, 256, 1);
 /// Entries per read, which the leader sends in one message.
-const PIECE: u64 = 1_000;
+const READ_ENTRIES: u64 = 1_000;
 
 /// A system with its reopened log, and its samples.
 struct Participant {
     system: System,
     contender: Arc<dyn Contender>,
     clients: [Client; 1],
-    /// Pieces that the reader has read in all turns.
-    pieces: u64,
+    /// The number of reads in all turns, which determines the position of the next one.
+    reads: u64,
     alone: Samples,
     with_reader: Samples,
     read_rates: Vec<f64>,
@@ -45,13 +45,14 @@ pub fn catch_up(run: &mut Run, scenario: &Scenario) -> Result<()> {
             system,
             contender: run.logs.open(system, dir.path())?,
             clients: [Client::new(0, &run.noise).after(settings.log_entries)],
-            pieces: 0,
+            reads: 0,
             alone: Samples::default(),
             with_reader: Samples::default(),
             read_rates: Vec::new(),
             _dir: dir,
         });
     }
+
     let mut pace = Pace::new(&settings.dir, settings.pause, settings.recovery)?;
     let turn = |participant: &mut Participant| -> Result<()> {
         let result = participant.turn(settings, &mut pace);
@@ -60,6 +61,7 @@ pub fn catch_up(run: &mut Run, scenario: &Scenario) -> Result<()> {
     };
     take_turns(&mut participants, settings.rounds, settings.seed, turn)?;
     run.report.add_wait(pace.waited());
+
     for participant in participants {
         let alone = participant.alone.summary();
         let summary = participant.with_reader.summary();
@@ -73,20 +75,24 @@ pub fn catch_up(run: &mut Run, scenario: &Scenario) -> Result<()> {
 }
 
 impl Participant {
+    /// Runs one burst of appends alone, and one while the reader runs.
     fn turn(&mut self, settings: &Settings, pace: &mut Pace) -> Result<()> {
-        let (contender, clients) = (&*self.contender, &mut self.clients);
+        let contender = &*self.contender;
+        let clients = &mut self.clients;
         let mut append = |samples: &mut Samples| -> Result<()> {
             let burst = clients::burst(contender, Model::Threads, clients, SHAPE, settings.burst)?;
             burst.add_to(samples, SHAPE);
             Ok(())
         };
+
         pace.wait()?;
         append(&mut self.alone)?;
+
         pace.wait()?;
-        let (pieces, samples) = (&mut self.pieces, &mut self.with_reader);
+        let reads = &mut self.reads;
         let rate = thread::scope(|scope| -> Result<f64> {
-            let reader = scope.spawn(move || read(contender, pieces, settings));
-            append(samples)?;
+            let reader = scope.spawn(move || read(contender, reads, settings));
+            append(&mut self.with_reader)?;
             let rate = reader.join();
             rate.unwrap_or_else(|_| Err(anyhow!("the reader panicked")))
         })?;
@@ -95,15 +101,16 @@ impl Participant {
     }
 }
 
-/// Reads the next pieces for one turn, from the start again after the last old entry. Returns the
-/// entries per second.
-fn read(contender: &dyn Contender, pieces: &mut u64, settings: &Settings) -> Result<f64> {
-    let (before, start) = (*pieces, Instant::now());
-    while *pieces == before || start.elapsed() < settings.burst {
-        let low = 1 + (*pieces % (settings.log_entries / PIECE)) * PIECE;
-        let entries = contender.fetch(0, low, low + PIECE, None)?;
-        ensure!(entries.len() as u64 == PIECE, "a read lacks entries");
-        *pieces += 1;
+/// Reads the old entries for one turn, from the start again after the last one. Returns the entries
+/// per second.
+fn read(contender: &dyn Contender, reads: &mut u64, settings: &Settings) -> Result<f64> {
+    let reads_before = *reads;
+    let start = Instant::now();
+    while *reads == reads_before || start.elapsed() < settings.burst {
+        let low = 1 + (*reads % (settings.log_entries / READ_ENTRIES)) * READ_ENTRIES;
+        let entries = contender.fetch(0, low, low + READ_ENTRIES, None)?;
+        ensure!(entries.len() as u64 == READ_ENTRIES, "a read lacks entries");
+        *reads += 1;
     }
-    Ok(((*pieces - before) * PIECE) as f64 / start.elapsed().as_secs_f64())
+    Ok(((*reads - reads_before) * READ_ENTRIES) as f64 / start.elapsed().as_secs_f64())
 }

@@ -6,7 +6,7 @@ use anyhow::Result;
 use raft_rocks_bench::harness::{median, range, take_turns, timed};
 
 use super::run::{Run, Scenario};
-use crate::child::BYTES;
+use crate::child::ENTRY_BYTES;
 use crate::contenders::System;
 use crate::entries::Source;
 use crate::logs::{End, Logs};
@@ -22,11 +22,12 @@ pub fn open(run: &mut Run, scenario: &Scenario, divisor: u64, end: End) -> Resul
     let mut next = Vec::new();
     Source::new(run.noise.clone(), 0)
         .after(length)
-        .fill(&mut next, 1, BYTES);
+        .fill(&mut next, 1, ENTRY_BYTES);
 
     in_turns(run, scenario, |logs, system| {
         let dir = logs.copy(system, length, end)?;
-        let (_open, duration) = timed(|| {
+        // The closure returns the contender, so that its drop is not timed.
+        let (_contender, duration) = timed(|| {
             let contender = logs.open(system, dir.path())?;
             contender.append(0, &mut next.clone(), None)?;
             Ok(contender)
@@ -56,14 +57,15 @@ fn in_turns(
     run.start(scenario);
     let mut systems = scenario.participants(&run.systems);
     let mut times: BTreeMap<System, Vec<f64>> = BTreeMap::new();
-    let (rounds, seed) = (scenario.rounds(&run.settings), run.settings.seed);
-    let (logs, progress) = (&mut run.logs, &run.progress);
-    take_turns(&mut systems, rounds, seed, |system| {
-        let duration = measure(logs, *system)?;
+    let rounds = scenario.rounds(&run.settings);
+
+    take_turns(&mut systems, rounds, run.settings.seed, |system| {
+        let duration = measure(&mut run.logs, *system)?;
         times.entry(*system).or_default().push(duration);
-        progress.inc(1);
+        run.progress.inc(1);
         Ok(())
     })?;
+
     for (system, times) in times {
         let value = median(times.clone());
         run.add(Outcome {

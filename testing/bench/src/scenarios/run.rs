@@ -13,7 +13,7 @@ use crate::outcome::Outcome;
 use crate::report::Report;
 use crate::settings::Settings;
 
-/// A scenario.
+/// A named measurement.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
     /// Name in reports and for `--scenario`.
@@ -30,15 +30,19 @@ pub enum Kind {
     AppendCpu(Shape),
     /// Appends on the disk to many groups, of which a few get most entries.
     Skewed,
+    /// Reads of the newest entries, which are cached.
     ReadHot,
     /// Hot reads of a few busy groups among many idle ones.
     ReadCrowded,
+    /// Reads of terms.
     TermHot,
+    /// Reads of entries that are not cached.
     ReadCold,
     /// Appends during cold reads for a lagging follower.
     CatchUp,
-    /// The open of an applied log; the number divides its length.
+    /// The open of an applied log whose length is `Settings::log_entries` divided by this number.
     Open(u64, End),
+    /// The compaction of a long log.
     Compact,
     /// Resident memory.
     Resident,
@@ -48,10 +52,11 @@ pub enum Kind {
     Written(u64),
     /// A long log that is kept, with its number of groups and the size of its entries.
     Kept(u64, usize),
+    /// The longest append during compactions.
     Stall,
     /// A load of `steady` with its arguments, and the systems that take part.
     Steady(&'static str, &'static [System]),
-    /// The same on the network volume.
+    /// A load like that of [`Kind::Steady`], on the network volume.
     Volume(&'static str, &'static [System]),
 }
 

@@ -11,7 +11,7 @@ use raft_rocks_bench::machine::cpu_time;
 
 use super::append::{self, Instance};
 use super::run::{Run, Scenario};
-use crate::child::BYTES;
+use crate::child::ENTRY_BYTES;
 use crate::clients::{Shape, submit_round};
 use crate::contenders::System;
 use crate::outcome::Outcome;
@@ -48,7 +48,9 @@ pub fn skewed(run: &mut Run, scenario: &Scenario) -> Result<()> {
             cpu: Duration::ZERO,
         });
     }
+
     let pause = settings.pause;
+    // The background work of the warm-up must not count for the first turn.
     settled_cpu_time(pause)?;
     // The pause is part of each turn, so that background work counts for the system that caused it.
     let mut pace = Pace::new(&settings.dir, Duration::ZERO, settings.recovery)?;
@@ -63,10 +65,12 @@ pub fn skewed(run: &mut Run, scenario: &Scenario) -> Result<()> {
     };
     take_turns(&mut participants, settings.rounds, settings.seed, turn)?;
     run.report.add_wait(pace.waited());
+
     for participant in participants {
         let start = cpu_time()?;
         participant.instance.contender.close()?;
         let cpu = participant.cpu + (cpu_time()? - start);
+
         let micros = cpu.as_secs_f64() * 1e6 / participant.appends as f64;
         let summary = participant.samples.summary();
         let outcome = Outcome::timed(scenario.name, participant.system.name(), summary);
@@ -79,21 +83,26 @@ impl Participant {
     fn turn(&mut self, rounds: usize) -> Result<()> {
         let contender = &*self.instance.contender;
         let clients = &mut self.instance.clients;
-        let (mut nanos, start) = (Vec::new(), Instant::now());
+        let mut nanos = Vec::new();
+        let start = Instant::now();
+
         for _ in 0..rounds {
-            let counts = draw(&mut self.random, clients.len());
+            let counts = draw_entry_counts(&mut self.random, clients.len());
             let mut appends = Vec::with_capacity(counts.len());
             for (&group, &count) in &counts {
                 let client = clients.get_mut(group).context("unknown client")?;
-                appends.push(client.next(Shape::ready(count, BYTES, 1)));
+                appends.push(client.next(Shape::ready(count, ENTRY_BYTES, 1)));
             }
+
             let ((), latency) = timed(|| submit_round(contender, self.system, appends))?;
             nanos.extend(repeat_n(latency.as_nanos() as f64, counts.len()));
+
             for &group in counts.keys() {
                 let client = clients.get_mut(group).context("unknown client")?;
                 client.compact_to(contender, KEPT)?;
             }
         }
+
         let per_s = (rounds * ROUND_ENTRIES) as f64 / start.elapsed().as_secs_f64();
         self.appends += nanos.len();
         self.samples.add(nanos, Some(per_s));
@@ -102,7 +111,7 @@ impl Participant {
 }
 
 /// Returns the entries of a round by group. The share of the `n`th group falls with about `1 / n`.
-fn draw(random: &mut fastrand::Rng, groups: usize) -> BTreeMap<usize, usize> {
+fn draw_entry_counts(random: &mut fastrand::Rng, groups: usize) -> BTreeMap<usize, usize> {
     let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
     for _ in 0..ROUND_ENTRIES {
         let rank = (groups as f64 + 1.0).powf(random.f64()) as usize;

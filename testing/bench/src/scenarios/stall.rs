@@ -30,6 +30,7 @@ pub fn stall(run: &mut Run, scenario: &Scenario) -> Result<()> {
         disk::touch_memory(&run.settings.ram_dir, 16 * run.settings.touched_bytes)?;
         let image = Image::mount(&run.settings.ram_dir, IMAGE_BYTES)?;
         let dir = new_dir(image.path())?;
+
         let setup = Setup {
             groups: 1,
             synced: true,
@@ -38,38 +39,41 @@ pub fn stall(run: &mut Run, scenario: &Scenario) -> Result<()> {
             live_bytes: 0,
         };
         let contender = contenders::open(store, dir.path(), setup)?;
-        let samples = append_and_compact(&*contender, &run.noise, run.settings.stall)?;
-        let longest = samples.iter().copied().fold(0.0, f64::max) / 1e6;
-        let per_s = (samples.len() * SHAPE.batch) as f64 / run.settings.stall.as_secs_f64();
-        let mut all = Samples::default();
-        all.add(samples, Some(per_s));
-        let outcome = Outcome::timed(scenario.name, system.name(), all.summary());
-        run.add(outcome.with_value(longest, "ms"));
+        let nanos = append_and_compact(&*contender, &run.noise, run.settings.stall)?;
+
+        let longest_ms = nanos.iter().copied().fold(0.0, f64::max) / 1e6;
+        let per_s = (nanos.len() * SHAPE.batch) as f64 / run.settings.stall.as_secs_f64();
+        let mut samples = Samples::default();
+        samples.add(nanos, Some(per_s));
+        let outcome = Outcome::timed(scenario.name, system.name(), samples.summary());
+        run.add(outcome.with_value(longest_ms, "ms"));
         run.progress.inc(1);
         drop(contender);
     }
     Ok(())
 }
 
-/// Appends continuously while another thread compacts the log, and returns the latencies.
+/// Appends continuously while another thread compacts the log, and returns the latencies in
+/// nanoseconds.
 fn append_and_compact(
     contender: &dyn Contender,
     noise: &Noise,
-    length: Duration,
+    duration: Duration,
 ) -> Result<Vec<f64>> {
-    let (lengths, grown) = mpsc::channel::<u64>();
+    let (compactions, last_indexes) = mpsc::channel::<u64>();
     let compact = move || -> Result<()> {
-        for last in grown {
+        for last in last_indexes {
             contender.set_applied(0, last)?;
             contender.compact(0, last + 1 - KEPT)?;
             contender.purge()?;
         }
         Ok(())
     };
+
     thread::scope(|scope| {
         let compactor = scope.spawn(compact);
-        let appended = append_for(contender, noise, length, &lengths);
-        drop(lengths);
+        let appended = append_for(contender, noise, duration, &compactions);
+        drop(compactions);
         let compacted = compactor.join();
         let compacted = compacted.unwrap_or_else(|_| Err(anyhow!("the thread panicked")));
         compacted.context("compacting the log")?;
@@ -77,24 +81,29 @@ fn append_and_compact(
     })
 }
 
+/// Appends for `duration`, and sends the last index to `compactions` whenever a compaction is due.
 fn append_for(
     contender: &dyn Contender,
     noise: &Noise,
-    length: Duration,
-    lengths: &mpsc::Sender<u64>,
+    duration: Duration,
+    compactions: &mpsc::Sender<u64>,
 ) -> Result<Vec<f64>> {
     let mut source = Source::new(noise.clone(), 0);
-    let (mut entries, mut nanos, mut compacted) = (Vec::new(), Vec::new(), KEPT);
+    let mut entries = Vec::new();
+    let mut nanos = Vec::new();
+    let mut compacted_at = KEPT;
+
     let start = Instant::now();
-    while start.elapsed() < length {
+    while start.elapsed() < duration {
         source.fill(&mut entries, SHAPE.batch, SHAPE.bytes);
         let called = Instant::now();
         contender.append(0, &mut entries, None)?;
         nanos.push(called.elapsed().as_nanos() as f64);
-        if source.last_index() >= compacted + STEP {
-            compacted = source.last_index();
-            lengths
-                .send(compacted)
+
+        if source.last_index() >= compacted_at + STEP {
+            compacted_at = source.last_index();
+            compactions
+                .send(compacted_at)
                 .context("the compaction has failed")?;
         }
     }

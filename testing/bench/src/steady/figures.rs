@@ -30,12 +30,13 @@ impl Figures {
 
     /// Combines the values of each figure in several runs. `combine` gets them in ascending order.
     pub fn combined(runs: &[Figures], combine: impl Fn(&[f64]) -> f64) -> Figures {
-        let names = runs.first().into_iter().flat_map(|run| &run.0);
-        Figures(
-            names
-                .map(|(name, _)| (name.clone(), combine(&sorted(name, runs))))
-                .collect(),
-        )
+        let mut combined = Figures::default();
+        if let Some(Figures(first_run)) = runs.first() {
+            for (name, _) in first_run {
+                combined.add(name, combine(&sorted(name, runs)));
+            }
+        }
+        combined
     }
 
     /// Adds percentiles by nearest rank, and the maximum.
@@ -65,6 +66,7 @@ pub fn table(columns: &[(String, Vec<Figures>)]) -> String {
         names.join(" | "),
         "---|".repeat(names.len())
     );
+
     let first = columns.first().and_then(|(_, runs)| runs.first());
     for (name, _) in first.iter().flat_map(|run| &run.0) {
         let cells: Vec<_> = columns.iter().map(|(_, runs)| cell(name, runs)).collect();
@@ -84,13 +86,17 @@ fn sorted(name: &str, runs: &[Figures]) -> Vec<f64> {
     values
 }
 
+/// Formats the median of a figure, with its range if there are several runs.
 fn cell(name: &str, runs: &[Figures]) -> String {
     let values = sorted(name, runs);
     let [low, median, high] = [0, 50, 100].map(|percent| percentile(&values, percent));
-    let digits = [100.0, 10.0, 1.0]
-        .iter()
-        .filter(|limit| median < **limit)
-        .count();
+    let digits = match median {
+        ..1.0 => 3,
+        1.0..10.0 => 2,
+        10.0..100.0 => 1,
+        _ => 0,
+    };
+
     match values.len() {
         0 => String::new(),
         1 => format!("{median:.digits$}"),
@@ -102,6 +108,8 @@ fn cell(name: &str, runs: &[Figures]) -> String {
 mod tests {
     use super::*;
 
+    /// Each run has the latencies 1 to 1,000 ms times a factor, so its p99.9 is 999 times that
+    /// factor.
     #[test]
     fn table_has_median_and_range_of_each_percentile() {
         let run = |factor: u64| {
@@ -114,10 +122,12 @@ mod tests {
             );
             figures
         };
+
         let text = table(&[
             ("a".to_owned(), [9, 1, 2].map(run).into()),
             ("b".to_owned(), vec![run(1)]),
         ]);
+
         assert!(
             text.contains("| p99.9, ms | 1998 (999 to 8991) | 999 |\n"),
             "{text}"

@@ -1,18 +1,18 @@
 //! Logs that are appended to at a fixed rate and compacted.
 //!
-//! Each busy group compacts a tenth of its log at a time, at its own moments. A sixteenth of the groups is idle: each
-//! of these appends once, at another time, and never compacts.
+//! Each busy group compacts a tenth of its log at a time, at its own moments. A sixteenth of the
+//! groups is idle: each of these appends once, at another time, and never compacts.
 
 use std::ops::Range;
 use std::path::Path;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
-use std::thread::{self, ScopedJoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use clap::{Args, value_parser};
 use raft_rocks_bench::disk;
-use raft_rocks_bench::harness::idle;
+use raft_rocks_bench::harness::{idle, join};
 use raft_rocks_bench::machine::cpu_time;
 use serde::{Deserialize, Serialize};
 
@@ -51,6 +51,7 @@ pub struct Paced {
 }
 
 impl Paced {
+    /// Runs a sliding load with synced appends, and adds their rate and latencies to its figures.
     pub fn run(&self, store: Store, dir: &Path) -> Result<Figures> {
         let load = Sliding {
             groups: self.groups,
@@ -67,58 +68,51 @@ impl Paced {
             "no append would count; raise --written-mib"
         );
 
-        let contender = &*contenders::open(store, dir, load.setup(true))?;
+        let contender = &*contenders::open(store, dir, load.setup())?;
         let write_snapshot = |mib: u64| {
             idle(load.time_of(load.appends() / 6).unwrap_or_default());
-            let (noise, start) = (Noise::new(2), Instant::now());
-            contender.write_snapshot(
-                &mut noise
-                    .bytes()
-                    .chunks(MIB as usize)
-                    .cycle()
-                    .take(mib as usize),
-            )?;
+            let noise = Noise::new(2);
+            let start = Instant::now();
+            let chunks = noise.bytes().chunks(MIB as usize);
+            contender.write_snapshot(&mut chunks.cycle().take(mib as usize))?;
             Ok(start..Instant::now())
         };
-        let (mut written, snapshot) = thread::scope(|scope| -> Result<_> {
+        let (written, snapshot) = thread::scope(|scope| -> Result<_> {
             let snapshot = self
                 .snapshot_mib
                 .map(|mib| scope.spawn(move || write_snapshot(mib)));
-            Ok((load.write(contender, dir)?, snapshot.map(join).transpose()?))
+            let written = load.write(contender, dir)?;
+            Ok((written, snapshot.map(join).transpose()?))
         })?;
 
-        written.appends.drain(..aging_appends as usize);
-        if let Some((first, last)) = written.appends.first().zip(written.appends.last()) {
-            let mib = load.bytes_of(written.appends.len() as u64) as f64 / MIB as f64;
+        let Written {
+            mut figures,
+            mut appends,
+        } = written;
+        appends.drain(..aging_appends as usize);
+        if let Some((first, last)) = appends.first().zip(appends.last()) {
+            let mib = load.bytes_of(appends.len() as u64) as f64 / MIB as f64;
             let seconds = (last.end - first.start).as_secs_f64();
-            written.figures.add("MiB per second", mib / seconds);
+            figures.add("MiB per second", mib / seconds);
         }
 
+        let latency = |append: &Range<Instant>| append.end - append.start;
         if let Some(snapshot) = snapshot {
             // The snapshot is deleted at its end, and its space may return later.
-            let later = written
-                .appends
-                .iter()
-                .filter(|append| append.start >= snapshot.end);
-            if let Some(longest) = later.map(|append| append.end - append.start).max() {
-                written.figures.add(
+            let later = appends.iter().filter(|append| append.start >= snapshot.end);
+            if let Some(longest) = later.map(latency).max() {
+                figures.add(
                     "maximum after the snapshot, ms",
                     longest.as_secs_f64() * 1e3,
                 );
             }
-            written
-                .appends
-                .retain(|append| snapshot.contains(&append.start));
-            written
-                .figures
-                .add("snapshot, s", (snapshot.end - snapshot.start).as_secs_f64());
+
+            appends.retain(|append| snapshot.contains(&append.start));
+            figures.add("snapshot, s", (snapshot.end - snapshot.start).as_secs_f64());
         }
-        let latencies = written
-            .appends
-            .iter()
-            .map(|append| append.end - append.start);
-        written.figures.add_latencies(latencies.collect());
-        Ok(written.figures)
+
+        figures.add_latencies(appends.iter().map(latency).collect());
+        Ok(figures)
     }
 }
 
@@ -150,28 +144,29 @@ pub struct Sliding {
 /// The results of a load.
 struct Written {
     figures: Figures,
-    /// The planned start and the end of each append, so that a stall also counts for the appends behind it.
+    /// The planned start and the end of each append, so that a stall also counts for the appends
+    /// behind it.
     appends: Vec<Range<Instant>>,
 }
 
 /// The log of one group.
 struct Log {
     source: Source,
-    first: u64,
-    /// The last index at which the next compaction is due.
-    due: u64,
-    /// The entries between two compactions.
-    step: u64,
+    first_index: u64,
+    /// The next compaction is due when the log reaches this index.
+    compact_at: u64,
+    /// The number of entries between two compactions.
+    compaction_interval: u64,
 }
 
 impl Sliding {
     pub fn run(&self, store: Store, dir: &Path) -> Result<Figures> {
-        let contender = contenders::open(store, dir, self.setup(false))?;
+        let contender = contenders::open(store, dir, self.setup().unsynced())?;
         Ok(self.write(&*contender, dir)?.figures)
     }
 
-    fn setup(&self, synced: bool) -> Setup {
-        Setup::sliding(self.groups, synced, self.live_mib * MIB)
+    fn setup(&self) -> Setup {
+        Setup::sliding(self.groups, self.live_mib * MIB)
     }
 
     fn entries_per_append(&self) -> u64 {
@@ -202,24 +197,33 @@ impl Sliding {
             self.appends() >= self.groups,
             "some groups would never append; raise --live-mib"
         );
-        let (written, read) = (disk::bytes_passed_to_write()?, disk::bytes_read()?);
-        let requests = disk::requests(dir);
-        let (cpu, start, mut peak) = (cpu_time()?, Instant::now(), 0);
+
+        let written_before = disk::bytes_passed_to_write()?;
+        let read_before = disk::bytes_read()?;
+        let requests_before = disk::requests(dir);
+        let cpu_before = cpu_time()?;
+        let start = Instant::now();
+
+        let mut peak = 0;
         let measure = || {
             peak = peak.max(disk::bytes_held(dir) + disk::bytes_used(dir));
             Ok(())
         };
         let (appends, live) = thread::scope(|scope| {
-            let ((measuring, measured), (purging, purged)) = (mpsc::channel(), mpsc::channel());
+            let (keep_measuring, measuring_end) = mpsc::channel();
+            let (keep_purging, purging_end) = mpsc::channel();
             let threads = [
-                scope.spawn(|| repeat(DISK_USE_INTERVAL, measured, measure)),
-                scope.spawn(|| repeat(PURGE_INTERVAL, purged, || contender.purge())),
+                scope.spawn(|| repeat(DISK_USE_INTERVAL, measuring_end, measure)),
+                scope.spawn(|| repeat(PURGE_INTERVAL, purging_end, || contender.purge())),
             ];
+
             let appended = self.append_all(contender);
-            drop((measuring, purging));
+            drop(keep_measuring);
+            drop(keep_purging);
             threads.into_iter().try_for_each(join).and(appended)
         })?;
-        let (mut figures, bytes) = (Figures::default(), self.bytes_of(self.appends()) as f64);
+
+        let mut figures = Figures::default();
         let reserve = dir.join("reserve").metadata().map_or(0, |file| file.len());
         figures.add_mib("peak disk use", peak);
         figures.add(
@@ -227,59 +231,76 @@ impl Sliding {
             peak.saturating_sub(reserve) as f64 / live as f64,
         );
         figures.add_mib("peak memory", peak_resident()? << 10);
-        figures.add(
-            "written per byte",
-            (disk::bytes_passed_to_write()? - written) as f64 / bytes,
-        );
-        figures.add("read per byte", (disk::bytes_read()? - read) as f64 / bytes);
-        figures.add_requests("requests per MiB", dir, requests, bytes / MIB as f64);
-        figures.add("CPU time, s", (cpu_time()? - cpu).as_secs_f64());
+
+        let bytes = self.bytes_of(self.appends()) as f64;
+        let written = disk::bytes_passed_to_write()? - written_before;
+        figures.add("written per byte", written as f64 / bytes);
+        let read = disk::bytes_read()? - read_before;
+        figures.add("read per byte", read as f64 / bytes);
+        figures.add_requests("requests per MiB", dir, requests_before, bytes / MIB as f64);
+        figures.add("CPU time, s", (cpu_time()? - cpu_before).as_secs_f64());
         figures.add("time, s", start.elapsed().as_secs_f64());
         Ok(Written { figures, appends })
     }
 
-    /// Returns the times of the appends, and the most bytes that were live at once.
-    fn append_all(&self, contender: &dyn Contender) -> Result<(Vec<Range<Instant>>, u64)> {
-        let (busy, count) = (self.groups - self.groups / 16, self.entries_per_append());
-        let kept = (self.live_mib * MIB / self.entry_bytes / busy).max(1);
-        let (noise, mut random) = (Noise::new(1), fastrand::Rng::with_seed(1));
+    /// Returns an empty log for each group. The first `busy` groups keep `kept` entries each, and
+    /// the others never compact.
+    fn new_logs(&self, busy: u64, kept: u64) -> Vec<Log> {
+        let noise = Noise::new(1);
+        let mut random = fastrand::Rng::with_seed(1);
+
         let new_log = |group| {
-            let step = kept.div_ceil(10)
-                * if self.uneven && group % 10 == 0 {
-                    10
-                } else {
-                    1
-                };
+            let mut compaction_interval = kept.div_ceil(10);
+            if self.uneven && group % 10 == 0 {
+                compaction_interval *= 10;
+            }
+            let compact_at = if group < busy {
+                kept + random.u64(1..=compaction_interval)
+            } else {
+                u64::MAX
+            };
+
             Log {
                 source: Source::new(noise.clone(), group),
-                first: 1,
-                due: if group < busy {
-                    kept + random.u64(1..=step)
-                } else {
-                    u64::MAX
-                },
-                step,
+                first_index: 1,
+                compact_at,
+                compaction_interval,
             }
         };
-        let mut logs: Vec<_> = (0..self.groups).map(new_log).collect();
-        let (mut idle_groups, mut busy_groups) = (busy..self.groups, (0..busy).cycle());
+        (0..self.groups).map(new_log).collect()
+    }
+
+    /// Returns the times of the appends, and the most bytes that were live at once.
+    fn append_all(&self, contender: &dyn Contender) -> Result<(Vec<Range<Instant>>, u64)> {
+        let busy = self.groups - self.groups / 16;
+        let count = self.entries_per_append();
+        let kept = (self.live_mib * MIB / self.entry_bytes / busy).max(1);
+        let mut logs = self.new_logs(busy, kept);
+
+        let mut idle_groups = busy..self.groups;
+        let mut busy_groups = (0..busy).cycle();
         let idle_interval = self.appends() / (self.groups - busy).max(1);
-        let (mut entries, mut times, mut live, mut live_max) = (Vec::new(), Vec::new(), 0, 0);
+
+        let mut entries = Vec::new();
+        let mut times = Vec::new();
+        let mut live = 0;
+        let mut live_max = 0;
         let start = Instant::now();
         for number in 0..self.appends() {
-            let idle_group = number
-                .is_multiple_of(idle_interval)
-                .then(|| idle_groups.next());
-            let group = idle_group
-                .flatten()
-                .or_else(|| busy_groups.next())
-                .unwrap_or(0);
+            let group = if number.is_multiple_of(idle_interval)
+                && let Some(group) = idle_groups.next()
+            {
+                group
+            } else {
+                busy_groups.next().unwrap_or(0)
+            };
             let log = logs
                 .get_mut(group as usize)
                 .ok_or_else(|| anyhow!("unknown group"))?;
             let hard_state = log.source.hard_state();
             log.source
                 .fill(&mut entries, count as usize, self.entry_bytes as usize);
+
             let planned = match self.time_of(number) {
                 Some(time) => start + time,
                 None => Instant::now(),
@@ -289,13 +310,15 @@ impl Sliding {
             times.push(planned..Instant::now());
             live += count;
             live_max = live_max.max(live);
+
             let last = log.source.last_index();
-            if last >= log.due {
+            if last >= log.compact_at {
                 let first = last + 1 - kept;
                 contender.set_applied(group, last)?;
                 contender.compact(group, first)?;
-                live -= first - log.first;
-                (log.first, log.due) = (first, log.due + log.step);
+                live -= first - log.first_index;
+                log.first_index = first;
+                log.compact_at += log.compaction_interval;
             }
         }
         Ok((times, live_max * self.entry_bytes))
@@ -312,10 +335,4 @@ fn repeat(
         work()?;
     }
     work()
-}
-
-fn join<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
-    thread
-        .join()
-        .unwrap_or_else(|_| Err(anyhow!("a thread panicked")))
 }

@@ -4,7 +4,6 @@ use std::io::{Read as _, stdin};
 use std::ops::Range;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -16,18 +15,21 @@ use raft_rocks_bench::harness::{idle, timed};
 use serde::{Deserialize, Serialize};
 
 use super::figures::Figures;
-use crate::child::{BYTES, peak_resident};
+use crate::child::{ENTRY_BYTES, peak_resident};
 use crate::clients::{MESSAGE_BYTES, catch_up};
 use crate::contenders::{self, Contender, Setup, Store};
 use crate::entries::{Noise, Source};
 
-/// Bursts of this many appends, with these pauses, stay within the sync budget of a shared disk.
-const BURST: (u64, Duration) = (40, Duration::from_millis(50));
+/// Bursts of this many appends, with [`BURST_PAUSE`] between them, stay within the sync budget of a
+/// shared disk.
+const BURST_APPENDS: u64 = 40;
+const BURST_PAUSE: Duration = Duration::from_millis(50);
 
-/// The distance between two fill levels. Five levels then cover a WAL of 16 or of 64 MiB about evenly.
+/// The distance between two fill levels. Five levels then cover a WAL of 16 or of 64 MiB about
+/// evenly.
 const LEVEL_STEP_MIB: u64 = 9;
 
-/// The entries that a follower lacks if each message has only one.
+/// The most entries that the catch-up with one entry per message reads.
 const SINGLE_READS: u64 = 10_000;
 
 #[derive(Args, Serialize, Deserialize)]
@@ -45,25 +47,32 @@ pub struct FirstWrites {
 
 impl FirstWrites {
     pub fn run(&self, store: Store, dir: &Path) -> Result<Figures> {
-        let contender = contenders::open(store, dir, Setup::sliding(1, true, 1 << 20))?;
+        let contender = contenders::open(store, dir, Setup::sliding(1, 1 << 20))?;
         let mut source = Source::new(Noise::new(1), 0);
         self.age(&*contender, &mut source)?;
 
-        let requests = disk::requests(dir);
+        let requests_before = disk::requests(dir);
         let mut entries = Vec::new();
         let mut latencies = Vec::new();
         for number in 1..=self.appends {
             let hard_state = source.hard_state();
             source.fill(&mut entries, 1, self.entry_bytes as usize);
-            latencies.push(timed(|| contender.append(0, &mut entries, Some(&hard_state)))?.1);
-            if number.is_multiple_of(BURST.0) {
-                idle(BURST.1);
+            let ((), latency) = timed(|| contender.append(0, &mut entries, Some(&hard_state)))?;
+            latencies.push(latency);
+
+            if number.is_multiple_of(BURST_APPENDS) {
+                idle(BURST_PAUSE);
             }
         }
 
         let mut figures = Figures::default();
         figures.add_latencies(latencies);
-        figures.add_requests("requests per append", dir, requests, self.appends as f64);
+        figures.add_requests(
+            "requests per append",
+            dir,
+            requests_before,
+            self.appends as f64,
+        );
         Ok(figures)
     }
 
@@ -133,38 +142,40 @@ impl Killed {
 
     /// Returns the appends per group for this size of all logs.
     fn rounds(&self, mib: u64) -> u64 {
-        (mib << 20).div_ceil(self.groups * self.entries * BYTES as u64)
+        (mib << 20).div_ceil(self.groups * self.entries * ENTRY_BYTES as u64)
     }
 
     /// Returns the indexes that each log keeps after this many rounds.
     fn kept_after(&self, rounds: u64) -> Range<u64> {
-        rounds.saturating_sub(self.rounds(self.live_mib)) * self.entries + 1
-            ..rounds * self.entries + 1
+        let compacted_rounds = rounds.saturating_sub(self.rounds(self.live_mib));
+        let first = compacted_rounds * self.entries + 1;
+        let end = rounds * self.entries + 1;
+        first..end
     }
 
-    fn open(&self, store: Store, dir: &Path, synced: bool) -> Result<Arc<dyn Contender>> {
-        contenders::open(
-            store,
-            dir,
-            Setup::sliding(self.groups, synced, self.live_mib << 20),
-        )
+    fn setup(&self) -> Setup {
+        Setup::sliding(self.groups, self.live_mib << 20)
     }
 
     /// Writes and applies the logs, and keeps the store open until the input ends.
     pub fn prepare(&self, store: Store, dir: &Path) -> Result<()> {
-        let (contender, noise, mut entries) = (
-            self.open(store, dir, self.synced)?,
-            Noise::new(1),
-            Vec::new(),
-        );
+        let setup = Setup {
+            synced: self.synced,
+            ..self.setup()
+        };
+        let contender = contenders::open(store, dir, setup)?;
+        let noise = Noise::new(1);
+        let mut entries = Vec::new();
         let mut sources =
             Vec::from_iter((0..self.groups).map(|group| Source::new(noise.clone(), group)));
+
         let rounds = self.rounds(self.written_mib);
         for round in 1..=rounds {
             for (group, source) in (0..).zip(&mut sources) {
-                source.fill(&mut entries, self.entries as usize, BYTES);
+                source.fill(&mut entries, self.entries as usize, ENTRY_BYTES);
                 contender.append(group, &mut entries, None)?;
             }
+
             if round == rounds || round.is_multiple_of(self.rounds(self.live_mib).div_ceil(4)) {
                 let kept = self.kept_after(round);
                 let first_unapplied = if self.unapplied { kept.start } else { kept.end };
@@ -175,48 +186,60 @@ impl Killed {
                 contender.purge()?;
             }
         }
+
         if self.closed {
             contender.close()?;
         }
 
         // The open must not pay for the syncs that the appends have left out.
         disk::sync_all(dir)?;
+
+        // The line tells `kill_when_prepared` to kill this process.
         println!();
         stdin().read_line(&mut String::new())?;
         Ok(())
     }
 
+    /// Opens the store that [`Killed::prepare`] has left, and measures its first append and reads.
     pub fn run(&self, store: Store, dir: &Path) -> Result<Figures> {
-        let (kept, mut entries) = (self.kept_after(self.rounds(self.written_mib)), Vec::new());
+        let kept = self.kept_after(self.rounds(self.written_mib));
+        let mut entries = Vec::new();
         Source::new(Noise::new(1), 0)
             .after(kept.end - 1)
-            .fill(&mut entries, 1, BYTES);
+            .fill(&mut entries, 1, ENTRY_BYTES);
         if self.uncached {
             disk::evict_all(dir)?;
         }
 
-        let (read, start) = (disk::bytes_read()?, Instant::now());
-        let contender = self.open(store, dir, true)?;
+        let read_before = disk::bytes_read()?;
+        let start = Instant::now();
+        let contender = contenders::open(store, dir, self.setup())?;
         contender.append(0, &mut entries, None)?;
+
         let mut figures = Figures::default();
         figures.add(
             "first durable append, ms",
             start.elapsed().as_secs_f64() * 1e3,
         );
-        figures.add_mib("read", disk::bytes_read()? - read);
+        figures.add_mib("read", disk::bytes_read()? - read_before);
         figures.add_mib("peak memory", peak_resident()? << 10);
 
-        let (group, count) = (self.groups / 2, kept.end - kept.start);
+        let group = self.groups / 2;
+        let count = kept.end - kept.start;
         disk::evict_all(dir)?;
         for source in ["disk", "page cache"] {
             let ((), time) = timed(|| catch_up(&*contender, group, kept.clone(), MESSAGE_BYTES))?;
             let name = format!("catch-up from the {source}, us per entry");
             figures.add(&name, time.as_secs_f64() * 1e6 / count as f64);
         }
-        // Another group, because the reads above may have filled a cache.
-        let (read, count) = (disk::bytes_read()?, count.min(SINGLE_READS));
+
+        // Read another group, because the reads above may have filled a cache. With a size limit of
+        // 0, each message has one entry.
+        let read_before = disk::bytes_read()?;
+        let count = count.min(SINGLE_READS);
         catch_up(&*contender, group / 2, kept.start..kept.start + count, 0)?;
-        let per_byte = (disk::bytes_read()? - read) as f64 / (count * BYTES as u64) as f64;
+        let per_byte =
+            (disk::bytes_read()? - read_before) as f64 / (count * ENTRY_BYTES as u64) as f64;
         figures.add("read per byte of single entries", per_byte);
         Ok(figures)
     }
@@ -230,6 +253,7 @@ pub fn kill_when_prepared(command: &mut Command) -> Result<f64> {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()?;
+
     let prepared = child
         .stdout
         .as_mut()
