@@ -38,6 +38,7 @@ impl Contender {
         options.fsync = fsync;
         options.reserve_bytes = Some(0);
         let store = RaftStore::open_or_create(dir.path(), options).unwrap();
+
         let groups = (0..groups)
             .map(|id| Appender::new(store.group(id).unwrap(), batch, bytes))
             .collect();
@@ -52,6 +53,7 @@ impl Contender {
             start.wait();
             (0..iterations).map(|_| group.append()).sum::<Duration>()
         };
+
         let total: Duration = thread::scope(|scope| {
             let threads = self
                 .groups
@@ -75,13 +77,13 @@ struct Appender {
 
 impl Appender {
     fn new(storage: RaftMachineStorage, batch: usize, bytes: usize) -> Self {
-        // Allows compactions without a snapshot; it gets no requests.
+        // A producer allows compactions without a snapshot. It gets no requests here.
         storage.set_snapshot_producer(Some(Arc::new(drop)));
         let batch = support::entries(1, batch, 1, &support::noise(bytes));
         Appender { storage, batch }
     }
 
-    /// Compactions are not timed.
+    /// Appends the batch and returns the duration, without that of the compaction after it.
     fn append(&mut self) -> Duration {
         let start = Instant::now();
         self.storage.append(&self.batch).unwrap();

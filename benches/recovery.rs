@@ -30,9 +30,9 @@ const DEPTHS: [(&str, VerifyOnOpen); 3] = [
 
 /// Two directories with the same log.
 struct Logs {
-    /// Closed after the writes: in the write-ahead log.
+    /// The store was dropped after the writes, so the entries are in the WAL.
     written: TempDir,
-    /// Opened once more: in table files.
+    /// The store was opened once more, so the entries are in SST files.
     flushed: TempDir,
 }
 
@@ -43,6 +43,7 @@ impl Logs {
         support::fill(&storage, length, TERM_LENGTH, &support::noise(ENTRY_BYTES));
         storage.set_applied(length).unwrap();
         drop(storage);
+
         let flushed = copy(written.path());
         drop(open(flushed.path(), VerifyOnOpen::Quick));
         Logs { written, flushed }

@@ -39,7 +39,7 @@ impl Follower {
         let options = StoreOptions::default().with_fsync(fsync);
         let storage = RaftMachineStorage::create(&dir, options).unwrap();
         storage.bootstrap(([LEADER, FOLLOWER], []), b"").unwrap();
-        // Allows compactions without a snapshot; it gets no requests.
+        // A producer allows compactions without a snapshot. It gets no requests here.
         storage.set_snapshot_producer(Some(Arc::new(drop)));
 
         let logger = slog::Logger::root(slog::Discard, slog::o!());

@@ -27,8 +27,8 @@ pub const POLICIES: [(&str, FsyncPolicy); 3] = [
 /// The entries a log keeps, and by how many it may exceed that.
 const KEPT_ENTRIES: u64 = 1_000;
 
-/// Short samples: a virtual disk with a sync quota slows down within seconds, at the expense of the
-/// last contender.
+/// Configures short samples, because a virtual disk with a sync quota slows down within seconds, at
+/// the expense of the last contender.
 pub fn short_bursts() -> Criterion {
     Criterion::default()
         .sample_size(10)
