@@ -35,13 +35,15 @@ const FLAG_LZ4: u8 = 2;
 /// The group and index of a record.
 type Place = (u64, u64);
 
-/// Replaces the checksum by a valid one (`docs/internals/format.md`), which random input almost never has.
+/// Replaces the checksum by a valid one (`docs/internals/format.md`), which random input almost
+/// never has.
 fn seal((group, index): Place, bytes: &[u8]) -> Option<Vec<u8>> {
     let (envelope, payload) = bytes.split_first_chunk::<ENVELOPE_LEN>()?;
     let mut covered = envelope[..CHECKSUM_OFFSET].to_vec();
     covered.extend_from_slice(&group.to_be_bytes());
     covered.extend_from_slice(&index.to_be_bytes());
     covered.extend_from_slice(payload);
+
     let mut sealed = bytes.to_vec();
     sealed[CHECKSUM_OFFSET..ENVELOPE_LEN].copy_from_slice(&crc32c::crc32c(&covered).to_be_bytes());
     Some(sealed)
@@ -72,6 +74,7 @@ fn decode_entry((group, index): Place, bytes: &[u8]) {
     let (Ok(view), Ok(entry)) = (viewed, decoded) else {
         return;
     };
+
     assert_eq!(entry.index, index);
     assert_eq!((entry.term, &entry.data[..]), (view.term, &view.data[..]));
     let encoded = encode_entry(group, &entry);
@@ -108,13 +111,15 @@ struct Case {
 }
 
 impl Case {
-    /// Group, index, term, type and flag, bit, context length; then context and data.
+    /// Decodes group, index, term, type and flag, bit and context length, and then context and
+    /// data.
     fn from_bytes(bytes: &[u8]) -> Option<Case> {
         let (group, bytes) = bytes.split_first_chunk()?;
         let (index, bytes) = bytes.split_first_chunk()?;
         let (term, bytes) = bytes.split_first_chunk()?;
         let ([kind, bit_high, bit_low, context_len], bytes) = bytes.split_first_chunk()?;
         let (context, data) = bytes.split_at_checked(usize::from(*context_len))?;
+
         let mut entry = Entry::default();
         entry.index = u64::from_be_bytes(*index);
         entry.term = u64::from_be_bytes(*term);
@@ -126,6 +131,7 @@ impl Case {
         entry.sync_log = kind & 0x80 != 0;
         entry.context = context.to_vec().into();
         entry.data = data.to_vec().into();
+
         let bit = usize::from(u16::from_be_bytes([*bit_high, *bit_low]));
         Some(Case {
             group: u64::from_be_bytes(*group),
@@ -148,7 +154,8 @@ impl Case {
             record::view_entry(group, index, corrupt).is_err()
         });
 
-        // Another format, kind or flag with a valid checksum is refused or named.
+        // With another format, kind or flag and a valid checksum, the record must be refused, or
+        // decode to an entry that survives its encoding.
         for bit in 0..8 * CHECKSUM_OFFSET {
             let mut other = encoded.clone();
             other[bit / 8] ^= 1 << (bit % 8);

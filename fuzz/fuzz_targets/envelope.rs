@@ -5,6 +5,8 @@ use raft_rocks::node::Envelope;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     decode(bytes);
+
+    // Random input almost never has a valid checksum, so try it with one too.
     if let Some((body, _checksum)) = bytes.split_last_chunk::<4>() {
         decode(&[body, &crc32c::crc32c(body).to_be_bytes()].concat());
     }

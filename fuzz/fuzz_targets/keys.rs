@@ -27,7 +27,7 @@ fn numbers(bytes: &[u8]) -> Option<[u64; 4]> {
 /// A key has a single encoding, and any key can be displayed.
 fn check_any_key(bytes: &[u8]) {
     if let Some(key) = keys::parse(bytes) {
-        assert_eq!(spell(key), bytes, "{key:?}");
+        assert_eq!(encode(key), bytes, "{key:?}");
     }
     let shown = keys::display(bytes);
     assert!(
@@ -38,7 +38,7 @@ fn check_any_key(bytes: &[u8]) {
     );
 }
 
-fn spell(key: Key<'_>) -> Vec<u8> {
+fn encode(key: Key<'_>) -> Vec<u8> {
     match key {
         Key::Format => keys::FORMAT.to_vec(),
         Key::Meta(group, meta) => keys::meta(group, meta),
@@ -57,6 +57,7 @@ fn check_group(group: u64, low: u64, high: u64) {
         assert!(*entry < keys::entries_end(group));
         check_display(entry, group, &format!("/raft/entry/{index}"));
     }
+
     for meta in Meta::ALL {
         let key = keys::meta(group, meta);
         assert_eq!(keys::parse(&key), Some(Key::Meta(group, meta)));

@@ -9,7 +9,7 @@ fuzz_target!(|bytes: &[u8]| {
     let Ok(packet) = Packet::decode(bytes) else {
         return;
     };
-    // Any lane will do.
+    // The choice of the lane must not panic, whatever its result is.
     let _ = packet.lane();
     match packet.clone().encode() {
         Ok(written) => {

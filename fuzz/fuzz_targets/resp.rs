@@ -15,20 +15,24 @@ fuzz_target!(|bytes: &[u8]| {
         0 => &Limits::UNAUTHENTICATED,
         _ => &Limits::AUTHENTICATED,
     };
+
     let piece = usize::from(first >> 1).max(1);
     let whole = requests([sent].into_iter(), limits);
     assert_eq!(whole, requests(sent.chunks(piece), limits));
-    for words in whole.0 {
+
+    let (decoded, _error) = whole;
+    for words in decoded {
         check_words(words, limits);
     }
 });
 
-/// The decoded requests, and the error that ended them.
+/// Returns the decoded requests, and the error that ended them.
 fn requests<'a>(
     pieces: impl Iterator<Item = &'a [u8]>,
     limits: &Limits,
 ) -> (Vec<Option<Vec<Bytes>>>, Option<FramingError>) {
-    let (mut input, mut found) = (Input::default(), Vec::new());
+    let mut input = Input::default();
+    let mut found = Vec::new();
     for piece in pieces {
         input.bytes.extend_from_slice(piece);
         loop {
@@ -47,8 +51,8 @@ fn requests<'a>(
 }
 
 /// The reader must ask for more bytes than it has, but not for more than a request can have.
-fn check_needed(needed: usize, there: usize, limits: &Limits) {
-    assert!(needed > there);
+fn check_needed(needed: usize, buffered: usize, limits: &Limits) {
+    assert!(needed > buffered);
     let most = limits.request_bytes.max(limits.inline_bytes);
     assert!(needed <= most + 64, "{needed} of {most}");
 }

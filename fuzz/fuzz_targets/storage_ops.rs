@@ -14,6 +14,7 @@ fuzz_target!(|bytes: &[u8]| -> Corpus {
     if bytes.len() < SETTINGS_BYTES + STEP_BYTES {
         return Corpus::Reject;
     }
+
     let script = Script::from_bytes(bytes);
     let dir = new_dir();
     let checked = check(&script, dir.path());

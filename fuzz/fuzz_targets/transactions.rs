@@ -1,7 +1,8 @@
-//! Commands of the key-value machine: they have the same effect in one batch as one by one, and one that only
-//! fails changes nothing.
+//! Commands of the key-value machine: they have the same effect in one batch as one by one, and one
+//! that only fails changes nothing.
 //!
-//! A command is a byte with its length, one with the seconds since the last command, and its encoded branches.
+//! A command is a byte with its length, one with the seconds since the last command, and its
+//! encoded branches.
 #![no_main]
 
 use std::ops::ControlFlow;
@@ -14,17 +15,21 @@ use raft_rocks_server::kv::{Entry, Machine, MemoryRows, OperationResult, decode_
 const VERSION: u8 = 2;
 
 fuzz_target!(|bytes: &[u8]| {
-    let (mut one_by_one, mut at_once) = (machine(), machine());
+    let mut one_by_one = machine();
+    let mut at_once = machine();
     let commands = commands(bytes, &one_by_one);
     let commands: Vec<_> = (1..)
         .zip(&commands)
         .map(|(index, data)| Command::new(index, data))
         .collect();
+
     let mut outputs = Vec::new();
     for command in &commands {
-        let (before, time) = (state(&one_by_one), one_by_one.time());
+        let before = state(&one_by_one);
+        let time = one_by_one.time();
         let applied = one_by_one.apply_batch(&[*command], &mut Writes::default());
         let output = applied.unwrap().remove(0);
+
         let has_failed = matches!(
             decode_results(&output).unwrap()[..],
             [OperationResult::Failed(_)]
@@ -34,6 +39,7 @@ fuzz_target!(|bytes: &[u8]| {
         }
         outputs.push(output);
     }
+
     let applied = at_once.apply_batch(&commands, &mut Writes::default());
     assert_eq!(applied.unwrap(), outputs);
     assert_eq!(snapshot(&at_once), snapshot(&one_by_one));
@@ -51,16 +57,20 @@ fn machine() -> Machine {
 
 /// Returns the valid commands in the input.
 fn commands(mut bytes: &[u8], machine: &Machine) -> Vec<Vec<u8>> {
-    // As the only member, it needs no other clock.
+    // The machine is the only member, so it needs no other clock.
     machine.clock().compare(&[], 1);
     let preprocess = machine.preprocessor().unwrap();
-    let (mut commands, mut time) = (Vec::new(), 1_000_u64);
+
+    let mut commands = Vec::new();
+    let mut time = 1_000_u64;
     while let [len, seconds, rest @ ..] = bytes {
         let (branches, rest) = rest.split_at(rest.len().min(usize::from(*len)));
         bytes = rest;
+
+        // The eight bytes after the version are the time in milliseconds.
         let command = [&[VERSION], &[0; 8][..], branches].concat();
         let stamped = preprocess(command).inspect_err(|e| assert!(!e.is_retryable(), "{e}"));
-        // The leader refuses the others.
+        // The leader refuses a command that fails the preprocessing.
         if let Ok(mut command) = stamped {
             time += u64::from(*seconds) * 1_000;
             command[1..9].copy_from_slice(&time.to_le_bytes());
@@ -77,6 +87,7 @@ fn state(machine: &Machine) -> Vec<(Vec<u8>, Option<Entry>)> {
         ControlFlow::Continue(())
     });
     visited.unwrap();
+
     let entry = |key: Vec<u8>| {
         let entry = machine.get(&key).unwrap();
         (key, entry)
