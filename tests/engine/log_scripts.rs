@@ -83,6 +83,7 @@ impl Log {
     fn perform(&mut self, step: &Step) -> raft_rocks::Result<String> {
         let storage = self.storage();
         let mut output = String::new();
+
         match step {
             Step::Append(positions) => {
                 let entries = positions.iter().map(|at| entry(at.index, at.term, "data"));

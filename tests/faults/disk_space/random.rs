@@ -106,6 +106,7 @@ impl Group {
         let log = store.group(self.id).unwrap();
         let range = log.log_range();
         let commit = log.hard_state().commit;
+
         match self.random.u8(..12) {
             _ if self.is_idle => drop(self.append(&log, range.end, segment / 16)),
             0 | 1 => {

@@ -223,6 +223,7 @@ impl History {
         applied: u64,
     ) -> &'static str {
         use Request::{Handover, Proposal, Read};
+
         let (is_true, kind) = match (request, outcome) {
             (Read { committed }, Outcome::Readable) => (applied >= *committed, "reads"),
             (Read { .. }, Outcome::Dropped) => (true, "dropped reads"),
@@ -251,6 +252,7 @@ impl History {
             (Proposal { .. } | Handover { .. }, Outcome::Unknown) => (true, "unknown outcomes"),
             _ => (false, ""),
         };
+
         assert!(is_true, "{request:?} ends as {outcome:?} at {applied}");
         kind
     }

@@ -171,6 +171,7 @@ impl Running {
                 for written in ended.drain(..writes.min(ended.len())) {
                     node.on_written(written)?.into_iter().for_each(send);
                 }
+
                 let deadline = LoopDeadline::start("the node has no Ready left");
                 while node.raw.has_ready() {
                     deadline.check();
@@ -183,6 +184,7 @@ impl Running {
                     probe.stop_point(node.raw.raft.raft_log.applied);
                     messages.into_iter().for_each(send);
                 }
+
                 node.snapshot_and_compact(kept_entries)?;
                 Ok(Vec::new())
             }
