@@ -9,6 +9,7 @@ pub(crate) enum Call {
     Get { consistency: Consistency },
 }
 
+/// An operation in progress, which may take several requests.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pending {
     pub key: u64,
@@ -21,11 +22,12 @@ pub(crate) struct Pending {
 
 pub(crate) struct Client {
     pub has_session: bool,
+    /// The number of operations that the client has begun.
     pub sequence: u64,
-    /// The last operation after the end of the faults.
-    pub last_sequence: u64,
+    /// The value of `sequence` at which the client stops. It is set when the faults end.
+    pub final_sequence: u64,
     pub pending: Option<Pending>,
-    /// The leader that it knows.
+    /// The node that the client takes for the leader, or 0.
     pub leader: u64,
 }
 
@@ -34,7 +36,7 @@ impl Client {
         Client {
             has_session,
             sequence: 0,
-            last_sequence: 0,
+            final_sequence: 0,
             pending: None,
             leader: 0,
         }

@@ -87,9 +87,10 @@ impl Fault {
     /// Returns the faults of a run, each as often as its weight. Most runs omit some kinds, because
     /// frequent ones can hide the effects of others (Groce et al., "Swarm Testing", 2012).
     pub(crate) fn draw_kinds(rng: &mut fastrand::Rng) -> Vec<Fault> {
-        let quarters = rng.u32(1..=4);
+        let kept_quarters = rng.u32(1..=4);
         let kinds = WEIGHTS.into_iter();
-        let drawn = kinds.filter(|(fault, _)| *fault == Fault::Heal || rng.u32(0..4) < quarters);
+        let drawn =
+            kinds.filter(|(fault, _)| *fault == Fault::Heal || rng.u32(0..4) < kept_quarters);
         drawn
             .flat_map(|(fault, weight)| vec![fault; weight])
             .collect()

@@ -8,7 +8,7 @@ use raft_storage_conformance::linearizability::Operation;
 use super::checks::Checks;
 use super::client::Client;
 use super::network::Time;
-use super::node::Node;
+use super::node::{Node, Running};
 use super::store::SimStore;
 use super::swarm;
 use crate::ids::host_of;
@@ -40,13 +40,18 @@ impl<S: SimStore> Group<S> {
             nodes: BTreeMap::new(),
             joining: BTreeMap::new(),
             checks: Checks::default(),
-            clients: (0..4).map(|at| Client::new(at % 2 == 0)).collect(),
+            clients: (0..4).map(|client| Client::new(client % 2 == 0)).collect(),
             history: Vec::new(),
             location: rng.choice(locations).unwrap_or(DataLocation::Memory),
             node_options: swarm::draw(rng),
             reads_only_until: 0,
             led_term: 0,
         }
+    }
+
+    /// Returns the volatile state of a node, if the node runs.
+    pub(crate) fn running(&self, id: u64) -> Option<&Running<S>> {
+        self.nodes.get(&id)?.running.as_ref()
     }
 
     /// Returns the node that has its store on this host.

@@ -1,4 +1,4 @@
-//! A simulated host. In each group it has the node whose number is its own.
+//! A simulated host. It runs at most one node of each group, which has the number of the host.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +9,26 @@ use super::network::Time;
 
 pub(crate) struct Host {
     pub memory: MemoryLimits,
-    /// The number of commands for which each log has space, and the end of this limit.
-    pub capacity: Option<(usize, Time)>,
-    /// The number of its earlier addresses.
+    pub disk_limit: Option<DiskLimit>,
+    /// How often the host has changed its address.
     pub moves: u64,
     pub recovery: Option<Recovery>,
+}
+
+/// A lack of disk space on a host.
+#[derive(Clone, Copy)]
+pub(crate) struct DiskLimit {
+    /// The number of commands for which each log has space.
+    pub commands: usize,
+    pub until: Time,
 }
 
 /// The state of a host that knows of corruption.
 pub(crate) struct Recovery {
     pub corruption: Corruption,
-    /// When the host found it.
+    /// When the host found the corruption.
     pub since: Time,
-    /// The group whose node it has stopped.
+    /// The group whose node the corruption has stopped.
     pub stopped: Option<u64>,
     pub is_closed: bool,
     pub tried: Tried,

@@ -1,10 +1,10 @@
 //! A simulator for clusters of the driver's replicas, with simulated time and a seeded scheduler.
 //!
 //! Ticks, messages, syncs, applied entries, client requests and faults are events. The seed
-//! determines the options, the kinds of faults and the order,
-//! so that a run can be repeated. Some runs have several groups on the same hosts. After every event, the simulator checks
-//! the safety properties of Raft. At the end it stops all faults. All nodes must then reach the
-//! same state, and the operations of the clients must be linearizable.
+//! determines the options, the kinds of faults and the order, so that a run can be repeated. Some
+//! runs have several groups on the same hosts. After every event, the simulator checks the safety
+//! properties of Raft. At the end it stops all faults. All nodes must then reach the same state,
+//! and the operations of the clients must be linearizable.
 
 mod checks;
 mod client;
@@ -34,6 +34,7 @@ pub fn run(options: &Options) -> Result<Report, Box<Violation>> {
         None => world::World::<MemoryLog>::new(options).run(),
         Some(_) => world::World::<store::DurableLog>::new(options).run(),
     };
+
     // raft-rs panics if its assumptions are violated.
     std::panic::catch_unwind(run).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();

@@ -32,7 +32,7 @@ pub(crate) struct Registers {
     location: DataLocation,
     disk: OwnDisk,
     write_shared: WriteShared,
-    /// The history after each command, since the last call of `take_trail`.
+    /// The index of each command since the last call of `take_trail`, with the history after it.
     trail: Vec<(u64, u64)>,
     /// The hash of the values read since the last call of `take_read_checksum`.
     reads: u64,
@@ -43,12 +43,13 @@ pub(crate) fn swap(key: u64, new: u64) -> Vec<u8> {
     [key.to_be_bytes(), new.to_be_bytes()].concat()
 }
 
-pub(crate) fn answered(bytes: &[u8]) -> Option<u64> {
+pub(crate) fn decode_u64(bytes: &[u8]) -> Option<u64> {
     bytes.try_into().ok().map(u64::from_be_bytes)
 }
 
 impl Registers {
-    /// Returns a machine with the state that survived.
+    /// Opens a machine with the state that has survived at `location`. `shared` is the encoded
+    /// state in the shared store.
     pub(crate) fn open(
         location: DataLocation,
         disk: &OwnDisk,
@@ -109,7 +110,7 @@ impl Image {
     fn decode(bytes: &[u8]) -> io::Result<Self> {
         let mut words = Vec::new();
         for word in bytes.chunks(8) {
-            words.push(answered(word).ok_or(io::ErrorKind::InvalidData)?);
+            words.push(decode_u64(word).ok_or(io::ErrorKind::InvalidData)?);
         }
         let (&[history, applied], rest) = words
             .split_first_chunk()
@@ -124,7 +125,7 @@ impl Image {
     }
 }
 
-/// FNV-1a.
+/// Extends `hash` by `bytes`, with FNV-1a.
 fn hashed(hash: u64, bytes: &[u8]) -> u64 {
     bytes
         .iter()
@@ -140,12 +141,14 @@ impl Registers {
         image.history = hashed(image.history, &index.to_be_bytes());
         image.history = hashed(image.history, command);
         self.trail.push((index, image.history));
+
         let (Some(key), Some(new)) = (
-            command.get(..8).and_then(answered),
-            command.get(8..).and_then(answered),
+            command.get(..8).and_then(decode_u64),
+            command.get(8..).and_then(decode_u64),
         ) else {
             return Vec::new();
         };
+
         let old = image.registers.insert(key, new).unwrap_or_default();
         self.reads = hashed(self.reads, &old.to_be_bytes());
         old.to_be_bytes().to_vec()

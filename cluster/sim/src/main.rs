@@ -56,10 +56,12 @@ fn main() -> ExitCode {
     }
 }
 
-fn run_one(seed: u64, arguments: &Arguments, trace: bool) -> Result<Report, Box<Violation>> {
+fn run_one(seed: u64, arguments: &Arguments) -> Result<Report, Box<Violation>> {
     let mut options = Options::new(seed);
     options.events = arguments.events;
-    options.trace = trace;
+    // Only the replay of a single seed prints its trace.
+    options.trace = arguments.seed.is_some();
+
     let scratch = arguments.durable.as_ref().map(|dir| {
         let made = tempfile::Builder::new().prefix("sim-").tempdir_in(dir);
         made.unwrap_or_else(|e| panic!("cannot make a directory in {}: {e}", dir.display()))
@@ -68,8 +70,9 @@ fn run_one(seed: u64, arguments: &Arguments, trace: bool) -> Result<Report, Box<
     raft_rocks_sim::run(&options)
 }
 
+/// Runs one seed, prints its trace, and returns the number of violations.
 fn replay(seed: u64, arguments: &Arguments) -> u64 {
-    let (trace, end, violations) = match run_one(seed, arguments, true) {
+    let (trace, end, violations) = match run_one(seed, arguments) {
         Ok(report) => {
             let end = format!("seed {seed}: {} events, no violation", report.events);
             (report.trace, end, 0)
@@ -92,6 +95,7 @@ struct Totals {
     violations: u64,
 }
 
+/// Runs a range of seeds on several threads, and returns the number of violations.
 fn run_many(arguments: &Arguments) -> u64 {
     let from = arguments.from.unwrap_or_else(|| fastrand::u64(..1 << 48));
     println!("seeds {from} to {}", from + arguments.seeds - 1);
@@ -100,7 +104,9 @@ fn run_many(arguments: &Arguments) -> u64 {
     {
         bar.set_style(style);
     }
-    let (next, totals) = (AtomicU64::new(0), Mutex::new(Totals::default()));
+
+    let next = AtomicU64::new(0);
+    let totals = Mutex::new(Totals::default());
     let begun = Instant::now();
     let processors = std::thread::available_parallelism().map_or(1, Into::into);
     std::thread::scope(|scope| {
@@ -109,11 +115,13 @@ fn run_many(arguments: &Arguments) -> u64 {
         }
     });
     bar.finish_and_clear();
+
     let totals = totals.into_inner().unwrap_or_else(|e| e.into_inner());
     print_totals(&totals, arguments, begun);
     totals.violations
 }
 
+/// Runs seeds on this thread until none is left. `next` is the next seed's offset from `from`.
 fn work(
     arguments: &Arguments,
     from: u64,
@@ -122,11 +130,12 @@ fn work(
     bar: &ProgressBar,
 ) {
     loop {
-        let at = next.fetch_add(1, Ordering::Relaxed);
-        if at >= arguments.seeds {
+        let offset = next.fetch_add(1, Ordering::Relaxed);
+        if offset >= arguments.seeds {
             return;
         }
-        let outcome = run_one(from + at, arguments, false);
+
+        let outcome = run_one(from + offset, arguments);
         let mut totals = totals.lock().unwrap_or_else(|e| e.into_inner());
         match outcome {
             Ok(report) => totals.add(&report),

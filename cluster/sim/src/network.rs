@@ -1,5 +1,5 @@
-//! The simulated network, which decides the fate of each packet. It connects hosts: nodes with the same
-//! number are on the same one.
+//! The simulated network, which decides the fate of each packet. It connects hosts: nodes with the
+//! same number are on the same one.
 
 use std::collections::{HashMap, HashSet};
 
@@ -7,7 +7,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use crate::ids::host_of;
 
-/// Microseconds.
+/// A point in simulated time, or a duration, in microseconds.
 pub(crate) type Time = u64;
 pub(crate) const MILLISECOND: Time = 1_000;
 
@@ -38,7 +38,9 @@ pub(crate) struct Network {
 /// The fate of a message.
 #[derive(Default)]
 pub(crate) struct Fate {
+    /// When the message arrives: never if it is lost, and twice if it is duplicated.
     pub arrivals: Vec<Time>,
+    /// The names of the faults that hit the message, for the counts.
     pub counted: Vec<&'static str>,
 }
 
@@ -83,7 +85,9 @@ impl Network {
         messages: &[Message],
     ) -> Fate {
         let mut fate = Fate::default();
-        if messages.iter().any(is_of_a_vote) && rng.u32(0..1000) < self.votes_lost_per_mille {
+        if messages.iter().any(is_vote_or_vote_request)
+            && rng.u32(0..1000) < self.votes_lost_per_mille
+        {
             fate.counted.push("vote lost");
             return fate;
         }
@@ -95,6 +99,7 @@ impl Network {
             fate.counted.push("message lost");
             return fate;
         }
+
         let mut arrival = now + rng.u64(100..=self.delay_max.max(101));
         if rng.u32(0..1000) < self.reordered_per_mille {
             // It may overtake earlier messages, or be overtaken.
@@ -106,6 +111,7 @@ impl Network {
             *last = arrival;
         }
         fate.arrivals.push(arrival);
+
         if rng.u32(0..1000) < self.duplicated_per_mille {
             fate.counted.push("message duplicated");
             fate.arrivals.push(arrival + rng.u64(0..8 * self.delay_max));
@@ -114,7 +120,7 @@ impl Network {
     }
 }
 
-fn is_of_a_vote(message: &Message) -> bool {
+fn is_vote_or_vote_request(message: &Message) -> bool {
     matches!(
         message.get_msg_type(),
         MessageType::MsgRequestVote | MessageType::MsgRequestVoteResponse

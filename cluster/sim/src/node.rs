@@ -25,7 +25,8 @@ pub(crate) const CLOCK_PERCENT_MAX: u64 = 125;
 pub(crate) const LONG_SYNC: Time = 500_000;
 pub(crate) const LONG_APPLY: Time = 1_000_000;
 
-/// Reports of the log for the replica, with the acknowledgements that leave at once.
+/// The results of the log's writes, which the replica has not received yet. Each has the number of
+/// its Ready, and the acknowledgements that can be sent without waiting for the replica.
 type Persisted = Arc<Mutex<VecDeque<(u64, raft_rocks::Result<Vec<Envelope>>)>>>;
 
 /// Contexts of deferred reads whose entries can be read now.
@@ -44,6 +45,13 @@ pub(crate) enum Alteration {
     Entries,
     /// The machine reads other values.
     Reads,
+}
+
+/// How long a crashed node stays down.
+#[derive(Clone, Copy)]
+pub(crate) enum Downtime {
+    Short,
+    Long,
 }
 
 /// The receiver of a response.
@@ -65,7 +73,7 @@ pub(crate) enum Caller {
 
 /// A running node.
 pub(crate) struct Running<S: SimStore> {
-    /// Its callers are the numbers of requests.
+    /// The replica identifies a caller by the number of the request.
     pub replica: Replica<S, u64>,
     pub applier: Applier<S, Registers>,
     /// The inputs of its next turn.
@@ -102,13 +110,13 @@ pub(crate) struct Running<S: SimStore> {
     /// The commit at the last check.
     pub commit: u64,
     /// Whether it was a follower at the last check.
-    pub followed: bool,
+    pub was_follower: bool,
     /// The last term in which it led.
     pub led_term: u64,
     pub applied_max: u64,
     /// The time of its last tick or its start.
     pub ticked: Time,
-    /// The turns after which it crashes with the output of one more.
+    /// The number of turns before a planned crash, which loses the output of the following turn.
     pub turns_left: Option<u32>,
 }
 
@@ -127,8 +135,9 @@ pub(crate) struct Node<S: SimStore> {
     pub disk: OwnDisk,
     /// The level of the version that it runs.
     pub level: u32,
-    /// Counts its starts. Events of earlier ones are void.
+    /// The number of starts so far. Events that carry an earlier number are ignored.
     pub start: u64,
+    /// The interval between ticks, by this node's clock.
     pub tick: Time,
     pub paused_until: Time,
     pub slow_disk_until: Time,
@@ -138,23 +147,23 @@ pub(crate) struct Node<S: SimStore> {
     /// Whether the next sync takes [`LONG_SYNC`], and the next apply [`LONG_APPLY`].
     pub long_sync: bool,
     pub long_apply: bool,
-    /// Its store has failed, and was not opened again.
+    /// Whether the store has failed, and was not opened again.
     pub disk_failed: bool,
-    /// No sync of its Readies begins.
+    /// Whether the disk hangs, so that no sync of a Ready begins.
     pub disk_hangs: bool,
-    /// What its machine gets or reads is wrong.
+    /// The fault that currently makes the state diverge.
     pub alteration: Option<Alteration>,
-    /// It has had an alteration, so that its digests may differ.
+    /// Whether the node has had an alteration, so that its digests may differ.
     pub was_altered: bool,
-    /// Its store is lost; it never runs again.
+    /// Whether the store is lost, so that the node never runs again.
     pub is_lost: bool,
     /// The result of [`SimStore::durable_term`] for each index, once its store is destroyed.
     pub destroyed_terms: Vec<Option<u64>>,
-    /// It stays down, although the faults have ended.
+    /// Whether the node is kept down, although the faults have ended.
     pub is_away: bool,
     /// Whether a committed configuration has had it as a voter, and a later one as a learner.
     pub is_demoted: bool,
-    /// It knows that it was removed.
+    /// Whether the node knows that it was removed.
     pub removed: bool,
     /// The index and term of every entry ever written.
     pub written: HashSet<(u64, u64)>,
@@ -207,7 +216,8 @@ impl<S: SimStore> Node<S> {
     pub(crate) fn start(
         &mut self,
         location: DataLocation,
-        (group, incarnation): (u64, u64),
+        group: u64,
+        incarnation: u64,
         options: NodeOptions,
         memory: MemoryLimits,
         now: Time,
@@ -217,15 +227,18 @@ impl<S: SimStore> Node<S> {
         };
         self.start += 1;
         self.seeds.clone_from(&options.seeds);
+
         let machine = self.machine(location, &store)?;
         let mut applier = Applier::open(store.clone(), machine)?;
+
         let persisted = Persisted::default();
         let reports = Arc::clone(&persisted);
         let fetched = Fetched::default();
         let contexts = Arc::clone(&fetched);
         store.set_async_fetch(Arc::new(move |context| contexts.lock().push(context)))?;
+
         let mut identity = load_identity(&store)?.unwrap_or_default();
-        // An alteration leaves the stored state right.
+        // An alteration does not affect the stored state, so a diverged node may start again.
         identity.diverged = None;
         let config = ReplicaConfig {
             group: GroupId(group),
@@ -238,6 +251,7 @@ impl<S: SimStore> Node<S> {
                 reports.lock().push_back((number, result));
             }),
         };
+
         self.running = Some(Running {
             replica: Replica::new(config, &mut applier)?,
             applier,
@@ -262,7 +276,7 @@ impl<S: SimStore> Node<S> {
             terms: BTreeMap::new(),
             first_index: 0,
             commit: 0,
-            followed: true,
+            was_follower: true,
             led_term: 0,
             applied_max: 0,
             ticked: now,

@@ -112,6 +112,7 @@ pub(crate) struct DurableLog {
     held: Arc<Mutex<Held>>,
 }
 
+/// The acknowledgements that the simulation holds back, and the faults that it has injected.
 #[derive(Default)]
 struct Held {
     waiting: std::collections::VecDeque<Box<dyn FnOnce(Result<()>) + Send>>,
@@ -138,11 +139,11 @@ impl DurableLog {
         })
     }
 
-    fn check(&self) -> Result<()> {
-        match self.held.lock().failed {
-            true => Err(poisoned()),
-            false => Ok(()),
+    fn ensure_not_failed(&self) -> Result<()> {
+        if self.held.lock().failed {
+            return Err(poisoned());
         }
+        Ok(())
     }
 }
 
@@ -163,11 +164,11 @@ impl SimStore for DurableLog {
 
     fn sync_one(&self) -> bool {
         let next = self.held.lock().waiting.pop_front();
-        let any = next.is_some();
-        if let Some(on_durable) = next {
-            on_durable(Ok(()));
-        }
-        any
+        let Some(on_durable) = next else {
+            return false;
+        };
+        on_durable(Ok(()));
+        true
     }
 
     fn fail(&self) {
@@ -219,9 +220,9 @@ impl SimStore for DurableLog {
 
 impl raft::Storage for DurableLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        // As the store does with real syncs and failures.
+        // Like the real store, this one first syncs its writes, and reports an earlier failure.
         while self.sync_one() {}
-        self.check()
+        self.ensure_not_failed()
             .map_err(|e| raft::StorageError::Other(Box::new(e)))?;
         self.storage.initial_state()
     }
@@ -267,7 +268,8 @@ impl LogStore for DurableLog {
     }
 
     fn has_space(&self, write: BulkWrite, _bytes: u64) -> bool {
-        let (capacity, entries) = (self.held.lock().capacity, self.storage.log_range().count());
+        let capacity = self.held.lock().capacity;
+        let entries = self.storage.log_range().count();
         let factor = if write == BulkWrite::Proposal { 1 } else { 2 };
         capacity.is_none_or(|capacity| entries < factor * capacity)
     }
@@ -279,7 +281,8 @@ impl LogStore for DurableLog {
         staged: Option<StagedSnapshot>,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<()> {
-        self.check()?;
+        self.ensure_not_failed()?;
+
         let (done, outcome) = mpsc::channel();
         let report = move |result| drop(done.send(result));
         LogStore::submit_ready(&self.storage, ready, commit, staged, report)?;
@@ -290,12 +293,12 @@ impl LogStore for DurableLog {
     }
 
     fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()> {
-        self.check()?;
+        self.ensure_not_failed()?;
         self.storage.record_applied(applied, conf_state, writes)
     }
 
     fn write(&self, writes: &Writes) -> Result<()> {
-        self.check()?;
+        self.ensure_not_failed()?;
         self.storage.write(writes)
     }
 
@@ -333,12 +336,12 @@ impl LogStore for DurableLog {
     }
 
     fn create_snapshot(&self, staged: StagedSnapshot) -> Result<()> {
-        self.check()?;
+        self.ensure_not_failed()?;
         LogStore::create_snapshot(&self.storage, staged)
     }
 
     fn discard_snapshot(&self, index: u64) -> Result<()> {
-        self.check()?;
+        self.ensure_not_failed()?;
         LogStore::discard_snapshot(&self.storage, index)
     }
 
@@ -355,7 +358,7 @@ impl LogStore for DurableLog {
     }
 
     fn compact(&self, to: u64) -> Result<()> {
-        self.check()?;
+        self.ensure_not_failed()?;
         LogStore::compact(&self.storage, to)
     }
 
@@ -365,7 +368,7 @@ impl LogStore for DurableLog {
     }
 
     fn sync(&self) -> Result<()> {
-        self.check()?;
+        self.ensure_not_failed()?;
         LogStore::sync(&self.storage)
     }
 }

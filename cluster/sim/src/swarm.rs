@@ -10,8 +10,8 @@ use raft_rocks_driver::{HostOptions, LogLimits, NodeId, NodeOptions, PeerOptions
 
 use super::node::{CLOCK_PERCENT_MIN, LEVEL, TICK};
 
-/// More node numbers than a run uses.
-const NUMBERS: u64 = 200;
+/// An upper bound of the node numbers in a run.
+const NODE_NUMBERS_END: u64 = 200;
 
 fn one_of<T: Copy + Default>(rng: &mut Rng, values: &[T]) -> T {
     rng.choice(values).copied().unwrap_or_default()
@@ -20,7 +20,8 @@ fn one_of<T: Copy + Default>(rng: &mut Rng, values: &[T]) -> T {
 /// Draws the options that all hosts share.
 pub(crate) fn draw_host(rng: &mut Rng) -> HostOptions {
     let default = HostOptions::new("");
-    let (received, unpersisted) = (default.received_bytes_max, default.unpersisted_bytes_max);
+    let received = default.received_bytes_max;
+    let unpersisted = default.unpersisted_bytes_max;
     HostOptions {
         apply_threads: rng.usize(1..=4),
         request_bytes_max: one_of(rng, &[200, 2000, default.request_bytes_max]),
@@ -84,10 +85,12 @@ fn draw_log(rng: &mut Rng) -> LogLimits {
 fn draw_peer(rng: &mut Rng) -> PeerOptions {
     let default = PeerOptions::default();
     let election_ticks = one_of(rng, &[6, 10, 10, 15]);
-    // The maximum: a follower's promise lasts an election timeout less one tick, by a fast clock.
+    // No lease may outlast a follower's promise, which holds for an election timeout less one tick,
+    // measured by the fastest clock.
     let promised = (election_ticks as u64 - 1) * TICK * CLOCK_PERCENT_MIN / 100;
     let message_bytes_max = one_of(rng, &[0, 256, 256, default.message_bytes_max]);
     let zones = one_of(rng, &[0, 0, 0, 2, 3]);
+
     PeerOptions {
         election_ticks,
         heartbeat_ticks: rng.usize(1..=3),
@@ -97,7 +100,7 @@ fn draw_peer(rng: &mut Rng) -> PeerOptions {
         committed_bytes_max: one_of(rng, &[0, 128, 512, default.committed_bytes_max]),
         // Each start of a node draws its own, of at most this magnitude.
         priority: one_of(rng, &[0, 1, 100]),
-        commit_zones: (1..NUMBERS)
+        commit_zones: (1..NODE_NUMBERS_END)
             .filter_map(|id| Some((NodeId(id), id.checked_rem(zones)?)))
             .collect(),
         lease: rng

@@ -1,6 +1,12 @@
 //! The scheduler of a simulation.
 //!
-//! Each event belongs to a group. Node ids and most methods refer to the current one, [`World::group`].
+//! A run has three phases:
+//! 1. The groups start, and handle a fixed number of events, among them random faults.
+//! 2. The faults end. The groups must then make progress in several scripted situations.
+//! 3. The history of each group's clients is checked for linearizability.
+//!
+//! Each event belongs to a group. Node ids and most methods refer to the current one,
+//! [`World::group`].
 
 mod clients;
 mod corrupt_entries;
@@ -33,7 +39,7 @@ use super::faults::Fault;
 use super::group::Group;
 use super::host::Host;
 use super::network::{MILLISECOND, Network, Time};
-use super::node::{LEVEL, Node, Running};
+use super::node::{Downtime, LEVEL, Node, Running};
 use super::report::{Options, Report, Violation};
 use super::store::SimStore;
 use super::swarm;
@@ -44,20 +50,20 @@ use raft_storage_conformance::linearizability;
 
 const SECOND: Time = 1_000 * MILLISECOND;
 const DAY: Time = 24 * 60 * 60 * SECOND;
-/// The same in all groups, so that it does not tell their packets apart.
+/// All groups have the same cluster id, so that the id cannot tell their packets apart.
 const CLUSTER_ID: [u8; 16] = [7; 16];
 const KEYS: u64 = 3;
 const NODES_MAX: usize = 7;
 /// The simulated time within which a healed cluster must come to rest.
-const REST: Time = 120 * SECOND;
+const REST_TIMEOUT: Time = 120 * SECOND;
 
 pub(crate) struct World<S: SimStore> {
     options: Options,
     rng: fastrand::Rng,
     now: Time,
-    /// The events with their groups.
+    /// The events with their groups, ordered by their time and then by their serial number.
     queue: BTreeMap<(Time, u64), (u64, Event)>,
-    numbered: u64,
+    events_scheduled: u64,
     /// The current group.
     group: Group<S>,
     other_groups: Vec<Group<S>>,
@@ -65,19 +71,24 @@ pub(crate) struct World<S: SimStore> {
     /// The number of stores so far.
     stores: u64,
     network: Network,
+    /// The number of the latest request.
     requests: u64,
+    /// The latest value that a client has chosen for a swap. Each swap writes a new one.
     values: u64,
     host_options: HostOptions,
+    /// The kinds of faults in this run, each as often as its weight.
     faults: Vec<Fault>,
+    /// Whether the faults have ended.
     calm: bool,
-    /// Days that have passed between two events.
+    /// The days by which the clocks of the replicas have jumped ahead of `now`.
     days: u64,
     report: Report,
 }
 
+/// The result of a step of the simulation, which fails if it breaks a rule.
 type Step = Result<(), Broken>;
 
-/// Reports an error without an injected fault as its cause.
+/// Returns a function that reports an error of node `id` which no injected fault explains.
 fn unexplained(id: u64) -> impl Fn(Error) -> Broken {
     move |e| {
         (
@@ -87,6 +98,7 @@ fn unexplained(id: u64) -> impl Fn(Error) -> Broken {
     }
 }
 
+/// Returns a function that reports an I/O error of a store as a broken rule.
 fn io(id: u64) -> impl Fn(std::io::Error) -> Broken {
     move |e| ("a store opens again", format!("{id}: {e}"))
 }
@@ -99,7 +111,7 @@ impl<S: SimStore> World<S> {
             options: options.clone(),
             now: 0,
             queue: BTreeMap::new(),
-            numbered: 0,
+            events_scheduled: 0,
             group: Group::new(0, &mut rng),
             other_groups: (1..groups).map(|id| Group::new(id, &mut rng)).collect(),
             hosts: BTreeMap::new(),
@@ -137,10 +149,12 @@ impl<S: SimStore> World<S> {
         if self.group_count() > 1 {
             self.count("run with several groups");
         }
+
         self.in_each_group(Self::begin)?;
         while self.report.events < self.options.events * self.group_count() {
             self.next_event()?;
         }
+
         self.in_each_group(Self::calm_down)?;
         self.finish_recoveries()?;
         for phase in [Self::write_without_a_minority, Self::complete_a_transfer] {
@@ -149,6 +163,7 @@ impl<S: SimStore> World<S> {
         }
         self.follow_a_routine()?;
         self.in_each_group(Self::find_divergence)?;
+
         self.in_each_group(Self::rest)?;
         self.in_each_group(Self::check_history)
     }
@@ -185,7 +200,10 @@ impl<S: SimStore> World<S> {
             self.give_up(client);
         }
         linearizability::check(&self.group.history).map_err(|(key, history)| {
-            let lines: Vec<_> = history.iter().map(|one| format!("{one:?}")).collect();
+            let lines: Vec<_> = history
+                .iter()
+                .map(|operation| format!("{operation:?}"))
+                .collect();
             (
                 "linearizability",
                 format!("key {key}:\n{}", lines.join("\n")),
@@ -193,13 +211,14 @@ impl<S: SimStore> World<S> {
         })
     }
 
+    /// Handles events until the group is at rest.
     fn rest(&mut self) -> Step {
-        let deadline = self.now + REST;
+        let deadline = self.now + REST_TIMEOUT;
         while !self.is_at_rest() {
             if self.now > deadline {
                 return Err(("a healed cluster comes to rest", self.describe()));
             }
-            if self.now > deadline - REST / 2 {
+            if self.now > deadline - REST_TIMEOUT / 2 {
                 self.seed_stranded_node()?;
             }
             self.next_event()?;
@@ -207,34 +226,39 @@ impl<S: SimStore> World<S> {
         Ok(())
     }
 
+    /// Creates and starts the initial members of the group, and schedules its clients and faults.
     fn begin(&mut self) -> Step {
-        let mut count = *self.rng.choice(&[1, 2, 3, 3, 3, 4, 5, 5]).unwrap_or(&3);
+        let mut voters = *self.rng.choice(&[1, 2, 3, 3, 3, 4, 5, 5]).unwrap_or(&3);
         if self.group_count() > 1 && self.rng.bool() {
             // One small group prevents the replacement of its hosts.
-            count = count.max(3);
+            voters = voters.max(3);
         }
-        // A sole voter has nobody else to send to.
-        let has_learner = count == 1 || self.rng.u32(0..8) == 0;
-        let learner = has_learner.then_some(count + 1);
+        // A sole voter always gets a learner, or it would send no messages.
+        let has_learner = voters == 1 || self.rng.u32(0..8) == 0;
+        let learner = has_learner.then_some(voters + 1);
         let mut conf_state = ConfState::default();
-        conf_state.set_voters((1..=count).collect());
+        conf_state.set_voters((1..=voters).collect());
         conf_state.set_learners(learner.into_iter().collect());
-        let (mut members, mut stores) = (Vec::new(), Vec::new());
-        for id in (1..=count).chain(learner) {
+
+        let mut members = Vec::new();
+        let mut stores = Vec::new();
+        for id in (1..=voters).chain(learner) {
             let store = self.new_store()?;
             let mut member = self.info(id, &store)?;
             // The first learner never becomes a voter.
-            member.promote = id <= count;
+            member.promote = id <= voters;
             members.push(member);
             stores.push((id, store));
         }
         let mut membership = Membership::new(CLUSTER_ID, members);
         membership.level = if self.is_mixed() { 0 } else { LEVEL };
+
         let location = self.group.location;
-        self.note(|| format!("{count} voters, learner: {learner:?}, machine: {location:?}"));
+        self.note(|| format!("{voters} voters, learner: {learner:?}, machine: {location:?}"));
         let options = (self.host_options.clone(), self.group.node_options.clone());
         self.note(|| format!("{options:?}"));
-        self.group.checks.changes(0, 1, &conf_state)?;
+
+        self.group.checks.observe_change(0, 1, &conf_state)?;
         for (id, store) in stores {
             self.create(id, store, &membership)?;
             let level = self.first_level(id);
@@ -252,6 +276,7 @@ impl<S: SimStore> World<S> {
             }
             self.start(id)?;
         }
+
         for client in 0..self.group.clients.len() {
             let at = self.now + self.rng.u64(0..SECOND);
             self.schedule(at, Event::Client { client });
@@ -283,6 +308,7 @@ impl<S: SimStore> World<S> {
             let found = format!("{id} returns without log and vote");
             return Err(("a destroyed replica joins as a new member", found));
         }
+
         let mut identity = Identity::default();
         identity.node_id = NodeId(id);
         identity.cluster_id = known.cluster_id.clone();
@@ -293,12 +319,17 @@ impl<S: SimStore> World<S> {
         Ok(())
     }
 
+    /// Starts a node, unless it runs already or has to stay down.
     fn start(&mut self, id: u64) -> Step {
         self.upgrade(id);
         self.check_supplied_entries(id)?;
-        let (group, address, seeds) = (self.group.id, self.address(id), self.seeds());
+
+        let group = self.group.id;
+        let address = self.address(id);
+        let seeds = self.seeds();
         let host = self.host(id);
-        let (memory, is_corrupt) = (host.memory.clone(), host.recovery.is_some());
+        let memory = host.memory.clone();
+        let is_corrupt = host.recovery.is_some();
         if host.keeps_down(group) {
             return Ok(());
         }
@@ -308,50 +339,65 @@ impl<S: SimStore> World<S> {
         if node.running.is_some() || node.is_lost || node.is_away {
             return Ok(());
         }
+
         let mut options = self.group.node_options.clone();
         let magnitude = options.peer.priority;
         options.peer.priority = self.rng.i64(-magnitude..=magnitude);
-        (options.level, options.seeds) = (node.level, seeds);
+        options.level = node.level;
+        options.seeds = seeds;
         options.seeds.extend(node.extra_seed.clone());
         node.address = address;
         if let Some(store) = &node.store {
             store.set_corrupt(is_corrupt);
         }
-        let start = (group, self.rng.u64(..));
+
+        let incarnation = self.rng.u64(..);
         let failed_store = node.store.clone().filter(|_| node.disk_failed);
-        let started = node.start(self.group.location, start, options, memory, self.now);
+        let started = node.start(
+            self.group.location,
+            group,
+            incarnation,
+            options,
+            memory,
+            self.now,
+        );
         if let Some(store) = failed_store {
             if started.is_ok() {
                 return Err(("no node starts on a failed store", format!("{id} does")));
             }
             // The operator opens the store again, as the error advises.
-            (node.store, node.disk_failed) = (Some(store.after_crash(0).map_err(io(id))?), false);
+            node.store = Some(store.after_crash(0).map_err(io(id))?);
+            node.disk_failed = false;
             self.count("start on a failed store refused");
-            self.forget_what_nobody_saw(id);
+            self.forget_lost_entries(id);
             return self.start(id);
         }
         started.map_err(unexplained(id))?;
-        let (start, tick) = (node.start, node.tick);
+
+        let start = node.start;
+        let tick = node.tick;
         let at = self.now + self.rng.u64(0..tick);
         self.note(|| format!("node {id} starts"));
         self.schedule(at, Event::Tick { node: id, start });
         self.hang_sole_voter(id);
-        self.after(id)
+        self.run_turns(id)
     }
 
     fn schedule(&mut self, at: Time, event: Event) {
-        self.numbered += 1;
+        self.events_scheduled += 1;
         self.queue
-            .insert((at, self.numbered), (self.group.id, event));
+            .insert((at, self.events_scheduled), (self.group.id, event));
     }
 
     fn count(&mut self, what: &'static str) {
         *self.report.counts.entry(what).or_default() += 1;
     }
 
+    /// Adds a line to the trace, if the run records one.
     fn note(&mut self, line: impl FnOnce() -> String) {
         if self.options.trace {
-            let (time, group) = (self.now as f64 / 1e3, self.group.id);
+            let time = self.now as f64 / 1e3;
+            let group = self.group.id;
             let line = format!("{time:>10.3} ms  g{group}  {}", line());
             self.report.trace.push(line);
         }
@@ -363,18 +409,19 @@ impl<S: SimStore> World<S> {
         };
         self.now = self.now.max(at);
         self.report.events += 1;
-        self.in_group(group, |world| match world.paused(&event) {
+
+        self.in_group(group, |world| match world.end_of_pause(&event) {
             Some(until) => {
                 world.schedule(until, event);
                 Ok(())
             }
-            None => world.happen(event),
+            None => world.handle_event(event),
         })?;
         self.wake_at_free_memory()
     }
 
     /// Returns the end of the pause of an event's node.
-    fn paused(&self, event: &Event) -> Option<Time> {
+    fn end_of_pause(&self, event: &Event) -> Option<Time> {
         let node = match event {
             Event::Tick { node, .. }
             | Event::Drain { node, .. }
@@ -399,7 +446,14 @@ impl<S: SimStore> World<S> {
             .is_some_and(|node| node.paused_until > self.now)
     }
 
-    fn running(&mut self, id: u64, start: u64) -> Option<&mut Running<S>> {
+    /// Returns the volatile state of a node, if the node runs.
+    fn running(&mut self, id: u64) -> Option<&mut Running<S>> {
+        self.group.nodes.get_mut(&id)?.running.as_mut()
+    }
+
+    /// Returns the volatile state of a node, if the node has run ever since its start number
+    /// `start`.
+    fn running_since(&mut self, id: u64, start: u64) -> Option<&mut Running<S>> {
         let node = self.group.nodes.get_mut(&id)?;
         if node.start != start {
             return None;
@@ -407,20 +461,22 @@ impl<S: SimStore> World<S> {
         node.running.as_mut()
     }
 
+    /// Returns the number of a node's latest start.
     fn start_of(&self, id: u64) -> u64 {
         self.group.nodes.get(&id).map_or(0, |node| node.start)
     }
 
+    /// Returns the time that the replicas see.
     fn now(&self) -> Duration {
         Duration::from_micros(self.now + self.days * DAY)
     }
 
-    fn happen(&mut self, event: Event) -> Step {
+    fn handle_event(&mut self, event: Event) -> Step {
         match event {
             Event::Tick { node, start } => self.tick(node, start),
             Event::Deliver { envelope, start } => self.deliver(*envelope, start),
             Event::DeliverSnapshot(stream) => self.deliver_snapshot(*stream),
-            Event::Report { node, start, input } => match self.running(node, start) {
+            Event::Report { node, start, input } => match self.running_since(node, start) {
                 Some(_) => self.input(node, *input),
                 None => Ok(()),
             },
@@ -429,18 +485,16 @@ impl<S: SimStore> World<S> {
             Event::Fetch { node, start } => self.fetch(node, start),
             Event::Apply { node, start, took } => self.apply(node, start, took),
             Event::StoreSnapshot { node, start } => self.store_snapshot(node, start),
-            Event::Client { client } => self.ask(client),
+            Event::Client { client } => self.begin_operation(client),
             Event::GiveUp { client, request } => {
-                let waits = self.group.clients.get(client).and_then(|c| c.pending);
-                if waits.is_some_and(|pending| pending.request == request) {
-                    return self.unknown(client);
+                if self.is_waiting_for(client, request) {
+                    return self.handle_unknown_outcome(client);
                 }
                 Ok(())
             }
             Event::Retry { client, request } => {
-                let waits = self.group.clients.get(client).and_then(|c| c.pending);
-                if waits.is_some_and(|pending| pending.request == request) {
-                    return self.request(client);
+                if self.is_waiting_for(client, request) {
+                    return self.send_request(client);
                 }
                 Ok(())
             }
@@ -448,19 +502,28 @@ impl<S: SimStore> World<S> {
                 client,
                 request,
                 to,
-            } => self.ask_node(client, request, to),
+            } => self.deliver_request(client, request, to),
             Event::Fault => self.fault(),
             Event::Restart { node } => self.start(node),
             Event::Crash { node, start } => {
-                if self.running(node, start).is_none() || self.calm {
+                if self.running_since(node, start).is_none() || self.calm {
                     return Ok(());
                 }
-                self.crash_host(node, true)
+                self.crash_host(node, Downtime::Short)
             }
             Event::Replace { lost } => self.replace(lost),
             Event::Decide { host } => self.decide(host),
-            Event::Then(then) => self.follow_up(then),
+            Event::FollowUp(follow_up) => self.follow_up(follow_up),
         }
+    }
+
+    fn is_waiting_for(&self, client: usize, request: u64) -> bool {
+        let pending = self
+            .group
+            .clients
+            .get(client)
+            .and_then(|state| state.pending);
+        pending.is_some_and(|pending| pending.request == request)
     }
 
     /// Returns the leader of the highest term.
@@ -473,10 +536,11 @@ impl<S: SimStore> World<S> {
     }
 
     fn status(&self, id: u64) -> Option<RaftStatus> {
-        let running = self.group.nodes.get(&id)?.running.as_ref()?;
+        let running = self.group.running(id)?;
         Some(running.replica.peer().status())
     }
 
+    /// Describes the nodes and the pending operations, as the evidence of a broken rule.
     fn describe(&self) -> String {
         let lines = self.group.nodes.values().map(|node| {
             let status = node

@@ -8,8 +8,8 @@ use std::sync::{Mutex, PoisonError};
 use raft_rocks_sim::{COUNTED, Options, Report};
 use raft_rocks_testkit::environment::{seed, var};
 
-/// Each seed that has found a fault. A change of the simulator gives a seed other events, so each
-/// fault also needs a test of its own.
+/// The seeds that have found bugs. A change of the simulator gives a seed other events, so each bug
+/// also needs a test of its own.
 const KNOWN_SEEDS: &[u64] = &[
     126,
     152,
@@ -69,6 +69,7 @@ fn simulated_clusters_keep_the_rules_of_raft() {
     for &what in COUNTED {
         let times = counts.get(what).copied().unwrap_or(0);
         println!("{what:32} {times:>10}");
+        // Only a long run can be expected to meet every rare event.
         assert!(times > 0 || count < 500, "{what} never happened");
     }
 }
@@ -76,9 +77,10 @@ fn simulated_clusters_keep_the_rules_of_raft() {
 #[test]
 fn simulated_clusters_keep_the_rules_on_durable_store() {
     let ram = std::path::Path::new("/dev/shm");
-    let scratch = match ram.is_dir() {
-        true => tempfile::tempdir_in(ram),
-        false => tempfile::tempdir(),
+    let scratch = if ram.is_dir() {
+        tempfile::tempdir_in(ram)
+    } else {
+        tempfile::tempdir()
     };
     let scratch = scratch.unwrap();
     run(&seeds(4), |seed| {

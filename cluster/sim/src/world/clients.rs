@@ -3,26 +3,31 @@
 use super::event::Event;
 use super::{KEYS, SECOND, Step, World};
 use crate::client::{Call, Client, Pending};
-use crate::machine::{self, answered};
+use crate::machine::{self, decode_u64};
 use crate::network::MILLISECOND;
 use crate::node::Caller;
 use crate::store::SimStore;
 use raft_rocks_driver::core::{Input, Proposal, Request, RequestResult, Response};
 use raft_rocks_driver::{Applied, Consistency, MembershipError, RequestError};
 
+/// The number of requests after which an operation with an unknown outcome is not repeated.
+const TRIES_MAX: u32 = 20;
+
 impl<S: SimStore> World<S> {
-    pub(super) fn ask(&mut self, client: usize) -> Step {
-        let Some(own) = self.group.clients.get_mut(client) else {
+    pub(super) fn begin_operation(&mut self, client: usize) -> Step {
+        let Some(state) = self.group.clients.get_mut(client) else {
             return Ok(());
         };
-        if own.pending.is_some() {
+        if state.pending.is_some() {
             return Ok(());
         }
-        if self.calm && own.sequence >= own.last_sequence {
+        if self.calm && state.sequence >= state.final_sequence {
             return Ok(());
         }
-        own.sequence += 1;
+
+        state.sequence += 1;
         let key = self.rng.u64(1..=KEYS);
+        // The draws below 5 are swaps, which a period of reads leaves out.
         let lowest = if self.now < self.group.reads_only_until {
             5
         } else {
@@ -40,18 +45,19 @@ impl<S: SimStore> World<S> {
                 consistency: Consistency::Lease,
             },
         };
-        own.pending = Some(Pending {
+
+        state.pending = Some(Pending {
             key,
             call,
             invoked: self.now,
             request: 0,
             tries: 0,
         });
-        self.request(client)
+        self.send_request(client)
     }
 
     /// Sends a client's operation to the leader that it knows, or to a random node.
-    pub(super) fn request(&mut self, client: usize) -> Step {
+    pub(super) fn send_request(&mut self, client: usize) -> Step {
         let request = self.new_request(client);
         let up: Vec<u64> = self
             .group
@@ -60,12 +66,13 @@ impl<S: SimStore> World<S> {
             .filter(|node| node.running.is_some() && !node.removed)
             .map(|node| node.id)
             .collect();
-        let any = self.rng.choice(&up).copied().unwrap_or(0);
-        let random = self.rng.u32(0..4) == 0;
-        let Some(own) = self.group.clients.get_mut(client) else {
+        let random_node = self.rng.choice(&up).copied().unwrap_or(0);
+        let ignores_leader = self.rng.u32(0..4) == 0;
+
+        let Some(state) = self.group.clients.get_mut(client) else {
             return Ok(());
         };
-        let Some(pending) = own.pending.as_mut() else {
+        let Some(pending) = state.pending.as_mut() else {
             return Ok(());
         };
         pending.tries += 1;
@@ -73,12 +80,15 @@ impl<S: SimStore> World<S> {
             // A repeated read is a new operation, which must observe all earlier responses.
             pending.invoked = self.now;
         }
-        let to = match up.contains(&own.leader) && !random {
-            true => own.leader,
-            false => any,
+
+        let to = if up.contains(&state.leader) && !ignores_leader {
+            state.leader
+        } else {
+            random_node
         };
-        let waits = self.now + self.rng.u64(SECOND..3 * SECOND);
-        self.schedule(waits, Event::GiveUp { client, request });
+        let deadline = self.now + self.rng.u64(SECOND..3 * SECOND);
+        self.schedule(deadline, Event::GiveUp { client, request });
+
         let paused_until = self
             .group
             .nodes
@@ -95,26 +105,24 @@ impl<S: SimStore> World<S> {
             );
             return Ok(());
         }
-        self.ask_node(client, request, to)
+        self.deliver_request(client, request, to)
     }
 
-    pub(super) fn ask_node(&mut self, client: usize, request: u64, to: u64) -> Step {
-        let Some(own) = self.group.clients.get(client) else {
+    pub(super) fn deliver_request(&mut self, client: usize, request: u64, to: u64) -> Step {
+        let Some(state) = self.group.clients.get(client) else {
             return Ok(());
         };
-        let session = own.session(client);
-        let Some(pending) = own.pending.filter(|pending| pending.request == request) else {
+        let session = state.session(client);
+        let Some(pending) = state.pending.filter(|pending| pending.request == request) else {
             return Ok(());
         };
-        let Some(running) = self
-            .group
-            .nodes
-            .get_mut(&to)
-            .and_then(|n| n.running.as_mut())
-        else {
+        let Some(running) = self.running(to) else {
             return Ok(());
         };
-        (running.requests).insert(request, (Caller::Client(client), running.ticks));
+
+        running
+            .requests
+            .insert(request, (Caller::Client(client), running.ticks));
         let input = match pending.call {
             Call::Swap { new } => {
                 let proposal = Proposal::new(session, machine::swap(pending.key, new));
@@ -126,15 +134,16 @@ impl<S: SimStore> World<S> {
     }
 
     /// Passes a response to its caller.
-    pub(super) fn finish(&mut self, id: u64, request: u64, result: RequestResult) -> Step {
+    pub(super) fn handle_response(&mut self, id: u64, request: u64, result: RequestResult) -> Step {
         let Some(running) = self
             .group
             .nodes
             .get_mut(&id)
-            .and_then(|n| n.running.as_mut())
+            .and_then(|node| node.running.as_mut())
         else {
             return Ok(());
         };
+
         let client = match running.requests.remove(&request) {
             Some((Caller::Client(client), _)) => client,
             Some((Caller::Replacement(lost), _)) => return self.finish_replacement(lost, result),
@@ -159,15 +168,22 @@ impl<S: SimStore> World<S> {
                 return Err(("every request has one response", found));
             }
         };
-        let Some(pending) = self.group.clients.get(client).and_then(|own| own.pending) else {
+
+        let Some(pending) = self
+            .group
+            .clients
+            .get(client)
+            .and_then(|state| state.pending)
+        else {
             return Ok(());
         };
         if pending.request != request {
             return Ok(());
         }
+
         match (result, pending.call) {
             (Ok(Response::Applied(Applied { output, .. })), Call::Swap { .. }) => {
-                let old = output.as_deref().map(answered);
+                let old = output.as_deref().map(decode_u64);
                 if old == Some(None) {
                     return Err((
                         "responses fit their requests",
@@ -187,21 +203,21 @@ impl<S: SimStore> World<S> {
                 Ok(())
             }
             (Err(RequestError::NotLeader { leader }), _) => {
-                if let Some(own) = self.group.clients.get_mut(client) {
-                    own.leader = leader.map_or(0, |leader| leader.id.0);
+                if let Some(state) = self.group.clients.get_mut(client) {
+                    state.leader = leader.map_or(0, |leader| leader.id.0);
                 }
-                self.again(client)
+                self.retry_later(client)
             }
-            (Err(RequestError::Dropped | RequestError::Removed), _) => self.again(client),
+            (Err(RequestError::Dropped | RequestError::Removed), _) => self.retry_later(client),
             (Err(RequestError::StorageFull), _) => {
                 self.count("command refused for a full disk");
-                self.again(client)
+                self.retry_later(client)
             }
             (Err(RequestError::Busy), _) => {
                 self.count("request refused as busy");
-                self.again(client)
+                self.retry_later(client)
             }
-            (Err(RequestError::OutcomeUnknown), _) => self.unknown(client),
+            (Err(RequestError::OutcomeUnknown), _) => self.handle_unknown_outcome(client),
             (other, _) => Err((
                 "responses fit their requests",
                 format!("{other:?} to {pending:?}"),
@@ -209,6 +225,7 @@ impl<S: SimStore> World<S> {
         }
     }
 
+    /// Adds a completed operation to the history, and schedules the client's next one.
     fn answer(&mut self, client: usize, pending: &Pending, old: Option<u64>) {
         self.report.answered += 1;
         self.note(|| format!("client {client}: {pending:?} answered {old:?}"));
@@ -218,15 +235,15 @@ impl<S: SimStore> World<S> {
     }
 
     fn next_operation(&mut self, client: usize) {
-        if let Some(own) = self.group.clients.get_mut(client) {
-            own.pending = None;
+        if let Some(state) = self.group.clients.get_mut(client) {
+            state.pending = None;
         }
         let at = self.now + self.rng.u64(MILLISECOND..60 * MILLISECOND);
         self.schedule(at, Event::Client { client });
     }
 
     /// Retries an operation whose request had no effect.
-    fn again(&mut self, client: usize) -> Step {
+    fn retry_later(&mut self, client: usize) -> Step {
         let at = self.now + self.rng.u64(MILLISECOND..50 * MILLISECOND);
         let request = self.new_request(client);
         self.schedule(at, Event::Retry { client, request });
@@ -240,7 +257,7 @@ impl<S: SimStore> World<S> {
             .group
             .clients
             .get_mut(client)
-            .map(|own| &mut own.pending);
+            .map(|state| &mut state.pending);
         if let Some(Some(pending)) = pending {
             pending.request = self.requests;
         }
@@ -248,35 +265,39 @@ impl<S: SimStore> World<S> {
     }
 
     /// Handles a request with an unknown outcome, which may be repeated in a session.
-    pub(super) fn unknown(&mut self, client: usize) -> Step {
+    pub(super) fn handle_unknown_outcome(&mut self, client: usize) -> Step {
         let repeats = self.rng.u32(0..4) != 0;
-        let Some(own) = self.group.clients.get(client) else {
+        let Some(state) = self.group.clients.get(client) else {
             return Ok(());
         };
-        let Some(pending) = own.pending else {
+        let Some(pending) = state.pending else {
             return Ok(());
         };
+
         let is_read = matches!(pending.call, Call::Get { .. });
-        if (own.has_session || is_read) && repeats && pending.tries < 20 {
+        if (state.has_session || is_read) && repeats && pending.tries < TRIES_MAX {
             if !is_read {
                 self.count("command repeated");
             }
-            // Not at once: the node may be in the middle of its output.
+            // The retry is an event of its own, because the node may be in the middle of its
+            // output.
             let request = self.new_request(client);
             self.schedule(self.now, Event::Retry { client, request });
             return Ok(());
         }
+
         self.give_up(client);
         self.next_operation(client);
         Ok(())
     }
 
+    /// Ends the pending operation of a client, whose outcome stays unknown.
     pub(super) fn give_up(&mut self, client: usize) {
         let pending = self
             .group
             .clients
             .get_mut(client)
-            .and_then(|own| own.pending.take());
+            .and_then(|state| state.pending.take());
         if let Some(pending) = pending {
             self.group
                 .history

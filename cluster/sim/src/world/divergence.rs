@@ -1,13 +1,13 @@
 //! Nodes whose state diverges, and the digests that reveal them.
 //!
-//! An alteration is invisible to clients and to the other checks, so that a node continues correctly after it
-//! was found and restarted.
+//! An alteration is invisible to clients and to the other checks, so that a node continues
+//! correctly after it was found and restarted.
 
 use raft::eraftpb::{Entry, EntryType};
 use raft_rocks_driver::core::Applier;
 
 use super::event::Event;
-use super::{REST, Step, World};
+use super::{REST_TIMEOUT, Step, World};
 use crate::machine::Registers;
 use crate::node::Alteration;
 use crate::store::SimStore;
@@ -34,12 +34,14 @@ pub(super) fn alter<S: SimStore>(
 }
 
 impl<S: SimStore> World<S> {
-    /// Lets the state of a node diverge, unless another one's has: two wrong digests could be a majority.
+    /// Lets the state of a node diverge, and returns whether that was possible. Only one node of a
+    /// group may diverge, because two wrong digests could be a majority.
     pub(super) fn diverge(&mut self, id: u64) -> bool {
         let mut others = self.group.nodes.values().filter(|node| node.id != id);
         if others.any(|node| node.was_altered) {
             return false;
         }
+
         let alteration = if self.rng.bool() {
             Alteration::Entries
         } else {
@@ -61,6 +63,7 @@ impl<S: SimStore> World<S> {
         let Some(id) = self.rng.choice(voters.clone()).filter(|_| has_digests) else {
             return Ok(());
         };
+
         // Earlier alterations no longer have an effect, but the nodes may have objected to them.
         self.days += 1;
         self.queue.retain(|_, (group, event)| match event {
@@ -72,10 +75,12 @@ impl<S: SimStore> World<S> {
         for node in self.group.nodes.values_mut() {
             node.was_altered = false;
         }
+
         self.diverge(id);
-        let deadline = self.now + REST;
+        let deadline = self.now + REST_TIMEOUT;
         let start = self.start_of(id);
-        // It restarts when it is found. Of two nodes, none is a majority.
+        // A diverged node restarts when it is found. That takes a majority against it, and
+        // therefore at least three voters.
         while voters.len() > 2 && self.start_of(id) == start {
             if self.now > deadline {
                 let found = format!("node {id} continues");
@@ -98,12 +103,13 @@ impl<S: SimStore> World<S> {
 
     /// Checks the members whose digests have begun to differ from those of a node.
     pub(super) fn check_digests(&mut self, id: u64) -> Step {
-        let Some(running) = self.running(id, self.start_of(id)) else {
+        let Some(running) = self.running(id) else {
             return Ok(());
         };
         let mut new = running.replica.status().differing_members;
         new.retain(|other| !running.differing.contains(&other.0));
         running.differing.extend(new.iter().map(|other| other.0));
+
         let mut unexplained = new.into_iter().filter(|other| !self.was_altered(other.0));
         match unexplained.next().filter(|_| !self.was_altered(id)) {
             Some(other) => Err((
@@ -116,14 +122,19 @@ impl<S: SimStore> World<S> {
 
     /// Checks a node that stops because its state has diverged at `index`.
     pub(super) fn check_diverged(&mut self, id: u64, index: u64) -> Step {
-        let running = self.running(id, self.start_of(id));
-        if running.is_none_or(|running| std::mem::replace(&mut running.has_diverged, true)) {
+        let Some(running) = self.running(id) else {
+            return Ok(());
+        };
+        if running.has_diverged {
             return Ok(());
         }
+        running.has_diverged = true;
+
         if !self.was_altered(id) {
             let found = format!("{id} stops at {index}");
             return Err(("only a node whose state has diverged stops", found));
         }
+
         self.note(|| format!("node {id} finds that its state has diverged"));
         self.count(if self.calm {
             "divergence found"

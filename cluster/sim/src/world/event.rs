@@ -5,6 +5,8 @@ use raft::eraftpb::Message;
 use crate::network::Time;
 use raft_rocks_driver::core::{Envelope, Input};
 
+/// An event of one group. A field `start` has the number of the node's start for which the event
+/// was scheduled, so that a restart cancels the event.
 pub(super) enum Event {
     Tick {
         node: u64,
@@ -46,9 +48,11 @@ pub(super) enum Event {
         node: u64,
         start: u64,
     },
+    /// A client begins its next operation.
     Client {
         client: usize,
     },
+    /// A request times out.
     GiveUp {
         client: usize,
         request: u64,
@@ -80,12 +84,12 @@ pub(super) enum Event {
     Decide {
         host: u64,
     },
-    Then(Then),
+    FollowUp(FollowUp),
 }
 
 /// The next step after a fault.
 #[derive(Debug)]
-pub(super) enum Then {
+pub(super) enum FollowUp {
     /// The leader makes a snapshot, which isolated nodes need when they return.
     Snapshot,
     Heal,
@@ -106,6 +110,7 @@ pub(super) enum Then {
     Campaign(u64),
     /// The next sync of this node hangs, and then it receives no more messages.
     Hang(u64),
+    /// This node receives no more messages.
     Silence(u64),
 }
 

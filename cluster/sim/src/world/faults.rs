@@ -7,25 +7,28 @@ use raft::StateRole;
 use raft_rocks_driver::core::{Proposal, Request};
 use raft_rocks_driver::{MemberChange, Membership, NodeId, RaftStatus};
 
-use super::event::{Event, Then};
+use super::event::{Event, FollowUp};
 use super::{CLUSTER_ID, KEYS, NODES_MAX, SECOND, Step, World};
 use crate::checks::Broken;
 use crate::faults::Fault;
 use crate::ids::host_of;
 use crate::machine;
 use crate::network::{MILLISECOND, Time};
-use crate::node::{CLOCK_PERCENT_MAX, CLOCK_PERCENT_MIN, Caller, TICK};
+use crate::node::{CLOCK_PERCENT_MAX, CLOCK_PERCENT_MIN, Caller, Downtime, TICK};
 use crate::store::SimStore;
 
 impl<S: SimStore> World<S> {
+    /// Inflicts a random fault, and schedules the next one.
     pub(super) fn fault(&mut self) -> Step {
         if self.calm {
             return Ok(());
         }
-        // The faults of the other groups hit the same hosts.
+
+        // The pause grows with the number of groups, because their faults hit the same hosts.
         let pause = self.rng.u64(20 * MILLISECOND..300 * MILLISECOND);
         let at = self.now + pause * (self.group_count() + 1) / 2;
         self.schedule(at, Event::Fault);
+
         let fault = *self.rng.choice(&self.faults).unwrap_or(&Fault::Heal);
         self.cause(fault)
     }
@@ -50,44 +53,51 @@ impl<S: SimStore> World<S> {
         self.rng.choice(&ids).copied()
     }
 
-    /// Returns whether the fault was possible.
+    /// Inflicts a fault, on a random node if it needs one. Returns whether that was possible.
     fn inflict(&mut self, fault: Fault) -> Result<bool, Broken> {
         let Some(id) = self.any_running() else {
             return Ok(false);
         };
         let until = self.now + self.rng.u64(50 * MILLISECOND..2 * SECOND);
+
         match fault {
             Fault::FailedSync | Fault::Snapshot | Fault::Reopen | Fault::Shutdown
                 if self.is_paused(id) =>
             {
                 return Ok(false);
             }
-            Fault::Crash => self.crash_host(id, false)?,
+            Fault::Crash => self.crash_host(id, Downtime::Long)?,
             Fault::Reopen => self.restart_on_open_store(id)?,
             Fault::Shutdown => self.shut_down(id)?,
-            Fault::Bounce => self.crash_host(id, true)?,
-            Fault::CrashAtPoint => self.plant(id),
+            Fault::Bounce => self.crash_host(id, Downtime::Short)?,
+            Fault::CrashAtPoint => self.plan_crash_in_turn(id),
             Fault::CrashAll => {
                 let all: Vec<u64> = self.group.nodes.keys().copied().collect();
                 for id in all {
-                    self.crash_host(id, false)?;
+                    self.crash_host(id, Downtime::Long)?;
                 }
             }
             Fault::Partition | Fault::OneWayCut => return Ok(self.cut(fault)),
             Fault::Isolate => {
                 let leader = self.leader();
                 let cut = self.cut(fault);
-                // It will have to discard these entries.
-                if let Some(leader) = leader.filter(|_| cut && self.rng.u32(0..4) != 0) {
+                // The isolated leader will have to discard these entries.
+                if let Some(leader) = leader
+                    && cut
+                    && self.rng.u32(0..4) != 0
+                {
                     self.burst(leader, 10..80)?;
-                    self.then(200..700, Then::Snapshot);
+                    self.schedule_follow_up(200..700, FollowUp::Snapshot);
                 }
                 return Ok(cut);
             }
             Fault::PausedLeader => {
-                let Some(leader) = self.leader().filter(|_| self.cut(Fault::Isolate)) else {
+                let Some(leader) = self.leader() else {
                     return Ok(false);
                 };
+                if !self.cut(Fault::Isolate) {
+                    return Ok(false);
+                }
                 self.hamper_host(leader, Fault::Pause, until)?;
             }
             Fault::Heal => self.network.reconnect(),
@@ -128,16 +138,16 @@ impl<S: SimStore> World<S> {
                 }
                 // Without writes, the follower that misses the leader does not fall behind.
                 self.group.reads_only_until = self.now + 500 * MILLISECOND;
-                self.then(50..100, Then::LoseLeader);
+                self.schedule_follow_up(50..100, FollowUp::LoseLeader);
             }
         }
         Ok(true)
     }
 
     /// Crashes the node within one of its next turns.
-    fn plant(&mut self, id: u64) {
+    fn plan_crash_in_turn(&mut self, id: u64) {
         let turns = self.rng.u32(0..20);
-        if let Some(running) = self.running(id, self.start_of(id)) {
+        if let Some(running) = self.running(id) {
             running.turns_left = Some(turns);
         }
     }
@@ -150,10 +160,11 @@ impl<S: SimStore> World<S> {
             return Ok(false);
         }
         for _ in 0..self.rng.u32(commands) {
+            // No client uses this key, so the commands do not affect the history.
             let proposal = Proposal::new(None, machine::swap(KEYS + 1, self.requests));
             self.enqueue(id, Request::Propose(proposal), Caller::Fault);
         }
-        self.after(id)?;
+        self.run_turns(id)?;
         Ok(true)
     }
 
@@ -168,10 +179,11 @@ impl<S: SimStore> World<S> {
         if self.is_paused(id) {
             Ok(())
         } else {
-            self.after(id)
+            self.run_turns(id)
         }
     }
 
+    /// Hampers all nodes on the host of node `id`.
     fn hamper_host(&mut self, id: u64, fault: Fault, until: Time) -> Step {
         let tick = TICK * self.rng.u64(CLOCK_PERCENT_MIN..=CLOCK_PERCENT_MAX) / 100;
         self.on_host(host_of(id), |world, id| {
@@ -180,6 +192,7 @@ impl<S: SimStore> World<S> {
         })
     }
 
+    /// Slows a node down, pauses it, or fills its disk. Only [`Fault::ClockRate`] uses `tick`.
     fn hamper(&mut self, id: u64, fault: Fault, until: Time, tick: Time) {
         let Some(node) = self.group.nodes.get_mut(&id) else {
             return;
@@ -195,6 +208,7 @@ impl<S: SimStore> World<S> {
         }
     }
 
+    /// Splits the hosts into two sides, and returns whether any link was cut.
     fn cut(&mut self, fault: Fault) -> bool {
         let ids: BTreeSet<u64> = self.group.nodes.keys().copied().map(host_of).collect();
         let side: BTreeSet<u64> = match fault {
@@ -202,20 +216,22 @@ impl<S: SimStore> World<S> {
             _ => ids.iter().copied().filter(|_| self.rng.bool()).collect(),
         };
         let one_way = fault == Fault::OneWayCut || (fault == Fault::Isolate && self.rng.bool());
-        let mut any = false;
+
+        let mut has_cut = false;
         for &from in &ids {
             for &to in &ids {
-                let (inside, other) = (side.contains(&from), side.contains(&to));
-                if (inside && !other) || (!one_way && !inside && other) {
+                let from_inside = side.contains(&from);
+                let to_inside = side.contains(&to);
+                if (from_inside && !to_inside) || (!one_way && !from_inside && to_inside) {
                     self.network.cut(from, to);
-                    any = true;
+                    has_cut = true;
                 }
             }
         }
-        any
+        has_cut
     }
 
-    /// Cuts the link between the leader and a follower.
+    /// Cuts the link between the leader and a follower, and returns the two in this order.
     pub(super) fn cut_link(&mut self) -> Option<(u64, u64)> {
         let leader = self.leader()?;
         let others = self
@@ -233,6 +249,7 @@ impl<S: SimStore> World<S> {
         Some((leader, follower))
     }
 
+    /// Cuts all links towards a node, and returns whether there were any.
     pub(super) fn deafen(&mut self, id: u64) -> bool {
         let others: Vec<u64> = self
             .group
@@ -255,10 +272,10 @@ impl<S: SimStore> World<S> {
         };
         self.enqueue(id, Request::TransferLeader(NodeId(to)), Caller::Fault);
         if self.rng.u32(0..4) != 0 {
-            // It does not hear of its successor.
-            self.then(0..3, Then::Deafen(id));
+            // The old leader does not hear of its successor.
+            self.schedule_follow_up(0..3, FollowUp::Deafen(id));
         }
-        self.after(id)?;
+        self.run_turns(id)?;
         Ok(true)
     }
 
@@ -268,7 +285,7 @@ impl<S: SimStore> World<S> {
             Request::ChangeMembership(changes, None),
             Caller::Operator,
         );
-        self.after(leader)
+        self.run_turns(leader)
     }
 
     /// Returns whether a change has no result yet. It may wait for the voters, and be in no log.
@@ -282,20 +299,17 @@ impl<S: SimStore> World<S> {
         requests.any(|(caller, _)| matches!(caller, Caller::Operator))
     }
 
+    /// Asks the leader for the change that `fault` names, and returns whether that was possible.
     pub(super) fn change_members(&mut self, fault: Fault) -> Result<bool, Broken> {
         let Some(leader) = self.leader().filter(|id| !self.is_paused(*id)) else {
             return Ok(false);
         };
-        let Some(running) = self
-            .group
-            .nodes
-            .get(&leader)
-            .and_then(|n| n.running.as_ref())
-        else {
+        let Some(running) = self.group.running(leader) else {
             return Ok(false);
         };
         let conf_state = running.replica.peer().members.conf_state().clone();
         let membership = running.replica.peer().members.membership().clone();
+
         let numbers = self.group.nodes.keys().copied().map(host_of);
         let new = numbers.max().unwrap_or(0) + 1;
         let members = conf_state.get_voters().len() + conf_state.get_learners().len();
@@ -303,6 +317,7 @@ impl<S: SimStore> World<S> {
         let adds = !matches!(fault, Fault::RemoveNode | Fault::Demote);
         let removes = !matches!(fault, Fault::AddNode | Fault::Rejoin);
         let stored = leaving.and_then(|id| membership.node(id).cloned());
+
         if removes && self.misses_a_member(&conf_state) {
             // The rest might not be a quorum.
             return Ok(false);
@@ -310,6 +325,7 @@ impl<S: SimStore> World<S> {
         if (adds && members >= NODES_MAX) || (removes && conf_state.get_voters().len() < 2) {
             return Ok(false);
         }
+
         let mut changes = Vec::new();
         if adds {
             let store = if fault != Fault::Rejoin {
@@ -320,7 +336,7 @@ impl<S: SimStore> World<S> {
                 return Ok(false);
             };
             let node = self.info(new, &store)?;
-            // As in the response to a join.
+            // The new node knows the members that the response to a join would list.
             let known = membership.nodes.iter().chain([&node]).cloned();
             self.create(new, store, &Membership::new(CLUSTER_ID, known))?;
             changes.push(MemberChange::Learner(node));
@@ -328,21 +344,24 @@ impl<S: SimStore> World<S> {
         }
         if fault == Fault::Demote {
             changes.extend(stored.map(MemberChange::Learner));
-        } else if let Some(leaving) = leaving.filter(|_| removes) {
+        } else if removes && let Some(leaving) = leaving {
             changes.push(MemberChange::Remove(NodeId(leaving)));
         }
         self.request_change(leader, changes)?;
-        if let Some(any) = self.any_running().filter(|_| self.rng.bool()) {
+
+        if let Some(any) = self.any_running()
+            && self.rng.bool()
+        {
             let id = if adds && self.rng.bool() { new } else { any };
-            self.then(0..150, Then::Corruption(id));
+            self.schedule_follow_up(0..150, FollowUp::Corruption(id));
         }
         if let [one, other] = *conf_state.get_voters()
             && !adds
             && leaving == Some(leader)
         {
-            // The other one must elect itself behind its disk.
+            // The remaining voter has to elect itself while its disk hangs.
             let successor = if one == leader { other } else { one };
-            self.then(5..60, Then::Hang(successor));
+            self.schedule_follow_up(5..60, FollowUp::Hang(successor));
         }
         Ok(true)
     }

@@ -3,68 +3,69 @@
 
 use std::ops::Range;
 
-use super::event::{Event, Then};
+use super::event::{Event, FollowUp};
 use super::{Step, World};
 use crate::checks::Broken;
 use crate::faults::Fault;
 use crate::network::{MILLISECOND, Time};
-use crate::node::LONG_SYNC;
+use crate::node::{Downtime, LONG_SYNC};
 use crate::store::SimStore;
 use raft_rocks_driver::RaftStatus;
 use raft_rocks_driver::core::Input;
 
 impl<S: SimStore> World<S> {
-    /// Schedules a step at a random time within these milliseconds.
-    pub(super) fn then(&mut self, within: Range<Time>, then: Then) {
-        let within = within.start * MILLISECOND..within.end * MILLISECOND;
-        let at = self.now + self.rng.u64(within);
-        self.schedule(at, Event::Then(then));
+    /// Schedules a follow-up after a random delay from this range.
+    pub(super) fn schedule_follow_up(&mut self, delay_ms: Range<Time>, follow_up: FollowUp) {
+        let delay = delay_ms.start * MILLISECOND..delay_ms.end * MILLISECOND;
+        let at = self.now + self.rng.u64(delay);
+        self.schedule(at, Event::FollowUp(follow_up));
     }
 
-    pub(super) fn follow_up(&mut self, then: Then) -> Step {
+    pub(super) fn follow_up(&mut self, follow_up: FollowUp) -> Step {
         if self.calm {
             return Ok(());
         }
-        self.note(|| format!("then: {then:?}"));
-        match then {
-            Then::Snapshot => {
+
+        self.note(|| format!("then: {follow_up:?}"));
+        match follow_up {
+            FollowUp::Snapshot => {
                 if let Some(leader) = self.leader().filter(|id| !self.is_paused(*id)) {
                     self.request_snapshot(leader)?;
                 }
-                self.then(45..200, Then::Heal);
+                self.schedule_follow_up(45..200, FollowUp::Heal);
             }
-            Then::Heal => self.network.reconnect(),
-            Then::Rejoin => self.cause(Fault::Rejoin)?,
-            Then::Corruption(id) => {
+            FollowUp::Heal => self.network.reconnect(),
+            FollowUp::Rejoin => self.cause(Fault::Rejoin)?,
+            FollowUp::Corruption(id) => {
                 if self.faults.contains(&Fault::Corruption) && self.corrupt(id)? {
                     self.count("corruption during a change");
                 }
             }
-            Then::CrashAll => self.cause(Fault::CrashAll)?,
-            Then::Deafen(id) => {
+            FollowUp::CrashAll => self.cause(Fault::CrashAll)?,
+            FollowUp::Deafen(id) => {
                 if self.deafen(id) {
                     self.count("deaf leader");
                 }
             }
-            Then::LoseLeader => {
+            FollowUp::LoseLeader => {
                 if let Some((leader, follower)) = self.cut_link() {
-                    self.then(120..250, Then::Succeed { leader, follower });
+                    self.schedule_follow_up(120..250, FollowUp::Succeed { leader, follower });
                 }
             }
-            Then::Succeed { leader, follower } if self.leader() == Some(leader) => {
+            FollowUp::Succeed { leader, follower } if self.leader() == Some(leader) => {
                 self.succeed(leader, follower)?;
             }
-            Then::Succeed { .. } => {}
-            Then::Campaign(id) => {
+            FollowUp::Succeed { .. } => {}
+            FollowUp::Campaign(id) => {
                 self.campaign(id)?;
             }
-            Then::Hang(id) => {
+            FollowUp::Hang(id) => {
                 if let Some(node) = self.group.nodes.get_mut(&id) {
                     node.long_sync = true;
                 }
-                self.then(5..50, Then::Silence(id));
+                self.schedule_follow_up(5..50, FollowUp::Silence(id));
             }
-            Then::Silence(id) => {
+            FollowUp::Silence(id) => {
                 self.deafen(id);
             }
         }
@@ -88,14 +89,15 @@ impl<S: SimStore> World<S> {
         } else {
             follower
         };
+
         for id in others {
             self.network.cut(leader, id);
-            let restarts = if id == follower { 1 } else { 3 };
-            if self.rng.u32(0..4) < restarts {
-                self.crash_host(id, true)?;
+            let restarts_in_four = if id == follower { 1 } else { 3 };
+            if self.rng.u32(0..4) < restarts_in_four {
+                self.crash_host(id, Downtime::Short)?;
             }
         }
-        self.then(2..12, Then::Campaign(candidate));
+        self.schedule_follow_up(2..12, FollowUp::Campaign(candidate));
         Ok(())
     }
 
@@ -106,6 +108,7 @@ impl<S: SimStore> World<S> {
         if self.calm || !self.status(id).is_some_and(is_sole_voter) || self.rng.u32(0..4) != 0 {
             return;
         }
+
         let start = self.start_of(id);
         if let Some(node) = self.group.nodes.get_mut(&id) {
             node.long_sync = true;

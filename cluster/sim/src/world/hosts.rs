@@ -1,4 +1,4 @@
-//! What the nodes of one host share: its address, its memory and its crashes.
+//! The address, the memory and the crashes that the nodes of one host share.
 
 use raft_rocks_driver::core::MemoryLimits;
 
@@ -6,7 +6,7 @@ use super::{Step, World};
 use crate::host::Host;
 use crate::ids::host_of;
 use crate::network::address_of;
-use crate::node::Node;
+use crate::node::{Downtime, Node};
 use crate::store::SimStore;
 
 impl<S: SimStore> World<S> {
@@ -15,7 +15,7 @@ impl<S: SimStore> World<S> {
         self.hosts.entry(host_of(id)).or_insert_with(|| Host {
             memory: MemoryLimits::new(&self.host_options),
             moves: 0,
-            capacity: None,
+            disk_limit: None,
             recovery: None,
         })
     }
@@ -33,8 +33,8 @@ impl<S: SimStore> World<S> {
     }
 
     /// Crashes the host of a node. Its groups restart one by one.
-    pub(super) fn crash_host(&mut self, id: u64, soon: bool) -> Step {
-        self.on_host(host_of(id), |world, id| world.crash(id, soon))
+    pub(super) fn crash_host(&mut self, id: u64, downtime: Downtime) -> Step {
+        self.on_host(host_of(id), |world, id| world.crash(id, downtime))
     }
 
     /// Returns the present address of a node's host.
@@ -46,19 +46,24 @@ impl<S: SimStore> World<S> {
     /// Restarts the host of a node at a new address.
     pub(super) fn move_host(&mut self, id: u64) -> Step {
         self.host(id).moves += 1;
-        let soon = self.rng.bool();
-        self.crash_host(id, soon)
+        let downtime = if self.rng.bool() {
+            Downtime::Short
+        } else {
+            Downtime::Long
+        };
+        self.crash_host(id, downtime)
     }
 
-    /// Returns the addresses that an operator gives a starting node: none, unless several hosts have moved.
+    /// Returns the addresses that an operator gives a starting node: none, unless several hosts
+    /// have moved.
     pub(super) fn seeds(&self) -> Vec<String> {
         let moved = self.hosts.iter().filter(|(_, host)| host.moves > 0);
         let seeds: Vec<_> = moved.map(|(host, _)| self.address(*host)).collect();
         if seeds.len() > 1 { seeds } else { Vec::new() }
     }
 
-    /// Returns whether an operator has to restart a node: its new address is not stored, and others have moved since
-    /// its start.
+    /// Returns whether an operator has to restart a node: its new address is not stored, and others
+    /// have moved since its start.
     pub(super) fn needs_new_seeds(&self, id: u64) -> bool {
         let (Some(node), Some(status)) = (self.group.nodes.get(&id), self.status(id)) else {
             return false;
@@ -67,31 +72,34 @@ impl<S: SimStore> World<S> {
         stored.is_none_or(|stored| stored.address != node.address) && node.seeds != self.seeds()
     }
 
-    /// Restarts a node with the leader as a seed, once, if it has moved and all members that it knows are gone. Neither
-    /// it nor its group has the address of the other.
+    /// Restarts a node with the leader as a seed, once, if it has moved and all members that it
+    /// knows are gone. Neither it nor its group has the address of the other.
     pub(super) fn seed_stranded_node(&mut self) -> Step {
         let nodes = &self.group.nodes;
         let is_stranded = |node: &&Node<S>| {
             let is_gone = |id| nodes.get(&id).is_some_and(|other| other.is_lost);
             self.status(node.id).is_some_and(|status| {
-                let (stored, known) = (status.membership.node(node.id), &status.membership.nodes);
+                let stored = status.membership.node(node.id);
+                let known = &status.membership.nodes;
                 stored.is_some_and(|stored| stored.address != node.address)
                     && known
                         .iter()
-                        .all(|one| one.id == node.id || is_gone(one.id.0))
+                        .all(|member| member.id == node.id || is_gone(member.id.0))
             })
         };
+
         let mut unseeded = nodes.values().filter(|node| node.extra_seed.is_none());
         let stranded = unseeded.find(is_stranded).map(|node| node.id);
         let pair = stranded.zip(self.leader());
         let Some((id, leader)) = pair.filter(|(id, leader)| id != leader) else {
             return Ok(());
         };
+
         let seed = self.address(leader);
         if let Some(node) = self.group.nodes.get_mut(&id) {
             node.extra_seed = Some(seed);
         }
-        self.crash(id, false)?;
+        self.crash(id, Downtime::Long)?;
         self.start(id)
     }
 
@@ -100,6 +108,7 @@ impl<S: SimStore> World<S> {
         if self.other_groups.is_empty() {
             return Ok(());
         }
+
         let is_due = |node: &&Node<S>| {
             node.running.as_ref().is_some_and(|running| {
                 let replica = &running.replica;
@@ -110,10 +119,11 @@ impl<S: SimStore> World<S> {
             let nodes = group.nodes.values().filter(is_due);
             nodes.map(|node| (group.id, node.id))
         });
+
         for (group, id) in due.collect::<Vec<_>>() {
             self.count("woken by another group");
             self.in_group(group, |world| {
-                world.go_on(id);
+                world.schedule_work(id);
                 Ok(())
             })?;
         }

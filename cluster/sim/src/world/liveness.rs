@@ -4,7 +4,7 @@ use super::event::Event;
 use super::{SECOND, Step, World};
 use crate::checks::Broken;
 use crate::network::Time;
-use crate::node::{Caller, TICK};
+use crate::node::{Caller, Downtime, TICK};
 use crate::store::SimStore;
 use raft_rocks_driver::NodeId;
 use raft_rocks_driver::core::Request;
@@ -46,12 +46,14 @@ impl<S: SimStore> World<S> {
         self.bring_back(&away)
     }
 
-    /// Stops nodes, and loses the group's packets in transit. No leader can tell a late response from that of a running
-    /// node, and a packet may hold a change that is in no log, so that the choice of these nodes has not considered it.
+    /// Stops nodes, and drops the group's packets in transit, for two reasons. A leader would take
+    /// a late response for a sign of life. And a packet may hold a change of the members that is in
+    /// no log yet, which the choice of these nodes could not consider.
     pub(super) fn take_down(&mut self, away: &[u64]) -> Step {
         self.note(|| format!("nodes {away:?} stay down"));
         self.set_away(away);
-        away.iter().try_for_each(|id| self.crash(*id, true))?;
+        away.iter()
+            .try_for_each(|id| self.crash(*id, Downtime::Short))?;
         self.queue.retain(|_, (group, event)| {
             *group != self.group.id || !matches!(event, Event::Deliver { .. })
         });
@@ -62,7 +64,8 @@ impl<S: SimStore> World<S> {
         self.complete_a_write(rule, |world| world.group.checks.last_committed())
     }
 
-    /// Proposes commands until the index that `reached` returns is that of a new entry. A timeout breaks `rule`.
+    /// Proposes commands until the index that `reached` returns is that of a new entry. A timeout
+    /// breaks `rule`.
     pub(super) fn complete_a_write(
         &mut self,
         rule: &'static str,
@@ -105,9 +108,15 @@ impl<S: SimStore> World<S> {
         voters.sort_unstable();
         voters.dedup();
         self.rng.shuffle(&mut voters);
+
         let known = voters.iter().filter_map(|id| self.status(*id));
         let oldest = known.map(|status| status.commit).min().unwrap_or(0);
-        let mut in_force: Vec<_> = self.group.checks.since(oldest).cloned().collect();
+        let mut in_force: Vec<_> = self
+            .group
+            .checks
+            .configurations_since(oldest)
+            .cloned()
+            .collect();
         // The leader may promote a lost learner before it notices the loss.
         let is_lost = |id: &u64| self.group.nodes.get(id).is_none_or(|node| node.is_lost);
         let mut promoted = latest.clone();
@@ -115,6 +124,7 @@ impl<S: SimStore> World<S> {
             .voters
             .extend(latest.learners.iter().filter(|id| is_lost(id)));
         in_force.push(promoted);
+
         let mut away = Vec::new();
         for candidate in &voters {
             away.push(*candidate);
@@ -137,27 +147,26 @@ impl<S: SimStore> World<S> {
         let Some(to) = self.rng.choice(voters) else {
             return Ok(());
         };
+
         self.run_until(WRITE_ELECTIONS, |world| {
             let is_busy = |id: &u64| {
-                let running = world
-                    .group
-                    .nodes
-                    .get(id)
-                    .and_then(|node| node.running.as_ref());
+                let running = world.group.running(*id);
                 world.is_paused(*id) || running.is_some_and(|running| running.is_syncing)
             };
             !world.group.nodes.keys().any(is_busy)
         })?;
+
         for _ in 0..TRANSFER_ATTEMPTS {
             self.rest()?;
             let leader = self.leader().unwrap_or(0);
             self.enqueue(leader, Request::TransferLeader(NodeId(to)), Caller::Fault);
-            self.after(leader)?;
+            self.run_turns(leader)?;
             if self.run_until(2, |world| world.leader() == Some(to))? {
                 self.count("transfer completed");
                 return Ok(());
             }
         }
+
         let found = format!("not to {to}\n{}", self.describe());
         Err(("a healthy cluster transfers its leadership", found))
     }

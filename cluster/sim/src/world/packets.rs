@@ -16,11 +16,10 @@ use crate::node::Node;
 use crate::store::SimStore;
 
 impl<S: SimStore> World<S> {
+    /// Checks a packet of node `id`, and schedules its arrivals.
     pub(super) fn send(&mut self, id: u64, envelope: Envelope) -> Step {
-        let (messages, refusal) = (
-            envelope.packet.raft_messages(),
-            Refusal::of(&envelope.packet),
-        );
+        let messages = envelope.packet.raft_messages();
+        let refusal = Refusal::of(&envelope.packet);
         if envelope.packet.group != self.group.id {
             let found = format!("{id} sends one for group {}", envelope.packet.group);
             return Err(("a packet stays in its group", found));
@@ -29,19 +28,25 @@ impl<S: SimStore> World<S> {
             self.check_vote(message)?;
             self.crash_after_vote(id, message);
         }
+
         let link = (host_of(id), host_at(&envelope.address));
         let mut fate = self.network.send(&mut self.rng, self.now, link, messages);
         for what in fate.counted {
             self.count(what);
         }
         if messages.is_empty() && !self.calm {
-            // There are few other packets, so more of them are lost, or late.
+            // Packets without Raft messages are rare, so a larger share of them is lost or late.
             match self.rng.u32(0..8) {
                 0 => fate.arrivals.clear(),
-                1 => (fate.arrivals.iter_mut()).for_each(|at| *at += self.rng.u64(0..SECOND / 2)),
+                1 => {
+                    for at in &mut fate.arrivals {
+                        *at += self.rng.u64(0..SECOND / 2);
+                    }
+                }
                 _ => {}
             }
         }
+
         let mut start = None;
         if let Some(Refusal::Request(number)) = refusal {
             self.count_forwarded(id, number);
@@ -49,6 +54,7 @@ impl<S: SimStore> World<S> {
             let receiver = self.group.receiver(&envelope.address);
             start = Some(receiver.map_or(0, |receiver| self.start_of(receiver)));
         }
+
         self.report_loss(id, &envelope, fate.arrivals.is_empty());
         for at in fate.arrivals {
             let envelope = Box::new(envelope.clone());
@@ -63,16 +69,14 @@ impl<S: SimStore> World<S> {
             message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject;
         if votes && !self.calm && self.rng.u32(0..8) == 0 {
             self.count("crash after a vote");
-            let (at, start) = (
-                self.now + self.rng.u64(0..3 * MILLISECOND),
-                self.start_of(node),
-            );
+            let at = self.now + self.rng.u64(0..3 * MILLISECOND);
+            let start = self.start_of(node);
             self.schedule(at, Event::Crash { node, start });
         }
     }
 
     fn count_forwarded(&mut self, id: u64, number: u64) {
-        let Some(running) = self.running(id, self.start_of(id)) else {
+        let Some(running) = self.running(id) else {
             return;
         };
         if number > running.forwarded {
@@ -95,6 +99,7 @@ impl<S: SimStore> World<S> {
         if self.calm || self.rng.u32(0..one_in) != 0 {
             return;
         }
+
         match (self.rng.u32(0..4), refusal) {
             (0, Some(refusal)) if is_lost => {
                 self.count("packet refused");
@@ -119,8 +124,10 @@ impl<S: SimStore> World<S> {
         }
     }
 
+    /// Schedules a report of the transport to a node.
     pub(super) fn report(&mut self, node: u64, delay: Time, input: Input<u64>) {
-        let (start, input) = (self.start_of(node), Box::new(input));
+        let start = self.start_of(node);
+        let input = Box::new(input);
         self.schedule(self.now + delay, Event::Report { node, start, input });
     }
 
@@ -129,21 +136,24 @@ impl<S: SimStore> World<S> {
         let Some(id) = self.group.receiver(&address) else {
             return Ok(());
         };
-        let (is_raft, joins_turn) = (!packet.raft_messages().is_empty(), self.rng.u32(0..8) == 0);
+
+        let is_raft = !packet.raft_messages().is_empty();
+        let joins_turn = self.rng.u32(0..8) == 0;
         let start = start.unwrap_or(self.start_of(id));
-        if self.running(id, start).is_some() {
+        if self.running_since(id, start).is_some() {
             self.note(|| line_of(&packet));
         }
-        let Some(running) = self.running(id, start) else {
+        let Some(running) = self.running_since(id, start) else {
             return Ok(());
         };
+
         running.mailbox.push(Input::Packet(packet));
         if is_raft && joins_turn {
             // A busy host handles several inputs in one turn.
-            self.go_on(id);
+            self.schedule_work(id);
             return Ok(());
         }
-        self.after(id)?;
+        self.run_turns(id)?;
         if is_raft {
             Ok(())
         } else {
@@ -153,20 +163,23 @@ impl<S: SimStore> World<S> {
 
     /// Reads the data of a snapshot and sends it; the stream may break.
     pub(super) fn stream(&mut self, from: u64, message: Message, envelope: Envelope) -> Step {
-        let (to, index) = (message.to, message.get_snapshot().get_metadata().index);
+        let to = message.to;
+        let index = message.get_snapshot().get_metadata().index;
         let mut data = Vec::new();
-        let mut found = 0;
+        let mut stored_index = 0;
         if let Some(store) = self.group.nodes.get(&from).and_then(Node::log) {
             let opened = store.open_snapshot();
             if let Some((at, mut reader)) = opened.map_err(|e| unexplained(from)(e.into()))? {
-                found = at;
+                stored_index = at;
                 reader.read_to_end(&mut data).map_err(io(from))?;
             }
         }
+
         let is_lost = self.network.is_cut(from, to) || self.rng.u32(0..10) == 0;
-        let is_broken = is_lost || found != index;
+        let is_broken = is_lost || stored_index != index;
         let at = self.now + self.rng.u64(MILLISECOND..100 * MILLISECOND);
         self.note(|| format!("snapshot {index} from {from} to {to}, broken off: {is_broken}"));
+
         let stream = Stream {
             message,
             envelope,
@@ -179,7 +192,9 @@ impl<S: SimStore> World<S> {
     }
 
     pub(super) fn deliver_snapshot(&mut self, stream: Stream) -> Step {
-        let (from, to, start) = (stream.message.from, stream.message.to, stream.sender_start);
+        let from = stream.message.from;
+        let to = stream.message.to;
+        let start = stream.sender_start;
         let status = if !stream.is_broken && self.receive_snapshot(stream)? {
             self.count("snapshot streamed");
             SnapshotStatus::Finish
@@ -193,20 +208,22 @@ impl<S: SimStore> World<S> {
         Ok(())
     }
 
-    /// Returns whether a node has accepted the snapshot. It checks the sender like that of any packet.
+    /// Passes a snapshot to its receiver, which checks the sender as it does for any packet.
+    /// Returns whether the receiver has accepted the snapshot.
     fn receive_snapshot(&mut self, stream: Stream) -> Result<bool, Broken> {
         let Some(id) = self.group.receiver(&stream.envelope.address) else {
             return Ok(false);
         };
-        let refused = |world: &mut Self| {
-            let running = world.running(id, world.start_of(id))?;
+        let packets_refused = |world: &mut Self| {
+            let running = world.running(id)?;
             Some(running.replica.status().packets_refused)
         };
-        self.after(id)?;
-        let before = refused(self);
+        self.run_turns(id)?;
+        let before = packets_refused(self);
         self.input(id, Input::Packet(stream.envelope.packet))?;
-        let is_accepted = refused(self) == before;
-        let Some(running) = self.running(id, self.start_of(id)).filter(|_| is_accepted) else {
+        let is_accepted = packets_refused(self) == before;
+
+        let Some(running) = self.running(id).filter(|_| is_accepted) else {
             return Ok(false);
         };
         let staged = stage(
@@ -216,7 +233,7 @@ impl<S: SimStore> World<S> {
         );
         let staged = staged.map_err(unexplained(id))?;
         running.replica.on_snapshot_received(stream.message, staged);
-        self.after(id)?;
+        self.run_turns(id)?;
         Ok(true)
     }
 }

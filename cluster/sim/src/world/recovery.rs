@@ -1,7 +1,7 @@
 //! Corrupt hosts, which gather reports from the other members and follow the driver's [`remedy`].
 //!
-//! The simulation keeps the data of a corrupt store, so a repair only reopens it. The checks before a
-//! replacement read the stores, and use neither the reports nor the remedy.
+//! The simulation keeps the data of a corrupt store, so a repair only reopens it. The checks before
+//! a replacement read the stores, and use neither the reports nor the remedy.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use raft_rocks_driver::recovery::{
 };
 use raft_rocks_driver::{Consistency, GroupId};
 
-use super::event::{Event, Then};
-use super::{REST, Step, World};
+use super::event::{Event, FollowUp};
+use super::{REST_TIMEOUT, Step, World};
 use crate::checks::Broken;
 use crate::group::Group;
 use crate::host::Recovery;
 use crate::ids::host_of;
 use crate::network::{MILLISECOND, Time};
-use crate::node::{Caller, Node};
+use crate::node::{Caller, Downtime, Node};
 use crate::store::SimStore;
 
 /// The obstacles after which an operator repairs the store.
@@ -43,6 +43,7 @@ impl<S: SimStore> World<S> {
         if self.is_corrupt(id) {
             return Ok(false);
         }
+
         let other = self
             .any_running()
             .filter(|other| *other != id && !self.is_corrupt(*other));
@@ -55,7 +56,7 @@ impl<S: SimStore> World<S> {
             }
             (Some(other), 1) => {
                 self.count("corruption with a host down");
-                self.crash_host(other, false)?;
+                self.crash_host(other, Downtime::Long)?;
             }
             _ => {}
         }
@@ -87,17 +88,18 @@ impl<S: SimStore> World<S> {
             obstacles: 0,
         };
         self.host(id).recovery = Some(recovery);
+
         let host = host_of(id);
         self.note(|| format!("host {host} is corrupt: {corruption:?}"));
-        self.mark_stores(host, true)?;
+        self.set_stores_corrupt(host, true)?;
         match corruption {
             Corruption::Latent => Ok(()),
             Corruption::AtStart => self.close(host),
-            Corruption::WhileRunning | Corruption::Unusable => self.crash(id, true),
+            Corruption::WhileRunning | Corruption::Unusable => self.crash(id, Downtime::Short),
         }
     }
 
-    fn mark_stores(&mut self, host: u64, is_corrupt: bool) -> Step {
+    fn set_stores_corrupt(&mut self, host: u64, is_corrupt: bool) -> Step {
         self.on_host(host, |world, id| {
             if let Some(store) = world.group.nodes.get(&id).and_then(Node::log) {
                 store.set_corrupt(is_corrupt);
@@ -110,7 +112,7 @@ impl<S: SimStore> World<S> {
         if let Some(recovery) = self.recovery(host) {
             recovery.is_closed = true;
         }
-        self.crash_host(host, true)
+        self.crash_host(host, Downtime::Short)
     }
 
     /// Asks every node that the host can reach for a linearizable read.
@@ -119,11 +121,14 @@ impl<S: SimStore> World<S> {
             let node = group.node_on(host).and_then(|id| group.nodes.get(&id));
             node.is_some_and(|node| node.running.is_some())
         };
-        let (asked_at, is_serving) = (self.now, self.groups().any(runs));
+        let asked_at = self.now;
+        let is_serving = self.groups().any(runs);
         if let Some(recovery) = self.recovery(host) {
-            (recovery.asked_at, recovery.reports) = (asked_at, BTreeMap::new());
+            recovery.asked_at = asked_at;
+            recovery.reports = BTreeMap::new();
             recovery.is_closed |= !is_serving && recovery.corruption != Corruption::Latent;
         }
+
         let at = self.now + self.rng.u64(10 * MILLISECOND..150 * MILLISECOND);
         self.schedule(at, Event::Decide { host });
         self.on_host(host, |world, _| {
@@ -134,7 +139,7 @@ impl<S: SimStore> World<S> {
                 }
                 let read = |number| Input::Read(Consistency::Linearizable, number);
                 world.enqueue_with(id, read, Caller::Recovery { host, asked_at });
-                world.after(id)?;
+                world.run_turns(id)?;
             }
             Ok(())
         })
@@ -142,15 +147,20 @@ impl<S: SimStore> World<S> {
 
     /// Sends the report of a node that has served its read.
     pub(super) fn report_to(&mut self, host: u64, asked_at: Time, id: u64) {
-        let running = self.running(id, self.start_of(id));
+        let running = self.running(id);
         let status = running.map(|running| running.replica.status());
         let Some(status) =
             status.filter(|status| !status.removed && !self.network.is_cut(id, host))
         else {
             return;
         };
-        let (group, is_intact) = (self.group.id, !self.is_corrupt(id));
-        if let Some(recovery) = self.recovery(host).filter(|of| of.asked_at == asked_at) {
+
+        let group = self.group.id;
+        let is_intact = !self.is_corrupt(id);
+        if let Some(recovery) = self
+            .recovery(host)
+            .filter(|recovery| recovery.asked_at == asked_at)
+        {
             let report = Report::new(&status.raft, is_intact);
             recovery.reports.entry(group).or_default().push(report);
         }
@@ -162,13 +172,14 @@ impl<S: SimStore> World<S> {
             return Ok(());
         };
         self.note(|| format!("host {host}: {remedy:?}"));
-        let helps = self.rng.u32(0..5) == 0;
+        let remedy_helps = self.rng.u32(0..5) == 0;
         let Some(recovery) = self.recovery(host) else {
             return Ok(());
         };
+
         match remedy {
             Remedy::Replace => return self.replace_host(host),
-            Remedy::Reread | Remedy::Repair | Remedy::Verify if helps => {
+            Remedy::Reread | Remedy::Repair | Remedy::Verify if remedy_helps => {
                 self.count("corrupt store repaired");
                 return self.reopen(host);
             }
@@ -207,6 +218,7 @@ impl<S: SimStore> World<S> {
                 reports: recovery.reports.get(&group.id).cloned().unwrap_or_default(),
             })
         };
+
         let mut groups: Vec<_> = self.groups().filter_map(describe).collect();
         groups.sort_by_key(|known| known.group);
         Some(remedy(&Situation {
@@ -221,7 +233,7 @@ impl<S: SimStore> World<S> {
     fn reopen(&mut self, host: u64) -> Step {
         self.note(|| format!("host {host} is intact again"));
         self.host(host).recovery = None;
-        self.mark_stores(host, false)?;
+        self.set_stores_corrupt(host, false)?;
         self.on_host(host, Self::start)
     }
 
@@ -234,25 +246,29 @@ impl<S: SimStore> World<S> {
             world.replace_store(id)
         })?;
         self.host(host).recovery = None;
+
         self.count("corrupt store replaced");
         // The others may forget their last commits.
-        self.then(0..100, Then::CrashAll);
+        self.schedule_follow_up(0..100, FollowUp::CrashAll);
         if groups > 1 {
             self.count("store of several groups replaced");
         }
         Ok(())
     }
 
-    /// Checks that a group can do without the store of a node. Corruption after the request for reports is a
-    /// second fault, of which the host cannot know.
+    /// Checks that a group can do without the store of a node. Corruption after the request for
+    /// reports is a second fault, of which the host cannot know.
     fn check_replaceable(&self, lost: u64, asked_at: Time) -> Step {
-        let (nodes, checks) = (&self.group.nodes, &self.group.checks);
+        let nodes = &self.group.nodes;
+        let checks = &self.group.checks;
         if nodes.get(&lost).is_some_and(|node| node.running.is_some()) {
             return Err(("only a closed store is replaced", format!("{lost} runs")));
         }
+
         let remains = |id: u64| id != lost && nodes.get(&id).is_some_and(|node| !node.is_lost);
         let is_intact =
             |id: u64| remains(id) && self.corrupt_since(id).is_none_or(|since| since > asked_at);
+
         // A log that has the last committed entry has all earlier ones.
         if let Some((index, term)) = checks.last_committed_entry() {
             let has = |node: &Node<S>| {
@@ -264,6 +280,7 @@ impl<S: SimStore> World<S> {
                 return Err(("a replaced store holds no last copy", found));
             }
         }
+
         match checks.latest_configuration() {
             Some((_, conf_state)) if !self.can_commit(conf_state, is_intact) => {
                 let found = format!("{lost} is replaced in {conf_state:?}\n{}", self.describe());
@@ -275,7 +292,7 @@ impl<S: SimStore> World<S> {
 
     /// Runs until no host is corrupt.
     pub(super) fn finish_recoveries(&mut self) -> Step {
-        let deadline = self.now + REST;
+        let deadline = self.now + REST_TIMEOUT;
         while self.hosts.values().any(|host| host.recovery.is_some()) {
             if self.now > deadline {
                 return Err(("every recovery ends", self.describe()));

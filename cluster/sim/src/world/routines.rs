@@ -1,4 +1,5 @@
-//! An operator's routines on a cluster at rest. No other fault interferes, so each has to end with progress.
+//! An operator's routines on a cluster at rest. No other fault interferes, so each has to end with
+//! progress.
 
 use raft_rocks_driver::core::Input;
 use raft_rocks_driver::{MemberChange, NodeId};
@@ -27,7 +28,8 @@ impl<S: SimStore> World<S> {
         self.in_each_group(Self::rest)
     }
 
-    /// Shuts the hosts of this group down and starts them, one after the other, with commands in progress.
+    /// Shuts the hosts of this group down and starts them, one after the other, with commands in
+    /// progress.
     fn restart_hosts_in_turn(&mut self) -> Step {
         for host in self.voters().into_iter().map(host_of) {
             self.note(|| format!("host {host} restarts"));
@@ -35,13 +37,10 @@ impl<S: SimStore> World<S> {
                 world.burst(world.leader().unwrap_or(0), 0..3)?;
                 world.shut_down(id)
             })?;
+
             self.on_host(host, |world, id| {
                 let has_stopped = |world: &Self| {
-                    let running = world
-                        .group
-                        .nodes
-                        .get(&id)
-                        .and_then(|node| node.running.as_ref());
+                    let running = world.group.running(id);
                     running.is_none_or(|running| !running.is_shutting_down)
                 };
                 if !world.run_until(3, has_stopped)? {
@@ -50,6 +49,7 @@ impl<S: SimStore> World<S> {
                 world.rest()
             })?;
         }
+
         self.count("rolling restart");
         self.commit_a_write("a group takes writes after a rolling restart")
     }
@@ -57,7 +57,7 @@ impl<S: SimStore> World<S> {
     /// Asks a node to stop in good order, unless it is paused. It starts again on its open store.
     pub(super) fn shut_down(&mut self, id: u64) -> Step {
         let is_paused = self.is_paused(id);
-        let Some(running) = self.running(id, self.start_of(id)).filter(|_| !is_paused) else {
+        let Some(running) = self.running(id).filter(|_| !is_paused) else {
             return Ok(());
         };
         running.is_shutting_down = true;
@@ -72,25 +72,30 @@ impl<S: SimStore> World<S> {
         voters
     }
 
-    /// Removes any voter while a minority is down, with or without a new member before. The leader may refuse, but the
-    /// group has to take writes afterwards.
+    /// Removes any voter while a minority is down, with or without a new member before. The leader
+    /// may refuse, but the group has to take writes afterwards.
     fn move_during_an_outage(&mut self) -> Step {
-        let (voters, away) = (self.voters(), self.choose_minority());
+        let voters = self.voters();
+        let away = self.choose_minority();
         let Some(leaving) = self.rng.choice(voters).filter(|_| !away.is_empty()) else {
             return Ok(());
         };
+
         self.take_down(&away)?;
         self.commit_a_write("a quorum commits a write")?;
+
         if self.rng.bool() && self.change_members(Fault::AddNode)? {
             // The operator may not wait for the promotion.
             let elections = self.rng.u64(1..6);
             self.run_until(elections, |_| false)?;
         }
+
         if let Some(leader) = self.leader().filter(|id| !self.is_paused(*id)) {
             self.note(|| format!("node {leaving} is to leave"));
             self.request_change(leader, vec![MemberChange::Remove(NodeId(leaving))])?;
             self.run_until(WRITE_ELECTIONS, |world| !world.has_requested_change())?;
         }
+
         self.commit_a_write("a change leaves a live majority")?;
         if self.group.checks.is_retired(leaving) {
             self.count("voter left during an outage");
@@ -98,18 +103,21 @@ impl<S: SimStore> World<S> {
         self.bring_back(&away)
     }
 
-    /// Lets the disk of the next group's leader hang while this group is busy and the others are quiet. Each group that has a
-    /// quorum on other hosts has to hand over, and to apply a write.
+    /// Lets the disk of the next group's leader hang while this group is busy and the others are
+    /// quiet. Each group that has a quorum on other hosts has to hand over, and to apply a write.
     fn hang_a_disk_under_load(&mut self) -> Step {
-        let (group, mut host) = ((self.group.id + 1) % self.group_count(), 0);
+        let group = (self.group.id + 1) % self.group_count();
+        let mut host = 0;
         self.in_group(group, |world| {
             host = world.leader().map_or(0, host_of);
             Ok(())
         })?;
+
         self.note(|| format!("the disk of host {host} hangs"));
         self.set_disk_hangs(host, true)?;
         self.burst(self.leader().unwrap_or(0), 30..40)?;
         self.run_until(1, |_| false)?;
+
         self.on_host(host, |world, id| {
             let has_quorum = world
                 .latest_configuration()
@@ -120,6 +128,7 @@ impl<S: SimStore> World<S> {
                 if !world.run_until(WRITE_ELECTIONS, has_left)? {
                     return Err(("a group leaves a hanging disk", world.describe()));
                 }
+
                 // A leader on this disk can commit entries, but applies none.
                 let applied = |world: &Self| {
                     world
@@ -132,10 +141,12 @@ impl<S: SimStore> World<S> {
             }
             Ok(())
         })?;
+
         self.set_disk_hangs(host, false)
     }
 
-    /// Returns whether a host can notice that its disk hangs. A simulated snapshot syncs the earlier writes even then.
+    /// Returns whether a host can notice that its disk hangs. A simulated snapshot syncs the
+    /// earlier writes even then.
     fn has_waiting_entries(&self, host: u64) -> bool {
         self.hosts
             .get(&host)
@@ -147,7 +158,7 @@ impl<S: SimStore> World<S> {
             if let Some(node) = world.group.nodes.get_mut(&id) {
                 node.disk_hangs = hangs;
             }
-            world.go_on(id);
+            world.schedule_work(id);
             Ok(())
         })
     }

@@ -33,7 +33,7 @@ impl<S: SimStore> World<S> {
 
     /// Checks that a committed entry is durable on a quorum.
     pub(super) fn check_quorum(&self, id: u64, before: &ConfState, index: u64, term: u64) -> Step {
-        let has = |id: u64| {
+        let is_durable_on = |id: u64| {
             let durable = self
                 .group
                 .nodes
@@ -41,30 +41,31 @@ impl<S: SimStore> World<S> {
                 .and_then(|node| node.durable_term(index));
             durable.is_some_and(|found| found.is_none_or(|found| found == term))
         };
-        let running = self
-            .group
-            .nodes
-            .get(&id)
-            .and_then(|node| node.running.as_ref());
+
+        let running = self.group.running(id);
         let after = running.map(|running| running.replica.peer().members.conf_state());
-        if is_quorum(before, has) || after.is_some_and(|after| is_quorum(after, has)) {
+        if is_quorum(before, is_durable_on)
+            || after.is_some_and(|after| is_quorum(after, is_durable_on))
+        {
             return Ok(());
         }
+
         // A leader with a slow disk may not have reached the last change yet.
         if self
             .group
             .checks
-            .last_two(index)
-            .any(|of_leader| is_quorum(of_leader, has))
+            .last_two_configurations(index)
+            .any(|conf_state| is_quorum(conf_state, is_durable_on))
         {
             return Ok(());
         }
+
         let having: Vec<u64> = self
             .group
             .nodes
             .keys()
             .copied()
-            .filter(|id| has(*id))
+            .filter(|id| is_durable_on(*id))
             .collect();
         Err((
             "committed entries are durable on a quorum",
@@ -82,6 +83,7 @@ impl<S: SimStore> World<S> {
             node.is_demoted |= before.get_voters().contains(&node.id)
                 && conf_state.get_learners().contains(&node.id);
         }
+
         let promoted = conf_state.get_voters().iter();
         let promoted: Vec<u64> = promoted
             .copied()
@@ -95,11 +97,12 @@ impl<S: SimStore> World<S> {
                 let found = format!("{id} promotes {voter} at {index}");
                 return Err(("a demoted node stays a learner", found));
             }
-            let has = index.saturating_sub(self.group.node_options.peer.promote_lag_max + 1);
-            if node.and_then(|node| node.durable_term(has)).is_none() {
+
+            let needed = index.saturating_sub(self.group.node_options.peer.promote_lag_max + 1);
+            if node.and_then(|node| node.durable_term(needed)).is_none() {
                 return Err((
                     "promoted learners have caught up",
-                    format!("{id} makes {voter} one at {index}, which lacks {has}"),
+                    format!("{id} makes {voter} one at {index}, which lacks {needed}"),
                 ));
             }
         }
@@ -116,25 +119,28 @@ impl<S: SimStore> World<S> {
             return Ok(());
         };
         let store = running.replica.peer().core.store().clone();
-        let raft = |e: raft::Error| ("a log can be read", format!("{id}: {e}"));
-        let first = store.first_index().map_err(raft)?;
-        let last = store.last_index().map_err(raft)?;
+        let unreadable = |e: raft::Error| ("a log can be read", format!("{id}: {e}"));
+        let first = store.first_index().map_err(unreadable)?;
+        let last = store.last_index().map_err(unreadable)?;
         let earlier_commit =
             std::mem::replace(&mut running.commit, running.replica.peer().core.commit());
+
         // The first entry after a snapshot must follow it.
-        let joins = running.first_index != first && last >= first;
+        let has_new_first_entry = running.first_index != first && last >= first;
         running.first_index = first;
-        if joins {
+        if has_new_first_entry {
             let context = raft::GetEntriesContext::empty(false);
             let entries = store.entries(first, first + 1, None, context);
-            for entry in entries.map_err(raft)? {
+            for entry in entries.map_err(unreadable)? {
                 let before = store.term(first - 1).ok();
-                self.group.checks.written(id, &entry, before)?;
+                self.group.checks.observe_write(id, &entry, before)?;
             }
         }
+
+        // Find the first entry that is new or replaced since the last call.
         let mut low = last + 1;
         while low > first {
-            let term = store.term(low - 1).map_err(raft)?;
+            let term = store.term(low - 1).map_err(unreadable)?;
             if running.terms.get(&(low - 1)) == Some(&term) {
                 break;
             }
@@ -144,30 +150,35 @@ impl<S: SimStore> World<S> {
         if low > last {
             return Ok(());
         }
+
         let stored = store.hard_state().commit;
         if stored < earlier_commit {
             let found =
                 format!("{id} stores {low}..={last} with commit {stored}, not {earlier_commit}");
             return Err(("entries are written with all earlier commits", found));
         }
+
         let context = raft::GetEntriesContext::empty(false);
-        let entries = store.entries(low, last + 1, None, context).map_err(raft)?;
+        let entries = store
+            .entries(low, last + 1, None, context)
+            .map_err(unreadable)?;
         for entry in entries {
             running.terms.insert(entry.index, entry.term);
             written.insert((entry.index, entry.term));
             let before = store.term(entry.index - 1).ok();
-            self.group.checks.written(id, &entry, before)?;
+            self.group.checks.observe_write(id, &entry, before)?;
         }
         Ok(())
     }
 
-    /// Checks a sent vote: it must already be durable.
+    /// Checks that the sender of a vote or a vote request supports only one candidate in its term.
     pub(super) fn check_vote(&mut self, message: &Message) -> Step {
-        let (from, term) = (message.from, message.term);
+        let from = message.from;
+        let term = message.term;
         match message.get_msg_type() {
-            MessageType::MsgRequestVote => self.group.checks.votes(from, term, from),
+            MessageType::MsgRequestVote => self.group.checks.observe_vote(from, term, from),
             MessageType::MsgRequestVoteResponse if !message.reject => {
-                self.group.checks.votes(from, term, message.to)
+                self.group.checks.observe_vote(from, term, message.to)
             }
             _ => Ok(()),
         }
@@ -175,7 +186,8 @@ impl<S: SimStore> World<S> {
 
     /// Checks that no other leader is elected while a leader serves reads alone.
     fn check_leases(&mut self) -> Step {
-        let (now, latest) = (self.now(), self.group.led_term);
+        let now = self.now();
+        let latest = self.group.led_term;
         if self.group.node_options.peer.lease.is_none() {
             return Ok(());
         }
@@ -183,14 +195,10 @@ impl<S: SimStore> World<S> {
             let Some(running) = node.running.as_mut() else {
                 continue;
             };
-            if running.replica.peer().core.term() < latest
-                && running
-                    .replica
-                    .peer()
-                    .reads
-                    .has_lease(&running.replica.peer().core, now)
-            {
-                let (id, term) = (node.id, running.replica.peer().core.term());
+            let peer = running.replica.peer();
+            let term = peer.core.term();
+            if term < latest && peer.reads.has_lease(&peer.core, now) {
+                let id = node.id;
                 return Err((
                     "a lease keeps other leaders away",
                     format!("{id} holds one in term {term}, and {latest} has a leader"),
@@ -202,12 +210,7 @@ impl<S: SimStore> World<S> {
 
     /// Checks that the oldest request of a node has not outlived its timeout.
     pub(super) fn check_responses(&self, id: u64) -> Step {
-        let Some(running) = self
-            .group
-            .nodes
-            .get(&id)
-            .and_then(|node| node.running.as_ref())
-        else {
+        let Some(running) = self.group.running(id) else {
             return Ok(());
         };
         let options = &self.group.node_options.peer;
@@ -241,20 +244,20 @@ impl<S: SimStore> World<S> {
         ))
     }
 
-    /// Checks that a node begins an election only with a durable log: behind a hanging disk it could not
-    /// vote for itself, and raft-rs panics in a sole voter.
+    /// Checks that a node begins an election only with a durable log: behind a hanging disk it
+    /// could not vote for itself, and raft-rs panics in a sole voter.
     pub(super) fn check_campaign(&mut self, id: u64) -> Step {
-        let Some(running) = self
-            .group
-            .nodes
-            .get_mut(&id)
-            .and_then(|n| n.running.as_mut())
-        else {
+        let Some(running) = self.running(id) else {
             return Ok(());
         };
         let status = running.replica.peer().status();
         let follows = status.role == StateRole::Follower;
-        let has_begun = std::mem::replace(&mut running.followed, follows) && !follows;
+        let has_begun = running.was_follower && !follows;
+        running.was_follower = follows;
+        if !has_begun {
+            return Ok(());
+        }
+
         // A new leader has already added an entry.
         let is_own = |term: u64| status.role == StateRole::Leader && term == status.term;
         let mut earlier = running
@@ -262,7 +265,8 @@ impl<S: SimStore> World<S> {
             .iter()
             .rev()
             .filter(|(_, term)| !is_own(**term));
-        let last = earlier.next().filter(|_| has_begun);
+        let last = earlier.next();
+
         let store = running.replica.peer().core.store();
         let is_durable = |(index, term): (&u64, &u64)| {
             let durable = store.durable_term(*index);
@@ -277,18 +281,15 @@ impl<S: SimStore> World<S> {
         Ok(())
     }
 
+    /// If the node leads, checks election safety, the leases and the completeness of its log.
     pub(super) fn check_role(&mut self, id: u64) -> Step {
-        let Some(running) = self
-            .group
-            .nodes
-            .get_mut(&id)
-            .and_then(|n| n.running.as_mut())
-        else {
+        let Some(running) = self.running(id) else {
             return Ok(());
         };
         if !running.replica.peer().core.is_leader() {
             return Ok(());
         }
+
         let status = running.replica.peer().status();
         if running.led_term == status.term {
             return self.check_leases();
@@ -298,14 +299,15 @@ impl<S: SimStore> World<S> {
             // No message leaves in a term that is not durable. A sole voter may forget that it led.
             return Ok(());
         }
+
         running.led_term = status.term;
         self.note(|| format!("node {id} leads in term {}", status.term));
-        self.group.checks.leads(id, status.term)?;
+        self.group.checks.observe_leader(id, status.term)?;
         self.group.led_term = self.group.led_term.max(status.term);
         self.check_leases()?;
         self.group
             .checks
-            .is_complete(id, status.term, status.first_index, |index| {
+            .check_completeness(id, status.term, status.first_index, |index| {
                 store.term(index).ok()
             })
     }

@@ -5,18 +5,28 @@ use raft::eraftpb::EntryType;
 
 use super::liveness::WRITE_ELECTIONS;
 use super::{Step, World};
+use crate::host::DiskLimit;
 use crate::ids::host_of;
 use crate::network::Time;
 use crate::node::Node;
 use crate::store::SimStore;
 
 /// The capacity of a small disk, in commands.
-const SMALL: usize = 4;
+const SMALL_CAPACITY: usize = 4;
+const SMALL_DISK: DiskLimit = DiskLimit {
+    commands: SMALL_CAPACITY,
+    until: Time::MAX,
+};
+const FULL_DISK: DiskLimit = DiskLimit {
+    commands: 0,
+    until: Time::MAX,
+};
 
 impl<S: SimStore> World<S> {
     /// Limits the disk of a node's host, or those of all hosts.
     pub(super) fn take_space(&mut self, id: u64, until: Time) {
-        let limit = Some((self.rng.usize(0..=1) * SMALL, until));
+        let commands = self.rng.usize(0..=1) * SMALL_CAPACITY;
+        let limit = Some(DiskLimit { commands, until });
         if self.rng.u32(0..3) == 0 {
             self.limit_all_disks(limit);
         } else {
@@ -24,23 +34,24 @@ impl<S: SimStore> World<S> {
         }
     }
 
-    fn limit_disk(&mut self, id: u64, limit: Option<(usize, Time)>) {
+    fn limit_disk(&mut self, id: u64, limit: Option<DiskLimit>) {
         self.hosts
             .entry(host_of(id))
-            .and_modify(|host| host.capacity = limit);
+            .and_modify(|host| host.disk_limit = limit);
     }
 
-    pub(super) fn limit_all_disks(&mut self, limit: Option<(usize, Time)>) {
+    pub(super) fn limit_all_disks(&mut self, limit: Option<DiskLimit>) {
         self.hosts
             .values_mut()
-            .for_each(|host| host.capacity = limit);
+            .for_each(|host| host.disk_limit = limit);
     }
 
-    /// Passes the limit of its host to a node's log before a turn. Returns its last index if it has
-    /// no space at all.
+    /// Passes the host's disk limit to a node's log before a turn. Returns the last index of the
+    /// log if the disk has no space at all.
     pub(super) fn limit_log(&self, id: u64) -> Option<u64> {
-        let limit = self.hosts.get(&host_of(id))?.capacity;
-        let capacity = limit.and_then(|(commands, until)| (self.now < until).then_some(commands));
+        let limit = self.hosts.get(&host_of(id))?.disk_limit;
+        let in_force = limit.filter(|limit| self.now < limit.until);
+        let capacity = in_force.map(|limit| limit.commands);
         let log = self.group.nodes.get(&id)?.log()?;
         log.set_capacity(capacity);
         log.last_index().ok().filter(|_| capacity == Some(0))
@@ -52,6 +63,7 @@ impl<S: SimStore> World<S> {
         else {
             return Ok(());
         };
+
         let end = log.last_index().unwrap_or(0) + 1;
         let added = log.entries(
             end.min(full_at + 1),
@@ -78,21 +90,26 @@ impl<S: SimStore> World<S> {
         let has_quorum_without_leader = self
             .latest_configuration()
             .is_some_and(|(_, conf_state)| self.can_commit(&conf_state, |voter| voter != leader));
+
         match self.rng.u32(0..3) {
             0 if has_quorum_without_leader => {
-                self.limit_disk(leader, Some((0, Time::MAX)));
+                self.limit_disk(leader, Some(FULL_DISK));
                 self.commit_commands(2, "a group leaves a full disk")?;
                 self.count("write next to a full disk");
             }
             1 if has_quorum_without_leader => self.elect_on_full_disks(leader)?,
             // The logs of a real host share their capacity, but here each has its own.
             _ if self.group_count() == 1 => {
-                self.limit_all_disks(Some((SMALL, Time::MAX)));
-                self.commit_commands(3 * SMALL, "a group compacts its log on small disks")?;
+                self.limit_all_disks(Some(SMALL_DISK));
+                self.commit_commands(
+                    3 * SMALL_CAPACITY,
+                    "a group compacts its log on small disks",
+                )?;
                 self.count("writes on small disks");
             }
             _ => {}
         }
+
         self.limit_all_disks(None);
         self.commit_a_write("a group takes writes when space returns")
     }
@@ -103,7 +120,7 @@ impl<S: SimStore> World<S> {
 
     /// Checks that a new leader commits its empty entry, after which it can confirm reads.
     fn elect_on_full_disks(&mut self, leader: u64) -> Step {
-        self.limit_all_disks(Some((0, Time::MAX)));
+        self.limit_all_disks(Some(FULL_DISK));
         let before = self.group.checks.last_committed();
         self.take_down(&[leader])?;
         if !self.run_until(WRITE_ELECTIONS, |world| {

@@ -11,11 +11,12 @@ use raft_rocks_driver::core::Input;
 impl<S: SimStore> World<S> {
     pub(super) fn tick(&mut self, id: u64, start: u64) -> Step {
         let at = self.now;
-        if self.running(id, start).is_none() {
+        if self.running_since(id, start).is_none() {
             return Ok(());
         }
         self.check_ticks(id)?;
-        let Some(running) = self.running(id, start) else {
+
+        let Some(running) = self.running_since(id, start) else {
             return Ok(());
         };
         running.ticked = at;
@@ -27,41 +28,47 @@ impl<S: SimStore> World<S> {
     }
 
     pub(super) fn sync(&mut self, id: u64, start: u64, took: Time) -> Step {
-        let Some(running) = self.running(id, start) else {
+        let Some(running) = self.running_since(id, start) else {
             return Ok(());
         };
         running.is_syncing = false;
         if took >= LONG_SYNC {
             self.count("sync of 500 ms");
         }
-        let Some(running) = self.running(id, start) else {
+
+        let Some(running) = self.running_since(id, start) else {
             return Ok(());
         };
         // A sync covers the writes before its start: between one and all.
         let unsynced = running.replica.peer().core.store().unsynced();
         let covered = self.rng.usize(1..=unsynced.max(1));
         let is_late = self.rng.bool();
-        let Some(running) = self.running(id, start) else {
+        let Some(running) = self.running_since(id, start) else {
             return Ok(());
         };
         for _ in 0..covered {
             running.replica.peer().core.store().sync_one();
         }
-        let succeeded = running.persisted.lock().iter().all(|(_, of)| of.is_ok());
+
+        let succeeded = running
+            .persisted
+            .lock()
+            .iter()
+            .all(|(_, result)| result.is_ok());
         let waits = is_late && succeeded;
         self.note(|| format!("node {id} syncs {covered} of {unsynced} writes"));
         if waits {
             // The report reaches the replica with its next turn.
             self.count("late report of a sync");
             self.acknowledge(id)?;
-            self.go_on(id);
+            self.schedule_work(id);
             return Ok(());
         }
-        self.after(id)
+        self.run_turns(id)
     }
 
     pub(super) fn fetch(&mut self, id: u64, start: u64) -> Step {
-        let Some(running) = self.running(id, start) else {
+        let Some(running) = self.running_since(id, start) else {
             return Ok(());
         };
         running.is_fetching = false;
@@ -70,20 +77,22 @@ impl<S: SimStore> World<S> {
             running.mailbox.push(Input::Fetched(context));
         }
         self.count("deferred read");
-        self.after(id)
+        self.run_turns(id)
     }
 
+    /// Runs the next task of a node's machine, and checks the resulting state.
     pub(super) fn apply(&mut self, id: u64, start: u64, took: Time) -> Step {
         let persists = self.rng.u32(0..10) < 2;
         let alteration = self.group.nodes.get(&id).and_then(|node| node.alteration);
-        let Some(running) = self.running(id, start) else {
+        let Some(running) = self.running_since(id, start) else {
             return Ok(());
         };
         running.is_applying = false;
         if took >= LONG_APPLY {
             self.count("apply of 1 s");
         }
-        let Some(running) = self.running(id, start) else {
+
+        let Some(running) = self.running_since(id, start) else {
             return Ok(());
         };
         let Some(next) = running.to_apply.pop_front() else {
@@ -106,20 +115,23 @@ impl<S: SimStore> World<S> {
         };
         let output = match progress {
             Ok(progress) => running.replica.on_applied(progress),
-            Err(e) => return self.stopped(id, e),
+            Err(e) => return self.handle_stop(id, e),
         };
         if persists {
             running.applier.machine().persist();
         }
+
         let applied = running.applier.applied();
         let trail = running.applier.machine_mut().take_trail();
         let conf_state = running.applier.conf_state().clone();
         let regressed = applied < running.applied_max;
         running.applied_max = applied;
-        self.note(|| match restores {
-            true => format!("node {id} is restored, at {applied}"),
-            false => format!("node {id} has applied {applied}"),
-        });
+        if restores {
+            self.note(|| format!("node {id} is restored, at {applied}"));
+        } else {
+            self.note(|| format!("node {id} has applied {applied}"));
+        }
+
         if regressed {
             return Err((
                 "the applied index never decreases",
@@ -127,16 +139,19 @@ impl<S: SimStore> World<S> {
             ));
         }
         for (index, history) in trail {
-            self.group.checks.applies(id, index, history)?;
+            self.group.checks.observe_history(id, index, history)?;
         }
-        self.group.checks.keeps(id, applied, &conf_state)?;
+        self.group
+            .checks
+            .check_applied_configuration(id, applied, &conf_state)?;
+
         self.carry_out(id, output)?;
-        self.after(id)
+        self.run_turns(id)
     }
 
     pub(super) fn drain(&mut self, id: u64, start: u64) -> Step {
         let now = self.now;
-        let Some(running) = self.running(id, start) else {
+        let Some(running) = self.running_since(id, start) else {
             return Ok(());
         };
         if running.drain_at.take_if(|at| *at <= now).is_none() {
@@ -145,6 +160,6 @@ impl<S: SimStore> World<S> {
         if running.replica.has_more() {
             self.count("output continued");
         }
-        self.after(id)
+        self.run_turns(id)
     }
 }

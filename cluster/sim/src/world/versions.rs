@@ -12,7 +12,8 @@ impl<S: SimStore> World<S> {
         self.options.seed.is_multiple_of(4)
     }
 
-    /// Returns the level of a first member.
+    /// Returns the level of an initial member. In a mixed cluster, every other one has the earlier
+    /// level.
     pub(super) fn first_level(&self, id: u64) -> u32 {
         let is_early = self.is_mixed() && (self.options.seed / 4 + id).is_multiple_of(2);
         if is_early { 0 } else { LEVEL }
@@ -33,7 +34,7 @@ impl<S: SimStore> World<S> {
         }
     }
 
-    /// Checks that all members support what the cluster uses.
+    /// Checks that all members support the level that the cluster uses.
     pub(super) fn check_levels(&self, id: u64, index: u64, membership: &Membership) -> Step {
         let used = membership.level;
         let supports = |id| {
