@@ -73,14 +73,14 @@ pub async fn request<T: FromRedisValue>(
     words: &[&str],
 ) -> RedisResult<T> {
     let mut command = Cmd::new();
-    words.iter().for_each(|word| {
+    for word in words {
         command.arg(word);
-    });
+    }
     command.query_async(connection).await
 }
 
-/// Requests statistics, over one connection per node. Each closed connection would stay in the kernel's
-/// table for a minute, which the proxies read for each new one.
+/// Requests statistics, and keeps one connection per node. Closed connections would stay in the
+/// kernel's table of sockets for a minute, and a proxy reads that table for each new connection.
 #[derive(Clone, Default)]
 pub struct StatsClient(Arc<Mutex<HashMap<SocketAddr, MultiplexedConnection>>>);
 
@@ -110,6 +110,7 @@ fn parse(response: &[String]) -> Stats {
         let field = fields.get(name);
         field.and_then(|text| text.parse().ok()).unwrap_or(0)
     };
+
     Stats {
         is_leader: fields.get("state") == Some(&"Leader"),
         id: number("id"),
@@ -124,7 +125,8 @@ fn parse(response: &[String]) -> Stats {
     }
 }
 
-/// Returns the metrics with whole values from a node's HTTP address, or `None` if it does not respond.
+/// Returns the metrics with whole values from a node's HTTP address, or `None` if it does not
+/// respond.
 pub async fn metrics(node: SocketAddr) -> Option<BTreeMap<String, u64>> {
     let mut text = String::new();
     let response = async {
@@ -137,6 +139,7 @@ pub async fn metrics(node: SocketAddr) -> Option<BTreeMap<String, u64>> {
         .await
         .ok()?
         .ok()?;
+
     let pairs = text.lines().filter_map(|line| line.split_once(' '));
     let values = pairs.filter_map(|(name, value)| Some((name.to_owned(), value.parse().ok()?)));
     Some(values.collect())
@@ -162,6 +165,8 @@ pub async fn execute(mut node: SocketAddr, words: &[&str]) -> Result<()> {
 
 /// Returns the address in an error `-TRY host:port`.
 pub fn redirect(error: &RedisError) -> Option<SocketAddr> {
-    let address = error.detail().filter(|_| error.code() == Some("TRY"));
-    address?.parse().ok()
+    if error.code() != Some("TRY") {
+        return None;
+    }
+    error.detail()?.parse().ok()
 }

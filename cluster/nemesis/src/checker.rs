@@ -59,12 +59,15 @@ pub async fn check(recorder: &Recorder, prefix: &str, nodes: &[SocketAddr]) -> R
             findings.lost.extend(lost);
         }
     }
+
     // A write may be lost on several nodes.
     findings.lost.sort_unstable();
     findings.lost.dedup();
     anyhow::ensure!(readable > 0, "no node responds to reads");
+
     let operations = recorder.operations();
     findings.lost.extend(lost_additions(&operations, prefix));
+
     let verdict =
         tokio::task::spawn_blocking(move || check_within(&operations, CONFIGURATIONS_MAX));
     match verdict.await? {
@@ -106,6 +109,7 @@ async fn read_keys(recorder: &Recorder, prefix: &str, node: SocketAddr) -> Resul
     let mut keys: Vec<u64> = operations.iter().map(|operation| operation.key).collect();
     keys.sort_unstable();
     keys.dedup();
+
     let mut connection = connect(node).await?;
     for key in keys {
         let name = key_name(prefix, key);
@@ -141,19 +145,24 @@ async fn lost_unique_writes(recorder: &Recorder, node: SocketAddr) -> Result<Vec
 
 /// Returns the acknowledged increments and appended tokens that the last read lacks.
 fn lost_additions(operations: &[Operation<Action>], prefix: &str) -> Vec<String> {
-    let mut last: BTreeMap<u64, &State> = BTreeMap::new();
-    for operation in operations.iter().filter(|of| is_cumulative(of.key)) {
+    let mut last_reads: BTreeMap<u64, &State> = BTreeMap::new();
+    for operation in operations
+        .iter()
+        .filter(|operation| is_cumulative(operation.key))
+    {
         if let Action::Get(state) = &operation.action {
-            last.insert(operation.key, state);
+            last_reads.insert(operation.key, state);
         }
     }
+
     let mut lost = Vec::new();
-    for (key, state) in last {
+    for (key, state) in last_reads {
         let name = key_name(prefix, key);
         let value = state.as_deref().unwrap_or_default();
         let acknowledged = operations
             .iter()
-            .filter(|of| of.key == key && of.returned.is_some());
+            .filter(|operation| operation.key == key && operation.returned.is_some());
+
         let mut increments = 0_i64;
         for operation in acknowledged {
             match &operation.action {
@@ -164,6 +173,7 @@ fn lost_additions(operations: &[Operation<Action>], prefix: &str) -> Vec<String>
                 _ => {}
             }
         }
+
         let sum = value.parse().unwrap_or(0);
         if increments > sum {
             lost.push(format!(
@@ -189,6 +199,7 @@ mod tests {
 
     #[test]
     fn lost_additions_finds_missing_increments_and_tokens() {
+        // Key 2 is a sum, and key 4 a list.
         let history = |sum: &str, list: &str| {
             [
                 done(2, Action::Increment(Some(1)), 1),
@@ -216,6 +227,7 @@ mod tests {
             done(0, Action::Replace(Some("1".into()), "2".into()), 15),
         ];
         assert_eq!(check_within(&history, 100), Verdict::Linearizable);
+
         for at in [1, 2, 3, 4, 5, 6, 7] {
             let mut wrong = history.clone();
             if let Some(operation) = wrong.get_mut(at) {

@@ -19,6 +19,18 @@ use crate::proxy::Network;
 use crate::shim::Shim;
 use crate::until;
 
+/// The number of entries by which the commit index of a healthy node may be behind the leader's.
+const COMMIT_LAG_MAX: u64 = 50;
+
+/// Whether the nodes run with the [`Shim`], which faults of their disks and clocks need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Preload {
+    /// The nodes run with the shim.
+    Shim,
+    /// The nodes run without the shim.
+    Nothing,
+}
+
 /// A cluster.
 pub struct Cluster {
     /// The nodes, running or not.
@@ -45,7 +57,7 @@ impl Cluster {
         scratch: &Path,
         count: usize,
         flags: &Flags,
-        has_shim: bool,
+        preload: Preload,
     ) -> Result<Self> {
         std::fs::create_dir_all(scratch).context("creating the scratch directory")?;
         // The shim compares paths with those in /proc.
@@ -53,10 +65,10 @@ impl Cluster {
         let home = tempfile::Builder::new()
             .prefix("cluster-")
             .tempdir_in(scratch.context("resolving the scratch directory")?)?;
-        let shim = if has_shim {
-            Some(Shim::compile(home.path())?)
-        } else {
-            None
+
+        let shim = match preload {
+            Preload::Shim => Some(Shim::compile(home.path())?),
+            Preload::Nothing => None,
         };
         let dialers = Dialers::default();
         let mut cluster = Cluster {
@@ -69,6 +81,7 @@ impl Cluster {
             shim,
             home,
         };
+
         for _ in 0..count {
             cluster.add(flags).await?;
             cluster.wait_until_healthy().await?;
@@ -83,7 +96,8 @@ impl Cluster {
     pub async fn add(&mut self, flags: &Flags) -> Result<usize> {
         let at = self.nodes.len();
         let addresses = self.free_addresses(at).await?;
-        let (home, shim) = (self.home.path(), self.shim.as_ref());
+        let home = self.home.path();
+        let shim = self.shim.as_ref();
         let node = Node::new(at + 1, addresses, home, flags.clone(), shim)?;
         self.nodes.push(node);
         self.restart(at)?;
@@ -101,7 +115,7 @@ impl Cluster {
             let proxy = network.proxy(at, addresses.advertised, addresses.peer);
             proxy.await.context("starting a proxy")?;
         } else {
-            // A proxy identifies nodes by their processes.
+            // A proxy identifies nodes by their processes, so nodes in this process get none.
             addresses.advertised = addresses.peer;
         }
         Ok(addresses)
@@ -156,7 +170,7 @@ impl Cluster {
         let node = self.nodes.get_mut(at)?;
         node.exit_status()?;
         let log = node.log();
-        // The handle of an ended process.
+        // The process has ended, so the drop of its handle kills nothing.
         drop(node.take_process());
         self.dialers.remove(at);
         Some(log.lines().next_back().unwrap_or_default().to_owned())
@@ -207,7 +221,8 @@ impl Cluster {
         let mut requests = tokio::task::JoinSet::new();
         let nodes = self.nodes.iter().enumerate();
         for (at, node) in nodes.filter(|(_, node)| node.is_up()) {
-            let (client, address) = (self.stats_client.clone(), node.addresses.client);
+            let client = self.stats_client.clone();
+            let address = node.addresses.client;
             requests.spawn(async move { Some((at, client.stats(address).await?)) });
         }
         let responses = requests.join_all().await.into_iter();
@@ -263,7 +278,8 @@ impl Cluster {
     pub fn failure(&mut self) -> Option<String> {
         self.nodes.iter_mut().find_map(|node| {
             let status = node.exit_status()?;
-            let (number, log) = (node.number, node.log());
+            let number = node.number;
+            let log = node.log();
             let last = log.lines().next_back().unwrap_or_default();
             Some(format!("node {number} exited by itself, {status}: {last}"))
         })
@@ -290,7 +306,14 @@ impl Cluster {
     /// As [`Cluster::start`].
     pub async fn start_another(&self, flags: &Flags) -> Result<Self> {
         let scratch = self.home.path().parent().unwrap_or(self.home.path());
-        Cluster::start(&self.program, scratch, self.nodes.len(), flags, false).await
+        Cluster::start(
+            &self.program,
+            scratch,
+            self.nodes.len(),
+            flags,
+            Preload::Nothing,
+        )
+        .await
     }
 
     /// Returns the directory of all files.
@@ -305,18 +328,21 @@ impl Cluster {
     }
 }
 
-/// Returns whether `count` nodes are voters of one configuration, follow one leader, and have applied
-/// all committed entries.
+/// Returns whether `count` nodes are voters of one configuration, follow one leader, and have
+/// applied all committed entries.
 pub fn is_healthy(stats: &[(usize, Stats)], count: usize) -> bool {
-    let leader = stats.iter().find(|(_, stats)| stats.is_leader);
-    let Some((_, leader)) = leader.filter(|_| stats.len() == count) else {
+    if stats.len() != count {
+        return false;
+    }
+    let Some((_, leader)) = stats.iter().find(|(_, stats)| stats.is_leader) else {
         return false;
     };
+
     stats.iter().all(|(_, stats)| {
         let is_voter = stats.voters == count as u64 && stats.learners == 0;
         stats.follows(leader)
             && is_voter
             && stats.applied >= leader.commit.min(stats.commit)
-            && stats.commit >= leader.commit.saturating_sub(50)
+            && stats.commit >= leader.commit.saturating_sub(COMMIT_LAG_MAX)
     })
 }

@@ -25,14 +25,16 @@ pub use table::Table;
 
 use case::{Case, End, Subject};
 
-use crate::node::Flags;
+use crate::node::{Compaction, Flags};
 use crate::process::Program;
 
 const CASES_PER_CLUSTER: u64 = 50;
 /// An election takes 10 to 20 ticks.
 const TICK_MS: u64 = 40;
-/// `--snapshot-entries` and `--keep-entries`.
-const COMPACTION: (u64, u64) = (200, 50);
+const COMPACTION: Compaction = Compaction {
+    snapshot_entries: 200,
+    keep_entries: 50,
+};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Arguments of `corruption`.
@@ -80,14 +82,17 @@ pub async fn cases(arguments: &Arguments) -> Result<Table> {
     ensure!(arguments.clusters > 0, "--clusters must be at least 1");
     let run = Arc::new(Run::new(arguments)?);
     println!("seed {}", run.seed);
+
     let mut workers = JoinSet::new();
     for _ in 0..arguments.clusters {
-        let (run, runtime) = (Arc::clone(&run), Handle::current());
+        let run = Arc::clone(&run);
+        let runtime = Handle::current();
         workers.spawn_blocking(move || runtime.block_on(run.work()));
     }
     while let Some(worked) = workers.join_next().await {
         worked.context("a worker has panicked")??;
     }
+
     let state = run.state.lock();
     println!("{}", state.table);
     for (reason, count) in &state.reasons {
@@ -105,11 +110,12 @@ pub async fn finds_rollback(seed: u64) -> Result<bool> {
     let home = raft_rocks_testkit::scratch()?;
     let mut subject = Subject::start(&Program::Here, home.path(), &flags(0)).await?;
     let found = subject.finds_rollback(&mut Rng::with_seed(seed)).await;
-    subject.end(false).await;
+    subject.end().await;
     found
 }
 
-/// Returns the flags of a cluster. In every second one, the state is in memory and in snapshot files.
+/// Returns the flags of a cluster. In every second one, the state is in memory and in snapshot
+/// files.
 fn flags(cluster: u64) -> Flags {
     let mut flags = Flags::new(TICK_MS, COMPACTION);
     flags.has_small_files = true;
@@ -130,8 +136,9 @@ struct Run {
 
 struct State {
     table: Table,
+    /// The numbers of failed cases by their text, without its digits.
     reasons: std::collections::BTreeMap<String, u64>,
-    /// The next cluster.
+    /// The number of the next cluster that a worker runs.
     next: u64,
     printed: Instant,
 }
@@ -149,6 +156,7 @@ impl Run {
         } else {
             std::env::temp_dir()
         };
+
         Ok(Run {
             seed: arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32)),
             program,
@@ -164,6 +172,7 @@ impl Run {
         })
     }
 
+    /// Runs one cluster after the other, until no case is left.
     async fn work(&self) -> Result<()> {
         loop {
             let cluster = {
@@ -182,7 +191,7 @@ impl Run {
         }
     }
 
-    /// Starts a cluster. That can time out on a busy machine, and is no case yet.
+    /// Starts a cluster, with a second attempt: a timeout on a busy machine is not a failed case.
     async fn start(&self, cluster: u64) -> Result<Subject> {
         let flags = flags(cluster);
         let start = || Subject::start(&self.program, &self.dir, &flags);
@@ -202,21 +211,21 @@ impl Run {
                 Some(subject) => subject,
                 None => self.start(cluster).await?,
             };
+
             let mut rng = Rng::with_seed(self.seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
             let case = current.run(&mut rng).await;
             let has_failed = matches!(case.end, End::Refused(_) | End::Silent(_));
             self.report(number, &case);
             if has_failed {
                 // A later case would fail for the same reason.
-                if let Some(kept) = current.end(true).await {
-                    println!("kept: {}", kept.display());
-                }
+                let kept = current.end_and_keep_files().await;
+                println!("kept: {}", kept.display());
             } else {
                 subject = Some(current);
             }
         }
         if let Some(subject) = subject {
-            subject.end(false).await;
+            subject.end().await;
         }
         Ok(())
     }
@@ -226,29 +235,34 @@ impl Run {
         state.table.add(case);
         let strike = case.strike.as_ref().map(ToString::to_string);
         let strike = strike.unwrap_or_default();
+
         if let End::Refused(text) | End::Silent(text) = &case.end {
             let name = match case.end {
                 End::Silent(_) => "VIOLATION",
                 _ => "refused",
             };
-            let processes = match self.arguments.processes {
-                true => " --processes",
-                false => "",
+            let processes = if self.arguments.processes {
+                " --processes"
+            } else {
+                ""
             };
             println!(
                 "{name} in case {number}: {:?}, {strike}: {text}\nrepeat: make clustercorruption \
                  CORRUPTION=\"--seed {}{processes} --only {number}\"",
                 case.moment, self.seed
             );
+
             let reason: String = text.chars().filter(|c| !c.is_ascii_digit()).collect();
             let reason = reason.chars().take(150).collect();
             *state.reasons.entry(reason).or_default() += 1;
         } else if self.arguments.only.is_some() {
             println!("case {number}: {:?}, {strike}: {:?}", case.moment, case.end);
         }
+
         if state.printed.elapsed() > PROGRESS_INTERVAL {
             state.printed = Instant::now();
-            let (cases, healed) = (state.table.cases(), state.table.healed());
+            let cases = state.table.cases();
+            let healed = state.table.healed();
             println!("{cases} cases, {healed} stores replaced");
         }
     }

@@ -1,5 +1,5 @@
-//! `make clusterdemo`: a scripted run with commentary. Three nodes under load are killed, partitioned and
-//! joined by a fourth; the history is checked at the end.
+//! `make clusterdemo`: a scripted run with commentary. Three nodes under load are killed,
+//! partitioned and joined by a fourth; the history is checked at the end.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -11,17 +11,20 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use crate::checker::{Findings, check};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Preload};
 use crate::load::{Load, Plan};
-use crate::node::Flags;
+use crate::node::{Compaction, Flags};
 use crate::process::Program;
 use crate::proxy::{Rule, between};
 use crate::{admin, until};
 
 /// An election takes 10 to 20 ticks.
 const TICK_MS: u64 = 50;
-/// `--snapshot-entries` and `--keep-entries`: few, so that the fourth node needs a snapshot.
-const COMPACTION: (u64, u64) = (2_000, 200);
+/// The logs are short, so that the fourth node needs a snapshot.
+const COMPACTION: Compaction = Compaction {
+    snapshot_entries: 2_000,
+    keep_entries: 200,
+};
 const CLIENTS: usize = 8;
 const PREFIX: &str = "demo";
 /// Operations to acknowledge between two faults.
@@ -55,6 +58,7 @@ async fn run(arguments: &Arguments) -> Result<bool> {
     let summary_path = arguments.out.join("summary.json");
     // After an error the summary of an earlier run would be misleading.
     drop(std::fs::remove_file(&summary_path));
+
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
     println!("seed {seed}");
     let begun = Instant::now();
@@ -64,6 +68,7 @@ async fn run(arguments: &Arguments) -> Result<bool> {
         Err(e) => Err(e.context(demo.cluster.failure().unwrap_or_default())),
     };
     demo.bar.finish_and_clear();
+
     let (summary, findings) = match result {
         Ok(result) => result,
         Err(e) => {
@@ -71,6 +76,7 @@ async fn run(arguments: &Arguments) -> Result<bool> {
             return Err(e.context(format!("the nodes' logs are in {}", kept.display())));
         }
     };
+
     summary.print(begun.elapsed());
     summary.write(&summary_path)?;
     if !findings.is_clean() {
@@ -98,9 +104,12 @@ impl Demo {
             "{bar:20} {pos}/{len} kills {elapsed} {msg}",
         )?);
         bar.enable_steady_tick(Duration::from_millis(200));
+
         let program = std::env::current_exe().context("finding this program")?;
-        let (program, flags) = (Program::File(program), Flags::new(TICK_MS, COMPACTION));
-        let cluster = Cluster::start(&program, &arguments.out, 3, &flags, false).await?;
+        let program = Program::File(program);
+        let flags = Flags::new(TICK_MS, COMPACTION);
+        let cluster = Cluster::start(&program, &arguments.out, 3, &flags, Preload::Nothing).await?;
+
         let plan = Plan {
             prefix: PREFIX.to_owned(),
             clients: CLIENTS,
@@ -117,6 +126,7 @@ impl Demo {
             partitions: 0,
             joins: 0,
         };
+
         demo.announce("three nodes run; every write is synced");
         for node in &demo.cluster.nodes {
             let line = format!(
@@ -179,11 +189,14 @@ impl Demo {
             n if n % 2 == 0 => (vec![leader], "the leader is killed"),
             _ => (vec![follower], "a follower is killed"),
         };
+
         for at in &victims {
             self.cluster.kill(*at).await?;
             self.kills += 1;
         }
         self.announce(event);
+
+        // Only a majority can acknowledge operations.
         let up = self
             .cluster
             .nodes
@@ -193,6 +206,7 @@ impl Demo {
         if 2 * up > self.cluster.nodes.len() {
             self.load()?.wait_for_acknowledged(ACKNOWLEDGED_MIN).await?;
         }
+
         for at in victims {
             self.cluster.restart(at)?;
         }
@@ -207,6 +221,7 @@ impl Demo {
         let others: Vec<usize> = (0..self.cluster.nodes.len())
             .filter(|at| *at != leader)
             .collect();
+
         self.cluster
             .network
             .set(between(&[leader], &others), Rule::Stall);
@@ -214,6 +229,7 @@ impl Demo {
         self.announce("the leader is cut off");
         self.cluster.leader_other_than(leader).await?;
         self.load()?.wait_for_acknowledged(ACKNOWLEDGED_MIN).await?;
+
         self.cluster.heal()?;
         self.announce("the partition is healed");
         self.cluster.wait_until_healthy().await?;
@@ -228,6 +244,7 @@ impl Demo {
         let joined = self.cluster.add(&flags).await?;
         self.load()?.set_addresses(self.cluster.clients());
         self.cluster.wait_until_healthy().await?;
+
         let stats = self.cluster.stats().await;
         let stats = stats.iter().find(|(at, _)| *at == joined);
         let (_, stats) = stats.context("the fourth node does not respond")?;
@@ -236,6 +253,7 @@ impl Demo {
             own_first >= first,
             "the log of the fourth node starts at {own_first}: it did not start from a snapshot"
         );
+
         self.joins += 1;
         self.announce(&format!(
             "it started from a snapshot; its log starts at {own_first}"
@@ -251,7 +269,7 @@ impl Demo {
         let compacted = || async {
             let stats = self.cluster.stats().await;
             let first = stats.iter().map(|(_, stats)| stats.first).min()?;
-            (first > COMPACTION.1).then_some(first)
+            (first > COMPACTION.keep_entries).then_some(first)
         };
         Ok(until("all logs are compacted", compacted).await?)
     }
@@ -264,6 +282,7 @@ impl Demo {
         self.cluster.wait_until_healthy().await?;
         let acknowledged = recorder.acknowledged();
         let findings = check(&recorder, PREFIX, &self.cluster.clients()).await?;
+
         let summary = Summary {
             nodes: self.cluster.nodes.len(),
             acknowledged,

@@ -1,7 +1,8 @@
 //! Finds the node that has opened a connection.
 //!
-//! The kernel knows: the two ends of a connection identify a socket (`/proc/net/tcp`), and a process has that
-//! socket open (`/proc/<pid>/fd`). So the result does not depend on what nodes claim to be.
+//! The kernel knows: the two ends of a connection identify a socket (`/proc/net/tcp`), and a
+//! process has that socket open (`/proc/<pid>/fd`). So the result does not depend on what nodes
+//! claim to be.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -37,14 +38,16 @@ impl Dialers {
     }
 }
 
-/// Returns the inode of a connected socket. Connections to different addresses can share their source port.
+/// Returns the inode of a connected socket. Connections to different addresses can share their
+/// source port.
 fn inode(table: &str, from: SocketAddr, to: SocketAddr) -> Option<&str> {
     let ends = [in_table(from)?, in_table(to)?];
     table.lines().find_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
-        let has_ends = fields.by_ref().take(2).eq(&ends);
-        let inode = fields.nth(6).filter(|inode| *inode != "0");
-        inode.filter(|_| has_ends)
+        if !fields.by_ref().take(2).eq(&ends) {
+            return None;
+        }
+        fields.nth(6).filter(|inode| *inode != "0")
     })
 }
 
@@ -76,7 +79,8 @@ mod tests {
     fn find_returns_process_that_opened_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let (from, to) = (stream.local_addr().unwrap(), stream.peer_addr().unwrap());
+        let from = stream.local_addr().unwrap();
+        let to = stream.peer_addr().unwrap();
         let dialers = Dialers::default();
         assert_eq!(dialers.find(from, to), None);
         dialers.set(1, 1);
@@ -87,12 +91,14 @@ mod tests {
         assert_eq!(dialers.find(from, to), None);
     }
 
-    /// The proxy took the socket of another process, and closed the connection of a node.
+    /// Regression: the proxy took the socket of another process, and closed the connection of a
+    /// node.
     #[test]
     fn connections_with_the_same_source_port_are_told_apart() {
         let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
         let line = |to, inode| {
-            let (from, to) = (in_table(at(40_000)).unwrap(), in_table(at(to)).unwrap());
+            let from = in_table(at(40_000)).unwrap();
+            let to = in_table(at(to)).unwrap();
             format!("7: {from} {to} 01 00000000:00000000 00:00000000 00000000 1000 0 {inode} 1\n")
         };
         let table = line(7001, 11) + &line(7002, 22);

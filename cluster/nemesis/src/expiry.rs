@@ -1,7 +1,7 @@
 //! Keys that expire, each written once.
 //!
-//! A key that was once absent must stay absent. While most clocks are right, it must also exist for its time to
-//! live, and no longer.
+//! A key that was once absent must stay absent. While most clocks are right, it must also exist for
+//! its time to live, and no longer.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 
 /// The clocks of two nodes may differ by half a second unnoticed.
 const TOLERANCE: Duration = Duration::from_secs(1);
-/// Half of the reads are for the keys that were written last, so that several fall around each expiry.
+/// Half of the reads are for the keys that were written last, so that several fall around each
+/// expiry.
 const KEYS_IN_USE: usize = 8;
 
 /// The keys and their reads. Times are nanoseconds of the history's clock.
@@ -21,7 +22,13 @@ struct ExpiringKey {
     name: String,
     time_to_live: Duration,
     written: Interval,
-    reads: Vec<(Interval, bool)>,
+    reads: Vec<Read>,
+}
+
+struct Read {
+    at: Interval,
+    /// Whether the read found the key.
+    exists: bool,
 }
 
 /// The time between a request and its response.
@@ -56,7 +63,7 @@ impl ExpiringKeys {
     /// Records whether a read found the key with this number.
     pub fn record_read(&self, number: usize, at: Interval, exists: bool) {
         if let Some(key) = self.0.lock().get_mut(number) {
-            key.reads.push((at, exists));
+            key.reads.push(Read { at, exists });
         }
     }
 
@@ -64,7 +71,7 @@ impl ExpiringKeys {
     pub fn reads(&self) -> (usize, usize) {
         let keys = self.0.lock();
         let reads = keys.iter().flat_map(|key| &key.reads);
-        let found = reads.clone().filter(|(_, exists)| *exists).count();
+        let found = reads.clone().filter(|read| read.exists).count();
         (found, reads.count() - found)
     }
 
@@ -73,18 +80,18 @@ impl ExpiringKeys {
         let keys = self.0.lock();
         let mut findings = Vec::new();
         for key in keys.iter() {
-            let absent = key.reads.iter().filter(|(_, exists)| !exists);
-            let absent = absent.map(|(at, _)| at.returned).min();
-            for (at, exists) in &key.reads {
+            let misses = key.reads.iter().filter(|read| !read.exists);
+            let first_miss = misses.map(|read| read.at.returned).min();
+            for Read { at, exists } in &key.reads {
                 let problem = match exists {
-                    true if absent.is_some_and(|absent| absent < at.invoked) => "came back",
+                    true if first_miss.is_some_and(|miss| miss < at.invoked) => "came back",
                     true if clocks_are_right && key.must_be_absent(*at) => "exists too long",
                     false if clocks_are_right && key.must_exist(*at) => "expired early",
                     _ => continue,
                 };
-                let (name, written, lives) = (&key.name, key.written, key.time_to_live);
                 findings.push(format!(
-                    "{name}: {problem}; written {written:?} for {lives:?}, read {at:?}"
+                    "{}: {problem}; written {:?} for {:?}, read {at:?}",
+                    key.name, key.written, key.time_to_live
                 ));
             }
         }
@@ -108,6 +115,7 @@ impl ExpiringKey {
 mod tests {
     use super::*;
 
+    /// The key lives for 10 seconds. Each read is given by its second and whether it found the key.
     #[test]
     fn findings_name_reads_that_contradict_the_time_to_live() {
         let at = |seconds: u64| Interval {
@@ -122,6 +130,7 @@ mod tests {
             }
             keys.findings(clocks_are_right).len()
         };
+
         assert_eq!(findings(&[(8, true), (10, false), (12, false)], true), 0);
         assert_eq!(findings(&[(8, false)], true), 1);
         assert_eq!(findings(&[(12, true)], true), 1);

@@ -174,23 +174,23 @@ impl Injector<'_> {
             Kind::Members => self.replace_member().await,
             Kind::Move => self.move_nodes().await,
             Kind::Transfer => self.transfer_leadership().await,
-            Kind::Rolling => self.restart_one_by_one(false).await,
-            Kind::RollingFlags => self.restart_one_by_one(true).await,
+            Kind::Rolling => self.restart_one_by_one().await,
+            Kind::RollingFlags => self.restart_with_other_flags().await,
             Kind::ForeignCluster => self.connect_foreign_cluster().await,
         };
         result.with_context(|| format!("during {}", kind.name()))
     }
 
-    fn count(&self) -> usize {
+    fn node_count(&self) -> usize {
         self.cluster.nodes.len()
     }
 
     fn others(&self, than: usize) -> Vec<usize> {
-        (0..self.count()).filter(|at| *at != than).collect()
+        (0..self.node_count()).filter(|at| *at != than).collect()
     }
 
     fn shuffled(&mut self) -> Vec<usize> {
-        let mut all: Vec<usize> = (0..self.count()).collect();
+        let mut all: Vec<usize> = (0..self.node_count()).collect();
         self.rng.shuffle(&mut all);
         all
     }
@@ -201,7 +201,7 @@ impl Injector<'_> {
         if self.rng.bool() {
             return Ok(leader);
         }
-        Ok(self.rng.usize(..self.count()))
+        Ok(self.rng.usize(..self.node_count()))
     }
 
     async fn wait_for_progress(&self) -> Result<()> {
@@ -232,7 +232,8 @@ impl Injector<'_> {
                 recorder.record(key, invoked, outcome);
             });
         }
-        // Gives the connection's task time to send the reads.
+
+        // The wait for this response gives the connection's task time to send the reads.
         let ping = admin::request::<String>(&mut connection, &["PING"]);
         let _ = tokio::time::timeout(std::time::Duration::from_millis(20), ping).await;
         meanwhile()?;

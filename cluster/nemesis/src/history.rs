@@ -180,7 +180,8 @@ impl Recorder {
     pub fn watch_gaps(&self) {
         let now = self.now();
         let mut records = self.records.lock();
-        (records.last_acknowledged, records.longest_gap) = (now, 0);
+        records.last_acknowledged = now;
+        records.longest_gap = 0;
     }
 
     /// Returns the longest time without an acknowledgement, in milliseconds.

@@ -24,7 +24,8 @@ use crate::expiry::Interval;
 use crate::history::{Action, Outcome, Recorder, State};
 use crate::until;
 
-/// Keys in use at a time.
+/// The number of keys in use at a time. The first two are registers, the next two are sums, and the
+/// last one is a list.
 const KEYS: u64 = 5;
 /// Operations after which new keys are used.
 const OPERATIONS_PER_KEYS: u64 = 1_000;
@@ -178,7 +179,8 @@ impl Client {
     /// Writes a key that no client writes again.
     async fn write_unique(&mut self) {
         self.unique_writes += 1;
-        let (prefix, number) = (&self.plan.prefix, self.number);
+        let prefix = &self.plan.prefix;
+        let number = self.number;
         let key = format!("{prefix}:once:{number}:{}", self.unique_writes);
         let value = format!("{}", self.rng.u64(..));
         match self.request(&["SET", &key, &value]).await {
@@ -190,19 +192,25 @@ impl Client {
     /// Writes a key that expires, soon or in a day.
     async fn write_expiring(&mut self) {
         self.unique_writes += 1;
-        let (prefix, number) = (&self.plan.prefix, self.number);
+        let prefix = &self.plan.prefix;
+        let number = self.number;
         let name = format!("{prefix}:expiring:{number}:{}", self.unique_writes);
-        let lives = match self.rng.bool() {
-            true => Duration::from_millis(self.rng.u64(50..100) << self.rng.u8(..6)),
-            false => Duration::from_secs(86_400),
+        let time_to_live = if self.rng.bool() {
+            Duration::from_millis(self.rng.u64(50..100) << self.rng.u8(..6))
+        } else {
+            Duration::from_secs(86_400)
         };
+
         let invoked = self.recorder.now();
-        let ttl = lives.as_millis().to_string();
-        match self.request(&["SET", &name, "v", "PX", &ttl]).await {
+        let milliseconds = time_to_live.as_millis().to_string();
+        match self
+            .request(&["SET", &name, "v", "PX", &milliseconds])
+            .await
+        {
             Ok(_) => {
                 let returned = self.recorder.now();
                 let written = Interval { invoked, returned };
-                self.recorder.expiring.add(name, lives, written);
+                self.recorder.expiring.add(name, time_to_live, written);
             }
             Err(e) => self.fail(&e),
         }
@@ -224,12 +232,14 @@ impl Client {
         }
     }
 
+    /// Sends a random command for one of the keys in use, and records its outcome.
     async fn operate(&mut self) {
         let number = self.recorder.start();
         let key = number / OPERATIONS_PER_KEYS * KEYS + self.rng.u64(..KEYS);
         let token: Arc<str> = format!("{}.{number},", self.number).into();
         let mut action = self.choose_action(key, token);
         let name = key_name(&self.plan.prefix, key);
+
         let invoked = self.recorder.now();
         let response = match &action {
             Action::Replace(_, value) => {
@@ -251,16 +261,17 @@ impl Client {
             Action::Append(token, _) => self.request(&["APPEND", &name, token]).await,
             Action::Delete(_) => self.request(&["DEL", &name]).await,
         };
+
         let outcome = match response {
             Ok(Value::Nil) if matches!(action, Action::Replace(..)) => Outcome::NotExecuted,
-            Ok(response) => with_response(&action, &response).map_or_else(
-                || {
+            Ok(response) => match with_response(&action, &response) {
+                Some(done) => Outcome::Done(done),
+                None => {
                     let error = format!("unexpected response to {action:?}: {response:?}");
                     self.recorder.record_error(error);
-                    Outcome::Unknown(action.clone())
-                },
-                Outcome::Done,
-            ),
+                    Outcome::Unknown(action)
+                }
+            },
             Err(e) => {
                 self.fail(&e);
                 if was_not_executed(&e) {
@@ -273,8 +284,8 @@ impl Client {
         self.recorder.record(key, invoked, outcome);
     }
 
-    /// Replaces a value unless another client changes it meanwhile. Returns the old value and the response
-    /// to EXEC; or the error if that was not sent.
+    /// Replaces a value unless another client changes it meanwhile. Returns the old value and the
+    /// response to EXEC; or the error if that was not sent.
     async fn replace(
         &mut self,
         name: &str,
@@ -285,6 +296,7 @@ impl Client {
         for words in [&["MULTI"][..], &["SET", name, value], &["GET", name]] {
             self.request(words).await?;
         }
+
         let seen = match with_response(&Action::Get(None), &seen) {
             Some(Action::Get(seen)) => seen,
             _ => return Err((ErrorKind::UnexpectedReturnType, "no value").into()),

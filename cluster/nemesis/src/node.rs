@@ -12,12 +12,21 @@ use raft_rocks_server::settings::config::{self, Config, Settings};
 use crate::process::{Process, Program};
 use crate::shim::{Control, Shim};
 
-/// Fast enough to find corruption within seconds.
+/// The rate of the scrub, which finds corruption within seconds.
 const SCRUB_KIB: u64 = 10 << 10;
 /// The same for a store with small files.
 const SMALL_SCRUB_KIB: u64 = 1 << 10;
-/// Few, so that the nodes compare their states in each history.
+/// Digests are frequent, so that the nodes compare their states in each history.
 const DIGEST_ENTRIES: u64 = 50;
+
+/// The flags that limit the log of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Compaction {
+    /// `--snapshot-entries`.
+    pub snapshot_entries: u64,
+    /// `--keep-entries`.
+    pub keep_entries: u64,
+}
 
 /// Flags of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,8 +37,8 @@ pub struct Flags {
     pub redirect: &'static str,
     /// `--tick-ms`.
     pub tick_ms: u64,
-    /// `--snapshot-entries` and `--keep-entries`.
-    pub compaction: (u64, u64),
+    /// The limits of the log.
+    pub compaction: Compaction,
     /// `--backend`.
     pub backend: &'static str,
     /// Whether the store needs little space, so that it can be copied often.
@@ -38,7 +47,7 @@ pub struct Flags {
 
 impl Flags {
     /// Creates flags under which acknowledged writes survive a power cut.
-    pub fn new(tick_ms: u64, compaction: (u64, u64)) -> Self {
+    pub fn new(tick_ms: u64, compaction: Compaction) -> Self {
         Flags {
             durability: "high",
             redirect: "forward",
@@ -126,8 +135,8 @@ impl Node {
         })
     }
 
-    /// Starts the node and returns its process id, if it has its own process. A node without a cluster
-    /// joins that of `join`. `files_max` limits the file descriptors of the process.
+    /// Starts the node and returns its process id, if it has its own process. A node without a
+    /// cluster joins that of `join`. `files_max` limits the file descriptors of the process.
     ///
     /// # Errors
     /// The node is running, or the process cannot be started.
@@ -139,14 +148,17 @@ impl Node {
     ) -> Result<Option<i32>> {
         ensure!(!self.is_up(), "node {} is running", self.number);
         let is_upgraded = self.starts >= self.number;
-        let (mut arguments, has_small_files) = (self.arguments(join), self.flags.has_small_files);
+        let mut arguments = self.arguments(join);
+        let has_small_files = self.flags.has_small_files;
         arguments.push(format!("--digest-entries={DIGEST_ENTRIES}").into());
         self.starts += 1;
+
         let Some(program) = program.file(is_upgraded) else {
             let settings = settings(arguments, has_small_files)?;
             self.process = Some(Process::spawn(settings, &self.log));
             return Ok(None);
         };
+
         let mut command = command(program, files_max);
         let small_files = has_small_files.then_some("--small-files");
         command.arg("server").args(small_files);
@@ -154,6 +166,7 @@ impl Node {
         if let Some((shim, control)) = &self.shim {
             shim.preload(&mut command, &self.dir, control);
         }
+
         let process = Process::start(command, &self.log)?;
         let pid = process.pid();
         self.process = Some(process);
@@ -161,12 +174,13 @@ impl Node {
     }
 
     fn arguments(&self, join: &[SocketAddr]) -> Vec<OsString> {
-        let (addresses, flags) = (&self.addresses, &self.flags);
-        let (snapshot_entries, keep_entries) = flags.compaction;
+        let addresses = &self.addresses;
+        let flags = &self.flags;
         let mut words: Vec<String> = Vec::new();
         let mut add = |name: &str, value: &dyn std::fmt::Display| {
             words.extend([name.to_owned(), value.to_string()]);
         };
+
         add("--dir", &self.dir.display());
         add("--listen", &addresses.client);
         add("--peer-listen", &addresses.peer);
@@ -175,11 +189,12 @@ impl Node {
         add("--consistency", &"high");
         add("--redirect", &flags.redirect);
         add("--tick-ms", &flags.tick_ms);
-        add("--snapshot-entries", &snapshot_entries);
-        add("--keep-entries", &keep_entries);
-        let scrub_kib = match flags.has_small_files {
-            true => SMALL_SCRUB_KIB,
-            false => SCRUB_KIB,
+        add("--snapshot-entries", &flags.compaction.snapshot_entries);
+        add("--keep-entries", &flags.compaction.keep_entries);
+        let scrub_kib = if flags.has_small_files {
+            SMALL_SCRUB_KIB
+        } else {
+            SCRUB_KIB
         };
         add("--scrub-kib", &scrub_kib);
         add("--backend", &flags.backend);

@@ -25,7 +25,7 @@ use crate::{TIMEOUT, until};
 
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The exit status of a node that has failed.
+/// The raw wait status of a node that has failed, with the exit code 1.
 const FAILURE: i32 = 1 << 8;
 
 /// What runs the nodes.
@@ -33,8 +33,8 @@ const FAILURE: i32 = 1 << 8;
 pub enum Program {
     /// A process of this program for each node.
     File(PathBuf),
-    /// The same, but each node starts with an earlier version. The N-th node is upgraded at its N-th
-    /// restart.
+    /// The same, but each node starts with an earlier version. The N-th node is upgraded at its
+    /// N-th restart.
     Upgraded {
         /// The earlier version.
         from: PathBuf,
@@ -80,21 +80,24 @@ impl Process {
 
     /// Runs a node in this process, and appends its last error to `log`.
     pub fn spawn(settings: Settings, log: &Path) -> Self {
-        let ((stop, stopped), log) = (oneshot::channel(), log.to_owned());
+        let log = log.to_owned();
+        let (stop, stopped) = oneshot::channel();
         let (end, ended) = watch::channel(None);
+
         tokio::spawn(async move {
             let stopped = async { stopped.await.unwrap_or(Stop::Halt) };
             let status = match run_until(settings, stopped).await {
                 Ok(()) => 0,
                 Err(e) => {
                     let file = OpenOptions::new().create(true).append(true).open(log);
-                    // The exit status remains.
+                    // If the log cannot be written, the exit status still reports the failure.
                     let _ = file.and_then(|mut file| writeln!(file, "error: {e:#}"));
                     FAILURE
                 }
             };
             end.send_replace(Some(ExitStatus::from_raw(status)));
         });
+
         let stop = Some(stop);
         Process(Kind::Task { stop, ended })
     }
@@ -121,8 +124,12 @@ impl Process {
                 child.signal(signal)?;
                 child.signal(Signal::SIGCONT)?;
             }
-            // Fails if the node has ended.
-            Kind::Task { stop, .. } => drop(stop.take().map(|stop| stop.send(how))),
+            Kind::Task { stop, .. } => {
+                if let Some(stop) = stop.take() {
+                    // The send fails only if the node has ended already.
+                    let _ = stop.send(how);
+                }
+            }
         }
         self.wait().await
     }

@@ -158,13 +158,15 @@ impl Proxy {
 
     /// Identifies the sender of a connection, and forwards its data.
     ///
-    /// The search is slow on a busy machine. If connections waited for each other's, their handshakes would time
-    /// out, and their repetitions would keep the queue full.
+    /// Finding the sender is slow on a busy machine, so each connection has its own task. Otherwise
+    /// handshakes would time out, and their repetitions would keep the accept queue full.
     async fn serve(self: Arc<Self>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
-        let (dialers, to) = (self.dialers.clone(), stream.local_addr()?);
+        let dialers = self.dialers.clone();
+        let to = stream.local_addr()?;
         let Some(from) = tokio::task::spawn_blocking(move || dialers.find(from, to)).await? else {
             return Ok(());
         };
+
         let link = Link {
             direction: (from, self.to),
             rules: self.rules.subscribe(),
@@ -203,11 +205,13 @@ impl Link {
             self.effects.blocked.fetch_add(1, Ordering::Relaxed);
             return Ok(());
         }
+
         self.redirect = Self::redirect_by(rule);
         let other = TcpStream::connect(self.redirect.unwrap_or(upstream)).await?;
         if self.redirect.is_some() {
             self.effects.redirected.fetch_add(1, Ordering::Relaxed);
         }
+
         stream.set_nodelay(true)?;
         other.set_nodelay(true)?;
         let (near, near_out) = stream.into_split();

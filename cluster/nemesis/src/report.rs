@@ -51,7 +51,11 @@ impl Report {
     /// Counts an injected fault.
     pub fn count(&mut self, kind: Kind, had_effect: bool) {
         let (effective, ineffective) = self.faults.entry(kind).or_default();
-        *if had_effect { effective } else { ineffective } += 1;
+        if had_effect {
+            *effective += 1;
+        } else {
+            *ineffective += 1;
+        }
     }
 
     /// Adds a completed history.
@@ -71,11 +75,14 @@ impl Report {
 
     /// Returns the faults that never had an effect.
     pub fn missing(&self) -> Vec<Kind> {
+        // A run with fewer histories than kinds of faults need not contain them all.
+        if self.histories < self.faults.len() as u64 {
+            return Vec::new();
+        }
+
         let faults = self.faults.iter();
         let missing = faults.filter(|(_, (effective, _))| *effective == 0);
-        // A shorter run cannot contain all faults.
-        let is_long = self.histories >= self.faults.len() as u64;
-        missing.map(|(kind, _)| *kind).filter(|_| is_long).collect()
+        missing.map(|(kind, _)| *kind).collect()
     }
 
     /// Returns whether there are no violations and no missing faults.
@@ -95,6 +102,7 @@ impl Report {
         for (error, count) in &self.errors {
             println!("{count:>8} x {error}");
         }
+
         let (found, absent) = self.expiry_reads;
         println!(
             "keys that expire: found by {found} reads and not by {absent}, {} of them wrong",
@@ -113,6 +121,7 @@ impl Report {
             self.undecided,
             self.violations.len()
         );
+
         for kind in self.missing() {
             println!("{} never had an effect in this run", kind.name());
         }

@@ -18,19 +18,21 @@ use indicatif::{ProgressBar, ProgressStyle};
 use raft_storage_conformance::linearizability::Operation;
 
 use crate::checker::{check, describe};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Preload};
 use crate::fault::{ForeignCluster, Injector, Kind};
 use crate::history::{Action, Recorder};
 use crate::load::{Load, Plan};
-use crate::node::Flags;
+use crate::node::{Compaction, Flags};
 use crate::process::Program;
 use crate::report::Report;
 
 /// An election takes 10 to 20 ticks.
 const TICK_MS: u64 = 25;
-/// `--snapshot-entries` and `--keep-entries`: few, so that restarted nodes sometimes need
-/// snapshots.
-const COMPACTION: (u64, u64) = (500, 100);
+/// The logs are short, so that restarted nodes sometimes need snapshots.
+const COMPACTION: Compaction = Compaction {
+    snapshot_entries: 500,
+    keep_entries: 100,
+};
 const HISTORIES_PER_CLUSTER: u64 = 10;
 /// Faults per history.
 const FAULTS_MAX: usize = 3;
@@ -101,6 +103,7 @@ pub async fn histories(arguments: &Arguments) -> Result<Report> {
         "no fault has that name; the names are {}",
         Kind::ALL.map(Kind::name).join(", ")
     );
+
     let histories = arguments.histories;
     ensure!(histories > 0, "--histories must be at least 1");
     if let Some(only) = arguments.only {
@@ -110,9 +113,11 @@ pub async fn histories(arguments: &Arguments) -> Result<Report> {
             histories - 1
         );
     }
+
     std::fs::create_dir_all(&arguments.out).context("creating the output directory")?;
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
     println!("seed {seed}");
+
     let program = match &arguments.program {
         Some(program) => program.clone(),
         None => std::env::current_exe().context("finding this program")?,
@@ -121,6 +126,7 @@ pub async fn histories(arguments: &Arguments) -> Result<Report> {
         Some(from) => Program::Upgraded { from, to: program },
         None => Program::File(program),
     };
+
     let mut run = Run {
         arguments: arguments.clone(),
         program,
@@ -146,6 +152,7 @@ fn deal(kinds: &[Kind], histories: u64, seed: u64) -> Vec<Vec<Kind>> {
         }
         deck.pop()
     };
+
     let mut unused = kinds.len();
     let mut deal_one = |number| {
         // A short run has all faults too, if they fit.
@@ -165,6 +172,7 @@ struct Run {
     seed: u64,
     cluster: Option<Cluster>,
     foreign: Option<ForeignCluster>,
+    /// The most recent history, for the report of a violation.
     last: Option<Arc<Recorder>>,
 }
 
@@ -176,6 +184,7 @@ impl Run {
             "{bar:30} {pos}/{len} histories {elapsed} {msg}",
         )?);
         bar.enable_steady_tick(Duration::from_millis(200));
+
         for (number, plan) in (0..).zip(self.plans.clone()) {
             if self.arguments.only.is_some_and(|only| only != number) {
                 continue;
@@ -183,6 +192,7 @@ impl Run {
             let names: Vec<_> = plan.iter().map(|kind| kind.name()).collect();
             let names = names.join(", ");
             bar.set_message(names.clone());
+
             let begun = Instant::now();
             let findings = self.run_history(number, &plan).await;
             let took = begun.elapsed();
@@ -190,6 +200,7 @@ impl Run {
             if bar.is_hidden() {
                 println!("history {number}: {names}: {took:.1?}");
             }
+
             if !findings.is_empty() {
                 let text = self.report_violation(number, &names, &findings)?;
                 bar.suspend(|| print_edges(&text));
@@ -198,6 +209,7 @@ impl Run {
                 }
             }
         }
+
         bar.finish_and_clear();
         self.report.seconds = begun.elapsed().as_secs();
         Ok(())
@@ -211,9 +223,10 @@ impl Run {
         findings: &[String],
     ) -> Result<String> {
         let mut text = format!("VIOLATION in history {number} ({names})\n");
-        findings
-            .iter()
-            .for_each(|finding| text.push_str(&format!("{finding}\n")));
+        for finding in findings {
+            text.push_str(&format!("{finding}\n"));
+        }
+
         if let Some(cluster) = self.cluster.take() {
             let kept = cluster.keep();
             std::fs::write(kept.join("findings.txt"), &text).context("writing findings.txt")?;
@@ -221,7 +234,9 @@ impl Run {
                 .context("writing history.txt")?;
             text.push_str(&format!("kept: {}\n", kept.display()));
         }
-        let (seed, histories) = (self.seed, self.arguments.histories);
+
+        let seed = self.seed;
+        let histories = self.arguments.histories;
         let faults = self
             .arguments
             .fault
@@ -241,7 +256,9 @@ impl Run {
         let operations = self.last.as_ref().map(|last| last.operations());
         let mut operations = operations.unwrap_or_default();
         operations.sort_by_key(|operation| operation.invoked);
-        let line = |of: &Operation<Action>| format!("key {}: {}\n", of.key, describe(of));
+        let line = |operation: &Operation<Action>| {
+            format!("key {}: {}\n", operation.key, describe(operation))
+        };
         operations.iter().map(line).collect()
     }
 
@@ -256,13 +273,21 @@ impl Run {
             Some(cluster) => Ok(cluster),
             None => {
                 let flags = Flags::new(TICK_MS, COMPACTION);
-                Cluster::start(&self.program, &self.arguments.out, size, &flags, true).await
+                Cluster::start(
+                    &self.program,
+                    &self.arguments.out,
+                    size,
+                    &flags,
+                    Preload::Shim,
+                )
+                .await
             }
         };
         let mut cluster = match cluster {
             Ok(cluster) => cluster,
             Err(e) => return vec![format!("starting {size} nodes: {e:#}")],
         };
+
         let mut rng = Rng::with_seed(self.seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let clients = Plan {
             prefix: format!("h{number}"),
@@ -271,6 +296,7 @@ impl Run {
             seed: rng.u64(..),
         };
         let load = Load::start(&clients, cluster.clients());
+
         let mut findings = Vec::new();
         let injected = self.inject(&mut cluster, &load, &mut rng, plan).await;
         let recorder = load.stop().await;
@@ -278,6 +304,7 @@ impl Run {
             Ok(()) => self.check(&mut cluster, &recorder, &clients.prefix).await,
             Err(e) => Err(e),
         };
+
         match checked {
             Ok(violations) => findings.extend(violations),
             Err(e) => findings.push(format!("{e:#}")),

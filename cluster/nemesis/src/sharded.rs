@@ -29,7 +29,7 @@ use self::hosts::Hosts;
 use self::scenario::{Counts, HOSTS, Scenario};
 use crate::process::die_with_parent;
 
-/// Fast enough to find corruption within a second.
+/// The rate of the scrub, which finds corruption within a second.
 const SCRUB_BYTES_PER_SECOND: u64 = 2 << 20;
 
 /// Arguments of `sharded`.
@@ -61,6 +61,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let first = arguments.seed.unwrap_or_else(|| fastrand::u32(..).into());
     let mut total = Counts::new();
     std::fs::create_dir_all(&arguments.out)?;
+
     for seed in (0..arguments.histories).map(|number| first.wrapping_add(number)) {
         let dir = tempfile::Builder::new()
             .prefix("sharded-")
@@ -77,6 +78,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
             *total.entry(name).or_default() += count;
         }
     }
+
     println!("{} histories, 0 violations", arguments.histories);
     for (name, count) in total {
         println!("{count:>8} {name}");
@@ -91,12 +93,14 @@ async fn run_history(arguments: &Arguments, seed: u64, dir: &Path) -> Result<Cou
     let mut scenario = Scenario::new(hosts, arguments.shards, Rng::with_seed(seed));
     let result = scenario.run().await;
     scenario.stop_clients().await;
+
     // An exit explains a timeout, and a wrong value matters more than both.
     let result = scenario.hosts.ensure_none_exited().and(result);
     drop(scenario.hosts);
     let steps = scenario.steps.join("; ");
     let result = check(&scenario.history, dir).and(result);
     result.with_context(|| format!("after [{steps}]"))?;
+
     let (known, unknown) = scenario.history.counts();
     let time = begun.elapsed();
     println!("seed {seed}: {known} operations, {unknown} unknown, {time:.0?}; {steps}");
@@ -126,7 +130,9 @@ pub fn serve(flags: Flags) -> Result<()> {
     die_with_parent()?;
     let mut options = NodeOptions::default();
     // A replica that returns after a fault then often needs a snapshot.
-    (options.log.snapshot_entries, options.log.kept_entries) = (Some(10), 3);
+    options.log.snapshot_entries = Some(10);
+    options.log.kept_entries = 3;
+
     let mut store = small_files();
     store.scrub_bytes_per_second = Some(SCRUB_BYTES_PER_SECOND);
     let served = counter::run(flags, store, options);

@@ -17,7 +17,14 @@ use anyhow::{Context as _, Result, ensure};
 use nix::errno::Errno;
 
 const SOURCE: &str = include_str!("shim.c");
+
+/// The number of fields of `struct control` in `shim.c`.
 const FIELDS: u64 = 6;
+
+// These are the positions of the fields that set faults. `Counter` has those of the others.
+const SYNC_DELAY_US: u64 = 0;
+const WRITE_ERROR: u64 = 1;
+const CLOCK_MS: u64 = 2;
 
 /// The compiled library.
 #[derive(Clone)]
@@ -31,8 +38,10 @@ impl Shim {
     /// # Errors
     /// `cc` is missing or fails.
     pub fn compile(dir: &Path) -> Result<Self> {
-        let (source, library) = (dir.join("shim.c"), dir.join("shim.so"));
+        let source = dir.join("shim.c");
+        let library = dir.join("shim.so");
         std::fs::write(&source, SOURCE).context("writing shim.c")?;
+
         let mut cc = Command::new("cc");
         cc.args(["-std=gnu11", "-O1", "-Wall", "-Werror", "-shared", "-fPIC"]);
         cc.arg("-o").arg(&library).arg(&source).arg("-ldl");
@@ -98,7 +107,10 @@ impl Control {
     /// # Errors
     /// The control file cannot be accessed.
     pub fn delay_syncs(&self, by: Duration) -> Result<()> {
-        self.set(0, i64::try_from(by.as_micros()).unwrap_or(i64::MAX))
+        self.set(
+            SYNC_DELAY_US,
+            i64::try_from(by.as_micros()).unwrap_or(i64::MAX),
+        )
     }
 
     /// Makes all writes and allocations fail with this error, or ends that.
@@ -106,7 +118,7 @@ impl Control {
     /// # Errors
     /// The control file cannot be accessed.
     pub fn refuse_writes(&self, error: Option<Errno>) -> Result<()> {
-        self.set(1, error.map_or(0, |error| error as i64))
+        self.set(WRITE_ERROR, error.map_or(0, |error| error as i64))
     }
 
     /// Shifts the time of day.
@@ -114,7 +126,7 @@ impl Control {
     /// # Errors
     /// The control file cannot be accessed.
     pub fn shift_clock(&self, ms: i64) -> Result<()> {
-        self.set(2, ms)
+        self.set(CLOCK_MS, ms)
     }
 
     /// Removes all faults.
@@ -122,7 +134,9 @@ impl Control {
     /// # Errors
     /// The control file cannot be accessed.
     pub fn heal(&self) -> Result<()> {
-        (0..3).try_for_each(|field| self.set(field, 0))
+        [SYNC_DELAY_US, WRITE_ERROR, CLOCK_MS]
+            .into_iter()
+            .try_for_each(|field| self.set(field, 0))
     }
 
     /// Returns the value of a counter.

@@ -27,6 +27,7 @@ async fn corrupt_nodes_return_with_all_data() {
     panic!("no case has needed a recovery");
 }
 
+/// Tests the harness itself: all nodes go back to older copies, which its checks must notice.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_writes_are_found() {
     assert!(finds_rollback(7).await.unwrap());

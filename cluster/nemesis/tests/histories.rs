@@ -16,7 +16,7 @@ const FAULTS: [Kind; 7] = [
     Kind::Members,
     Kind::ForeignCluster,
 ];
-/// The fewest that can have all faults.
+/// The smallest number of histories that can contain all of these faults.
 const HISTORIES: u64 = 3;
 
 #[tokio::test(flavor = "multi_thread")]

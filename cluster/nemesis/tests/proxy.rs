@@ -54,6 +54,7 @@ async fn cut_closes_open_and_new_connections() {
     let (network, at) = network().await;
     let mut stream = TcpStream::connect(at).await.unwrap();
     assert_eq!(receive(&mut stream).await, Some(b'a'));
+
     network.set([(2, 1)], Rule::Cut);
     stream.write_all(b"x").await.unwrap();
     assert_eq!(
@@ -61,10 +62,12 @@ async fn cut_closes_open_and_new_connections() {
         Some(b'x'),
         "the other direction"
     );
+
     network.set([(1, 2)], Rule::Cut);
     assert_eq!(receive(&mut stream).await, None);
     let mut stream = TcpStream::connect(at).await.unwrap();
     assert_eq!(receive(&mut stream).await, None);
+
     network.heal();
     let mut stream = TcpStream::connect(at).await.unwrap();
     assert_eq!(receive(&mut stream).await, Some(b'a'));
@@ -75,6 +78,7 @@ async fn stalled_data_arrives_after_healing() {
     let (network, at) = network().await;
     let mut stream = TcpStream::connect(at).await.unwrap();
     assert_eq!(receive(&mut stream).await, Some(b'a'));
+
     network.set([(1, 2)], Rule::Stall);
     stream.write_all(b"x").await.unwrap();
     assert!(timeout(SHORT, stream.read_u8()).await.is_err());
@@ -97,6 +101,7 @@ async fn redirect_closes_open_connections_and_moves_new_ones() {
     let (network, at) = network().await;
     let mut first = TcpStream::connect(at).await.unwrap();
     assert_eq!(receive(&mut first).await, Some(b'a'));
+
     network.set([(1, 2)], Rule::Redirect(echo(b'b').await));
     assert_eq!(
         receive(&mut first).await,
@@ -106,6 +111,7 @@ async fn redirect_closes_open_connections_and_moves_new_ones() {
     let mut second = TcpStream::connect(at).await.unwrap();
     assert_eq!(receive(&mut second).await, Some(b'b'));
     assert_eq!(network.redirected(), 1);
+
     network.heal();
     assert_eq!(
         receive(&mut second).await,

@@ -49,6 +49,7 @@ impl Bench {
 fn full_disk_refuses_writes_only_below_root() {
     let bench = Bench::new();
     assert!(bench.write("root/a").status.success());
+
     bench
         .control
         .refuse_writes(Some(nix::errno::Errno::ENOSPC))
@@ -59,6 +60,7 @@ fn full_disk_refuses_writes_only_below_root() {
     assert!(error.contains("No space left on device"), "{error}");
     assert!(bench.control.count(Counter::RefusedWrites).unwrap() > 0);
     assert!(bench.write("elsewhere").status.success());
+
     bench.control.heal().unwrap();
     assert!(bench.write("root/b").status.success());
 }
@@ -70,6 +72,7 @@ fn slow_disk_delays_syncs_only_below_root() {
     bench.control.delay_syncs(by).unwrap();
     assert!(bench.write("elsewhere").status.success());
     assert_eq!(bench.control.count(Counter::DelayedSyncs).unwrap(), 0);
+
     let begun = Instant::now();
     assert!(bench.write("root/a").status.success());
     assert!(begun.elapsed() >= by);
@@ -84,6 +87,7 @@ fn clock_jumps_forwards_and_backwards() {
     for by in [86_400, -86_400] {
         bench.control.shift_clock(by * 1_000 + 1).unwrap();
         let moved = bench.time() - right - by;
+        // The range allows for the time that the test itself takes.
         assert!((0..600).contains(&moved), "{moved}");
     }
     assert!(bench.control.count(Counter::ClockReadings).unwrap() > 0);

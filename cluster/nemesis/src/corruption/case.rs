@@ -1,8 +1,8 @@
 //! One case: a node of three is corrupt, and must return with all data.
 //!
 //! Invariants:
-//! 1. Only one node has corrupt files at a time. If it keeps its store, corruption may remain in it, so the
-//!    next case has the same node.
+//! 1. Only one node has corrupt files at a time. If it keeps its store, corruption may remain in
+//!    it, so the next case has the same node.
 //! 2. All nodes are voters and up to date before a case.
 //! 3. A node that exits is started again, as a service manager does.
 
@@ -18,14 +18,14 @@ use super::files::{self, Strike, strike};
 use super::keys::{Difference, Keys};
 use crate::TIMEOUT;
 use crate::admin::Stats;
-use crate::cluster::{Cluster, is_healthy};
+use crate::cluster::{Cluster, Preload, is_healthy};
 use crate::node::Flags;
 use crate::process::Program;
 
 /// The number of nodes.
 const NODES: usize = 3;
 /// One of so many cases replaces a file by an older copy.
-const OLDER_COPIES: u8 = 6;
+const OLDER_COPY_ONE_IN: u8 = 6;
 /// Time between two looks at the nodes.
 const PAUSE: Duration = Duration::from_millis(25);
 
@@ -82,7 +82,7 @@ impl Subject {
     /// # Errors
     /// A node cannot be started.
     pub async fn start(program: &Program, scratch: &Path, flags: &Flags) -> Result<Self> {
-        let cluster = Cluster::start(program, scratch, NODES, flags, false).await?;
+        let cluster = Cluster::start(program, scratch, NODES, flags, Preload::Nothing).await?;
         Ok(Subject {
             cluster,
             keys: Keys::default(),
@@ -113,14 +113,16 @@ impl Subject {
         case
     }
 
+    /// Corrupts one node at the moment of `case`, restarts it, and compares its data.
     async fn corrupt(&mut self, rng: &mut Rng, case: &mut Case) -> Result<End> {
         let at = self.suspect.unwrap_or(rng.usize(..NODES));
         self.wait_for_record(at).await?;
         self.write(at + 1, rng).await?;
-        let older = match rng.u8(..OLDER_COPIES) {
+        let older = match rng.u8(..OLDER_COPY_ONE_IN) {
             0 => Some(self.older_copy(at, rng).await?),
             _ => None,
         };
+
         if case.moment != Moment::Running {
             self.stop(at, case.moment).await?;
             if rng.bool() {
@@ -130,7 +132,8 @@ impl Subject {
         let dir = self.cluster.node(at)?.dir().to_owned();
         let struck = strike(&dir, older.as_deref(), rng).context("corrupting a file")?;
         case.strike = Some(struck);
-        let before = store_of(&dir);
+        let before = store_inode(&dir);
+
         if case.moment == Moment::Running {
             self.write(rng.usize(..NODES), rng).await?;
             self.compare(at).await?;
@@ -140,25 +143,28 @@ impl Subject {
                 .unwrap_or(&Moment::Killed);
             self.stop(at, how).await?;
         }
+
         self.cluster.restart(at)?;
         self.wait_until_healthy().await?;
         self.compare(at).await?;
         self.write(at, rng).await?;
         self.compare(at + 1).await?;
-        let is_replaced = store_of(&dir) != before;
+
+        let is_replaced = store_inode(&dir) != before;
         if is_replaced {
             // The node may have found the corruption only now.
             self.wait_until_healthy().await?;
         }
         self.suspect = (!is_replaced).then_some(at);
-        Ok(match is_replaced {
-            true => End::Healed,
-            false => End::Harmless,
+        Ok(if is_replaced {
+            End::Healed
+        } else {
+            End::Harmless
         })
     }
 
-    /// Replaces the data of all nodes by older copies, without the last writes. Returns whether that is
-    /// found: writes are missing, or a term has another leader than before.
+    /// Replaces the data of all nodes by older copies, without the last writes. Returns whether
+    /// that is found: writes are missing, or a term has another leader than before.
     ///
     /// # Errors
     /// A node cannot be stopped or started.
@@ -168,30 +174,46 @@ impl Subject {
             self.cluster.terminate(at).await?;
             self.copy(at)?;
         }
+
         self.cluster.restart_all()?;
         self.wait_until_healthy().await?;
         self.write(0, rng).await?;
+
         for at in 0..NODES {
             self.cluster.terminate(at).await?;
             let dir = self.cluster.node(at)?.dir().to_owned();
             std::fs::remove_dir_all(&dir)?;
             files::copy(&self.copy_of(at), &dir)?;
         }
+
         self.cluster.restart_all()?;
         let found = match self.wait_until_healthy().await {
             Ok(()) => self.compare(0).await,
             failed => failed,
         };
-        found.map_or_else(|e| e.downcast::<Violation>().map(|_| true), |()| Ok(false))
+        match found {
+            Ok(()) => Ok(false),
+            Err(error) if error.is::<Violation>() => Ok(true),
+            Err(error) => Err(error),
+        }
     }
 
-    /// Stops all nodes, and returns the directory with their files if `keep`.
-    pub async fn end(mut self, keep: bool) -> Option<PathBuf> {
+    /// Stops all nodes, and deletes their files.
+    pub async fn end(mut self) {
+        self.kill_all().await;
+    }
+
+    /// Stops all nodes, and returns the directory with their files.
+    pub async fn end_and_keep_files(mut self) -> PathBuf {
+        self.kill_all().await;
+        self.cluster.keep()
+    }
+
+    async fn kill_all(&mut self) {
         for at in 0..NODES {
-            // A node may have exited, and its files are deleted.
+            // The kill fails if the node has exited, which does not matter any more.
             let _ = self.cluster.kill(at).await;
         }
-        keep.then(|| self.cluster.keep())
     }
 
     /// Waits until the node has recorded its id and its members: two corruptions at
@@ -203,7 +225,7 @@ impl Subject {
             let record = std::fs::read_to_string(&path).unwrap_or_default();
             let stats = self.cluster.stats().await;
             let mut stats = stats.iter().filter(|(node, _)| *node == at);
-            let has_id = stats.any(|(_, of)| record.contains(&format!("\nid = {}\n", of.id)));
+            let has_id = stats.any(|(_, stats)| record.contains(&format!("\nid = {}\n", stats.id)));
             let peers = record.matches("127.0.0.1:").count();
             if has_id && peers == NODES - 1 {
                 return Ok(());
@@ -215,7 +237,7 @@ impl Subject {
     /// Returns a copy of the node's directory from before its last writes.
     async fn older_copy(&mut self, at: usize, rng: &mut Rng) -> Result<PathBuf> {
         let copy = self.copy_of(at);
-        // An existing one can be from before a replacement.
+        // An existing copy is sometimes reused, so it can be from before a replacement.
         if !copy.exists() || rng.bool() {
             self.stop(at, Moment::Stopped).await?;
             self.copy(at)?;
@@ -256,7 +278,8 @@ impl Subject {
 
     /// Writes keys through a node or, if that fails, through the next ones.
     async fn write(&mut self, first: usize, rng: &mut Rng) -> Result<()> {
-        let (deadline, mut at) = (Instant::now() + TIMEOUT, first);
+        let deadline = Instant::now() + TIMEOUT;
+        let mut at = first;
         loop {
             let node = self.cluster.node(at % NODES)?;
             if node.is_up() {
@@ -304,7 +327,8 @@ impl Subject {
         for (_, stats) in stats.iter().filter(|(_, stats)| stats.leader != 0) {
             let leader = *self.leaders.entry(stats.term).or_insert(stats.leader);
             if leader != stats.leader {
-                let (term, other) = (stats.term, stats.leader);
+                let term = stats.term;
+                let other = stats.leader;
                 let text = format!("{leader} and {other} lead term {term}");
                 return Err(Violation(text).into());
             }
@@ -338,7 +362,10 @@ impl std::fmt::Display for Violation {
 
 impl std::error::Error for Violation {}
 
-/// Identifies the store of a node: another one has another directory.
-fn store_of(dir: &Path) -> Option<u64> {
-    dir.join("store").metadata().ok().map(|of| of.ino())
+/// Identifies the store of a node by the inode of its directory, which a replacement changes.
+fn store_inode(dir: &Path) -> Option<u64> {
+    dir.join("store")
+        .metadata()
+        .ok()
+        .map(|metadata| metadata.ino())
 }

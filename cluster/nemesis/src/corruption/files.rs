@@ -1,4 +1,5 @@
-//! Corruption of a random file in the data directory of a node, or to a whole directory of its store.
+//! Corruption of a random file in the data directory of a node, or of a whole directory of its
+//! store.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,9 +39,9 @@ impl fmt::Display for Strike {
     }
 }
 
-/// Corrupts a random file in the data directory `node`, or deletes a directory. All kinds of files are
-/// equally likely. With `older`, a copy of the data directory, the file or directory is replaced by
-/// that in the copy.
+/// Corrupts a random file in the data directory `node`, or deletes a directory. All kinds of files
+/// are equally likely. With `older`, a copy of the data directory, the file or directory is
+/// replaced by that in the copy.
 ///
 /// # Errors
 /// The directory cannot be read or changed, or has nothing to corrupt.
@@ -77,6 +78,7 @@ fn strike_among(
     )))
 }
 
+/// Makes one attempt. Returns `None` if the chosen corruption does not apply to the chosen file.
 fn try_strike(
     node: &Path,
     older: Option<&Path>,
@@ -91,6 +93,7 @@ fn try_strike(
     for directory in DIRECTORIES {
         kinds.insert(format!("{directory}/"), vec![directory.into()]);
     }
+
     let kinds: Vec<_> = kinds.into_iter().collect();
     let Some((file, paths)) = rng.choice(&kinds) else {
         return Ok(None);
@@ -98,7 +101,9 @@ fn try_strike(
     let Some(path) = rng.choice(paths) else {
         return Ok(None);
     };
-    let (to, is_directory) = (node.join(path), file.ends_with('/'));
+
+    let to = node.join(path);
+    let is_directory = file.ends_with('/');
     let (corruption, place) = match older {
         None if is_directory => {
             remove_dir(&to)?;
@@ -123,6 +128,7 @@ fn try_strike(
             ("OlderCopy".to_owned(), place)
         }
     };
+
     Ok(place.map(|place| Strike {
         file: file.clone(),
         corruption,
@@ -160,7 +166,7 @@ fn remove_dir(dir: &Path) -> io::Result<()> {
 /// Returns the name of a file without its numbers, or its extension.
 fn kind(path: &Path) -> String {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    match path.extension().and_then(|of| of.to_str()) {
+    match path.extension().and_then(|extension| extension.to_str()) {
         Some(extension @ ("sst" | "log" | "snap")) => format!("*.{extension}"),
         _ => {
             let name = name.trim_end_matches(|c: char| c.is_ascii_digit());
@@ -177,18 +183,22 @@ pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if entry.file_name() == SET_ASIDE {
             continue;
         }
-        let copied = match entry.file_type()?.is_dir() {
-            true => copy(&from, &to),
-            false => fs::copy(from, to).map(drop),
+
+        let copied = if entry.file_type()?.is_dir() {
+            copy(&from, &to)
+        } else {
+            fs::copy(from, to).map(drop)
         };
-        copied.or_else(|e| match e.kind() {
-            io::ErrorKind::NotFound => Ok(()),
-            _ => Err(e),
-        })?;
+        if let Err(error) = copied
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(error);
+        }
     }
     Ok(())
 }

@@ -12,11 +12,10 @@ use redis::{Pipeline, RedisError, RedisResult};
 use crate::admin::connect;
 
 const KEYS: usize = 40;
-/// Keys per write.
-const WRITTEN: usize = 12;
+const KEYS_PER_WRITE: usize = 12;
 /// The length of a value. With small memtables, a few writes fill a table.
 const VALUE_BYTES: std::ops::Range<usize> = 20..3_000;
-/// Nodes wait longer for a leader.
+/// The timeout of a request, which is shorter than a node's wait for a leader.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The keys with their acknowledged values.
@@ -46,8 +45,10 @@ pub enum Difference {
 
 impl Default for Keys {
     fn default() -> Self {
-        let (keys, written) = (vec![Key::default(); KEYS], 0);
-        Keys { keys, written }
+        Keys {
+            keys: vec![Key::default(); KEYS],
+            written: 0,
+        }
     }
 }
 
@@ -59,7 +60,9 @@ impl Keys {
     pub async fn write(&mut self, node: SocketAddr, rng: &mut Rng) -> RedisResult<()> {
         self.written += 1;
         let first = rng.usize(..KEYS);
-        let written: Vec<usize> = (first..first + WRITTEN).map(|at| at % KEYS).collect();
+        let written: Vec<usize> = (first..first + KEYS_PER_WRITE)
+            .map(|at| at % KEYS)
+            .collect();
         let mut sets = redis::pipe();
         for (at, key) in self.keys.iter().enumerate() {
             if written.contains(&at) {
@@ -67,12 +70,13 @@ impl Keys {
                 sets.set(&name, value(&name, self.written));
             }
         }
+
         let results = send::<String>(node, sets).await;
-        let (mut results, error) = match results {
+        let (mut results, mut failed) = match results {
             Ok(results) => (results.into_iter(), None),
             Err(e) => (Vec::new().into_iter(), Some(e)),
         };
-        let mut failed = error;
+
         for (at, key) in self.keys.iter_mut().enumerate() {
             if !written.contains(&at) {
                 continue;
@@ -80,7 +84,8 @@ impl Keys {
             match results.next() {
                 Some(Ok(_)) => key.written = Some(self.written),
                 other => {
-                    (key.generation, key.written) = (key.generation + 1, None);
+                    key.generation += 1;
+                    key.written = None;
                     failed = other.and_then(Result::err).or(failed);
                 }
             }
@@ -99,6 +104,7 @@ impl Keys {
         }
         let found = send::<Option<String>>(node, gets).await;
         let found = found.map_err(Difference::Failed)?;
+
         let mut failed = None;
         for ((at, key), found) in self.keys.iter().enumerate().zip(found) {
             let name = key.name(at);

@@ -30,6 +30,7 @@ impl Table {
             Some(strike) => (strike.file.clone(), strike.corruption.clone()),
             None => ("none".to_owned(), "none".to_owned()),
         };
+
         let moment = format!("{:?}", case.moment);
         let counts = [
             self.by_file.entry(file).or_default(),
@@ -83,7 +84,8 @@ impl fmt::Display for Table {
 
 /// The last column is the share of nodes that returned as voters with all data, by themselves.
 fn write_row(to: &mut fmt::Formatter, name: &str, counts: &[u64; 4]) -> fmt::Result {
-    let (cases, [harmless, healed, ..]) = (counts.iter().sum::<u64>(), *counts);
+    let cases = counts.iter().sum::<u64>();
+    let [harmless, healed, ..] = *counts;
     write!(to, "{name:16} {cases:>8}")?;
     counts
         .iter()

@@ -8,8 +8,8 @@ use crate::corruption::strike_data;
 use crate::until;
 
 impl Injector<'_> {
-    /// Corrupts the files of a node after `kill -9`. Returns whether the node repaired or replaced its
-    /// store: some parts of files contain nothing that it needs.
+    /// Corrupts the files of a node after `kill -9`. Returns whether the node repaired or replaced
+    /// its store: some parts of files contain nothing that it needs.
     pub(super) async fn corrupt_store(&mut self) -> Result<bool> {
         let at = self.leader_or_any().await?;
         let before = self.id_of(at).await?;
@@ -18,19 +18,21 @@ impl Injector<'_> {
             node.has_record().then_some(())
         })
         .await?;
+
         self.cluster.kill(at).await?;
-        let what = strike_data(self.cluster.node(at)?.dir(), self.rng)?;
+        let strike = strike_data(self.cluster.node(at)?.dir(), self.rng)?;
         self.wait_for_progress().await?;
+
         self.cluster.restart(at)?;
         let is_repaired = self.wait_for_scrub(at).await;
-        let is_repaired = is_repaired.with_context(|| what.to_string())?;
+        let is_repaired = is_repaired.with_context(|| strike.to_string())?;
         let healthy = self.cluster.wait_until_healthy().await;
-        healthy.with_context(|| what.to_string())?;
+        healthy.with_context(|| strike.to_string())?;
         Ok(is_repaired || self.id_of(at).await? != before)
     }
 
-    /// Waits until a restarted node has read its whole store and knows of no corruption, which would otherwise
-    /// appear during a later fault. Returns whether it has repaired the store.
+    /// Waits until a restarted node has read its whole store and knows of no corruption, which
+    /// would otherwise appear during a later fault. Returns whether it has repaired the store.
     async fn wait_for_scrub(&self, at: usize) -> Result<bool> {
         let address = self.cluster.node(at)?.addresses.http;
         let scrubbed = until("the node has checked its store", || async {

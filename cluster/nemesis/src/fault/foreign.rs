@@ -9,13 +9,17 @@ use anyhow::{Context as _, Result};
 
 use crate::admin::{self, Stats};
 use crate::cluster::Cluster;
-use crate::node::Flags;
+use crate::node::{Compaction, Flags};
 use crate::proxy::Rule;
 use crate::until;
 
-/// Distance of the terms. Elections in this cluster do not bridge it during the fault.
-const TERMS: u64 = 20;
+/// How far the foreign term is ahead. Elections in this cluster do not catch up during the fault.
+const TERM_LEAD: u64 = 20;
 const TICK_MS: u64 = 30;
+const COMPACTION: Compaction = Compaction {
+    snapshot_entries: 1_000,
+    keep_entries: 200,
+};
 
 /// The other cluster.
 pub struct ForeignCluster {
@@ -25,7 +29,7 @@ pub struct ForeignCluster {
 impl ForeignCluster {
     /// Starts a cluster of the same size as `home`.
     pub(super) async fn start(home: &Cluster) -> Result<Self> {
-        let flags = Flags::new(TICK_MS, (1_000, 200));
+        let flags = Flags::new(TICK_MS, COMPACTION);
         let cluster = home.start_another(&flags).await;
         let cluster = cluster.context("starting the foreign cluster")?;
         Ok(ForeignCluster { cluster })
@@ -43,13 +47,14 @@ impl ForeignCluster {
     pub(super) async fn raise_term(&self, home: &[(usize, Stats)]) -> Result<u64> {
         let highest =
             |stats: &[(usize, Stats)]| stats.iter().map(|(_, s)| s.term).max().unwrap_or(0);
-        let goal = highest(home) + TERMS;
+        let goal = highest(home) + TERM_LEAD;
         loop {
             let leader = self.cluster.leader().await?;
             let term = highest(&self.cluster.stats().await);
             if term > goal {
                 return Ok(term);
             }
+
             let next = (leader + 1) % self.size();
             let next = self.cluster.node(next)?.addresses.client.to_string();
             let leader = self.cluster.node(leader)?.addresses.client;
@@ -68,6 +73,7 @@ impl ForeignCluster {
             let from = (0..self.size()).filter(|from| from != to);
             network.set(from.map(|from| (from, *to)), Rule::Redirect(peer));
         }
+
         let before = network.redirected();
         let redirected = || async { (network.redirected() > before + 1).then_some(()) };
         Ok(until("nodes of the foreign cluster connect", redirected).await?)

@@ -17,7 +17,7 @@ impl Injector<'_> {
         let leader = self.cluster.leader().await?;
         let mut followers = self.others(leader);
         self.rng.shuffle(&mut followers);
-        followers.truncate((self.count() - 1) / 2);
+        followers.truncate((self.node_count() - 1) / 2);
         for at in &followers {
             self.cluster.kill(*at).await?;
         }

@@ -18,25 +18,27 @@ const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 /// File descriptors of a node that has few.
 const FILES_MAX: u64 = 256;
 const DAY_MS: i64 = 86_400_000;
-/// Longer than a run.
+/// The delay of a hanging sync, which is longer than any run.
 const HANG: Duration = Duration::from_secs(86_400);
 
 impl Injector<'_> {
-    /// Pauses the leader, mostly, until there is another one. It receives reads before it resumes,
-    /// and still believes that it is the leader when it handles them.
+    /// Pauses a node, in most cases the leader until there is another one. The old leader receives
+    /// reads before it resumes, and still believes that it leads when it handles them.
     pub(super) async fn pause(&mut self) -> Result<bool> {
         let leader = self.cluster.leader().await?;
         let node = match self.rng.u8(..4) {
-            0 => self.rng.usize(..self.count()),
+            0 => self.rng.usize(..self.node_count()),
             _ => leader,
         };
         let address = self.cluster.node(node)?.addresses.client;
         let connection = admin::connect(address, RESUME_TIMEOUT).await?;
+
         self.cluster.node(node)?.process()?.pause()?;
         if node == leader {
             self.cluster.leader_other_than(leader).await?;
         }
         self.wait_for_progress().await?;
+
         let process = self.cluster.node(node)?.process()?;
         self.read_keys(connection, || process.resume()).await?;
         Ok(true)
@@ -47,7 +49,7 @@ impl Injector<'_> {
         if self.rng.bool() {
             return Ok(vec![node]);
         }
-        Ok((0..self.count()).collect())
+        Ok((0..self.node_count()).collect())
     }
 
     fn count_on(&self, nodes: &[usize], counter: Counter) -> Result<i64> {
@@ -89,6 +91,7 @@ impl Injector<'_> {
         let control = self.cluster.node(at)?.control()?;
         let node = self.cluster.node(at)?;
         let before = node.log().len();
+
         control.refuse_writes(Some(error))?;
         until("the node logs the full disk", || async {
             let log = node.log();
@@ -98,11 +101,10 @@ impl Injector<'_> {
         .await?;
         self.wait_for_progress().await?;
         let refused = self.count_on(&[at], Counter::RefusedWrites)?;
+
         self.cluster.node(at)?.control()?.refuse_writes(None)?;
-        let (client, address) = (
-            admin::StatsClient::default(),
-            self.cluster.node(at)?.addresses.client,
-        );
+        let client = admin::StatsClient::default();
+        let address = self.cluster.node(at)?.addresses.client;
         until("the node serves again", || client.stats(address)).await?;
         Ok(refused > 0)
     }
@@ -112,6 +114,7 @@ impl Injector<'_> {
         let at = self.leader_or_any().await?;
         self.cluster.kill(at).await?;
         self.cluster.restart_with(at, Some(FILES_MAX))?;
+
         let address = self.cluster.node(at)?.addresses.client;
         let first = until("the node accepts clients", || async {
             TcpStream::connect(address).await.ok()
@@ -121,6 +124,7 @@ impl Injector<'_> {
             idle.push(TcpStream::connect(address).await?);
         }
         self.wait_for_progress().await?;
+
         // The node refuses the last ones with a response.
         let refused = idle.last_mut().context("no connection")?.read_u8();
         Ok(timeout(RESUME_TIMEOUT, refused).await?.is_ok())
@@ -129,9 +133,10 @@ impl Injector<'_> {
     /// Shifts the clock by seconds or days, forwards or backwards.
     pub(super) async fn shift_clock(&mut self) -> Result<bool> {
         let nodes = self.one_or_all().await?;
-        for at in 0..self.count() {
+        for at in 0..self.node_count() {
             self.cluster.node(at)?.control()?.shift_clock(0)?;
         }
+
         // One wrong clock must have no effect on keys that expire.
         self.cluster.clocks_are_right &= nodes.len() == 1;
         let before = self.count_on(&nodes, Counter::ClockReadings)?;
@@ -141,8 +146,10 @@ impl Injector<'_> {
             } else {
                 self.rng.i64(-30..30) * DAY_MS
             };
+            // The lowest bit keeps the shift from being zero.
             self.cluster.node(*at)?.control()?.shift_clock(by | 1)?;
         }
+
         self.wait_for_progress().await?;
         Ok(self.count_on(&nodes, Counter::ClockReadings)? > before)
     }

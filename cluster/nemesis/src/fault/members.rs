@@ -11,19 +11,21 @@ impl Injector<'_> {
     pub(super) async fn replace_member(&mut self) -> Result<bool> {
         let removed = self.leader_or_any().await?;
         let address = self.cluster.node(removed)?.addresses.client.to_string();
-        let voters = self.count() as u64 - 1;
+        let voters = self.node_count() as u64 - 1;
         let other = self.rng.choice(self.others(removed));
         let other = self.cluster.node(other.context("no other node")?)?;
         let other = other.addresses.client;
+
         let client = StatsClient::default();
         let is_removed = || async {
-            // The response may be lost with the leader, so the members decide.
+            // The response may be lost with the leader, so the statistics tell the result.
             let _ = admin::execute(other, &["RAFTREMOVEPEER", &address]).await;
             let stats = client.stats(other).await?;
             (stats.voters == voters && stats.learners == 0).then_some(())
         };
         until("the member is removed", is_removed).await?;
         self.wait_for_progress().await?;
+
         self.cluster.kill(removed).await?;
         self.cluster.node(removed)?.wipe()?;
         self.cluster.restart(removed)?;
@@ -43,6 +45,7 @@ impl Injector<'_> {
             node.context("unknown node")?.addresses = addresses;
             self.cluster.restart(*at)?;
         }
+
         self.load.set_addresses(self.cluster.clients());
         self.cluster.wait_until_healthy().await?;
         self.wait_for_progress().await?;
@@ -54,9 +57,10 @@ impl Injector<'_> {
             let leader = self.cluster.leader().await?;
             let to = self.rng.choice(self.others(leader));
             let to = to.context("no other node")?;
-            let any = self.rng.usize(..self.count());
+            let any = self.rng.usize(..self.node_count());
             let any = self.cluster.node(any)?.addresses.client;
             let address = self.cluster.node(to)?.addresses.client.to_string();
+
             let is_transferred = || async {
                 // A transfer may fail under load; the next poll repeats it.
                 let _ = admin::execute(any, &["RAFTTRANSFER", &address]).await;
@@ -68,28 +72,39 @@ impl Injector<'_> {
         Ok(true)
     }
 
-    pub(super) async fn restart_one_by_one(&mut self, changes_flags: bool) -> Result<bool> {
-        let flags = self.cluster.node(0)?.flags.clone();
+    pub(super) async fn restart_one_by_one(&mut self) -> Result<bool> {
+        self.restart_each(|_, _| Ok(())).await?;
+        self.wait_for_progress().await?;
+        Ok(true)
+    }
+
+    pub(super) async fn restart_with_other_flags(&mut self) -> Result<bool> {
+        let original = self.cluster.node(0)?.flags.clone();
+        self.restart_each(Self::change_flags).await?;
+        self.wait_for_progress().await?;
+
+        // Later faults need synced writes, and reads through every node.
+        let restore_flags = |injector: &mut Self, at: usize| {
+            let node = injector.cluster.nodes.get_mut(at);
+            node.context("unknown node")?.flags = original.clone();
+            Ok(())
+        };
+        self.restart_each(restore_flags).await?;
+        Ok(true)
+    }
+
+    /// Restarts the nodes in random order, and calls `while_stopped` with the position of each.
+    async fn restart_each(
+        &mut self,
+        while_stopped: impl Fn(&mut Self, usize) -> Result<()>,
+    ) -> Result<()> {
         for at in self.shuffled() {
             self.cluster.terminate(at).await?;
-            if changes_flags {
-                self.change_flags(at)?;
-            }
+            while_stopped(self, at)?;
             self.cluster.restart(at)?;
             self.cluster.wait_until_healthy().await?;
         }
-        self.wait_for_progress().await?;
-        if changes_flags {
-            // Later faults need synced writes, and reads through every node.
-            for at in self.shuffled() {
-                self.cluster.terminate(at).await?;
-                let node = self.cluster.nodes.get_mut(at);
-                node.context("unknown node")?.flags = flags.clone();
-                self.cluster.restart(at)?;
-                self.cluster.wait_until_healthy().await?;
-            }
-        }
-        Ok(true)
+        Ok(())
     }
 
     fn change_flags(&mut self, at: usize) -> Result<()> {

@@ -33,6 +33,7 @@ impl Injector<'_> {
         let address = self.cluster.node(leader)?.addresses.client;
         let connection = admin::connect(address, READ_TIMEOUT).await?;
         let others = self.others(leader);
+
         self.cut(between(&[leader], &others));
         self.cluster.leader_other_than(leader).await?;
         self.wait_for_progress().await?;
@@ -71,10 +72,11 @@ impl Injector<'_> {
         let directions = if self.rng.bool() {
             between(&[node], &self.others(node))
         } else {
-            let all = 0..self.count();
+            let all = 0..self.node_count();
             all.flat_map(|at| between(&[at], &self.others(at)))
                 .collect()
         };
+
         let before = self.cluster.network.delayed();
         self.cluster.network.set(directions, Rule::Delay(by));
         self.wait_for_progress().await?;
@@ -85,13 +87,14 @@ impl Injector<'_> {
         if self
             .foreign
             .as_ref()
-            .is_none_or(|foreign| foreign.size() != self.count())
+            .is_none_or(|foreign| foreign.size() != self.node_count())
         {
-            // Stops the old cluster before the new one starts.
+            // The drop stops the old cluster before the new one starts.
             *self.foreign = None;
             *self.foreign = Some(ForeignCluster::start(self.cluster).await?);
         }
         let foreign = self.foreign.as_mut().context("no foreign cluster")?;
+
         let before = self.cluster.stats().await;
         let term = foreign.raise_term(&before).await?;
         let plan = Plan {
@@ -101,12 +104,14 @@ impl Injector<'_> {
             prefix: self.load.plan.prefix.clone(),
         };
         let clients = Load::start(&plan, foreign.clients());
+
         foreign.connect_to(self.cluster, &before).await?;
         let progress = 2 * super::ACKNOWLEDGED_MIN;
         self.load.wait_for_acknowledged(progress).await?;
         let after = self.cluster.stats().await;
         foreign.disconnect().await?;
         clients.stop().await;
+
         let infected = after.iter().find(|(_, stats)| stats.term >= term);
         ensure!(
             infected.is_none(),

@@ -51,6 +51,7 @@ impl Client {
                 Err(e) => return Err(Failure::NoEffect(e.to_string())),
             },
         };
+
         let response = timeout(REQUEST_TIMEOUT, exchange(&mut stream, request)).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let response = response.map_err(|e| Failure::OutcomeUnknown(e.to_string()))?;
@@ -71,7 +72,8 @@ impl Client {
     }
 
     async fn add(&mut self, shard: u64, history: &History) {
-        let (invoked, amount) = (history.now(), shard);
+        let invoked = history.now();
+        let amount = shard;
         let sum = match self.request(&format!("add {shard} {amount}")).await {
             Ok(sum) => Some(sum),
             Err(Failure::OutcomeUnknown(_)) => None,

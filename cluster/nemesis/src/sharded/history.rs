@@ -85,7 +85,10 @@ impl History {
     /// Returns the numbers of operations with and without a response.
     pub fn counts(&self) -> (usize, usize) {
         let operations = self.operations.lock();
-        let known = operations.iter().filter_map(|o| o.returned).count();
+        let known = operations
+            .iter()
+            .filter_map(|operation| operation.returned)
+            .count();
         (known, operations.len() - known)
     }
 

@@ -53,10 +53,11 @@ impl Host {
         found.map(|(_, name)| *name)
     }
 
-    /// Overwrites a committed entry in up to three groups of this stopped host, and returns their number. Random
-    /// corruption of files hardly ever leaves a store that can be repaired.
+    /// Overwrites a committed entry in up to three groups of this stopped host, and returns their
+    /// number. Random corruption of files hardly ever leaves a store that can be repaired.
     pub fn corrupt_entries(&self, rng: &mut Rng) -> Result<usize> {
-        let (dir, mut keys) = (self.dir.join("store"), Vec::new());
+        let dir = self.dir.join("store");
+        let mut keys = Vec::new();
         let store = RaftStore::open_or_create(&dir, store_options(small_files()))?;
         for group in store.groups()? {
             let storage = store.group(group)?;
@@ -64,6 +65,7 @@ impl Host {
             keys.extend(rng.choice(committed).map(|index| keys::entry(group, index)));
         }
         drop(store);
+
         let corruption = keys
             .into_iter()
             .map(|key| Change::Put(key, b"corrupt".to_vec()));
@@ -131,6 +133,7 @@ impl Hosts {
             format!("--advertise={}", host.advertised),
         ]);
         command.arg("--tls").args(host.tls_files());
+
         let process = Process::start(&mut command, &host.dir.with_extension("log"))?;
         self.dialers.set(at, process.pid().as_raw());
         host.process = Some(process);

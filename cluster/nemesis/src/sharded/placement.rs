@@ -33,7 +33,9 @@ impl Step {
     }
 
     async fn run(mut self) -> Result<()> {
-        let (host, request, begun) = (self.host, self.request, Instant::now());
+        let host = self.host;
+        let request = self.request;
+        let begun = Instant::now();
         loop {
             let response = match self.client.request(&request).await {
                 Ok(number) if self.expected.is_none_or(|n| n == number) => return Ok(()),
@@ -81,7 +83,8 @@ impl Shard {
         Ok(vec![join, promotion, leave])
     }
 
-    /// Returns the steps that wait until each replica is a voter, and the shard has no other members.
+    /// Returns the steps that wait until each replica is a voter, and the shard has no other
+    /// members.
     pub fn settle(&self, hosts: &Hosts) -> Result<Vec<Step>> {
         let step = |host: &usize| self.voters(hosts, *host, REPLICAS);
         self.hosts.iter().map(step).collect()

@@ -1,5 +1,5 @@
-//! One history: three hosts under faults, then moves to a fourth host under further faults. One host is then
-//! drained and refilled, and all are restarted in turn.
+//! One history: three hosts under faults, then moves to a fourth host under further faults. One
+//! host is then drained and refilled, and all are restarted in turn.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,21 +67,26 @@ impl Scenario {
         let mut faults = [Fault::Kill, Fault::KillAll, Fault::Partition];
         self.rng.shuffle(&mut faults);
         let [first, during_moves, last] = faults;
+
         self.inject(first).await?;
         self.settle().await?;
-        let corruptions_before_moves = self.rng.bool();
-        if corruptions_before_moves {
+
+        let corrupts_before_moves = self.rng.bool();
+        if corrupts_before_moves {
             self.corrupt().await?;
         }
+
         let moves = self.start_moves()?;
         self.inject(during_moves).await?;
         moves.finish().await?;
         self.settle().await?;
-        if !corruptions_before_moves {
+        if !corrupts_before_moves {
             self.corrupt().await?;
         }
+
         self.inject(last).await?;
         self.settle().await?;
+
         let during_refill = self.rng.choice(faults).context("no fault")?;
         self.drain_and_refill(during_refill).await?;
         self.restart_in_turn().await?;
@@ -105,7 +110,8 @@ impl Scenario {
         self.started += 1;
         self.hosts.start(at)?;
         for _ in 0..CLIENTS_PER_HOST {
-            let (client, history) = (self.hosts.get(at)?.client(), Arc::clone(&self.history));
+            let client = self.hosts.get(at)?.client();
+            let history = Arc::clone(&self.history);
             let shards = self.shards.len() as u64;
             let load = client.run(shards, history, self.rng.fork());
             self.clients.spawn(load);
@@ -117,6 +123,7 @@ impl Scenario {
         for _ in 0..REPLICAS {
             self.add_host()?;
         }
+
         let mut tasks = Tasks::default();
         for shard in &self.shards {
             tasks.spawn(shard.create(&self.hosts)?);
@@ -127,23 +134,26 @@ impl Scenario {
 
     /// Adds a host, and starts to move a replica of three shards in four to it.
     fn start_moves(&mut self) -> Result<Tasks> {
-        let (to, mut tasks) = (self.add_host()?, Tasks::default());
+        let to = self.add_host()?;
+        let mut tasks = Tasks::default();
         let mut moves = 0;
         for shard in self.shards.iter_mut().filter(|shard| shard.number % 4 != 0) {
             let from = self.rng.usize(..REPLICAS);
             tasks.spawn(shard.move_replica(&self.hosts, from, to)?);
             moves += 1;
         }
+
         self.note("new host", format!("{moves} moves to host {to}"));
         self.counts.insert("move", moves);
         Ok(tasks)
     }
 
-    /// Moves all replicas away from one host, and back to it during a fault. Each of these moves needs a new id
-    /// if the certificate of its target has been a member of the shard.
+    /// Moves all replicas away from one host, and back to it during a fault. Each of these moves
+    /// needs a new id if the certificate of its target has been a member of the shard.
     async fn drain_and_refill(&mut self, fault: Fault) -> Result<()> {
         let at = self.rng.usize(..HOSTS);
-        let (mut drain, mut substitutes) = (Tasks::default(), BTreeMap::new());
+        let mut drain = Tasks::default();
+        let mut substitutes = BTreeMap::new();
         for shard in self
             .shards
             .iter_mut()
@@ -160,6 +170,7 @@ impl Scenario {
         );
         drain.finish().await?;
         self.settle().await?;
+
         self.note("refill", format!("host {at}"));
         let mut refill = Tasks::default();
         for shard in &mut self.shards {
@@ -186,9 +197,10 @@ impl Scenario {
     }
 
     async fn inject(&mut self, fault: Fault) -> Result<()> {
-        // Moves that have just begun get some way meanwhile.
+        // The wait lets moves that have just begun make some progress before the fault.
         let shards = self.rng.usize(1..=self.shards.len());
         self.wait_for_writes(shards).await?;
+
         let at = self.rng.usize(..self.started);
         match fault {
             Fault::Kill => {
@@ -211,17 +223,20 @@ impl Scenario {
         let rule = self.rng.choice([Rule::Cut, Rule::Stall]);
         let rule = rule.context("no rule")?;
         self.note("partition", format!("host {at}, {rule:?}"));
+
         let blocked = self.hosts.network.blocked();
         self.hosts.network.set(between(&[at], &others), rule);
         let has_effect = async || (self.hosts.network.blocked() > blocked).then_some(());
         until("the partition blocks traffic", has_effect).await?;
+
         self.wait_for_progress().await?;
         self.hosts.network.heal();
         Ok(())
     }
 
-    /// Corrupts entries or files of one host until it repairs or replaces its store: some parts of files
-    /// contain nothing that it needs. No other host is corrupt, because corruption can appear late.
+    /// Corrupts entries or files of one host until it repairs or replaces its store: some parts of
+    /// files contain nothing that it needs. No other host is corrupt, because corruption can appear
+    /// late.
     async fn corrupt(&mut self) -> Result<()> {
         let at = self.rng.usize(..self.started);
         for attempt in 0..STRIKES_MAX {
@@ -234,6 +249,7 @@ impl Scenario {
                 strike_data(&host.dir, &mut self.rng)?.to_string()
             };
             self.note("corruption", format!("host {at}, {strike}"));
+
             self.hosts.start(at)?;
             self.settle().await?;
             self.wait_for_progress().await?;

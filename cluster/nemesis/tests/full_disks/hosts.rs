@@ -86,20 +86,23 @@ struct Hosts {
 
 impl Hosts {
     fn start(disks: &[Disk], store: StoreOptions, groups: u64, bytes_max: u64) -> Self {
-        let (network, nodes, mut supervisors) =
-            (LocalNetwork::new(0), Nodes::default(), JoinSet::new());
-        let (stores, calls) = (
-            Arc::new(Mutex::new(BTreeMap::new())),
-            Arc::new(AtomicU64::new(0)),
-        );
+        let network = LocalNetwork::new(0);
+        let nodes = Nodes::default();
+        let mut supervisors = JoinSet::new();
+        let stores = Arc::new(Mutex::new(BTreeMap::new()));
+        let calls = Arc::new(AtomicU64::new(0));
+
         for (id, disk) in (1..).zip(disks) {
             let address = format!("h{id}");
             let host = Host::new(network.endpoint(&address), HostOptions::new(&address)).unwrap();
             network.listen(&address, host.transport_handle());
-            let (dir, nodes, mut options) =
-                (disk.store(), nodes.clone(), RecoveryOptions::default());
+            let dir = disk.store();
+            let nodes = nodes.clone();
+            let mut options = RecoveryOptions::default();
             options.store = store.clone();
-            let (stores, calls) = (Arc::clone(&stores), Arc::clone(&calls));
+
+            let stores = Arc::clone(&stores);
+            let calls = Arc::clone(&calls);
             let run = move |store: Store| {
                 stores.lock().insert(id, store.clone());
                 calls.fetch_add(1, Ordering::SeqCst);
@@ -122,6 +125,7 @@ impl Hosts {
             };
             supervisors.spawn(async move { supervise(&host, dir, options, run).await });
         }
+
         Hosts {
             nodes,
             stores,
@@ -134,16 +138,17 @@ impl Hosts {
 
     /// Writes so many MiB to a group. Sessions make the retries safe.
     async fn write(&mut self, group: u64, mib: u64) {
-        let (written, each) = (
-            self.written.entry(group).or_default(),
-            mib * MIB / VALUE_BYTES / CLIENTS,
-        );
-        let (mut clients, local) = (JoinSet::new(), LocalSet::new());
+        let written = self.written.entry(group).or_default();
+        let writes_per_client = mib * MIB / VALUE_BYTES / CLIENTS;
+
+        let mut clients = JoinSet::new();
+        let local = LocalSet::new();
         let entered = local.enter();
         for client in *written + 1..=*written + CLIENTS {
-            let (nodes, command) = (self.nodes.clone(), noise(client));
+            let nodes = self.nodes.clone();
+            let command = noise(client);
             clients.spawn_local(async move {
-                for sequence in 1..=each {
+                for sequence in 1..=writes_per_client {
                     let session = Session {
                         client,
                         sequence,
@@ -161,8 +166,9 @@ impl Hosts {
             });
         }
         drop(entered);
+
         local.run_until(clients.join_all()).await;
-        *written += each * CLIENTS;
+        *written += writes_per_client * CLIENTS;
     }
 
     /// Checks that linearizable reads on these hosts find each acknowledged command once.
@@ -205,49 +211,81 @@ impl Hosts {
     }
 }
 
-/// Returns options with a fixed part of about 40 MiB.
-fn small() -> StoreOptions {
+/// Returns options with which a store needs about 40 MiB in addition to its data.
+fn small_store() -> StoreOptions {
     StoreOptions::default().with_memtable_bytes(4 << 20)
 }
 
-/// Writes to some groups in turn, each so many MiB.
-async fn check_writes(disk_mib: u64, store: StoreOptions, state_mib: u64, mibs: &[u64]) {
+/// Writes that must succeed on small disks.
+struct Workload<'a> {
+    disk_mib: u64,
+    /// The size to which the state of each group grows.
+    state_mib: u64,
+    /// The amount that each group receives, one group after the other.
+    written_mib: &'a [u64],
+}
+
+async fn check_writes(store: StoreOptions, workload: Workload<'_>) {
+    let Workload {
+        disk_mib,
+        state_mib,
+        written_mib,
+    } = workload;
     let _ = env_logger::builder().is_test(true).try_init();
     let Some(disks) = three_disks(disk_mib) else {
         return;
     };
-    let mut hosts = Hosts::start(&disks, store, mibs.len() as u64, state_mib * MIB);
-    for (group, mib) in (0..).zip(mibs) {
+    let mut hosts = Hosts::start(&disks, store, written_mib.len() as u64, state_mib * MIB);
+    for (group, mib) in (0..).zip(written_mib) {
         hosts.write(group, *mib).await;
     }
+
     hosts.check_counts(&[1, 2, 3]).await;
     hosts.assert_no_node_has_stopped();
     hosts.stop().await;
 }
 
-/// The nodes kept 10,000 entries for a state of 8 bytes, and stopped after 531 MiB.
+/// Regression: the nodes kept 10,000 entries for a state of 8 bytes, and stopped after 531 MiB.
 #[tokio::test(flavor = "multi_thread")]
 async fn default_options_write_more_than_the_disk_holds() {
-    check_writes(680, StoreOptions::default(), 0, &[1024]).await;
+    let workload = Workload {
+        disk_mib: 680,
+        state_mib: 0,
+        written_mib: &[1024],
+    };
+    check_writes(StoreOptions::default(), workload).await;
 }
 
+/// Fourteen groups write 4 MiB each and become idle. Another one then writes more than a disk
+/// holds.
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_groups_make_space_for_a_busy_one() {
-    check_writes(56, small(), 0, &[&[4; 14][..], &[64]].concat()).await;
+    let workload = Workload {
+        disk_mib: 56,
+        state_mib: 0,
+        written_mib: &[&[4; 14][..], &[64]].concat(),
+    };
+    check_writes(small_store(), workload).await;
 }
 
 /// The store leaves space only for a snapshot as large as the last one.
 #[tokio::test(flavor = "multi_thread")]
 async fn growing_state_is_stored_while_its_snapshot_fits() {
-    check_writes(128, small(), 32, &[192]).await;
+    let workload = Workload {
+        disk_mib: 128,
+        state_mib: 32,
+        written_mib: &[192],
+    };
+    check_writes(small_store(), workload).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disks_refuse_commands_but_elect_and_read() {
     let Some(disks) = three_disks(56) else { return };
-    let mut hosts = Hosts::start(&disks, small(), 1, 0);
+    let mut hosts = Hosts::start(&disks, small_store(), 1, 0);
     hosts.write(0, 1).await;
     hosts.check_counts(&[1, 2, 3]).await;
+
     for disk in &disks {
         leave_free(disk, 4 * MIB);
     }
@@ -257,6 +295,7 @@ async fn full_disks_refuse_commands_but_elect_and_read() {
         })
         .await;
     }
+
     let node = hosts.nodes.latest(1, 0).unwrap();
     until("a refusal", async || {
         (node.propose("refused").await == Err(RequestError::StorageFull)).then_some(())
@@ -268,22 +307,25 @@ async fn full_disks_refuse_commands_but_elect_and_read() {
     hosts.nodes.latest(leader, 0).unwrap().halt().await;
     let others = [leader % 3 + 1, (leader + 1) % 3 + 1];
     hosts.check_counts(&others).await;
+
     disks.iter().for_each(|disk| disk.make_room(0));
     let node = hosts.nodes.latest(others[0], 0).unwrap();
     until("a write", async || node.propose("accepted").await.ok()).await;
     hosts.stop().await;
 }
 
-/// The supervisor neither returned nor opened the store again.
+/// Regression: the supervisor neither returned nor opened the store again.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_resume_after_another_program_has_filled_the_disks() {
     let _ = env_logger::builder().is_test(true).try_init();
-    // Without a reserve, the opens fail too.
-    for (store, calls) in [(small(), 6), (small().with_reserve_bytes(0), 9)] {
+    // The test waits for two calls of the application per host. Without a reserve the opens fail
+    // too, so it waits for three.
+    for (store, calls) in [(small_store(), 6), (small_store().with_reserve_bytes(0), 9)] {
         let Some(disks) = three_disks(56) else { return };
         let mut hosts = Hosts::start(&disks, store, 2, 0);
         hosts.write(1, 8).await;
         hosts.check_counts(&[1, 2, 3]).await;
+
         let stores = std::mem::take(&mut *hosts.stores.lock());
         for (disk, store) in disks.iter().zip(stores.values()) {
             let storage = store.group(1).await.unwrap();
@@ -296,10 +338,12 @@ async fn writes_resume_after_another_program_has_filled_the_disks() {
             })
             .await;
         }
+
         until("further opens", async || {
             (hosts.calls.load(Ordering::SeqCst) >= calls).then_some(())
         })
         .await;
+
         disks.iter().for_each(|disk| disk.make_room(0));
         hosts.write(1, 8).await;
         hosts.check_counts(&[1, 2, 3]).await;

@@ -29,10 +29,8 @@ fn start(disks: &[Disk]) -> Vec<(Server, SocketAddr)> {
     let members = format!("1={},2={},3={}", peers[0], peers[1], peers[2]);
     let mut servers = Vec::new();
     for (at, disk) in disks.iter().enumerate() {
-        let (mut command, http) = (
-            command(env!("CARGO_BIN_EXE_raft-rocks-nemesis"), None),
-            address(),
-        );
+        let mut command = command(env!("CARGO_BIN_EXE_raft-rocks-nemesis"), None);
+        let http = address();
         command.args([
             "server",
             "--",
@@ -42,6 +40,7 @@ fn start(disks: &[Disk]) -> Vec<(Server, SocketAddr)> {
             &members,
         ]);
         command.args(["--http-listen", &http.to_string()]);
+
         // The output of the process must not share its disk.
         let dir = disk.outside("data");
         std::fs::create_dir(disk.store()).unwrap();
@@ -56,19 +55,25 @@ fn start(disks: &[Disk]) -> Vec<(Server, SocketAddr)> {
             http,
         ));
     }
+
     for (server, _) in &servers {
         server.until_reply("SET first 1", "+OK\r\n");
     }
     servers
 }
 
-/// Writes so many values, and reads one after every fourth. The history has the number of each value.
+/// Writes `writes` values, with one read per four writes on average. The history has the number of
+/// each value.
 async fn overwrite(recorder: Arc<Recorder>, node: SocketAddr, seed: u64, mut writes: u64) {
     let mut connection = admin::connect(node, DEADLINE).await.unwrap();
-    let (mut rng, mut failures) = (fastrand::Rng::with_seed(seed), 0);
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let mut failures = 0;
     let value = |number: u64| [&number.to_be_bytes(), &noise(number)[8..]].concat();
+
     while writes > 0 {
-        let (number, key, invoked) = (recorder.start(), rng.u64(..KEYS), recorder.now());
+        let number = recorder.start();
+        let key = rng.u64(..KEYS);
+        let invoked = recorder.now();
         let (action, result) = if rng.u8(..5) == 0 {
             let read = connection.get::<_, Option<Vec<u8>>>(key).await;
             let seen = read.as_ref().ok().and_then(Option::as_ref).map(|bytes| {
@@ -80,10 +85,12 @@ async fn overwrite(recorder: Arc<Recorder>, node: SocketAddr, seed: u64, mut wri
         } else {
             let written = connection.set(key, value(number)).await;
             if written.is_ok() {
-                (writes, failures) = (writes - 1, 0);
+                writes -= 1;
+                failures = 0;
             }
             (Action::Set(number.to_string().into()), written)
         };
+
         let outcome = match result {
             Ok(()) => Outcome::Done(action),
             Err(error) => {
@@ -109,19 +116,17 @@ async fn servers_overwrite_keys_with_more_than_the_disk_holds() {
     let Some(disks) = three_disks(DISK_MIB) else {
         return;
     };
-    let (mut servers, seed, mib) = (
-        start(&disks),
-        seed(),
-        var("RAFT_ROCKS_OVERWRITE_MIB").unwrap_or(1200),
-    );
-    let (recorder, mut clients) = (Arc::new(Recorder::default()), JoinSet::new());
+    let mut servers = start(&disks);
+    let seed = seed();
+    let mib = var("RAFT_ROCKS_OVERWRITE_MIB").unwrap_or(1200);
+
+    let recorder = Arc::new(Recorder::default());
+    let mut clients = JoinSet::new();
     let local = LocalSet::new();
     let entered = local.enter();
     for (client, (server, _)) in (0..CLIENTS).zip(servers.iter().cycle()) {
-        let (node, writes) = (
-            server.clients.parse().unwrap(),
-            mib * MIB / VALUE_BYTES / CLIENTS,
-        );
+        let node = server.clients.parse().unwrap();
+        let writes = mib * MIB / VALUE_BYTES / CLIENTS;
         clients.spawn_local(overwrite(
             Arc::clone(&recorder),
             node,
@@ -131,20 +136,23 @@ async fn servers_overwrite_keys_with_more_than_the_disk_holds() {
     }
     drop(entered);
     local.run_until(clients.join_all()).await;
+
     for (server, _) in &mut servers {
         assert_eq!(server.exit_status(), None);
         assert!(!server.log().contains("the node has stopped"));
     }
     let checked = linearizability::check(&recorder.operations());
     assert_eq!(checked.map_err(|(key, _)| key), Ok(()));
-    let (counts, gap) = (recorder.counts(), recorder.longest_gap_ms());
+    let counts = recorder.counts();
+    let gap = recorder.longest_gap_ms();
     eprintln!("{mib} MiB, no exit, linearizable; longest pause {gap} ms; {counts:?}");
 }
 
 /// Repeats a request until its response has this status and text.
 fn until_response(http: SocketAddr, request: &str, status: &str, text: &str) {
     until_blocking(&format!("{status} for {request}"), || {
-        let (mut stream, mut response) = (TcpStream::connect(http).ok()?, String::new());
+        let mut stream = TcpStream::connect(http).ok()?;
+        let mut response = String::new();
         let request = format!("{request} HTTP/1.0\r\nHost: {http}\r\nContent-Length: 0\r\n\r\n");
         stream.write_all(request.as_bytes()).ok()?;
         stream.read_to_string(&mut response).ok()?;
@@ -158,6 +166,7 @@ fn servers_report_full_disks_and_continue_when_space_returns() {
         return;
     };
     let servers = start(&disks);
+
     for disk in &disks {
         leave_free(disk, 4 * MIB);
     }
@@ -176,6 +185,7 @@ fn servers_report_full_disks_and_continue_when_space_returns() {
         );
         server.until_reply("GET first", "$1\r\n1\r\n");
     }
+
     disks.iter().for_each(|disk| disk.make_room(0));
     for (server, http) in &servers {
         until_response(*http, "GET /readyz", "200", "ok");
@@ -183,7 +193,8 @@ fn servers_report_full_disks_and_continue_when_space_returns() {
     }
 }
 
-/// The snapshot for a returning follower stayed on the disk, and with it the margin for another one.
+/// Regression: the snapshot for a returning follower stayed on the disk, and with it the margin for
+/// another one.
 #[test]
 fn server_deletes_its_spare_snapshot_and_restarts_without_it() {
     let Some(disks) = three_disks(256) else {
@@ -198,8 +209,10 @@ fn server_deletes_its_spare_snapshot_and_restarts_without_it() {
             .count()
     };
     assert_eq!(snapshots(), 1);
+
     leave_free(&disks[0], 4 * MIB);
     until_blocking("the deletion", || (snapshots() == 0).then_some(()));
+
     server.kill();
     let mut again = command(env!("CARGO_BIN_EXE_raft-rocks-nemesis"), None);
     again.args(["server", "--", "--consistency", "low"]);
@@ -224,7 +237,8 @@ fn set_large_value(server: &Server, key: u64) -> String {
     server.ask(&format!("SET {key} {value}")).unwrap()
 }
 
-/// Sets distinct keys until no node has space for a deletion. Returns their number.
+/// Sets distinct keys until a write is refused and most nodes report a full disk. Returns the
+/// number of keys.
 fn fill_with_keys(servers: &[Server]) -> u64 {
     let is_full = |server: &Server| {
         let log = server.log();
@@ -232,17 +246,21 @@ fn fill_with_keys(servers: &[Server]) -> u64 {
     };
     let refusal = format!("-ERR {}\r\n", RequestError::StorageFull);
     let mut keys = 0;
-    while until_blocking("a write, or full disks", || {
-        let reply = set_large_value(&servers[0], keys);
-        if reply == "+OK\r\n" {
-            return Some(true);
+    loop {
+        let is_written = until_blocking("a write, or full disks", || {
+            let reply = set_large_value(&servers[0], keys);
+            if reply == "+OK\r\n" {
+                return Some(true);
+            }
+            let are_full =
+                reply == refusal && servers.iter().filter(|server| is_full(server)).count() >= 2;
+            are_full.then_some(false)
+        });
+        if !is_written {
+            return keys;
         }
-        (reply == refusal && servers.iter().filter(|server| is_full(server)).count() >= 2)
-            .then_some(false)
-    }) {
         keys += 1;
     }
-    keys
 }
 
 /// Follows the steps of "Full disks" in docs/reference/operations.md on ext4.
