@@ -16,8 +16,8 @@ const BLOCK_LEN: u16 = 100;
 
 static BLOCKS: Mutex<Blocks> = Mutex::new(Blocks::new());
 
-/// The ports of this process. A port without a listener may belong to a node that is starting, or down, so no port is
-/// assigned twice, nor by two test programs that run at the same time.
+/// The ports of this process. A port without a listener may belong to a node that is starting, or
+/// down, so no port is assigned twice, nor by two test programs that run at the same time.
 struct Blocks {
     /// A socket on the first port of each block, which keeps other processes from claiming it.
     claims: Vec<UdpSocket>,

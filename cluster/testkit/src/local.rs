@@ -63,7 +63,7 @@ struct Alive(Arc<Wire>);
 
 impl Drop for Alive {
     fn drop(&mut self) {
-        self.0.state.lock().over = true;
+        self.0.state.lock().is_closed = true;
         self.0.wake.notify_one();
     }
 }
@@ -73,24 +73,26 @@ struct Wire {
     wake: Condvar,
 }
 
-type Way = (String, String);
+/// The addresses of a sender and a receiver.
+type Link = (String, String);
 
 struct State {
     handles: HashMap<String, TransportHandle>,
-    cuts: HashSet<(Way, Lane)>,
+    cuts: HashSet<(Link, Lane)>,
     faults: Faults,
     traffic: Traffic,
     random: u64,
     sequence: u64,
+    /// The arrival times of the packets in transit, with their keys in `packets`.
     underway: BinaryHeap<Reverse<(Instant, u64)>>,
     packets: HashMap<u64, Underway>,
     /// The number of packets in transit, and the arrival of the last one.
-    queues: BTreeMap<(Way, Lane), (usize, Instant)>,
-    over: bool,
+    queues: BTreeMap<(Link, Lane), (usize, Instant)>,
+    is_closed: bool,
 }
 
 struct Underway {
-    way: Way,
+    link: Link,
     lane: Lane,
     bytes: Vec<u8>,
 }
@@ -108,12 +110,13 @@ impl LocalNetwork {
             underway: BinaryHeap::new(),
             packets: HashMap::new(),
             queues: BTreeMap::new(),
-            over: false,
+            is_closed: false,
         };
         let wire = Arc::new(Wire {
             state: Mutex::new(state),
             wake: Condvar::new(),
         });
+
         let delivery = Arc::clone(&wire);
         let thread = std::thread::Builder::new().name("local-network".to_owned());
         if let Err(e) = thread.spawn(move || delivery.deliver()) {
@@ -125,7 +128,8 @@ impl LocalNetwork {
 
     /// Returns the transport of the node at `address`.
     pub fn endpoint(&self, address: impl Into<String>) -> Arc<dyn Transport> {
-        let (network, address) = (self.clone(), address.into());
+        let network = self.clone();
+        let address = address.into();
         Arc::new(Endpoint { network, address })
     }
 
@@ -160,8 +164,8 @@ impl LocalNetwork {
 
     /// Cuts one lane of the link from one address to another.
     pub fn cut_lane(&self, from: &str, to: &str, lane: Lane) {
-        let way = (from.to_owned(), to.to_owned());
-        self.wire.state.lock().cuts.insert((way, lane));
+        let link = (from.to_owned(), to.to_owned());
+        self.wire.state.lock().cuts.insert((link, lane));
     }
 
     /// Cuts all links of an address, in both directions.
@@ -192,13 +196,14 @@ struct Endpoint {
 impl Transport for Endpoint {
     fn send(&self, to: &str, packet: Packet) -> Result<(), SendError> {
         let lane = packet.lane();
-        let way = (self.address.clone(), to.to_owned());
+        let link = (self.address.clone(), to.to_owned());
         let bytes = packet.encode().map_err(|e| {
             log::warn!("a packet cannot be sent: {e}");
             SendError::Full
         })?;
+
         let mut state = self.network.wire.state.lock();
-        let sent = state.send(way, lane, bytes);
+        let sent = state.send(link, lane, bytes);
         drop(state);
         self.network.wire.wake.notify_one();
         sent
@@ -218,20 +223,22 @@ impl State {
         thousandths > 0 && self.draw(1000) < u64::from(thousandths)
     }
 
-    fn send(&mut self, way: Way, lane: Lane, bytes: Vec<u8>) -> Result<(), SendError> {
-        let way = (way, lane);
-        if self.cuts.contains(&way) {
+    fn send(&mut self, link: Link, lane: Lane, bytes: Vec<u8>) -> Result<(), SendError> {
+        let link_and_lane = (link, lane);
+        if self.cuts.contains(&link_and_lane) {
             self.traffic.cut += 1;
             return Ok(());
         }
-        let (way, lane) = way;
+
+        let (link, lane) = link_and_lane;
         if !self
             .handles
-            .get(&way.1)
+            .get(&link.1)
             .is_some_and(TransportHandle::is_open)
         {
             return Err(SendError::Unreachable);
         }
+
         let faults = self.faults.clone();
         if self.happens(faults.drop) {
             self.traffic.dropped += 1;
@@ -239,14 +246,14 @@ impl State {
         }
         if self.happens(faults.duplicate) {
             self.traffic.duplicated += 1;
-            self.put(way.clone(), lane, bytes.clone(), &faults)?;
+            self.enqueue(link.clone(), lane, bytes.clone(), &faults)?;
         }
-        self.put(way, lane, bytes, &faults)
+        self.enqueue(link, lane, bytes, &faults)
     }
 
-    fn put(
+    fn enqueue(
         &mut self,
-        way: Way,
+        link: Link,
         lane: Lane,
         bytes: Vec<u8>,
         faults: &Faults,
@@ -256,7 +263,8 @@ impl State {
         let jitter = Duration::from_nanos(self.draw(jitter.saturating_add(1)));
         let mut due = now + faults.delay + jitter;
         let reordered = self.happens(faults.reorder);
-        let (waiting, last) = self.queues.entry((way.clone(), lane)).or_insert((0, now));
+
+        let (waiting, last) = self.queues.entry((link.clone(), lane)).or_insert((0, now));
         if *waiting >= QUEUE_MAX {
             self.traffic.full += 1;
             return Err(SendError::Full);
@@ -268,9 +276,10 @@ impl State {
             due = due.max(*last);
             *last = due;
         }
+
         self.sequence += 1;
         self.underway.push(Reverse((due, self.sequence)));
-        let underway = Underway { way, lane, bytes };
+        let underway = Underway { link, lane, bytes };
         self.packets.insert(self.sequence, underway);
         Ok(())
     }
@@ -283,9 +292,10 @@ impl State {
         if due > now {
             return Err(Some(due));
         }
+
         self.underway.pop();
         let underway = self.packets.remove(&sequence).ok_or(Some(now))?;
-        let queue = (underway.way.clone(), underway.lane);
+        let queue = (underway.link.clone(), underway.lane);
         if let Some((waiting, _)) = self.queues.get_mut(&queue) {
             *waiting -= 1;
         }
@@ -296,13 +306,13 @@ impl State {
 impl Wire {
     fn deliver(&self) {
         let mut state = self.state.lock();
-        while !state.over {
+        while !state.is_closed {
             match state.next(Instant::now()) {
                 Err(None) => self.wake.wait(&mut state),
                 Err(Some(due)) => drop(self.wake.wait_until(&mut state, due)),
-                Ok(Underway { way, lane, bytes }) => {
-                    let handle = state.handles.get(&way.1).cloned();
-                    if state.cuts.contains(&(way, lane)) {
+                Ok(Underway { link, lane, bytes }) => {
+                    let handle = state.handles.get(&link.1).cloned();
+                    if state.cuts.contains(&(link, lane)) {
                         state.traffic.cut += 1;
                         continue;
                     }

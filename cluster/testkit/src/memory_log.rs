@@ -31,7 +31,7 @@ pub struct MemoryLog {
 struct Inner {
     /// The readable state.
     image: Image,
-    /// Only if syncs are held.
+    /// The state of the disk, if the test decides when writes are synced.
     held: Option<Held>,
     store_id: [u8; 16],
     failed: bool,
@@ -67,8 +67,8 @@ struct Fetches {
 }
 
 impl Fetches {
-    /// Returns whether a read with this context is deferred.
-    fn defers(&mut self, context: GetEntriesContext) -> bool {
+    /// Defers this read if it is its turn, and returns whether it did.
+    fn try_defer(&mut self, context: GetEntriesContext) -> bool {
         if !context.can_async() || self.on_fetched.is_none() {
             return false;
         }
@@ -160,11 +160,13 @@ impl Image {
             self.hard_state.term = self.hard_state.term.max(stored.metadata.term);
             self.snapshot = Some(stored.clone());
         }
+
         if let Some(first) = change.entries.first() {
             let keep = first.index.saturating_sub(self.truncated + 1);
             self.entries.truncate(keep as usize);
             self.entries.extend(change.entries.iter().cloned());
         }
+
         if let Some(hard_state) = &change.hard_state {
             self.hard_state = hard_state.clone();
         }
@@ -172,6 +174,7 @@ impl Image {
         if let Some((applied, conf_state)) = &change.applied {
             self.set_applied(*applied, conf_state);
         }
+
         if let Some(stored) = &change.create {
             let metadata = &stored.metadata;
             if metadata.index > self.applied {
@@ -181,6 +184,7 @@ impl Image {
         }
         self.snapshot
             .take_if(|stored| Some(stored.metadata.index) == change.discard);
+
         if let Some(to) = change.compact {
             self.compact(to);
         }
@@ -254,11 +258,13 @@ impl MemoryLog {
                 Some(on_durable)
             })
         };
-        let any = synced.is_some();
-        if let Some(on_durable) = synced.flatten() {
+        let Some(on_durable) = synced else {
+            return false;
+        };
+        if let Some(on_durable) = on_durable {
             on_durable(Ok(()));
         }
-        any
+        true
     }
 
     /// Returns the number of deferred reads.
@@ -303,7 +309,8 @@ impl MemoryLog {
     }
 
     /// Limits the log until the next crash. With this many commands it has no space for a proposal,
-    /// and with twice as many none for entries. A capacity of 0 is a disk that another program has filled.
+    /// and with twice as many none for entries. A capacity of 0 is a disk that another program has
+    /// filled.
     pub fn set_capacity(&self, commands: Option<usize>) {
         self.inner.lock().capacity = commands;
     }
@@ -329,10 +336,10 @@ impl MemoryLog {
         let inner = self.inner.lock();
         let held = inner.held.as_ref();
         let image = held.map_or(&inner.image, |held| &held.durable);
-        match index <= image.truncated {
-            true => Some(None),
-            false => image.term(index).ok().map(Some),
+        if index <= image.truncated {
+            return Some(None);
         }
+        image.term(index).ok().map(Some)
     }
 
     /// Returns the latest hard state, without a sync.
@@ -409,12 +416,14 @@ impl raft::Storage for MemoryLog {
             "entries [{low}, {high}) reach past the last index {}",
             image.last()
         );
+
         if held
             .as_mut()
-            .is_some_and(|held| held.fetches.defers(context))
+            .is_some_and(|held| held.fetches.try_defer(context))
         {
             return Err(raft::Error::Store(StorageError::LogTemporarilyUnavailable));
         }
+
         let skip = (low - image.truncated - 1) as usize;
         let take = high.saturating_sub(low) as usize;
         let found = image.entries.iter().skip(skip).take(take);
@@ -501,9 +510,11 @@ impl LogStore for MemoryLog {
         let install = staged.map(|MemoryStaged(stored)| stored);
         if install.is_none() && !ready.snapshot().is_empty() {
             let metadata = ready.snapshot().get_metadata();
-            let (index, term) = (metadata.index, metadata.term);
+            let index = metadata.index;
+            let term = metadata.term;
             return Err(Error(Reason::SnapshotNotStaged { index, term }));
         }
+
         let change = LogWrite {
             install,
             entries: ready.entries().clone(),
@@ -544,7 +555,8 @@ impl LogStore for MemoryLog {
         let low = (family.to_owned(), prefix.to_vec());
         let inner = self.inner.lock();
         let found = inner.image.keys.range(low..);
-        let own = found.take_while(|((of, key), _)| of == family && key.starts_with(prefix));
+        let own = found
+            .take_while(|((key_family, key), _)| key_family == family && key.starts_with(prefix));
         Ok(own
             .map(|((_, key), value)| (key.clone(), value.clone()))
             .collect())
@@ -666,9 +678,9 @@ impl LogStore for MemoryLog {
 
     fn sync(&self) -> Result<()> {
         while self.sync_one() {}
-        match self.inner.lock().failed {
-            true => Err(poisoned()),
-            false => Ok(()),
+        if self.inner.lock().failed {
+            return Err(poisoned());
         }
+        Ok(())
     }
 }

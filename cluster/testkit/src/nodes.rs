@@ -25,8 +25,8 @@ impl<M: BatchMachine> Member for Node<M> {
     }
 }
 
-/// The running nodes by number, and the directories of all nodes. The tests of each crate start their own
-/// kind of node. Every method panics after [`DEADLINE`](raft_rocks_testkit::DEADLINE).
+/// The running nodes by number, and the directories of all nodes. The tests of each crate start
+/// their own kind of node. Every method panics after [`DEADLINE`](raft_rocks_testkit::DEADLINE).
 pub struct Nodes<N> {
     running: BTreeMap<u64, N>,
     dirs: TempDir,
@@ -48,8 +48,8 @@ impl<N: Member> Nodes<N> {
         self.dirs.path().join(number.to_string())
     }
 
-    /// Waits until the leader of the highest term is a running node that most running nodes know, and
-    /// returns its number.
+    /// Waits until the leader of the highest term is a running node that most running nodes know,
+    /// and returns its number.
     pub async fn leader(&self) -> u64 {
         until("a leader", || async {
             let known = || self.values().map(|member| member.node().leader());

@@ -10,8 +10,8 @@ pub use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use raft_rocks_testkit::until_blocking;
 
-/// Returns a command without the caller's `RAFT_ROCKS_` variables, which the server reads as options.
-/// `files_max` limits the file descriptors of the process.
+/// Returns a command without the caller's `RAFT_ROCKS_` variables, which the server reads as
+/// options. `files_max` limits the file descriptors of the process.
 pub fn command(program: impl AsRef<OsStr>, files_max: Option<u64>) -> Command {
     let mut command = Command::new(&program);
     if let Some(max) = files_max {
@@ -19,6 +19,7 @@ pub fn command(program: impl AsRef<OsStr>, files_max: Option<u64>) -> Command {
         command = Command::new("sh");
         command.arg("-c").arg(limited).arg(program);
     }
+
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("RAFT_ROCKS_") {
             command.env_remove(name);
@@ -27,7 +28,8 @@ pub fn command(program: impl AsRef<OsStr>, files_max: Option<u64>) -> Command {
     command
 }
 
-/// A started process, which may have exited since. The drop kills it, and prints its output during a panic.
+/// A started process, which may have exited since. The drop kills it, and prints its output during
+/// a panic.
 pub struct Process {
     child: Child,
     log: PathBuf,
@@ -41,9 +43,12 @@ impl Process {
     /// # Errors
     /// The log cannot be opened, or the program not be started.
     pub fn start(command: &mut Command, log: &Path) -> io::Result<Self> {
-        log.parent().map_or(Ok(()), fs::create_dir_all)?;
+        if let Some(dir) = log.parent() {
+            fs::create_dir_all(dir)?;
+        }
         let file = File::options().create(true).append(true).open(log)?;
         let log_start = file.metadata()?.len() as usize;
+
         command.stdin(Stdio::null()).stdout(file.try_clone()?);
         let child = command.stderr(file).spawn().map_err(|e| {
             io::Error::new(

@@ -51,22 +51,27 @@ impl Server {
         }
     }
 
-    /// Sends a command, whose words are separated by spaces, and returns the reply; `None` if the node
-    /// is down or closes the connection. Panics if the node does neither within [`DEADLINE`].
+    /// Sends a command, whose words are separated by spaces, and returns the reply; `None` if the
+    /// node is down or closes the connection. Panics if the node does neither within [`DEADLINE`].
     pub fn ask(&self, line: &str) -> Option<String> {
         let mut request = format!("*{}\r\n", line.split(' ').count());
         for word in line.split(' ') {
             request.push_str(&format!("${}\r\n{word}\r\n", word.len()));
         }
+        // QUIT makes the node close the connection, which marks the end of the reply.
         request.push_str("QUIT\r\n");
+
         let mut stream = TcpStream::connect(&self.clients).ok()?;
         stream.set_read_timeout(Some(DEADLINE)).ok()?;
         stream.write_all(request.as_bytes()).ok()?;
+
         let mut reply = String::new();
         let error = stream.read_to_string(&mut reply).err().map(|e| e.kind());
         assert_ne!(error, Some(ErrorKind::WouldBlock), "no reply in time");
-        let reply = reply.strip_suffix("+OK\r\n").filter(|_| error.is_none());
-        reply.map(str::to_owned)
+        if error.is_some() {
+            return None;
+        }
+        reply.strip_suffix("+OK\r\n").map(str::to_owned)
     }
 
     /// Repeats a command until its reply is `expected`.
@@ -101,7 +106,8 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Starts the voters 1 to 3 in a new directory in `parent`, with common flags and individual ones.
+    /// Starts the voters 1 to 3 in a new directory in `parent`, with common flags and individual
+    /// ones.
     pub fn start(
         program: &Path,
         parent: &Path,
@@ -132,7 +138,8 @@ impl Servers {
 
     /// Starts a node that joins the cluster, unless it is the first.
     pub fn join(&self, id: u64, more: &[impl AsRef<str>]) -> Server {
-        let (id, mut command) = (id.to_string(), self.command(more));
+        let id = id.to_string();
+        let mut command = self.command(more);
         command.args(["--id", &id]);
         if let Some(first) = self.nodes.first() {
             command.args(["--join", &first.peers]);
