@@ -96,6 +96,7 @@ pub fn run(args: &ClusterArgs) -> Result<()> {
             args.etcd.display()
         );
     }
+
     let mut report = Report::new(args, etcd.clone());
     for dir in &args.dirs {
         std::fs::create_dir_all(dir)?;
@@ -103,7 +104,7 @@ pub fn run(args: &ClusterArgs) -> Result<()> {
         println!("{}", disk.line());
         measure(args, &runtime, dir, etcd.is_some(), &mut disk)?;
         report.add(disk);
-        // The next directory may be too small.
+        // The report is saved after each directory, because the next one may be too small.
         report.write(&args.out)?;
     }
     report.print(&args.out);
@@ -129,6 +130,7 @@ fn measure(
     for system in &systems {
         load.turn(system, WARM_UP_CLIENTS)?;
     }
+
     let names: Vec<_> = systems.iter().map(System::name).collect();
     let bar = progress(args)?;
     for clients in args.clients.iter().copied() {
@@ -137,7 +139,7 @@ fn measure(
             runs.push(load.run(args, &mut systems, clients, run, &bar)?);
         }
         for (system, mut row) in systems.iter().zip(medians(clients, &names, &runs)) {
-            // A turn of its own, because counting slows the nodes down.
+            // The counts come from a turn of their own, because counting slows the nodes down.
             let puts = || Ok(load.turn(system, clients)?.0.latencies.len());
             row.activity = activity::count(&system.nodes(), puts)?;
             bar.suspend(|| println!("{}", row.line()));
@@ -185,7 +187,8 @@ impl Load<'_> {
     /// Returns the burst and the CPU time of the nodes during it.
     fn turn(&mut self, system: &System, clients: usize) -> Result<(Burst, Duration)> {
         self.bursts += 1;
-        let (number, length) = (self.bursts, self.burst);
+        let number = self.bursts;
+        let length = self.burst;
         self.runtime
             .block_on(async {
                 let clients = system.clients(clients).await?;
@@ -211,6 +214,7 @@ impl Load<'_> {
             .iter()
             .map(|system| (system, (Samples::default(), Vec::new())))
             .collect();
+
         let seed = args.seed + u64::from(run);
         take_turns(
             &mut measured,
@@ -227,6 +231,7 @@ impl Load<'_> {
             },
         )?;
         bar.inc(1);
+
         let row = |(system, (samples, cpu_us)): (&System, (Samples, Vec<f64>))| {
             let summary = samples.summary();
             Row {

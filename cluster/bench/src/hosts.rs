@@ -34,10 +34,12 @@ pub fn run(args: &HostsArgs) -> Result<()> {
     println!("{} groups x {} hosts", args.groups, args.hosts);
     hosts.wait(Duration::ZERO)?;
     let empty = hosts.usage()?;
+
     let begun = Instant::now();
     hosts.order(Order::Start)?;
     hosts.order(Order::Elect)?;
     println!("start: {:.1?}", begun.elapsed());
+
     measure_idle(args, &mut hosts, empty)?;
     if args.bursts > 0 {
         measure_writes(args, &mut hosts)?;
@@ -47,9 +49,12 @@ pub fn run(args: &HostsArgs) -> Result<()> {
 
 fn measure_idle(args: &HostsArgs, hosts: &mut Hosts, empty: Usage) -> Result<()> {
     let first = hosts.wait(PAUSE)?;
-    let (before, begun) = (hosts.usage()?, Instant::now());
+    let before = hosts.usage()?;
+    let begun = Instant::now();
     let last = hosts.wait(Duration::from_millis(args.idle_ms))?;
-    let (seconds, after) = (begun.elapsed().as_secs_f64(), hosts.usage()?);
+    let seconds = begun.elapsed().as_secs_f64();
+    let after = hosts.usage()?;
+
     let replicas = (args.groups * args.hosts) as f64;
     let cpu = after.cpu.saturating_sub(before.cpu);
     println!("threads per host: {}", after.threads.div_ceil(args.hosts));
@@ -73,17 +78,23 @@ fn measure_idle(args: &HostsArgs, hosts: &mut Hosts, empty: Usage) -> Result<()>
 
 fn measure_writes(args: &HostsArgs, hosts: &mut Hosts) -> Result<()> {
     let in_flight = args.in_flight.unwrap_or(args.groups);
-    let (first, before) = (hosts.wait(Duration::ZERO)?, hosts.usage()?);
-    let (mut rates, mut writes, mut failures) = (Vec::new(), 0, 0);
+    let first = hosts.wait(Duration::ZERO)?;
+    let before = hosts.usage()?;
+
+    let mut rates = Vec::new();
+    let mut writes = 0;
+    let mut failures = 0;
     let mut elections = 0;
     for _ in 0..args.bursts {
-        let (time, begun) = (Duration::from_millis(args.burst_ms), Instant::now());
+        let time = Duration::from_millis(args.burst_ms);
+        let begun = Instant::now();
         let burst = hosts.order(Order::Write { time, in_flight })?;
         rates.push(burst.writes as f64 / begun.elapsed().as_secs_f64());
         writes += burst.writes;
         failures += burst.failures;
         elections = hosts.wait(PAUSE)?.elections_since(&first);
     }
+
     let after = hosts.usage()?;
     let cpu = after.cpu.saturating_sub(before.cpu);
     println!(
@@ -134,6 +145,7 @@ impl Hosts {
             let input = child.stdin.as_mut().context("a host has no input")?;
             writeln!(input, "{order}")?;
         }
+
         let mut total = Progress::default();
         for (_, output) in &mut self.0 {
             let mut line = String::new();

@@ -1,8 +1,8 @@
-//! Runs the cluster benchmark with and without etcd on a minimal load, and checks its report. etcd is optional, also in
-//! CI: without it the benchmark reports only the server.
+//! Runs the cluster benchmark with and without etcd on a minimal load, and checks its report. etcd
+//! is optional, also in CI: without it the benchmark reports only the server.
 //!
-//! The test has its own `main`: with the arguments of a node it runs one, so that the benchmark needs
-//! no other program.
+//! The test has its own `main`: with the arguments of a node it runs one, so that the benchmark
+//! needs no other program.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -63,19 +63,21 @@ fn check_report(etcd: &str, systems: &[&str]) {
     let report: Value = serde_json::from_slice(&report).unwrap();
     let disk = &report["disks"][0];
     assert!(disk["sync"][0]["p50_us"].as_f64().unwrap() > 0.0);
+
     let rows = disk["results"].as_array().unwrap();
-    let of = |row: &Value| {
+    let clients_and_system = |row: &Value| {
         (
             row["clients"].as_u64(),
             row["system"].as_str().map(str::to_owned),
         )
     };
-    let found: Vec<_> = rows.iter().map(of).collect();
+    let found: Vec<_> = rows.iter().map(clients_and_system).collect();
     let expected = [1, 4].into_iter().flat_map(|clients| {
         let systems = systems.iter();
         systems.map(move |system| (Some(clients), Some((*system).to_owned())))
     });
     assert_eq!(found, expected.collect::<Vec<_>>());
+
     for row in rows {
         let number = |name: &str| row[name].as_f64().unwrap();
         assert!(number("per_s") > 0.0 && number("cpu_us") > 0.0, "{row}");
@@ -84,10 +86,12 @@ fn check_report(etcd: &str, systems: &[&str]) {
             "{row}"
         );
     }
+
     let plot = fs::read_to_string(dir.path().join("cluster.svg")).unwrap();
     for system in systems {
         assert!(plot.contains(system), "the plot lacks {system}");
     }
+
     // A run removes its data.
     assert_eq!(fs::read_dir(dir.path().join("data")).unwrap().count(), 0);
 }

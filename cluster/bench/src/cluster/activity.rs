@@ -27,7 +27,7 @@ pub fn count(nodes: &[&Process], load: impl FnOnce() -> Result<usize>) -> Result
     let events = [&[SWITCHES, CALLS][..], &SYNCS].concat().join(",");
     let started = Command::new("perf")
         .args(["stat", "--field-separator", ",", "--event", &events])
-        // perf counts while this program runs: until its input ends.
+        // perf counts for as long as `cat` runs, which is until its input ends.
         .args(["--pid", &ids.join(","), "--", "cat"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -38,6 +38,8 @@ pub fn count(nodes: &[&Process], load: impl FnOnce() -> Result<usize>) -> Result
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(e.into()),
     };
+
+    // When `cat` echoes a byte, perf has begun to count.
     let has_begun = match (&mut perf.stdin, &mut perf.stdout) {
         (Some(to), Some(from)) => to.write_all(b".").is_ok() && from.read_exact(&mut [0]).is_ok(),
         _ => false,
@@ -50,16 +52,16 @@ pub fn count(nodes: &[&Process], load: impl FnOnce() -> Result<usize>) -> Result
 
 /// Parses perf's table, whose lines start with a number, its unit and the event.
 fn per_put(counted: &str, puts: usize) -> Option<Activity> {
-    let of = |event: &str| {
+    let count_per_put = |event: &str| {
         let mut rows = counted.lines().map(|line| line.split(','));
         let mut row = rows.find(|row| row.clone().nth(2) == Some(event))?;
         let count: f64 = row.next()?.parse().ok()?;
         (puts > 0).then(|| count / puts as f64)
     };
     Some(Activity {
-        switches: of(SWITCHES)?,
-        system_calls: of(CALLS)?,
-        syncs: SYNCS.into_iter().map(of).sum::<Option<f64>>()?,
+        switches: count_per_put(SWITCHES)?,
+        system_calls: count_per_put(CALLS)?,
+        syncs: SYNCS.into_iter().map(count_per_put).sum::<Option<f64>>()?,
     })
 }
 

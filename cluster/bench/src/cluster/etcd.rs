@@ -41,6 +41,7 @@ impl Etcd {
         let members = names.iter().zip(peers);
         let members: Vec<_> = members.map(|(name, url)| format!("{name}={url}")).collect();
         let members = members.join(",");
+
         let mut nodes = Vec::new();
         for (name, (client, peer)) in names.into_iter().zip(clients.iter().zip(peers)) {
             let mut command = Command::new(program);
@@ -57,8 +58,14 @@ impl Etcd {
             let log = dir.join(name).with_extension("log");
             nodes.push(Process::start(&mut command, &log)?);
         }
+
         for (client, node) in clients.iter().zip(&nodes) {
-            let leader = || async { status(client).await.ok().filter(|of| of.leader != 0) };
+            let leader = || async {
+                status(client)
+                    .await
+                    .ok()
+                    .filter(|status| status.leader != 0)
+            };
             let found = try_until("etcd has a leader", leader).await;
             found.with_context(|| node.log())?;
         }

@@ -40,8 +40,11 @@ impl Client {
                 set.query_async::<()>(connection).await?;
             }
             Client::Etcd(client) => {
-                let (key, value) = (key.into(), value.into());
-                client.put(PutRequest { key, value }).await?;
+                let request = PutRequest {
+                    key: key.into(),
+                    value: value.into(),
+                };
+                client.put(request).await?;
             }
         }
         Ok(())
@@ -61,6 +64,7 @@ pub async fn burst(clients: Vec<Client>, number: u64, length: Duration) -> Resul
         })
     });
     let tasks: Vec<_> = tasks.collect();
+
     let mut all = Burst {
         latencies: Vec::new(),
         elapsed: Duration::ZERO,

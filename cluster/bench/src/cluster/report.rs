@@ -56,7 +56,7 @@ impl Row {
 pub struct Disk {
     dir: PathBuf,
     file_system: String,
-    /// Of one file, and of three at the same time.
+    /// The latency of a sync of one file, and of three files at the same time.
     sync: [SyncLatency; 2],
     results: Vec<Row>,
 }
@@ -89,8 +89,12 @@ impl Disk {
         )
     }
 
-    fn is_in_memory(&self) -> bool {
-        self.file_system.starts_with("tmpfs")
+    fn medium(&self) -> Medium {
+        if self.file_system.starts_with("tmpfs") {
+            Medium::Ram
+        } else {
+            Medium::Disk
+        }
     }
 
     fn row(&self, clients: usize, system: &str) -> Option<&Row> {
@@ -99,9 +103,15 @@ impl Disk {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Medium {
+    Disk,
+    Ram,
+}
+
 /// A bound of a result.
 struct Target {
-    in_memory: bool,
+    medium: Medium,
     clients: usize,
     what: &'static str,
     value: fn(&Row) -> f64,
@@ -115,19 +125,19 @@ enum Bound {
     Max(f64),
 }
 
+/// Returns a target for the ratio of a result to that of etcd.
 const fn target(
-    in_memory: bool,
+    medium: Medium,
     clients: usize,
     (what, value): (&'static str, fn(&Row) -> f64),
     bound: Bound,
 ) -> Target {
-    let is_ratio = true;
     Target {
-        in_memory,
+        medium,
         clients,
         what,
         value,
-        is_ratio,
+        is_ratio: true,
         bound,
     }
 }
@@ -144,36 +154,42 @@ const P99: Value = ("p99", |row| row.p99_us);
 const CPU: Value = ("CPU us per put", |row| row.cpu_us);
 
 const TARGETS: [Target; 9] = [
-    target(false, 1, PER_S, Bound::Min(1.4)),
-    target(false, 1, P50, Bound::Max(0.7)),
-    target(false, 64, PER_S, Bound::Min(4.0)),
-    target(false, 64, P50, Bound::Max(0.3)),
-    target(false, 256, PER_S, Bound::Min(4.0)),
-    target(false, 256, P99, Bound::Max(0.6)),
-    target(true, 1, P50, Bound::Max(0.5)),
-    absolute(target(true, 1, CPU, Bound::Max(600.0))),
-    absolute(target(true, 64, CPU, Bound::Max(80.0))),
+    target(Medium::Disk, 1, PER_S, Bound::Min(1.4)),
+    target(Medium::Disk, 1, P50, Bound::Max(0.7)),
+    target(Medium::Disk, 64, PER_S, Bound::Min(4.0)),
+    target(Medium::Disk, 64, P50, Bound::Max(0.3)),
+    target(Medium::Disk, 256, PER_S, Bound::Min(4.0)),
+    target(Medium::Disk, 256, P99, Bound::Max(0.6)),
+    target(Medium::Ram, 1, P50, Bound::Max(0.5)),
+    absolute(target(Medium::Ram, 1, CPU, Bound::Max(600.0))),
+    absolute(target(Medium::Ram, 64, CPU, Bound::Max(80.0))),
 ];
 
 impl Target {
     /// Compares the target with the results on a disk; `None` without such results.
     fn line(&self, disk: &Disk) -> Option<String> {
-        if disk.is_in_memory() != self.in_memory {
+        if disk.medium() != self.medium {
             return None;
         }
+
         let mut value = (self.value)(disk.row(self.clients, "raft-rocks-server")?);
         let mut unit = "";
         if self.is_ratio {
             value /= (self.value)(disk.row(self.clients, "etcd")?);
             unit = " x etcd";
         }
+
         let (is_met, sign, limit) = match self.bound {
             Bound::Min(limit) => (value >= limit, ">=", limit),
             Bound::Max(limit) => (value <= limit, "<=", limit),
         };
         let mark = if is_met { "met" } else { "MISSED" };
-        let place = if self.in_memory { "RAM disk" } else { "disk" };
-        let (clients, what) = (self.clients, self.what);
+        let place = match self.medium {
+            Medium::Disk => "disk",
+            Medium::Ram => "RAM disk",
+        };
+        let clients = self.clients;
+        let what = self.what;
         Some(format!(
             "{mark:6} {place}, {clients} clients: {what} {value:.2}{unit}, target {sign} {limit}"
         ))

@@ -81,6 +81,7 @@ pub fn serve(args: &HostArgs) -> Result<()> {
         progress.terms = nodes.iter().map(|node| node.leader().term).collect();
         println!("{}", serde_json::to_string(&progress)?);
     }
+
     runtime.block_on(async {
         for node in &nodes {
             node.halt().await;
@@ -96,6 +97,7 @@ async fn elect(args: &HostArgs, nodes: &[Node<Sum>]) -> Result<()> {
             node.campaign();
         }
     }
+
     let deadline = Instant::now() + ELECTION_TIMEOUT;
     while nodes.iter().any(|node| leader_of(node).is_none()) {
         ensure!(Instant::now() < deadline, "some groups elect no leader");
@@ -109,11 +111,13 @@ async fn write(nodes: &[Node<Sum>], time: Duration, in_flight: u64) -> Progress 
     let leads = |node: &&Node<Sum>| leader_of(node) == Some(node.id().0);
     let led: Vec<_> = nodes.iter().filter(leads).cloned().collect();
     let count = (in_flight as usize * led.len()).div_ceil(nodes.len());
+
     let mut writers = JoinSet::new();
     for writer in 0..count {
         let share = led.iter().skip(writer % led.len()).step_by(count);
         writers.spawn(write_in_turns(share.cloned().collect(), end));
     }
+
     let mut total = Progress::default();
     for progress in writers.join_all().await {
         total.add(&progress);

@@ -77,7 +77,8 @@ impl Replicas {
         group: u64,
     ) -> Result<impl Future<Output = Result<Node<Sum>, StartError>> + use<>> {
         let members = MemberList::new((1..).zip(&args.addresses))?;
-        let (storage, options) = (self.store.group(group)?, NodeOptions::default());
+        let storage = self.store.group(group)?;
+        let options = NodeOptions::default();
         let builder = self.host.builder(storage, Sum::default(), options)?;
         Ok(builder.start(Origin::Members(args.id.into(), members)))
     }

@@ -28,6 +28,7 @@ impl Usage {
         for pid in processes {
             usage.cpu += Duration::from(ClockId::pid_cpu_clock_id(*pid)?.now()?);
         }
+
         let listeners = listeners()?;
         for pid in processes {
             let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
@@ -53,7 +54,8 @@ fn field(status: &str, name: &str) -> Result<u64> {
 fn listeners() -> Result<HashSet<String>> {
     let listener = |line: &str| {
         let mut columns = line.split_whitespace();
-        let (state, inode) = (columns.nth(3)?, columns.nth(5)?);
+        let state = columns.nth(3)?;
+        let inode = columns.nth(5)?;
         (state == LISTEN).then(|| format!("socket:[{inode}]"))
     };
     let table = fs::read_to_string("/proc/net/tcp")?;
