@@ -1,5 +1,5 @@
-//! Derives the version of the state machine from its sources: nodes with other ones may have other results,
-//! and must not compare them.
+//! Derives the version of the state machine from its sources. Nodes that were built from different
+//! sources may have different results, and must not compare them.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,24 +8,28 @@ use std::path::{Path, PathBuf};
 
 fn main() -> io::Result<()> {
     let mut hasher = DefaultHasher::new();
-    // With the exact versions of libraries that the results depend on.
+
+    // The results also depend on the libraries whose exact versions the manifest pins.
     println!("cargo:rerun-if-changed=Cargo.toml");
     let manifest = fs::read_to_string("Cargo.toml")?;
     let pinned = manifest.lines().filter(|line| line.contains("\"="));
     pinned.for_each(|line| line.hash(&mut hasher));
+
     for sources in [
         "src/kv",
         "../driver/src/apply",
         "../driver/src/model/sessions.rs",
     ] {
         println!("cargo:rerun-if-changed={sources}");
-        add(Path::new(sources), &mut hasher)?;
+        hash_sources(Path::new(sources), &mut hasher)?;
     }
+
     println!("cargo:rustc-env=STATE_VERSION={:016x}", hasher.finish());
     Ok(())
 }
 
-fn add(path: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
+/// Hashes the code in a file, or in all files below a directory.
+fn hash_sources(path: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
     if !path.is_dir() {
         // Comments and indentation have no effect on results.
         let text = fs::read_to_string(path)?;
@@ -36,8 +40,9 @@ fn add(path: &Path, hasher: &mut DefaultHasher) -> io::Result<()> {
         code.for_each(|line| line.hash(hasher));
         return Ok(());
     }
+
     let entries = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
     let mut paths = entries.collect::<io::Result<Vec<PathBuf>>>()?;
     paths.sort();
-    paths.iter().try_for_each(|path| add(path, hasher))
+    paths.iter().try_for_each(|path| hash_sources(path, hasher))
 }

@@ -32,6 +32,7 @@ fn program() -> Command {
     command(PROGRAM, None)
 }
 
+/// Runs the program, and returns its exit code and its output.
 fn run(arguments: &[&str]) -> (Option<i32>, String) {
     let Output {
         status,
@@ -74,20 +75,29 @@ fn signals_shut_down_gracefully() {
         .into_iter()
         .enumerate()
     {
-        let server = start(&dir, &["--join", "127.0.0.1:1"][..2 * n.min(1)]);
+        // At a restart the node is a member already, and ignores the unreachable address.
+        let flags: &[&str] = if n == 0 {
+            &[]
+        } else {
+            &["--join", "127.0.0.1:1"]
+        };
+        let server = start(&dir, flags);
         let is_member = server.log().contains("is already a member");
         assert_eq!(is_member, n > 0, "{}", server.log());
         ask(&server, "INCR n", &format!(":{}\r\n", n + 1));
+
         // An idle connection does not delay the shutdown.
         let idle = TcpStream::connect(&server.clients).unwrap();
-        // As `systemctl reload` does.
+        // `systemctl reload` sends this signal, which must not end the server.
         server.signal(Signal::SIGHUP).unwrap();
         ask(&server, "GET n", &format!("$1\r\n{}\r\n", n + 1));
+
         let (code, log) = end(server, signal);
         assert_eq!(code, Some(0), "{log}");
         assert!(log.contains("shutting down"), "{log}");
         drop(idle);
     }
+
     let mode = fs::metadata(&dir).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
 }
@@ -101,22 +111,29 @@ fn waiting_node_shuts_down_on_signal() {
     command.args(["--await-invitation", "--auth-token-file"]);
     let server = Server::start(command.arg(tokens), &dir.path().join("node"));
     server.wait_for_line("waiting for an invitation", 1);
+
     // Regression: SIGHUP ended a node that did not serve clients yet.
     server.signal(Signal::SIGHUP).unwrap();
     let (code, log) = end(server, Signal::SIGTERM);
     assert_eq!(code, Some(0), "{log}");
 }
 
-/// The first node created a second cluster on its new volume.
+/// Regression: the first node created a second cluster on its new volume.
 #[test]
 fn unchanged_command_lines_keep_the_data_when_all_volumes_are_replaced() {
-    let (dir, authority) = (scratch(), Authority::new("blue").unwrap());
+    let dir = scratch();
+    let authority = Authority::new("blue").unwrap();
     let addresses = || [(); 3].map(|()| free_address().unwrap().to_string());
-    let (clients, peers, http) = (addresses(), addresses(), addresses());
+    let clients = addresses();
+    let peers = addresses();
+    let http = addresses();
     let members = format!("1={},2={},3={}", peers[0], peers[1], peers[2]);
+
     let start = |at: usize| {
         let own = authority.issue(&Party::Node(NodeNumber(at as u64 + 1)));
-        let (own, ca, mut command) = (own.unwrap(), &authority.pem().certificate, program());
+        let own = own.unwrap();
+        let ca = &authority.pem().certificate;
+        let mut command = program();
         for (name, pem) in [("ca", ca), ("cert", &own.certificate), ("key", &own.key)] {
             let file = dir.path().join(format!("{name}-{at}"));
             fs::write(&file, pem).unwrap();
@@ -127,19 +144,24 @@ fn unchanged_command_lines_keep_the_data_when_all_volumes_are_replaced() {
         let data = dir.path().join(at.to_string());
         Server::start_at(&mut command, &data, &clients[at], &peers[at])
     };
+
     let until_ready = |at: usize| {
         until_blocking("a ready node", || {
-            let (mut stream, mut response) = (TcpStream::connect(&http[at]).ok()?, String::new());
+            let mut stream = TcpStream::connect(&http[at]).ok()?;
+            let mut response = String::new();
             write!(stream, "GET /readyz HTTP/1.0\r\nHost: localhost\r\n\r\n").ok()?;
             stream.read_to_string(&mut response).ok()?;
             response.contains("200 OK").then_some(())
         });
     };
-    let (first, second) = (start(0), start(1));
+
+    let first = start(0);
+    let second = start(1);
     first.wait_for_line(&format!("node 3 at {} (no answer)", peers[2]), 1);
     assert_eq!(end(first, Signal::SIGTERM).0, Some(0));
     let mut servers = [start(0), second, start(2)];
     (0..3).for_each(until_ready);
+
     for (at, server) in servers.iter_mut().enumerate() {
         server.until_reply(&format!("SET {at} kept"), "+OK\r\n");
         server.kill();
@@ -147,6 +169,7 @@ fn unchanged_command_lines_keep_the_data_when_all_volumes_are_replaced() {
         *server = start(at);
         until_ready(at);
     }
+
     for server in &servers {
         server.until_reply("EXISTS 0 1 2", ":3\r\n");
         assert!(!server.log().contains("second cluster"));
@@ -172,6 +195,7 @@ fn grown_node_without_a_list_warns() {
     first.wait_for_line("list all nodes in --members", 1);
 }
 
+/// The limit of clients is derived from that of the file descriptors.
 #[test]
 fn clients_learn_how_many_may_connect() {
     let dir = scratch();
@@ -186,7 +210,8 @@ fn clients_learn_how_many_may_connect() {
     end(server, Signal::SIGTERM);
 }
 
-/// The operator of a client with another certificate or without TLS finds the reason in the server's log.
+/// The operator of a client with another certificate or without TLS finds the reason in the
+/// server's log.
 #[test]
 fn client_without_tls_is_logged() {
     let dir = scratch();
@@ -197,16 +222,19 @@ fn client_without_tls_is_logged() {
         fs::write(&path, text).unwrap();
         path.to_str().unwrap().to_owned()
     };
-    let (cert, key) = (file("cert", &pem.certificate), file("key", &pem.key));
+    let cert = file("cert", &pem.certificate);
+    let key = file("key", &pem.key);
     let options = ["--client-tls-cert", &cert, "--client-tls-key", &key];
     let server = start(&dir.path().join("node"), &options);
     server.wait_for_line("status page at", 1);
+
     // A probe of the port is not logged.
     drop(TcpStream::connect(&server.clients).unwrap());
     let mut client = TcpStream::connect(&server.clients).unwrap();
     client.write_all(b"PING\r\n").unwrap();
     let own = client.local_addr().unwrap();
     server.wait_for_line(&format!("client {own}: no TLS"), 1);
+
     let log = server.log();
     let after_start = log
         .lines()
@@ -224,6 +252,7 @@ fn repeated_refusals_are_logged() {
     client
         .write_all(&b"EVALSHA secret 0\r\nPING\r\n".repeat(150))
         .unwrap();
+
     let log = server.wait_for_line("refused commands", 1);
     let own = client.local_addr().unwrap();
     let expected =
@@ -241,6 +270,7 @@ fn acknowledged_write_survives_kill() {
     ask(&server, "SET k v", "+OK\r\n");
     let (code, _) = end(server, Signal::SIGKILL);
     assert_eq!(code, None);
+
     let server = start(&dir, &[]);
     ask(&server, "GET k", "$1\r\nv\r\n");
     end(server, Signal::SIGTERM);
@@ -249,17 +279,20 @@ fn acknowledged_write_survives_kill() {
 #[test]
 fn node_keeps_its_logs_in_wal_dir() {
     let dir = scratch();
-    let (node, logs) = (dir.path().join("node"), dir.path().join("logs"));
+    let node = dir.path().join("node");
+    let logs = dir.path().join("logs");
     let wal_dir = ["--wal-dir", logs.to_str().unwrap()];
     let server = start(&node, &wal_dir);
     ask(&server, "SET a 1", "+OK\r\n");
     end(server, Signal::SIGKILL);
     assert_eq!(fs::read_dir(&logs).unwrap().count(), 1);
+
     let without = ["--dir", node.to_str().unwrap(), "--listen", "127.0.0.1:0"];
     let ports = ["--peer-listen", "127.0.0.1:0", "--http-listen", "off"];
     let (code, text) = run(&[&without[..], &ports].concat());
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("invalid wal_dir"), "{text}");
+
     let server = start(&node, &wal_dir);
     ask(&server, "GET a", "$1\r\n1\r\n");
     end(server, Signal::SIGTERM);
@@ -281,20 +314,24 @@ fn flag_overrides_variable_and_variable_overrides_file() {
         assert_eq!(output.status.code(), Some(2));
         String::from_utf8(output.stderr).unwrap()
     };
+
     let text = refused(program().args(["--config", file]));
     assert!(text.contains("'1' for '--tick-ms"), "{text}");
+
     let text = refused(
         program()
             .args(["--config", file])
             .env("RAFT_ROCKS_TICK_MS", "2"),
     );
     assert!(text.contains("'2' for '--tick-ms"), "{text}");
+
     let text = refused(
         program()
             .args(["--config", file, "--tick-ms", "3"])
             .env("RAFT_ROCKS_TICK_MS", "2"),
     );
     assert!(text.contains("'3' for '--tick-ms"), "{text}");
+
     // The flags of `start` override the invalid tick.
     let server = start(&node, &["--config", file]);
     ask(&server, "SET a 1", "+OK\r\n");
@@ -315,6 +352,7 @@ fn token_file_is_read_again() {
     let options = ["--auth-token-file", file.to_str().unwrap()];
     let server = start(&dir.path().join("node"), &options);
     ask(&server, "AUTH old", "+OK\r\n");
+
     let page = server.wait_for_line("status page at http://", 1);
     let address = page
         .split("http://")
@@ -328,6 +366,7 @@ fn token_file_is_read_again() {
     let log = server.wait_for_line("wrong token", 1);
     let own = client.local_addr().unwrap();
     assert!(log.contains(&format!("client {own}: wrong token")), "{log}");
+
     replace("ops admin new\nshop secret\n");
     // Without the signal, the error is logged only once.
     for count in 1..=2 {
@@ -338,10 +377,12 @@ fn token_file_is_read_again() {
         assert!(!server.log().contains("secret"), "{}", server.log());
     }
     ask(&server, "AUTH old", "+OK\r\n");
+
     replace("ops admin new\nshop write secret\n");
     server.wait_for_line("the tokens in ", 1);
     ask(&server, "AUTH shop secret", "+OK\r\n");
     ask(&server, "AUTH old", "-WRONGPASS");
+
     let (code, log) = end(server, Signal::SIGTERM);
     assert_eq!(code, Some(0), "{log}");
 }
@@ -369,6 +410,7 @@ fn invalid_options_exit_with_2() {
         "--tls-key",
         nothing,
     ];
+
     let mut report = String::new();
     for arguments in [
         &["--frob"][..],
@@ -397,6 +439,7 @@ fn invalid_options_exit_with_2() {
         assert_eq!(code, Some(2), "{arguments:?}: {text}");
         report += &format!("$ raft-rocks-server {}\n{text}\n", arguments.join(" "));
     }
+
     let report = report.replace(dir.path().to_str().unwrap(), "DIR");
     expect_file!["golden/usage_errors.txt"].assert_eq(&report);
 }
@@ -445,6 +488,7 @@ fn failed_start_exits_with_1() {
                 command.args([flag, value]);
             }
         }
+
         let output = command.args(arguments).output().unwrap();
         let text = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(1), "{arguments:?}: {text}");
@@ -452,12 +496,14 @@ fn failed_start_exits_with_1() {
         report += &format!("{}\n{}\n\n", arguments.join(" "), error.unwrap());
     }
     expect_file!["golden/start_errors.txt"].assert_eq(&report);
+
     let server = start(Path::new(node), &["--id", "3"]);
     let listen = ["--listen", any, "--peer-listen", any];
     let flags = [&listen[..], &["--http-listen", any, "--dir", node]].concat();
     let (code, text) = run(&flags);
     assert_eq!(code, Some(1), "one process for a directory: {text}");
     end(server, Signal::SIGTERM);
+
     let other = [&flags[..], &["--id", "4"]].concat();
     let (code, text) = run(&other);
     assert_eq!(code, Some(1), "{text}");
@@ -479,6 +525,7 @@ fn created_certificates_authenticate_nodes() {
         let (code, text) = make(party);
         assert_eq!(code, Some(0), "{text}");
     }
+
     let mut found = Vec::new();
     for entry in fs::read_dir(&certs).unwrap() {
         let entry = entry.unwrap();
@@ -499,6 +546,7 @@ fn created_certificates_authenticate_nodes() {
         .flat_map(|name| [format!("{name}.key"), format!("{name}.pem")])
         .collect();
     assert_eq!(found, expected);
+
     let (code, text) = make(&["--node", "1"]);
     assert_eq!(code, Some(1), "it must not overwrite the first one: {text}");
 
@@ -511,11 +559,13 @@ fn created_certificates_authenticate_nodes() {
         ];
         ["--tls-ca", &ca, "--tls-cert", &cert, "--tls-key", &key].map(str::to_owned)
     };
+
     let node_1 = flags("node-1");
     let mut node_1: Vec<&str> = node_1.iter().map(String::as_str).collect();
     let first = start(&scratch.path().join("1"), &node_1);
     ask(&first, "SET a 1", "+OK\r\n");
     end(first, Signal::SIGTERM);
+
     // The certificate belongs to another node.
     let node = scratch.path().join("1");
     node_1.extend([
@@ -531,6 +581,7 @@ fn created_certificates_authenticate_nodes() {
     node_1.extend(["--dir", node.to_str().unwrap()]);
     let (code, text) = run(&node_1);
     assert_eq!(code, Some(1), "{text}");
+
     let client = flags("client");
     let mut client: Vec<&str> = client.iter().map(String::as_str).collect();
     client.extend(["--dir", node.to_str().unwrap()]);
@@ -542,12 +593,15 @@ fn created_certificates_authenticate_nodes() {
 #[test]
 fn restored_backup_starts_new_cluster() {
     let scratch = scratch();
-    let (old, new) = (scratch.path().join("old"), scratch.path().join("new"));
+    let old = scratch.path().join("old");
+    let new = scratch.path().join("new");
     let server = start(&old, &["--id", "3"]);
     ask(&server, "SET k v", "+OK\r\n");
     end(server, Signal::SIGTERM);
+
     fs::create_dir(&new).unwrap();
     raft_rocks::RaftStore::restore(old.join("store"), new.join("store")).unwrap();
+
     let any = "127.0.0.1:0";
     let refused = |more: &[&str]| {
         let flags = [
@@ -562,11 +616,14 @@ fn restored_backup_starts_new_cluster() {
         assert_eq!(code, Some(1), "{text}");
         text
     };
+
     let dir = new.to_str().unwrap();
     let text = refused(&["--dir", dir]);
     let cluster = text.split("--force-new-cluster ").nth(1).unwrap();
+    // The error names the id of the old cluster, in 32 hexadecimal digits.
     let cluster = cluster.get(..32).unwrap().to_owned();
     let force = ["--force-new-cluster", &cluster];
+
     let nowhere = scratch.path().join("nowhere");
     refused(&[&force[..], &["--dir", nowhere.to_str().unwrap()]].concat());
     refused(&[&force[..], &["--dir", dir, "--id", "4"]].concat());
@@ -575,6 +632,7 @@ fn restored_backup_starts_new_cluster() {
     ask(&server, "GET k", "$1\r\nv\r\n");
     ask(&server, "SET k w", "+OK\r\n");
     end(server, Signal::SIGTERM);
+
     // The flag has no effect at the next start.
     let server = start(&new, &force);
     assert!(
@@ -586,7 +644,8 @@ fn restored_backup_starts_new_cluster() {
     end(server, Signal::SIGTERM);
 }
 
-/// After a restore into `--dir` itself, the server started a new cluster without the data.
+/// Regression: after a restore into `--dir` itself, the server started a new cluster without the
+/// data.
 #[test]
 fn unusable_directory_is_refused_with_its_cause() {
     let refusal = |dir: &Path| {
@@ -599,13 +658,16 @@ fn unusable_directory_is_refused_with_its_cause() {
         assert_eq!(code, Some(1), "{text}");
         text
     };
+
     let dir = scratch();
     let store = dir.path().join("store");
     fs::create_dir_all(store.join("lock")).unwrap();
     assert_eq!(refusal(dir.path()).matches("os error").count(), 1);
+
     fs::remove_dir(store.join("lock")).unwrap();
     raft_rocks::RaftStore::open_or_create(&store, raft_rocks_testkit::small_files()).unwrap();
     assert!(refusal(&store).contains("is a store"));
+
     for place in ["", "db", "store", "store/db"] {
         let old = scratch();
         raft_rocks::rocksdb::DB::open_default(old.path().join(place)).unwrap();
@@ -617,18 +679,21 @@ fn unusable_directory_is_refused_with_its_cause() {
         );
         assert_eq!(files(), before, "{place}");
     }
+
     match chown(store.join("db"), Some(4321), None) {
         Ok(()) => assert!(refusal(dir.path()).contains("belongs to user 4321")),
         Err(error) => skip("its last check needs root", error),
     }
 }
 
-/// The server created its cluster again, and the counter began at 0.
+/// Regression: the server created its cluster again, and the counter began at 0.
 #[test]
 fn only_node_returns_from_a_backup_after_the_loss_of_its_store() {
     let root = scratch();
-    let (dir, backup) = (root.path().join("node"), root.path().join("backup"));
-    let (store, name) = (dir.join("store"), dir.to_str().unwrap());
+    let dir = root.path().join("node");
+    let backup = root.path().join("backup");
+    let store = dir.join("store");
+    let name = dir.to_str().unwrap();
     let refusal = || {
         let ports = ["--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0"];
         let (code, text) = run(&[&ports[..], &["--http-listen=off", "--dir", name]].concat());
@@ -640,6 +705,7 @@ fn only_node_returns_from_a_backup_after_the_loss_of_its_store() {
         ask(&server, "INCR n", expected);
         end(server, Signal::SIGTERM);
     };
+
     count(&[], ":1\r\n");
     fs::rename(&store, &backup).unwrap();
     let text = refusal();

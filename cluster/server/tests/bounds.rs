@@ -24,6 +24,7 @@ async fn broken_framing_closes_only_its_connection() {
     let bulk = "invalid bulk length: at most 1048576 bytes";
     let many = "*1048577\r\n";
     let line = "a".repeat((64 << 10) + 1);
+
     for (what, sent, error) in [
         (
             "excessive count",
@@ -53,6 +54,7 @@ async fn broken_framing_closes_only_its_connection() {
         let mut raw = cluster.raw(1).await;
         raw.send(b"PING\r\n").await;
         raw.expect("+PONG\r\n").await;
+
         raw.try_send(sent.as_bytes()).await;
         let reply = raw.rest().await;
         // Unread bytes reset the connection, which can discard the reply.
@@ -152,15 +154,16 @@ async fn unauthenticated_client_has_lower_limits() {
             format!("-ERR Protocol error: {error}\r\n")
         );
     }
+
     let mut raw = cluster.raw(1).await;
     raw.send(b"AUTH secret\r\n").await;
     raw.expect("+OK\r\n").await;
-    large_value(&mut raw).await;
+    set_largest_value(&mut raw).await;
     cluster.shutdown().await;
 }
 
 /// Writes and reads a value of the largest size.
-async fn large_value(raw: &mut Raw) {
+async fn set_largest_value(raw: &mut Raw) {
     let value = "v".repeat(1 << 20);
     let set = format!("*3\r\n$3\r\nSET\r\n$5\r\nlarge\r\n$1048576\r\n{value}\r\n");
     raw.send(set.as_bytes()).await;
@@ -179,7 +182,8 @@ async fn large_replies_share_memory_budget() {
     cluster.configure = Box::new(|settings| settings.limits.buffer_bytes = 32 << 20);
     cluster.start(1).await;
     let mut raw = cluster.raw(1).await;
-    large_value(&mut raw).await;
+    set_largest_value(&mut raw).await;
+
     let mut readers = tokio::task::JoinSet::new();
     for _ in 0..30 {
         let mut raw = cluster.raw(1).await;
@@ -193,6 +197,7 @@ async fn large_replies_share_memory_budget() {
     while let Some(read) = readers.join_next().await {
         read.unwrap();
     }
+
     let mget = format!("MGET{}\r\nPING\r\n", " large".repeat(20));
     raw.send(mget.as_bytes()).await;
     raw.expect("-ERR the values exceed 8388608 bytes; name fewer keys\r\n+PONG\r\n")
@@ -204,7 +209,8 @@ async fn large_replies_share_memory_budget() {
 async fn client_that_does_not_read_blocks_only_itself() {
     let cluster = Cluster::of(1).await;
     let mut raw = cluster.raw(1).await;
-    large_value(&mut raw).await;
+    set_largest_value(&mut raw).await;
+
     let mut stalled = cluster.raw(1).await;
     let gets = b"GET large\r\n".repeat(1_000);
     for _ in 0..100 {
@@ -217,6 +223,7 @@ async fn client_that_does_not_read_blocks_only_itself() {
             break;
         }
     }
+
     assert_serving(&cluster).await;
     drop(stalled);
     cluster.shutdown().await;
@@ -244,6 +251,7 @@ async fn connections_are_limited_and_closed_when_idle() {
         settings.limits.idle_timeout = Duration::from_millis(500);
     });
     cluster.start(1).await;
+
     let mut idle = Vec::new();
     for _ in 0..5 {
         let mut raw = cluster.raw(1).await;
@@ -251,11 +259,13 @@ async fn connections_are_limited_and_closed_when_idle() {
         raw.expect("+PONG\r\n").await;
         idle.push(raw);
     }
+
     let mut beyond = cluster.raw(1).await;
     assert_eq!(
         beyond.rest().await,
         "-ERR max number of clients reached\r\n"
     );
+
     for mut raw in idle {
         assert_eq!(raw.rest().await, "");
     }
@@ -268,19 +278,21 @@ async fn connections_are_limited_and_closed_when_idle() {
 async fn pipeline_that_is_sent_before_any_read_is_answered() {
     let cluster = Cluster::of(1).await;
     let mut raw = cluster.raw(1).await;
-    large_value(&mut raw).await;
+    set_largest_value(&mut raw).await;
     let mut raw = Raw::with_small_buffers(cluster.nodes[&1].client_address()).await;
+
     // The replies fill the buffers of the kernel in one direction, the later requests in the other.
     raw.send(&b"GET large\r\n".repeat(20)).await;
     let absent = format!("*2\r\n$3\r\nGET\r\n$1000\r\n{}\r\n", "k".repeat(1_000));
     raw.send(absent.repeat(7_000).as_bytes()).await;
+
     let value = format!("$1048576\r\n{}\r\n", "v".repeat(1 << 20));
     raw.expect(&value.repeat(20)).await;
     raw.expect(&"$-1\r\n".repeat(7_000)).await;
     cluster.shutdown().await;
 }
 
-/// On one thread, so that the subscriber gets the lines of all connections.
+/// The test runs on one thread, so that the subscriber gets the lines of all connections.
 #[tokio::test]
 async fn client_that_does_not_read_is_disconnected_and_logged() {
     let mut cluster = Cluster::default();
@@ -295,6 +307,7 @@ async fn client_that_does_not_read_is_disconnected_and_logged() {
         .await
         .run::<()>(&format!("SET large {}", "v".repeat(1 << 20)))
         .await;
+
     let node = &cluster.nodes[&1];
     let http = "GET /kv/large HTTP/1.1\r\nHost: localhost\r\n\r\n";
     for (lines, address, request) in [

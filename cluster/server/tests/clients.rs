@@ -42,7 +42,8 @@ async fn run(program: &str, arguments: &[&str]) -> Option<String> {
 /// Starts three nodes and returns the addresses of the leader and a follower.
 async fn cluster() -> (Cluster, [String; 2]) {
     let cluster = Cluster::of(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let addresses = [leader, follower].map(|id| cluster.client_address(id));
     (cluster, addresses)
 }
@@ -85,6 +86,7 @@ async fn redis_benchmark_reports_no_errors() {
         let Some(text) = run("redis-benchmark", &arguments).await else {
             return;
         };
+        // This matches both "Error" and "error".
         assert!(!text.contains("rror"), "{text}");
         for test in ["PING_INLINE", "SET", "GET", "INCR", "MSET (10 keys)"] {
             let done = format!("{test}: ");
@@ -112,7 +114,9 @@ async fn redis_benchmark_reports_no_errors_while_another_node_restarts() {
         let leads = |node: &common::Server| answer.contains(&node.clients);
         cluster.nodes.iter().position(leads)
     });
-    let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let follower = (leader + 1) % 3;
+    let third = (leader + 2) % 3;
+
     let mut kills = 0;
     for (name, at) in [("leader", leader), ("follower", follower)] {
         let port = cluster.nodes[at].clients.rsplit(':').next().unwrap();
@@ -123,6 +127,7 @@ async fn redis_benchmark_reports_no_errors_while_another_node_restarts() {
             let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
             run("redis-benchmark", &arguments).await
         });
+
         let deadline = Instant::now() + Duration::from_secs(600);
         while !done.is_finished() {
             assert!(Instant::now() < deadline, "{name}: timeout");
@@ -134,6 +139,7 @@ async fn redis_benchmark_reports_no_errors_while_another_node_restarts() {
             });
             kills += 1;
         }
+
         let Some(text) = done.await.unwrap() else {
             return;
         };
@@ -146,6 +152,7 @@ async fn redis_benchmark_reports_no_errors_while_another_node_restarts() {
             println!("{name}: {}", result.expect(test).trim());
         }
     }
+
     assert!(kills > 1, "no restart during the benchmark");
     println!("{requests} requests per command and node, {kills} restarts of the third node");
 }
@@ -198,12 +205,14 @@ async fn redis_py_works_with_both_protocol_versions() {
     {
         return skip("it needs redis-py 5 or later", "run scripts/setup clients");
     }
+
     let (cluster, addresses) = cluster().await;
     let guide = include_str!("../../../docs/reference/redis.md");
     let unlock = guide
         .split("```")
         .find_map(|block| block.strip_prefix("python\n"));
     let unlock = unlock.expect("the code that releases a lock");
+
     for address in &addresses {
         for options in ["{}", "{\"protocol\": 3}"] {
             let script = format!("OPTIONS = {options}\nUNLOCK = {unlock:?}\n{PYTHON}");
@@ -260,7 +269,9 @@ async fn curl_works() {
 async fn clients_use_tls_and_new_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let (ca, cert, key) = (path("ca.pem"), path("cert.pem"), path("key.pem"));
+    let ca = path("ca.pem");
+    let cert = path("cert.pem");
+    let key = path("key.pem");
     let renew = || {
         let authority = Authority::new("blue").unwrap();
         let own = authority.issue_to_host(vec!["127.0.0.1".to_owned()]);
@@ -268,12 +279,13 @@ async fn clients_use_tls_and_new_certificates() {
         fs::write(&key, own.key).unwrap();
         fs::write(&cert, own.certificate).unwrap();
         fs::write(&ca, &authority.pem().certificate).unwrap();
-        // As Nix and reproducible images install files.
+        // The modification time never changes, as with files from Nix or a reproducible image.
         for file in [&key, &cert].map(fs::File::open) {
             file.unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         }
     };
     renew();
+
     let mut cluster = Cluster::default();
     let tls = ClientTls::read((&cert).into(), (&key).into()).unwrap();
     let tls = Arc::new(tls);
@@ -281,6 +293,7 @@ async fn clients_use_tls_and_new_certificates() {
     cluster.configure = Box::new(move |settings| settings.client_tls = Some(Arc::clone(&tls)));
     cluster.start(1).await;
     cluster.leader().await;
+
     let address = cluster.client_address(1);
     let port = address.rsplit(':').next().unwrap();
     let ping = ["-p", port, "--tls", "--cacert", &ca, "PING"];
@@ -305,6 +318,7 @@ async fn clients_use_tls_and_new_certificates() {
     let error = reloaded.reload_now().unwrap_err();
     assert!(error.contains("cert.pem"), "{error}");
     assert_eq!(run("redis-cli", &ping).await.unwrap().trim(), "PONG");
+
     let mut expired = rcgen::CertificateParams::default();
     expired.not_after = rcgen::date_time_ymd(2000, 1, 1);
     let pair = rcgen::KeyPair::generate().unwrap();
@@ -312,6 +326,7 @@ async fn clients_use_tls_and_new_certificates() {
     fs::write(&key, pair.serialize_pem()).unwrap();
     let error = reloaded.reload_now().unwrap_err();
     assert!(error.contains("has expired"), "{error}");
+
     // The client knows only the authority of the new certificate.
     renew();
     reloaded.reload_now().unwrap();
@@ -327,6 +342,7 @@ async fn local_cluster_of_the_documents_starts_as_one_block() {
             return;
         }
     }
+
     let document = include_str!("../../../docs/reference/operations.md");
     let (_, section) = document.split_once("## Local cluster\n").unwrap();
     let (section, _) = section.split_once("\n## ").unwrap();
@@ -334,12 +350,14 @@ async fn local_cluster_of_the_documents_starts_as_one_block() {
     let commands: String = blocks
         .filter_map(|block| Some(block.split_once("```")?.0))
         .collect();
+
     let build = "cargo build --release -p raft-rocks-server\n";
     assert!(commands.contains(build), "{commands}");
     let commands = commands.replace(build, "").replace(
         "target/release/raft-rocks-server",
         env!("CARGO_BIN_EXE_raft-rocks-server"),
     );
+
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().display();
     let script = format!(
@@ -351,22 +369,23 @@ async fn local_cluster_of_the_documents_starts_as_one_block() {
     assert!(text.contains(expected), "{text}");
 }
 
-/// The flag that docs/reference/operations.md names: without it, curl sends no token to another node.
+/// Uses `--location-trusted`, as docs/reference/operations.md advises: without that flag, curl
+/// sends no token to another node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn curl_keeps_its_token_at_a_redirect() {
     let tokens = common::TokenFile::new("secret");
-    let (mut cluster, with_tokens) = (Cluster::default(), tokens.configure());
+    let mut cluster = Cluster::default();
+    let with_tokens = tokens.configure();
     cluster.configure = Box::new(move |settings| {
         with_tokens(settings);
         settings.config.redirect = raft_rocks_server::settings::config::Redirect::Try;
     });
     cluster.start_all(2).await;
+
     common::until("a write after one redirect", || async {
         let url = cluster.url(cluster.follower().await, "/kv/k");
-        let (token, format) = (
-            "-HAuthorization: Bearer secret",
-            "-w%{num_redirects} %{http_code}",
-        );
+        let token = "-HAuthorization: Bearer secret";
+        let format = "-w%{num_redirects} %{http_code}";
         let put = ["-sXPUT", "-dv", "--location-trusted", token, format, &url];
         run("curl", &put)
             .await

@@ -19,17 +19,22 @@ use raft_rocks_server::settings::config::{Backend, ReadConsistency, Redirect};
 
 type Text = Option<String>;
 
+const DAY_MS: i64 = 86_400_000;
+
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_keeps_data_after_loss_of_leader() {
     for backend in [Backend::Rocksdb, Backend::Memory] {
         let mut cluster = Cluster::default();
         cluster.configure = Box::new(move |settings| {
             settings.config.backend = backend;
-            // On a busy machine, the largest request can take longer than the election timeout of other tests.
+            // On a busy machine, the largest request can take longer than the election timeout of
+            // other tests.
             settings.config.tick_ms = 100;
         });
         cluster.start_all(3).await;
-        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+        let leader = cluster.leader().await;
+        let follower = cluster.follower().await;
+
         let mut client = cluster.client(follower).await;
         for n in 1..=50 {
             assert_eq!(client.run::<i64>("INCR n").await, n);
@@ -37,12 +42,14 @@ async fn cluster_keeps_data_after_loss_of_leader() {
             assert_eq!(client.run::<i64>("GET n").await, n);
         }
         client.run::<()>("SET k v EX 1000").await;
-        // The largest request, and a forwarded reply of the largest size.
+
+        // These are the largest request, and a forwarded reply of the largest size.
         let large = "x".repeat(1 << 20);
         let half = "y".repeat(1_000_000);
         client.run::<()>(&format!("MSET l {half} m {half}")).await;
         client.run::<()>(&format!("SET l {large}")).await;
         assert_eq!(client.run::<Text>("SET l small GET").await, Some(large));
+
         cluster.kill(leader).await;
         let mut other = cluster.client(follower).await;
         until("the last write", || {
@@ -55,11 +62,13 @@ async fn cluster_keeps_data_after_loss_of_leader() {
         })
         .await;
         assert_eq!(other.run::<i64>("INCR n").await, 51);
+
         cluster.start(leader).await;
         let mut back = cluster.client(leader).await;
         assert_eq!(back.run::<i64>("GET n").await, 51);
         let left = back.run::<i64>("TTL k").await;
         assert!((900..=1_000).contains(&left), "{left}");
+
         drop((client, other, back));
         cluster.shutdown().await;
     }
@@ -71,12 +80,14 @@ async fn cluster_keeps_data_after_restart_of_all_nodes() {
     let mut client = cluster.client(2).await;
     client.run::<()>("MSET a 1 b 2").await;
     client.run::<()>("SET c 3 EX 1000").await;
+
     for id in 1..=3 {
         cluster.kill(id).await;
     }
     for id in 1..=3 {
         cluster.start(id).await;
     }
+
     for id in 1..=3 {
         let mut client = cluster.client(id).await;
         let values: Vec<Text> = client.run("MGET a b c").await;
@@ -97,6 +108,7 @@ async fn keys_expire_on_all_nodes() {
     for n in 0..20 {
         client.run::<()>(&format!("SET gone{n} v PX 50")).await;
     }
+
     for id in 1..=3 {
         let client = cluster.client(id).await;
         let client = tokio::sync::Mutex::new(client);
@@ -111,17 +123,17 @@ async fn keys_expire_on_all_nodes() {
     cluster.shutdown().await;
 }
 
-/// Starts a node with other addresses, as on another machine, and waits until all running nodes know them.
+/// Starts a node with other addresses, as on another machine, and waits until all running nodes
+/// know them.
 async fn start_elsewhere(cluster: &mut Cluster, id: u64) {
     let mut settings = cluster.settings(id);
     settings.config.listen = common::free_address();
     settings.config.peer_listen = common::free_address();
-    let (clients, peers) = (
-        settings.config.listen.clone(),
-        settings.config.peer_listen.clone(),
-    );
+    let clients = settings.config.listen.clone();
+    let peers = settings.config.peer_listen.clone();
     let moved = Instance::start(settings).await.unwrap();
     cluster.nodes.insert(id, moved);
+
     until("readiness", || async {
         let ready = reqwest::get(cluster.url(id, "/readyz")).await.unwrap();
         ready.status().is_success().then_some(())
@@ -133,6 +145,7 @@ async fn start_elsewhere(cluster: &mut Cluster, id: u64) {
         peers,
         "ready too early"
     );
+
     until("the new addresses at all nodes", || async {
         for node in cluster.nodes.values() {
             let membership = node.node().membership();
@@ -169,8 +182,8 @@ async fn members_can_move_one_at_a_time() {
     cluster.shutdown().await;
 }
 
-/// The leader and this member know each other's old address only. The third member has not moved, and knows the leader's
-/// new one.
+/// The leader and this member know each other's old address only. The third member has not moved,
+/// and knows the leader's new one.
 #[tokio::test(flavor = "multi_thread")]
 async fn moved_member_finds_a_leader_that_moved_while_it_was_down() {
     let mut cluster = Cluster::of(3).await;
@@ -187,6 +200,7 @@ async fn moved_member_finds_a_leader_that_moved_while_it_was_down() {
 async fn whole_cluster_can_move_at_once() {
     let mut cluster = Cluster::of(3).await;
     cluster.client(1).await.run::<()>("SET k v").await;
+
     let seed = common::free_address();
     for id in 1..=3 {
         cluster.kill(id).await;
@@ -202,6 +216,7 @@ async fn whole_cluster_can_move_at_once() {
         let moved = Instance::start(settings).await.unwrap();
         cluster.nodes.insert(id, moved);
     }
+
     until("the new addresses at all nodes", || async {
         for (id, node) in cluster.nodes.iter() {
             let membership = node.node().membership();
@@ -216,20 +231,23 @@ async fn whole_cluster_can_move_at_once() {
         Some(())
     })
     .await;
+
     let mut client = cluster.client(3).await;
     assert_eq!(client.run::<String>("GET k").await, "v");
     cluster.shutdown().await;
 }
 
-/// The state's time never goes back: after one command of a leader in the next day, no key would expire for a day.
+/// The state's time never goes back. If a leader whose clock is a day ahead stamped one command, no
+/// key would expire for a day afterwards.
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_with_wrong_clock_changes_no_expiry() {
     let mut cluster = Cluster::of(3).await;
     let wrong = cluster.follower().await;
     cluster.kill(wrong).await;
-    cluster.configure = Box::new(|settings| settings.clock_error_ms = 86_400_000);
+    cluster.configure = Box::new(|settings| settings.clock_error_ms = DAY_MS);
     cluster.start(wrong).await;
     cluster.until_voter(wrong).await;
+
     let mut client = cluster.client(wrong).await;
     client.run::<()>("SET stays v EX 3600").await;
     until("a write before the node hands over", || async {
@@ -238,6 +256,7 @@ async fn leader_with_wrong_clock_changes_no_expiry() {
         (cluster.leader().await == wrong).then_some(())
     })
     .await;
+
     let client = tokio::sync::Mutex::new(client);
     until("the expiry", || async {
         let exists: i64 = client.lock().await.run("EXISTS goes").await;
@@ -247,6 +266,7 @@ async fn leader_with_wrong_clock_changes_no_expiry() {
     let mut client = client.into_inner();
     let left: i64 = client.run("TTL stays").await;
     assert!((3_000..=3_600).contains(&left), "{left}");
+
     let url = cluster.url(wrong, "/metrics");
     let metrics = reqwest::get(url).await.unwrap().text().await.unwrap();
     assert!(metrics.contains("clock_ahead_seconds 86"), "{metrics}");
@@ -256,6 +276,7 @@ async fn leader_with_wrong_clock_changes_no_expiry() {
         view["node"]["clock_ahead_s"].as_f64() > Some(86_000.0),
         "{view}"
     );
+
     until("a leader with the right time", || async {
         (cluster.leader().await != wrong).then_some(())
     })
@@ -268,9 +289,10 @@ async fn leader_with_wrong_clock_changes_no_expiry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_clocks_that_differ_raise_an_alarm_and_accept_writes() {
     let mut cluster = Cluster::of(1).await;
-    cluster.configure = Box::new(|settings| settings.clock_error_ms = 86_400_000);
+    cluster.configure = Box::new(|settings| settings.clock_error_ms = DAY_MS);
     cluster.start_all(2).await;
     transfer_leadership(&cluster, 2).await;
+
     until("the alarm", || async {
         let metrics = reqwest::get(cluster.url(2, "/metrics")).await.unwrap();
         let metrics = metrics.text().await.unwrap();
@@ -289,6 +311,7 @@ async fn expired_key_is_not_read_without_leader() {
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(|settings| settings.config.consistency = ReadConsistency::Low);
     cluster.start_all(3).await;
+
     let follower = cluster.follower().await;
     let mut client = cluster.client(follower).await;
     client.run::<()>("SET k v PX 3000").await;
@@ -299,6 +322,7 @@ async fn expired_key_is_not_read_without_leader() {
         (found == 1).then_some(())
     })
     .await;
+
     for id in (1..=3).filter(|id| *id != follower) {
         cluster.kill(id).await;
     }
@@ -307,6 +331,7 @@ async fn expired_key_is_not_read_without_leader() {
         (left == -2).then_some(())
     })
     .await;
+
     let mut client = client.into_inner();
     assert_eq!(client.run::<Option<String>>("GET k").await, None);
     assert_eq!(client.run::<i64>("EXISTS k").await, 0);
@@ -330,6 +355,7 @@ async fn redirects_name_the_new_ports_of_a_moved_leader() {
     cluster.start_all(3).await;
     cluster.kill(3).await;
     start_elsewhere(&mut cluster, 3).await;
+
     let expected = format!("-TRY {}\r\n+OK\r\n", cluster.client_address(3));
     until("a redirect to the new address", || async {
         let leader = cluster.nodes[&cluster.leader().await].node();
@@ -345,26 +371,26 @@ async fn redirects_name_the_new_ports_of_a_moved_leader() {
     cluster.shutdown().await;
 }
 
-/// Clients choose their nodes by these.
+/// Clients choose their nodes by the role that `HELLO`, `INFO` or `ROLE` reports.
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_agree_on_roles() {
     let cluster = Cluster::of(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    for (id, names) in [
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
+    for (id, [in_hello, in_info, in_role]) in [
         (leader, ["master"; 3]),
         (follower, ["replica", "slave", "slave"]),
     ] {
         let mut client = cluster.client(id).await;
         let hello: Vec<redis::Value> = client.run("HELLO 2").await;
         let at = hello.iter().position(|word| *word == bulk("role")).unwrap();
-        assert_eq!(hello[at + 1], bulk(names[0]));
+        assert_eq!(hello[at + 1], bulk(in_hello));
+
         let info: String = client.run("INFO replication").await;
-        assert!(
-            info.contains(&format!("\r\nrole:{}\r\n", names[1])),
-            "{info}"
-        );
+        assert!(info.contains(&format!("\r\nrole:{in_info}\r\n")), "{info}");
+
         let role: Vec<redis::Value> = client.run("ROLE").await;
-        assert_eq!(role[0], bulk(names[2]));
+        assert_eq!(role[0], bulk(in_role));
         if id == follower {
             let port = cluster.nodes[&leader].client_address().port();
             assert!(info.contains(&format!("master_port:{port}\r\n")), "{info}");
@@ -374,23 +400,27 @@ async fn commands_agree_on_roles() {
     cluster.shutdown().await;
 }
 
-/// Cluster clients read from the replicas in `CLUSTER SLOTS`, and those of a single server from the ones in `ROLE`.
+/// Cluster clients read from the replicas in `CLUSTER SLOTS`, and those of a single server from the
+/// ones in `ROLE`.
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_replica_is_not_offered_to_clients() {
     let mut cluster = Cluster::of(3).await;
-    let (leader, stopped) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let stopped = cluster.follower().await;
     let port = i64::from(cluster.nodes[&stopped].client_address().port());
     let follower = (1..=3).find(|id| ![leader, stopped].contains(id));
+
     for count in [3, 2] {
         for id in [leader, follower.unwrap()] {
             until("the replicas", || async {
                 let mut client = cluster.client(id).await;
                 let slots: Vec<Vec<redis::Value>> = client.run("CLUSTER SLOTS").await;
-                // After the first and the last slot.
+                // The nodes follow the numbers of the first and the last slot.
                 let nodes = slots[0].len() - 2;
                 (nodes == count).then_some(())
             })
             .await;
+
             let mut client = cluster.client(id).await;
             let nodes: String = client.run("CLUSTER NODES").await;
             let failed = nodes.lines().filter(|line| line.contains(",fail "));
@@ -399,6 +429,7 @@ async fn stopped_replica_is_not_offered_to_clients() {
             let is_stopped = |line: &&str| line.contains(&format!(":{port}@"));
             assert!(failed.iter().all(is_stopped), "{nodes}");
         }
+
         let mut client = cluster.client(leader).await;
         let (_, _, replicas): (String, i64, Vec<(String, String, String)>) =
             client.run("ROLE").await;
@@ -409,6 +440,7 @@ async fn stopped_replica_is_not_offered_to_clients() {
             count - 1
         );
         assert!(info.contains(&expected), "{info}");
+
         if count == 3 {
             cluster.kill(stopped).await;
         }
@@ -430,7 +462,9 @@ async fn scan_continues_on_another_node() {
     for key in 0..50 {
         clients[0].run::<()>(&format!("SET {key} v")).await;
     }
-    let (mut cursor, mut found) = (0_u64, Vec::new());
+
+    let mut cursor = 0_u64;
+    let mut found = Vec::new();
     for turn in 0.. {
         let line = format!("SCAN {cursor} COUNT 7");
         let (next, keys): (u64, Vec<u32>) = clients[turn % 3].run(&line).await;
@@ -460,6 +494,7 @@ async fn follower_with_redirect_try_names_leader() {
         cluster.until_voter(2).await;
         first.send(b"SET a 1\r\nGET a\r\n").await;
         first.expect("+OK\r\n$1\r\n1\r\n").await;
+
         let leader = cluster.client_address(1);
         let mut second = cluster.raw(2).await;
         until("the leader is known", || async {
@@ -475,6 +510,7 @@ async fn follower_with_redirect_try_names_leader() {
                 "-TRY {leader}\r\n-TRY {leader}\r\n${length}\r\n{leader}\r\n+PONG\r\n"
             ))
             .await;
+
         cluster.kill(1).await;
         until("the leader is lost", || async {
             (cluster.nodes[&2].node().leader().leader.is_none()).then_some(())
@@ -500,6 +536,7 @@ async fn raft_commands_list_add_transfer_and_remove() {
         })
         .collect();
     assert_eq!(peers, expected);
+
     let stats: Vec<(String, String)> = client.run("RAFTSTATS").await;
     assert!(
         stats.contains(&("state".to_owned(), "Leader".to_owned())),
@@ -509,8 +546,9 @@ async fn raft_commands_list_add_transfer_and_remove() {
         stats.contains(&("num_peers".to_owned(), "2".to_owned())),
         "{stats:?}"
     );
+
     assert_eq!(client.run::<String>("RAFTSNAPSHOT").await, "OK");
-    cluster_views(&cluster, &mut client).await;
+    check_cluster_views(&cluster, &mut client).await;
 
     let follower = cluster.follower().await;
     let transfer = format!("RAFTTRANSFER {follower}");
@@ -530,6 +568,7 @@ async fn raft_commands_list_add_transfer_and_remove() {
         async move {
             let peers = redis::cmd("RAFTPEERS");
             let peers: Vec<String> = peers.query_async(&mut connection).await.unwrap();
+            // The reply has an address and a role for each of the two members.
             (peers.len() == 4).then_some(())
         }
     })
@@ -540,7 +579,7 @@ async fn raft_commands_list_add_transfer_and_remove() {
     cluster.shutdown().await;
 }
 
-async fn cluster_views(cluster: &Cluster, client: &mut Client) {
+async fn check_cluster_views(cluster: &Cluster, client: &mut Client) {
     let info: String = client.run("CLUSTER INFO").await;
     assert!(info.contains("cluster_state:ok\r\n"), "{info}");
     assert!(info.contains("cluster_known_nodes:3\r\n"), "{info}");
@@ -574,7 +613,8 @@ async fn lagging_node_receives_snapshot() {
         let mut client = cluster.client(1).await;
         client.run::<()>("SET k v EX 1000").await;
         fill(&mut client, "x").await;
-        first_index_beyond(&cluster, 1, 10).await;
+        until_compacted_beyond(&cluster, 1, 10).await;
+
         cluster.start_all(3).await;
         let leader = cluster.leader().await;
         let follower = cluster.follower().await;
@@ -596,6 +636,7 @@ async fn lagging_node_receives_snapshot() {
             (status(&cluster, leader).await.first_index > away + 1).then_some(())
         })
         .await;
+
         cluster.start(follower).await;
         let mut behind = cluster.client(follower).await;
         assert_eq!(behind.run::<i64>("DBSIZE").await, 100);
@@ -620,7 +661,7 @@ async fn status(cluster: &Cluster, id: u64) -> raft_rocks_driver::RaftStatus {
     cluster.nodes[&id].node().status().await.unwrap().raft
 }
 
-async fn first_index_beyond(cluster: &Cluster, id: u64, index: u64) {
+async fn until_compacted_beyond(cluster: &Cluster, id: u64, index: u64) {
     until("a compaction", || async {
         (status(cluster, id).await.first_index > index).then_some(())
     })
@@ -655,16 +696,12 @@ async fn removed_node_continues_alone_if_configured() {
         .await
         .run::<String>("SET shared before")
         .await;
+
     until("the removal of node 3", || async {
-        let removed = cluster.nodes[&1].node().remove(3).await;
-        (removed.is_ok()
-            || !cluster.nodes[&1]
-                .node()
-                .membership()
-                .nodes
-                .iter()
-                .any(|node| node.id == 3))
-        .then_some(())
+        let first = cluster.nodes[&1].node();
+        let removed = first.remove(3).await;
+        let is_member = || first.membership().nodes.iter().any(|node| node.id == 3);
+        (removed.is_ok() || !is_member()).then_some(())
     })
     .await;
     until("node 3 knows of its removal", || async {
@@ -673,6 +710,7 @@ async fn removed_node_continues_alone_if_configured() {
         status.map_or(Some(()), |status| status.removed.then_some(()))
     })
     .await;
+
     cluster.kill(3).await;
     cluster.start(3).await;
     let mut alone = cluster.client(3).await;
@@ -680,6 +718,7 @@ async fn removed_node_continues_alone_if_configured() {
     alone.run::<String>("SET shared apart").await;
     let peers: Vec<String> = alone.run("RAFTPEERS").await;
     assert_eq!(peers, [cluster.client_address(3), "Leader".to_owned()]);
+
     let shared: String = cluster.client(1).await.run("GET shared").await;
     assert_eq!(shared, "before", "the clusters are separate");
     cluster.shutdown().await;
@@ -699,7 +738,8 @@ async fn shared_client_address_does_not_identify_member() {
     cluster.shutdown().await;
 }
 
-/// Regression: each of these commands waited for a leader again, and redis-py repeated the pipeline meanwhile.
+/// Regression: each of these commands waited for a leader again, and redis-py repeated the pipeline
+/// meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn pipeline_waits_for_a_leader_only_once() {
     const TIMEOUT: Duration = Duration::from_secs(2);
@@ -713,11 +753,13 @@ async fn pipeline_waits_for_a_leader_only_once() {
         client.try_run::<Text>("GETDEL none").await.ok()
     })
     .await;
+
     cluster.kill(1).await;
     until("the loss of the leader", || async {
         (cluster.nodes[&2].node().leader().leader.is_none()).then_some(())
     })
     .await;
+
     // With a timeout each, the replies would miss the deadline of the test.
     let count = 2 * (common::DEADLINE.as_secs() / TIMEOUT.as_secs()) as usize;
     let mut pipelines = Vec::new();
@@ -735,6 +777,7 @@ async fn pipeline_waits_for_a_leader_only_once() {
     for (mut raw, replies) in pipelines {
         raw.expect(&replies).await;
     }
+
     cluster.start(1).await;
     let value = until("a read", || async {
         cluster.client(2).await.try_run::<i64>("GET n").await.ok()
@@ -743,7 +786,8 @@ async fn pipeline_waits_for_a_leader_only_once() {
     cluster.shutdown().await;
 }
 
-/// Regression: the reply asked Redis clients to repeat the command in a session, which they do not have.
+/// Regression: the reply asked Redis clients to repeat the command in a session, which they do not
+/// have.
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_outcome_is_explained_to_redis_clients() {
     let mut cluster = Cluster::default();
@@ -754,6 +798,7 @@ async fn unknown_outcome_is_explained_to_redis_clients() {
     });
     cluster.start_all(2).await;
     let mut client = cluster.client(1).await;
+
     cluster.kill(2).await;
     let reply = client.fails("INCR n").await;
     let expected =

@@ -23,20 +23,20 @@ async fn string_commands_behave_like_redis() {
         cluster.configure = Box::new(move |settings| settings.config.backend = backend);
         cluster.start(1).await;
         let mut client = cluster.client(1).await;
-        values(&mut client).await;
-        numbers(&mut client).await;
-        parts_and_moves(&mut client).await;
-        times(&mut client).await;
-        keys(&mut client).await;
-        errors(&mut client).await;
-        transactions(&mut client, &mut cluster.client(1).await).await;
+        check_values(&mut client).await;
+        check_numbers(&mut client).await;
+        check_derived_commands(&mut client).await;
+        check_expiry(&mut client).await;
+        check_keys(&mut client).await;
+        check_errors(&mut client).await;
+        check_transactions(&mut client, &mut cluster.client(1).await).await;
         drop(client);
         cluster.shutdown().await;
     }
 }
 
-/// Commands of Redis 7.2 that combine or refine the basic ones.
-async fn parts_and_moves(client: &mut Client) {
+/// Checks the commands of Redis 7.2 that combine or refine the basic ones.
+async fn check_derived_commands(client: &mut Client) {
     client.run::<()>("FLUSHDB").await;
     let start = Instant::now();
     for (line, reply) in [
@@ -94,6 +94,7 @@ async fn parts_and_moves(client: &mut Client) {
             (found, reply) => assert_eq!(found, reply, "{line}"),
         }
     }
+
     let key: String = client.run("RANDOMKEY").await;
     assert!(["b", "n", "r"].contains(&&key[..]), "{key}");
     let names: Vec<String> = client.run("COMMAND LIST FILTERBY PATTERN get*").await;
@@ -105,7 +106,7 @@ fn text(text: &str) -> Value {
     Value::BulkString(text.as_bytes().to_vec())
 }
 
-async fn transactions(client: &mut Client, other: &mut Client) {
+async fn check_transactions(client: &mut Client, other: &mut Client) {
     client.run::<()>("FLUSHALL").await;
     let words = |word: &str| {
         (0..2_000)
@@ -122,6 +123,7 @@ async fn transactions(client: &mut Client, other: &mut Client) {
         2_000
     );
     assert_eq!(client.run::<i64>(&format!("DEL{}", words(""))).await, 2_000);
+
     client.run::<()>("MSET a 1 b text").await;
     client.run::<()>("EXPIRE b 100").await;
     assert_eq!(client.run::<String>("MULTI").await, "OK");
@@ -142,8 +144,10 @@ async fn transactions(client: &mut Client, other: &mut Client) {
     ] {
         assert_eq!(client.run::<String>(line).await, "QUEUED", "{line}");
     }
+
     // Nothing was applied.
     assert_eq!(other.run::<String>("GET a").await, "1");
+
     let Value::Array(replies) = client.run("EXEC").await else {
         panic!("no array");
     };
@@ -193,6 +197,7 @@ async fn transactions(client: &mut Client, other: &mut Client) {
         );
     }
     assert_eq!(client.run::<String>("GET a").await, "2");
+
     for line in ["EXEC", "DISCARD"] {
         let refused = client.fails(line).await;
         assert!(refused.contains("without MULTI"), "{refused}");
@@ -222,6 +227,7 @@ async fn transactions(client: &mut Client, other: &mut Client) {
             "{watched}, {change}: {executed:?}"
         );
     }
+
     // A client may have read the value in between.
     client.run::<()>("SET a 1").await;
     client.run::<()>("WATCH a x").await;
@@ -230,6 +236,7 @@ async fn transactions(client: &mut Client, other: &mut Client) {
     }
     client.run::<()>("MULTI").await;
     assert_eq!(client.run::<Value>("EXEC").await, Value::Nil);
+
     // An expired key has changed, but not one that had expired before.
     client.run::<()>("SET x 1 PX 200").await;
     client.run::<()>("WATCH x").await;
@@ -240,6 +247,7 @@ async fn transactions(client: &mut Client, other: &mut Client) {
         client.run::<()>("WATCH x").await;
         other.run::<()>("DEL x").await;
     }
+
     // An EXEC without MULTI does not end the watch, and a failed WATCH protects from the next EXEC.
     client.run::<()>("WATCH a").await;
     client.fails("EXEC").await;
@@ -251,6 +259,7 @@ async fn transactions(client: &mut Client, other: &mut Client) {
         .await;
     client.run::<()>("MULTI").await;
     client.fails("EXEC").await;
+
     // The first WATCH counts, and UNWATCH, DISCARD and EXEC forget it.
     for (forget, is_applied) in [
         ("WATCH a", false),
@@ -272,29 +281,32 @@ async fn transactions(client: &mut Client, other: &mut Client) {
     client.run::<()>("FLUSHALL").await;
 }
 
-async fn values(client: &mut Client) {
+async fn check_values(client: &mut Client) {
     assert_eq!(client.run::<Text>("GET a").await, None);
     assert_eq!(client.run::<String>("SET a 1").await, "OK");
     assert_eq!(client.run::<Text>("GET a").await.unwrap(), "1");
     assert_eq!(client.run::<Text>("SET a 2 NX").await, None);
     assert_eq!(client.run::<Text>("SET b 2 XX").await, None);
     assert_eq!(client.run::<Text>("SET a 2 GET").await.unwrap(), "1");
+
     assert_eq!(client.run::<String>("MSET b 3 c 4").await, "OK");
     let values: Vec<Text> = client.run("MGET a x c").await;
     assert_eq!(values, [Some("2".into()), None, Some("4".into())]);
     assert_eq!(client.run::<i64>("EXISTS a b x a").await, 3);
     assert_eq!(client.run::<i64>("DBSIZE").await, 3);
     assert_eq!(client.run::<i64>("DEL a b x").await, 2);
+
     assert_eq!(client.run::<i64>("APPEND c 56").await, 3);
     assert_eq!(client.run::<i64>("STRLEN c").await, 3);
     assert_eq!(client.run::<i64>("STRLEN x").await, 0);
     assert_eq!(client.run::<String>("TYPE c").await, "string");
     assert_eq!(client.run::<String>("TYPE x").await, "none");
+
     assert_eq!(client.run::<String>("FLUSHALL").await, "OK");
     assert_eq!(client.run::<i64>("DBSIZE").await, 0);
 }
 
-async fn numbers(client: &mut Client) {
+async fn check_numbers(client: &mut Client) {
     assert_eq!(client.run::<i64>("INCR n").await, 1);
     assert_eq!(client.run::<i64>("INCRBY n 41").await, 42);
     assert_eq!(client.run::<i64>("DECR n").await, 41);
@@ -306,7 +318,7 @@ async fn numbers(client: &mut Client) {
     assert!(no_integer.contains("not an integer"), "{no_integer}");
 }
 
-async fn times(client: &mut Client) {
+async fn check_expiry(client: &mut Client) {
     let start = Instant::now();
     client.run::<()>("SET k v").await;
     assert_eq!(client.run::<i64>("TTL k").await, -1);
@@ -315,15 +327,18 @@ async fn times(client: &mut Client) {
     assert_eq!(client.run::<i64>("EXPIRE x 100").await, 0);
     let left = client.run::<i64>("TTL k").await;
     assert_ttl(left * 1000, 100_000, start);
+
     assert_eq!(client.run::<i64>("PERSIST k").await, 1);
     assert_eq!(client.run::<i64>("PERSIST k").await, 0);
     assert_eq!(client.run::<i64>("PTTL k").await, -1);
+
     client.run::<()>("SET k v PX 60000").await;
     client.run::<()>("SET k w KEEPTTL").await;
     let left = client.run::<i64>("PTTL k").await;
     assert_ttl(left, 60_000, start);
     assert_eq!(client.run::<i64>("EXPIRE k -1").await, 1);
     assert_eq!(client.run::<Text>("GET k").await, None);
+
     // The key is purged without a read.
     let before = client.run::<i64>("DBSIZE").await;
     client.run::<()>("SET gone v PX 30").await;
@@ -337,7 +352,7 @@ async fn times(client: &mut Client) {
     .await;
 }
 
-async fn keys(client: &mut Client) {
+async fn check_keys(client: &mut Client) {
     client.run::<()>("FLUSHALL").await;
     let expected: BTreeSet<String> = (0..500).map(|n| format!("key:{n}")).collect();
     for chunk in expected.iter().collect::<Vec<_>>().chunks(100) {
@@ -345,12 +360,15 @@ async fn keys(client: &mut Client) {
         client.run::<()>(&format!("MSET {}", pairs.join(" "))).await;
     }
     client.run::<()>("SET other v").await;
+
     let found: BTreeSet<String> = client.run("KEYS key:*").await;
     assert_eq!(found, expected);
     let found: Vec<String> = client.run("KEYS key:1?").await;
     assert_eq!(found.len(), 10);
+
     let mut found = BTreeSet::new();
-    let (mut cursor, mut calls) = (0_u64, 0);
+    let mut cursor = 0_u64;
+    let mut calls = 0;
     loop {
         let line = format!("SCAN {cursor} MATCH key:* COUNT 50");
         let (next, some): (u64, Vec<String>) = client.run(&line).await;
@@ -364,7 +382,9 @@ async fn keys(client: &mut Client) {
         }
     }
     assert_eq!(found, expected);
+    // 501 keys need at least 11 pages of 50.
     assert!((11..=12).contains(&calls), "{calls}");
+
     let (_, none): (u64, Vec<String>) = client.run("SCAN 0 TYPE list").await;
     assert!(none.is_empty());
     // The key of a cursor may be gone: the iteration starts again.
@@ -372,7 +392,7 @@ async fn keys(client: &mut Client) {
     assert!(!some.is_empty());
 }
 
-async fn errors(client: &mut Client) {
+async fn check_errors(client: &mut Client) {
     for (line, part) in [
         ("FROB a", "unknown command 'FROB'"),
         ("GET", "wrong number of arguments for 'get'"),
@@ -399,6 +419,7 @@ async fn commands_of_connecting_clients_are_answered() {
         let mut client = Client::connect(&url).await.unwrap();
         assert_eq!(client.run::<String>("PING hello").await, "hello");
         assert_eq!(client.run::<String>("ECHO hello").await, "hello");
+
         let commands: Vec<Value> = client.run("COMMAND").await;
         assert_eq!(client.run::<usize>("COMMAND COUNT").await, commands.len());
         type Docs = BTreeMap<String, BTreeMap<String, String>>;
@@ -413,6 +434,7 @@ async fn commands_of_connecting_clients_are_answered() {
         assert_eq!(docs.len(), 1);
         assert_eq!(docs["get"]["summary"], "Returns a value.");
         assert_eq!(docs["get"]["group"], "string");
+
         let config: BTreeMap<String, String> = client.run("CONFIG GET save appendonly").await;
         assert_eq!(config["save"], "");
         assert_eq!(config["appendonly"], "yes");
@@ -420,6 +442,7 @@ async fn commands_of_connecting_clients_are_answered() {
         assert_eq!(client.run::<Text>("CLIENT GETNAME").await.unwrap(), "me");
         assert!(client.run::<i64>("CLIENT ID").await > 0);
         assert_eq!(client.run::<String>("SELECT 0").await, "OK");
+
         // The write waits for a leader.
         client.run::<()>("SET a 1").await;
         let info: String = client.run("INFO").await;
@@ -445,9 +468,11 @@ async fn commands_require_token() {
         .await;
     raw.send(b"HELLO 3\r\n").await;
     raw.expect("-NOAUTH HELLO must be called").await;
+
     let mut raw = cluster.raw(1).await;
     raw.send(b"AUTH default \"open-sesame\"\r\nGET a\r\n").await;
     raw.expect("+OK\r\n$-1\r\n").await;
+
     let url = format!(
         "redis://:open-sesame@{}/?protocol=resp3",
         cluster.client_address(1)
@@ -482,12 +507,15 @@ async fn pipeline_is_executed_in_order() {
             expected.push_str(&format!("{unknown}+PONG\r\n:{}\r\n:{n}\r\n{wrong}", n + 1));
         }
     }
+
     raw.send(sent.as_bytes()).await;
     raw.expect(&expected).await;
+
     let increments = "INCR m\r\n".repeat(1_000);
     raw.send(increments.as_bytes()).await;
     let expected: String = (1..=1_000).map(|n| format!(":{n}\r\n")).collect();
     raw.expect(&expected).await;
+
     raw.send(b"QUIT\r\nPING\r\n").await;
     assert_eq!(raw.rest().await, "+OK\r\n");
     cluster.shutdown().await;
@@ -503,6 +531,7 @@ async fn error_in_transaction_does_not_undo_it() {
         .await;
     raw.expect("-ERR value is not an integer or out of range\r\n+OK\r\n$1\r\n1\r\n")
         .await;
+
     // Version 2 of the protocol has a null of its own for lists.
     raw.send(b"WATCH a\r\nSET a 2\r\nMULTI\r\nPING\r\nEXEC\r\n")
         .await;
@@ -519,6 +548,7 @@ async fn size_of_transaction_is_limited() {
     for key in 0..5 {
         client.run::<()>(&format!("SET {key} {value}")).await;
     }
+
     client.run::<()>("MULTI").await;
     client.run::<()>("MGET 0 1 2").await;
     client.run::<()>("SET a 1").await;
@@ -532,6 +562,7 @@ async fn size_of_transaction_is_limited() {
     );
     assert_eq!(client.run::<i64>("EXISTS a").await, 0, "nothing is applied");
     assert_eq!(client.run::<i64>("STRLEN 3").await, 1_000_000);
+
     // Nodes read a limited number of bytes for each transaction.
     client.run::<()>("MULTI").await;
     client
@@ -539,6 +570,7 @@ async fn size_of_transaction_is_limited() {
         .await;
     let too_long = client.fails("EXEC").await;
     assert!(too_long.contains("reads more than"), "{too_long}");
+
     // Short commands can create long values.
     client.run::<()>("MULTI").await;
     for key in 0..5 {
@@ -549,6 +581,7 @@ async fn size_of_transaction_is_limited() {
     let too_long = client.fails("EXEC").await;
     assert!(too_long.contains("writes more than"), "{too_long}");
     assert_eq!(client.run::<i64>("DBSIZE").await, 5);
+
     client.run::<()>("MULTI").await;
     client.run::<()>(&format!("SET a {value}")).await;
     client.run::<()>(&format!("SET b {value}")).await;
@@ -556,6 +589,7 @@ async fn size_of_transaction_is_limited() {
     assert!(too_long.contains("split it"), "{too_long}");
     client.fails("EXEC").await;
     assert_eq!(client.run::<i64>("EXISTS a").await, 0);
+
     drop(client);
     cluster.shutdown().await;
 }
@@ -564,10 +598,12 @@ async fn size_of_transaction_is_limited() {
 async fn watched_key_is_compared_after_change_of_leader() {
     let mut cluster = Cluster::of(3).await;
     for is_changed in [false, true] {
-        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+        let leader = cluster.leader().await;
+        let follower = cluster.follower().await;
         let mut client = cluster.client(follower).await;
         client.run::<()>("SET a 1").await;
         client.run::<()>("WATCH a").await;
+
         cluster.kill(leader).await;
         until("another leader", || async {
             let mut other = cluster.client(follower).await;
@@ -575,6 +611,7 @@ async fn watched_key_is_compared_after_change_of_leader() {
             other.try_run::<i64>(line).await.ok()
         })
         .await;
+
         client.run::<()>("MULTI").await;
         client.run::<()>("INCR a").await;
         let executed: Value = client.run("EXEC").await;
@@ -584,6 +621,7 @@ async fn watched_key_is_compared_after_change_of_leader() {
             Value::Array(vec![Value::Int(2)])
         };
         assert_eq!(executed, expected);
+
         drop(client);
         cluster.start(leader).await;
         cluster.until_voter(leader).await;

@@ -66,6 +66,7 @@ async fn error_replies_and_responses() {
     client.run::<()>("SET n text").await;
     let value = "x".repeat(1 << 20);
     client.run::<()>(&format!("SET large {value}")).await;
+
     let mut report = String::new();
     let mget = format!("MGET{}", " large".repeat(9));
     for command in [
@@ -120,6 +121,7 @@ async fn error_replies_and_responses() {
         let error = error["error"].as_str().unwrap();
         report += &format!("{method} {path} {body}\n{status} {error}\n\n");
     }
+
     let other_site = Client::new().get(cluster.url(1, "/cluster"));
     let other_site = other_site.header("origin", "http://example.com").send();
     report += &other_site.await.unwrap().text().await.unwrap();

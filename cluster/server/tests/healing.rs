@@ -1,5 +1,5 @@
-//! Nodes with corrupt log entries: they copy these from the others and keep their id. Here the start finds the corruption;
-//! in `known_corruption.rs` the scrub does.
+//! Nodes with corrupt log entries: they copy these from the others and keep their id. Here the
+//! start finds the corruption; in `known_corruption.rs` the scrub does.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -11,7 +11,7 @@ mod common;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use common::{Cluster, Connect, until};
+use common::{Cluster, Connect, FIRST_REPLACEMENT_OF_3, until, until_members_recorded};
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{VerifyOnOpen, keys};
 use raft_rocks_driver::{NodeId, NodeNumber};
@@ -21,15 +21,6 @@ use raft_rocks_grpc::{Party, Tls};
 use raft_rocks_server::instance::Instance;
 use raft_rocks_server::settings::config::Backend;
 
-/// Waits until a node has recorded both others.
-async fn recorded(dir: &Path) {
-    until("a record of the members", || async {
-        let record = fs::read_to_string(dir.join("member.toml")).ok()?;
-        (record.matches("127.0.0.1:").count() == 2).then_some(())
-    })
-    .await;
-}
-
 /// Writes 20 keys. Returns the directory of node 3, and the last index of its log.
 async fn write_keys(cluster: &Cluster) -> (PathBuf, u64) {
     let mut client = cluster.client(1).await;
@@ -37,7 +28,7 @@ async fn write_keys(cluster: &Cluster) -> (PathBuf, u64) {
         client.run::<()>(&format!("SET k{n} {n}")).await;
     }
     let dir = cluster.settings(3).config.dir;
-    recorded(&dir).await;
+    until_members_recorded(&dir).await;
     let last = until("all entries", || async {
         let own = cluster.nodes[&3].node().status().await.ok()?.raft;
         let other = cluster.nodes[&1].node().status().await.ok()?.raft;
@@ -61,15 +52,17 @@ async fn corrupt_entries_are_copied_from_others() {
     let authority = Authority::new("blue").unwrap();
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
-        let (node, ca) = (settings.config.id.unwrap(), &authority.pem().certificate);
+        let node = settings.config.id.unwrap();
+        let ca = &authority.pem().certificate;
         let pem = authority.issue(&Party::Node(NodeNumber(node))).unwrap();
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
         settings.store.verify = VerifyOnOpen::Full;
     });
     cluster.start_all(3).await;
+
     let (dir, last) = write_keys(&cluster).await;
     cluster.kill(3).await;
-    // Without the others' majority: healing needs no leader.
+    // Node 1 alone is no majority, which shows that healing needs no leader.
     cluster.kill(2).await;
     let editor = Locked::take(&dir.join("store"))
         .unwrap()
@@ -95,6 +88,7 @@ async fn corrupt_entries_are_copied_from_others() {
     cluster.shutdown().await;
 }
 
+/// The store is corrupt three times. The node repairs it twice, and then replaces it.
 #[tokio::test(flavor = "multi_thread")]
 async fn store_on_a_failing_disk_is_not_repaired_for_ever() {
     let mut cluster = Cluster::default();
@@ -109,7 +103,14 @@ async fn store_on_a_failing_disk_is_not_repaired_for_ever() {
         corrupt(&dir, &[last - 2]);
         cluster.start(3).await;
         let id = cluster.nodes[&3].node().id();
-        assert_eq!(id, if repairs < 2 { 3 } else { 1_000_000_003 });
+        assert_eq!(
+            id,
+            if repairs < 2 {
+                3
+            } else {
+                FIRST_REPLACEMENT_OF_3
+            }
+        );
         cluster.until_voter(3).await;
     }
     cluster.shutdown().await;
@@ -125,16 +126,19 @@ async fn entries_are_copied_from_members_that_start_later() {
     for id in 1..=3 {
         cluster.kill(id).await;
     }
+
     corrupt(&dir, &[last - 2]);
     let first = cluster.settings(1).config.peer_listen;
     let first = tokio::net::TcpListener::bind(first).await.unwrap();
     let settings = cluster.settings(3);
     let corrupt = tokio::spawn(async move { Instance::start(settings).await.unwrap() });
+
     // The corrupt node asks node 1, and then node 2, whose address refuses.
     first.accept().await.unwrap();
     drop(first);
     cluster.start(1).await;
     cluster.start(2).await;
+
     let node = corrupt.await.unwrap();
     assert_eq!(node.node().id(), 3);
     node.shutdown().await.unwrap();
@@ -168,7 +172,7 @@ async fn stopped_with_letters() -> Cluster {
     }
     for id in 1..=3 {
         cluster.client(id).await.run::<String>("GET t").await;
-        recorded(&cluster.settings(id).config.dir).await;
+        until_members_recorded(&cluster.settings(id).config.dir).await;
     }
     for id in 1..=3 {
         cluster.kill(id).await;
@@ -184,7 +188,7 @@ async fn assert_letters(cluster: &Cluster, id: u64) {
     }
 }
 
-/// A corrupt node served no other, so that none of them started.
+/// Regression: a corrupt node served no other, so that none of them started.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_corrupt_nodes_heal_each_other() {
     let mut cluster = stopped_with_letters().await;
@@ -200,6 +204,7 @@ async fn three_corrupt_nodes_heal_each_other() {
         starts.spawn(async move { (id, Instance::start(settings).await.unwrap()) });
     }
     cluster.nodes.extend(starts.join_all().await);
+
     for id in 1..=3 {
         assert_eq!(cluster.nodes[&id].node().id(), id);
         assert_letters(&cluster, id).await;
@@ -207,7 +212,8 @@ async fn three_corrupt_nodes_heal_each_other() {
     cluster.shutdown().await;
 }
 
-/// A corrupt write-ahead log may have lost a vote, so the nodes stay down; their error named no way back.
+/// Regression: the error named no way back. A corrupt write-ahead log may have lost a vote, so the
+/// nodes have to stay down.
 #[tokio::test(flavor = "multi_thread")]
 async fn error_of_a_corrupt_majority_names_the_way_back() {
     let mut cluster = stopped_with_letters().await;
@@ -224,6 +230,7 @@ async fn error_of_a_corrupt_majority_names_the_way_back() {
             .to_string();
         assert!(dir.join("store/sync-marker").exists());
     }
+
     let (_, rest) = error.split_once("`--force-new-cluster ").unwrap();
     let (old, rest) = rest.split_once('`').unwrap();
     assert!(
@@ -245,7 +252,8 @@ async fn error_of_a_corrupt_majority_names_the_way_back() {
     cluster.shutdown().await;
 }
 
-/// The record has the limit of repairs, and its corruption prevented them.
+/// Regression: a corrupt `member.toml` prevented all repairs, because it counts them for their
+/// limit.
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_record_does_not_prevent_a_repair() {
     let mut cluster = Cluster::default();
@@ -254,17 +262,19 @@ async fn corrupt_record_does_not_prevent_a_repair() {
         settings.config.backend = Backend::Memory;
     });
     cluster.start_all(3).await;
+
     let (dir, last) = write_keys(&cluster).await;
     cluster.kill(3).await;
     corrupt(&dir, &[last - 2]);
     fs::write(dir.join("member.toml"), "corrupt").unwrap();
+
     cluster.start(3).await;
     assert_eq!(cluster.nodes[&3].node().id(), 3);
-    recorded(&dir).await;
+    until_members_recorded(&dir).await;
     cluster.shutdown().await;
 }
 
-/// Its data is in the store, so that it does not need entries that it has applied.
+/// The node's data is in the store, so it does not need the entries that it has applied.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_others_deletes_corrupt_entries() {
     let mut cluster = Cluster::of(1).await;
@@ -273,6 +283,7 @@ async fn node_without_others_deletes_corrupt_entries() {
     for n in 0..20 {
         client.run::<()>(&format!("SET k{n} {n}")).await;
     }
+
     cluster.kill(1).await;
     let dir = cluster.settings(1).config.dir;
     corrupt(&dir, &[5, 9]);
@@ -280,12 +291,14 @@ async fn node_without_others_deletes_corrupt_entries() {
     let files = snapshots.map(|file| file.unwrap().path());
     let mut files = files.filter(|path| path.extension().is_some_and(|found| found == "snap"));
     fs::write(files.next().unwrap(), "corrupt").unwrap();
+
     cluster.start(1).await;
     let status = cluster.nodes[&1].node().status().await.unwrap().raft;
     assert_eq!((status.id, status.first_index), (NodeId(1), 11));
     let metrics = reqwest::get(cluster.url(1, "/metrics")).await.unwrap();
     let metrics = metrics.text().await.unwrap();
     assert!(metrics.contains("\nraft_rocks_server_store_repairs_total "));
+
     let mut client = cluster.client(1).await;
     for n in 0..20 {
         let found = client.run::<Option<String>>(&format!("GET k{n}")).await;
@@ -297,22 +310,23 @@ async fn node_without_others_deletes_corrupt_entries() {
 /// Logs of different clusters can have the same indexes and terms.
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_of_other_cluster_are_refused() {
-    let (mut own, other) = (Cluster::of(1).await, Cluster::of(1).await);
+    let mut own = Cluster::of(1).await;
+    let other = Cluster::of(1).await;
     for cluster in [&own, &other] {
         let mut client = cluster.client(1).await;
         for n in 0..9 {
             client.run::<()>(&format!("SET k{n} {n}")).await;
         }
     }
-    let (own_id, other_id) = (
-        own.nodes[&1].node().cluster_id(),
-        other.nodes[&1].node().cluster_id(),
-    );
+    let own_id = own.nodes[&1].node().cluster_id();
+    let other_id = other.nodes[&1].node().cluster_id();
+
     let dir = own.settings(1).config.dir;
     own.kill(1).await;
     corrupt(&dir, &[5]);
     let store = Locked::take(&dir.join("store")).unwrap();
     let corrupt = store.edit(None).unwrap().corrupt_entries(0).unwrap();
+
     let address = [other.peer_address(1)];
     for (id, missing) in [(&own_id, vec![5]), (&other_id, vec![])] {
         let mut errors = Vec::new();

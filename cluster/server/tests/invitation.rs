@@ -47,7 +47,7 @@ impl Waiting {
     }
 }
 
-/// Whether node 1 knows a node as a voter.
+/// Returns whether node 1 knows a node as a voter.
 async fn is_voter(cluster: &Cluster, id: u64) -> bool {
     let status = cluster.nodes[&1].node().status().await.unwrap().raft;
     status.conf_state.get_voters().contains(&id)
@@ -101,7 +101,8 @@ async fn invitation_of_other_nodes_fails() {
     client
         .fails(&format!("RAFTADDPEER {}", free_address()))
         .await;
-    // A member of another cluster.
+
+    // A member of another cluster cannot be invited either.
     let other = Cluster::of(1).await;
     let address = other.nodes[&1].peer_address();
     client.fails(&format!("RAFTADDPEER {address}")).await;
@@ -120,6 +121,7 @@ async fn member_ignores_await_invitation_after_restart() {
     let mut settings = cluster.settings_of_newcomer(2);
     settings.config.peer_listen = waiting.peers.clone();
     assert_eq!(waiting.joined(&mut cluster).await, 2);
+
     cluster.kill(2).await;
     let back = Instance::start(settings).await.unwrap();
     assert_eq!(back.node().id(), 2);

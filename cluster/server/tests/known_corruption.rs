@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use common::{Cluster, Connect, until};
+use common::{Cluster, Connect, FIRST_REPLACEMENT_OF_3, Table, until, until_members_recorded};
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{CorruptionCallback, keys};
 use raft_rocks_grpc::ClusterClient;
@@ -70,21 +70,21 @@ impl Program {
     }
 
     /// Returns the tables of the log or of the data that contain `part`.
-    fn tables(&self, is_of_log: bool, part: &str) -> Vec<PathBuf> {
+    fn tables(&self, kind: Table, part: &str) -> Vec<PathBuf> {
         let files = fs::read_dir(self.settings.config.dir.join("store/db")).unwrap();
         let files = files.map(|file| file.unwrap().path());
         let tables = files.filter(|path| path.extension().is_some_and(|end| end == "sst"));
         let is_wanted = |path: &PathBuf| {
             let bytes = fs::read(path).unwrap_or_default();
             let text = String::from_utf8_lossy(&bytes);
-            text.contains("/raft/entry/") == is_of_log && text.contains(part)
+            text.contains("/raft/entry/") == (kind == Table::Log) && text.contains(part)
         };
         tables.filter(is_wanted).collect()
     }
 
     /// Changes 8 bytes of the value of the key `k10`, whose block no start reads into the cache.
-    fn corrupt(&self, is_of_log: bool) {
-        let table = &self.tables(is_of_log, MARK)[0];
+    fn corrupt(&self, kind: Table) {
+        let table = &self.tables(kind, MARK)[0];
         let bytes = fs::read(table).unwrap();
         let at = bytes.windows(8).position(|part| part == MARK.as_bytes());
         let table = fs::File::options().write(true).open(table).unwrap();
@@ -97,6 +97,7 @@ async fn start() -> (Cluster, Program) {
     start_keeping(10).await
 }
 
+/// Like [`start`], with this value of `--keep-entries`.
 async fn start_keeping(entries: u64) -> (Cluster, Program) {
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
@@ -107,6 +108,7 @@ async fn start_keeping(entries: u64) -> (Cluster, Program) {
         settings.config.tick_ms = 60;
     });
     cluster.start_all(3).await;
+
     let mut client = cluster.client(3).await;
     for n in 0..21 {
         let fill = if n == 10 { MARK } else { "xxxxxxxx" };
@@ -115,12 +117,8 @@ async fn start_keeping(entries: u64) -> (Cluster, Program) {
             .await;
     }
     client.run::<String>("GET k20").await;
-    let record = cluster.settings(3).config.dir.join("member.toml");
-    until("a record of the members", || async {
-        let record = fs::read_to_string(&record).ok()?;
-        (record.matches("127.0.0.1:").count() == 2).then_some(())
-    })
-    .await;
+    until_members_recorded(&cluster.settings(3).config.dir).await;
+
     // A restart writes the tables.
     cluster.kill(3).await;
     let node = Program::start(cluster.settings(3));
@@ -142,38 +140,45 @@ async fn write(cluster: &Cluster, count: usize) {
     }
 }
 
-/// Corrupts a table of node 3 while node 2 is down, and writes through 30 flushes and a log compaction. A corrupt log
-/// is not compacted, because that would drop its table.
-async fn serve_with_corruption(is_of_log: bool) -> (Cluster, Program) {
-    let (mut cluster, node) = start_keeping(if is_of_log { 1000 } else { 10 }).await;
+/// Corrupts a table of node 3 while node 2 is down, and writes through 30 flushes and a log
+/// compaction. A corrupt log is not compacted, because that would drop its table.
+async fn serve_with_corruption(kind: Table) -> (Cluster, Program) {
+    let (mut cluster, node) = start_keeping(if kind == Table::Log { 1000 } else { 10 }).await;
     cluster.kill(2).await;
-    node.corrupt(is_of_log);
+    node.corrupt(kind);
     node.client().await.unwrap().scrub().await.unwrap();
     let before = node
-        .until("the handover", |own| own.corrupt && own.leader == 1)
+        .until("the handover", |status| {
+            status.corrupt && status.leader == 1
+        })
         .await;
+
     write(&cluster, 150).await;
-    node.until("a log compaction", |own| {
-        is_of_log || own.first_index > before.last_index
+    node.until("a log compaction", |status| {
+        kind == Table::Log || status.first_index > before.last_index
     })
     .await;
     until("30 flushes", || async {
-        (node.tables(is_of_log, HOT_MARK).len() >= 30).then_some(())
+        (node.tables(kind, HOT_MARK).len() >= 30).then_some(())
     })
     .await;
     (cluster, node)
 }
 
-/// The node counted itself for the majority that it left, and exited.
+/// Regression: the node counted itself for the majority that it left, and exited.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_corrupt_data_serves_until_a_majority_is_intact() {
-    let (mut cluster, node) = serve_with_corruption(false).await;
+    let (mut cluster, node) = serve_with_corruption(Table::Data).await;
     let node = Program::start(node.halt().await);
     assert!(node.until("its restart", |_| true).await.corrupt);
-    node.until("the handover", |own| own.leader == 1).await;
+    node.until("the handover", |status| status.leader == 1)
+        .await;
     write(&cluster, 20).await;
+
     cluster.start(2).await;
-    let replaced = node.until("its replacement", |own| own.voters.contains(&1_000_000_003));
+    let replaced = node.until("its replacement", |status| {
+        status.voters.contains(&FIRST_REPLACEMENT_OF_3)
+    });
     assert!(!replaced.await.corrupt);
     node.halt().await;
     cluster.shutdown().await;
@@ -181,9 +186,12 @@ async fn node_with_corrupt_data_serves_until_a_majority_is_intact() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_with_corrupt_log_serves_until_a_majority_is_intact() {
-    let (mut cluster, node) = serve_with_corruption(true).await;
+    let (mut cluster, node) = serve_with_corruption(Table::Log).await;
     cluster.start(2).await;
-    assert_eq!(node.until("its repair", |own| !own.corrupt).await.id, 3);
+    assert_eq!(
+        node.until("its repair", |status| !status.corrupt).await.id,
+        3
+    );
     node.halt().await;
     cluster.shutdown().await;
 }
@@ -192,24 +200,28 @@ async fn node_with_corrupt_log_serves_until_a_majority_is_intact() {
 async fn compaction_repairs_corrupt_log_while_a_node_is_down() {
     let (mut cluster, node) = start().await;
     cluster.kill(2).await;
-    node.corrupt(true);
+    node.corrupt(Table::Log);
     node.client().await.unwrap().scrub().await.unwrap();
     let before = node
-        .until("the handover", |own| own.corrupt && own.leader == 1)
+        .until("the handover", |status| {
+            status.corrupt && status.leader == 1
+        })
         .await;
+
     write(&cluster, 150).await;
-    node.until("a log compaction", |own| {
-        own.first_index > before.last_index
+    node.until("a log compaction", |status| {
+        status.first_index > before.last_index
     })
     .await;
     until("the drop", || async {
-        node.tables(true, MARK).is_empty().then_some(())
+        node.tables(Table::Log, MARK).is_empty().then_some(())
     })
     .await;
+
     until("the end of the corruption", || async {
         let mut client = node.client().await?;
         client.scrub().await.ok()?;
-        client.status().await.ok().filter(|own| !own.corrupt)
+        client.status().await.ok().filter(|status| !status.corrupt)
     })
     .await;
     node.halt().await;
@@ -218,7 +230,7 @@ async fn compaction_repairs_corrupt_log_while_a_node_is_down() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_repairs_corrupt_log_while_a_node_is_down() {
-    let (cluster, node) = serve_with_corruption(true).await;
+    let (cluster, node) = serve_with_corruption(Table::Log).await;
     let node = Program::start(node.halt().await);
     assert!(!node.until("its restart", |_| true).await.corrupt);
     write(&cluster, 20).await;
@@ -226,22 +238,29 @@ async fn restart_repairs_corrupt_log_while_a_node_is_down() {
     cluster.shutdown().await;
 }
 
+/// A client's read meets a corrupt table while node 2 is down. Node 3 reports the corruption at
+/// once, and is replaced when node 2 returns.
 #[tokio::test(flavor = "multi_thread")]
 async fn corruption_that_a_client_finds_is_repaired() {
     let (mut cluster, node) = start().await;
     cluster.kill(2).await;
-    node.corrupt(false);
+    node.corrupt(Table::Data);
+
     let url = format!("redis://{}/", node.settings.config.listen);
     common::Client::connect(&url)
         .await
         .unwrap()
         .fails("GET k10")
         .await;
-    // Until its scrub had confirmed the corruption, another corrupt node counted on this one.
+    // Regression: the node reported itself as intact until its scrub had confirmed the corruption,
+    // so another corrupt node could count on it.
     assert!(node.until("its status", |_| true).await.corrupt);
+
     cluster.start(2).await;
-    node.until("its replacement", |own| own.voters.contains(&1_000_000_003))
-        .await;
+    node.until("its replacement", |status| {
+        status.voters.contains(&FIRST_REPLACEMENT_OF_3)
+    })
+    .await;
     node.halt().await;
     cluster.shutdown().await;
 }
@@ -252,33 +271,42 @@ async fn applied_entry_that_the_start_skips_is_repaired_after_the_scrub() {
     let applied = node.until("its status", |_| true).await.applied;
     let settings = node.halt().await;
     let dir = settings.config.dir.join("store");
-    // The open reads the first entry, the last one, and some in between.
+    // The open reads only the first entry, the last one, and some in between, but not this one.
     let lost = [Change::Delete(keys::entry(0, applied - 7))];
     let editor = Locked::take(&dir).unwrap().edit(None).unwrap();
     editor.write(&lost).unwrap();
     drop(editor);
+
     cluster.kill(2).await;
     let node = Program::start(settings);
     assert!(!node.until("its restart", |_| true).await.corrupt);
     node.client().await.unwrap().scrub().await.unwrap();
-    node.until("the corruption", |own| own.corrupt).await;
+    node.until("the corruption", |status| status.corrupt).await;
+
     cluster.start(2).await;
-    assert_eq!(node.until("its repair", |own| !own.corrupt).await.id, 3);
+    assert_eq!(
+        node.until("its repair", |status| !status.corrupt).await.id,
+        3
+    );
     node.halt().await;
+
     let editor = Locked::take(&dir).unwrap().edit(None).unwrap();
     assert!(editor.corrupt_entries(0).unwrap().is_empty());
     cluster.shutdown().await;
 }
 
-/// The thread of the remedy still had the store, so a restart within the process found it locked.
+/// Regression: the thread of the remedy still had the store, so a restart within the process found
+/// it locked.
 #[tokio::test(flavor = "multi_thread")]
 async fn stop_during_a_remedy_releases_the_store() {
     let (cluster, node) = start().await;
     let mut settings = node.halt().await;
+
     // The scrub reports the corruption first, and the verification of the closed store second.
     let reports = Arc::new(AtomicUsize::new(0));
     let is_stopped = Arc::new(AtomicBool::new(false));
-    let (count, may_continue) = (Arc::clone(&reports), Arc::clone(&is_stopped));
+    let count = Arc::clone(&reports);
+    let may_continue = Arc::clone(&is_stopped);
     settings.store.on_corruption = Some(CorruptionCallback::new(move |_| {
         if count.fetch_add(1, Ordering::SeqCst) == 1 {
             until_blocking("the stop", || {
@@ -286,14 +314,16 @@ async fn stop_during_a_remedy_releases_the_store() {
             });
         }
     }));
+
     let node = Program::start(settings);
     node.until("its restart", |_| true).await;
-    node.corrupt(false);
+    node.corrupt(Table::Data);
     node.client().await.unwrap().scrub().await.unwrap();
     until("the verification", || async {
         (reports.load(Ordering::SeqCst) > 1).then_some(())
     })
     .await;
+
     let dir = node.settings.config.dir.join("store");
     assert!(Locked::take(&dir).is_err());
     node.stop.send(Stop::Halt).unwrap();
@@ -303,7 +333,8 @@ async fn stop_during_a_remedy_releases_the_store() {
     cluster.shutdown().await;
 }
 
-/// The log names the restart for every corrupt entry, also one in an intact table.
+/// The server's messages advise a restart for every corrupt entry, so a restart must also repair
+/// one in an intact table.
 #[tokio::test(flavor = "multi_thread")]
 async fn restart_repairs_missing_entry_while_a_node_is_down() {
     let (mut cluster, node) = start().await;
@@ -317,13 +348,18 @@ async fn restart_repairs_missing_entry_while_a_node_is_down() {
         .write(&[Change::Delete(keys::entry(0, applied - 7))])
         .unwrap();
     drop(editor);
+
     cluster.kill(2).await;
     let node = Program::start(settings);
     node.until("its restart", |_| true).await;
     node.client().await.unwrap().scrub().await.unwrap();
-    node.until("the corruption", |own| own.corrupt).await;
+    node.until("the corruption", |status| status.corrupt).await;
+
     let node = Program::start(node.halt().await);
-    assert_eq!(node.until("its repair", |own| !own.corrupt).await.id, 3);
+    assert_eq!(
+        node.until("its repair", |status| !status.corrupt).await.id,
+        3
+    );
     let dir = node.halt().await.config.dir.join("store");
     let editor = Locked::take(&dir).unwrap().edit(None).unwrap();
     assert!(editor.corrupt_entries(0).unwrap().is_empty());

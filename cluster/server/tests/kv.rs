@@ -24,11 +24,14 @@ use raft_rocks_testkit::environment::seed;
 
 const NO_INTEGER: &str = "ERR value is not an integer or out of range";
 const OVERFLOW: &str = "ERR increment or decrement would overflow";
+/// The bytes that a stored value has in addition to its data.
+const OVERHEAD_BYTES: i64 = 17;
 
 /// The simplest implementation of the expected behaviour.
 #[derive(Clone, Debug, Default)]
 struct Model {
     time: u64,
+    /// The value of each key, and the time of its expiry.
     keys: BTreeMap<Vec<u8>, (Vec<u8>, Option<u64>)>,
 }
 
@@ -46,7 +49,8 @@ impl Model {
         }
     }
 
-    fn at(&self, expiry: Expiry, old: Option<u64>) -> Option<u64> {
+    /// Returns the time at which a key expires. `old` is that time before the operation.
+    fn expiry_time(&self, expiry: Expiry, old: Option<u64>) -> Option<u64> {
         match expiry {
             Expiry::Never => None,
             Expiry::Keep => old,
@@ -71,7 +75,7 @@ impl Model {
                     OnlyIf::Present => old.is_some(),
                 };
                 if is_set {
-                    let at = self.at(*expiry, old.as_ref().and_then(|old| old.1));
+                    let at = self.expiry_time(*expiry, old.as_ref().and_then(|old| old.1));
                     self.put(key, value, at);
                 }
                 match (return_old, is_set) {
@@ -96,7 +100,7 @@ impl Model {
             }
             Operation::Increment { key, by } => {
                 let (value, expiry) = self.live(key).unwrap_or((b"0".to_vec(), None));
-                // Only the canonical form: not 04, not -0.
+                // Only the canonical form is a number: neither 04 nor -0 is.
                 let number = String::from_utf8(value).ok().and_then(|text| {
                     let number: i64 = text.parse().ok()?;
                     (number.to_string() == text).then_some(number)
@@ -121,7 +125,7 @@ impl Model {
             Operation::Expire { key, expiry } => match self.live(key) {
                 None => OperationResult::Integer(0),
                 Some((value, old)) => {
-                    let at = self.at(*expiry, old);
+                    let at = self.expiry_time(*expiry, old);
                     self.put(key, &value, at);
                     OperationResult::Integer(1)
                 }
@@ -177,11 +181,9 @@ impl Model {
                 let Some((_, old)) = self.live(key) else {
                     return OperationResult::Integer(0);
                 };
-                // No expiry is later than all others.
-                let (new, old) = (
-                    self.at(*expiry, old).unwrap_or(u64::MAX),
-                    old.unwrap_or(u64::MAX),
-                );
+                // A key without an expiry counts as expiring later than all others.
+                let new = self.expiry_time(*expiry, old).unwrap_or(u64::MAX);
+                let old = old.unwrap_or(u64::MAX);
                 let holds = match only_if {
                     ExpireIf::Never => old == u64::MAX,
                     ExpireIf::Expires => old != u64::MAX,
@@ -192,8 +194,10 @@ impl Model {
                 if !holds {
                     return OperationResult::Integer(0);
                 }
-                let (key, expiry) = (key.clone(), *expiry);
-                self.run(&Operation::Expire { key, expiry })
+                self.run(&Operation::Expire {
+                    key: key.clone(),
+                    expiry: *expiry,
+                })
             }
             Operation::SetManyAbsent(pairs) => {
                 if pairs.iter().any(|(key, _)| self.live(key).is_some()) {
@@ -249,11 +253,13 @@ impl Model {
     fn view(&self, key: &[u8], view: View) -> OperationResult {
         let live = self.live(key);
         let (value, expiry) = live.clone().unwrap_or_default();
+        // Redis returns -2 for a missing key, and -1 for a key without an expiry.
         let at = |at: u64| match (&live, expiry) {
             (None, _) => -2,
             (_, None) => -1,
             _ => at as i64,
         };
+
         OperationResult::Integer(match view {
             View::Value => return OperationResult::Value(live.map(|live| live.0.into())),
             View::Range { start, end } => {
@@ -283,7 +289,7 @@ impl Model {
             }
             View::Length => value.len() as i64,
             View::Exists => live.is_some().into(),
-            View::StoredBytes => live.map_or(0, |live| live.0.len() as i64 + 17),
+            View::StoredBytes => live.map_or(0, |live| live.0.len() as i64 + OVERHEAD_BYTES),
             View::TimeToLive => at(expiry.unwrap_or(0).saturating_sub(self.time)),
             View::Expiry => at(expiry.unwrap_or(0)),
         })
@@ -433,7 +439,7 @@ fn condition(rng: &mut Rng, model: &Model) -> Condition {
     let key = key(rng);
     let mut version = model.version(&key);
     if rng.u8(..4) == 0 {
-        // Another value, another expiry, or none.
+        // The condition names another value, another expiry, or an absent key.
         let (data, expiry) = model.live(&key).unwrap_or_default();
         version = match rng.u8(..3) {
             0 => Some(
@@ -456,6 +462,7 @@ fn condition(rng: &mut Rng, model: &Model) -> Condition {
     Condition { key, version }
 }
 
+/// Sets the time stamp of an encoded command, as a leader does.
 fn stamped(mut command: Vec<u8>, stamp: u64) -> Vec<u8> {
     command[1..9].copy_from_slice(&stamp.to_le_bytes());
     command
@@ -511,6 +518,7 @@ impl Bench {
         let machine = self.machine();
         assert_eq!(machine.time(), model.time);
         assert_eq!(machine.len(), model.keys.len() as u64);
+
         let mut keys = Vec::new();
         let push = &mut |key: &[u8]| {
             keys.push(key.to_vec());
@@ -519,11 +527,13 @@ impl Bench {
         machine.keys().scan(None, push).unwrap();
         let live = model.keys.keys().filter(|key| model.live(key).is_some());
         assert!(keys.iter().eq(live), "{keys:?} in {model:?}");
+
         for key in model.keys.keys() {
             let expected = model.live(key);
             let expected = expected.map(|(data, expiry)| Entry { data, expiry });
             assert_eq!(machine.get(key).unwrap(), expected);
         }
+
         let earliest = model.keys.values().filter_map(|(_, expiry)| *expiry).min();
         if let Some(at) = earliest {
             assert!(machine.next_purge().is_due(at), "a purge is due at {at}");
@@ -544,6 +554,7 @@ fn compare(rng: &mut Rng, bench: &mut Bench, model: &mut Model, steps: usize) {
                 .map(|_| operation(rng, model.time.max(stamp)))
                 .collect();
             model.time = model.time.max(stamp);
+
             let command = if rng.bool() {
                 encode(&operations)
             } else {
@@ -561,12 +572,14 @@ fn compare(rng: &mut Rng, bench: &mut Bench, model: &mut Model, steps: usize) {
                 }
                 command
             };
+
             for operation in &operations {
                 results.push(model.run(operation));
             }
             commands.push(stamped(command, stamp));
             expected.push(results);
         }
+
         assert_eq!(bench.apply(&commands), expected, "{commands:?}");
         bench.check(model);
     }
@@ -585,12 +598,15 @@ fn machine_matches_model() {
         for bench in &mut benches {
             bench.apply(&[stamped(encode(&[]), 1_000)]);
         }
+
         for _ in 0..8 {
             // The machines diverge, then one restores the state of the other.
             let mut models = [model.clone(), model.clone()];
             for (bench, model) in benches.iter_mut().zip(&mut models) {
                 compare(&mut rng, bench, model, 30);
             }
+
+            // An interrupted restore must leave the old state, also after a reopening.
             let giver = rng.usize(..2);
             let snapshot = benches[giver].snapshot();
             let taker = &mut benches[1 - giver];
@@ -607,6 +623,7 @@ fn machine_matches_model() {
                 };
             }
             taker.check(&models[1 - giver]);
+
             taker.machine().restore_from(1, &mut &snapshot[..]).unwrap();
             model = models[giver].clone();
             for bench in &mut benches {
@@ -631,6 +648,7 @@ fn snapshot_excludes_later_changes() {
         let source = bench.machine().snapshot_source(1).unwrap();
         bench.apply(&[put(2), encode(&[Operation::Clear])]);
         bench.apply(&[put(3)]);
+
         let mut data = Vec::new();
         source(&mut data).unwrap();
         bench.machine().restore_from(1, &mut &data[..]).unwrap();
@@ -651,12 +669,14 @@ fn purges_remove_cleared_rows_in_parts() {
     bench.apply(&[encode(&[Operation::SetMany(pairs.collect())])]);
     bench.apply(&[encode(&[Operation::Clear])]);
     assert_eq!(bench.machine().len(), 0);
+
     let mut purges = 0;
     while bench.machine().next_purge().is_due(0) {
         bench.apply(&[encode(&[Operation::Purge])]);
         purges += 1;
     }
     assert!((5..10).contains(&purges), "{purges}");
+
     let Bench::Rocks(_, storage) = &bench else {
         unreachable!()
     };
@@ -677,6 +697,7 @@ fn purge_removes_at_most_1000_keys() {
         };
         bench.apply(&[stamped(encode(&[set]), 100)]);
     }
+
     let purge = stamped(encode(&[Operation::Purge]), 110);
     let mut purged = Vec::new();
     for left in [1_500, 500, 0, 0] {
@@ -706,7 +727,7 @@ fn append_refuses_value_above_size_limit() {
     assert_eq!(results[2], results[0]);
 }
 
-/// Without the stop the node's state would diverge.
+/// A node that skipped such a command would diverge from the others.
 #[test]
 fn command_of_later_version_stops_node() {
     let mut bench = Bench::memory();
@@ -717,6 +738,7 @@ fn command_of_later_version_stops_node() {
         .apply_batch(&[command], &mut Writes::default())
         .unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::Unsupported);
+
     let preprocessor = bench.machine().preprocessor().unwrap();
     for invalid in [vec![9; 20], b"nonsense".to_vec()] {
         assert!(!preprocessor(invalid).unwrap_err().is_retryable());
@@ -740,18 +762,19 @@ fn restore_refuses_malformed_snapshot() {
         (Bytes::from_static(b"b"), Bytes::from_static(b"2")),
     ])])]);
     let whole = bench.snapshot();
-    let with = |at: usize, byte: u8| {
+
+    let with_byte = |at: usize, byte: u8| {
         let mut data = whole.clone();
         data[at] = byte;
         data
     };
     let longer = [&whole[..], b"x"].concat();
     for (what, data) in [
-        ("unknown format", with(4, 9)),
-        ("count too high", with(20, 3)),
-        ("count too low", with(20, 1)),
-        ("length above limit", with(21, 0xff)),
-        ("keys out of order", with(37, b'z')),
+        ("unknown format", with_byte(4, 9)),
+        ("count too high", with_byte(20, 3)),
+        ("count too low", with_byte(20, 1)),
+        ("length above limit", with_byte(21, 0xff)),
+        ("keys out of order", with_byte(37, b'z')),
         ("trailing data", longer),
         ("empty", Vec::new()),
     ] {
@@ -761,15 +784,18 @@ fn restore_refuses_malformed_snapshot() {
             .expect_err(what);
         assert_eq!(bench.machine().len(), 2, "{what}");
     }
+
     bench.machine().restore_from(1, &mut &whole[..]).unwrap();
 }
 
 #[test]
 fn watches_do_not_influence_digests() {
-    let (mut one, mut other) = (Bench::memory(), Bench::memory());
+    let mut one = Bench::memory();
+    let mut other = Bench::memory();
     let key = Bytes::from_static(b"a");
     let set = Operation::SetMany(vec![(key.clone(), key.clone())]);
     let watch = other.machine().watch(vec![key.clone()]).unwrap();
+
     let mut was_changed = Vec::new();
     for operation in [set, Operation::Clear, Operation::Delete(vec![key])] {
         let command = [encode(&[operation])];

@@ -1,7 +1,7 @@
 //! The status page, in a browser.
 //!
-//! `scripts/setup clients` installs `chromedriver` and Chromium. Without them the tests are skipped,
-//! but fail under `RAFT_ROCKS_FORBID_SKIPS=true`.
+//! `scripts/setup clients` installs `chromedriver` and Chromium. Without them the tests are
+//! skipped, but fail under `RAFT_ROCKS_FORBID_SKIPS=true`.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -42,6 +42,7 @@ impl Browser {
                 return None;
             }
         };
+
         let mut capabilities = serde_json::Map::new();
         let arguments = [
             "--headless",
@@ -57,6 +58,7 @@ impl Browser {
         let options = json!({ "args": arguments });
         capabilities.insert("goog:chromeOptions".to_owned(), options);
         capabilities.insert("goog:loggingPrefs".to_owned(), json!({ "browser": "ALL" }));
+
         let url = format!("http://127.0.0.1:{port}");
         let page = until("a browser", || async {
             let mut builder = ClientBuilder::new(HttpConnector::new());
@@ -185,6 +187,7 @@ async fn page_requests_token() {
     browser
         .shows("#health", "This server requires a token")
         .await;
+
     let enter = async |token: &str| {
         let input = browser.page.find(Locator::Css("#token")).await.unwrap();
         input.clear().await.unwrap();
@@ -196,6 +199,7 @@ async fn page_requests_token() {
             .unwrap();
         button.click().await.unwrap();
     };
+
     enter("guess").await;
     browser.shows("#health", "Wrong token").await;
     enter("swordfish").await;

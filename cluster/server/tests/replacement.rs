@@ -14,7 +14,10 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use common::{Cluster, Connect, until};
+use common::{
+    Cluster, Connect, FIRST_REPLACEMENT_OF_3, SECOND_REPLACEMENT_OF_3, Table, has_recorded_members,
+    until, until_members_recorded,
+};
 use raft_rocks_driver::{NodeId, NodeNumber, StartError};
 use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{Party, Tls};
@@ -26,6 +29,9 @@ use sha2::{Digest, Sha256};
 type Text = Option<String>;
 type Corruption = fn(&Path);
 
+/// Each replacement of a store adds this to the id of its node.
+const ID_STEP: u64 = 1_000_000_000;
+
 /// Waits until three voters remain, and returns their ids.
 async fn voters(cluster: &Cluster, asked: u64) -> Vec<u64> {
     until("three voters", || async {
@@ -36,15 +42,6 @@ async fn voters(cluster: &Cluster, asked: u64) -> Vec<u64> {
         is_final.then_some(voters)
     })
     .await
-}
-
-/// Waits until a node has recorded both others.
-async fn recorded(dir: &Path) {
-    until("a record of the members", || async {
-        let record = fs::read_to_string(dir.join("member.toml")).ok()?;
-        (record.matches("127.0.0.1:").count() == 2).then_some(())
-    })
-    .await;
 }
 
 fn corrupt_current(dir: &Path) {
@@ -59,12 +56,14 @@ async fn node_replaces_corrupt_or_lost_store() {
     let replace = Arc::clone(&has_new_disk);
     // The certificate stays valid under the new ids.
     cluster.configure = Box::new(move |settings| {
-        let (node, ca) = (settings.config.id.unwrap(), &authority.pem().certificate);
+        let node = settings.config.id.unwrap();
+        let ca = &authority.pem().certificate;
         let pem = authority.issue(&Party::Node(NodeNumber(node))).unwrap();
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
         settings.config.replace = replace.load(Ordering::Relaxed);
     });
     cluster.start_all(3).await;
+
     let mut ids: Vec<u64> = vec![1, 2, 3];
     let corruptions: [(Corruption, &str); 5] = [
         (corrupt_current, "a corrupt database"),
@@ -79,33 +78,39 @@ async fn node_replaces_corrupt_or_lost_store() {
         (|dir| fs::remove_dir_all(dir).unwrap(), "a new disk"),
         (|dir| fs::remove_dir_all(dir).unwrap(), "another new disk"),
     ];
+
     for (round, (corruption, what)) in (1..).zip(corruptions) {
         let leader = cluster.leader().await;
         // Only nodes with --join can return to the cluster without any file.
         let corrupt = [leader, 3, 1, 2, 2][round - 1];
-        let (other, dir) = (corrupt % 3 + 1, cluster.settings(corrupt).config.dir);
+        let other = corrupt % 3 + 1;
+        let dir = cluster.settings(corrupt).config.dir;
         let mut client = cluster.client(other).await;
         client.run::<()>(&format!("SET round {round}")).await;
-        recorded(&dir).await;
+        until_members_recorded(&dir).await;
+
         cluster.kill(corrupt).await;
         corruption(&dir);
         has_new_disk.store(!dir.exists(), Ordering::Relaxed);
         cluster.start(corrupt).await;
         has_new_disk.store(false, Ordering::Relaxed);
+
         let new = cluster.nodes[&corrupt].node().id();
         assert!(
-            new > NodeId(1_000_000_000) && new.number() == corrupt,
+            new > NodeId(ID_STEP) && new.number() == corrupt,
             "{what}: {new}"
         );
         cluster.until_voter(corrupt).await;
-        ids.retain(|id| id % 1_000_000_000 != corrupt);
+        ids.retain(|id| id % ID_STEP != corrupt);
         ids.push(new.0);
         ids.sort_unstable();
         assert_eq!(voters(&cluster, other).await, ids, "{what}");
+
         let mut client = cluster.client(corrupt).await;
         let found = client.run::<Text>("GET round").await;
         assert_eq!(found, Some(round.to_string()), "{what}");
     }
+
     assert!(
         cluster
             .settings(3)
@@ -114,7 +119,8 @@ async fn node_replaces_corrupt_or_lost_store() {
             .join("store.corrupt")
             .exists()
     );
-    // The ids are in the stores.
+
+    // The new id is in the store, so the node can restart with its old flags.
     cluster.kill(3).await;
     cluster.start(3).await;
     cluster.shutdown().await;
@@ -124,7 +130,7 @@ async fn node_replaces_corrupt_or_lost_store() {
 async fn corrupt_store_stays_without_others_or_on_request() {
     let mut cluster = Cluster::of(3).await;
     for id in 1..=3 {
-        recorded(&cluster.settings(id).config.dir).await;
+        until_members_recorded(&cluster.settings(id).config.dir).await;
     }
     let start_refused = async |cluster: &Cluster, on_corruption: OnCorruption| {
         let mut settings = cluster.settings(3);
@@ -135,9 +141,11 @@ async fn corrupt_store_stays_without_others_or_on_request() {
         assert!(corruption.is_corruption(), "{refused:#}");
         assert!(!dir.join("store.corrupt").exists());
     };
+
     cluster.kill(3).await;
     corrupt_current(&cluster.settings(3).config.dir);
     start_refused(&cluster, OnCorruption::Refuse).await;
+
     cluster.kill(2).await;
     start_refused(&cluster, OnCorruption::Heal).await;
     cluster.shutdown().await;
@@ -147,7 +155,7 @@ async fn corrupt_store_stays_without_others_or_on_request() {
 async fn store_that_was_set_aside_is_not_opened_again() {
     let mut cluster = Cluster::of(3).await;
     let dir = cluster.settings(3).config.dir;
-    recorded(&dir).await;
+    until_members_recorded(&dir).await;
     cluster.kill(3).await;
     let current = fs::read(dir.join("store/db/CURRENT")).unwrap();
     corrupt_current(&dir);
@@ -158,10 +166,12 @@ async fn store_that_was_set_aside_is_not_opened_again() {
         record.contains("id = 1000000003").then_some(())
     })
     .await;
+
     cluster.kill(3).await;
     fs::remove_dir_all(dir.join("store")).unwrap();
     fs::rename(dir.join("store.corrupt"), dir.join("store")).unwrap();
     fs::write(dir.join("store/db/CURRENT"), current).unwrap();
+
     let mut settings = cluster.settings(3);
     settings.config.on_corruption = OnCorruption::Refuse;
     let refused = Instance::start(settings).await.map(drop).unwrap_err();
@@ -170,35 +180,38 @@ async fn store_that_was_set_aside_is_not_opened_again() {
         "{refused:#}"
     );
     assert!(refused.downcast_ref::<StartError>().is_none());
+
     cluster.start(3).await;
-    assert_eq!(cluster.nodes[&3].node().id(), 2_000_000_003);
+    assert_eq!(cluster.nodes[&3].node().id(), SECOND_REPLACEMENT_OF_3);
     cluster.until_voter(3).await;
     cluster.shutdown().await;
 }
 
-/// A wrong id in the record condemned an intact store.
+/// Regression: a wrong id in the record condemned an intact store.
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_record_leaves_intact_store() {
     let mut cluster = Cluster::of(3).await;
     let dir = cluster.settings(3).config.dir;
-    recorded(&dir).await;
+    until_members_recorded(&dir).await;
     cluster.kill(3).await;
+
     let record = fs::read_to_string(dir.join("member.toml")).unwrap();
     let changed = record.replace("id = 3", "id = 3000000003");
     assert_ne!(changed, record);
     fs::write(dir.join("member.toml"), changed).unwrap();
+
     cluster.start(3).await;
     assert_eq!(cluster.nodes[&3].node().id(), 3);
-    recorded(&dir).await;
+    until_members_recorded(&dir).await;
     cluster.shutdown().await;
 }
 
-/// The corrupt store was deleted, and then no cluster accepted the node.
+/// Regression: the corrupt store was deleted, and then no cluster accepted the node.
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_store_of_removed_node_stays() {
     let mut cluster = Cluster::of(3).await;
     let dir = cluster.settings(3).config.dir;
-    recorded(&dir).await;
+    until_members_recorded(&dir).await;
     cluster.kill(3).await;
     until("the removal of node 3", || async {
         let first = cluster.nodes[&1].node();
@@ -206,6 +219,7 @@ async fn corrupt_store_of_removed_node_stays() {
         first.membership().is_retired(3).then_some(())
     })
     .await;
+
     fs::create_dir(dir.join("store.corrupt")).unwrap();
     corrupt_current(&dir);
     let refused = Instance::start(cluster.settings(3)).await.map(drop);
@@ -218,45 +232,51 @@ async fn corrupt_store_of_removed_node_stays() {
     cluster.shutdown().await;
 }
 
-/// The record still had the id of the store that was set aside, so that this store was deleted.
+/// Regression: the record still had the id of the store that was set aside, so that this store was
+/// deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn incomplete_store_does_not_replace_the_one_set_aside() {
     let mut cluster = Cluster::of(3).await;
     let dir = cluster.settings(3).config.dir;
-    recorded(&dir).await;
+    until_members_recorded(&dir).await;
     cluster.kill(3).await;
     corrupt_current(&dir);
     fs::write(dir.join("store/original"), "").unwrap();
+
     let path = dir.join("member.toml");
     let set_aside = std::thread::spawn(move || {
         loop {
-            // Until the node has joined again.
+            // The record has the old id only until the node has joined again.
             let record = fs::read_to_string(&path).unwrap();
             if !record.contains("replaced_at = []") {
                 return record;
             }
         }
     });
+
     cluster.start(3).await;
     let record = set_aside.join().unwrap();
     assert!(record.contains("\nid = 3\n"), "{record}");
     cluster.until_voter(3).await;
-    // A crash before the first update of the record.
+
+    // Restoring that record simulates a crash before its first update.
     cluster.kill(3).await;
     fs::write(dir.join("member.toml"), record).unwrap();
     corrupt_current(&dir);
     cluster.start(3).await;
-    assert_eq!(cluster.nodes[&3].node().id(), 2_000_000_003);
+    assert_eq!(cluster.nodes[&3].node().id(), SECOND_REPLACEMENT_OF_3);
     assert!(dir.join("store.corrupt/original").exists());
     cluster.shutdown().await;
 }
 
-/// The record kept the higher id of a former cluster, so that the store counted as incomplete and was deleted.
+/// Regression: the record kept the higher id of a former cluster, so that the store counted as
+/// incomplete and was deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn store_of_a_lower_id_than_recorded_is_kept() {
     let mut cluster = Cluster::of(3).await;
     let dir = cluster.settings(3).config.dir;
     cluster.kill(3).await;
+
     let former = "replaced_at = []\nrepaired_at = []\n[groups.0]\nid = 1000000003\npeers = [\"former:1\"]\ncluster = \"00\"\nvoter_id = 1000000003\n";
     let hash: String = Sha256::digest(former)
         .iter()
@@ -268,12 +288,14 @@ async fn store_of_a_lower_id_than_recorded_is_kept() {
     )
     .unwrap();
     fs::create_dir(dir.join("store.corrupt")).unwrap();
+
     cluster.start(3).await;
     until("the lower id in the record", || async {
         let record = fs::read_to_string(dir.join("member.toml")).unwrap();
         record.contains("\nvoter_id = 3\n").then_some(())
     })
     .await;
+
     cluster.kill(3).await;
     corrupt_current(&dir);
     fs::write(dir.join("store/current"), "").unwrap();
@@ -287,12 +309,13 @@ async fn store_of_a_lower_id_than_recorded_is_kept() {
 async fn replaced_node_can_force_new_cluster() {
     let mut cluster = Cluster::of(3).await;
     let dir = cluster.settings(3).config.dir;
-    recorded(&dir).await;
+    until_members_recorded(&dir).await;
     cluster.kill(3).await;
     fs::remove_dir_all(dir.join("store")).unwrap();
     cluster.start(3).await;
     cluster.until_voter(3).await;
     voters(&cluster, 3).await;
+
     let id = cluster.nodes[&3].node().cluster_id();
     for id in 1..=3 {
         cluster.kill(id).await;
@@ -300,27 +323,30 @@ async fn replaced_node_can_force_new_cluster() {
     let mut settings = cluster.settings(3);
     settings.config.force_new_cluster = Some(id.as_slice().try_into().unwrap());
     let alone = Instance::start(settings).await.unwrap();
-    assert_eq!(alone.node().id(), 1_000_000_003);
+    assert_eq!(alone.node().id(), FIRST_REPLACEMENT_OF_3);
     alone.shutdown().await.unwrap();
 }
 
-/// Corrupts the largest table of the log, or of the data. Returns its path and the original content.
-fn corrupt_table(dir: &Path, is_of_log: bool) -> (PathBuf, Vec<u8>) {
+/// Corrupts the largest table of the log, or of the data. Returns its path and the original
+/// content.
+fn corrupt_table(dir: &Path, kind: Table) -> (PathBuf, Vec<u8>) {
     let tables = fs::read_dir(dir.join("store/db")).unwrap();
     let tables = tables.map(|file| file.unwrap().path());
     let tables = tables.filter(|path| path.extension().is_some_and(|found| found == "sst"));
     let read = tables.map(|path| (fs::read(&path).unwrap(), path));
     let key = b"/raft/entry/";
-    let is_wanted = |bytes: &[u8]| bytes.windows(key.len()).any(|part| part == key) == is_of_log;
+    let is_wanted =
+        |bytes: &[u8]| bytes.windows(key.len()).any(|part| part == key) == (kind == Table::Log);
     let wanted = read.filter(|(bytes, _)| is_wanted(bytes));
     let (bytes, largest) = wanted.max_by_key(|(bytes, _)| bytes.len()).unwrap();
+
     let table = fs::File::options().write(true).open(&largest).unwrap();
     table.write_all_at(&[0; 100_000], 100_000).unwrap();
     (largest, bytes)
 }
 
-/// Starts a cluster that checks its stores all the time. The third node has tables with 100 keys of the
-/// returned value.
+/// Starts a cluster that checks its stores all the time. The third node has tables with 100 keys of
+/// the returned value.
 fn cluster_with_tables() -> (common::Servers, String) {
     let mut cluster = common::processes(&["--scrub-kib", "4000"]);
     // Random letters keep their size in a compressed table.
@@ -331,6 +357,7 @@ fn cluster_with_tables() -> (common::Servers, String) {
         assert_eq!(written.as_deref(), Some("+OK\r\n"));
     }
     cluster.assert_serving();
+
     // A restart writes the data to tables.
     cluster.nodes[2].kill();
     cluster.restart(2);
@@ -342,16 +369,18 @@ fn cluster_with_tables() -> (common::Servers, String) {
 #[test]
 fn store_that_is_intact_again_is_not_replaced() {
     let (mut cluster, _) = cluster_with_tables();
+
     // Without a leader the node waits.
     cluster.nodes[0].kill();
     cluster.nodes[1].kill();
-    let (table, original) = corrupt_table(&cluster.nodes[2].dir, false);
+    let (table, original) = corrupt_table(&cluster.nodes[2].dir, Table::Data);
     let line = cluster.nodes[2].wait_for_line("it is not replaced", 1);
     // No restart repairs the data of the state machine.
     assert!(
         line.ends_with("have no leader; start or add other members"),
         "{line}"
     );
+
     let table = fs::File::options().write(true).open(table).unwrap();
     table.write_all_at(&original, 0).unwrap();
     cluster.restart(0);
@@ -362,19 +391,21 @@ fn store_that_is_intact_again_is_not_replaced() {
     assert!(stats.contains("$2\r\nid\r\n$1\r\n3\r\n"), "{stats}");
 }
 
-/// Both nodes left at once, and the third had no majority.
+/// Regression: both nodes left at once, and the third had no majority.
 #[test]
 fn two_corrupt_nodes_of_three_keep_serving() {
     let (mut cluster, _) = cluster_with_tables();
     cluster.nodes[1].kill();
     cluster.restart(1);
     cluster.assert_serving();
+
     // Otherwise the first one could leave before the second is corrupt.
     cluster.nodes[0].kill();
     for node in &cluster.nodes[1..] {
-        corrupt_table(&node.dir, true);
+        corrupt_table(&node.dir, Table::Log);
         node.wait_for_line("it is not replaced", 1);
     }
+
     cluster.restart(0);
     for node in &cluster.nodes[1..] {
         node.wait_for_line("intact voters [1] are no majority", 1);
@@ -387,6 +418,7 @@ fn two_corrupt_nodes_of_three_keep_serving() {
         assert!(!node.log_of_all_starts().contains("the node has stopped"));
     }
     cluster.assert_serving();
+
     // A restart repairs one log, and then the other node can leave.
     cluster.nodes[1].kill();
     cluster.restart(1);
@@ -400,20 +432,22 @@ fn node_whose_store_cannot_be_set_aside_serves_again() {
     let (cluster, _) = cluster_with_tables();
     let node = &cluster.nodes[2];
     std::os::unix::fs::symlink("missing", node.dir.join("store.corrupt")).unwrap();
-    corrupt_table(&node.dir, false);
+    corrupt_table(&node.dir, Table::Data);
     node.wait_for_line("the node continues with its corrupt store", 1);
     cluster.assert_serving();
 }
 
 /// Waits until node 3 votes under its new id and the old one is no member.
-fn until_replaced(cluster: &common::Servers, id: &str) {
+fn until_replaced(cluster: &common::Servers, id: u64) {
     common::until_blocking("the new id", || {
         let own = cluster.nodes[2].ask("RAFTSTATS")?;
         let others = cluster.nodes[0].ask("RAFTSTATS")?;
         let has = |stats: &str, name: &str, value| {
             stats.contains(&format!("{name}\r\n$1\r\n{value}\r\n"))
         };
-        let is_done = own.contains(id) && has(&others, "num_peers", 2) && has(&others, "voters", 3);
+        let is_done = own.contains(&id.to_string())
+            && has(&others, "num_peers", 2)
+            && has(&others, "voters", 3);
         is_done.then_some(())
     });
 }
@@ -421,16 +455,17 @@ fn until_replaced(cluster: &common::Servers, id: &str) {
 #[test]
 fn corrupt_table_is_found_while_node_runs() {
     let (cluster, value) = cluster_with_tables();
-    corrupt_table(&cluster.nodes[2].dir, true);
+    corrupt_table(&cluster.nodes[2].dir, Table::Log);
     cluster.nodes[2].wait_for_line("the store was corrupt: copied entries", 1);
     common::until_blocking("the old id", || {
         let stats = cluster.nodes[2].ask("RAFTSTATS")?;
         stats.contains("$2\r\nid\r\n$1\r\n3\r\n").then_some(())
     });
     cluster.assert_serving();
-    corrupt_table(&cluster.nodes[2].dir, false);
+
+    corrupt_table(&cluster.nodes[2].dir, Table::Data);
     cluster.nodes[2].wait_for_line("joins its cluster again as a replacement of node 3", 1);
-    until_replaced(&cluster, "1000000003");
+    until_replaced(&cluster, FIRST_REPLACEMENT_OF_3);
     cluster.assert_serving();
     assert_eq!(
         cluster.nodes[2].ask("GET k50"),
@@ -450,19 +485,21 @@ fn node_with_a_wrong_value_is_replaced() {
     cluster.assert_serving();
     let dir = cluster.nodes[2].dir.clone();
     common::until_blocking("a record of the members", || {
-        let record = fs::read_to_string(dir.join("member.toml")).ok()?;
-        (record.matches("127.0.0.1:").count() == 2).then_some(())
+        has_recorded_members(&dir).then_some(())
     });
+
     cluster.nodes[2].kill();
     change_value(&dir, "colour");
     cluster.restart(2);
+
     // The interval of the restart is not compared.
     for n in 0..60 {
         let key = if n == 30 { "colour" } else { "other" };
         set(&cluster, &format!("SET {key} green"));
     }
+
     cluster.nodes[2].wait_for_line("joins its cluster again as a replacement of node 3", 1);
-    until_replaced(&cluster, "1000000003");
+    until_replaced(&cluster, FIRST_REPLACEMENT_OF_3);
     cluster.assert_serving();
     let found = cluster.nodes[2].ask("GET colour");
     assert_eq!(found.as_deref(), Some("$5\r\ngreen\r\n"));
@@ -477,7 +514,7 @@ fn older_copy_of_a_replaced_store_is_replaced() {
     start_older_copy(&[]);
 }
 
-/// The copy learned of its removal, and became a writable cluster with stale data.
+/// Regression: the copy learned of its removal, and became a writable cluster with stale data.
 #[test]
 fn older_copy_of_a_replaced_store_does_not_continue_alone() {
     start_older_copy(&["--alone-when-removed"]);
@@ -488,15 +525,16 @@ fn start_older_copy(flags: &[&str]) {
     cluster.assert_serving();
     let dir = cluster.nodes[2].dir.clone();
     common::until_blocking("a record of the members", || {
-        let record = fs::read_to_string(dir.join("member.toml")).ok()?;
-        (record.matches("127.0.0.1:").count() == 2).then_some(())
+        has_recorded_members(&dir).then_some(())
     });
+
     cluster.nodes[2].kill();
     let copy = dir.with_extension("copy");
     let copied = Command::new("cp").arg("-r").args([&dir, &copy]).status();
     assert!(copied.unwrap().success());
     corrupt_current(&dir);
-    for id in ["1000000003", "2000000003"] {
+
+    for id in [FIRST_REPLACEMENT_OF_3, SECOND_REPLACEMENT_OF_3] {
         cluster.restart(2);
         until_replaced(&cluster, id);
         cluster.assert_serving();
@@ -518,6 +556,7 @@ async fn removed_node_joins_only_under_another_number() {
         first.membership().is_retired(3).then_some(())
     })
     .await;
+
     let mut settings = cluster.settings(3);
     fs::remove_dir_all(&settings.config.dir).unwrap();
     settings.config.id = Some(3);
@@ -529,6 +568,7 @@ async fn removed_node_joins_only_under_another_number() {
         format!("{refused:#}").ends_with("join with a new id"),
         "{refused:#}"
     );
+
     settings.config.id = Some(4);
     Instance::start(settings).await.unwrap().halt().await;
     cluster.shutdown().await;

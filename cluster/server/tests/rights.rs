@@ -32,6 +32,7 @@ fn refusal(user: &str, command: &str) -> String {
 async fn commands_need_rights() {
     let tokens = TokenFile::new(TOKENS);
     let cluster = start(&tokens).await;
+
     // Each client may send the commands of the previous ones.
     let levels = [
         (
@@ -60,6 +61,7 @@ async fn commands_need_rights() {
             ],
         ),
     ];
+
     for (level, ([user, token], _)) in levels.iter().enumerate() {
         for (needed, (_, commands)) in levels.iter().enumerate() {
             for (command, reply) in *commands {
@@ -68,10 +70,12 @@ async fn commands_need_rights() {
                 ask(&mut raw, &format!("AUTH {token}"), "+OK\r\n").await;
                 let whoami = format!("${}\r\n{user}\r\n", user.len());
                 ask(&mut raw, "ACL WHOAMI", &whoami).await;
+
                 if level >= needed {
                     ask(&mut raw, command, reply).await;
                     continue;
                 }
+
                 let words: Vec<&str> = command.split(' ').collect();
                 let name = match words[..] {
                     [container @ ("CLIENT" | "ACL"), subcommand, ..] => {
@@ -101,6 +105,7 @@ async fn clients_can_give_name_of_token() {
         let mut raw = cluster.raw(1).await;
         ask(&mut raw, line, expected).await;
     }
+
     let mut ops = cluster.client(1).await;
     ops.run::<()>("AUTH a").await;
     let mut writer = cluster.client(1).await;
@@ -163,6 +168,7 @@ async fn new_token_file_changes_rights_of_connected_clients() {
     cluster.shutdown().await;
 }
 
+/// The server answers five wrong tokens, and then closes the connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_tokens_end_connection() {
     let tokens = TokenFile::new(TOKENS);
@@ -184,6 +190,7 @@ async fn wrong_token_delays_only_its_connection() {
     });
     cluster.start(1).await;
     cluster.leader().await;
+
     let url = cluster.url(1, "/kv/a");
     let get = |token| Client::new().get(&url).bearer_auth(token).send();
     let mut wrong = Vec::new();
@@ -194,6 +201,7 @@ async fn wrong_token_delays_only_its_connection() {
         let sent = get("x");
         wrong.push(tokio::spawn(async move { drop(sent.await) }));
     }
+
     let mut ops = cluster.client(1).await;
     ops.run::<()>("AUTH a").await;
     until("all wrong tokens", || async {
@@ -201,10 +209,12 @@ async fn wrong_token_delays_only_its_connection() {
         (list.matches(" cmd=auth ").count() == 100).then_some(())
     })
     .await;
+
     let mut raw = cluster.raw(1).await;
     ask(&mut raw, "AUTH r\r\nGET a", "+OK\r\n$-1\r\n").await;
     assert_eq!(get("r").await.unwrap().status(), StatusCode::NOT_FOUND);
     assert!(wrong.iter().all(|request| !request.is_finished()));
+
     wrong.iter().for_each(|request| request.abort());
     cluster.kill(1).await;
 }

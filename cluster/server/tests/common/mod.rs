@@ -9,7 +9,7 @@
 )]
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,10 +31,40 @@ pub fn free_address() -> String {
         .to_string()
 }
 
-/// Checks a time to live that was set after `start`. It shrinks while the test runs, and `TTL` rounds it to seconds.
+/// The id under which node 3 returns after the first replacement of its store.
+pub const FIRST_REPLACEMENT_OF_3: u64 = 1_000_000_003;
+/// The id under which node 3 returns after the second replacement of its store.
+pub const SECOND_REPLACEMENT_OF_3: u64 = 2_000_000_003;
+
+/// The content of an SST file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Table {
+    /// The entries of the Raft log.
+    Log,
+    /// The data of the state machine.
+    Data,
+}
+
+/// Returns whether the node in `dir` has recorded the addresses of both other members.
+pub fn has_recorded_members(dir: &Path) -> bool {
+    let record = fs::read_to_string(dir.join("member.toml"));
+    record.is_ok_and(|record| record.matches("127.0.0.1:").count() == 2)
+}
+
+/// Waits until the node in `dir` has recorded the addresses of both other members.
+pub async fn until_members_recorded(dir: &Path) {
+    until("a record of the members", || async {
+        has_recorded_members(dir).then_some(())
+    })
+    .await;
+}
+
+/// Checks a time to live that was set after `start`. It shrinks while the test runs, and `TTL`
+/// rounds it to seconds.
 #[track_caller]
 pub fn assert_ttl(left_ms: i64, given_ms: i64, start: Instant) {
-    let passed_ms = i64::try_from(start.elapsed().as_millis()).unwrap() + 502;
+    const ROUNDING_MS: i64 = 502;
+    let passed_ms = i64::try_from(start.elapsed().as_millis()).unwrap() + ROUNDING_MS;
     let expected = given_ms - passed_ms..=given_ms;
     assert!(
         expected.contains(&left_ms),
@@ -122,12 +152,10 @@ impl Client {
 
     /// Sends a command, whose words are separated by spaces.
     pub async fn try_run<T: FromRedisValue>(&mut self, line: &str) -> RedisResult<T> {
-        let mut words = line.split(' ');
         let mut cmd = Cmd::new();
-        cmd.arg(words.next().unwrap());
-        words.for_each(|word| {
+        for word in line.split(' ') {
             cmd.arg(word);
-        });
+        }
         cmd.query_async(&mut self.0).await
     }
 
@@ -136,6 +164,7 @@ impl Client {
         ran.unwrap_or_else(|e| panic!("{line}: {e}"))
     }
 
+    /// Sends a command that must fail, and returns the text of its error.
     pub async fn fails(&mut self, line: &str) -> String {
         let ran = self.try_run::<redis::Value>(line).await;
         ran.expect_err(line).to_string()
@@ -191,7 +220,7 @@ impl Raw {
     pub async fn rest(&mut self) -> String {
         let mut found = Vec::new();
         let read = timeout(DEADLINE, self.0.read_to_end(&mut found)).await;
-        // Fails if the server has not read all our bytes.
+        // The read fails if the server has not read all our bytes, which is no fault.
         let _ = read.expect("the end in time");
         String::from_utf8_lossy(&found).into_owned()
     }

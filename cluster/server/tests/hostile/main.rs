@@ -46,14 +46,17 @@ fn peak_mib(node: &Server) -> u64 {
 #[test]
 fn node_of_other_cluster_is_refused() {
     let mut cluster = processes(&[]);
-    // Node 2 takes over the address of another cluster's stopped node, whose peers still send to it.
+    // Node 2 takes over the address of another cluster's stopped node, whose peers still send to
+    // it.
     let mut other = processes(&[]);
     let address = other.nodes[1].peers.clone();
     other.nodes[1].kill();
     cluster.nodes[1].kill();
     let mut command = cluster.command(&["--id", "2"]);
-    let (dir, clients) = (cluster.nodes[1].dir.clone(), free_address());
+    let dir = cluster.nodes[1].dir.clone();
+    let clients = free_address();
     cluster.nodes[1] = Server::start_at(&mut command, &dir, &clients, &address);
+
     cluster.nodes[1].wait_for_line("another cluster", 1);
     cluster.assert_serving();
 }
@@ -69,10 +72,12 @@ fn wiped_node_is_refused_under_old_id() {
         let mut command = cluster.command(&["--id", id, "--join", &peers]);
         Server::start_at(&mut command, &wiped.dir, &wiped.clients, &wiped.peers)
     };
+
     let mut refused = again("3");
     assert_eq!(refused.wait().code(), Some(1));
     refused.wait_for_line("error: joining the cluster", 1);
     cluster.assert_serving();
+
     until("the removal of node 3", || {
         let removed = cluster.first().ask("RAFTREMOVEPEER 3")?;
         (removed == "+OK\r\n" || removed.contains("no member")).then_some(())
@@ -85,8 +90,8 @@ fn wiped_node_is_refused_under_old_id() {
 #[test]
 fn node_with_foreign_certificate_is_refused() {
     let dirs = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    // Two authorities with the same name.
-    for (authority, nodes) in [("true", 1..=3), ("false", 4..=4)] {
+    // Both authorities have the same name.
+    for (authority, nodes) in [("own", 1..=3), ("foreign", 4..=4)] {
         for node in nodes {
             let dir = dirs.path().join(authority);
             let created = command(PROGRAM, None)
@@ -98,6 +103,7 @@ fn node_with_foreign_certificate_is_refused() {
             assert!(created.status.success(), "{created:?}");
         }
     }
+
     let flags = |authority: &str, node: u64| -> Vec<String> {
         let file = |name: String| dirs.path().join(authority).join(name).display().to_string();
         [
@@ -109,14 +115,16 @@ fn node_with_foreign_certificate_is_refused() {
         .flat_map(|(flag, name)| [flag.to_owned(), file(name)])
         .collect()
     };
-    let cluster = processes_with(&[], |id| flags("true", id));
-    let mut stranger = cluster.join(4, &flags("false", 4));
+
+    let cluster = processes_with(&[], |id| flags("own", id));
+    let mut stranger = cluster.join(4, &flags("foreign", 4));
     cluster
         .first()
         .wait_for_line("no certificate of this cluster", 1);
     cluster.assert_serving();
     stranger.kill();
-    // A node without certificates.
+
+    // A node without certificates is refused, too.
     let without = cluster.join(5, &[""; 0]);
     let first = cluster.first();
     first.wait_for_line("no certificate of this cluster", 2);
@@ -129,6 +137,7 @@ fn oversized_packet_is_refused() {
     let cluster = processes(&[]);
     let first = cluster.first();
     let before = reset_peak(first);
+
     let url = format!("http://{}", first.peers);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for _ in 0..20 {
@@ -143,6 +152,7 @@ fn oversized_packet_is_refused() {
         });
         assert_eq!(code, Code::OutOfRange);
     }
+
     first.wait_for_line("decoded message length too large", 1);
     let growth = peak_mib(first).saturating_sub(before);
     assert!(growth < GROWTH_MIB, "{growth} MiB more");
@@ -154,7 +164,8 @@ fn excessive_declared_length_allocates_nothing() {
     let cluster = processes(&[]);
     let first = cluster.first();
     let before = reset_peak(first);
-    // Lengths above the limit.
+
+    // These lengths are above the limit, or negative.
     for length in ["$1000000000\r\n", "$9223372036854775807\r\n", "$-5\r\n"] {
         let mut stream = TcpStream::connect(&first.clients).unwrap();
         stream.set_read_timeout(Some(DEADLINE)).unwrap();
@@ -169,6 +180,7 @@ fn excessive_declared_length_allocates_nothing() {
         );
     }
     first.wait_for_line("invalid bulk length", 1);
+
     // A thousand clients declare the largest valid length, 1 GiB in total, and send nothing.
     let clients: Vec<TcpStream> = (0..1_000)
         .map(|_| {
@@ -181,6 +193,7 @@ fn excessive_declared_length_allocates_nothing() {
     until("all connections", || {
         (connected(first)? >= clients.len()).then_some(())
     });
+
     let growth = peak_mib(first).saturating_sub(before);
     assert!(growth < GROWTH_MIB, "{growth} MiB more");
     cluster.assert_serving();
@@ -197,6 +210,13 @@ fn connected(node: &Server) -> Option<usize> {
 
 #[test]
 fn node_holds_10000_idle_connections() {
+    /// The server's default limit.
+    const CONNECTIONS_MAX: usize = 10_000;
+    /// The connections that remain for the test's own commands.
+    const SPARE: usize = 10;
+    /// The connections beyond the limit, which the server has to refuse.
+    const EXCESS: usize = 20;
+
     let limit = rlimit::increase_nofile_limit(20_000).unwrap();
     if limit < 11_000 {
         return skip(
@@ -204,11 +224,13 @@ fn node_holds_10000_idle_connections() {
             format!("ulimit -Hn is {limit}"),
         );
     }
+
     let cluster = processes(&[]);
     let first = cluster.first();
     let before = reset_peak(first);
+
     let mut idle: Vec<TcpStream> = Vec::new();
-    while idle.len() < 9_990 {
+    while idle.len() < CONNECTIONS_MAX - SPARE {
         idle.push(TcpStream::connect(&first.clients).unwrap());
     }
     until("all connections", || {
@@ -218,11 +240,13 @@ fn node_holds_10000_idle_connections() {
     // Buffers are allocated with the first request.
     assert!(growth < 2 * GROWTH_MIB, "{growth} MiB more");
     cluster.assert_serving();
+
     let first = cluster.first();
-    while idle.len() < 10_020 {
+    while idle.len() < CONNECTIONS_MAX + EXCESS {
         idle.push(TcpStream::connect(&first.clients).unwrap());
     }
     first.wait_for_line("connection refused: limit of 10000 reached", 1);
+
     drop(idle);
     cluster.assert_serving();
 }
@@ -237,12 +261,14 @@ fn interrupted_snapshot_is_sent_again() {
         cluster.first().until_reply(&set, "+OK\r\n");
     }
     let before: Vec<u64> = cluster.nodes.iter().map(reset_peak).collect();
+
     // A proxy drops the snapshot for node 4 after 6 of 20 MB.
     let between = free_address();
     let joins = cluster.join(4, &["--advertise", &between]);
     let proxy = Proxy::start(&between, &joins.peers, 6 << 20);
     until("the interruption", || proxy.is_exhausted().then_some(()));
     cluster.assert_serving();
+
     until("an error in the leader's log", || {
         let has_said = |node: &Server| node.log().contains("snapshot stream to node 4 failed");
         cluster.nodes.iter().any(has_said).then_some(())
@@ -251,6 +277,7 @@ fn interrupted_snapshot_is_sent_again() {
         let growth = peak_mib(node).saturating_sub(before);
         assert!(growth < GROWTH_MIB, "{growth} MiB more");
     }
+
     proxy.remove_limit();
     cluster.add_voter(joins);
     cluster.assert_serving();
@@ -265,12 +292,14 @@ fn http_request_executes_no_commands() {
     let cluster = processes(&[]);
     let first = cluster.first();
     first.ask("SET kept 1");
+
     let mut stream = TcpStream::connect(&first.clients).unwrap();
     let sent = "POST / HTTP/1.1\r\nHost: 127.0.0.1:7481\r\n\r\nFLUSHALL\r\nSET kept 2\r\n";
     stream.write_all(sent.as_bytes()).unwrap();
     let mut reply = String::new();
-    // What is left unread may cut the reply's connection.
+    // Unread bytes can reset the connection.
     let _ = stream.read_to_string(&mut reply);
+
     assert_eq!(reply, "");
     assert_eq!(first.ask("GET kept").unwrap(), "$1\r\n1\r\n");
     first.wait_for_line("HTTP request", 1);
@@ -300,7 +329,8 @@ fn nodes_renew_certificates_and_refuse_wrong_ones() {
     cluster.assert_serving();
 
     (1..=3).for_each(|id| install(&new, id, id));
-    // Its connections in both directions need the new certificates of the running nodes.
+    // After a restart of node 3, its connections in both directions need the new certificates of
+    // the running nodes.
     let mut command = cluster.command(&flags(3));
     let node = &mut cluster.nodes[2];
     node.kill();

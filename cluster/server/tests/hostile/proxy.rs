@@ -14,16 +14,18 @@ impl Proxy {
     pub fn start(at: &str, to: &str, bytes: i64) -> Self {
         let listener = TcpListener::bind(at).unwrap();
         let left = Arc::new(AtomicI64::new(bytes));
-        let (to, shared) = (to.to_owned(), Arc::clone(&left));
+        let to = to.to_owned();
+        let shared = Arc::clone(&left);
         thread::spawn(move || {
             for client in listener.incoming() {
                 let (Ok(client), Ok(server)) = (client, TcpStream::connect(&to)) else {
                     continue;
                 };
-                let (back, away) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+                let from_server = server.try_clone().unwrap();
+                let to_client = client.try_clone().unwrap();
                 let left = Arc::clone(&shared);
                 thread::spawn(move || pump(client, server, &left));
-                thread::spawn(move || pump(back, away, &AtomicI64::new(i64::MAX)));
+                thread::spawn(move || pump(from_server, to_client, &AtomicI64::new(i64::MAX)));
             }
         });
         Proxy { left }
@@ -48,6 +50,6 @@ fn pump(mut from: TcpStream, mut to: TcpStream, left: &AtomicI64) {
             break;
         }
     }
-    // Fails if the receiver has closed the connection.
+    // The shutdown fails if the receiver has closed the connection already.
     let _ = to.shutdown(Shutdown::Both);
 }

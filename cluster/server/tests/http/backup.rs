@@ -33,17 +33,17 @@ async fn backup_under_load_is_consistent() {
     let cluster = Cluster::of(1).await;
     let mut client = cluster.client(1).await;
     client.run::<()>("SET first 1").await;
-    let (acknowledged, is_enough) = (
-        Arc::new(AtomicU64::new(0)),
-        Arc::new(AtomicBool::new(false)),
-    );
-    let (count, enough) = (Arc::clone(&acknowledged), Arc::clone(&is_enough));
+
+    let acknowledged = Arc::new(AtomicU64::new(0));
+    let stop = Arc::new(AtomicBool::new(false));
+    let count = Arc::clone(&acknowledged);
+    let must_stop = Arc::clone(&stop);
     let writer = tokio::spawn(async move {
         for n in 1.. {
             client.run::<()>(&format!("SET n {n}")).await;
             client.run::<()>(&format!("SET key{n} {n}")).await;
             count.store(n, Ordering::SeqCst);
-            if enough.load(Ordering::SeqCst) {
+            if must_stop.load(Ordering::SeqCst) {
                 return;
             }
         }
@@ -52,16 +52,18 @@ async fn backup_under_load_is_consistent() {
         (acknowledged.load(Ordering::SeqCst) >= 20).then_some(())
     })
     .await;
+
     let before = acknowledged.load(Ordering::SeqCst);
     let answer = reqwest::get(cluster.url(1, "/backup")).await.unwrap();
     assert_eq!(answer.status(), StatusCode::OK);
     assert_eq!(answer.headers()["content-type"], "application/x-tar");
     let archive = answer.bytes().await.unwrap();
+
     until("further writes", || async {
         (acknowledged.load(Ordering::SeqCst) > before + 20).then_some(())
     })
     .await;
-    is_enough.store(true, Ordering::SeqCst);
+    stop.store(true, Ordering::SeqCst);
     writer.await.unwrap();
 
     let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -77,8 +79,10 @@ async fn backup_under_load_is_consistent() {
         assert_eq!(value.as_deref(), Some(n.to_string().as_bytes()), "{n}");
     }
     let has_last = u64::from(get(&format!("key{last}")).is_some());
+    // The keys are `first`, `n`, the numbered ones below `last`, and perhaps the last one.
     assert_eq!(machine.len(), 2 + last - 1 + has_last);
     assert!(storage.applied_index() <= storage.last_index().unwrap());
+
     let scratch = cluster.settings(1).config.dir.join(".backup-under-way");
     until("the removal of the copy", || async {
         (!scratch.exists()).then_some(())
@@ -93,11 +97,12 @@ async fn concurrent_backup_is_refused_until_first_is_dropped() {
     cluster.configure = Box::new(|settings| settings.config.backend = Backend::Memory);
     cluster.start(1).await;
     let mut client = cluster.client(1).await;
-    // More than the connection buffers.
+    // The backup is larger than the buffers of a connection, so it waits for its reader.
     let value = "x".repeat(1_000_000);
     for n in 0..30 {
         client.run::<()>(&format!("SET k{n} {value}")).await;
     }
+
     let url = cluster.url(1, "/backup");
     let first = reqwest::get(&url).await.unwrap();
     assert_eq!(first.status(), StatusCode::OK);
@@ -105,6 +110,7 @@ async fn concurrent_backup_is_refused_until_first_is_dropped() {
     assert!(first.next().await.unwrap().is_ok());
     let second = reqwest::get(&url).await.unwrap();
     refused(second, StatusCode::CONFLICT).await;
+
     drop(first);
     let third = until("the end of the dropped backup", || async {
         let third = reqwest::get(&url).await.unwrap();

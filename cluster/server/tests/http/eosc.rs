@@ -26,7 +26,8 @@ fn fails(answer: &Value, code: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_get_results_in_envelope() {
     let mut cluster = Cluster::of(2).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let set = json!({ "key": "k", "value": "v" });
     let answer = post(&cluster, follower, "/raft/api/set", set).await;
     assert_eq!(answer, success(Value::Null));

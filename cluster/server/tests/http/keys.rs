@@ -16,23 +16,28 @@ async fn put(url: &str, value: impl Into<Body>) -> Response {
 #[tokio::test(flavor = "multi_thread")]
 async fn value_is_read_at_all_nodes() {
     let cluster = Cluster::of(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
-    // With special bytes in key and value.
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
+
+    // The key and the value contain special bytes.
     let path = "/kv/a%2Fb%00%FF%20c";
     let value: Vec<u8> = (0..=255).collect();
     let set = put(&cluster.url(follower, path), value.clone()).await;
     assert_eq!(set.status(), StatusCode::NO_CONTENT);
+
     for id in 1..=3 {
         let found = reqwest::get(cluster.url(id, path)).await.unwrap();
         assert_eq!(found.headers()["content-type"], "application/octet-stream");
         assert_eq!(found.bytes().await.unwrap(), value);
     }
+
     let mut client = cluster.client(leader).await;
     let redis = redis::cmd("GET")
         .arg(b"a/b\0\xff c")
         .query_async::<Vec<u8>>(client.connection())
         .await;
     assert_eq!(redis.unwrap(), value);
+
     let url = cluster.url(follower, path);
     let gone = ask(Method::DELETE, &url, None).await;
     assert_eq!(gone.status(), StatusCode::NO_CONTENT);
@@ -72,12 +77,14 @@ async fn value_expires_after_ttl() {
     let mut client = cluster.client(1).await;
     let left = client.run::<i64>("PTTL k").await;
     assert_ttl(left, 100_000, start);
+
     put(&format!("{url}?ttl_ms=30"), "v").await;
     until("the expiry", || async {
         let found = reqwest::get(&url).await.unwrap();
         (found.status() == StatusCode::NOT_FOUND).then_some(())
     })
     .await;
+
     for wrong in ["0", "-1", "x", "3153600000001"] {
         let answer = put(&format!("{url}?ttl_ms={wrong}"), "v").await;
         refused(answer, StatusCode::BAD_REQUEST).await;
@@ -106,15 +113,18 @@ async fn follower_with_redirect_try_redirects_to_leader() {
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(|settings| settings.config.redirect = Redirect::Try);
     cluster.start_all(2).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let elsewhere = cluster.url(leader, "/kv/k?ttl_ms=9000");
     let url = cluster.url(follower, "/kv/k?ttl_ms=9000");
+
     let redirected = until("a redirect", || async {
         let answer = ask(Method::PUT, &url, None).await;
         (answer.status() == StatusCode::TEMPORARY_REDIRECT).then_some(answer)
     })
     .await;
     assert_eq!(redirected.headers()["location"], elsewhere.as_str());
+
     // Clients that follow the redirect succeed.
     let set = put(&url, "v").await;
     assert_eq!(set.status(), StatusCode::NO_CONTENT);
@@ -126,11 +136,13 @@ async fn follower_with_redirect_try_redirects_to_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn put_without_leader_is_unavailable() {
     let mut cluster = Cluster::of(2).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     cluster.kill(leader).await;
     cluster.kill(follower).await;
     cluster.configure = Box::new(|settings| settings.limits.request_timeout = Duration::ZERO);
     cluster.start(follower).await;
+
     let answer = put(&cluster.url(follower, "/kv/k"), "v").await;
     assert_eq!(answer.headers()["retry-after"], "1");
     refused(answer, StatusCode::SERVICE_UNAVAILABLE).await;
@@ -149,7 +161,9 @@ async fn conditional_requests_compare_versions() {
         let found = reqwest::get(&url).await.unwrap();
         found.headers()["etag"].to_str().unwrap().to_owned()
     };
-    let (put, delete) = (Method::PUT, Method::DELETE);
+    let put = Method::PUT;
+    let delete = Method::DELETE;
+
     refused(
         send(put.clone(), "if-match", "*", "1").await,
         StatusCode::PRECONDITION_FAILED,
@@ -162,6 +176,7 @@ async fn conditional_requests_compare_versions() {
         StatusCode::PRECONDITION_FAILED,
     )
     .await;
+
     let first = etag().await;
     assert_eq!(
         send(Method::GET, "if-none-match", &first, "")
@@ -175,18 +190,21 @@ async fn conditional_requests_compare_versions() {
             .status(),
         StatusCode::OK
     );
+
     let tags = format!("\"x\", {first}");
     let changed = send(put.clone(), "if-match", &tags, "2").await;
     assert_eq!(changed.status(), StatusCode::NO_CONTENT);
     // The same value again is another change: a client may count by it.
     let again = send(put.clone(), "if-match", &tags, "2").await;
     refused(again, StatusCode::PRECONDITION_FAILED).await;
+
     for invalid in ["x", "*, *", "\"x"] {
         for header in ["if-match", "if-none-match"] {
             let invalid = send(put.clone(), header, invalid, "3").await;
             refused(invalid, StatusCode::BAD_REQUEST).await;
         }
     }
+
     let second = etag().await;
     assert_ne!(first, second);
     refused(
@@ -199,6 +217,7 @@ async fn conditional_requests_compare_versions() {
         StatusCode::PRECONDITION_FAILED,
     )
     .await;
+
     let deleted = send(delete, "if-match", &second, "").await;
     assert_eq!(deleted.status(), StatusCode::NO_CONTENT);
     cluster.shutdown().await;
@@ -284,6 +303,7 @@ async fn requests_that_would_be_misread_are_refused() {
         let request = Client::new().get(cluster.url(1, path));
         refused(request.header(header, value).send().await.unwrap(), status).await;
     }
+
     let without_version = json!({ "if": [{ "key": "k" }] });
     let response = ask(Method::POST, &cluster.url(1, "/txn"), Some(without_version)).await;
     assert!(response.status().is_client_error());

@@ -17,10 +17,12 @@ async fn only_probes_and_page_are_served_without_token() {
     cluster.configure = tokens.configure();
     cluster.start(1).await;
     cluster.leader().await;
+
     for open in ["/", "/livez", "/readyz"] {
         let answer = reqwest::get(cluster.url(1, open)).await.unwrap();
         assert_eq!(answer.status(), StatusCode::OK, "{open}");
     }
+
     let guarded = [
         (Method::GET, "/cluster"),
         (Method::GET, "/cluster/history"),
@@ -50,6 +52,7 @@ async fn only_probes_and_page_are_served_without_token() {
             refused(answer, StatusCode::UNAUTHORIZED).await;
         }
     }
+
     let request = Client::new().put(cluster.url(1, "/kv/k")).body("v");
     let answer = request.bearer_auth("blue").send().await.unwrap();
     assert_eq!(answer.status(), StatusCode::NO_CONTENT);
@@ -66,15 +69,17 @@ async fn pages_of_other_sites_are_refused_without_token() {
     });
     cluster.start(1).await;
     cluster.leader().await;
+
     let url = cluster.url(1, "/cluster");
     let own = cluster.nodes[&1].http_address().unwrap().to_string();
-    let asked = async |host: &str, origin: Option<&str>| {
+    let status_for = async |host: &str, origin: Option<&str>| {
         let mut request = Client::new().get(&url).header("host", host);
         if let Some(origin) = origin {
             request = request.header("origin", origin);
         }
         request.send().await.unwrap().status()
     };
+
     for host in [
         &own[..],
         "localhost:7483",
@@ -82,16 +87,28 @@ async fn pages_of_other_sites_are_refused_without_token() {
         "node.example:7483",
         "raft.default.svc",
     ] {
-        assert_eq!(asked(host, None).await, StatusCode::OK, "{host}");
+        assert_eq!(status_for(host, None).await, StatusCode::OK, "{host}");
         let origin = format!("http://{host}");
-        assert_eq!(asked(host, Some(&origin)).await, StatusCode::OK, "{host}");
+        assert_eq!(
+            status_for(host, Some(&origin)).await,
+            StatusCode::OK,
+            "{host}"
+        );
         let foreign = Some("http://evil.example");
-        assert_eq!(asked(host, foreign).await, StatusCode::FORBIDDEN, "{host}");
-        assert_eq!(asked(host, Some("null")).await, StatusCode::FORBIDDEN);
+        assert_eq!(
+            status_for(host, foreign).await,
+            StatusCode::FORBIDDEN,
+            "{host}"
+        );
+        assert_eq!(status_for(host, Some("null")).await, StatusCode::FORBIDDEN);
     }
-    let rebound = asked("evil.example:7483", Some("http://evil.example:7483")).await;
+
+    let rebound = status_for("evil.example:7483", Some("http://evil.example:7483")).await;
     assert_eq!(rebound, StatusCode::FORBIDDEN);
-    assert_eq!(asked("evil.example", None).await, StatusCode::FORBIDDEN);
+    assert_eq!(
+        status_for("evil.example", None).await,
+        StatusCode::FORBIDDEN
+    );
     cluster.shutdown().await;
 }
 
@@ -100,9 +117,11 @@ async fn connections_beyond_limit_are_refused() {
     let cluster = Cluster::of(1).await;
     let address = cluster.nodes[&1].http_address().unwrap();
     let mut held = Vec::new();
-    for _ in 0..1_024 {
+    const HTTP_CONNECTIONS_MAX: usize = 1_024;
+    for _ in 0..HTTP_CONNECTIONS_MAX {
         held.push(TcpStream::connect(address).await.unwrap());
     }
+
     until("a refusal", || async {
         let mut stream = TcpStream::connect(address).await.unwrap();
         let mut answer = String::new();
@@ -114,6 +133,7 @@ async fn connections_beyond_limit_are_refused() {
         (is_refused && answer.starts_with("HTTP/1.1 503 ")).then_some(())
     })
     .await;
+
     drop(held);
     until("a free connection", || async {
         let answer = reqwest::get(format!("http://{address}/livez")).await.ok()?;
@@ -129,6 +149,7 @@ async fn endless_headers_are_refused() {
     let address = cluster.nodes[&1].http_address().unwrap();
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(b"GET /livez HTTP/1.1\r\n").await.unwrap();
+
     let line = format!("x: {}\r\n", "y".repeat(8 << 10));
     let mut answer = Vec::new();
     let received = async {
@@ -142,6 +163,7 @@ async fn endless_headers_are_refused() {
         }
     };
     timeout(DEADLINE, received).await.unwrap();
+
     let answer = String::from_utf8_lossy(&answer).into_owned();
     assert!(
         answer.is_empty() || answer.starts_with("HTTP/1.1 431 "),
@@ -162,6 +184,7 @@ async fn idle_connection_does_not_delay_shutdown() {
     let mut answer = [0; 1024];
     let read = stream.read(&mut answer).await.unwrap();
     assert!(answer[..read].starts_with(b"HTTP/1.1 200 OK\r\n"));
+
     timeout(DEADLINE, cluster.shutdown()).await.unwrap();
     assert_eq!(stream.read(&mut answer).await.unwrap(), 0);
 }

@@ -9,13 +9,15 @@ use crate::{ask, refused};
 #[tokio::test(flavor = "multi_thread")]
 async fn any_node_transfers_leadership_and_removes_members() {
     let mut cluster = Cluster::of(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let transfer = cluster.url(follower, "/cluster/transfer");
     // Some clients send whole numbers in the form 2.0.
     let to = json!({ "to": follower as f64 });
     let moved = ask(Method::POST, &transfer, Some(to)).await;
     assert_eq!(moved.status(), StatusCode::NO_CONTENT);
     assert_eq!(cluster.leader().await, follower);
+
     for wrong in [
         json!({ "to": 1.5 }),
         json!({ "to": -1 }),
@@ -36,6 +38,7 @@ async fn any_node_transfers_leadership_and_removes_members() {
         (view["members"].as_array().unwrap().len() == 2).then_some(())
     })
     .await;
+
     let again = ask(Method::DELETE, &cluster.url(leader, &member), None).await;
     refused(again, StatusCode::NOT_FOUND).await;
     let wrong = cluster.url(leader, "/cluster/members/x");
@@ -60,6 +63,7 @@ async fn adding_member_is_idempotent_and_unreachable_node_is_refused() {
         let known: serde_json::Value = known.json().await.unwrap();
         assert_eq!(known, json!({ "id": 2 }));
     }
+
     let other = json!({ "address": address, "id": 3 });
     let other = ask(Method::POST, &url, Some(other)).await;
     refused(other, StatusCode::CONFLICT).await;
@@ -69,6 +73,7 @@ async fn adding_member_is_idempotent_and_unreachable_node_is_refused() {
     let stranger = json!({ "address": "127.0.0.1:1" });
     let stranger = ask(Method::POST, &url, Some(stranger)).await;
     refused(stranger, StatusCode::CONFLICT).await;
+
     for wrong in [json!({}), json!({ "address": 1 }), json!({ "addres": "a" })] {
         let wrong = ask(Method::POST, &url, Some(wrong)).await;
         refused(wrong, StatusCode::BAD_REQUEST).await;

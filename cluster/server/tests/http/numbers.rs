@@ -31,11 +31,14 @@ async fn metrics_cover_store_and_server() {
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(|settings| settings.config.durability = Durability::High);
     cluster.start_all(3).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
+
     let mut client = cluster.client(follower).await;
     for n in 0..20 {
         client.run::<()>(&format!("SET k{n} v")).await;
     }
+
     let of_follower = metrics(&cluster, follower).await;
     let get = |name: &str| of_follower[&format!("raft_rocks_server_{name}")];
     let driver = |name: &str| of_follower[&format!("raft_rocks_driver_{name}")];
@@ -48,22 +51,26 @@ async fn metrics_cover_store_and_server() {
     assert!(get("proposals_applied_total") >= 1.0);
     assert_eq!(get("proposals_failed_total"), 0.0);
     assert_eq!(get("proposals_pending"), 0.0);
+
     assert_eq!(driver("commit_seconds_count"), 20.0);
     assert!(driver("commit_seconds_bucket{le=\"5\"}") >= 1.0);
     assert!(get("wal_fsync_duration_seconds_count") >= 20.0);
-    let first_index = cluster.nodes[&follower].node().status().await.unwrap();
-    assert_eq!(get("log_first_index"), first_index.raft.first_index as f64);
+    let status = cluster.nodes[&follower].node().status().await.unwrap();
+    assert_eq!(get("log_first_index"), status.raft.first_index as f64);
     assert!(get("log_last_index") >= 20.0);
     assert_eq!(get("connections"), 1.0);
     assert!(get("commands_total") >= 20.0);
+
     assert!(of_follower["raft_rocks_appended_entries_total"] >= 20.0);
     assert!(of_follower["raft_rocks_sync_seconds_count"] >= 20.0);
+
     let lag = |metrics: &BTreeMap<String, f64>| {
         let lags = metrics.keys();
         lags.filter(|name| name.starts_with("raft_rocks_server_peer_lag_entries"))
             .count()
     };
     assert_eq!(lag(&of_follower), 0);
+
     let of_leader = metrics(&cluster, leader).await;
     assert_eq!(of_leader["raft_rocks_driver_leaders"], 1.0);
     assert_eq!(lag(&of_leader), 2);
@@ -102,8 +109,10 @@ async fn dashboard_and_alerts_use_existing_metrics() {
         has_all.then_some(found)
     })
     .await;
+
     let mut known: BTreeSet<&str> = found.keys().flat_map(|metric| names(metric)).collect();
     known.extend(names(PROMQL));
+
     let dashboard: Value = serde_json::from_str(DASHBOARD).unwrap();
     let panels = dashboard["panels"].as_array().unwrap().iter();
     let targets = panels.flat_map(|panel| panel["targets"].as_array().unwrap());
@@ -111,6 +120,7 @@ async fn dashboard_and_alerts_use_existing_metrics() {
     let queries = queries.chain([&dashboard["templating"]["list"][1]["query"]]);
     let alerts = ALERTS.lines();
     let alerts = alerts.filter_map(|line| line.trim().strip_prefix("expr: "));
+
     for query in queries.map(|query| query.as_str().unwrap()).chain(alerts) {
         let mut unknown = names(query).filter(|name| !known.contains(name));
         assert_eq!(unknown.next(), None, "{query}");
@@ -141,6 +151,7 @@ async fn history_has_sample_per_second() {
     for n in 0..30 {
         client.run::<()>(&format!("SET k{n} v")).await;
     }
+
     let url = cluster.url(1, "/cluster/history");
     let commits = |history: &Value| -> u64 {
         let samples = history["samples"].as_array().unwrap().iter();
@@ -153,23 +164,27 @@ async fn history_has_sample_per_second() {
         (commits(&history) == 30).then_some(history)
     })
     .await;
+
     assert_eq!(history["interval_s"], 1);
     let samples = history["samples"].as_array().unwrap();
     let busy = samples
         .iter()
         .find(|sample| sample["commits"] != 0)
         .unwrap();
-    let (p50, p99) = (&busy["commit_p50_ms"], &busy["commit_p99_ms"]);
+    let p50 = &busy["commit_p50_ms"];
+    let p99 = &busy["commit_p99_ms"];
     assert!(
         p50.as_f64().unwrap() > 0.0 && p50.as_f64() <= p99.as_f64(),
         "{busy}"
     );
     assert!(busy["syncs"].as_u64().unwrap() > 0, "{busy}");
     assert!(busy["sync_p50_ms"].is_f64(), "{busy}");
+
     let last = samples.last().unwrap();
     let status = cluster.nodes[&1].node().status().await.unwrap().raft;
     assert_eq!(last["first_index"], status.first_index);
     assert!(last["last_index"].as_u64().unwrap() >= 30);
+
     let since = last["at_ms"].as_u64().unwrap();
     let quiet = until("the next sample", || async {
         let later = json(&format!("{url}?since={since}")).await;
@@ -179,6 +194,7 @@ async fn history_has_sample_per_second() {
     assert!(quiet["at_ms"].as_u64().unwrap() > since);
     assert_eq!(quiet["commits"], 0);
     assert_eq!(quiet["commit_p50_ms"], Value::Null);
+
     let wrong = reqwest::get(format!("{url}?since=x")).await.unwrap();
     crate::refused(wrong, reqwest::StatusCode::BAD_REQUEST).await;
     drop(client);

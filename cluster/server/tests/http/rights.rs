@@ -10,7 +10,7 @@ use crate::common::{Cluster, TokenFile};
 
 const RIGHTS: [&str; 3] = ["read", "write", "admin"];
 
-/// The OpenAPI document names the rights.
+/// Tries each operation with each token, and expects the rights that the OpenAPI document names.
 #[tokio::test(flavor = "multi_thread")]
 async fn operations_need_rights() {
     let tokens = TokenFile::new("a read read\nb write write\nc admin admin\n");
@@ -18,6 +18,7 @@ async fn operations_need_rights() {
     cluster.configure = tokens.configure();
     cluster.start(1).await;
     cluster.leader().await;
+
     let ask = async |method: &str, path: &str, token: Option<&str>| {
         let method = Method::from_bytes(method.to_uppercase().as_bytes()).unwrap();
         let request = Client::new().request(method, cluster.url(1, path));
@@ -27,9 +28,11 @@ async fn operations_need_rights() {
         };
         request.send().await.unwrap()
     };
+
     let document = ask("get", "/openapi.json", Some("read")).await;
     let document: Value = document.json().await.unwrap();
     assert_eq!(document["servers"], serde_json::json!([{"url": "/"}]));
+
     let mut report = String::new();
     for (path, operations) in document["paths"].as_object().unwrap() {
         for (method, operation) in operations.as_object().unwrap() {
@@ -42,6 +45,7 @@ async fn operations_need_rights() {
                 );
             }
             writeln!(report, "{method} {path}: {}", needed.unwrap_or("none")).unwrap();
+
             let needed =
                 needed.map(|needed| RIGHTS.iter().position(|right| *right == needed).unwrap());
             let path = path.replace("{key}", "k").replace("{id}", "9");
@@ -51,6 +55,7 @@ async fn operations_need_rights() {
                 needed.is_some(),
                 "{path}"
             );
+
             for (level, token) in RIGHTS.iter().enumerate() {
                 let response = ask(method, &path, Some(token)).await;
                 assert_ne!(response.status(), StatusCode::UNAUTHORIZED, "{path}");
@@ -62,6 +67,7 @@ async fn operations_need_rights() {
             }
         }
     }
+
     expect![[r#"
         get /: none
         get /backup: admin

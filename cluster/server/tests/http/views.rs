@@ -15,6 +15,7 @@ async fn every_node_reports_state_of_cluster() {
     let leader = cluster.leader().await;
     let mut client = cluster.client(leader).await;
     client.run::<()>("MSET a 1 b 2").await;
+
     for id in 1..=3 {
         let url = cluster.url(id, "/cluster");
         let view = until("equal logs", || async {
@@ -25,9 +26,11 @@ async fn every_node_reports_state_of_cluster() {
             (all && has_applied && view["node"]["keys"] == 2).then_some(view)
         })
         .await;
+
         assert_eq!(view["from_leader"], true);
         assert_eq!(view["cluster_id"].as_str().unwrap().len(), 32);
         assert_eq!(view["version"], env!("CARGO_PKG_VERSION"));
+
         let node = &view["node"];
         assert_eq!(node["id"], id);
         assert_eq!(node["leader"], leader);
@@ -37,6 +40,7 @@ async fn every_node_reports_state_of_cluster() {
         assert!(node["uptime_s"].as_f64().unwrap() > 0.0);
         let connections = u64::from(id == leader);
         assert_eq!(node["connections"], connections);
+
         let members = view["members"].as_array().unwrap();
         assert_eq!(members.len(), 3);
         for (member, id) in members.iter().zip(1..) {
@@ -58,9 +62,11 @@ async fn every_node_reports_state_of_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_leader_is_not_ready() {
     let mut cluster = Cluster::of(2).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let ready = reqwest::get(cluster.url(follower, "/readyz")).await;
     assert_eq!(ready.unwrap().status(), StatusCode::OK);
+
     cluster.kill(leader).await;
     let url = cluster.url(follower, "/readyz");
     let answer = until("an unready node", || async {
@@ -70,6 +76,7 @@ async fn node_without_leader_is_not_ready() {
     .await;
     assert_eq!(answer.headers()["retry-after"], "1");
     assert_eq!(answer.text().await.unwrap(), "no leader known");
+
     let live = reqwest::get(cluster.url(follower, "/livez")).await.unwrap();
     assert_eq!(live.text().await.unwrap(), "ok");
     let view = json(&cluster.url(follower, "/cluster")).await;
@@ -145,6 +152,7 @@ async fn learner_is_ready_only_for_those_who_ask() {
     })
     .await;
     cluster.nodes.insert(2, starting.await.unwrap().unwrap());
+
     let ready = async |query: &str| {
         let url = cluster.url(2, &format!("/readyz{query}"));
         reqwest::get(url).await.unwrap().text().await.unwrap()
@@ -154,6 +162,7 @@ async fn learner_is_ready_only_for_those_who_ask() {
     })
     .await;
     assert!(ready("").await.starts_with("learner: "));
+
     let url = cluster.url(2, "/readyz?learner");
     cluster.kill(1).await;
     until("doubt in the leader", || async {
@@ -161,6 +170,7 @@ async fn learner_is_ready_only_for_those_who_ask() {
         (reason == "no leader known").then_some(())
     })
     .await;
+
     assert_eq!(cluster.nodes[&2].node().leader().leader, None);
     let metrics = reqwest::get(cluster.url(2, "/metrics")).await.unwrap();
     assert!(metrics.text().await.unwrap().contains("_without_leader 1"));
@@ -184,8 +194,8 @@ async fn stopped_node_is_not_ready() {
     cluster.kill(1).await;
 }
 
-/// Regression: a supervisor with a liveness probe restarted a node again and again while it opened a
-/// large store.
+/// Regression: a supervisor with a liveness probe restarted a node again and again while it opened
+/// a large store.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_is_alive_while_store_opens() {
     let mut cluster = Cluster::of(1).await;
@@ -193,6 +203,7 @@ async fn node_is_alive_while_store_opens() {
     let mut settings = cluster.settings(1);
     let address = free_address();
     settings.config.http_listen = address.clone();
+
     // A pipe blocks the open until the test writes to it.
     let current = settings.config.dir.join("store/db/CURRENT");
     let kept = current.with_extension("kept");
@@ -200,6 +211,7 @@ async fn node_is_alive_while_store_opens() {
     let made = std::process::Command::new("mkfifo").arg(&current).status();
     assert!(made.unwrap().success());
     let starting = tokio::spawn(Instance::start(settings));
+
     let ask = async |path: &str| {
         let response = reqwest::get(format!("http://{address}{path}")).await;
         Some(response.ok()?.text().await.unwrap())
@@ -207,6 +219,7 @@ async fn node_is_alive_while_store_opens() {
     let reason = until("a response", || ask("/readyz")).await;
     assert_eq!(reason, "starting: opening the store");
     assert_eq!(ask("/livez").await.unwrap(), "ok");
+
     let opened = tokio::task::spawn_blocking(move || {
         let text = std::fs::read(&kept).unwrap();
         let mut pipe = std::fs::OpenOptions::new()
@@ -217,6 +230,7 @@ async fn node_is_alive_while_store_opens() {
         std::fs::rename(&kept, &current).unwrap();
         pipe.write_all(&text).unwrap();
     });
+
     let node = starting.await.unwrap().unwrap();
     opened.await.unwrap();
     until("a ready node", || async {
@@ -236,6 +250,7 @@ async fn node_is_alive_while_joining() {
     settings.config.join = vec![silent.local_addr().unwrap().to_string()];
     settings.config.http_listen = address.clone();
     let starting = tokio::spawn(Instance::start(settings));
+
     until("a response", || async {
         let response = reqwest::get(format!("http://{address}/readyz"))
             .await
@@ -245,12 +260,14 @@ async fn node_is_alive_while_joining() {
         reason.contains("joining").then_some(())
     })
     .await;
+
     let live = reqwest::get(format!("http://{address}/livez")).await;
     assert_eq!(live.unwrap().status(), StatusCode::OK);
     let view = reqwest::get(format!("http://{address}/cluster")).await;
     let view = view.unwrap();
     assert_eq!(view.headers()["retry-after"], "1");
     crate::refused(view, StatusCode::SERVICE_UNAVAILABLE).await;
+
     drop(silent);
     // The join times out.
     assert!(starting.await.unwrap().is_err());
@@ -262,13 +279,16 @@ async fn page_and_openapi_document_are_served() {
     let page = reqwest::get(cluster.url(1, "/")).await.unwrap();
     assert_eq!(page.headers()["content-type"], "text/html; charset=utf-8");
     assert!(page.text().await.unwrap().contains("</html>"));
+
     let document = json(&cluster.url(1, "/openapi.json")).await;
     let paths = document["paths"].as_object().unwrap();
     for status in ["421", "503"] {
         assert!(paths["/kv"]["put"]["responses"][status].is_object());
     }
-    // Without tokens.
+
+    // This server has no tokens, so the document demands none.
     assert_eq!(paths["/backup"]["get"]["security"], value!([{}]));
+
     let operations = paths.values().flat_map(|path| path.as_object().unwrap());
     let mut ids: Vec<_> = operations
         .map(|(_, operation)| operation["operationId"].as_str().unwrap())
@@ -281,6 +301,7 @@ async fn page_and_openapi_document_are_served() {
         count,
         "a generated client has one function per id"
     );
+
     let expected = [
         "/",
         "/backup",
@@ -303,6 +324,7 @@ async fn page_and_openapi_document_are_served() {
         "/txn",
     ];
     assert!(paths.keys().eq(expected), "{:?}", paths.keys());
+
     let unknown = reqwest::get(cluster.url(1, "/nowhere")).await.unwrap();
     crate::refused(unknown, StatusCode::NOT_FOUND).await;
     let post = crate::ask(reqwest::Method::POST, &cluster.url(1, "/cluster"), None).await;
