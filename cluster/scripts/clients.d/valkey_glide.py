@@ -28,7 +28,7 @@ def values():
 
 
 def pipeline():
-    pipe = batch(False)
+    pipe = batch(is_atomic=False)
     for n in range(100):
         pipe.set("{a}%d" % n, str(n))
     assert client.exec(pipe, raise_on_error=True) == ["OK"] * 100
@@ -36,10 +36,10 @@ def pipeline():
 
 def transaction():
     client.watch(["{a}"])
-    assert client.exec(batch(True).incr("{a}").incr("{a}"), raise_on_error=True) == [6, 7]
+    assert client.exec(batch(is_atomic=True).incr("{a}").incr("{a}"), raise_on_error=True) == [6, 7]
     client.watch(["{a}"])
     client.set("{a}", "8")
-    assert client.exec(batch(True).set("{a}", "9"), raise_on_error=True) is None
+    assert client.exec(batch(is_atomic=True).set("{a}", "9"), raise_on_error=True) is None
     assert client.get("{a}") == b"8"
 
 
