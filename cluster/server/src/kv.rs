@@ -36,4 +36,4 @@ pub use rocks::RocksRows;
 pub use rows::{FAMILY, Rows, RowsView};
 pub(crate) use transaction::RESULT_BYTES_MAX;
 pub use view::View;
-pub use watch::Watch;
+pub use watch::{Watch, WatchedKey};

@@ -1,5 +1,5 @@
-//! The time for expiry: the median of the clocks of the cluster's members, so that one wrong clock expires no key
-//! and stops no expiry.
+//! The time for expiry: the median of the clocks of the cluster's members, so that one wrong clock
+//! expires no key and stops no expiry.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -7,15 +7,16 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Smaller differences are ignored, in milliseconds: the network can cause them.
 const TOLERANCE_MS: i64 = 500;
-/// How long a leader waits for its first comparison: two rounds with a member that does not respond.
+/// How long a leader waits for its first comparison: two rounds with a member that does not
+/// respond.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns this node's clock in milliseconds since the epoch.
 pub fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| {
-        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-    })
+    match SystemTime::now().duration_since(UNIX_EPOCH) {
+        Ok(since_epoch) => u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX),
+        Err(_) => 0,
+    }
 }
 
 /// The time of the cluster, which advances with this node's monotonic clock.
@@ -36,8 +37,8 @@ pub struct ClusterClock {
     awaited_since: OnceLock<Instant>,
     /// Whether a majority of the compared clocks agreed.
     is_certain: AtomicBool,
-    /// The time of the last command before the start, in milliseconds since the epoch, for the first comparison;
-    /// 0: none.
+    /// The time of the last command before the start, in milliseconds since the epoch, for the
+    /// first comparison; 0: none.
     last_command_ms: AtomicI64,
     /// Milliseconds that are added to this node's clock, for tests of a wrong one.
     error_ms: AtomicI64,
@@ -55,7 +56,8 @@ impl Default for ClusterClock {
             last_command_ms: AtomicI64::new(0),
             error_ms: AtomicI64::new(0),
         };
-        clock.set_error_ms(0);
+        // Until the first comparison, the time of the cluster is this node's clock.
+        clock.set_ahead_ms(0);
         clock
     }
 }
@@ -77,7 +79,8 @@ impl ClusterClock {
         i64::try_from(self.started.elapsed().as_millis()).unwrap_or(i64::MAX)
     }
 
-    /// Returns by how many milliseconds this node's clock is ahead of the cluster; 0 if the difference is small.
+    /// Returns by how many milliseconds this node's clock is ahead of the cluster; 0 if the
+    /// difference is small.
     pub fn ahead_ms(&self) -> i64 {
         self.ahead_ms.load(Ordering::Relaxed)
     }
@@ -87,7 +90,8 @@ impl ClusterClock {
         self.is_compared.load(Ordering::Acquire)
     }
 
-    /// Returns whether a leader may put the time into the log. The first call starts the wait for a comparison.
+    /// Returns whether a leader may put the time into the log. The first call starts the wait for a
+    /// comparison.
     pub(crate) fn is_usable(&self) -> bool {
         self.is_compared()
             || self.awaited_since.get_or_init(Instant::now).elapsed() >= COMPARISON_TIMEOUT
@@ -98,7 +102,8 @@ impl ClusterClock {
         self.is_compared() && !self.is_certain()
     }
 
-    /// Returns whether a member has the cluster's time if this node's clock is ahead of it by these milliseconds.
+    /// Returns whether a member has the cluster's time. This node's clock is `ahead_of`
+    /// milliseconds ahead of that member's.
     pub(crate) fn is_right(&self, ahead_of: i64) -> bool {
         (ahead_of - self.ahead_ms()).abs() < TOLERANCE_MS
     }
@@ -108,53 +113,43 @@ impl ClusterClock {
         self.is_certain.load(Ordering::Relaxed)
     }
 
-    /// Adds an error to this node's clock, for tests, and believes the result.
+    /// Adds an error to this node's clock, for tests, and takes the result as the cluster's time.
     pub fn set_error_ms(&self, error: i64) {
         self.error_ms.store(error, Ordering::Relaxed);
         self.set_ahead_ms(0);
     }
 
-    /// Remembers the time of the last command in the state. If only two clocks can be compared at first and differ,
-    /// the nearer one is right.
+    /// Remembers the time of the last command in the state. If the first comparison finds two
+    /// median clocks, it chooses the one that is nearer to this time.
     pub fn set_last_command(&self, time: u64) {
         let time = i64::try_from(time).unwrap_or(0);
         self.last_command_ms.store(time, Ordering::Relaxed);
     }
 
+    /// Sets the time of the cluster to this node's clock minus `ahead` milliseconds.
     fn set_ahead_ms(&self, ahead: i64) {
         let origin = self.own_ms() - ahead - self.elapsed_ms();
         self.origin_ms.store(origin, Ordering::Relaxed);
         self.ahead_ms.store(ahead, Ordering::Relaxed);
     }
 
-    /// Compares this node's clock with those of other members. `ahead_of` has the milliseconds by which it is ahead
-    /// of each. Without a majority of this many voters, nothing changes.
+    /// Compares this node's clock with those of other members. `ahead_of` has the milliseconds by
+    /// which it is ahead of each. Without a majority of this many voters, nothing changes.
     pub fn compare(&self, ahead_of: &[i64], voters: usize) {
+        // This node's own clock takes part, with a difference of 0.
         let mut clocks = [ahead_of, &[0]].concat();
         if 2 * clocks.len() <= voters {
             return;
         }
+
         clocks.sort_unstable();
-        let middle = [(clocks.len() - 1) / 2, clocks.len() / 2].map(|at| clocks.get(at).copied());
-        let [Some(fast), Some(slow)] = middle else {
+        let fast = clocks.get((clocks.len() - 1) / 2);
+        let slow = clocks.get(clocks.len() / 2);
+        let (Some(&fast), Some(&slow)) = (fast, slow) else {
             return;
         };
-        // Between two median clocks, the time so far decides.
-        let ahead = match self.last_command_ms.swap(0, Ordering::Relaxed) {
-            0 => {
-                let now = i64::try_from(self.now()).unwrap_or(i64::MAX);
-                (self.own_ms() - now).clamp(fast, slow)
-            }
-            // The node was down since the last command.
-            last => {
-                let past = self.own_ms() - last - self.elapsed_ms();
-                if past - fast < slow - past {
-                    fast
-                } else {
-                    slow
-                }
-            }
-        };
+        let ahead = self.choose_between_medians(fast, slow);
+
         let agreeing = clocks
             .iter()
             .filter(|clock| (*clock - ahead).abs() < TOLERANCE_MS);
@@ -165,21 +160,42 @@ impl ClusterClock {
                  the time synchronisation of all nodes"
             );
         }
+
         let ahead = if ahead.abs() < TOLERANCE_MS { 0 } else { ahead };
         let before = self.ahead_ms();
         self.set_ahead_ms(ahead);
         self.is_certain.store(is_certain, Ordering::Relaxed);
         self.is_compared.store(true, Ordering::Release);
-        if (ahead == 0) != (before == 0) {
+
+        if ahead == 0 && before != 0 {
+            tracing::info!("this node's clock agrees with the other members again");
+        } else if ahead != 0 && before == 0 {
             let seconds = ahead as f64 / 1_000.0;
-            if ahead == 0 {
-                tracing::info!("this node's clock agrees with the other members again");
-            } else {
-                tracing::warn!(
-                    "this node's clock is {seconds:.1} s ahead of the other members; check its time \
-                     synchronisation"
-                );
-            }
+            tracing::warn!(
+                "this node's clock is {seconds:.1} s ahead of the other members; check its time \
+                 synchronisation"
+            );
+        }
+    }
+
+    /// Returns by how many milliseconds this node is ahead of the cluster, given by how many it is
+    /// ahead of the faster and the slower median clock. With an odd number of clocks, both are
+    /// equal.
+    fn choose_between_medians(&self, fast: i64, slow: i64) -> i64 {
+        let last_command_ms = self.last_command_ms.swap(0, Ordering::Relaxed);
+        if last_command_ms == 0 {
+            // Stay as near as possible to the cluster's time so far.
+            let now = i64::try_from(self.now()).unwrap_or(i64::MAX);
+            return (self.own_ms() - now).clamp(fast, slow);
+        }
+
+        // This is the first comparison after a restart: choose the clock that is nearer to the last
+        // command.
+        let downtime = self.own_ms() - last_command_ms - self.elapsed_ms();
+        if downtime - fast < slow - downtime {
+            fast
+        } else {
+            slow
         }
     }
 }
@@ -188,9 +204,15 @@ impl ClusterClock {
 mod tests {
     use super::*;
 
+    const DAY: i64 = 86_400_000;
+    const HOUR: u64 = 3_600_000;
+    /// Times count as equal within this many milliseconds, because the test itself takes time.
+    const SLACK: u64 = 60_000;
+
     #[test]
     fn one_wrong_clock_is_outvoted() {
-        const DAY: i64 = 86_400_000;
+        // Each case has this node's lead over the other clocks, the number of members, and the
+        // expected lead over the cluster.
         for (ahead_of, members, expected) in [
             (&[][..], 1, 0),
             (&[DAY, DAY + 3], 3, DAY),
@@ -205,9 +227,11 @@ mod tests {
             let clock = ClusterClock::default();
             clock.compare(ahead_of, members);
             assert_eq!(clock.ahead_ms(), expected, "{ahead_of:?}");
+            // A majority agrees except in the last three cases.
             let has_majority = ahead_of.len() != 1 && members != 5;
             assert_eq!(clock.is_certain(), has_majority, "{ahead_of:?}");
         }
+
         let clock = ClusterClock::default();
         clock.compare(&[DAY, DAY], 3);
         clock.compare(&[], 3);
@@ -222,7 +246,6 @@ mod tests {
 
     #[test]
     fn time_without_majority_is_disputed_but_usable() {
-        const DAY: i64 = 86_400_000;
         let clock = ClusterClock::default();
         assert!(!clock.is_disputed());
         for (ahead_of, voters, is_disputed) in [
@@ -232,7 +255,7 @@ mod tests {
             (&[DAY, 3], 3, false),
             (&[DAY, 0, -DAY, DAY], 5, true),
             (&[DAY, DAY + 3], 3, false),
-            // With a learner.
+            // One of the clocks belongs to a learner.
             (&[0, DAY, DAY], 3, true),
             (&[], 1, false),
         ] {
@@ -244,34 +267,33 @@ mod tests {
 
     #[test]
     fn last_command_decides_between_two_clocks() {
-        const DAY: i64 = 86_400_000;
         for ahead in [DAY, -DAY, 0] {
             let clock = ClusterClock::default();
             clock.set_last_command(now());
             clock.set_error_ms(ahead);
-            // The other one is right, or wrong by as much.
+            // One of the two clocks is right, and the other is wrong by a day.
             clock.compare(&[if ahead == 0 { DAY } else { ahead }], 3);
-            assert!(clock.now().abs_diff(now()) < 60_000);
+            assert!(clock.now().abs_diff(now()) < SLACK);
         }
+
         // The cluster was down for an hour, and the other clock begins again in 1970.
         let clock = ClusterClock::default();
-        clock.set_last_command(now() - 3_600_000);
+        clock.set_last_command(now() - HOUR);
         clock.compare(&[i64::try_from(now()).unwrap()], 3);
-        assert!(clock.now().abs_diff(now()) < 60_000);
+        assert!(clock.now().abs_diff(now()) < SLACK);
     }
 
     #[test]
     fn step_of_own_clock_has_no_effect() {
-        const DAY: i64 = 86_400_000;
         let clock = ClusterClock::default();
         clock.compare(&[0, 0], 3);
         let before = clock.now();
         // The clock is set a day ahead, and then corrected.
         for ahead in [DAY, 0] {
             clock.error_ms.store(ahead, Ordering::Relaxed);
-            assert!(clock.now().abs_diff(before) < 60_000);
+            assert!(clock.now().abs_diff(before) < SLACK);
             clock.compare(&[ahead, ahead], 3);
-            assert!(clock.now().abs_diff(before) < 60_000);
+            assert!(clock.now().abs_diff(before) < SLACK);
         }
     }
 }

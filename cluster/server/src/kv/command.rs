@@ -17,6 +17,7 @@ use super::result::OperationResult;
 use super::view::View;
 
 const VERSION: u8 = 2;
+/// Length of the version and the time stamp.
 const HEADER_BYTES: usize = 9;
 
 /// When a value expires.
@@ -122,8 +123,8 @@ pub enum Operation {
         /// The condition.
         only_if: ExpireIf,
     },
-    /// Sets values that never expire, if none of the keys exists. Returns [`OperationResult::Done`] or
-    /// [`OperationResult::Skipped`].
+    /// Sets values that never expire, if none of the keys exists. Returns [`OperationResult::Done`]
+    /// or [`OperationResult::Skipped`].
     SetManyAbsent(Vec<(Bytes, Bytes)>),
     /// Adds to a decimal number, which defaults to 0. Returns the sum.
     IncrementDecimal {
@@ -208,7 +209,7 @@ impl Operation {
         }
     }
 
-    /// Whether its result can be as long as the values that it names.
+    /// Returns whether the result contains values, and so can be much longer than the operation.
     pub(crate) fn returns_value(&self) -> bool {
         match self {
             Operation::Set { return_old, .. } => *return_old,
@@ -259,10 +260,11 @@ pub fn encode(operations: &[Operation]) -> Vec<u8> {
     encode_branches(None, operations, &[])
 }
 
-/// Encodes a transaction: operations that are applied if all conditions hold, and others that are applied
-/// otherwise. Its first result is [`OperationResult::Done`] or else [`OperationResult::Skipped`], followed by
-/// those of the applied operations. [`OperationResult::Failed`] alone means that the transaction exceeds a limit
-/// and has changed nothing.
+/// Encodes a transaction: operations that are applied if all conditions hold, and others that are
+/// applied otherwise. Its first result is [`OperationResult::Done`] or else
+/// [`OperationResult::Skipped`], followed by those of the applied operations.
+/// [`OperationResult::Failed`] alone means that the transaction exceeds a limit and has changed
+/// nothing.
 pub fn encode_transaction(
     conditions: &[Condition],
     operations: &[Operation],
@@ -278,10 +280,12 @@ fn encode_branches(
 ) -> Vec<u8> {
     let content = &(conditions, operations, otherwise);
     let len = postcard::serialize_with_flavor(content, Size::default()).unwrap_or(0);
+
     let mut command = Vec::with_capacity(HEADER_BYTES + len);
     command.push(VERSION);
+    // The leader replaces this zero by its time stamp.
     command.extend_from_slice(&0_u64.to_le_bytes());
-    extend(&mut command, content);
+    append_encoded(&mut command, content);
     command
 }
 
@@ -290,6 +294,7 @@ fn encode_branches(
 /// # Errors
 /// [`CommandError`].
 pub(crate) fn stamp(mut command: Vec<u8>, time: u64) -> Result<Vec<u8>, CommandError> {
+    // A malformed command must not reach the log.
     decode(&command)?;
     if let Some(bytes) = command.get_mut(1..HEADER_BYTES) {
         bytes.copy_from_slice(&time.to_le_bytes());
@@ -320,10 +325,11 @@ pub(crate) fn decode(command: &[u8]) -> Result<Decoded, CommandError> {
         .split_first_chunk::<HEADER_BYTES>()
         .ok_or_else(short)?;
     let [version, stamp @ ..] = *header;
-    let (conditions, operations, otherwise) = match version {
-        VERSION => take(rest)?,
-        _ => return Err(CommandError::Version(version)),
-    };
+    if version != VERSION {
+        return Err(CommandError::Version(version));
+    }
+
+    let (conditions, operations, otherwise) = decode_exactly(rest)?;
     Ok(Decoded {
         stamp: u64::from_le_bytes(stamp),
         conditions,
@@ -334,7 +340,7 @@ pub(crate) fn decode(command: &[u8]) -> Result<Decoded, CommandError> {
 
 pub(crate) fn encode_results(results: &[OperationResult]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    extend(&mut bytes, &results);
+    append_encoded(&mut bytes, &results);
     bytes
 }
 
@@ -343,18 +349,19 @@ pub(crate) fn encode_results(results: &[OperationResult]) -> Vec<u8> {
 /// # Errors
 /// [`CommandError::Malformed`].
 pub fn decode_results(bytes: &[u8]) -> Result<Vec<OperationResult>, CommandError> {
-    take(bytes)
+    decode_exactly(bytes)
 }
 
-fn extend<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
+fn append_encoded<T: Serialize>(bytes: &mut Vec<u8>, value: &T) {
     let start = bytes.len();
-    // Cannot fail: lengths are known, and a vector accepts all bytes.
+    // Encoding cannot fail: all lengths are known, and a vector accepts all bytes.
     if postcard::to_io(value, &mut *bytes).is_err() {
         bytes.truncate(start);
     }
 }
 
-fn take<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CommandError> {
+/// Decodes a value, and refuses bytes after its end.
+fn decode_exactly<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, CommandError> {
     let malformed = |e: postcard::Error| CommandError::Malformed(e.to_string());
     match postcard::take_from_bytes(bytes).map_err(malformed)? {
         (value, []) => Ok(value),
@@ -371,6 +378,8 @@ mod tests {
 
     #[test]
     fn stamp_preserves_operations() {
+        const TIME: u64 = 1 << 40;
+
         let operations = vec![
             Operation::Clear,
             Operation::Increment {
@@ -378,14 +387,16 @@ mod tests {
                 by: -3,
             },
         ];
-        let command = stamp(encode(&operations), 1 << 40).unwrap();
+        let command = stamp(encode(&operations), TIME).unwrap();
         let mut decoded = Decoded {
-            stamp: 1 << 40,
+            stamp: TIME,
             conditions: None,
             operations,
             otherwise: Vec::new(),
         };
         assert_eq!(decode(&command).as_ref(), Ok(&decoded));
+
+        // A transaction also keeps its conditions and its second branch.
         let condition = |version| Condition {
             key: Bytes::from_static(b"n"),
             version,
@@ -394,7 +405,7 @@ mod tests {
         decoded.otherwise = vec![Operation::Count];
         let command = encode_transaction(&conditions, &decoded.operations, &decoded.otherwise);
         decoded.conditions = Some(conditions);
-        let stamped = stamp(command, 1 << 40).unwrap();
+        let stamped = stamp(command, TIME).unwrap();
         assert_eq!(decode(&stamped), Ok(decoded));
     }
 
@@ -404,13 +415,16 @@ mod tests {
         for end in 0..whole.len() {
             assert!(decode(&whole[..end]).is_err(), "cut at {end}");
         }
+
         let mut longer = whole.clone();
         longer.push(0);
         assert!(matches!(decode(&longer), Err(CommandError::Malformed(_))));
+
         let mut newer = whole;
         newer[0] = 3;
         assert_eq!(stamp(newer, 1), Err(CommandError::Version(3)));
-        // A length of 2^32 - 1 operations, in five bytes.
+
+        // After a header and no conditions, five bytes announce 2^32 - 1 operations.
         let lying = [
             &[VERSION, 0, 0, 0, 0, 0, 0, 0, 0, 0][..],
             &[0xff, 0xff, 0xff, 0xff, 0x0f],

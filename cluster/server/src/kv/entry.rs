@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::rows::Value;
+use super::rows::{NO_EXPIRY, Value};
 
 /// Size limit of a value, so that it fits a command and its result fits a packet.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
@@ -24,7 +24,7 @@ impl From<Value> for Entry {
     fn from(Value { expiry, data }: Value) -> Self {
         Entry {
             data,
-            expiry: (expiry != 0).then_some(expiry),
+            expiry: (expiry != NO_EXPIRY).then_some(expiry),
         }
     }
 }
@@ -32,7 +32,7 @@ impl From<Value> for Entry {
 impl Entry {
     /// Returns the version for a [`Condition`](super::Condition).
     pub fn version(&self) -> Version {
-        Version::of(self.expiry.unwrap_or(0), &self.data)
+        Version::of(self.expiry.unwrap_or(NO_EXPIRY), &self.data)
     }
 }
 
@@ -46,14 +46,12 @@ impl Version {
         let hash = Sha256::new().chain_update(expiry.to_be_bytes());
         let hash: [u8; 32] = hash.chain_update(data).finalize().into();
         let [half, _] = hash.as_chunks().0 else {
-            // A hash has two halves.
+            // This cannot happen: 32 bytes are two chunks of 16.
             return Version([0; 16]);
         };
         Version(*half)
     }
-}
 
-impl Version {
     /// Returns the bytes of a version.
     pub(crate) fn to_bytes(self) -> [u8; 16] {
         self.0
@@ -70,9 +68,11 @@ impl FromStr for Version {
     type Err = InvalidVersion;
 
     fn from_str(text: &str) -> Result<Self, InvalidVersion> {
-        let digits = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let number = u128::from_str_radix(text, 16).ok().filter(|_| digits);
-        let number = number.ok_or(InvalidVersion)?;
+        if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(InvalidVersion);
+        }
+
+        let number = u128::from_str_radix(text, 16).map_err(|_| InvalidVersion)?;
         Ok(Version(number.to_be_bytes()))
     }
 }

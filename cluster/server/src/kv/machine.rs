@@ -20,8 +20,8 @@ use super::rows::{
     rows_before, value_row, value_rows,
 };
 use super::snapshot;
-use super::transaction::Transaction;
-use super::watch::{Watch, Watches};
+use super::transaction::{CommandKind, Transaction};
+use super::watch::{Watch, WatchedKey, Watches};
 
 /// Obsolete rows that one batch removes.
 const SWEPT_MAX: usize = 1_000;
@@ -38,7 +38,7 @@ impl NextPurge {
 
     /// Returns once a key has an expiry or a row is obsolete.
     pub async fn wait_until_scheduled(&self) {
-        // Cannot fail, because `self` is a sender.
+        // The wait cannot fail, because `self` keeps a sender alive.
         let _ = self.0.subscribe().wait_for(|at| *at < u64::MAX).await;
     }
 }
@@ -46,10 +46,10 @@ impl NextPurge {
 /// What a query does with keys whose time is over by this node's clock, but not yet in the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum DueKeys {
-    /// They exist: all nodes agree.
+    /// The keys still exist, as they do on every node with this state.
     #[default]
     Shown,
-    /// They do not exist.
+    /// The keys count as expired.
     Hidden,
 }
 
@@ -62,6 +62,14 @@ struct QueryView {
     has_met_due_key: bool,
 }
 
+/// The outcome of [`Machine::query_at`].
+pub(crate) struct Queried<R> {
+    pub result: R,
+    /// Whether the query has read a key whose time is over by this node's clock, but not yet in the
+    /// state.
+    pub has_met_due_key: bool,
+}
+
 /// Keys with values that can expire.
 ///
 /// Invariants:
@@ -72,6 +80,7 @@ struct QueryView {
 pub struct Machine {
     rows: Box<dyn Rows>,
     meta: Meta,
+    /// The earliest expiry of a key; `u64::MAX` if no key expires.
     next_due: u64,
     /// Ranges with obsolete rows of older generations.
     leftovers: Vec<(Vec<u8>, Vec<u8>)>,
@@ -124,26 +133,28 @@ impl Machine {
         self.meta.count
     }
 
-    /// Whether there are no keys.
+    /// Returns whether there are no keys.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Runs a query at `now`, in milliseconds since the epoch. Returns whether it has read a key whose time
-    /// is over then, but not yet in the state.
+    /// Runs a query at `now`, in milliseconds since the epoch.
     pub(crate) fn query_at<R>(
         &self,
         now: u64,
         due_keys: DueKeys,
         query: impl FnOnce(&Machine) -> R,
-    ) -> (R, bool) {
+    ) -> Queried<R> {
         self.query_view.set(QueryView {
             now,
             due_keys,
             has_met_due_key: false,
         });
         let result = query(self);
-        (result, self.query_view.take().has_met_due_key)
+        Queried {
+            result,
+            has_met_due_key: self.query_view.take().has_met_due_key,
+        }
     }
 
     /// Returns the value of a key.
@@ -154,6 +165,8 @@ impl Machine {
         let row = self.rows.get(&value_row(self.meta.generation, key))?;
         let value = row.map(Value::from_row).transpose()?;
         let live = value.filter(|value| value.is_live(self.meta.time));
+
+        // The key may be live in the state, although its time is over by this node's clock.
         let mut view = self.query_view.get();
         if live.as_ref().is_some_and(|value| !value.is_live(view.now)) {
             view.has_met_due_key = true;
@@ -170,50 +183,62 @@ impl Machine {
     /// # Errors
     /// A value cannot be read.
     pub fn watch(&self, keys: Vec<Bytes>) -> io::Result<Watch> {
-        let exists = |key: Bytes| Ok((key.clone(), self.get(&key)?.is_some()));
-        let keys: io::Result<Vec<_>> = keys.into_iter().map(exists).collect();
-        Ok(self.watches.add(keys?))
+        let mut watched = Vec::new();
+        for key in keys {
+            let has_existed = self.get(&key)?.is_some();
+            watched.push(WatchedKey { key, has_existed });
+        }
+        Ok(self.watches.add(watched))
     }
 
     /// Returns a consistent view of the keys, which can be read on another thread.
     pub fn keys(&self) -> Keys {
-        let (mut meta, mut view) = (self.meta, self.query_view.get());
+        let mut meta = self.meta;
+        let mut view = self.query_view.get();
         if view.due_keys == DueKeys::Hidden {
             meta.time = meta.time.max(view.now);
         } else if meta.time < self.next_due && self.next_due <= view.now {
+            // The earliest expiry has passed by this node's clock, but not yet in the state.
             view.has_met_due_key = true;
             self.query_view.set(view);
         }
+
         Keys {
             rows: self.rows.view(),
             meta,
         }
     }
 
+    /// Sets the fields from the rows.
     fn load(&mut self) -> io::Result<()> {
         self.meta = Meta::load(&*self.rows)?;
-        // After an interrupted restore.
+
+        // An interrupted restore leaves rows of a newer generation.
         for (low, high) in rows_after(self.meta.generation) {
             self.remove_rows(low, &high)?;
         }
+
         let (low, high) = due_rows(self.meta.generation, 0, u64::MAX);
-        let mut first = None;
+        let mut next_due = u64::MAX;
         self.rows.scan(&low, &high, &mut |row, _| {
-            first = Some(parse_due_row(row)?.0);
+            (next_due, _) = parse_due_row(row)?;
             Ok(ControlFlow::Break(()))
         })?;
-        self.next_due = first.unwrap_or(u64::MAX);
+        self.next_due = next_due;
+
         self.leftovers.clear();
         for (low, high) in rows_before(self.meta.generation) {
-            if !some_rows(&*self.rows, &low, &high)?.is_empty() {
+            if !first_rows(&*self.rows, &low, &high)?.is_empty() {
                 self.leftovers.push((low, high));
             }
         }
+
         self.publish_next_purge();
         Ok(())
     }
 
     fn publish_next_purge(&self) {
+        // Obsolete rows make a purge due at once.
         let next = if self.leftovers.is_empty() {
             self.next_due
         } else {
@@ -224,18 +249,21 @@ impl Machine {
             .send_if_modified(|at| std::mem::replace(at, next) != next);
     }
 
+    /// Deletes all rows in `[low, high)`, in writes of a bounded size.
     fn remove_rows(&mut self, mut low: Vec<u8>, high: &[u8]) -> io::Result<()> {
         loop {
-            let found = some_rows(&*self.rows, &low, high)?;
+            let found = first_rows(&*self.rows, &low, high)?;
             let Some(last) = found.last().cloned() else {
                 return Ok(());
             };
+
             let changes = found.into_iter().map(|row| (row, None)).collect();
             self.rows.write(changes)?;
             low = after(last);
         }
     }
 
+    /// Applies a batch of commands, and returns the encoded results of each.
     fn apply_all(
         &mut self,
         commands: &[Command<'_>],
@@ -244,24 +272,31 @@ impl Machine {
         let watches = Arc::clone(&self.watches);
         let mut transaction = Transaction::new(&*self.rows, self.meta, self.next_due, &watches);
         transaction.read_checksum.set(self.read_checksum);
+
         let mut outputs = Vec::new();
         for command in commands {
             outputs.push(apply_one(&mut transaction, command)?);
         }
+
+        // Each batch also deletes some obsolete rows.
         let mut leftovers = std::mem::take(&mut self.leftovers);
         if let Some((low, high)) = leftovers.first_mut() {
-            let found = some_rows(&*self.rows, low, high)?;
+            let found = first_rows(&*self.rows, low, high)?;
             match found.last() {
                 // Continue after the deleted rows: tombstones are slow to read.
                 Some(last) => *low = after(last.clone()),
                 None => drop(leftovers.remove(0)),
             }
-            found.into_iter().for_each(|row| transaction.sweep(row));
+            for row in found {
+                transaction.sweep(row);
+            }
         }
+
         self.read_checksum = transaction.read_checksum.get();
         let changed = transaction.finish()?;
         let is_cleared = changed.meta.generation != self.meta.generation;
-        (self.meta, self.next_due) = (changed.meta, changed.next_due);
+        self.meta = changed.meta;
+        self.next_due = changed.next_due;
         self.leftovers = leftovers;
         self.rows.stage(changed.rows, writes);
         if is_cleared {
@@ -287,7 +322,13 @@ fn apply_one(transaction: &mut Transaction<'_>, command: &Command<'_>) -> io::Re
             return Ok(encode_results(&[result]));
         }
     };
-    transaction.start_command(decoded.stamp, decoded.conditions.is_some());
+
+    let kind = match decoded.conditions {
+        Some(_) => CommandKind::Transaction,
+        None => CommandKind::Plain,
+    };
+    transaction.start_command(decoded.stamp, kind);
+
     let mut results = Vec::new();
     let mut operations = decoded.operations;
     if let Some(conditions) = decoded.conditions {
@@ -298,11 +339,10 @@ fn apply_one(transaction: &mut Transaction<'_>, command: &Command<'_>) -> io::Re
             operations = decoded.otherwise;
         }
     }
+
     for operation in operations {
-        if let Some(problem) = transaction.undo_if_exceeded() {
-            return Ok(encode_results(&[OperationResult::Failed(
-                problem.to_owned(),
-            )]));
+        if transaction.is_exceeded() {
+            break;
         }
         results.push(transaction.run(operation)?);
     }
@@ -312,7 +352,8 @@ fn apply_one(transaction: &mut Transaction<'_>, command: &Command<'_>) -> io::Re
     Ok(encode_results(&results))
 }
 
-fn some_rows(rows: &dyn Rows, low: &[u8], high: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+/// Returns the keys of the first [`SWEPT_MAX`] rows in `[low, high)`.
+fn first_rows(rows: &dyn Rows, low: &[u8], high: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let mut found = Vec::new();
     rows.scan(low, high, &mut |row, _| {
         found.push(row.to_vec());
@@ -341,18 +382,21 @@ impl BatchMachine for Machine {
     }
 
     fn snapshot_source(&self, _index: u64) -> io::Result<SnapshotSource> {
-        let (meta, rows) = (self.meta, self.rows.view());
+        let meta = self.meta;
+        let rows = self.rows.view();
         Ok(Box::new(move |out| snapshot::write(meta, &*rows, out)))
     }
 
-    /// Replaces the state with its last write: an interruption leaves the old state, and rows that
-    /// the next call or open removes.
+    /// Writes a snapshot as a new generation of rows, and then switches to it in one write.
+    /// An interruption leaves the old state, and rows that the next call or open removes.
     fn restore_from(&mut self, _index: u64, source: &mut dyn Read) -> io::Result<()> {
         self.watches.report_all();
         self.load()?;
+
         let generation = self.meta.generation + 1;
         snapshot::read(source, generation, &mut *self.rows)?;
         self.load()?;
+
         for (low, high) in rows_before(generation) {
             self.remove_rows(low, &high)?;
         }
@@ -369,13 +413,17 @@ impl BatchMachine for Machine {
         std::mem::take(&mut self.read_checksum)
     }
 
+    /// Returns the function with which the leader stamps each command with the cluster's time.
     fn preprocessor(&self) -> Option<Preprocessor> {
         let clock = Arc::clone(&self.clock);
         Some(Arc::new(move |command| {
             let is_usable = clock.is_usable();
             let command = stamp(command, clock.now());
             let command = command.map_err(|e| RequestError::Rejected(e.to_string()))?;
-            is_usable.then_some(command).ok_or(RequestError::Dropped)
+            if !is_usable {
+                return Err(RequestError::Dropped);
+            }
+            Ok(command)
         }))
     }
 }
@@ -400,6 +448,7 @@ impl Keys {
         if let Some(last) = last {
             low = after(value_row(self.meta.generation, last));
         }
+
         self.rows.scan(&low, &high, &mut |row, value| {
             let expiry = value
                 .first_chunk()

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -35,10 +36,9 @@ impl RowsView for MemoryRows {
         if low >= high {
             return Ok(());
         }
-        for (row, value) in self.map.range::<[u8], _>((
-            std::ops::Bound::Included(low),
-            std::ops::Bound::Excluded(high),
-        )) {
+
+        let range = (Bound::Included(low), Bound::Excluded(high));
+        for (row, value) in self.map.range::<[u8], _>(range) {
             if visit(row, value)?.is_break() {
                 break;
             }

@@ -61,13 +61,13 @@ impl Rows for RocksRows {
     }
 
     fn write(&mut self, changes: RowChanges) -> io::Result<()> {
-        let batch =
-            changes
-                .into_iter()
-                .fold(self.storage.batch(), |batch, (row, value)| match value {
-                    Some(value) => batch.put(FAMILY, row, value),
-                    None => batch.delete(FAMILY, row),
-                });
+        let mut batch = self.storage.batch();
+        for (row, value) in changes {
+            batch = match value {
+                Some(value) => batch.put(FAMILY, row, value),
+                None => batch.delete(FAMILY, row),
+            };
+        }
         batch.write().map_err(io::Error::other)
     }
 

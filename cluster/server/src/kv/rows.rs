@@ -22,6 +22,15 @@ const VALUES: u8 = b'k';
 const DUE: u8 = b'd';
 const FORMAT: u8 = 1;
 
+/// The stored expiry of a value that never expires.
+pub(crate) const NO_EXPIRY: u64 = 0;
+
+const NUMBER_BYTES: usize = size_of::<u64>();
+/// Length of the kind and the generation, with which the rows of values and expiries begin.
+const PREFIX_BYTES: usize = 1 + NUMBER_BYTES;
+/// Length of the metadata: the format and three numbers.
+const META_BYTES: usize = 1 + 3 * NUMBER_BYTES;
+
 /// New values of rows; `None` deletes a row.
 pub type RowChanges = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
@@ -80,14 +89,14 @@ impl Meta {
     }
 
     fn from_row(row: &[u8]) -> io::Result<Self> {
-        let row: &[u8; 25] = row.try_into().map_err(|_| corrupt("metadata row"))?;
+        let row: &[u8; META_BYTES] = row.try_into().map_err(|_| corrupt("metadata row"))?;
         if row.first() != Some(&FORMAT) {
             return Err(corrupt("metadata row"));
         }
         Ok(Meta {
             time: number_at(row, 1)?,
-            generation: number_at(row, 9)?,
-            count: number_at(row, 17)?,
+            generation: number_at(row, 1 + NUMBER_BYTES)?,
+            count: number_at(row, 1 + 2 * NUMBER_BYTES)?,
         })
     }
 
@@ -100,7 +109,7 @@ impl Meta {
 /// The value of a row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Value {
-    /// 0: never.
+    /// Milliseconds since the epoch, or [`NO_EXPIRY`].
     pub expiry: u64,
     pub data: Vec<u8>,
 }
@@ -108,7 +117,7 @@ pub(crate) struct Value {
 impl Value {
     pub(crate) fn from_row(mut row: Vec<u8>) -> io::Result<Self> {
         let expiry = number_at(&row, 0)?;
-        row.drain(..8);
+        row.drain(..NUMBER_BYTES);
         Ok(Value { expiry, data: row })
     }
 
@@ -121,10 +130,12 @@ impl Value {
     }
 }
 
+/// Returns whether a value with this expiry still exists at `time`.
 pub(crate) fn is_live(expiry: u64, time: u64) -> bool {
-    expiry == 0 || expiry > time
+    expiry == NO_EXPIRY || expiry > time
 }
 
+/// Returns the row that holds the value of `key`.
 pub(crate) fn value_row(generation: u64, key: &[u8]) -> Vec<u8> {
     [&[VALUES][..], &generation.to_be_bytes(), key].concat()
 }
@@ -136,11 +147,13 @@ pub(crate) fn value_rows(generation: u64) -> (Vec<u8>, Vec<u8>) {
 
 /// Returns the key in a value's row.
 pub(crate) fn key_of_value_row(row: &[u8]) -> io::Result<&[u8]> {
-    row.get(9..).ok_or_else(|| corrupt("value row"))
+    row.get(PREFIX_BYTES..).ok_or_else(|| corrupt("value row"))
 }
 
+/// Returns the row of `key` in the index of expiries.
 pub(crate) fn due_row(generation: u64, expiry: u64, key: &[u8]) -> Vec<u8> {
-    let (generation, expiry) = (generation.to_be_bytes(), expiry.to_be_bytes());
+    let generation = generation.to_be_bytes();
+    let expiry = expiry.to_be_bytes();
     [&[DUE][..], &generation, &expiry, key].concat()
 }
 
@@ -154,9 +167,9 @@ pub(crate) fn due_rows(generation: u64, from: u64, until: u64) -> (Vec<u8>, Vec<
 
 /// Returns the expiry and the key.
 pub(crate) fn parse_due_row(row: &[u8]) -> io::Result<(u64, &[u8])> {
-    let key = row.get(17..);
+    let key = row.get(PREFIX_BYTES + NUMBER_BYTES..);
     let key = key.ok_or_else(|| corrupt("expiry row"))?;
-    Ok((number_at(row, 9)?, key))
+    Ok((number_at(row, PREFIX_BYTES)?, key))
 }
 
 /// Returns the ranges of older generations.

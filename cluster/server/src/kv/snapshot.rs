@@ -11,35 +11,42 @@ use std::ops::ControlFlow;
 
 use super::entry::VALUE_BYTES_MAX;
 use super::rows::{
-    META, Meta, RowChanges, Rows, RowsView, Value, due_row, key_of_value_row, value_row, value_rows,
+    META, Meta, NO_EXPIRY, RowChanges, Rows, RowsView, Value, due_row, key_of_value_row, value_row,
+    value_rows,
 };
 
 const MAGIC: [u8; 5] = *b"rrkv\x01";
 
-/// Above the size limit of a command, which limits keys.
+/// Length limit of a key. No command is this large, so no valid key exceeds it.
 const KEY_BYTES_MAX: usize = 4 << 20;
 
 /// Size of one write while restoring.
 const BATCH_BYTES: usize = 1 << 20;
 
+/// Size of the buffer in front of a snapshot's stream.
+const BUFFER_BYTES: usize = 64 << 10;
+
+/// Encodes the state as a snapshot.
 pub(crate) fn write(meta: Meta, rows: &dyn RowsView, out: &mut dyn Write) -> io::Result<()> {
-    let mut out = io::BufWriter::with_capacity(64 << 10, out);
+    let mut out = io::BufWriter::with_capacity(BUFFER_BYTES, out);
     out.write_all(&MAGIC)?;
     out.write_all(&meta.time.to_be_bytes())?;
     out.write_all(&meta.count.to_be_bytes())?;
+
     let (low, high) = value_rows(meta.generation);
     let mut written = 0;
     rows.scan(&low, &high, &mut |row, value| {
         let key = key_of_value_row(row)?;
         let value = Value::from_row(value.to_vec())?;
-        out.write_all(&length(key)?)?;
-        out.write_all(&length(&value.data)?)?;
+        out.write_all(&encode_length(key)?)?;
+        out.write_all(&encode_length(&value.data)?)?;
         out.write_all(&value.expiry.to_be_bytes())?;
         out.write_all(key)?;
         out.write_all(&value.data)?;
         written += 1;
         Ok(ControlFlow::Continue(()))
     })?;
+
     if written != meta.count {
         let problem = format!("{written} values, expected {}", meta.count);
         return Err(invalid(&problem));
@@ -47,43 +54,53 @@ pub(crate) fn write(meta: Meta, rows: &dyn RowsView, out: &mut dyn Write) -> io:
     out.flush()
 }
 
-fn length(bytes: &[u8]) -> io::Result<[u8; 4]> {
+fn encode_length(bytes: &[u8]) -> io::Result<[u8; 4]> {
     let length = u32::try_from(bytes.len()).map_err(|_| invalid("value too long"))?;
     Ok(length.to_be_bytes())
 }
 
 /// Writes a snapshot as rows of `generation`, and finally makes it the state.
 pub(crate) fn read(source: &mut dyn Read, generation: u64, rows: &mut dyn Rows) -> io::Result<()> {
-    let mut source = io::BufReader::with_capacity(64 << 10, source);
-    if take::<5>(&mut source)? != MAGIC {
+    let mut source = io::BufReader::with_capacity(BUFFER_BYTES, source);
+    let magic: [u8; MAGIC.len()] = read_array(&mut source)?;
+    if magic != MAGIC {
         return Err(invalid("unknown format"));
     }
     let meta = Meta {
-        time: u64::from_be_bytes(take(&mut source)?),
+        time: u64::from_be_bytes(read_array(&mut source)?),
         generation,
-        count: u64::from_be_bytes(take(&mut source)?),
+        count: u64::from_be_bytes(read_array(&mut source)?),
     };
+
     let mut pending = Pending::default();
-    let mut last: Option<Vec<u8>> = None;
+    let mut previous_key: Option<Vec<u8>> = None;
     for _ in 0..meta.count {
         let (key, value) = read_row(&mut source)?;
-        if last.as_ref().is_some_and(|last| *last >= key) {
+        if previous_key
+            .as_ref()
+            .is_some_and(|previous| *previous >= key)
+        {
             return Err(invalid("keys out of order"));
         }
+
         pending.add(generation, &key, &value);
         if pending.bytes >= BATCH_BYTES {
             rows.write(std::mem::take(&mut pending).changes)?;
         }
-        last = Some(key);
+        previous_key = Some(key);
     }
+
     if source.read(&mut [0])? != 0 {
         return Err(invalid("data after its end"));
     }
+
+    // The new metadata switches the state to this generation.
     let mut changes = pending.changes;
     changes.insert(META.to_vec(), Some(meta.to_row()));
     rows.write(changes)
 }
 
+/// Restored rows that are not written yet.
 #[derive(Default)]
 struct Pending {
     changes: RowChanges,
@@ -95,7 +112,7 @@ impl Pending {
         let row = Value::to_row(value.expiry, &value.data);
         self.bytes += key.len() + row.len();
         self.changes.insert(value_row(generation, key), Some(row));
-        if value.expiry != 0 {
+        if value.expiry != NO_EXPIRY {
             let due = due_row(generation, value.expiry, key);
             self.changes.insert(due, Some(Vec::new()));
         }
@@ -105,14 +122,14 @@ impl Pending {
 fn read_row(source: &mut impl Read) -> io::Result<(Vec<u8>, Value)> {
     let key_bytes = read_length(source, KEY_BYTES_MAX)?;
     let value_bytes = read_length(source, VALUE_BYTES_MAX)?;
-    let expiry = u64::from_be_bytes(take(source)?);
+    let expiry = u64::from_be_bytes(read_array(source)?);
     let key = read_bytes(source, key_bytes)?;
     let data = read_bytes(source, value_bytes)?;
     Ok((key, Value { expiry, data }))
 }
 
 fn read_length(source: &mut impl Read, max: usize) -> io::Result<usize> {
-    let length = u32::from_be_bytes(take(source)?) as usize;
+    let length = u32::from_be_bytes(read_array(source)?) as usize;
     if length > max {
         return Err(invalid("length above the limit"));
     }
@@ -125,7 +142,7 @@ fn read_bytes(source: &mut impl Read, length: usize) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn take<const N: usize>(source: &mut impl Read) -> io::Result<[u8; N]> {
+fn read_array<const N: usize>(source: &mut impl Read) -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     source.read_exact(&mut bytes)?;
     Ok(bytes)

@@ -12,7 +12,8 @@ use super::edit::{self, Edited, TOO_LONG};
 use super::entry::{Entry, VALUE_BYTES_MAX, Version};
 use super::result::OperationResult;
 use super::rows::{
-    META, Meta, RowChanges, Rows, Value, due_row, due_rows, parse_due_row, value_row,
+    META, Meta, NO_EXPIRY, RowChanges, Rows, Value, due_row, due_rows, is_live, parse_due_row,
+    value_row,
 };
 use super::view::View;
 use super::watch::Watches;
@@ -28,6 +29,15 @@ const LONG_WRITES: &str = "the transaction writes more than 4194304 bytes";
 
 /// Size of all values that a transaction returns, so that its results fit a packet.
 pub(crate) const RESULT_BYTES_MAX: usize = 4 << 20;
+
+/// Whether a command has limits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CommandKind {
+    /// The command has no conditions and no limits.
+    Plain,
+    /// The command is a client's transaction. It is undone if it reads, writes or returns too much.
+    Transaction,
+}
 
 /// Bytes that a command may still read, write and return. All nodes spend the time and the memory.
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +67,7 @@ impl Limits {
 /// The new value of a row; `None` deletes it.
 type RowChange = Option<Vec<u8>>;
 
-/// What undoes a command.
+/// The state before a command, to which the batch returns if the command exceeds a limit.
 struct Undo {
     meta: Meta,
     next_due: u64,
@@ -70,17 +80,18 @@ struct Undo {
 pub(crate) struct Transaction<'a> {
     rows: &'a dyn Rows,
     changes: RowChanges,
-    /// The last row that was read from `rows`: most operations read a key, and read it again to replace it.
+    /// The last row that was read from `rows`: most operations read a key, and read it again to
+    /// replace it.
     last_read: Cell<Option<(Vec<u8>, RowChange)>>,
     pub meta: Meta,
     /// Lower bound of all expiries.
     next_due: u64,
-    /// Whether the key with this expiry may have been removed.
+    /// Whether the key that expires at `next_due` may have been removed.
     is_next_due_stale: bool,
     /// Checksum of the values that the operations have read.
     pub read_checksum: Cell<u32>,
     limits: Cell<Limits>,
-    /// For a command with limits.
+    /// The state before the current command, if that command has limits.
     undo: Option<Undo>,
     watches: &'a Watches,
 }
@@ -108,20 +119,25 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Starts a command. `is_limited` limits what it reads, writes and returns.
-    pub(crate) fn start_command(&mut self, stamp: u64, is_limited: bool) {
+    /// Starts a command with this time stamp.
+    pub(crate) fn start_command(&mut self, stamp: u64, kind: CommandKind) {
         self.advance_time(stamp);
-        self.limits.set(if is_limited {
-            Limits::TRANSACTION
-        } else {
-            Limits::NONE
-        });
-        self.undo = is_limited.then_some(Undo {
-            meta: self.meta,
-            next_due: self.next_due,
-            is_next_due_stale: self.is_next_due_stale,
-            replaced: Vec::new(),
-        });
+
+        match kind {
+            CommandKind::Plain => {
+                self.limits.set(Limits::NONE);
+                self.undo = None;
+            }
+            CommandKind::Transaction => {
+                self.limits.set(Limits::TRANSACTION);
+                self.undo = Some(Undo {
+                    meta: self.meta,
+                    next_due: self.next_due,
+                    is_next_due_stale: self.is_next_due_stale,
+                    replaced: Vec::new(),
+                });
+            }
+        }
     }
 
     /// Undoes the command if it has exceeded a limit, and returns which.
@@ -141,16 +157,21 @@ impl<'a> Transaction<'a> {
         Some(exceeded)
     }
 
-    fn is_exceeded(&self) -> bool {
+    /// Returns whether the current command has exceeded a limit.
+    pub(crate) fn is_exceeded(&self) -> bool {
         self.limits.get().exceeded.is_some()
     }
 
     /// Returns whether all conditions hold.
     pub(crate) fn meets(&self, conditions: &[Condition]) -> io::Result<bool> {
         for Condition { key, version } in conditions {
-            let value = self.live(key)?;
-            let is_equal = || value.map(|value| Version::of(value.expiry, &value.data)) == *version;
-            if self.is_exceeded() || !is_equal() {
+            let value = self.live_value(key)?;
+            if self.is_exceeded() {
+                return Ok(false);
+            }
+
+            let found = value.map(|value| Version::of(value.expiry, &value.data));
+            if found != *version {
                 return Ok(false);
             }
         }
@@ -166,10 +187,15 @@ impl<'a> Transaction<'a> {
     pub(crate) fn finish(mut self) -> io::Result<Changed> {
         if self.is_next_due_stale {
             let (low, high) = due_rows(self.meta.generation, self.next_due, u64::MAX);
-            let first = self.first_rows(&low, &high, 1)?;
-            let first = first.first().map(|row| parse_due_row(row)).transpose()?;
-            self.next_due = first.map_or(u64::MAX, |(at, _)| at);
+            self.next_due = match self.first_rows(&low, &high, 1)?.first() {
+                Some(row) => {
+                    let (expiry, _key) = parse_due_row(row)?;
+                    expiry
+                }
+                None => u64::MAX,
+            };
         }
+
         self.changes.insert(META.to_vec(), Some(self.meta.to_row()));
         Ok(Changed {
             rows: self.changes,
@@ -183,6 +209,7 @@ impl<'a> Transaction<'a> {
         self.changes.insert(row, None);
     }
 
+    /// Applies one operation of the current command.
     pub(crate) fn run(&mut self, operation: Operation) -> io::Result<OperationResult> {
         match operation {
             Operation::Set {
@@ -240,13 +267,14 @@ impl<'a> Transaction<'a> {
         only_if: OnlyIf,
         return_old: bool,
     ) -> io::Result<OperationResult> {
-        let old = self.live(key)?;
-        let Some(at) = self.expiry(expiry, old.as_ref()) else {
+        let old = self.live_value(key)?;
+        let Some(expires_at) = self.resolve_expiry(expiry, old.as_ref()) else {
             return Ok(failed(BAD_EXPIRY));
         };
         if value.len() > VALUE_BYTES_MAX {
             return Ok(failed(TOO_LONG));
         }
+
         let is_set = match only_if {
             OnlyIf::Always => true,
             OnlyIf::Absent => old.is_none(),
@@ -256,16 +284,20 @@ impl<'a> Transaction<'a> {
             self.count_returned(old.as_ref().map_or(0, |old| old.data.len()));
         }
         if is_set {
-            self.put(key, value, at)?;
+            self.put(key, value, expires_at)?;
         }
-        Ok(match (return_old, is_set) {
-            (true, _) => OperationResult::Value(old.map(|old| Bytes::from(old.data))),
-            (false, true) => OperationResult::Done,
-            (false, false) => OperationResult::Skipped,
-        })
+
+        if return_old {
+            Ok(OperationResult::Value(old.map(|old| Bytes::from(old.data))))
+        } else if is_set {
+            Ok(OperationResult::Done)
+        } else {
+            Ok(OperationResult::Skipped)
+        }
     }
 
-    /// Takes bytes from what is left of a limit.
+    /// Subtracts `bytes` from the limit that `limit` selects, or records `problem` if fewer are
+    /// left.
     fn spend(&self, limit: fn(&mut Limits) -> &mut usize, bytes: usize, problem: &'static str) {
         let mut limits = self.limits.get();
         let left = limit(&mut limits);
@@ -283,7 +315,7 @@ impl<'a> Transaction<'a> {
     fn count_existing(&self, keys: &[Bytes]) -> io::Result<OperationResult> {
         let mut existing = 0;
         for key in keys {
-            existing += usize::from(self.live(key)?.is_some());
+            existing += usize::from(self.live_value(key)?.is_some());
             if self.is_exceeded() {
                 break;
             }
@@ -294,7 +326,7 @@ impl<'a> Transaction<'a> {
     fn values(&self, keys: &[Bytes]) -> io::Result<OperationResult> {
         let mut values = Vec::new();
         for key in keys {
-            let value = self.live(key)?;
+            let value = self.live_value(key)?;
             self.count_returned(value.as_ref().map_or(0, |value| value.data.len()));
             if self.is_exceeded() {
                 break;
@@ -305,7 +337,7 @@ impl<'a> Transaction<'a> {
     }
 
     fn view(&self, key: &[u8], view: View) -> io::Result<OperationResult> {
-        let result = view.of(self.live(key)?.map(Entry::from), self.meta.time);
+        let result = view.of(self.live_value(key)?.map(Entry::from), self.meta.time);
         if let OperationResult::Value(Some(part)) = &result {
             self.count_returned(part.len());
         }
@@ -336,8 +368,8 @@ impl<'a> Transaction<'a> {
         key: &[u8],
         edit: impl FnOnce(Option<Vec<u8>>) -> Edited,
     ) -> io::Result<OperationResult> {
-        let old = self.live(key)?;
-        let expiry = old.as_ref().map_or(0, |old| old.expiry);
+        let old = self.live_value(key)?;
+        let expiry = old.as_ref().map_or(NO_EXPIRY, |old| old.expiry);
         match edit(old.map(|old| old.data)) {
             Ok((Some(value), result)) => {
                 self.put(key, &value, expiry)?;
@@ -351,8 +383,9 @@ impl<'a> Transaction<'a> {
     fn delete(&mut self, keys: &[Bytes]) -> io::Result<OperationResult> {
         let mut deleted = 0;
         for key in keys {
-            // An expired key does not change when it is removed.
-            if self.live(key)?.is_some() {
+            // For clients an expired key is already gone, so its removal is neither counted nor
+            // reported.
+            if self.live_value(key)?.is_some() {
                 deleted += 1;
                 self.watches.report(key);
             }
@@ -366,14 +399,14 @@ impl<'a> Transaction<'a> {
             return Ok(failed(TOO_LONG));
         }
         for (key, value) in pairs {
-            self.put(key, value, 0)?;
+            self.put(key, value, NO_EXPIRY)?;
         }
         Ok(OperationResult::Done)
     }
 
     fn set_many_absent(&mut self, pairs: &[(Bytes, Bytes)]) -> io::Result<OperationResult> {
         for (key, _) in pairs {
-            if self.live(key)?.is_some() {
+            if self.live_value(key)?.is_some() {
                 return Ok(OperationResult::Skipped);
             }
         }
@@ -381,12 +414,13 @@ impl<'a> Transaction<'a> {
     }
 
     fn rename(&mut self, from: &Bytes, to: &[u8], replaces: bool) -> io::Result<OperationResult> {
-        if self.live(from)?.is_none() {
+        if self.live_value(from)?.is_none() {
             return Ok(failed(NO_KEY));
         }
         if replaces && from == to {
             return Ok(OperationResult::Done);
         }
+
         let result = self.copy(from, to, replaces)?;
         if result == OperationResult::Done {
             self.delete(std::slice::from_ref(from))?;
@@ -395,8 +429,8 @@ impl<'a> Transaction<'a> {
     }
 
     fn copy(&mut self, from: &[u8], to: &[u8], replaces: bool) -> io::Result<OperationResult> {
-        match self.live(from)? {
-            Some(value) if replaces || self.live(to)?.is_none() => {
+        match self.live_value(from)? {
+            Some(value) if replaces || self.live_value(to)?.is_none() => {
                 self.put(to, &value.data, value.expiry)?;
                 Ok(OperationResult::Done)
             }
@@ -405,13 +439,13 @@ impl<'a> Transaction<'a> {
     }
 
     fn expire(&mut self, key: &[u8], expiry: Expiry) -> io::Result<OperationResult> {
-        let Some(old) = self.live(key)? else {
+        let Some(old) = self.live_value(key)? else {
             return Ok(OperationResult::Integer(0));
         };
-        let Some(at) = self.expiry(expiry, Some(&old)) else {
+        let Some(expires_at) = self.resolve_expiry(expiry, Some(&old)) else {
             return Ok(failed(BAD_EXPIRY));
         };
-        self.put(key, &old.data, at)?;
+        self.put(key, &old.data, expires_at)?;
         Ok(OperationResult::Integer(1))
     }
 
@@ -421,15 +455,17 @@ impl<'a> Transaction<'a> {
         expiry: Expiry,
         only_if: ExpireIf,
     ) -> io::Result<OperationResult> {
-        let Some(old) = self.live(key)? else {
+        let Some(old) = self.live_value(key)? else {
             return Ok(OperationResult::Integer(0));
         };
-        let Some(new) = self.expiry(expiry, Some(&old)) else {
+        let Some(new) = self.resolve_expiry(expiry, Some(&old)) else {
             return Ok(failed(BAD_EXPIRY));
         };
-        // No expiry is later than all others.
-        let [before, after] = [old.expiry, new].map(|at| if at == 0 { u64::MAX } else { at });
-        let (expires, order) = (old.expiry != 0, after.cmp(&before));
+
+        // A key that never expires counts as the latest.
+        let comparable = |at: u64| if at == NO_EXPIRY { u64::MAX } else { at };
+        let order = comparable(new).cmp(&comparable(old.expiry));
+        let expires = old.expiry != NO_EXPIRY;
         let holds = match only_if {
             ExpireIf::Never => !expires,
             ExpireIf::Expires => expires,
@@ -440,20 +476,22 @@ impl<'a> Transaction<'a> {
         if !holds {
             return Ok(OperationResult::Integer(0));
         }
+
         self.put(key, &old.data, new)?;
         Ok(OperationResult::Integer(1))
     }
 
     fn persist(&mut self, key: &[u8]) -> io::Result<OperationResult> {
-        match self.live(key)? {
-            Some(old) if old.expiry != 0 => {
-                self.put(key, &old.data, 0)?;
+        match self.live_value(key)? {
+            Some(old) if old.expiry != NO_EXPIRY => {
+                self.put(key, &old.data, NO_EXPIRY)?;
                 Ok(OperationResult::Integer(1))
             }
             _ => Ok(OperationResult::Integer(0)),
         }
     }
 
+    /// Deletes all keys by starting a new generation. Later batches remove the old rows.
     fn clear(&mut self) {
         self.watches.report_clear();
         self.meta.generation += 1;
@@ -462,10 +500,12 @@ impl<'a> Transaction<'a> {
         self.is_next_due_stale = false;
     }
 
+    /// Removes up to [`PURGED_MAX`] expired keys, and returns their number.
     fn purge(&mut self) -> io::Result<OperationResult> {
-        let (from, until) = (self.next_due, self.meta.time.saturating_add(1));
-        let (low, high) = due_rows(self.meta.generation, from, until);
+        let until = self.meta.time.saturating_add(1);
+        let (low, high) = due_rows(self.meta.generation, self.next_due, until);
         let due = self.first_rows(&low, &high, PURGED_MAX)?;
+
         for row in &due {
             let (_, key) = parse_due_row(row)?;
             self.remove(key)?;
@@ -479,10 +519,12 @@ impl<'a> Transaction<'a> {
         if low >= high {
             return Ok(found);
         }
+
         let bounds = (Bound::Included(low), Bound::Excluded(high));
         let changed = self.changes.range::<[u8], _>(bounds);
-        let here = changed.filter(|(_, value)| value.is_some());
-        found.extend(here.take(max).map(|(row, _)| row.clone()));
+        let written = changed.filter(|(_, value)| value.is_some());
+        found.extend(written.take(max).map(|(row, _)| row.clone()));
+
         let mut stored = 0;
         self.rows.scan(low, high, &mut |row, _| {
             if !self.changes.contains_key(row) {
@@ -495,50 +537,58 @@ impl<'a> Transaction<'a> {
                 ControlFlow::Break(())
             })
         })?;
+
         // The first `max` of the union are among the first `max` of each part.
         Ok(found.into_iter().take(max).collect())
     }
 
+    /// Returns the contents of a row, including the changes of this batch.
     fn get(&self, row: Vec<u8>) -> io::Result<Option<Vec<u8>>> {
         if let Some(value) = self.changes.get(&row) {
             return Ok(value.clone());
         }
-        if let Some((_, value)) = self.last_read.take().filter(|(last, _)| *last == row) {
+        if let Some((last_row, value)) = self.last_read.take()
+            && last_row == row
+        {
             return Ok(value);
         }
+
         let value = self.rows.get(&row)?;
         self.last_read.set(Some((row, value.clone())));
         Ok(value)
     }
 
-    fn stored(&self, key: &[u8]) -> io::Result<Option<Value>> {
+    /// Returns the value of a key even if it has expired, and adds it to the checksum of reads.
+    fn stored_value(&self, key: &[u8]) -> io::Result<Option<Value>> {
         let row = self.get(value_row(self.meta.generation, key))?;
-        // No value is empty, because it begins with the expiry.
+        // One zero byte stands for a missing row. A stored row is longer, because it has an expiry.
         let read = row.as_deref().unwrap_or(&[0]);
         self.read_checksum
             .set(crc32c::crc32c_append(self.read_checksum.get(), read));
         row.map(Value::from_row).transpose()
     }
 
-    fn live(&self, key: &[u8]) -> io::Result<Option<Value>> {
-        let value = self.stored(key)?;
+    /// Returns the value of a key unless it has expired, and counts it against the read limit.
+    fn live_value(&self, key: &[u8]) -> io::Result<Option<Value>> {
+        let value = self.stored_value(key)?;
         let bytes = value.as_ref().map_or(0, |value| value.data.len());
         self.spend(|limits| &mut limits.read, bytes, LONG_READS);
         Ok(value.filter(|value| value.is_live(self.meta.time)))
     }
 
-    /// Returns the new expiry, 0 for never; `None` on overflow.
-    fn expiry(&self, expiry: Expiry, old: Option<&Value>) -> Option<u64> {
+    /// Returns the new expiry as it is stored, or `None` if the time overflows.
+    fn resolve_expiry(&self, expiry: Expiry, old: Option<&Value>) -> Option<u64> {
         let at = match expiry {
-            Expiry::Never => return Some(0),
-            Expiry::Keep => return Some(old.map_or(0, |old| old.expiry)),
+            Expiry::Never => return Some(NO_EXPIRY),
+            Expiry::Keep => return Some(old.map_or(NO_EXPIRY, |old| old.expiry)),
             Expiry::In(ms) => i64::try_from(self.meta.time).ok()?.checked_add(ms)?,
             Expiry::At(at) => at,
         };
-        // 0 means never. A time before the epoch has passed anyway.
+        // A time up to the epoch becomes 1, which has passed as well. 0 would be `NO_EXPIRY`.
         Some(u64::try_from(at).unwrap_or(0).max(1))
     }
 
+    /// Sets or deletes a row, and records how to undo that if the command has limits.
     fn change(&mut self, row: Vec<u8>, value: Option<Vec<u8>>) {
         let Some(undo) = &mut self.undo else {
             self.changes.insert(row, value);
@@ -554,29 +604,34 @@ impl<'a> Transaction<'a> {
         if self.is_exceeded() {
             return Ok(());
         }
+
         self.watches.report(key);
         self.remove(key)?;
-        if expiry != 0 && expiry <= self.meta.time {
+        if !is_live(expiry, self.meta.time) {
             return Ok(());
         }
+
         let generation = self.meta.generation;
-        if expiry != 0 {
+        if expiry != NO_EXPIRY {
             let row = due_row(generation, expiry, key);
             self.change(row, Some(Vec::new()));
             self.next_due = self.next_due.min(expiry);
         }
+
         let row = value_row(generation, key);
         self.change(row, Some(Value::to_row(expiry, data)));
         self.meta.count += 1;
         Ok(())
     }
 
+    /// Removes the value of a key, and its row in the index of expiries.
     fn remove(&mut self, key: &[u8]) -> io::Result<()> {
-        let Some(old) = self.stored(key)? else {
+        let Some(old) = self.stored_value(key)? else {
             return Ok(());
         };
+
         let generation = self.meta.generation;
-        if old.expiry != 0 {
+        if old.expiry != NO_EXPIRY {
             self.change(due_row(generation, old.expiry, key), None);
             self.is_next_due_stale |= old.expiry <= self.next_due;
         }

@@ -9,20 +9,25 @@ use super::result::OperationResult;
 /// Size of a row besides key and value.
 const ROW_BYTES: usize = 17;
 
-/// The result of reading a key.
+/// The time that Redis reports for a key that never expires.
+const TIME_OF_PERSISTENT_KEY: i64 = -1;
+/// The time that Redis reports for a key that does not exist.
+const TIME_OF_MISSING_KEY: i64 = -2;
+
+/// The part or property of a key that a read returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum View {
     /// Its value, if it exists.
     Value,
-    /// The bytes from `start` to `end`, both included. Negative positions count from the end. No value has
-    /// no bytes.
+    /// The bytes from `start` to `end`, both included. Negative positions count from the end. A
+    /// missing key counts as an empty value.
     Range {
         /// The first position.
         start: i64,
         /// The last position.
         end: i64,
     },
-    /// A bit, 0 after the end. That of the first byte's highest bit is 0.
+    /// The bit at this position, or 0 after the end. Position 0 is the first byte's highest bit.
     Bit(u64),
     /// The length of its value, 0 if it does not exist.
     Length,
@@ -41,13 +46,14 @@ pub enum View {
 impl View {
     /// Returns the result for a key at `time`, in milliseconds since the epoch.
     pub fn of(self, entry: Option<Entry>, time: u64) -> OperationResult {
-        let at = |convert: &dyn Fn(u64) -> u64| match &entry {
-            None => -2,
-            Some(Entry { expiry: None, .. }) => -1,
+        let expiry_since = |start: u64| match &entry {
+            None => TIME_OF_MISSING_KEY,
+            Some(Entry { expiry: None, .. }) => TIME_OF_PERSISTENT_KEY,
             Some(Entry {
                 expiry: Some(at), ..
-            }) => i64::try_from(convert(*at)).unwrap_or(i64::MAX),
+            }) => i64::try_from(at.saturating_sub(start)).unwrap_or(i64::MAX),
         };
+
         let number = match self {
             View::Value => {
                 return OperationResult::Value(entry.map(|entry| Bytes::from(entry.data)));
@@ -74,21 +80,24 @@ impl View {
                 let bytes = entry.map_or(0, |entry| ROW_BYTES + entry.data.len());
                 i64::try_from(bytes).unwrap_or(i64::MAX)
             }
-            View::TimeToLive => at(&|at| at.saturating_sub(time)),
-            View::Expiry => at(&|at| at),
+            View::TimeToLive => expiry_since(time),
+            View::Expiry => expiry_since(0),
         };
         OperationResult::Integer(number)
     }
 }
 
-/// Returns a part of a value. Like in Redis, positions before the start mean the start, even for `end`.
+/// Returns a part of a value. Like in Redis, positions before the start mean the start, even for
+/// `end`.
 fn part(value: Bytes, start: i64, end: i64) -> Bytes {
     let length = i64::try_from(value.len()).unwrap_or(i64::MAX);
     if start < 0 && end < 0 && start > end {
         return Bytes::new();
     }
+
     let from_start = |at: i64| if at < 0 { (length + at).max(0) } else { at };
-    let (start, end) = (from_start(start), from_start(end).min(length - 1));
+    let start = from_start(start);
+    let end = from_start(end).min(length - 1);
     match (usize::try_from(start), usize::try_from(end)) {
         (Ok(start), Ok(end)) if start <= end => value.slice(start..=end),
         _ => Bytes::new(),

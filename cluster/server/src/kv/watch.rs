@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! 1. The flag of a [`Watch`] is set before any query can see a later state of its keys.
-//! 2. Each node has its own watches. They do not influence the state, so they are neither replicated nor
-//!    stored: a watch ends with the connection of its client.
+//! 2. Each node has its own watches. They do not influence the state, so they are neither
+//!    replicated nor stored: a watch ends with the connection of its client.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,24 +12,49 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+/// Becomes true when a key of its watch changes.
 type Flag = Arc<AtomicBool>;
 
-/// The flag of a watch, and whether the key existed when it began.
-type Watcher = (Flag, bool);
+/// A key of a [`Watch`].
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WatchedKey {
+    /// The key.
+    pub key: Bytes,
+    /// Whether the key existed when the watch began.
+    pub has_existed: bool,
+}
+
+/// The part of a watch that is stored under one of its keys.
+#[derive(Debug)]
+struct Watcher {
+    flag: Flag,
+    /// Whether the key existed when the watch began.
+    has_existed: bool,
+}
+
+impl Watcher {
+    fn notify(&self) {
+        self.flag.store(true, Ordering::Release);
+    }
+}
 
 /// All watches of a machine, by key.
 #[derive(Debug, Default)]
 pub(crate) struct Watches(Mutex<HashMap<Bytes, Vec<Watcher>>>);
 
 impl Watches {
-    /// Watches keys, each with whether it exists.
-    pub(crate) fn add(self: &Arc<Self>, keys: Vec<(Bytes, bool)>) -> Watch {
+    /// Starts a watch of these keys.
+    pub(crate) fn add(self: &Arc<Self>, keys: Vec<WatchedKey>) -> Watch {
         let flag = Flag::default();
         let mut watches = self.0.lock();
-        for (key, exists) in &keys {
+        for WatchedKey { key, has_existed } in &keys {
             let watchers = watches.entry(key.clone()).or_default();
-            watchers.push((Arc::clone(&flag), *exists));
+            watchers.push(Watcher {
+                flag: Arc::clone(&flag),
+                has_existed: *has_existed,
+            });
         }
+
         Watch {
             keys,
             flag,
@@ -40,39 +65,39 @@ impl Watches {
     /// Reports a change of a key.
     pub(crate) fn report(&self, key: &[u8]) {
         if let Some(watchers) = self.0.lock().get(key) {
-            watchers.iter().for_each(|(flag, _)| set(flag));
+            watchers.iter().for_each(Watcher::notify);
         }
     }
 
-    /// Reports the deletion of all keys. Keys that were created meanwhile have been reported.
+    /// Reports the deletion of all keys. A key that did not exist when its watch began needs no
+    /// report: either it is still missing, or its creation was reported.
     pub(crate) fn report_clear(&self) {
         let watches = self.0.lock();
-        let existing = watches.values().flatten().filter(|(_, exists)| *exists);
-        existing.for_each(|(flag, _)| set(flag));
+        watches
+            .values()
+            .flatten()
+            .filter(|watcher| watcher.has_existed)
+            .for_each(Watcher::notify);
     }
 
     /// Reports that any key may have changed.
     pub(crate) fn report_all(&self) {
         let watches = self.0.lock();
-        watches.values().flatten().for_each(|(flag, _)| set(flag));
+        watches.values().flatten().for_each(Watcher::notify);
     }
-}
-
-fn set(flag: &Flag) {
-    flag.store(true, Ordering::Release);
 }
 
 /// Notices changes of keys until it is dropped.
 #[derive(Debug)]
 pub struct Watch {
-    keys: Vec<(Bytes, bool)>,
+    keys: Vec<WatchedKey>,
     flag: Flag,
     watches: Arc<Watches>,
 }
 
 impl Watch {
-    /// Returns the keys, each with whether it existed when the watch began.
-    pub fn keys(&self) -> &[(Bytes, bool)] {
+    /// Returns the watched keys.
+    pub fn keys(&self) -> &[WatchedKey] {
         &self.keys
     }
 
@@ -85,9 +110,9 @@ impl Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         let mut watches = self.watches.0.lock();
-        for (key, _) in &self.keys {
+        for WatchedKey { key, .. } in &self.keys {
             if let Some(watchers) = watches.get_mut(key) {
-                watchers.retain(|(flag, _)| !Arc::ptr_eq(flag, &self.flag));
+                watchers.retain(|watcher| !Arc::ptr_eq(&watcher.flag, &self.flag));
                 if watchers.is_empty() {
                     watches.remove(key);
                 }

@@ -21,7 +21,7 @@ use super::command::{
 use super::data;
 use super::reply::Reply;
 use super::session::ClientContext;
-use crate::kv::{Condition, Machine, Operation, RESULT_BYTES_MAX, Watch};
+use crate::kv::{Condition, Machine, Operation, RESULT_BYTES_MAX, Watch, WatchedKey};
 
 /// Size of all commands of a transaction, which become one entry of the log.
 const QUEUE_BYTES_MAX: usize = 2 << 20;
@@ -310,10 +310,10 @@ async fn conditions(
 /// Returns the conditions, unless a key has expired, and the size of the values.
 fn conditions_in(
     machine: &Machine,
-    keys: BTreeSet<(Bytes, bool)>,
+    keys: BTreeSet<WatchedKey>,
 ) -> io::Result<(Option<Vec<Condition>>, usize)> {
     let (mut conditions, mut bytes) = (Vec::new(), 0);
-    for (key, has_existed) in keys {
+    for WatchedKey { key, has_existed } in keys {
         let entry = machine.get(&key)?;
         if entry.is_some() != has_existed {
             return Ok((None, bytes));

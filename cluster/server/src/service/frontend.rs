@@ -149,6 +149,8 @@ impl Frontend {
         if let [OperationResult::Failed(problem)] = &results[..] {
             return Err(FrontendError::TooLarge(problem.clone()));
         }
+
+        // The first result tells whether the conditions held.
         let is_taken = results.first() == Some(&OperationResult::Done);
         let applied = if is_taken { operations } else { otherwise };
         if results.len() != applied.len() + 1 {
@@ -160,6 +162,7 @@ impl Frontend {
         })
     }
 
+    /// Proposes a command with retries, records its metrics, and decodes its results.
     async fn propose(
         &self,
         command: Vec<u8>,
@@ -172,6 +175,7 @@ impl Frontend {
             Ok(_) => self.proposals.latencies.observe(start.elapsed()),
             Err(_) => self.proposals.count_failure(),
         }
+
         let output = applied?.output.ok_or(FrontendError::ResultLost(None))?;
         let results = decode_results(&output);
         results.map_err(|e| FrontendError::ResultLost(Some(e.to_string())))
@@ -210,7 +214,8 @@ impl Frontend {
             Consistency::Stale => DueKeys::Hidden,
             _ => DueKeys::Shown,
         };
-        let (now, started) = (self.clock.now(), Instant::now());
+        let now = self.clock.now();
+        let started = Instant::now();
         let run = async || {
             let result = self.retry_until(deadline, || {
                 let query = query();
@@ -219,33 +224,39 @@ impl Frontend {
             });
             result.await.map_err(without_effect)
         };
-        let (result, has_met_due_key) = run().await?;
-        if !has_met_due_key || due_keys == DueKeys::Hidden {
-            return Ok(result);
+
+        let first = run().await?;
+        if !first.has_met_due_key || due_keys == DueKeys::Hidden {
+            return Ok(first.result);
         }
-        // All later reads on all nodes must agree that the key has expired, so it expires in the state first.
+
+        // All later reads on all nodes must agree that the key has expired, so it expires in the
+        // state first.
         self.purge_after(started, deadline).await?;
-        Ok(run().await?.0)
+        Ok(run().await?.result)
     }
 
     /// Advances the state's time, unless another request has done so after `started`.
     async fn purge_after(&self, started: Instant, deadline: Instant) -> Result<(), FrontendError> {
-        let last = timeout_at(deadline.into(), self.last_purge.lock()).await;
-        let mut last = last.map_err(|_| RequestError::Dropped)?;
-        if last.is_some_and(|last| last >= started) {
+        let last_purge = timeout_at(deadline.into(), self.last_purge.lock()).await;
+        let mut last_purge = last_purge.map_err(|_| RequestError::Dropped)?;
+        if last_purge.is_some_and(|purged_at| purged_at >= started) {
             return Ok(());
         }
-        let (now, purge) = (Instant::now(), encode(&[Operation::Purge]));
+
+        let now = Instant::now();
+        let purge = encode(&[Operation::Purge]);
         let propose = || async {
             match self.node.propose(purge.clone()).await {
-                // A second purge is harmless.
+                // A second purge is harmless, so make the error retryable.
                 Err(RequestError::OutcomeUnknown) => Err(RequestError::Dropped),
                 result => result,
             }
         };
+
         let purged = self.retry_until(deadline, propose).await;
         purged.map_err(without_effect)?;
-        *last = Some(now);
+        *last_purge = Some(now);
         Ok(())
     }
 
@@ -278,6 +289,7 @@ impl Frontend {
         Instant::now() + self.settings.limits.request_timeout
     }
 
+    /// Repeats a request while it fails without an effect. No attempt begins after `deadline`.
     async fn retry_until<T, F>(
         &self,
         deadline: Instant,
@@ -287,14 +299,14 @@ impl Frontend {
         F: Future<Output = Result<T, RequestError>>,
     {
         let mut last_error = RequestError::Dropped;
-        // A later attempt would have no time for its result.
         while Instant::now() < deadline {
-            // The client may repeat a command itself when it has waited too long.
+            // Limit the attempt, because a client that waits too long may repeat its command.
             let response = timeout_at((deadline + GRACE).into(), request()).await;
             let error = match response.unwrap_or(Err(RequestError::OutcomeUnknown)) {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+
             match error {
                 RequestError::NotLeader { leader }
                     if self.settings.config.redirect == Redirect::Try =>
@@ -312,13 +324,12 @@ impl Frontend {
         Err(last_error.into())
     }
 
+    /// Returns the error that redirects a client to the leader.
     async fn not_leader(&self) -> FrontendError {
         match self.node.status().await {
             Ok(status) => {
-                let leader = status
-                    .raft
-                    .leader
-                    .and_then(|id| status.raft.membership.node(id));
+                let raft = &status.raft;
+                let leader = raft.leader.and_then(|id| raft.membership.node(id));
                 FrontendError::NotLeader(leader.cloned().map(Box::new))
             }
             Err(e) => e.into(),
@@ -339,7 +350,8 @@ mod tests {
     use super::*;
     use crate::settings::config::ClientLimits;
 
-    /// redis-py sends a command again after 5 seconds without a reply, so that it could be applied twice.
+    /// redis-py sends a command again after 5 seconds without a reply, so that it could be applied
+    /// twice.
     #[test]
     fn clients_learn_in_time_that_an_outcome_is_unknown() {
         let latest = ClientLimits::default().request_timeout + GRACE;
