@@ -17,7 +17,7 @@ use super::reference;
 use super::reply::{Protocol, Reply};
 use super::session::{ClientContext, NAME_BYTES_MAX, Session};
 use super::table::{Spec, TABLE, find, keys_of};
-use crate::service::accept::affordable;
+use crate::service::accept::affordable_connections;
 use crate::settings::tokens::DEFAULT_NAME;
 
 /// Reported version; clients derive the supported features from it.
@@ -305,7 +305,7 @@ async fn info(context: &ClientContext, sections: &[Bytes]) -> Reply {
             format!(
                 "connected_clients:{}\r\nmaxclients:{}\r\n",
                 context.connections.load(Ordering::Relaxed),
-                affordable(context.frontend.settings().limits.connections_max)
+                affordable_connections(context.frontend.settings().limits.connections_max)
             ),
         ),
         ("Persistence", "loading:0\r\naof_enabled:1\r\n".to_owned()),

@@ -28,7 +28,7 @@ pub struct ConnectionLimit {
     pub max: usize,
     /// Response to further connections.
     pub refusal: &'static [u8],
-    /// `None`: connections are not encrypted.
+    /// The certificate; `None` if connections are not encrypted.
     pub tls: Option<Arc<ClientTls>>,
     /// Time that connections get at shutdown.
     pub shutdown_timeout: Duration,
@@ -40,19 +40,20 @@ pub type ClientStream = Either<TcpStream, TlsStream<TcpStream>>;
 /// File descriptors for everything but the connections of one protocol, where the limit allows it.
 const OTHER_FILES: u64 = 2048;
 
-/// Returns how many of at most `max` connections of one protocol leave enough file descriptors for the
-/// store and the other nodes: without one, a write fails and the node stops.
-pub fn affordable(max: usize) -> usize {
+/// Returns how many of at most `max` connections of one protocol leave enough file descriptors for
+/// the store and the other nodes: without one, a write fails and the node stops.
+pub fn affordable_connections(max: usize) -> usize {
     let Ok(files) = rlimit::Resource::NOFILE.get_soft() else {
         return max;
     };
+    // If the limit is too low to spare `OTHER_FILES`, each of the two protocols gets a third of it.
     let connections = files.saturating_sub(OTHER_FILES).max(files / 3);
     usize::try_from(connections).map_or(max, |connections| max.min(connections))
 }
 
 impl ConnectionLimit {
-    /// Runs `serve` for each connection until `shutdown` completes, then waits up to the timeout for all
-    /// connections. Their receivers become true at shutdown.
+    /// Runs `serve` for each connection until `shutdown` completes, then waits up to the timeout
+    /// for all connections. The receiver that `serve` gets becomes true at shutdown.
     pub async fn serve_each<F: Future<Output = ()> + Send + 'static>(
         self,
         listener: TcpListener,
@@ -60,22 +61,24 @@ impl ConnectionLimit {
         serve: impl Fn(ClientStream, SocketAddr, watch::Receiver<bool>) -> F + Clone + Send + 'static,
     ) {
         let protocol = self.protocol;
-        let max = affordable(self.max);
+        let max = affordable_connections(self.max);
         if max < self.max {
             tracing::warn!(
                 "the limit of open files allows only {max} {protocol} connections; raise it"
             );
         }
+
         let stop = watch::Sender::new(false);
         let permits = Arc::new(Semaphore::new(max));
         let refused = RateLimitedLog::default();
         let failed = Arc::new(RateLimitedLog::default());
         let mut connections = JoinSet::new();
         let mut shutdown = pin!(shutdown);
+
         loop {
             let accepted = tokio::select! {
                 () = &mut shutdown => break,
-                // Removes completed tasks from the set.
+                // This arm removes completed tasks from the set.
                 Some(_) = connections.join_next() => continue,
                 accepted = listener.accept() => accepted,
             };
@@ -88,15 +91,19 @@ impl ConnectionLimit {
                     continue;
                 }
             };
+
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
                 refused.warn(|| format!("{protocol} connection refused: limit of {max} reached"));
-                // Best effort: the client sees the end of the connection in any case.
+                // The refusal may get lost, but the client sees the end of the connection anyway.
                 let _ = stream.try_write(self.refusal);
                 continue;
             };
-            // Only an optimization: ignore an error.
+
+            // The option is only an optimization, so an error does not matter.
             let _ = stream.set_nodelay(true);
-            let (tls, serve, mut stop) = (self.tls.clone(), serve.clone(), stop.subscribe());
+            let tls = self.tls.clone();
+            let serve = serve.clone();
+            let mut stop = stop.subscribe();
             let failed = Arc::clone(&failed);
             connections.spawn(async move {
                 let stream = match tls {
@@ -106,24 +113,29 @@ impl ConnectionLimit {
                         _ = stop.wait_for(|stop| *stop) => return,
                     },
                 };
+
                 match stream {
                     Ok(stream) => serve(stream, peer, stop).await,
-                    // As probes of a port do.
-                    Err(e)
-                        if matches!(
-                            e.kind(),
-                            ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset
-                        ) => {}
+                    // A probe of the port disconnects before the handshake.
+                    Err(e) if is_disconnect(&e) => {}
                     Err(e) => failed.warn(|| format!("{protocol} client {peer}: no TLS: {e}")),
                 }
                 drop(permit);
             });
         }
+
         drop(listener);
         stop.send_replace(true);
-        let all = async { while connections.join_next().await.is_some() {} };
-        if timeout(self.shutdown_timeout, all).await.is_err() {
+        let all_closed = async { while connections.join_next().await.is_some() {} };
+        if timeout(self.shutdown_timeout, all_closed).await.is_err() {
             tracing::warn!("closing {protocol} connections that are still busy");
         }
     }
+}
+
+fn is_disconnect(error: &std::io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset
+    )
 }

@@ -27,9 +27,11 @@ impl PublishedAddresses {
 
 /// Returns a node's address for Redis clients, or else its address for nodes.
 pub fn client_address(node: &NodeInfo) -> String {
-    match PublishedAddresses::of(node).client {
-        none if none.is_empty() => node.address.clone(),
-        address => address,
+    let address = PublishedAddresses::of(node).client;
+    if address.is_empty() {
+        node.address.clone()
+    } else {
+        address
     }
 }
 
@@ -47,9 +49,11 @@ mod tests {
             info.context = context.to_vec();
             info
         };
+
         let plain = node(br#"{"client":"10.0.0.1:7481"}"#);
         assert_eq!(client_address(&plain), "10.0.0.1:7481");
         assert_eq!(PublishedAddresses::of(&plain).http, None);
+
         let newer = node(br#"{"client":"c","http":"h","later":1}"#);
         assert_eq!(PublishedAddresses::of(&newer).http.unwrap(), "h");
         assert_eq!(client_address(&node(b"not JSON")), "10.0.0.1:7482");

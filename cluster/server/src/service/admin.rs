@@ -72,10 +72,11 @@ pub fn find_member(status: &RaftStatus, name: &str) -> Result<Option<NodeId>, Ad
     if ids.is_empty() {
         ids.extend(nodes.filter(has_number).map(|node| node.id));
     }
+
     match ids.as_slice() {
         [] => Ok(None),
         [id] => Ok(Some(*id)),
-        // The node is replacing its store.
+        // A node has several ids with one number while it replaces its store.
         [first, .., last] if first.number() == last.number() => Ok(Some(*first)),
         _ => Err(AdminError::AmbiguousAddress {
             address: name.to_owned(),
@@ -99,6 +100,8 @@ pub async fn add(frontend: &Frontend, newcomer: Newcomer) -> Result<NodeId, Admi
             error => AdminError::Add(error),
         });
     };
+
+    // The node is already a member, so at most its vote changes.
     if let Some(expected) = newcomer.id
         && expected != found
     {
@@ -108,6 +111,7 @@ pub async fn add(frontend: &Frontend, newcomer: Newcomer) -> Result<NodeId, Admi
             expected,
         });
     }
+
     let is_voter = status.conf_state.get_voters().contains(&found.0);
     if is_voter && !newcomer.as_voter {
         return Err(AdminError::IsVoter(found));
@@ -129,6 +133,7 @@ pub async fn remove(frontend: &Frontend, name: &str) -> Result<(), AdminError> {
     if id == node.id() {
         return Ok(frontend.retry(|| node.leave()).await?);
     }
+
     let is_voter = status.conf_state.get_voters().contains(&node.id().0);
     if Some(id) == status.leader && is_voter {
         // A leader that removes itself leaves the cluster without one until an election.

@@ -1,4 +1,5 @@
-//! Compares this node's clock with those of the other members. A leader with a wrong clock hands over.
+//! Compares this node's clock with those of the other members. A leader with a wrong clock hands
+//! over.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,11 +12,14 @@ use tokio::time::{sleep, timeout};
 
 use crate::kv::{ClusterClock, Machine};
 
+/// Time between two comparisons.
 const PERIOD: Duration = Duration::from_secs(10);
-/// Until a majority has the same time: before it can elect a leader.
-const FIRST_PERIOD: Duration = Duration::from_millis(200);
-/// So often at least with this period: a node that has just started may not know all members yet.
-const FIRST_COMPARISONS: u32 = 10;
+/// Time between two comparisons until a majority has the same time. It is short, so that the nodes
+/// agree before they can elect a leader.
+const FAST_PERIOD: Duration = Duration::from_millis(200);
+/// Comparisons that always use [`FAST_PERIOD`], because a node that has just started may not know
+/// all members yet.
+const FAST_COMPARISONS_MIN: u32 = 10;
 /// Timeout for the answer of a member. A slow answer says little about its clock.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A leader whose clock is wrong by so many milliseconds hands over.
@@ -26,7 +30,7 @@ pub struct ClockComparison {
     clock: Arc<ClusterClock>,
     node: Node<Machine>,
     tls: Option<Tls>,
-    /// By the members' ids.
+    /// The connections to the members that answered the last comparison.
     clients: HashMap<NodeId, ClusterClient>,
 }
 
@@ -48,33 +52,36 @@ impl ClockComparison {
     /// Compares the clocks until the future is dropped.
     pub async fn repeat(mut self) {
         for number in 1_u32.. {
-            let is_first = number <= FIRST_COMPARISONS || !self.clock.is_certain();
-            sleep(if is_first { FIRST_PERIOD } else { PERIOD }).await;
-            let right = self.compare().await;
+            let is_urgent = number <= FAST_COMPARISONS_MIN || !self.clock.is_certain();
+            sleep(if is_urgent { FAST_PERIOD } else { PERIOD }).await;
+
+            let members_with_right_clock = self.compare().await;
             if self.clock.is_certain()
                 && self.clock.ahead_ms().unsigned_abs() >= LEADER_ERROR_MS_MAX
             {
-                self.hand_over(&right).await;
+                self.hand_over(&members_with_right_clock).await;
             }
         }
     }
 
-    /// Transfers this node's leadership to one of these members. Without a voter that has caught up, the node
-    /// continues to lead with the cluster's time.
+    /// Transfers this node's leadership to one of these members. Without a voter that has caught
+    /// up, the node continues to lead with the cluster's time.
     async fn hand_over(&self, members: &[NodeId]) {
         let Ok(raft) = self.node.status().await.map(|status| status.raft) else {
             return;
         };
+        if raft.leader != Some(raft.id) {
+            return;
+        }
+
         let successor = raft.progress.iter().find(|member| {
             let is_voter = raft.conf_state.get_voters().contains(&member.id.0);
             is_voter && members.contains(&member.id) && member.matched >= raft.commit
         });
-        let Some(to) = successor
-            .filter(|_| raft.leader == Some(raft.id))
-            .map(|member| member.id)
-        else {
+        let Some(to) = successor.map(|member| member.id) else {
             return;
         };
+
         match self.node.transfer_leader(to).await {
             Ok(()) => tracing::warn!("this node's clock is wrong, so node {to} leads now"),
             Err(e) => tracing::warn!("this node's clock is wrong, but node {to} cannot lead: {e}"),
@@ -86,34 +93,44 @@ impl ClockComparison {
         let Ok(status) = self.node.status().await else {
             return Vec::new();
         };
+
         let members = status.raft.membership.nodes;
         let mut clients = std::mem::take(&mut self.clients);
         let mut answers = JoinSet::new();
         for member in members.iter().filter(|member| member.id != self.node.id()) {
             let client = clients.remove(&member.id);
-            let (clock, member, tls) = (Arc::clone(&self.clock), member.clone(), self.tls.clone());
+            let clock = Arc::clone(&self.clock);
+            let member = member.clone();
+            let tls = self.tls.clone();
             answers.spawn(async move {
                 let answer = timeout(ANSWER_TIMEOUT, ahead_of(&clock, &member, client, tls));
                 let (ahead, client) = answer.await.ok()??;
                 Some((ahead, member.id, client))
             });
         }
-        let (mut ids, mut ahead_of) = (Vec::new(), Vec::new());
+
+        let mut ids = Vec::new();
+        let mut ahead_of = Vec::new();
         for (ahead, id, client) in answers.join_all().await.into_iter().flatten() {
             ids.push(id);
             ahead_of.push(ahead);
             self.clients.insert(id, client);
         }
-        // Learners may be down for long.
+
+        // Only voters count for the size of a majority, because learners may be down for long.
         let voters = status.raft.conf_state.get_voters().len();
         self.clock.compare(&ahead_of, voters);
-        let compared = ids.into_iter().zip(ahead_of);
-        let right = compared.filter(|(_, ahead)| self.clock.is_right(*ahead));
-        right.map(|(id, _)| id).collect()
+
+        ids.into_iter()
+            .zip(ahead_of)
+            .filter(|(_, ahead)| self.clock.is_right(*ahead))
+            .map(|(id, _)| id)
+            .collect()
     }
 }
 
-/// Returns the milliseconds by which this node's clock is ahead of a member's.
+/// Returns the milliseconds by which this node's clock is ahead of a member's, and the connection
+/// for the next comparison. Returns `None` if the request fails.
 async fn ahead_of(
     clock: &ClusterClock,
     member: &NodeInfo,
@@ -124,6 +141,8 @@ async fn ahead_of(
         Some(client) => client,
         None => ClusterClient::connect(&member.address, tls).await.ok()?,
     };
+
+    // Assume that the member reads its clock in the middle of the round trip.
     let before = clock.own_ms();
     let theirs = client.status().await.ok()?.clock_ms;
     let own = before.midpoint(clock.own_ms());

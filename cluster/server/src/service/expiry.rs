@@ -8,6 +8,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::kv::{ClusterClock, Machine, NextPurge, Operation, encode};
 
+/// Time between two checks whether a purge is due.
 const PERIOD: Duration = Duration::from_millis(20);
 
 /// Purges until the future is dropped.
@@ -26,7 +27,7 @@ pub async fn purge_periodically(
         if !may_purge || !next_purge.is_due(clock.now()) {
             continue;
         }
-        // After an error the next leader proposes it again.
+        // After an error the purge stays due, so this leader or the next proposes it again.
         if let Err(e) = node.propose(purge.clone()).await {
             tracing::debug!("purge failed: {e}");
         }

@@ -65,16 +65,17 @@ impl LeaderClient {
         self.request(status).await
     }
 
-    /// Concurrent callers wait for the same response.
+    /// Asks the leader, unless its last response is recent. Concurrent callers share one response.
     async fn request(&self, status: &RaftStatus) -> Option<LeaderView> {
         let leader = status.membership.node(status.leader?)?;
         let mut cache = self.cache.lock().await;
-        if let Some((at, id, view)) = &cache.view
+        if let Some((cached_at, id, view)) = &cache.view
             && *id == leader.id
-            && at.elapsed() < CACHE_TIME
+            && cached_at.elapsed() < CACHE_TIME
         {
             return view.clone();
         }
+
         let client = cache.client.take().filter(|(node, _)| node == leader);
         let view = match timeout(REQUEST_TIMEOUT, self.call(leader, client)).await {
             Ok(Ok((response, client))) => {
@@ -88,10 +89,12 @@ impl LeaderClient {
             }
             Err(_) => None,
         };
+
         cache.view = Some((Instant::now(), leader.id, view.clone()));
         view
     }
 
+    /// Requests the leader's status over `client` or a new connection, and returns both.
     async fn call(
         &self,
         leader: &NodeInfo,
