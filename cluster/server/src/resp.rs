@@ -2,7 +2,8 @@
 //!
 //! - [`Server`]: accepts connections.
 //! - `framing`, `request`: parse requests within limits, before anything is allocated.
-//! - `table`, `parsers`: all commands, and how their arguments are parsed. `access`: the rights that they need.
+//! - `table`, `parsers`: all commands, and how their arguments are parsed. `access`: the rights
+//!   that they need.
 //! - `data`, `control`, `cluster`, `transaction`: execute commands.
 //!
 //! Only a broken framing closes a connection; all other errors are error replies.

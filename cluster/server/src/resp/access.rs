@@ -4,8 +4,8 @@ use super::command::{Arguments, escape};
 use super::reply::Reply;
 use crate::settings::tokens::{Login, Rights};
 
-/// Flags of COMMAND INFO, and the rights that a client needs; `None`: none, and it may send the command before it
-/// authenticates.
+/// The flags of a command in COMMAND INFO, and the rights that it needs. A command that needs
+/// `None` is allowed before authentication.
 pub type Kind = (&'static [&'static str], Option<Rights>);
 
 pub const READ: Kind = (&["readonly"], Some(Rights::Read));
@@ -32,12 +32,14 @@ pub fn check(
     login: &Login,
 ) -> Result<(), Reply> {
     let rights = login.rights();
+    // `None` is less than all rights.
     if rights >= needed {
         return Ok(());
     }
     if rights.is_none() {
         return Err(Reply::Error("NOAUTH Authentication required.".to_owned()));
     }
+
     let mut name = command.to_owned();
     if let Some((_, open)) = OPEN_SUBCOMMANDS
         .iter()
@@ -49,6 +51,7 @@ pub fn check(
         }
         name = format!("{command}|{subcommand}");
     }
+
     let user = login.name();
     Err(Reply::Error(format!(
         "NOPERM User {user} has no permissions to run the '{name}' command"

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 pub const FREE_BYTES: usize = 64 << 10;
 
 /// Granularity of the budget: a semaphore accepts at most 2^32 permits at once.
-const UNIT: usize = 1 << 10;
+const UNIT_BYTES: usize = 1 << 10;
 
 /// Timeout for memory that other connections use.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,18 +35,17 @@ pub struct Share {
 
 impl Budget {
     pub fn new(bytes: usize) -> Self {
-        let units = Arc::new(Semaphore::new(bytes / UNIT));
-        let timeout = MEMORY_TIMEOUT;
+        let units = Arc::new(Semaphore::new(bytes / UNIT_BYTES));
         Budget {
             units,
             bytes,
-            timeout,
+            timeout: MEMORY_TIMEOUT,
         }
     }
 
     /// Returns whether at least half of the memory is unused.
     pub fn is_half_free(&self) -> bool {
-        self.units.available_permits() * UNIT >= self.bytes / 2
+        self.units.available_permits() * UNIT_BYTES >= self.bytes / 2
     }
 
     /// Creates an empty share.
@@ -62,18 +61,23 @@ impl Share {
     /// Grows the share to at least `bytes`; returns `false`, without a change, if the budget is
     /// exhausted.
     pub fn try_hold(&mut self, bytes: usize) -> bool {
-        let Some(more) = self.lacking(bytes) else {
+        let Some(more) = self.missing_units(bytes) else {
             return true;
         };
-        let taken = Arc::clone(&self.budget.units).try_acquire_many_owned(more);
-        taken.map(|taken| self.add(taken)).is_ok()
+        let Ok(taken) = Arc::clone(&self.budget.units).try_acquire_many_owned(more) else {
+            return false;
+        };
+
+        self.add(taken);
+        true
     }
 
     /// Like [`try_hold`](Share::try_hold), but waits for other connections to release memory.
     pub async fn hold(&mut self, bytes: usize) -> bool {
-        let Some(more) = self.lacking(bytes) else {
+        let Some(more) = self.missing_units(bytes) else {
             return true;
         };
+
         let taken = Arc::clone(&self.budget.units).acquire_many_owned(more);
         match timeout(self.budget.timeout, taken).await {
             Ok(Ok(taken)) => {
@@ -89,16 +93,18 @@ impl Share {
         self.held = None;
     }
 
-    /// Returns the number of missing units, if any.
-    fn lacking(&self, bytes: usize) -> Option<u32> {
+    /// Returns how many more units the share needs to cover `bytes`, or `None` if it has enough.
+    fn missing_units(&self, bytes: usize) -> Option<u32> {
         let wanted = if bytes <= FREE_BYTES {
             0
         } else {
-            bytes.div_ceil(UNIT)
+            bytes.div_ceil(UNIT_BYTES)
         };
         let held = self.held.as_ref().map_or(0, |held| held.num_permits());
-        let more = wanted.checked_sub(held).filter(|more| *more > 0)?;
-        Some(u32::try_from(more).unwrap_or(u32::MAX))
+        if wanted <= held {
+            return None;
+        }
+        Some(u32::try_from(wanted - held).unwrap_or(u32::MAX))
     }
 
     fn add(&mut self, taken: OwnedSemaphorePermit) {
@@ -117,13 +123,18 @@ mod tests {
     async fn hold_waits_for_released_memory() {
         let mut budget = Budget::new(1 << 20);
         budget.timeout = Duration::from_millis(20);
-        let (mut one, mut other) = (budget.share(), budget.share());
+        let mut one = budget.share();
+        let mut other = budget.share();
+
+        // One share takes 900 of the 1,024 KiB, so the other cannot get 200.
         assert!(one.try_hold(FREE_BYTES));
         assert!(one.try_hold(900 << 10));
         assert!(one.try_hold(1 << 10), "already held");
         assert!(!other.try_hold(200 << 10));
         assert!(!other.hold(200 << 10).await, "nothing is released");
         assert!(other.hold(FREE_BYTES).await);
+
+        // With enough time, a waiting share gets the memory that the first releases.
         budget.timeout = MEMORY_TIMEOUT;
         let mut other = budget.share();
         let waits = tokio::spawn(async move { other.hold(200 << 10).await });

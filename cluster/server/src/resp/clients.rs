@@ -25,24 +25,27 @@ pub enum Silence {
 }
 
 impl Silence {
-    /// Returns whether the client gets the next reply.
-    pub fn takes_reply(&mut self) -> bool {
+    /// Counts one reply, which may end the silence.
+    pub fn count_reply(&mut self) {
         match self {
-            Silence::None => return true,
-            Silence::All => {}
+            Silence::None | Silence::All => {}
             Silence::Next(0 | 1) => *self = Silence::None,
             Silence::Next(left) => *left -= 1,
         }
-        false
+    }
+
+    /// Returns whether the client gets the next reply.
+    pub fn allows_reply(self) -> bool {
+        self == Silence::None
     }
 }
 
 /// Selects clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted {
-    /// `None`: any.
+pub struct ClientFilter {
+    /// The ids of the clients; `None`: any.
     pub ids: Option<BTreeSet<u64>>,
-    /// `host:port`; `None`: any.
+    /// The address of the client, `host:port`; `None`: any.
     pub address: Option<Bytes>,
     /// Name of the clients' token; `None`: any.
     pub user: Option<Bytes>,
@@ -50,9 +53,9 @@ pub struct Wanted {
     pub is_normal: bool,
 }
 
-impl Default for Wanted {
+impl Default for ClientFilter {
     fn default() -> Self {
-        Wanted {
+        ClientFilter {
             ids: None,
             address: None,
             user: None,
@@ -61,7 +64,7 @@ impl Default for Wanted {
     }
 }
 
-impl Wanted {
+impl ClientFilter {
     fn includes(&self, client: &Client) -> bool {
         let has_id = |ids: &BTreeSet<u64>| ids.contains(&client.id);
         let has_address = |address: &Bytes| *address == client.peer;
@@ -85,12 +88,12 @@ pub struct Client {
     pub killed: Notify,
 }
 
-/// What a client does.
+/// The properties of a client that change while it is connected.
 #[derive(Clone, Debug)]
 struct Activity {
     name: String,
     command: &'static str,
-    last: Instant,
+    last_command_at: Instant,
     /// Version of the protocol.
     protocol: Protocol,
     /// The token with which it has authenticated.
@@ -102,7 +105,7 @@ impl Client {
     pub fn record(&self, command: &'static str) {
         let mut activity = self.activity.lock();
         activity.command = command;
-        activity.last = Instant::now();
+        activity.last_command_at = Instant::now();
     }
 
     /// Returns the name that the client has given itself, or an empty one.
@@ -127,13 +130,16 @@ impl Client {
         let Activity {
             name,
             command,
-            last,
+            last_command_at,
             protocol,
             token,
         } = self.activity.lock().clone();
-        let (id, peer) = (self.id, &self.peer);
-        let (age, idle) = (self.connected.elapsed().as_secs(), last.elapsed().as_secs());
-        let (version, user) = (protocol.version(), name_of(token.as_ref()));
+        let Client { id, peer, .. } = self;
+        let age = self.connected.elapsed().as_secs();
+        let idle = last_command_at.elapsed().as_secs();
+        let version = protocol.version();
+        let user = name_of(token.as_ref());
+
         // Writing to a string cannot fail.
         let _ = writeln!(
             out,
@@ -156,12 +162,13 @@ impl Clients {
             activity: Mutex::new(Activity {
                 name: String::new(),
                 command: "NULL",
-                last: now,
+                last_command_at: now,
                 protocol: Protocol::default(),
                 token: None,
             }),
             killed: Notify::new(),
         });
+
         self.0.lock().insert(id, Arc::clone(&client));
         client
     }
@@ -170,10 +177,10 @@ impl Clients {
         self.0.lock().remove(&id);
     }
 
-    /// Returns the selected clients by age.
-    pub fn select(&self, wanted: &Wanted) -> Vec<Arc<Client>> {
+    /// Returns the selected clients, the oldest first.
+    pub fn select(&self, filter: &ClientFilter) -> Vec<Arc<Client>> {
         let clients = self.0.lock();
-        let selected = clients.values().filter(|client| wanted.includes(client));
+        let selected = clients.values().filter(|client| filter.includes(client));
         selected.cloned().collect()
     }
 }
@@ -182,12 +189,21 @@ impl Clients {
 mod tests {
     use super::*;
 
+    /// Returns for each of the next replies whether the client gets it.
+    fn next_replies<const N: usize>(mut silence: Silence) -> [bool; N] {
+        std::array::from_fn(|_| {
+            let is_allowed = silence.allows_reply();
+            silence.count_reply();
+            is_allowed
+        })
+    }
+
     #[test]
     fn silence_ends_after_next_reply() {
-        let mut silence = Silence::Next(2);
-        let replies = [(); 4].map(|()| silence.takes_reply());
-        assert_eq!(replies, [false, false, true, true]);
-        silence = Silence::All;
-        assert_eq!([(); 3].map(|()| silence.takes_reply()), [false; 3]);
+        assert_eq!(
+            next_replies::<4>(Silence::Next(2)),
+            [false, false, true, true]
+        );
+        assert_eq!(next_replies::<3>(Silence::All), [false; 3]);
     }
 }

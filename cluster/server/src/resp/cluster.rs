@@ -15,6 +15,7 @@ use super::session::ClientContext;
 use crate::service::address::client_address;
 use crate::service::admin::{self, AdminError};
 use crate::service::frontend::Frontend;
+use crate::service::leader_view::LeaderView;
 
 /// Clients of a Redis cluster map keys to slots; here every node serves all of them.
 const SLOT_LAST: i64 = 16_383;
@@ -28,18 +29,19 @@ pub async fn execute(context: &ClientContext, command: ClusterCommand) -> Reply 
         Ok(status) => status.raft,
         Err(e) => return request_error(e),
     };
+
     match command {
         ClusterCommand::Slots => slots(&status, &members(frontend, &status).await),
         ClusterCommand::Nodes => nodes(&status, &members(frontend, &status).await),
         ClusterCommand::Shards => shards(&status, &members(frontend, &status).await),
         ClusterCommand::Info => cluster_info(&status),
-        ClusterCommand::MyId => Reply::text(name(status.id)),
+        ClusterCommand::MyId => Reply::text(redis_id(status.id)),
         ClusterCommand::Peers => peers(&status),
         ClusterCommand::Leader => match leader(&status) {
             Some(leader) => Reply::text(client_address(leader)),
             None => Reply::Null,
         },
-        ClusterCommand::State => Reply::text(state(&status)),
+        ClusterCommand::State => Reply::text(own_state(&status)),
         ClusterCommand::Stats => stats(&status),
         ClusterCommand::Snapshot => {
             frontend.node().snapshot_now();
@@ -47,13 +49,13 @@ pub async fn execute(context: &ClientContext, command: ClusterCommand) -> Reply 
         }
         ClusterCommand::Add(address) => {
             let newcomer = Newcomer::new(text(&address));
-            done(admin::add(frontend, newcomer).await.map(drop))
+            admin_reply(admin::add(frontend, newcomer).await.map(drop))
         }
-        ClusterCommand::Remove(name) => done(admin::remove(frontend, &text(&name)).await),
+        ClusterCommand::Remove(name) => admin_reply(admin::remove(frontend, &text(&name)).await),
         ClusterCommand::Role => role(&status),
-        // An acknowledged write is on a majority of the voters.
+        // An acknowledged write is on a majority of the voters. WAIT does not count the leader.
         ClusterCommand::Wait => Reply::count(status.conf_state.get_voters().len() / 2),
-        ClusterCommand::Transfer(to) => done(admin::transfer(frontend, &text(&to)).await),
+        ClusterCommand::Transfer(to) => admin_reply(admin::transfer(frontend, &text(&to)).await),
     }
 }
 
@@ -62,7 +64,7 @@ fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
-fn done(result: Result<(), AdminError>) -> Reply {
+fn admin_reply(result: Result<(), AdminError>) -> Reply {
     match result {
         Ok(()) => Reply::OK,
         Err(AdminError::Frontend(error)) => frontend_error(error),
@@ -77,7 +79,7 @@ fn leader(status: &RaftStatus) -> Option<&NodeInfo> {
     status.membership.node(status.leader?)
 }
 
-fn state(status: &RaftStatus) -> &'static str {
+fn own_state(status: &RaftStatus) -> &'static str {
     match status.role {
         StateRole::Leader => "Leader",
         StateRole::Candidate | StateRole::PreCandidate => "Candidate",
@@ -86,10 +88,12 @@ fn state(status: &RaftStatus) -> &'static str {
 }
 
 fn state_of(status: &RaftStatus, id: NodeId) -> &'static str {
-    match id {
-        id if Some(id) == status.leader => "Leader",
-        id if status.conf_state.get_voters().contains(&id.0) => "Follower",
-        _ => "Learner",
+    if Some(id) == status.leader {
+        "Leader"
+    } else if status.conf_state.get_voters().contains(&id.0) {
+        "Follower"
+    } else {
+        "Learner"
     }
 }
 
@@ -103,8 +107,8 @@ fn peers(status: &RaftStatus) -> Reply {
     Reply::Array(pairs.collect())
 }
 
-/// Returns the members that a leader has recently heard of, without itself, and the indexes up to which they
-/// have its log.
+/// Returns the other members from which this leader has recently received a message, each with its
+/// matched index.
 pub fn connected_replicas(status: &RaftStatus) -> impl Iterator<Item = (&NodeInfo, u64)> {
     let others = status
         .progress
@@ -113,7 +117,7 @@ pub fn connected_replicas(status: &RaftStatus) -> impl Iterator<Item = (&NodeInf
     others.filter_map(|member| Some((status.membership.node(member.id)?, member.matched)))
 }
 
-/// Returns the role with the replicas of the leader, or with the leader of a replica.
+/// Returns the reply to ROLE: a leader lists its replicas, and a replica names its leader.
 fn role(status: &RaftStatus) -> Reply {
     let offset = Reply::count(status.applied);
     let leader = leader(status).map(host_and_port);
@@ -130,6 +134,7 @@ fn role(status: &RaftStatus) -> Reply {
         let replicas = Reply::Array(replicas.collect());
         return Reply::Array(vec![Reply::text("master"), offset, replicas]);
     }
+
     let state = if leader.is_some() {
         "connected"
     } else {
@@ -150,7 +155,7 @@ fn stats(status: &RaftStatus) -> Reply {
     let voters = status.conf_state.get_voters().len();
     let learners = status.conf_state.get_learners().len();
     let pairs = [
-        ("state", state(status).to_owned()),
+        ("state", own_state(status).to_owned()),
         ("id", status.id.to_string()),
         ("term", status.term.to_string()),
         ("leader", status.leader.unwrap_or_default().to_string()),
@@ -173,7 +178,7 @@ fn stats(status: &RaftStatus) -> Reply {
 }
 
 /// Returns a node's id as clients of a Redis cluster expect it, with 40 digits.
-fn name(id: NodeId) -> String {
+fn redis_id(id: NodeId) -> String {
     format!("{:040x}", id.0)
 }
 
@@ -185,17 +190,22 @@ struct Member<'a> {
 
 /// Returns the members, the leader first.
 async fn members<'a>(frontend: &Arc<Frontend>, status: &'a RaftStatus) -> Vec<Member<'a>> {
-    let (asked, own) = (Arc::clone(frontend), status.clone());
+    let frontend = Arc::clone(frontend);
+    let own_status = status.clone();
     // The timeout ends only the wait, so that the next client gets the response.
-    let view = tokio::spawn(async move { asked.leader_view(&own).await });
-    let view = timeout(VIEW_TIMEOUT, view).await.ok();
-    let view = view.and_then(Result::ok).flatten().unwrap_or_default();
+    let request = tokio::spawn(async move { frontend.leader_view(&own_status).await });
+    let view = match timeout(VIEW_TIMEOUT, request).await {
+        Ok(Ok(Some(view))) => view,
+        _ => LeaderView::default(),
+    };
+
     let others = status.membership.nodes.iter();
     let others = others.filter(|node| Some(node.id) != status.leader);
     let members = leader(status).into_iter().chain(others);
     let members = members.map(|node| Member {
         node,
-        is_active: [Some(status.id), status.leader].contains(&Some(node.id))
+        is_active: node.id == status.id
+            || Some(node.id) == status.leader
             || view.node(node.id).is_none_or(|member| member.active),
     });
     members.collect()
@@ -209,21 +219,24 @@ pub fn host_and_port(node: &NodeInfo) -> (String, i64) {
     (host.to_owned(), port.parse().unwrap_or(0))
 }
 
-/// As Redis does, omits replicas that cannot be reached: clients would read from them.
+/// Returns the reply to CLUSTER SLOTS. As in Redis, it omits unreachable replicas, because clients
+/// would read from them.
 fn slots(status: &RaftStatus, members: &[Member]) -> Reply {
     if leader(status).is_none() {
         return Reply::Array(Vec::new());
     }
+
     let mut range = vec![Reply::Integer(0), Reply::Integer(SLOT_LAST)];
     let active = members.iter().filter(|member| member.is_active);
     range.extend(active.map(|Member { node, .. }| {
         let (host, port) = host_and_port(node);
-        let name = Reply::text(name(node.id));
+        let name = Reply::text(redis_id(node.id));
         Reply::Array(vec![Reply::text(host), Reply::Integer(port), name])
     }));
     Reply::Array(vec![Reply::Array(range)])
 }
 
+/// Returns the reply to CLUSTER NODES, with one line per member.
 fn nodes(status: &RaftStatus, members: &[Member]) -> Reply {
     let mut lines = String::new();
     for Member { node, is_active } in members {
@@ -234,7 +247,7 @@ fn nodes(status: &RaftStatus, members: &[Member]) -> Reply {
         } else {
             (
                 "slave",
-                name(status.leader.unwrap_or_default()),
+                redis_id(status.leader.unwrap_or_default()),
                 String::new(),
             )
         };
@@ -242,7 +255,9 @@ fn nodes(status: &RaftStatus, members: &[Member]) -> Reply {
             true => ("", "connected"),
             false => (",fail", "disconnected"),
         };
-        let (name, term) = (name(node.id), status.term);
+
+        let name = redis_id(node.id);
+        let term = status.term;
         lines.push_str(&format!(
             "{name} {address}@0 {myself}{role}{failed} {leader} 0 0 {term} {link}{slots}\n"
         ));
@@ -250,6 +265,7 @@ fn nodes(status: &RaftStatus, members: &[Member]) -> Reply {
     Reply::text(lines)
 }
 
+/// Returns the reply to CLUSTER SHARDS: one shard has all slots and all members.
 fn shards(status: &RaftStatus, members: &[Member]) -> Reply {
     let nodes = members.iter().map(|Member { node, is_active }| {
         let (host, port) = host_and_port(node);
@@ -258,7 +274,7 @@ fn shards(status: &RaftStatus, members: &[Member]) -> Reply {
         let health = if *is_active { "online" } else { "failed" };
         let text = Reply::text;
         Reply::Map(vec![
-            (text("id"), Reply::text(name(node.id))),
+            (text("id"), Reply::text(redis_id(node.id))),
             (text("port"), Reply::Integer(port)),
             (text("ip"), Reply::text(host.clone())),
             (text("endpoint"), Reply::text(host)),
@@ -267,6 +283,7 @@ fn shards(status: &RaftStatus, members: &[Member]) -> Reply {
             (text("health"), text(health)),
         ])
     });
+
     let range = vec![Reply::Integer(0), Reply::Integer(SLOT_LAST)];
     Reply::Array(vec![Reply::Map(vec![
         (Reply::text("slots"), Reply::Array(range)),
@@ -279,7 +296,8 @@ fn cluster_info(status: &RaftStatus) -> Reply {
         Some(_) => ("ok", SLOT_LAST + 1),
         None => ("fail", 0),
     };
-    let (known, term) = (status.membership.nodes.len(), status.term);
+    let known = status.membership.nodes.len();
+    let term = status.term;
     Reply::text(format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\n\
          cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:{known}\r\n\

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::clients::{Silence, Wanted};
+use super::clients::{ClientFilter, Silence};
 use super::reply::Reply;
 use crate::kv::{Operation, View};
 
@@ -22,8 +22,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// Whether it is executed at once even between MULTI and EXEC.
-    pub fn ends_or_checks_transaction(&self) -> bool {
+    /// Returns whether the command is executed at once, even between MULTI and EXEC.
+    pub fn bypasses_queue(&self) -> bool {
         match self {
             Command::Transaction(command) => *command != TransactionCommand::Unwatch,
             Command::Control(command) => {
@@ -34,10 +34,27 @@ impl Command {
     }
 }
 
+/// The unit of a time in a command or its reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TimeUnit {
+    Seconds,
+    Milliseconds,
+}
+
+impl TimeUnit {
+    /// Returns the length of the unit in milliseconds.
+    pub fn ms(self) -> i64 {
+        match self {
+            TimeUnit::Seconds => 1_000,
+            TimeUnit::Milliseconds => 1,
+        }
+    }
+}
+
 /// How the result of an operation becomes a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conversion {
-    /// As it is.
+    /// The reply is the result itself.
     Plain,
     /// 1 if the operation changed something, otherwise 0.
     Flag,
@@ -45,10 +62,10 @@ pub enum Conversion {
     Type,
     /// The encoding of a value, by the number of existing keys.
     Encoding,
-    /// Null instead of 0.
+    /// The reply is null if the result is 0, which means that the key does not exist.
     Existing,
-    /// Milliseconds, rounded to units of this many.
-    Time(u64),
+    /// The result is in milliseconds, and the reply is rounded to this unit.
+    Time(TimeUnit),
 }
 
 /// A read of the state.
@@ -101,7 +118,7 @@ pub enum ControlCommand {
     WhoAmI,
     Select(Bytes),
     Reset,
-    /// Accepted without an effect.
+    /// READONLY or READWRITE, which have no effect.
     ReadFromReplica,
     Time,
     Commands,
@@ -116,18 +133,22 @@ pub enum ControlCommand {
     ClientInfo,
     ClientGetName,
     ClientSetName(Bytes),
-    /// Accepted without an effect.
+    /// CLIENT SETINFO, which has no effect.
     ClientSetInfo,
-    ClientList(Wanted),
-    ClientKill {
-        wanted: Wanted,
-        /// Whether the client that sends the command stays.
-        spares_me: bool,
-        /// Whether to return a number.
-        counts: bool,
-    },
+    ClientList(ClientFilter),
+    ClientKill(Kill),
     ClientReply(Silence),
     Info(Vec<Bytes>),
+}
+
+/// The arguments of CLIENT KILL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Kill {
+    pub filter: ClientFilter,
+    /// Whether the client that sends the command stays connected.
+    pub spares_me: bool,
+    /// Whether the reply is the number of disconnected clients, instead of OK or an error.
+    pub returns_count: bool,
 }
 
 /// A command about the cluster and its members.
@@ -153,7 +174,12 @@ pub enum ClusterCommand {
 /// The longest time to live in milliseconds. The expiry must fit 64 bits until the year 2286.
 const DURATION_MAX: i64 = i64::MAX - 10_000_000_000_000;
 
-/// The arguments of a command, whose number is valid.
+/// A length that exceeds all keywords.
+const KEYWORD_BYTES_MAX: usize = 32;
+/// Bytes of an argument that an error reply repeats.
+const ESCAPED_BYTES_MAX: usize = 64;
+
+/// The arguments of a command, without its name.
 pub struct Arguments {
     command: &'static str,
     arguments: Vec<Bytes>,
@@ -178,7 +204,8 @@ impl Arguments {
         to_keyword(&self.at(at))
     }
 
-    pub fn from(&self, at: usize) -> Vec<Bytes> {
+    /// Returns the arguments from this position on.
+    pub fn starting_at(&self, at: usize) -> Vec<Bytes> {
         self.arguments.get(at..).unwrap_or_default().to_vec()
     }
 
@@ -194,14 +221,14 @@ impl Arguments {
     }
 
     /// Returns a time in milliseconds, possibly in the past.
-    pub fn time(&self, at: usize, unit_ms: i64) -> Result<i64, Reply> {
-        let time = self.integer(at)?.checked_mul(unit_ms);
+    pub fn time(&self, at: usize, unit: TimeUnit) -> Result<i64, Reply> {
+        let time = self.integer(at)?.checked_mul(unit.ms());
         time.ok_or_else(|| self.invalid_time())
     }
 
     /// Returns a positive time in milliseconds.
-    pub fn positive_time(&self, at: usize, unit_ms: i64) -> Result<i64, Reply> {
-        let time = self.time(at, unit_ms)?;
+    pub fn positive_time(&self, at: usize, unit: TimeUnit) -> Result<i64, Reply> {
+        let time = self.time(at, unit)?;
         if time <= 0 {
             return Err(self.invalid_time());
         }
@@ -209,8 +236,8 @@ impl Arguments {
     }
 
     /// Returns a time from now on in milliseconds, possibly negative.
-    pub fn duration(&self, at: usize, unit_ms: i64) -> Result<i64, Reply> {
-        let time = self.time(at, unit_ms)?;
+    pub fn duration(&self, at: usize, unit: TimeUnit) -> Result<i64, Reply> {
+        let time = self.time(at, unit)?;
         if time > DURATION_MAX {
             return Err(self.invalid_time());
         }
@@ -218,9 +245,9 @@ impl Arguments {
     }
 
     /// Returns a positive time from now on in milliseconds.
-    pub fn time_to_live(&self, at: usize, unit_ms: i64) -> Result<i64, Reply> {
-        self.positive_time(at, unit_ms)?;
-        self.duration(at, unit_ms)
+    pub fn time_to_live(&self, at: usize, unit: TimeUnit) -> Result<i64, Reply> {
+        self.positive_time(at, unit)?;
+        self.duration(at, unit)
     }
 
     fn invalid_time(&self) -> Reply {
@@ -249,12 +276,12 @@ pub fn syntax_error() -> Reply {
 
 /// Returns a word in upper case, cut to a length that exceeds all keywords.
 pub fn to_keyword(word: &[u8]) -> String {
-    let word = word.get(..32).unwrap_or(word);
+    let word = word.get(..KEYWORD_BYTES_MAX).unwrap_or(word);
     String::from_utf8_lossy(word).to_ascii_uppercase()
 }
 
 /// Returns a client's bytes in a form that is safe in an error reply.
 pub fn escape(bytes: &[u8]) -> String {
-    let bytes = bytes.get(..64).unwrap_or(bytes);
+    let bytes = bytes.get(..ESCAPED_BYTES_MAX).unwrap_or(bytes);
     bytes.escape_ascii().to_string()
 }

@@ -1,8 +1,8 @@
 //! One client connection, whose requests are answered in order.
 //!
 //! Pipelined requests are batched: consecutive writes become one command in the log, consecutive
-//! reads one read of the state. Memory is bounded: the input by the limits of a request and of reading ahead,
-//! the output because no request is executed until the previous replies are sent.
+//! reads one read of the state. Memory is bounded: the input by the limits of a request and of
+//! reading ahead, the output because no request is executed until the previous replies are sent.
 
 use std::future::poll_fn;
 use std::io;
@@ -77,22 +77,25 @@ struct WriteBatch {
     operations: Vec<Operation>,
     /// One for each operation.
     conversions: Vec<Conversion>,
+    /// The sum of the operations' weights; see [`data::weight_of`].
     bytes: usize,
 }
 
+/// The state of one client connection.
 pub struct Connection<S> {
     stream: S,
     context: Arc<ClientContext>,
     session: Session,
     transaction: Transaction,
     input: Input,
+    /// Encoded replies that are not sent yet.
     out: BytesMut,
     batch: RequestBatch,
     input_share: Share,
     output_share: Arc<Mutex<Share>>,
     shutdown: watch::Receiver<bool>,
     /// Start of the time in which the client must authenticate.
-    opened: Instant,
+    login_started: Instant,
     /// Arrival of an incomplete request.
     partial_since: Option<Instant>,
     /// Whether a request of the current pipeline has waited for a leader in vain.
@@ -121,6 +124,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             silence: Silence::None,
             is_closing: false,
         };
+
         Connection {
             stream,
             session,
@@ -132,7 +136,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             output_share: Arc::new(Mutex::new(context.budget.share())),
             context,
             shutdown,
-            opened: Instant::now(),
+            login_started: Instant::now(),
             partial_since: None,
             has_timed_out: false,
         }
@@ -148,6 +152,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             let next = self.execute_received().await?;
             self.send().await?;
             self.output_share.lock().release();
+
             let NextStep::Receive(needed) = next else {
                 let closed = timeout(self.limits().send_timeout, self.stream.shutdown());
                 return closed.await.map_err(|_| timed_out("closing"))?;
@@ -161,20 +166,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Executes all complete requests in the input.
     async fn execute_received(&mut self) -> io::Result<NextStep> {
         loop {
-            if self.session.update_rights() {
-                if self.session.login.rights().is_some() {
-                    // The queued commands may need more rights.
-                    self.transaction.invalidate();
-                } else {
-                    // The client must be able to authenticate.
-                    self.transaction = Transaction::default();
-                }
-                self.opened = Instant::now();
-            }
+            self.follow_token_changes();
+
             let received = self.input.next(self.session.limits());
             if !matches!(received, Ok(Received::Part { .. })) {
                 self.partial_since = None;
             }
+
             match received {
                 Ok(Received::Part { needed }) => {
                     self.run_batch().await?;
@@ -208,23 +206,52 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     return Ok(NextStep::Close);
                 }
             }
+
             if self.session.is_closing {
                 return Ok(NextStep::Close);
             }
         }
     }
 
+    /// Updates the client's rights if the tokens have changed. A client that loses rights also
+    /// loses its transaction.
+    fn follow_token_changes(&mut self) {
+        if !self.session.login.is_outdated() {
+            return;
+        }
+
+        let former_rights = self.session.login.rights();
+        self.session.update_rights();
+        let rights = self.session.login.rights();
+        if rights >= former_rights {
+            return;
+        }
+
+        if rights.is_some() {
+            // The queued commands may need more rights than the client has now.
+            self.transaction.invalidate();
+        } else {
+            // An open transaction would refuse the AUTH that the client has to send.
+            self.transaction = Transaction::default();
+        }
+        self.login_started = Instant::now();
+    }
+
     fn limits(&self) -> &ClientLimits {
         &self.context.frontend.settings().limits
     }
 
+    /// Parses a request, and records its command for CLIENT LIST. The outer error is a refusal,
+    /// which aborts a transaction.
     fn parse(&self, words: Vec<Bytes>) -> Result<Parsed, Reply> {
-        let (name, parsed) = parse(self.transaction.own(words), &self.session.login);
+        let words = self.transaction.copy_if_open(words);
+        let (name, parsed) = parse(words, &self.session.login);
         self.session.client.record(name);
         parsed
     }
 
-    /// Logs a client that repeats commands that the server does not have: some libraries never stop.
+    /// Logs a client that repeats commands that the server does not have: some libraries never
+    /// stop.
     fn count_refusal(&mut self, error: &Reply) {
         self.session.refusals = self.session.refusals.saturating_add(1);
         if self.session.refusals == REFUSALS_LOGGED
@@ -246,25 +273,29 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             .warn(|| format!("closed the connection from {peer}: {cause}"));
     }
 
+    /// Queues a command in the open transaction, adds it to the batch, or executes it at once.
     async fn execute(&mut self, command: Parsed) -> io::Result<()> {
-        if self.transaction.is_open()
-            && !command
-                .as_ref()
-                .is_ok_and(Command::ends_or_checks_transaction)
-        {
+        let bypasses_queue = command.as_ref().is_ok_and(Command::bypasses_queue);
+        if self.transaction.is_open() && !bypasses_queue {
             let reply = self.transaction.add(command);
             return self.reply_after_batch(reply).await;
         }
+
         let command = match command {
             Ok(command) => command,
             Err(error) => return self.reply_after_batch(error).await,
         };
+
         if !self.joins_batch(&command) {
             self.run_batch().await?;
-            if self.has_timed_out && self.fail_without_leader(&command) {
+            if self.has_timed_out && self.needs_leader(&command) {
+                if let Command::Transaction(command) = &command {
+                    self.transaction.record_failure(command);
+                }
                 return self.reply(Reply::error(data::LEADER_UNKNOWN)).await;
             }
         }
+
         let started = Instant::now();
         let reply = match command {
             Command::Read(read) => match self.find_cursor(&read).await {
@@ -278,14 +309,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             Command::Control(command) => {
                 if command == ControlCommand::Reset {
                     self.transaction = Transaction::default();
+                    // RESET logs the client out, so its time to authenticate starts again.
                     if self.session.login.rights().is_some() {
-                        self.opened = Instant::now();
+                        self.login_started = Instant::now();
                     }
                 }
                 let reply = control::execute(&self.context, &mut self.session, command).await;
                 self.within_budget(reply)
             }
-            // Boxed, because its size would add to every idle connection.
+            // The future is boxed, because its size would add to every idle connection.
             Command::Cluster(command) => Box::pin(cluster::execute(&self.context, command)).await,
             Command::Transaction(command) => {
                 let share = &self.output_share;
@@ -294,6 +326,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 Box::pin(executed).await
             }
         };
+
         if let Reply::Error(_) = reply {
             self.notice_timeout(started);
         }
@@ -305,14 +338,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn joins_batch(&self, command: &Command) -> bool {
         match command {
             Command::Read(read) => self.unknown_cursor(read).is_none(),
-            command => matches!(command, Command::Write(..)),
+            Command::Write(..) => true,
+            _ => false,
         }
     }
 
-    /// Makes a command fail if it needs a leader, and returns whether it does.
-    fn fail_without_leader(&mut self, command: &Command) -> bool {
+    /// Returns whether a command waits for a leader in order to read or write keys.
+    fn needs_leader(&self, command: &Command) -> bool {
         match command {
-            Command::Transaction(command) => self.transaction.fail_without_leader(command),
+            Command::Transaction(command) => self.transaction.needs_leader(command),
             Command::Read(_) | Command::Write(..) | Command::Keys(_) => true,
             Command::Control(_) | Command::Cluster(_) => false,
         }
@@ -323,9 +357,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let ReadCommand::Scan { cursor, .. } = *read else {
             return None;
         };
-        (cursor != 0 && self.context.cursors.get(cursor).is_none()).then_some(cursor)
+        // Cursor 0 starts an iteration, and has no key.
+        if cursor == 0 || self.context.cursors.get(cursor).is_some() {
+            return None;
+        }
+        Some(cursor)
     }
 
+    /// Searches the key of a SCAN's cursor, if this node does not know it.
     async fn find_cursor(&mut self, read: &ReadCommand) -> Result<(), Reply> {
         match self.unknown_cursor(read) {
             Some(cursor) => data::find_cursor(&self.context, cursor).await,
@@ -333,7 +372,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
-    /// Refuses a reply for whose copies there is no memory.
+    /// Reserves memory for a reply and its encoded copy. Returns the reply, or an error if the
+    /// budget is exhausted.
     fn within_budget(&self, reply: Reply) -> Reply {
         if self.output_share.lock().try_hold(2 * reply.bytes()) {
             reply
@@ -342,6 +382,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
+    /// Adds a read to the batch. First runs a batch that is full or holds writes.
     async fn add_read(&mut self, read: ReadCommand) -> io::Result<()> {
         if let RequestBatch::Reads(reads) = &mut self.batch
             && reads.len() < BATCH_REQUESTS_MAX
@@ -349,13 +390,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             reads.push(read);
             return Ok(());
         }
+
         self.run_batch().await?;
         self.batch = RequestBatch::Reads(vec![read]);
         Ok(())
     }
 
+    /// Adds a write to the batch. First runs a batch that is full or holds reads.
     async fn add_write(&mut self, operation: Operation, conversion: Conversion) -> io::Result<()> {
-        let (size, weight) = (data::size_of(&operation), data::weight_of(&operation));
+        let size = data::size_of(&operation);
+        let weight = data::weight_of(&operation);
         if let RequestBatch::Writes(batch) = &mut self.batch
             && batch.operations.len() < BATCH_REQUESTS_MAX
             && batch.bytes + size <= BATCH_BYTES_MAX
@@ -365,6 +409,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             batch.conversions.push(conversion);
             return Ok(());
         }
+
         self.run_batch().await?;
         self.batch = RequestBatch::Writes(WriteBatch {
             operations: vec![operation],
@@ -374,6 +419,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(())
     }
 
+    /// Executes the waiting requests, and replies to each.
     async fn run_batch(&mut self) -> io::Result<()> {
         match std::mem::replace(&mut self.batch, RequestBatch::Empty) {
             RequestBatch::Empty => Ok(()),
@@ -383,66 +429,75 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 }
                 Ok(())
             }
-            RequestBatch::Writes(WriteBatch {
-                operations,
-                conversions,
-                ..
-            }) => {
-                let started = Instant::now();
-                let written = data::write(&self.context, &operations, &self.output_share).await;
-                let mut results = match written {
-                    Ok(results) => results.into_iter(),
-                    Err(error) => {
-                        self.notice_timeout(started);
-                        for _ in conversions {
-                            self.reply(error.clone()).await?;
-                        }
-                        return Ok(());
-                    }
-                };
-                for conversion in conversions {
-                    // There is one result per operation.
-                    let result = results.next().unwrap_or(OperationResult::Skipped);
-                    self.reply(conversion.convert(result)).await?;
-                }
-                Ok(())
-            }
-            RequestBatch::Reads(reads) => {
-                let reads: Arc<[ReadCommand]> = reads.into();
-                let mut done = 0;
-                while done < reads.len() {
-                    let (started, share) = (Instant::now(), &self.output_share);
-                    let replies = data::read(&self.context, &reads, done, share).await;
-                    done += replies.len();
-                    if let Some(Reply::Error(_)) = replies.first() {
-                        self.notice_timeout(started);
-                    }
-                    for reply in replies {
-                        self.reply(reply).await?;
-                    }
-                }
-                Ok(())
-            }
+            RequestBatch::Writes(writes) => self.run_writes(writes).await,
+            RequestBatch::Reads(reads) => self.run_reads(reads.into()).await,
         }
     }
 
-    /// If there was no leader in time, the other commands of a pipeline do not wait for one again: the client
-    /// gets no reply before, and may have a timeout too.
+    async fn run_writes(&mut self, writes: WriteBatch) -> io::Result<()> {
+        let started = Instant::now();
+        let written = data::write(&self.context, &writes.operations, &self.output_share).await;
+        let mut results = match written {
+            Ok(results) => results.into_iter(),
+            Err(error) => {
+                self.notice_timeout(started);
+                for _ in writes.conversions {
+                    self.reply(error.clone()).await?;
+                }
+                return Ok(());
+            }
+        };
+
+        for conversion in writes.conversions {
+            // There is one result per operation.
+            let result = results.next().unwrap_or(OperationResult::Skipped);
+            self.reply(conversion.convert(result)).await?;
+        }
+        Ok(())
+    }
+
+    /// Executes reads, in several rounds if their replies are large.
+    async fn run_reads(&mut self, reads: Arc<[ReadCommand]>) -> io::Result<()> {
+        let mut done = 0;
+        while done < reads.len() {
+            let started = Instant::now();
+            let replies = data::read(&self.context, &reads, done, &self.output_share).await;
+            done += replies.len();
+            if let Some(Reply::Error(_)) = replies.first() {
+                self.notice_timeout(started);
+            }
+
+            for reply in replies {
+                self.reply(reply).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records whether a failed request has used up its timeout.
+    ///
+    /// The other commands of the pipeline then do not wait for a leader again. The client gets no
+    /// reply while they wait, and may have a timeout of its own.
     fn notice_timeout(&mut self, started: Instant) {
         let timeout = self.limits().request_timeout;
         self.has_timed_out |= started.elapsed() >= timeout;
     }
 
+    /// Replies to the waiting requests first, so that all replies keep their order.
     async fn reply_after_batch(&mut self, reply: Reply) -> io::Result<()> {
         self.run_batch().await?;
         self.reply(reply).await
     }
 
+    /// Adds a reply to the output, unless the client has turned replies off.
     async fn reply(&mut self, reply: Reply) -> io::Result<()> {
         self.context.commands.fetch_add(1, Ordering::Relaxed);
-        if !self.session.silence.takes_reply() {
+        let is_wanted = self.session.silence.allows_reply();
+        self.session.silence.count_reply();
+        if !is_wanted {
             return Ok(());
         }
+
         reply.encode(self.session.protocol, &mut self.out);
         if self.out.len() >= SEND_BYTES {
             self.send().await?;
@@ -450,8 +505,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(())
     }
 
+    /// Sends the output in parts, each with its own timeout. Reads ahead while the socket is full.
     async fn send(&mut self) -> io::Result<()> {
-        let (send_timeout, mut sent) = (self.limits().send_timeout, 0);
+        let send_timeout = self.limits().send_timeout;
+        let mut sent = 0;
         while sent < self.out.len() {
             let end = self.out.len().min(sent + SEND_BYTES);
             let client = Arc::clone(&self.session.client);
@@ -467,6 +524,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 result = timeout(send_timeout, part) => result,
                 () = client.killed.notified() => return Err(io::ErrorKind::ConnectionAborted.into()),
             };
+
             let Ok(result) = result else {
                 self.log_closed(&"it does not read its replies");
                 return Err(timed_out("sending replies"));
@@ -478,6 +536,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             }
             result?;
         }
+
+        // A connection keeps only a small buffer between its requests.
         if self.out.capacity() > IDLE_BYTES {
             self.out = BytesMut::new();
         } else {
@@ -499,7 +559,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 written => *sent += written,
             }
         }
-        // With TLS, a part may still be in its buffer.
+        // The TLS layer may still have bytes in its buffer.
         Pin::new(&mut self.stream).poll_flush(task)
     }
 
@@ -507,17 +567,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.limits().buffer_bytes / READ_AHEAD_FRACTION
     }
 
-    /// Buffers the requests that have arrived: many clients read no reply until they have sent a whole pipeline.
+    /// Buffers the requests that have arrived: many clients read no reply until they have sent a
+    /// whole pipeline.
     fn read_ahead(&mut self, task: &mut Context<'_>) -> io::Result<()> {
         let bytes_max = self.read_ahead_bytes_max();
         let is_served = self.session.login.rights().is_some() && !*self.shutdown.borrow();
         while is_served && self.input.bytes.len() < bytes_max {
-            // The replies that free this memory need some too.
+            // Leave half of the budget to replies, which must be sent before this memory is freed.
             if !self.context.budget.is_half_free()
                 || !self.input_share.try_hold(self.input_memory())
             {
                 break;
             }
+
             self.input.bytes.reserve(READ_BYTES);
             let mut bounded = (&mut self.stream).take(READ_BYTES as u64);
             let read = pin!(bounded.read_buf(&mut self.input.bytes)).poll(task)?;
@@ -529,8 +591,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(())
     }
 
-    /// Returns the memory of the input after the next read. The buffer grows with the received bytes, not with
-    /// declared lengths, and at most to twice their number.
+    /// Returns the memory of the input after the next read. The buffer grows with the received
+    /// bytes, not with declared lengths, and at most to twice their number.
     fn input_memory(&self) -> usize {
         let arguments = self.input.arguments_after(READ_BYTES) * ARGUMENT_BYTES;
         2 * (self.input.bytes.len() + READ_BYTES) + arguments
@@ -544,14 +606,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.input.bytes = BytesMut::new();
             self.input_share.release();
         }
+
         while self.input.bytes.len() < needed {
             let held = self.input_memory();
             if held > FREE_BYTES && !self.input_share.hold(held).await {
                 return Err(timed_out("waiting for memory"));
             }
+
             let is_idle = self.input.bytes.is_empty();
-            let room = if is_idle { IDLE_BYTES } else { READ_BYTES };
-            self.input.bytes.reserve(room);
+            let capacity = if is_idle { IDLE_BYTES } else { READ_BYTES };
+            self.input.bytes.reserve(capacity);
             let bounded = (&mut self.stream).take(READ_BYTES as u64);
             tokio::pin!(bounded);
             let read = tokio::select! {
@@ -560,18 +624,23 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 read = timeout_at(deadline, bounded.read_buf(&mut self.input.bytes)) => read,
                 _ = self.shutdown.wait_for(|shutdown| *shutdown) => return Ok(false),
             };
-            if read.map_err(|_| timed_out("waiting for a request"))?? == 0 {
+            let read_bytes = read.map_err(|_| timed_out("waiting for a request"))??;
+            if read_bytes == 0 {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
+    /// Returns until when the connection waits for input. Starts the timeout of an incomplete
+    /// request.
     fn receive_deadline(&mut self) -> Instant {
         if self.session.login.rights().is_none() {
-            return self.opened + AUTHENTICATION_TIMEOUT;
+            return self.login_started + AUTHENTICATION_TIMEOUT;
         }
+
         let now = Instant::now();
+        // A large transaction must not keep shared memory for the whole idle timeout.
         if self.input.bytes.is_empty() && self.transaction.holds_memory() {
             return now + REQUEST_TIMEOUT;
         }
@@ -582,8 +651,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 }
 
-/// Whether a browser sent this, possibly on behalf of a malicious page, whose request body would be
-/// executed as commands. Redis closes such connections too.
+/// Returns whether the words begin a line of an HTTP request. A browser could send one for a
+/// malicious page, and its body would be executed as commands. Redis closes such connections too.
 fn is_http(words: &[Bytes]) -> bool {
     let first = words.first().map(|word| word.to_ascii_uppercase());
     first.is_some_and(|first| first == b"POST" || first == b"HOST:")

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::clients::{Client, Silence};
 use super::cluster::{connected_replicas, host_and_port};
-use super::command::{ControlCommand, Credentials, escape, to_keyword};
+use super::command::{ControlCommand, Credentials, Kill, escape, to_keyword};
 use super::glob;
 use super::reference;
 use super::reply::{Protocol, Reply};
@@ -26,6 +26,7 @@ const REDIS_VERSION: &str = "7.2.0";
 /// Wrong tokens after which a connection is closed, so that it does not delay a shutdown for long.
 const WRONG_TOKENS_MAX: u32 = 5;
 
+/// The options that CONFIG GET reports.
 const CONFIG: [(&str, &str); 5] = [
     ("appendonly", "yes"),
     ("databases", "1"),
@@ -52,8 +53,10 @@ pub async fn execute(
             name,
         } => hello(context, session, version, credentials, name).await,
         ControlCommand::Auth(credentials) => {
-            let authenticated = authenticate(context, session, &credentials).await;
-            authenticated.map_or_else(|error| error, |()| Reply::OK)
+            match authenticate(context, session, &credentials).await {
+                Ok(()) => Reply::OK,
+                Err(error) => error,
+            }
         }
         ControlCommand::WhoAmI => Reply::text(session.login.name()),
         ControlCommand::Select(database) => match &database[..] {
@@ -69,7 +72,7 @@ pub async fn execute(
             Reply::Status("RESET")
         }
         ControlCommand::Time => {
-            // The time by which keys expire.
+            // Report the cluster's time, by which keys expire.
             let now = Duration::from_millis(context.frontend.clock().now());
             let numbers = [now.as_secs().to_string(), now.subsec_micros().to_string()];
             Reply::Array(numbers.map(Reply::text).into())
@@ -97,32 +100,10 @@ pub async fn execute(
         ControlCommand::ConfigGet(patterns) => config_get(&patterns),
         ControlCommand::ClientId => Reply::count(session.client.id),
         ControlCommand::ClientInfo => describe(&[Arc::clone(&session.client)]),
-        ControlCommand::ClientList(wanted) => describe(&context.clients.select(&wanted)),
-        ControlCommand::ClientKill {
-            wanted,
-            spares_me,
-            counts,
-        } => {
-            let mut killed = context.clients.select(&wanted);
-            // Clients can still have the name of a token that was removed.
-            if let Some(user) = &wanted.user
-                && killed.is_empty()
-                && !has_user(context, user)
-            {
-                return Reply::error(format!("No such user '{}'", escape(user)));
-            }
-            killed.retain(|client| !spares_me || client.id != session.client.id);
-            for client in &killed {
-                client.killed.notify_one();
-            }
-            session.is_closing |= killed.iter().any(|client| client.id == session.client.id);
-            match (counts, killed.is_empty()) {
-                (true, _) => Reply::count(killed.len()),
-                (false, false) => Reply::OK,
-                (false, true) => Reply::error("No such client"),
-            }
-        }
+        ControlCommand::ClientList(filter) => describe(&context.clients.select(&filter)),
+        ControlCommand::ClientKill(kill) => kill_clients(context, session, &kill),
         ControlCommand::ClientReply(silence) => {
+            // While replies are off, only CLIENT REPLY ON has an effect.
             if session.silence != Silence::All || silence == Silence::None {
                 session.silence = silence;
             }
@@ -132,14 +113,44 @@ pub async fn execute(
             name if name.is_empty() => Reply::Null,
             name => Reply::text(name),
         },
-        ControlCommand::ClientSetName(name) => {
-            set_name(session, &name).map_or_else(|error| error, |()| Reply::OK)
-        }
+        ControlCommand::ClientSetName(name) => match set_name(session, &name) {
+            Ok(()) => Reply::OK,
+            Err(error) => error,
+        },
         ControlCommand::ClientSetInfo | ControlCommand::ReadFromReplica => Reply::OK,
         ControlCommand::Info(sections) => info(context, &sections).await,
     }
 }
 
+/// Disconnects the clients that CLIENT KILL selects.
+fn kill_clients(context: &ClientContext, session: &mut Session, kill: &Kill) -> Reply {
+    let mut killed = context.clients.select(&kill.filter);
+    // Clients can still have the name of a token that was removed.
+    if let Some(user) = &kill.filter.user
+        && killed.is_empty()
+        && !has_user(context, user)
+    {
+        return Reply::error(format!("No such user '{}'", escape(user)));
+    }
+
+    if kill.spares_me {
+        killed.retain(|client| client.id != session.client.id);
+    }
+    for client in &killed {
+        client.killed.notify_one();
+    }
+    session.is_closing |= killed.iter().any(|client| client.id == session.client.id);
+
+    if kill.returns_count {
+        Reply::count(killed.len())
+    } else if killed.is_empty() {
+        Reply::error("No such client")
+    } else {
+        Reply::OK
+    }
+}
+
+/// Logs the client in. A wrong token is logged and counted, and its error is delayed.
 async fn authenticate(
     context: &ClientContext,
     session: &mut Session,
@@ -152,16 +163,18 @@ async fn authenticate(
              sure your configuration is correct?",
         ));
     }
+
     if session.login.authenticate(user.as_deref(), token) {
         session.client.set_token(session.login.token());
         return Ok(());
     }
+
     if let Some(tokens) = &settings.tokens {
         tokens.log_refusal(&session.client.peer);
     }
     session.wrong_tokens += 1;
     session.is_closing |= session.wrong_tokens >= WRONG_TOKENS_MAX;
-    // Delays this connection alone.
+    // The delay slows down guessing, and affects only this connection.
     sleep(settings.limits.wrong_token_delay).await;
     let error = "WRONGPASS invalid username-password pair or user is disabled.";
     Err(Reply::Error(error.to_owned()))
@@ -173,9 +186,9 @@ fn has_user(context: &ClientContext, name: &[u8]) -> bool {
 }
 
 fn set_name(session: &mut Session, name: &[u8]) -> Result<(), Reply> {
-    let is_name = name.len() <= NAME_BYTES_MAX && name.iter().all(u8::is_ascii_graphic);
+    let is_valid = name.len() <= NAME_BYTES_MAX && name.iter().all(u8::is_ascii_graphic);
     match std::str::from_utf8(name) {
-        Ok(name) if is_name => {
+        Ok(name) if is_valid => {
             session.client.set_name(name.to_owned());
             Ok(())
         }
@@ -186,6 +199,7 @@ fn set_name(session: &mut Session, name: &[u8]) -> Result<(), Reply> {
     }
 }
 
+/// Executes HELLO: authenticates and names the client, sets its protocol, and describes the server.
 async fn hello(
     context: &ClientContext,
     session: &mut Session,
@@ -199,6 +213,7 @@ async fn hello(
         Some(b"3") => Protocol::Resp3,
         Some(_) => return Reply::Error("NOPROTO unsupported protocol version".to_owned()),
     };
+
     if let Some(credentials) = credentials
         && let Err(error) = authenticate(context, session, &credentials).await
     {
@@ -210,12 +225,14 @@ async fn hello(
                      client and select the RESP protocol version at the same time";
         return Reply::Error(error.to_owned());
     }
+
     if let Some(name) = name
         && let Err(error) = set_name(session, &name)
     {
         return error;
     }
     session.set_protocol(protocol);
+
     let text = Reply::text;
     let node = context.frontend.node();
     let is_leader = node.leader().leader == Some(node.id());
@@ -233,16 +250,17 @@ async fn hello(
     ])
 }
 
+/// Describes a command as COMMAND INFO does.
 fn info_of(spec: &Spec) -> Reply {
     let flags = spec.flags.iter().map(|flag| Reply::Status(flag));
-    let (first, last, step) = spec.keys;
     Reply::Array(vec![
         Reply::text(spec.name),
         Reply::Integer(spec.arity),
         Reply::Array(flags.collect()),
-        Reply::Integer(first),
-        Reply::Integer(last),
-        Reply::Integer(step),
+        Reply::Integer(spec.keys.first),
+        Reply::Integer(spec.keys.last),
+        Reply::Integer(spec.keys.step),
+        // The server reports no ACL categories, tips, key specifications or subcommands.
         Reply::Array(Vec::new()),
         Reply::Array(Vec::new()),
         Reply::Array(Vec::new()),
@@ -279,6 +297,7 @@ async fn info(context: &ClientContext, sections: &[Bytes]) -> Reply {
     let keys = node
         .query(Consistency::Stale, |machine| machine.len())
         .await;
+
     let is_leader = status.role == StateRole::Leader;
     let role = if is_leader { "master" } else { "slave" };
     let master = match status.leader.and_then(|id| status.membership.node(id)) {
@@ -289,6 +308,7 @@ async fn info(context: &ClientContext, sections: &[Bytes]) -> Reply {
         }
         None => "master_link_status:down\r\n".to_owned(),
     };
+
     let all = [
         (
             "Server",
@@ -346,7 +366,7 @@ async fn info(context: &ClientContext, sections: &[Bytes]) -> Reply {
             },
         ),
     ];
-    Reply::text(chosen(&all, sections))
+    Reply::text(format_sections(&all, sections))
 }
 
 /// Returns the lines of INFO about the replicas of a leader.
@@ -364,10 +384,12 @@ fn replicas(status: &RaftStatus) -> String {
     lines
 }
 
-fn chosen(all: &[(&str, String)], sections: &[Bytes]) -> String {
+/// Formats the requested `sections` of INFO, or all of them if the request names none.
+fn format_sections(all: &[(&str, String)], sections: &[Bytes]) -> String {
     let wanted: Vec<String> = sections.iter().map(|section| to_keyword(section)).collect();
-    let takes_all = |name: &String| matches!(&name[..], "ALL" | "EVERYTHING" | "DEFAULT");
-    let takes_all = wanted.is_empty() || wanted.iter().any(takes_all);
+    let means_all = |name: &String| matches!(&name[..], "ALL" | "EVERYTHING" | "DEFAULT");
+    let takes_all = wanted.is_empty() || wanted.iter().any(means_all);
+
     let mut text = String::new();
     for (name, lines) in all {
         if takes_all || wanted.contains(&name.to_ascii_uppercase()) {

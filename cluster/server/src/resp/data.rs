@@ -9,12 +9,12 @@ use parking_lot::Mutex;
 use raft_rocks_driver::{NodeInfo, RequestError};
 
 use super::budget::Share;
-use super::command::{Conversion, ReadCommand};
+use super::command::{Conversion, ReadCommand, TimeUnit};
 use super::cursors::{Cursors, cursor_of};
 use super::glob;
 use super::reply::Reply;
 use super::session::ClientContext;
-use crate::kv::{Entry, Machine, Operation, OperationResult, VALUE_BYTES_MAX};
+use crate::kv::{Machine, Operation, OperationResult, VALUE_BYTES_MAX};
 use crate::service::address::PublishedAddresses;
 use crate::service::frontend::FrontendError;
 
@@ -22,6 +22,12 @@ use crate::service::frontend::FrontendError;
 pub const LEADER_UNKNOWN: &str = "leader not known";
 /// Size limit of one reply.
 const REPLY_BYTES_MAX: usize = 16 << 20;
+/// Size limit of the values in the reply to MGET.
+const MGET_BYTES_MAX: usize = REPLY_BYTES_MAX / 2;
+/// Size limit of the reply to KEYS.
+const KEYS_BYTES_MAX: usize = REPLY_BYTES_MAX / 4;
+/// Assumed size of an operation in the log, besides its keys and values.
+const OPERATION_BYTES: usize = 32;
 /// Keys that one call of SCAN visits.
 const SCANNED_MAX: usize = 1_000;
 /// Keys among which RANDOMKEY chooses.
@@ -29,8 +35,8 @@ const RANDOM_KEYS: usize = 100;
 /// Assumed size of a value that an operation changes in part.
 const REWRITTEN_BYTES: u64 = 4 << 10;
 /// Size at which one read of the state stops collecting replies.
-const READ_BYTES: usize = 64 << 10;
-/// Size of the values at which it stops.
+const BATCH_REPLY_BYTES: usize = 64 << 10;
+/// Size of the values after which one read of the state stops, whether it returns them or not.
 const BATCH_READ_BYTES: usize = 4 << 20;
 /// Size of the values that one command reads without returning them.
 const READ_BYTES_MAX: usize = 64 << 20;
@@ -39,20 +45,23 @@ const READ_BYTES_MAX: usize = 64 << 20;
 pub fn size_of(operation: &Operation) -> usize {
     let mut payload = 0;
     operation.visit(|word| payload += word.len());
-    payload + 32
+    payload + OPERATION_BYTES
 }
 
-/// Returns how much of a batch of writes an operation takes. The results of a batch must fit into a packet, so an
-/// operation that returns a value ends its batch, and so does one that can write a long value for a short request.
+/// Returns the bytes for which an operation counts in a batch of writes.
+///
+/// An operation that returns a value fills its batch, because the results of a batch must fit into
+/// a packet. An operation that can write a long value for a short request counts with that value.
 pub fn weight_of(operation: &Operation) -> usize {
     if operation.returns_value() {
         return VALUE_BYTES_MAX;
     }
+
     let written = match operation {
         Operation::SetRange { offset, .. } => *offset,
         Operation::SetBit { offset, .. } => offset / 8,
         Operation::Copy { .. } | Operation::Rename { .. } => u64::MAX,
-        // They write the whole value again.
+        // These operations write the whole value again.
         Operation::Append { .. }
         | Operation::Expire { .. }
         | Operation::ExpireIf { .. }
@@ -72,9 +81,11 @@ pub async fn write(
     operations: &[Operation],
     share: &Mutex<Share>,
 ) -> Result<Vec<OperationResult>, Reply> {
+    // Reserve the memory first: once the write is applied, its reply cannot be refused.
     if operations.iter().any(Operation::returns_value) {
-        hold(context, share, VALUE_BYTES_MAX).await?;
+        reserve_reply_memory(context, share, VALUE_BYTES_MAX).await?;
     }
+
     let results = context.frontend.execute(operations).await;
     results.map_err(frontend_error)
 }
@@ -92,8 +103,8 @@ impl Conversion {
             (Conversion::Encoding | Conversion::Existing, OperationResult::Integer(0)) => {
                 Reply::Null
             }
-            (Conversion::Time(unit_ms), OperationResult::Integer(ms)) => {
-                Reply::Integer(round_time(ms, unit_ms))
+            (Conversion::Time(unit), OperationResult::Integer(ms)) => {
+                Reply::Integer(round_time(ms, unit))
             }
             (_, result) => result_reply(result),
         }
@@ -108,12 +119,10 @@ fn result_reply(result: OperationResult) -> Reply {
         OperationResult::Value(Some(value)) => Reply::Bulk(value),
         OperationResult::Failed(problem) => Reply::Error(problem),
         OperationResult::Values(values) => {
-            let values = values.into_iter();
-            Reply::Array(
-                values
-                    .map(|value| value.map_or(Reply::Null, Reply::Bulk))
-                    .collect(),
-            )
+            let replies = values
+                .into_iter()
+                .map(|value| value.map_or(Reply::Null, Reply::Bulk));
+            Reply::Array(replies.collect())
         }
     }
 }
@@ -131,8 +140,11 @@ pub async fn read(
         Ok(None) => {}
         Err(error) => return vec![error; rest],
     }
-    // The budget had no room for the first reply: wait for enough memory and read again.
-    if let Err(error) = hold(context, share, REPLY_BYTES_MAX + READ_BYTES).await {
+
+    // The budget could not cover the first reply: wait for enough memory and read again.
+    if let Err(error) =
+        reserve_reply_memory(context, share, REPLY_BYTES_MAX + BATCH_REPLY_BYTES).await
+    {
         return vec![error];
     }
     match try_read(context, reads, start, share).await {
@@ -142,7 +154,7 @@ pub async fn read(
     }
 }
 
-/// Returns `None` if the budget has no room for the first reply.
+/// Reads without waiting for memory. Returns `None` if the budget cannot cover the first reply.
 async fn try_read(
     context: &ClientContext,
     reads: &Arc<[ReadCommand]>,
@@ -150,33 +162,38 @@ async fn try_read(
     share: &Arc<Mutex<Share>>,
 ) -> Result<Option<Vec<Reply>>, Reply> {
     let replies = query(context, || {
-        let (reads, share) = (Arc::clone(reads), Arc::clone(share));
+        let reads = Arc::clone(reads);
+        let share = Arc::clone(share);
         let cursors = Arc::clone(&context.cursors);
         move |machine: &Machine| {
             let reads = reads.get(start..).unwrap_or_default();
-            read_within(machine, reads, &cursors, &mut share.lock())
+            read_within_budget(machine, reads, &cursors, &mut share.lock())
         }
     });
     replies.await?.map_err(read_error)
 }
 
-fn read_within(
+/// Executes reads until they reach the size of a batch, or the budget is exhausted. Returns `None`
+/// if the budget cannot cover the first reply.
+fn read_within_budget(
     machine: &Machine,
     reads: &[ReadCommand],
     cursors: &Cursors,
     share: &mut Share,
 ) -> io::Result<Option<Vec<Reply>>> {
     let mut replies = Vec::new();
-    let (mut bytes, mut read_bytes) = (0, 0);
+    let mut reply_bytes = 0;
+    let mut read_bytes = 0;
     for read in reads {
         let reply = run(machine, read, cursors, &mut read_bytes)?;
-        bytes += reply.bytes();
+        reply_bytes += reply.bytes();
         // Encoding holds a second copy.
-        if !share.try_hold(2 * bytes) {
+        if !share.try_hold(2 * reply_bytes) {
             break;
         }
+
         replies.push(reply);
-        if bytes >= READ_BYTES || read_bytes >= BATCH_READ_BYTES {
+        if reply_bytes >= BATCH_REPLY_BYTES || read_bytes >= BATCH_READ_BYTES {
             break;
         }
     }
@@ -190,24 +207,25 @@ fn run(
     cursors: &Cursors,
     read_bytes: &mut usize,
 ) -> io::Result<Reply> {
-    let mut get = |key: &[u8]| {
+    let get = |key: &[u8], read_bytes: &mut usize| {
         let entry = machine.get(key)?;
         *read_bytes += entry.as_ref().map_or(0, |entry| entry.data.len());
-        io::Result::Ok((entry, *read_bytes))
+        io::Result::Ok(entry)
     };
+
     Ok(match read {
         ReadCommand::View(key, view, conversion) => {
             // The remaining time depends on this node's clock, the existence of the key does not.
             let time = machine.clock().now().max(machine.time());
-            conversion.convert(view.of(get(key)?.0, time))
+            conversion.convert(view.of(get(key, read_bytes)?, time))
         }
         ReadCommand::GetMany(keys) => get_many(machine, keys)?,
         ReadCommand::Exists(keys) => {
             let mut found = 0;
             for key in keys {
-                let (entry, read_bytes) = get(key)?;
+                let entry = get(key, read_bytes)?;
                 found += i64::from(entry.is_some());
-                if read_bytes > READ_BYTES_MAX {
+                if *read_bytes > READ_BYTES_MAX {
                     return Ok(too_long(READ_BYTES_MAX));
                 }
             }
@@ -225,25 +243,25 @@ fn run(
             let is_wanted = |key: &[u8]| {
                 *includes_strings && pattern.is_none_or(|pattern| glob::matches(pattern, key))
             };
-            // Without the key the iteration starts again: clients expect to see keys twice.
+            // If the cursor's key is unknown, the iteration starts again. SCAN may return a key
+            // twice.
             let last = cursors.get(*cursor);
             scan(machine, last.as_deref(), &is_wanted, *count, cursors)?
         }
     })
 }
 
-fn value(entry: Entry) -> Reply {
-    Reply::Bulk(entry.data.into())
-}
-
 fn get_many(machine: &Machine, keys: &[Bytes]) -> io::Result<Reply> {
     let mut values = Vec::new();
     let mut bytes = 0;
     for key in keys {
-        let reply = machine.get(key)?.map_or(Reply::Null, value);
+        let reply = match machine.get(key)? {
+            Some(entry) => Reply::Bulk(entry.data.into()),
+            None => Reply::Null,
+        };
         bytes += reply.bytes();
-        if bytes > REPLY_BYTES_MAX / 2 {
-            return Ok(too_long(REPLY_BYTES_MAX / 2));
+        if bytes > MGET_BYTES_MAX {
+            return Ok(too_long(MGET_BYTES_MAX));
         }
         values.push(reply);
     }
@@ -255,6 +273,7 @@ fn random_key(machine: &Machine) -> io::Result<Reply> {
     let keys = machine.keys();
     let start = fastrand::u16(..).to_be_bytes();
     let mut found = Vec::new();
+    // If too few keys follow the prefix, continue with the first key.
     for last in [Some(&start[..]), None] {
         keys.scan(last, &mut |key| {
             found.push(Bytes::copy_from_slice(key));
@@ -271,9 +290,9 @@ fn random_key(machine: &Machine) -> io::Result<Reply> {
     Ok(fastrand::choice(found).map_or(Reply::Null, Reply::Bulk))
 }
 
-/// Converts milliseconds, or a negative number that stands for no time.
-fn round_time(ms: i64, unit_ms: u64) -> i64 {
-    let unit_ms = i64::try_from(unit_ms).unwrap_or(i64::MAX);
+/// Rounds milliseconds to `unit`. A negative number stands for no time, and stays as it is.
+fn round_time(ms: i64, unit: TimeUnit) -> i64 {
+    let unit_ms = unit.ms();
     match ms {
         ..0 => ms,
         // Redis rounds to the nearest second.
@@ -281,6 +300,7 @@ fn round_time(ms: i64, unit_ms: u64) -> i64 {
     }
 }
 
+/// Visits up to `count` keys after `last`, and replies with the next cursor and the wanted keys.
 fn scan(
     machine: &Machine,
     last: Option<&[u8]>,
@@ -289,7 +309,8 @@ fn scan(
     cursors: &Cursors,
 ) -> io::Result<Reply> {
     let mut found = Vec::new();
-    let (mut visited, mut bytes) = (0, 0);
+    let mut visited = 0;
+    let mut bytes = 0;
     let mut stopped_at = None;
     machine.keys().scan(last, &mut |key| {
         visited += 1;
@@ -297,12 +318,14 @@ fn scan(
             bytes += key.len();
             found.push(Reply::Bulk(Bytes::copy_from_slice(key)));
         }
-        if visited < count.min(SCANNED_MAX) && bytes < READ_BYTES {
+        if visited < count.min(SCANNED_MAX) && bytes < BATCH_REPLY_BYTES {
             return ControlFlow::Continue(());
         }
         stopped_at = Some(key.to_vec());
         ControlFlow::Break(())
     })?;
+
+    // Cursor 0 tells the client that the iteration is complete.
     let cursor = stopped_at.map_or(0, |key| cursors.put(key));
     Ok(Reply::Array(vec![
         Reply::text(cursor.to_string()),
@@ -335,13 +358,14 @@ pub async fn find_cursor(context: &ClientContext, cursor: u64) -> Result<(), Rep
 /// Returns all matching keys of one state. Scans outside of the state machine, because it can take
 /// long.
 pub async fn keys(context: &ClientContext, pattern: Bytes, share: &Mutex<Share>) -> Reply {
-    if let Err(error) = hold(context, share, REPLY_BYTES_MAX).await {
+    if let Err(error) = reserve_reply_memory(context, share, REPLY_BYTES_MAX).await {
         return error;
     }
     let keys = match query(context, || Machine::keys).await {
         Ok(keys) => keys,
         Err(error) => return error,
     };
+
     let found = tokio::task::spawn_blocking(move || {
         let mut found = Vec::new();
         let mut bytes = 0;
@@ -351,17 +375,18 @@ pub async fn keys(context: &ClientContext, pattern: Bytes, share: &Mutex<Share>)
                 bytes += key.bytes();
                 found.push(key);
             }
-            if bytes <= REPLY_BYTES_MAX / 4 {
+            if bytes <= KEYS_BYTES_MAX {
                 ControlFlow::Continue(())
             } else {
                 ControlFlow::Break(())
             }
         })?;
-        if bytes > REPLY_BYTES_MAX / 4 {
+        if bytes > KEYS_BYTES_MAX {
             return Ok(Reply::error("too many keys for one reply; use SCAN"));
         }
         Ok(Reply::Array(found))
     });
+
     match found.await {
         Ok(Ok(reply)) => reply,
         Ok(Err(e)) => read_error(e),
@@ -369,6 +394,7 @@ pub async fn keys(context: &ClientContext, pattern: Bytes, share: &Mutex<Share>)
     }
 }
 
+/// Reads the state machine, and converts an error into a reply.
 pub async fn query<R, Q>(context: &ClientContext, query: impl Fn() -> Q) -> Result<R, Reply>
 where
     R: Send + 'static,
@@ -404,12 +430,16 @@ pub fn request_error(error: RequestError) -> Reply {
     }
 }
 
-pub async fn hold(
+/// Waits until the connection's `share` of the memory budget covers a reply of this many bytes.
+///
+/// # Errors
+/// Returns the error reply if other connections do not release enough memory in time.
+pub async fn reserve_reply_memory(
     context: &ClientContext,
     share: &Mutex<Share>,
     bytes: usize,
 ) -> Result<(), Reply> {
-    // The lock cannot be held while waiting.
+    // The lock cannot be held while waiting, so an empty share takes the place of this one.
     let mut own = std::mem::replace(&mut *share.lock(), context.budget.share());
     let held = own.hold(bytes).await;
     *share.lock() = own;
@@ -427,6 +457,7 @@ fn too_long(bytes: usize) -> Reply {
     Reply::error(format!("the values exceed {bytes} bytes; name fewer keys"))
 }
 
+/// Logs an error of reading the state machine, and returns a reply without its details.
 pub fn read_error(error: io::Error) -> Reply {
     tracing::error!("cannot read the state: {error}");
     Reply::error("cannot read the state; see the log of this node")

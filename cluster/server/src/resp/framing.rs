@@ -1,8 +1,8 @@
 //! Finds the end of a request before anything is allocated or decoded; pure.
 //!
 //! A request is an array of bulk strings, or a line. Declared lengths are checked against the
-//! limits at once, and memory is allocated only for received bytes. A request that exceeds the limits is
-//! skipped, so that the client can continue, unless it exceeds those of Redis.
+//! limits at once, and memory is allocated only for received bytes. A request that exceeds the
+//! limits is skipped, so that the client can continue, unless it exceeds those of Redis.
 
 /// Limits of one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl Limits {
 
     /// Limits of all other clients.
     pub const AUTHENTICATED: Limits = Limits {
-        // Each takes memory, even an empty one.
+        // Each argument takes memory, even an empty one.
         arguments: 32_768,
         bulk_bytes: 1 << 20,
         request_bytes: 2 << 20,
@@ -93,7 +93,8 @@ pub enum Framed {
     Array(usize),
     /// A line of this length, including its end.
     Line(usize),
-    /// This many bytes belong to a request that is too large: drop them, and continue with the same scanner.
+    /// This many bytes belong to a request that is too large: drop them, and continue with the same
+    /// scanner.
     Skip(usize),
     /// The end of a request that was skipped.
     Skipped(TooLarge),
@@ -102,15 +103,20 @@ pub enum Framed {
 /// Length of the longest valid line with a number.
 const LENGTH_LINE_MAX: usize = 32;
 
+const CRLF: &[u8] = b"\r\n";
+
 /// Scans one request incrementally, so that no byte is scanned twice.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Scanner {
+    /// The position in the input at which the scan continues.
     at: usize,
+    /// The number of arguments that remain; `None` before the array's header is complete.
     left: Option<usize>,
     /// The declared number of arguments.
     pub arguments: usize,
+    /// The first limit that the request has exceeded.
     too_large: Option<TooLarge>,
-    /// Bytes to drop.
+    /// The bytes of a refused request that the caller still has to drop.
     skip: usize,
 }
 
@@ -122,13 +128,15 @@ impl Scanner {
     pub fn scan(&mut self, input: &[u8], limits: &Limits) -> Result<Framed, FramingError> {
         if self.skip > 0 {
             return Ok(match input {
-                [] => part(input),
+                [] => needs_more(input),
                 _ => self.skip_from(input),
             });
         }
+
         match input.first() {
+            // The last argument of a refused request has just been dropped.
             None if self.left == Some(0) => self.scan_arguments(input, 0, limits),
-            None => Ok(Framed::Part { needed: 1 }),
+            None => Ok(needs_more(input)),
             Some(_) if self.left.is_some() => self.scan_array(input, limits),
             Some(b'*') => self.scan_array(input, limits),
             Some(_) => self.scan_line(input, limits),
@@ -142,41 +150,41 @@ impl Scanner {
         if length > limits.inline_bytes {
             return Err(FramingError::Inline(limits.inline_bytes));
         }
+
         self.at = input.len();
         Ok(match end {
             Some(_) => Framed::Line(length),
-            None => Framed::Part {
-                needed: input.len() + 1,
-            },
+            None => needs_more(input),
         })
     }
 
     fn scan_array(&mut self, input: &[u8], limits: &Limits) -> Result<Framed, FramingError> {
-        let left = match self.left {
-            Some(left) => left,
-            None => {
-                let error = FramingError::Arguments(limits.arguments);
-                let Some((count, end)) = length_line(input, 0, &error)? else {
-                    return Ok(part(input));
-                };
-                // Redis treats a negative length as 0.
-                let count = usize::try_from(count).unwrap_or(0);
-                if count > limits.arguments {
-                    self.refuse(TooLarge::Arguments(limits.arguments));
-                    if !limits.skips || count > REDIS_ARGUMENTS {
-                        return Err(error);
-                    }
-                }
-                self.at = end;
-                if self.too_large.is_none() {
-                    self.arguments = count;
-                }
-                count
-            }
+        if let Some(left) = self.left {
+            return self.scan_arguments(input, left, limits);
+        }
+
+        let error = FramingError::Arguments(limits.arguments);
+        let Some((count, end)) = length_line(input, 0, &error)? else {
+            return Ok(needs_more(input));
         };
-        self.scan_arguments(input, left, limits)
+        // Redis treats a negative length as 0.
+        let count = usize::try_from(count).unwrap_or(0);
+        if count > limits.arguments {
+            self.refuse(TooLarge::Arguments(limits.arguments));
+            if !limits.skips || count > REDIS_ARGUMENTS {
+                return Err(error);
+            }
+        }
+
+        self.at = end;
+        if self.too_large.is_none() {
+            self.arguments = count;
+        }
+        self.scan_arguments(input, count, limits)
     }
 
+    /// Scans the `left` remaining arguments. Each is a line with `$` and a length, the data, and
+    /// CRLF.
     fn scan_arguments(
         &mut self,
         input: &[u8],
@@ -186,13 +194,14 @@ impl Scanner {
         while left > 0 {
             self.left = Some(left);
             match input.get(self.at) {
-                None => return Ok(part(input)),
+                None => return Ok(needs_more(input)),
                 Some(b'$') => {}
                 Some(other) => return Err(FramingError::Expected(*other)),
             }
+
             let error = FramingError::Bulk(limits.bulk_bytes);
             let Some((length, begin)) = length_line(input, self.at, &error)? else {
-                return Ok(part(input));
+                return Ok(needs_more(input));
             };
             let length = usize::try_from(length).map_err(|_| error.clone())?;
             if length > limits.bulk_bytes {
@@ -201,37 +210,43 @@ impl Scanner {
                     return Err(error);
                 }
             }
-            let end = begin + length;
-            if end + 2 > limits.request_bytes {
+
+            let data_end = begin + length;
+            let end = data_end + CRLF.len();
+            if end > limits.request_bytes {
                 self.refuse(TooLarge::Request(limits.request_bytes));
                 if !limits.skips {
                     return Err(FramingError::Request(limits.request_bytes));
                 }
             }
+
             if self.too_large.is_some() {
                 self.left = Some(left - 1);
-                self.skip = end + 2;
+                self.skip = end;
                 return Ok(self.skip_from(input));
             }
-            match input.get(end..end + 2) {
-                None => return Ok(Framed::Part { needed: end + 2 }),
-                Some(b"\r\n") => {}
+
+            match input.get(data_end..end) {
+                None => return Ok(Framed::Part { needed: end }),
+                Some(CRLF) => {}
                 Some(_) => return Err(FramingError::End),
             }
-            self.at = end + 2;
+            self.at = end;
             left -= 1;
         }
+
         Ok(match self.too_large {
             Some(problem) => Framed::Skipped(problem),
             None => Framed::Array(self.at),
         })
     }
 
-    /// The first problem is reported.
+    /// Marks the request as too large. The client learns only of the first problem.
     fn refuse(&mut self, problem: TooLarge) {
         self.too_large.get_or_insert(problem);
     }
 
+    /// Tells the caller to drop the received part of the bytes that must be skipped.
     fn skip_from(&mut self, input: &[u8]) -> Framed {
         let skipped = self.skip.min(input.len());
         self.skip -= skipped;
@@ -240,13 +255,14 @@ impl Scanner {
     }
 }
 
-fn part(input: &[u8]) -> Framed {
+fn needs_more(input: &[u8]) -> Framed {
     Framed::Part {
         needed: input.len() + 1,
     }
 }
 
-/// Parses the number in the line at `at`, after its type byte. Returns it with the start of the next line.
+/// Parses the number in the line at `at`, after its type byte. Returns it with the start of the
+/// next line, or `None` if the line is incomplete. An invalid number causes `error`.
 fn length_line(
     input: &[u8],
     at: usize,
@@ -260,6 +276,7 @@ fn length_line(
         }
         return Err(error.clone());
     };
+
     let digits = line.get(..end).and_then(|line| line.strip_suffix(b"\r"));
     let digits = std::str::from_utf8(digits.ok_or(FramingError::End)?).ok();
     let number = digits.and_then(|digits| digits.parse().ok());
@@ -296,6 +313,7 @@ mod tests {
         }
         let whole = Ok(Framed::Array(request.len()));
         assert_eq!(scanner.scan(request, &LIMITS), whole);
+
         let two = [&request[..], b"PING\r\n"].concat();
         assert_eq!(scan(&two), whole);
         assert_eq!(scan(b"PING\r\nPING\r\n"), Ok(Framed::Line(6)));
@@ -324,10 +342,11 @@ mod tests {
                 TooLarge::Request(40),
             ),
         ] {
-            // In pieces of each size, followed by another request.
+            // The request arrives in pieces of each size, followed by another request.
             let sent = [request, "PING\r\n"].concat().into_bytes();
             for size in 1..=sent.len() {
-                let (mut input, mut scanner) = (Vec::new(), Scanner::default());
+                let mut input = Vec::new();
+                let mut scanner = Scanner::default();
                 let mut pieces = sent.chunks(size);
                 let skipped = loop {
                     match scanner.scan(&input, &limits).unwrap() {
@@ -342,6 +361,8 @@ mod tests {
                 assert_eq!(input, b"PING\r\n");
             }
         }
+
+        // These lengths exceed even the limits of Redis, each by one.
         for input in ["*1048577\r\n", "*1\r\n$536870913\r\n"] {
             assert!(Scanner::default().scan(input.as_bytes(), &limits).is_err());
         }
@@ -367,6 +388,7 @@ mod tests {
             let found = scan(input);
             assert_eq!(found, Err(error), "{}", input.escape_ascii());
         }
+
         assert_eq!(scan(b"0123456789"), Ok(Framed::Part { needed: 11 }));
         let long = b"*4\r\n$8\r\n12345678\r\n$8\r\n12345678\r\n$8\r\n";
         assert_eq!(scan(long), Err(FramingError::Request(40)));

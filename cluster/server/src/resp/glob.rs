@@ -1,10 +1,10 @@
 //! Key patterns of Redis; pure.
 
-/// Whether a key matches a pattern with `*`, `?`, `[abc]`, `[^a-c]` and the escape character `\`.
+/// Returns whether a key matches a pattern with `*`, `?`, `[abc]`, `[^a-c]` and the escape `\`.
 /// The run time is at most proportional to the product of both lengths.
-pub fn matches(pattern: &[u8], key: &[u8]) -> bool {
-    let (mut pattern, mut key) = (pattern, key);
-    // Where to backtrack to: after the last star, one byte further.
+pub fn matches(mut pattern: &[u8], mut key: &[u8]) -> bool {
+    // This holds the rest of the pattern and of the key after the last star. After a mismatch, that
+    // star takes one more byte of the key.
     let mut backtrack: Option<(&[u8], &[u8])> = None;
     loop {
         if let [b'*', rest @ ..] = pattern {
@@ -12,16 +12,19 @@ pub fn matches(pattern: &[u8], key: &[u8]) -> bool {
             pattern = rest;
             continue;
         }
+
         let matched = match (pattern, key) {
             ([], []) => return true,
             ([], _) | (_, []) => None,
-            (_, [byte, key_rest @ ..]) => one(pattern, *byte).map(|rest| (rest, key_rest)),
+            (_, [byte, key_rest @ ..]) => {
+                match_element(pattern, *byte).map(|rest| (rest, key_rest))
+            }
         };
         (pattern, key) = match (matched, backtrack) {
             (Some(matched), _) => matched,
-            (None, Some((behind, [_, key_rest @ ..]))) => {
-                backtrack = Some((behind, key_rest));
-                (behind, key_rest)
+            (None, Some((after_star, [_, key_rest @ ..]))) => {
+                backtrack = Some((after_star, key_rest));
+                (after_star, key_rest)
             }
             (None, _) => return false,
         };
@@ -29,23 +32,24 @@ pub fn matches(pattern: &[u8], key: &[u8]) -> bool {
 }
 
 /// Returns the pattern after its first element if that element matches this byte.
-fn one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+fn match_element(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [] => None,
         [b'?', rest @ ..] => Some(rest),
-        [b'[', rest @ ..] => class(rest, byte),
+        [b'[', rest @ ..] => match_class(rest, byte),
         [b'\\', escaped, rest @ ..] => (*escaped == byte).then_some(rest),
         [plain, rest @ ..] => (*plain == byte).then_some(rest),
     }
 }
 
 /// Matches a character class; an unclosed one extends to the end of the pattern.
-fn class(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+fn match_class(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     let (is_negated, mut pattern) = match pattern {
         [b'^', rest @ ..] => (true, rest),
         _ => (false, pattern),
     };
-    let mut is_in = false;
+
+    let mut is_in_class = false;
     loop {
         pattern = match pattern {
             [] => break,
@@ -54,21 +58,22 @@ fn class(pattern: &[u8], byte: u8) -> Option<&[u8]> {
                 break;
             }
             [b'\\', escaped, rest @ ..] => {
-                is_in |= *escaped == byte;
+                is_in_class |= *escaped == byte;
                 rest
             }
             [low, b'-', high, rest @ ..] => {
-                let (low, high) = (low.min(high), low.max(high));
-                is_in |= (low..=high).contains(&&byte);
+                // The bounds may come in either order.
+                let range = *low.min(high)..=*low.max(high);
+                is_in_class |= range.contains(&byte);
                 rest
             }
             [plain, rest @ ..] => {
-                is_in |= *plain == byte;
+                is_in_class |= *plain == byte;
                 rest
             }
         }
     }
-    (is_in != is_negated).then_some(pattern)
+    (is_in_class != is_negated).then_some(pattern)
 }
 
 #[cfg(test)]

@@ -13,6 +13,8 @@ struct Row {
     summary: &'static str,
 }
 
+/// Returns the rows of the page's tables. The first cell names the command, the last cell is its
+/// summary, and the heading above the table is its group.
 fn rows() -> impl Iterator<Item = Row> {
     let sections = PAGE.split("\n## ").filter_map(|text| text.split_once('\n'));
     sections.flat_map(|(group, table)| {
@@ -34,6 +36,7 @@ pub fn describe(names: &[Bytes]) -> Reply {
         let is_named = |name: &Bytes| name.eq_ignore_ascii_case(row.name.as_bytes());
         names.is_empty() || names.iter().any(is_named)
     };
+
     let described = rows().filter(is_wanted).map(|row| {
         let fields = vec![
             (Reply::text("summary"), Reply::text(row.summary)),

@@ -5,6 +5,11 @@ use redis_protocol::resp2::types::BytesFrame as Frame2;
 use redis_protocol::resp3::types::{BytesFrame as Frame3, FrameMap};
 use redis_protocol::{resp2, resp3};
 
+/// Assumed memory of a reply, besides its contents.
+const REPLY_BYTES: usize = 32;
+/// Assumed memory of an error reply, besides its text.
+const ERROR_BYTES: usize = 8;
+
 /// Version of the protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
@@ -68,34 +73,40 @@ impl Reply {
     /// Returns the approximate memory use in bytes.
     pub fn bytes(&self) -> usize {
         match self {
-            Reply::Status(_) | Reply::Integer(_) | Reply::Null | Reply::NullArray => 32,
-            Reply::Error(problem) => problem.len() + 8,
-            Reply::Bulk(bytes) => bytes.len() + 32,
-            Reply::Array(items) => items.iter().map(Reply::bytes).sum::<usize>() + 32,
+            Reply::Status(_) | Reply::Integer(_) | Reply::Null | Reply::NullArray => REPLY_BYTES,
+            Reply::Error(problem) => problem.len() + ERROR_BYTES,
+            Reply::Bulk(bytes) => bytes.len() + REPLY_BYTES,
+            Reply::Array(items) => items.iter().map(Reply::bytes).sum::<usize>() + REPLY_BYTES,
             Reply::Map(pairs) => {
                 let pair = |(key, value): &(Reply, Reply)| key.bytes() + value.bytes();
-                pairs.iter().map(pair).sum::<usize>() + 32
+                pairs.iter().map(pair).sum::<usize>() + REPLY_BYTES
             }
         }
     }
 
     /// Appends the encoded reply to `out`.
     pub fn encode(self, protocol: Protocol, out: &mut BytesMut) {
-        let at = out.len();
         if self == Reply::NullArray && protocol == Protocol::Resp2 {
-            // The crate encodes only null strings.
+            // `redis_protocol` would encode a null string instead of a null array.
             return out.extend_from_slice(b"*-1\r\n");
         }
+
+        let start = out.len();
+        let integers_as_strings = false;
         let encoded = match protocol {
-            Protocol::Resp2 => resp2::encode::extend_encode(out, &self.into_frame2(), false),
-            Protocol::Resp3 => {
-                resp3::encode::complete::extend_encode(out, &self.into_frame3(), false)
+            Protocol::Resp2 => {
+                resp2::encode::extend_encode(out, &self.into_frame2(), integers_as_strings)
             }
+            Protocol::Resp3 => resp3::encode::complete::extend_encode(
+                out,
+                &self.into_frame3(),
+                integers_as_strings,
+            ),
         };
         if let Err(e) = encoded {
-            // Cannot happen, but the client must not wait for a missing reply.
+            // Encoding cannot fail. If it did, the client must not wait for a missing reply.
             tracing::error!("cannot encode a reply: {e}");
-            out.truncate(at);
+            out.truncate(start);
             out.extend_from_slice(b"-ERR cannot encode the reply\r\n");
         }
     }

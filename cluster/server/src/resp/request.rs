@@ -55,26 +55,31 @@ impl Input {
         if !matches!(framed, Framed::Part { .. }) {
             self.scanner = Scanner::default();
         }
+
         match framed {
-            // There is nothing to skip any more.
+            // This cannot happen, because the loop above handles every `Skip`.
             Framed::Skip(_) => Ok(Received::Part { needed: 1 }),
             Framed::Skipped(problem) => Ok(Received::Skipped(problem)),
             Framed::Part { needed } => Ok(Received::Part { needed }),
-            Framed::Array(length) => array(self.bytes.split_to(length)).map(Received::Request),
+            Framed::Array(length) => {
+                decode_array(self.bytes.split_to(length)).map(Received::Request)
+            }
             Framed::Line(length) => {
                 let line = self.bytes.split_to(length);
-                Ok(words(&line).map_or(Received::Unbalanced, Received::Request))
+                Ok(split_words(&line).map_or(Received::Unbalanced, Received::Request))
             }
         }
     }
 }
 
-fn array(mut request: BytesMut) -> Result<Vec<Bytes>, FramingError> {
-    // Redis ignores empty arrays, and treats a negative length as one; the library would return a null.
+/// Returns the arguments of a complete request in the form of an array.
+fn decode_array(mut request: BytesMut) -> Result<Vec<Bytes>, FramingError> {
+    // Redis ignores an empty array, and an array with a negative length. The library would decode
+    // the latter as a null.
     if request.first_chunk() == Some(b"*-") || request.starts_with(b"*0\r") {
-        request.advance(request.len());
         return Ok(Vec::new());
     }
+
     let decoded = decode_bytes_mut(&mut request).ok().flatten();
     let Some((BytesFrame::Array(frames), ..)) = decoded else {
         return Err(FramingError::End);
@@ -88,21 +93,21 @@ fn array(mut request: BytesMut) -> Result<Vec<Bytes>, FramingError> {
 
 /// Splits a line into words like Redis does. Returns `None` if a quote is unbalanced, or not
 /// followed by a space.
-fn words(line: &[u8]) -> Option<Vec<Bytes>> {
-    let mut line = line;
+fn split_words(mut line: &[u8]) -> Option<Vec<Bytes>> {
     let mut words = Vec::new();
     loop {
         line = line.trim_ascii_start();
         if line.is_empty() {
             return Some(words);
         }
-        let (word, rest) = word(line)?;
+        let (word, rest) = first_word(line)?;
         words.push(Bytes::from(word));
         line = rest;
     }
 }
 
-fn word(mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+/// Returns the first word without its quotes, and the rest of the line.
+fn first_word(mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let mut word = Vec::new();
     loop {
         match line {
@@ -130,7 +135,7 @@ fn quoted<'a>(quote: u8, mut line: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [
             [b'\\', b'x', high, low, rest @ ..]
                 if quote == b'"' && high.is_ascii_hexdigit() && low.is_ascii_hexdigit() =>
             {
-                word.push(hex(*high) << 4 | hex(*low));
+                word.push(hex_value(*high) << 4 | hex_value(*low));
                 rest
             }
             [b'\\', byte, rest @ ..] if quote == b'"' => {
@@ -149,20 +154,24 @@ fn quoted<'a>(quote: u8, mut line: &'a [u8], word: &mut Vec<u8>) -> Option<&'a [
     }
 }
 
-fn hex(digit: u8) -> u8 {
+fn hex_value(digit: u8) -> u8 {
     match digit {
         b'0'..=b'9' => digit - b'0',
-        _ => (digit | 0x20) - b'a' + 10,
+        _ => digit.to_ascii_lowercase() - b'a' + 10,
     }
 }
 
+/// Returns the byte that a backslash and `byte` stand for within double quotes.
 fn unescaped(byte: u8) -> u8 {
+    const BELL: u8 = 7;
+    const BACKSPACE: u8 = 8;
+
     match byte {
         b'n' => b'\n',
         b'r' => b'\r',
         b't' => b'\t',
-        b'b' => 8,
-        b'a' => 7,
+        b'b' => BACKSPACE,
+        b'a' => BELL,
         other => other,
     }
 }
@@ -171,7 +180,7 @@ fn unescaped(byte: u8) -> u8 {
 mod tests {
     use super::*;
 
-    fn all(input: &[u8]) -> Vec<Received> {
+    fn parse_all(input: &[u8]) -> Vec<Received> {
         let mut received = Input::default();
         received.bytes.extend_from_slice(input);
         let mut found = Vec::new();
@@ -188,11 +197,12 @@ mod tests {
         Received::Request(words.collect())
     }
 
+    /// The input has arrays, lines, three kinds of empty requests, and an incomplete last request.
     #[test]
     fn requests_are_parsed_in_both_forms() {
         let input =
             b"*2\r\n$3\r\nGET\r\n$1\r\n\0\r\nPING\r\n\r\n*0\r\n*-1\r\nECHO x\n*1\r\n$4\r\nPI";
-        let found = all(input);
+        let found = parse_all(input);
         let expected = [
             request(&[b"GET", b"\0"]),
             request(&[b"PING"]),
@@ -206,10 +216,10 @@ mod tests {
 
     #[test]
     fn line_is_split_like_redis_does() {
-        let found = all(b"SET \"a b\\x41\\n\" 'c\\'d\\n' e\"f\"\r\n");
+        let found = parse_all(b"SET \"a b\\x41\\n\" 'c\\'d\\n' e\"f\"\r\n");
         assert_eq!(found, [request(&[b"SET", b"a bA\n", b"c'd\\n", b"ef"])]);
         for unbalanced in [&b"SET \"a\n"[..], b"SET 'a\n", b"SET \"a\"b\n", b"\"\\\n"] {
-            assert_eq!(all(unbalanced), [Received::Unbalanced]);
+            assert_eq!(parse_all(unbalanced), [Received::Unbalanced]);
         }
     }
 }

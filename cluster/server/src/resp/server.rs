@@ -29,15 +29,17 @@ impl Server {
         Arc::clone(&self.context)
     }
 
-    /// Serves until `shutdown` completes, then waits up to 10 s for requests in progress.
+    /// Serves until `shutdown` completes. Requests in progress then get the shutdown timeout.
     pub async fn serve(self, listener: TcpListener, shutdown: impl Future<Output = ()>) {
+        let settings = self.context.frontend.settings();
         let limit = ConnectionLimit {
             protocol: "Redis",
-            max: self.context.frontend.settings().limits.connections_max,
+            max: settings.limits.connections_max,
             refusal: b"-ERR max number of clients reached\r\n",
-            tls: self.context.frontend.settings().client_tls.clone(),
-            shutdown_timeout: self.context.frontend.settings().limits.shutdown_timeout,
+            tls: settings.client_tls.clone(),
+            shutdown_timeout: settings.limits.shutdown_timeout,
         };
+
         let context = self.context;
         let serve = move |stream, peer: std::net::SocketAddr, stop| {
             let listed = ListedClient::new(&context, peer.to_string());

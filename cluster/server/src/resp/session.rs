@@ -15,6 +15,8 @@ use crate::settings::tokens::Login;
 
 /// Length limit of client names, which are stored.
 pub const NAME_BYTES_MAX: usize = 256;
+/// The smallest memory budget, into which the largest request still fits.
+const BUFFER_BYTES_MIN: usize = 32 << 20;
 
 /// State of one connection.
 #[derive(Debug)]
@@ -37,17 +39,13 @@ impl Session {
         self.client.set_protocol(protocol);
     }
 
-    /// Follows changes of the tokens. Returns whether the client has lost rights.
-    pub fn update_rights(&mut self) -> bool {
-        if !self.login.is_outdated() {
-            return false;
-        }
-        let before = self.login.rights();
+    /// Looks the client's token up again, after the tokens have changed.
+    pub fn update_rights(&mut self) {
         self.login.update();
         self.client.set_token(self.login.token());
-        self.login.rights() < before
     }
 
+    /// Returns the limits of the client's next request.
     pub fn limits(&self) -> &'static Limits {
         if self.login.rights().is_some() {
             &Limits::AUTHENTICATED
@@ -74,7 +72,11 @@ pub struct ClientContext {
 
 impl ClientContext {
     pub(super) fn new(frontend: Arc<Frontend>) -> Self {
-        let buffer_bytes = frontend.settings().limits.buffer_bytes.max(32 << 20);
+        let buffer_bytes = frontend
+            .settings()
+            .limits
+            .buffer_bytes
+            .max(BUFFER_BYTES_MIN);
         ClientContext {
             frontend,
             cursors: Arc::default(),

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::access::{self, ADMIN, BEFORE_AUTH, FAST, Kind, NO_FLAGS, READ, WRITE};
+use super::command::TimeUnit::{Milliseconds, Seconds};
 use super::command::{
     Arguments, ClusterCommand, Command, ControlCommand, Conversion, Parsed, ReadCommand,
     TransactionCommand, escape,
@@ -10,43 +11,62 @@ use super::command::{
 use super::parsers::{
     acl, auth, bit_offset, client, cluster, command, config, copy, expire, flush_all,
     get_and_expire, hello, increment, increment_decimal, memory, object, pairs, plain_set, range,
-    rename, scan, set, set_bit, set_range, view, write,
+    rename, rename_if_absent, scan, set, set_bit, set_range, view, write,
 };
 use super::reply::Reply;
 use crate::kv::{Expiry, OnlyIf, Operation, View};
 use crate::settings::tokens::{Login, Rights};
 
+/// Arguments that the error about an unknown command repeats.
+const QUOTED_ARGUMENTS_MAX: usize = 4;
+
 /// A command as COMMAND INFO describes it, with its parser.
 pub struct Spec {
     pub name: &'static str,
-    /// Number of words, including the name; negative: minimum.
+    /// Number of words, including the name. `-n` means at least `n` words.
     pub arity: i64,
     pub flags: &'static [&'static str],
-    /// The rights that a client needs; `None`: none, and it may send the command before it authenticates.
+    /// The rights that a client needs; `None` allows the command before authentication.
     rights: Option<Rights>,
-    /// Positions of the first and last key, and the step between keys.
-    pub keys: (i64, i64, i64),
+    pub keys: KeyPositions,
     pub parse: fn(&Arguments) -> Parsed,
 }
 
 impl Spec {
+    /// Returns whether the command can have this many words.
     fn accepts(&self, words: usize) -> bool {
         let words = i64::try_from(words).unwrap_or(i64::MAX);
         words == self.arity || (self.arity < 0 && words >= -self.arity)
     }
 }
 
-const NONE: (i64, i64, i64) = (0, 0, 0);
-const ONE: (i64, i64, i64) = (1, 1, 1);
-const TWO: (i64, i64, i64) = (1, 2, 1);
-const ALL: (i64, i64, i64) = (1, -1, 1);
-const PAIRS: (i64, i64, i64) = (1, -1, 2);
+/// The words of a command that are keys. The command's name has position 0.
+#[derive(Clone, Copy)]
+pub struct KeyPositions {
+    /// Position of the first key; 0 if the command has no keys.
+    pub first: i64,
+    /// Position of the last key; -1 if the keys continue to the end.
+    pub last: i64,
+    /// Distance from one key to the next.
+    pub step: i64,
+}
+
+const fn key_positions(first: i64, last: i64, step: i64) -> KeyPositions {
+    KeyPositions { first, last, step }
+}
+
+const NONE: KeyPositions = key_positions(0, 0, 0);
+const ONE: KeyPositions = key_positions(1, 1, 1);
+const TWO: KeyPositions = key_positions(1, 2, 1);
+const ALL: KeyPositions = key_positions(1, -1, 1);
+const PAIRS: KeyPositions = key_positions(1, -1, 2);
+const AFTER_SUBCOMMAND: KeyPositions = key_positions(2, 2, 1);
 
 const fn spec(
     name: &'static str,
     arity: i64,
     (flags, rights): Kind,
-    keys: (i64, i64, i64),
+    keys: KeyPositions,
     parse: fn(&Arguments) -> Parsed,
 ) -> Spec {
     Spec {
@@ -63,8 +83,10 @@ const fn spec(
 pub static TABLE: &[Spec] = &[
     spec("acl", -2, ADMIN, NONE, acl),
     spec("append", 3, WRITE, ONE, |args| {
-        let (key, value) = (args.at(0), args.at(1));
-        write(Operation::Append { key, value })
+        write(Operation::Append {
+            key: args.at(0),
+            value: args.at(1),
+        })
     }),
     spec("auth", -2, BEFORE_AUTH, NONE, auth),
     spec("client", -2, ADMIN, NONE, client),
@@ -84,7 +106,7 @@ pub static TABLE: &[Spec] = &[
         )
     }),
     spec("del", -2, WRITE, ALL, |args| {
-        write(Operation::Delete(args.from(0)))
+        write(Operation::Delete(args.starting_at(0)))
     }),
     spec("discard", 1, FAST, NONE, |_| {
         Ok(Command::Transaction(TransactionCommand::Discard))
@@ -96,16 +118,16 @@ pub static TABLE: &[Spec] = &[
         Ok(Command::Transaction(TransactionCommand::Execute))
     }),
     spec("exists", -2, READ, ALL, |args| {
-        Ok(Command::Read(ReadCommand::Exists(args.from(0))))
+        Ok(Command::Read(ReadCommand::Exists(args.starting_at(0))))
     }),
     spec("expire", -3, WRITE, ONE, |args| {
-        expire(args, Expiry::In(args.duration(1, 1_000)?))
+        expire(args, Expiry::In(args.duration(1, Seconds)?))
     }),
     spec("expireat", -3, WRITE, ONE, |args| {
-        expire(args, Expiry::At(args.time(1, 1_000)?))
+        expire(args, Expiry::At(args.time(1, Seconds)?))
     }),
     spec("expiretime", 2, READ, ONE, |args| {
-        view(args, View::Expiry, Conversion::Time(1_000))
+        view(args, View::Expiry, Conversion::Time(Seconds))
     }),
     spec("flushall", -1, WRITE, NONE, flush_all),
     spec("flushdb", -1, WRITE, NONE, flush_all),
@@ -136,12 +158,12 @@ pub static TABLE: &[Spec] = &[
     }),
     spec("incrbyfloat", 3, WRITE, ONE, increment_decimal),
     spec("info", -1, READ, NONE, |args| {
-        Ok(Command::Control(ControlCommand::Info(args.from(0))))
+        Ok(Command::Control(ControlCommand::Info(args.starting_at(0))))
     }),
     spec("keys", 2, READ, NONE, |args| Ok(Command::Keys(args.at(0)))),
-    spec("memory", -2, READ, (2, 2, 1), memory),
+    spec("memory", -2, READ, AFTER_SUBCOMMAND, memory),
     spec("mget", -2, READ, ALL, |args| {
-        Ok(Command::Read(ReadCommand::GetMany(args.from(0))))
+        Ok(Command::Read(ReadCommand::GetMany(args.starting_at(0))))
     }),
     spec("mset", -3, WRITE, PAIRS, |args| {
         write(Operation::SetMany(pairs(args)?))
@@ -153,29 +175,29 @@ pub static TABLE: &[Spec] = &[
     spec("multi", 1, FAST, NONE, |_| {
         Ok(Command::Transaction(TransactionCommand::Begin))
     }),
-    spec("object", -2, READ, (2, 2, 1), object),
+    spec("object", -2, READ, AFTER_SUBCOMMAND, object),
     spec("persist", 2, WRITE, ONE, |args| {
         write(Operation::Persist(args.at(0)))
     }),
     spec("pexpire", -3, WRITE, ONE, |args| {
-        expire(args, Expiry::In(args.duration(1, 1)?))
+        expire(args, Expiry::In(args.duration(1, Milliseconds)?))
     }),
     spec("pexpireat", -3, WRITE, ONE, |args| {
-        expire(args, Expiry::At(args.time(1, 1)?))
+        expire(args, Expiry::At(args.time(1, Milliseconds)?))
     }),
     spec("pexpiretime", 2, READ, ONE, |args| {
-        view(args, View::Expiry, Conversion::Time(1))
+        view(args, View::Expiry, Conversion::Time(Milliseconds))
     }),
     spec("ping", -1, FAST, NONE, |args| match args.len() {
         0 | 1 => Ok(Command::Control(ControlCommand::Ping(args.get(0)))),
         _ => Err(args.wrong_number()),
     }),
     spec("psetex", 4, WRITE, ONE, |args| {
-        let expiry = Expiry::In(args.time_to_live(1, 1)?);
+        let expiry = Expiry::In(args.time_to_live(1, Milliseconds)?);
         write(plain_set(args, 2, expiry, OnlyIf::Always))
     }),
     spec("pttl", 2, READ, ONE, |args| {
-        view(args, View::TimeToLive, Conversion::Time(1))
+        view(args, View::TimeToLive, Conversion::Time(Milliseconds))
     }),
     spec("quit", -1, BEFORE_AUTH, NONE, |_| {
         Ok(Command::Control(ControlCommand::Quit))
@@ -207,17 +229,15 @@ pub static TABLE: &[Spec] = &[
     spec("randomkey", 1, READ, NONE, |_| {
         Ok(Command::Read(ReadCommand::RandomKey))
     }),
-    // Every node executes all commands.
+    // READONLY and READWRITE have no effect, because every node accepts all commands.
     spec("readonly", 1, FAST, NONE, |_| {
         Ok(Command::Control(ControlCommand::ReadFromReplica))
     }),
     spec("readwrite", 1, FAST, NONE, |_| {
         Ok(Command::Control(ControlCommand::ReadFromReplica))
     }),
-    spec("rename", 3, WRITE, TWO, |args| write(rename(args, true))),
-    spec("renamenx", 3, WRITE, TWO, |args| {
-        Ok(Command::Write(rename(args, false), Conversion::Flag))
-    }),
+    spec("rename", 3, WRITE, TWO, rename),
+    spec("renamenx", 3, WRITE, TWO, rename_if_absent),
     spec("reset", 1, BEFORE_AUTH, NONE, |_| {
         Ok(Command::Control(ControlCommand::Reset))
     }),
@@ -231,7 +251,7 @@ pub static TABLE: &[Spec] = &[
     spec("set", -3, WRITE, ONE, set),
     spec("setbit", 4, WRITE, ONE, set_bit),
     spec("setex", 4, WRITE, ONE, |args| {
-        let expiry = Expiry::In(args.time_to_live(1, 1_000)?);
+        let expiry = Expiry::In(args.time_to_live(1, Seconds)?);
         write(plain_set(args, 2, expiry, OnlyIf::Always))
     }),
     spec("setnx", 3, WRITE, ONE, |args| {
@@ -247,28 +267,29 @@ pub static TABLE: &[Spec] = &[
         Ok(Command::Control(ControlCommand::Time))
     }),
     spec("touch", -2, READ, ALL, |args| {
-        Ok(Command::Read(ReadCommand::Exists(args.from(0))))
+        Ok(Command::Read(ReadCommand::Exists(args.starting_at(0))))
     }),
     spec("ttl", 2, READ, ONE, |args| {
-        view(args, View::TimeToLive, Conversion::Time(1_000))
+        view(args, View::TimeToLive, Conversion::Time(Seconds))
     }),
     spec("type", 2, READ, ONE, |args| {
         view(args, View::Exists, Conversion::Type)
     }),
     spec("unlink", -2, WRITE, ALL, |args| {
-        write(Operation::Delete(args.from(0)))
+        write(Operation::Delete(args.starting_at(0)))
     }),
     spec("unwatch", 1, FAST, NONE, |_| {
         Ok(Command::Transaction(TransactionCommand::Unwatch))
     }),
     spec("wait", 3, FAST, NONE, |args| {
         // The numbers change nothing, but must be valid.
-        args.integer(0).and(args.integer(1))?;
+        args.integer(0)?;
+        args.integer(1)?;
         Ok(Command::Cluster(ClusterCommand::Wait))
     }),
     spec("watch", -2, FAST, ALL, |args| {
         Ok(Command::Transaction(TransactionCommand::Watch(
-            args.from(0),
+            args.starting_at(0),
         )))
     }),
 ];
@@ -291,7 +312,8 @@ pub fn keys_of(words: &[Bytes]) -> Result<Vec<Bytes>, Reply> {
         let error = "Invalid number of arguments specified for command";
         return Err(Reply::error(error));
     }
-    let (first, last, step) = spec.keys;
+
+    let KeyPositions { first, last, step } = spec.keys;
     let end = match usize::try_from(last) {
         Ok(last) => last + 1,
         Err(_) => words.len(),
@@ -305,14 +327,15 @@ pub fn keys_of(words: &[Bytes]) -> Result<Vec<Bytes>, Reply> {
     }
 }
 
-/// Whether these words are a valid command: the parser without a node, for fuzzing.
+/// Returns whether these words are a valid command. Fuzzing uses it to parse without a node.
 pub fn is_command(words: Vec<Bytes>) -> bool {
-    matches!(parse(words, &Login::new(None)).1, Ok(Ok(_)))
+    let (_name, parsed) = parse(words, &Login::new(None));
+    matches!(parsed, Ok(Ok(_)))
 }
 
-/// Parses a request that has at least one word, and refuses what the client may not do. Returns the name of the
-/// command, too. As in Redis, a refusal (the outer error) aborts a transaction; an invalid argument after a key
-/// fails only its own command.
+/// Parses a request that has at least one word, and refuses what the client may not do. Returns the
+/// name of the command, too. As in Redis, a refusal (the outer error) aborts a transaction; an
+/// invalid argument after a key fails only its own command.
 pub fn parse(words: Vec<Bytes>, login: &Login) -> (&'static str, Result<Parsed, Reply>) {
     let mut words = words.into_iter();
     let name = words.next().unwrap_or_default();
@@ -320,15 +343,21 @@ pub fn parse(words: Vec<Bytes>, login: &Login) -> (&'static str, Result<Parsed, 
     let Some(spec) = find(&name) else {
         return ("NULL", Err(unknown_command(&name, &arguments)));
     };
+
     let arguments = Arguments::new(spec.name, arguments);
     if !spec.accepts(arguments.len() + 1) {
         return (spec.name, Err(arguments.wrong_number()));
     }
-    let allowed = access::check(spec.name, spec.rights, &arguments, login);
-    let parsed = allowed.and_then(|()| match (spec.parse)(&arguments) {
-        Err(error) if spec.keys.0 != 1 => Err(error),
+
+    if let Err(refusal) = access::check(spec.name, spec.rights, &arguments, login) {
+        return (spec.name, Err(refusal));
+    }
+
+    let begins_with_key = spec.keys.first == 1;
+    let parsed = match (spec.parse)(&arguments) {
+        Err(error) if !begins_with_key => Err(error),
         parsed => Ok(parsed),
-    });
+    };
     (spec.name, parsed)
 }
 
@@ -337,7 +366,7 @@ fn unknown_command(name: &[u8], arguments: &[Bytes]) -> Reply {
         "unknown command '{}', with args beginning with: ",
         escape(name)
     );
-    for argument in arguments.iter().take(4) {
+    for argument in arguments.iter().take(QUOTED_ARGUMENTS_MAX) {
         problem.push_str(&format!("'{}' ", escape(argument)));
     }
     Reply::error(problem)
@@ -362,6 +391,8 @@ mod tests {
         );
     }
 
+    /// Parses each command with its fewest arguments, all of them "1". If the result changes keys
+    /// or the cluster, the table must require the matching rights.
     #[test]
     fn commands_with_effects_need_rights() {
         for spec in TABLE {

@@ -1,11 +1,11 @@
 //! Transactions: the commands between MULTI and EXEC become one command in the log.
 //!
 //! Invariants:
-//! 1. The commands between MULTI and EXEC are applied together or not at all. After a refused one, EXEC
-//!    applies none.
-//! 2. No watched key has changed between WATCH and EXEC: this node would have noticed it. When the commands
-//!    are applied, each key has the same value and expiry as at EXEC, which all nodes check. It may have
-//!    changed and changed back in between, but the client cannot have seen that.
+//! 1. The commands between MULTI and EXEC are applied together or not at all. After a refused one,
+//!    EXEC applies none.
+//! 2. No watched key has changed between WATCH and EXEC: this node would have noticed it. When the
+//!    commands are applied, each key has the same value and expiry as at EXEC, which all nodes
+//!    check. It may have changed and changed back in between, but the client cannot have seen that.
 //! 3. Memory is bounded: queued commands do not keep the buffers in which they were received.
 
 use std::collections::BTreeSet;
@@ -45,6 +45,7 @@ pub struct Transaction {
     has_failed_watch: bool,
 }
 
+/// The commands between MULTI and EXEC.
 #[derive(Debug)]
 struct Queue {
     steps: Vec<Step>,
@@ -57,17 +58,17 @@ struct Queue {
     is_invalid: bool,
 }
 
-/// The reply to a command.
+/// How EXEC gets the reply to a queued command.
 #[derive(Debug)]
 enum Step {
-    /// The result of the next operation.
+    /// The reply is converted from the result of the next operation.
     Convert(Conversion),
-    /// Of a command that does not use the state.
+    /// The reply is already known, because the command is invalid or does not use the state.
     Reply(Reply),
 }
 
 impl Transaction {
-    /// Returns whether commands are queued.
+    /// Returns whether the client is between MULTI and EXEC.
     pub fn is_open(&self) -> bool {
         self.queue.is_some()
     }
@@ -79,8 +80,8 @@ impl Transaction {
         }
     }
 
-    /// Copies the words of a request if it may be queued.
-    pub fn own(&self, mut words: Vec<Bytes>) -> Vec<Bytes> {
+    /// Copies the words of a request that may be queued, so that they do not keep the input buffer.
+    pub fn copy_if_open(&self, mut words: Vec<Bytes>) -> Vec<Bytes> {
         if self.is_open() {
             for word in &mut words {
                 *word = Bytes::copy_from_slice(word);
@@ -113,18 +114,28 @@ impl Transaction {
         queue.is_some_and(|queue| queue.memory > FREE_BYTES)
     }
 
-    /// Makes a command fail if it needs a leader, and returns whether it does.
-    pub fn fail_without_leader(&mut self, command: &TransactionCommand) -> bool {
-        match (command, self.is_open()) {
-            (TransactionCommand::Watch(_), false) => self.has_failed_watch = true,
-            (TransactionCommand::Execute, true) => *self = Transaction::default(),
-            _ => return false,
+    /// Returns whether a command makes a request to the cluster in the current state.
+    pub fn needs_leader(&self, command: &TransactionCommand) -> bool {
+        match command {
+            TransactionCommand::Watch(_) => !self.is_open(),
+            TransactionCommand::Execute => self.is_open(),
+            _ => false,
         }
-        true
+    }
+
+    /// Records that a command has found no leader. A failed WATCH makes the next EXEC fail, and a
+    /// failed EXEC ends the transaction.
+    pub fn record_failure(&mut self, command: &TransactionCommand) {
+        match command {
+            TransactionCommand::Watch(_) => self.has_failed_watch = true,
+            TransactionCommand::Execute => *self = Transaction::default(),
+            _ => {}
+        }
     }
 
     fn unwatch(&mut self) {
-        (self.watches, self.watched_bytes) = (Vec::new(), 0);
+        self.watches = Vec::new();
+        self.watched_bytes = 0;
         self.has_failed_watch = false;
     }
 }
@@ -151,9 +162,12 @@ impl Queue {
                 return Err(not_allowed());
             }
         };
-        let mut words = 0;
-        operation.visit(|_| words += 1);
-        if self.reserve(data::size_of(&operation), words)? {
+
+        // An invalid queue still accepts commands, but need not store them.
+        if !self.is_invalid {
+            let mut words = 0;
+            operation.visit(|_| words += 1);
+            self.reserve(data::size_of(&operation), words)?;
             self.operations.push(operation);
             self.steps.push(Step::Convert(conversion));
         }
@@ -161,19 +175,18 @@ impl Queue {
     }
 
     fn add_reply(&mut self, reply: Reply) -> Result<(), Reply> {
-        if self.reserve(reply.bytes(), 0)? {
+        if !self.is_invalid {
+            self.reserve(reply.bytes(), 0)?;
             self.steps.push(Step::Reply(reply));
         }
         Ok(())
     }
 
-    /// Returns whether a command of this size is to be stored.
-    fn reserve(&mut self, bytes: usize, words: usize) -> Result<bool, Reply> {
-        if self.is_invalid {
-            return Ok(false);
-        }
+    /// Counts a command against the size limit of the transaction, and reserves its memory.
+    fn reserve(&mut self, bytes: usize, words: usize) -> Result<(), Reply> {
         self.bytes += bytes;
         self.memory += bytes + ITEM_BYTES + words * WORD_BYTES;
+
         if self.bytes > QUEUE_BYTES_MAX {
             let error = format!("the transaction exceeds {QUEUE_BYTES_MAX} bytes; split it");
             return Err(Reply::error(error));
@@ -181,17 +194,19 @@ impl Queue {
         if !self.share.try_hold(self.memory) {
             return Err(data::no_memory());
         }
-        Ok(true)
+        Ok(())
     }
 
     fn invalidate(&mut self) {
         self.is_invalid = true;
-        (self.steps, self.operations) = (Vec::new(), Vec::new());
+        self.steps = Vec::new();
+        self.operations = Vec::new();
         self.memory = 0;
         self.share.release();
     }
 }
 
+/// Returns the reply to a control command, or an error if a transaction cannot contain it.
 fn reply_to(command: ControlCommand) -> Result<Reply, Reply> {
     match command {
         ControlCommand::Ping(None) => Ok(Reply::Status("PONG")),
@@ -205,6 +220,7 @@ fn not_allowed() -> Reply {
     Reply::error("Command not allowed inside a transaction")
 }
 
+/// Converts a read into an operation, so that it sees the earlier writes of its transaction.
 fn operation_of(read: ReadCommand) -> Result<(Operation, Conversion), Reply> {
     Ok(match read {
         ReadCommand::View(key, view, conversion) => (Operation::View { key, view }, conversion),
@@ -273,6 +289,7 @@ async fn watch(
     if transaction.watched_bytes + bytes > WATCHED_BYTES_MAX {
         return Err(Reply::error("too many watched keys"));
     }
+
     // A watched key must not keep the buffer in which it was received.
     let keys: Vec<_> = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
     let watch = data::query(context, || {
@@ -280,6 +297,7 @@ async fn watch(
         move |machine: &Machine| machine.watch(keys)
     });
     let watch = watch.await?.map_err(data::read_error)?;
+
     transaction.watches.push(watch);
     transaction.watched_bytes += bytes;
     Ok(())
@@ -293,41 +311,55 @@ async fn conditions(
     if watches.is_empty() {
         return Ok(Some(Vec::new()));
     }
+
     let keys: BTreeSet<_> = watches.iter().flat_map(Watch::keys).cloned().collect();
-    let conditions = data::query(context, || {
+    let values = data::query(context, || {
         let keys = keys.clone();
-        move |machine: &Machine| conditions_in(machine, keys)
+        move |machine: &Machine| read_watched_values(machine, keys)
     });
-    let (conditions, bytes) = conditions.await?.map_err(data::read_error)?;
-    if bytes > WATCHED_VALUE_BYTES_MAX {
-        let error = format!("the watched values exceed {WATCHED_VALUE_BYTES_MAX} bytes");
-        return Err(Reply::error(error));
+    match values.await?.map_err(data::read_error)? {
+        WatchedValues::TooLarge => {
+            let error = format!("the watched values exceed {WATCHED_VALUE_BYTES_MAX} bytes");
+            Err(Reply::error(error))
+        }
+        WatchedValues::Changed => Ok(None),
+        // Check the watches only after the query, when they include all changes up to its state.
+        WatchedValues::Versions(_) if watches.iter().any(Watch::has_changed) => Ok(None),
+        WatchedValues::Versions(conditions) => Ok(Some(conditions)),
     }
-    // After the query: the watches include all changes up to its state.
-    Ok(conditions.filter(|_| !watches.iter().any(Watch::has_changed)))
 }
 
-/// Returns the conditions, unless a key has expired, and the size of the values.
-fn conditions_in(
-    machine: &Machine,
-    keys: BTreeSet<WatchedKey>,
-) -> io::Result<(Option<Vec<Condition>>, usize)> {
-    let (mut conditions, mut bytes) = (Vec::new(), 0);
+/// The values of the watched keys at EXEC.
+enum WatchedValues {
+    /// Each condition has the current version of a key.
+    Versions(Vec<Condition>),
+    /// A key has appeared or disappeared. This includes an expiry, which no watch reports.
+    Changed,
+    /// The values exceed [`WATCHED_VALUE_BYTES_MAX`].
+    TooLarge,
+}
+
+fn read_watched_values(machine: &Machine, keys: BTreeSet<WatchedKey>) -> io::Result<WatchedValues> {
+    let mut conditions = Vec::new();
+    let mut bytes = 0;
     for WatchedKey { key, has_existed } in keys {
         let entry = machine.get(&key)?;
         if entry.is_some() != has_existed {
-            return Ok((None, bytes));
+            return Ok(WatchedValues::Changed);
         }
+
         bytes += entry.as_ref().map_or(0, |entry| entry.data.len());
         if bytes > WATCHED_VALUE_BYTES_MAX {
-            break;
+            return Ok(WatchedValues::TooLarge);
         }
+
         let version = entry.map(|entry| entry.version());
         conditions.push(Condition { key, version });
     }
-    Ok((Some(conditions), bytes))
+    Ok(WatchedValues::Versions(conditions))
 }
 
+/// Executes the queue for EXEC. The reply is a null array if a watched key has changed.
 async fn run(
     context: &ClientContext,
     queue: Queue,
@@ -338,17 +370,20 @@ async fn run(
         let error = "EXECABORT Transaction discarded because of previous errors.";
         return Reply::Error(error.to_owned());
     }
+
     if queue.operations.iter().any(Operation::returns_value)
-        && let Err(error) = data::hold(context, share, RESULT_BYTES_MAX).await
+        && let Err(error) = data::reserve_reply_memory(context, share, RESULT_BYTES_MAX).await
     {
         return error;
     }
+
     let deadline = context.frontend.deadline();
     let conditions = match conditions(context, watches).await {
         Ok(Some(conditions)) => conditions,
         Ok(None) => return Reply::NullArray,
         Err(error) => return error,
     };
+
     let mut results = Vec::new();
     if !queue.operations.is_empty() || !conditions.is_empty() {
         let frontend = &context.frontend;
@@ -359,7 +394,9 @@ async fn run(
             Err(error) => return data::frontend_error(error),
         }
     }
-    let (mut results, mut replies) = (results.into_iter(), Vec::new());
+
+    let mut results = results.into_iter();
+    let mut replies = Vec::new();
     for step in queue.steps {
         replies.push(match step {
             Step::Reply(reply) => reply,
