@@ -9,7 +9,7 @@ use raft_rocks_grpc::Newcomer;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::backup::NAME;
+use super::backup::ARCHIVE_NAME;
 use super::error::{ApiError, Failures};
 use super::extract::{Binary, Body, Id, WholeNumber};
 use super::state::Started;
@@ -111,6 +111,7 @@ pub async fn snapshot(
     let node = served.frontend.node();
     let status = node.status().await?;
     node.snapshot_now();
+
     let requested = RequestedSnapshot {
         requested: true,
         snapshot_index: status.raft.snapshot_index,
@@ -131,7 +132,7 @@ pub async fn snapshot(
 pub async fn backup(Started(served): Started) -> Result<Response, ApiError> {
     let id = served.frontend.node().id();
     let body = served.backups.create().await?;
-    let name = format!("attachment; filename=\"{NAME}-of-node-{id}.tar\"");
+    let name = format!("attachment; filename=\"{ARCHIVE_NAME}-of-node-{id}.tar\"");
     let headers = [
         (CONTENT_TYPE, "application/x-tar".to_owned()),
         (CONTENT_DISPOSITION, name),

@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -21,9 +22,9 @@ use super::error::ApiError;
 /// Size of a chunk.
 const CHUNK_BYTES: usize = 64 << 10;
 /// Chunks that are buffered for the client.
-const CHUNKS: usize = 8;
-/// Directory in the archive.
-pub const NAME: &str = "raft-rocks-backup";
+const BUFFERED_CHUNKS_MAX: usize = 8;
+/// Name of the directory in the archive, and the start of the archive's file name.
+pub const ARCHIVE_NAME: &str = "raft-rocks-backup";
 
 /// Creates backups of a store, one at a time.
 pub struct Backups {
@@ -36,7 +37,7 @@ impl Backups {
     /// Creates the copies below `dir`.
     pub fn new(storage: RaftMachineStorage, dir: &Path) -> Self {
         let scratch = dir.join(".backup-under-way");
-        // Left over from a crash. The next backup reports an error.
+        // A crash may have left a copy. If it cannot be removed, the next backup reports the error.
         let _ = remove(&scratch);
         Backups {
             storage: Mutex::new(Some(storage)),
@@ -59,7 +60,7 @@ impl Backups {
     /// Creates a backup and returns it as the stream of a tar archive.
     pub async fn create(&self) -> Result<Body, ApiError> {
         let copy = self.copy().await?;
-        let (sender, chunks) = mpsc::channel(CHUNKS);
+        let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
         tokio::task::spawn_blocking(move || {
             let writer = ChunkWriter {
                 buffer: BytesMut::with_capacity(CHUNK_BYTES),
@@ -67,13 +68,15 @@ impl Backups {
             };
             if let Err(e) = copy.write(writer) {
                 tracing::warn!("backup failed: {e}");
-                // The error breaks the response, so that the client does not accept a partial archive.
+                // The error breaks the response, so that the client does not accept a partial
+                // archive.
                 let _ = sender.blocking_send(Err(e));
             }
         });
         Ok(Body::from_stream(ReceiverStream::new(chunks)))
     }
 
+    /// Copies the store into the scratch directory, unless another backup is in progress.
     async fn copy(&self) -> Result<StoreCopy, ApiError> {
         let permit = Arc::clone(&self.permit).try_acquire_owned();
         let permit = permit.map_err(|_| {
@@ -82,6 +85,7 @@ impl Backups {
         })?;
         let storage = self.storage.lock().clone();
         let storage = storage.ok_or_else(|| ApiError::unavailable("the node is shutting down"))?;
+
         let copy = StoreCopy {
             dir: self.scratch.clone(),
             _permit: permit,
@@ -92,6 +96,7 @@ impl Backups {
             store.backup(copy.store()).map_err(io::Error::other)?;
             Ok(copy)
         });
+
         let copied = copied.await.map_err(io::Error::other).flatten();
         copied.map_err(|e| {
             let message = format!("cannot create a backup: {e}");
@@ -116,7 +121,7 @@ impl StoreCopy {
         let mut archive = tar::Builder::new(writer);
         archive.mode(tar::HeaderMode::Deterministic);
         archive.follow_symlinks(false);
-        archive.append_dir_all(NAME, self.store())?;
+        archive.append_dir_all(ARCHIVE_NAME, self.store())?;
         archive.into_inner()?.flush()
     }
 }
@@ -130,11 +135,11 @@ impl Drop for StoreCopy {
 }
 
 fn create_empty(dir: &Path) -> io::Result<()> {
-    use std::os::unix::fs::DirBuilderExt;
     remove(dir)?;
     fs::DirBuilder::new().mode(0o700).create(dir)
 }
 
+/// Removes a directory with its contents, if it exists.
 fn remove(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
@@ -150,8 +155,8 @@ struct ChunkWriter {
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let room = CHUNK_BYTES - self.buffer.len().min(CHUNK_BYTES);
-        let (accepted, _) = bytes.split_at(bytes.len().min(room));
+        let free_bytes = CHUNK_BYTES - self.buffer.len().min(CHUNK_BYTES);
+        let (accepted, _) = bytes.split_at(bytes.len().min(free_bytes));
         self.buffer.put(accepted);
         if self.buffer.len() >= CHUNK_BYTES {
             self.flush()?;

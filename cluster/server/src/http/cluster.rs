@@ -119,7 +119,7 @@ pub struct Since {
     since: Option<u64>,
 }
 
-/// A node that cannot count its keys still reports its state.
+/// Timeout for the number of keys. A node that cannot count them still reports its state.
 const KEYS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Largest value of an int64 in OpenAPI.
@@ -137,6 +137,7 @@ pub async fn get(Started(served): Started) -> Result<Json<Cluster>, ApiError> {
     let keys = node.query(Consistency::Stale, |machine| machine.len());
     let keys = timeout(KEYS_TIMEOUT, keys).await.ok().transpose()?;
     let leader = served.frontend.leader_view(&status.raft).await;
+
     let raft = &status.raft;
     let members = raft.membership.nodes.iter();
     let members = members.map(|node| member(node, raft, leader.as_ref()));
@@ -165,6 +166,7 @@ pub async fn history(
         let message = format!("invalid since={since}; give milliseconds since 1970");
         return Err(ApiError::new(StatusCode::BAD_REQUEST, message));
     }
+
     Ok(Json(Samples {
         interval_s: INTERVAL.as_secs(),
         samples: served.history.since(since),
@@ -220,12 +222,14 @@ fn own_role(status: &RaftStatus) -> Role {
     }
 }
 
-/// Returns the role that another node can know.
+/// Returns the role of a member as other nodes see it. Only a candidate knows that it is one.
 fn role_of(status: &RaftStatus, id: NodeId) -> Role {
-    match id {
-        id if Some(id) == status.leader => Role::Leader,
-        id if is_voter(status, id) => Role::Follower,
-        _ => Role::Learner,
+    if Some(id) == status.leader {
+        Role::Leader
+    } else if is_voter(status, id) {
+        Role::Follower
+    } else {
+        Role::Learner
     }
 }
 

@@ -1,4 +1,5 @@
-//! Changes of keys, also by conditional requests (RFC 9110, section 13): the version of a value is its ETag.
+//! Changes of keys, also by conditional requests (RFC 9110, section 13): the version of a value is
+//! its ETag.
 
 use std::time::Instant;
 
@@ -30,6 +31,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Conditions {
     }
 }
 
+/// Parses a header that has a list of ETags or `*`, if the request has that header.
 fn header<H: Header>(parts: &Parts) -> Result<Option<H>, ApiError> {
     let invalid = || {
         let message = format!(
@@ -38,7 +40,8 @@ fn header<H: Header>(parts: &Parts) -> Result<Option<H>, ApiError> {
         );
         ApiError::new(StatusCode::BAD_REQUEST, message)
     };
-    // The crate does not check the list.
+
+    // The crate `headers` does not check the items of the list.
     for value in parts.headers.get_all(H::name()) {
         let text = value.to_str().map_err(|_| invalid())?.trim();
         let is_etag = |part: &str| part.trim().parse::<ETag>().is_ok();
@@ -65,7 +68,7 @@ pub fn etag(version: Version) -> Option<ETag> {
     format!("\"{version}\"").parse().ok()
 }
 
-fn failed(version: Option<Version>) -> ApiError {
+fn precondition_failed(version: Option<Version>) -> ApiError {
     let message = match version {
         Some(version) => format!("the key has another ETag: \"{version}\""),
         None => "the key does not exist".to_owned(),
@@ -76,11 +79,13 @@ fn failed(version: Option<Version>) -> ApiError {
 impl Conditions {
     /// Returns whether the client has this version already.
     pub fn knows(&self, version: Version) -> bool {
-        let conditions = self.if_none_match.as_ref().zip(etag(version));
-        conditions.is_some_and(|(known, etag)| !known.precondition_passes(&etag))
+        match (&self.if_none_match, etag(version)) {
+            (Some(known), Some(etag)) => !known.precondition_passes(&etag),
+            _ => false,
+        }
     }
 
-    /// Checks `If-Match`.
+    /// Checks `If-Match` against the key's version, which is `None` if the key does not exist.
     pub fn check_match(&self, version: Option<Version>) -> Result<(), ApiError> {
         let matches = |expected: &IfMatch| {
             let etag = version.and_then(etag);
@@ -89,7 +94,7 @@ impl Conditions {
         if self.if_match.as_ref().is_none_or(matches) {
             return Ok(());
         }
-        Err(failed(version))
+        Err(precondition_failed(version))
     }
 
     /// Applies an operation on a key if the conditions hold.
@@ -102,10 +107,11 @@ impl Conditions {
         if self.if_match.is_none() && self.if_none_match.is_none() {
             return execute(served, operation).await;
         }
+
         let frontend = &served.frontend;
         let deadline = frontend.deadline();
         while Instant::now() < deadline {
-            // An old version would fail again and again.
+            // The read is linearizable, because a stale version would fail in every attempt.
             let read = || {
                 let key = key.clone();
                 move |machine: &Machine| machine.get(&key)
@@ -114,11 +120,14 @@ impl Conditions {
                 .query_with(Consistency::Linearizable, deadline, read)
                 .await?;
             let found = found.map_err(|e| ApiError::unreadable_state(&e))?;
+
             let version = found.map(|entry| entry.version());
             self.check_match(version)?;
             if version.is_some_and(|version| self.knows(version)) {
-                return Err(failed(version));
+                return Err(precondition_failed(version));
             }
+
+            // Apply the operation only if the key still has the version that was checked.
             let condition = Condition {
                 key: key.clone(),
                 version,
@@ -131,7 +140,7 @@ impl Conditions {
                 // There is one result per operation.
                 return Ok(branch.results.pop().unwrap_or(OperationResult::Done));
             }
-            // Another client was faster.
+            // Another client has changed the key since the read, so try again.
         }
         Err(ApiError::unavailable(
             "other clients keep changing the key; retry later",

@@ -62,7 +62,7 @@ pub struct NodeAlone {
     id: NodeId,
 }
 
-/// Some clients send numbers as text.
+/// The id of a node. Some clients send numbers as text.
 #[derive(Debug, Deserialize)]
 #[serde(untagged)]
 enum NodeId {

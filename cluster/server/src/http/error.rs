@@ -12,7 +12,7 @@ use crate::service::address::PublishedAddresses;
 use crate::service::admin::AdminError;
 use crate::service::frontend::FrontendError;
 
-/// Most elections take less than this.
+/// The pause that a client should make before a retry. Most elections take less time.
 const RETRY_AFTER_SECONDS: u32 = 1;
 
 /// An error response.

@@ -83,16 +83,21 @@ impl TryFrom<serde_json::Number> for WholeNumber {
     type Error = String;
 
     fn try_from(number: serde_json::Number) -> Result<Self, String> {
-        let is_whole = |number: &f64| number.fract() == 0.0 && (0.0..EXACT_MAX).contains(number);
-        let from_float = || number.as_f64().filter(is_whole).map(|number| number as u64);
-        let whole = number.as_u64().or_else(from_float);
-        let invalid = || format!("{number} is not a whole number of 0 or more");
-        whole.map(WholeNumber).ok_or_else(invalid)
+        if let Some(whole) = number.as_u64() {
+            return Ok(WholeNumber(whole));
+        }
+
+        match number.as_f64() {
+            Some(float) if float.fract() == 0.0 && (0.0..EXACT_MAX).contains(&float) => {
+                Ok(WholeNumber(float as u64))
+            }
+            _ => Err(format!("{number} is not a whole number of 0 or more")),
+        }
     }
 }
 
-/// The percent-encoded key, which can have any bytes: `/kv/{key}`, or `/kv?key={key}` for clients that change
-/// paths with dots.
+/// The percent-encoded key, which can have any bytes: `/kv/{key}`, or `/kv?key={key}` for clients
+/// that change paths with dots.
 pub struct Key(pub Bytes);
 
 impl<S: Send + Sync> FromRequestParts<S> for Key {
@@ -106,7 +111,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Key {
                 let key = parameters.find_map(|parameter| parameter.strip_prefix("key="));
                 let message = "missing key; use /kv/{key} or /kv?key={key}";
                 let key = key.ok_or_else(|| ApiError::new(StatusCode::BAD_REQUEST, message))?;
-                // As forms encode spaces.
+                // In a query, forms encode a space as a plus sign.
                 key.replace('+', " ")
             }
         };

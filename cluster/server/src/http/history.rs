@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use raft_rocks_driver::RaftStatus;
 use serde::Serialize;
 use tokio::time::{MissedTickBehavior, interval};
 use utoipa::ToSchema;
@@ -15,7 +14,7 @@ use crate::telemetry::latency::IntervalReader;
 use crate::telemetry::metrics;
 
 pub const INTERVAL: Duration = Duration::from_secs(1);
-/// Five minutes.
+/// The number of samples in five minutes.
 const SAMPLES_MAX: usize = 300;
 
 /// Metrics of one second.
@@ -67,25 +66,23 @@ impl History {
         let node = frontend.node();
         let mut commits = IntervalReader::new(&frontend.proposals().latencies);
         let mut syncs = IntervalReader::new(metrics::process().syncs());
+
         let mut period = interval(INTERVAL);
         period.set_missed_tick_behavior(MissedTickBehavior::Skip);
         // The first tick completes immediately.
         period.tick().await;
+
         loop {
             period.tick().await;
             metrics::process().upkeep();
             frontend.driver_metrics().upkeep();
+
             let Ok(status) = node.status().await else {
                 return;
             };
-            let RaftStatus {
-                first_index,
-                last_index,
-                commit,
-                applied,
-                ..
-            } = status.raft;
-            let (commits, syncs) = (commits.take(), syncs.take());
+
+            let commits = commits.take();
+            let syncs = syncs.take();
             self.push(Sample {
                 at_ms: now(),
                 commits: commits.count,
@@ -94,10 +91,10 @@ impl History {
                 syncs: syncs.count,
                 sync_p50_ms: syncs.p50_ms,
                 sync_p99_ms: syncs.p99_ms,
-                first_index,
-                last_index,
-                commit,
-                applied,
+                first_index: status.raft.first_index,
+                last_index: status.raft.last_index,
+                commit: status.raft.commit,
+                applied: status.raft.applied,
             });
         }
     }

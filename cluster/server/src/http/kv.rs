@@ -20,7 +20,7 @@ use super::extract::{Binary, Key, QueryParams};
 use super::state::{AppState, Started};
 use crate::kv::{Entry, Expiry, Machine, OnlyIf, Operation, OperationResult};
 
-/// 100 years.
+/// The longest time to live: 100 years.
 const TTL_MS_MAX: i64 = 3_153_600_000_000;
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -46,6 +46,7 @@ pub async fn bound_memory(
         // The semaphore is never closed.
         return ApiError::unavailable(state.slot.progress()).into_response();
     };
+
     let response = next.run(request).await;
     response.map(|body| {
         if body.is_end_stream() {
@@ -87,6 +88,7 @@ pub async fn get(
     let found = served.frontend.query(query).await?;
     let found: Option<Entry> = found.map_err(|e| ApiError::unreadable_state(&e))?;
     let entry = found.ok_or_else(unknown_key)?;
+
     let version = entry.version();
     conditions.check_match(Some(version))?;
     let mut response = if conditions.knows(version) {
@@ -94,6 +96,7 @@ pub async fn get(
     } else {
         ([(CONTENT_TYPE, "application/octet-stream")], entry.data).into_response()
     };
+
     if let Some(etag) = etag(version) {
         response.headers_mut().typed_insert(etag);
     }
@@ -132,6 +135,7 @@ pub async fn put(
         }
         status => ApiError::new(status, rejection.body_text()),
     })?;
+
     let expiry = expiry(ttl_ms)?;
     let set = Operation::Set {
         key: key.clone(),

@@ -28,10 +28,11 @@ const LAG_MAX: u64 = 1_000;
     )
 )]
 pub async fn page(headers: HeaderMap) -> Result<Html<&'static str>, ApiError> {
-    // fetch and aiohttp turn `/kv/%2e%2e` into `/`; a client that asks for data must not get the page.
+    // fetch and aiohttp turn `/kv/%2e%2e` into `/`; a client that asks for data must not get the
+    // page.
     let accepted = headers.get(ACCEPT).and_then(|types| types.to_str().ok());
-    if accepted.is_some_and(|types| types.contains("application/") && !types.contains("text/html"))
-    {
+    let wants_data = |types: &str| types.contains("application/") && !types.contains("text/html");
+    if accepted.is_some_and(wants_data) {
         let message =
             "this is the status page; GET /cluster returns its data, /kv?key={key} a value";
         return Err(ApiError::new(StatusCode::NOT_ACCEPTABLE, message));
@@ -70,7 +71,7 @@ pub async fn readyz(
 ) -> Response {
     let cause = match state.slot.get() {
         None => Some(state.slot.progress().to_owned()),
-        Some(node) => not_ready(node, learner.is_some()).await,
+        Some(node) => why_not_ready(node, learner.is_some()).await,
     };
     match cause {
         None => "ok".into_response(),
@@ -106,16 +107,18 @@ pub async fn metrics(Started(node): Started) -> Result<impl IntoResponse, ApiErr
 }
 
 /// Returns why clients should not be sent to the node.
-async fn not_ready(served: &ServedNode, accepts_learner: bool) -> Option<String> {
+async fn why_not_ready(served: &ServedNode, accepts_learner: bool) -> Option<String> {
     let node = served.frontend.node();
-    let stopped = node.stop_cause();
-    if let Some(cause) = stopped {
+    if let Some(cause) = node.stop_cause() {
         return Some(format!("stopped: {cause}"));
     }
-    // The node stops only at its next write. The cause has paths, and this response needs no token.
+
+    // The node notices a failed store only at its next write. The response omits the cause, which
+    // contains paths, because the probe needs no token.
     if served.backups.store_failure().is_some() {
         return Some("the store has failed; the log names the cause".to_owned());
     }
+
     let status = match node.status().await {
         Ok(status) => status,
         Err(e) => return Some(e.to_string()),
@@ -123,6 +126,7 @@ async fn not_ready(served: &ServedNode, accepts_learner: bool) -> Option<String>
     if status.removed {
         return Some("removed: the node is no longer a member of its cluster".to_owned());
     }
+
     if status.raft.storage_full {
         return Some(
             "disk full: the node stores no changes; free space or enlarge the disk".to_owned(),
@@ -135,40 +139,39 @@ async fn not_ready(served: &ServedNode, accepts_learner: bool) -> Option<String>
             "a write has been waiting for the disk for {seconds:.1} s"
         ));
     }
-    if !accepts_learner
-        && !status
-            .raft
-            .conf_state
-            .get_voters()
-            .contains(&status.raft.id.0)
-    {
+
+    let raft = &status.raft;
+    let is_voter = raft.conf_state.get_voters().contains(&raft.id.0);
+    if !accepts_learner && !is_voter {
         return Some(
             "learner: the node does not count for a majority; see /readyz?learner".to_owned(),
         );
     }
-    // Otherwise a rolling move goes on until no member is at the address in the log.
-    let known = status.raft.membership.node(node.id());
+
+    // A rolling move of all nodes must wait here. Otherwise it could go on until no member is at
+    // the address that the log records.
+    let known = raft.membership.node(node.id());
     if known.is_some_and(|known| known.address != node.host().options().address) {
         return Some("moved: the cluster has not stored the new address yet".to_owned());
     }
-    // Until then the majority of the former voters cannot spare another node.
-    let replaced = known.and_then(|known| status.raft.membership.node(known.replaces?));
-    if let Some(replaced) = replaced.filter(|_| !accepts_learner) {
+
+    // While the replaced node is a member, the majority of the former voters cannot spare another
+    // node.
+    let replaced = known.and_then(|known| raft.membership.node(known.replaces?));
+    if !accepts_learner && let Some(replaced) = replaced {
         return Some(format!("replacing: node {} is still a member", replaced.id));
     }
-    let leader = served
-        .frontend
-        .leader_view(&status.raft)
-        .await
-        .unwrap_or_default();
-    lag(&status.raft, &leader)
+
+    let leader = served.frontend.leader_view(raft).await.unwrap_or_default();
+    why_lagging(raft, &leader)
 }
 
-/// Returns what the node lacks, if it is too much to serve clients.
-fn lag(raft: &RaftStatus, leader: &LeaderView) -> Option<String> {
+/// Returns why the node's state is too old to serve clients, or `None` if it is recent enough.
+fn why_lagging(raft: &RaftStatus, leader: &LeaderView) -> Option<String> {
     if raft.leader.is_none() {
         return Some("no leader known".to_owned());
     }
+
     // Entries before the log exist only in a snapshot.
     let stored = raft.first_index.saturating_sub(1);
     if raft.applied < stored {
@@ -178,6 +181,7 @@ fn lag(raft: &RaftStatus, leader: &LeaderView) -> Option<String> {
     if pending > raft.applied {
         return Some(format!("restoring a snapshot, at index {pending}"));
     }
+
     let entries = leader.commit.max(raft.commit).saturating_sub(raft.applied);
     (entries > LAG_MAX).then(|| format!("behind the leader by {entries} entries"))
 }
@@ -196,14 +200,19 @@ mod tests {
     /// A follower that has applied its whole log.
     fn follower(applied: u64) -> RaftStatus {
         let mut status = RaftStatus::default();
-        (status.id, status.role) = (NodeId(2), StateRole::Follower);
-        (status.term, status.leader) = (1, Some(NodeId(1)));
-        (status.commit, status.applied) = (applied, applied);
-        (status.first_index, status.last_index) = (1, applied);
+        status.id = NodeId(2);
+        status.role = StateRole::Follower;
+        status.term = 1;
+        status.leader = Some(NodeId(1));
+        status.commit = applied;
+        status.applied = applied;
+        status.first_index = 1;
+        status.last_index = applied;
         status.conf_state = ConfState::from((vec![1, 2], vec![]));
         status
     }
 
+    /// Returns the view of a leader on the follower. `pending_snapshot` is an index, or 0.
     fn leader(commit: u64, pending_snapshot: u64) -> LeaderView {
         let progress = NodeProgress {
             id: NodeId(2),
@@ -220,30 +229,36 @@ mod tests {
 
     #[test]
     fn node_with_small_lag_is_ready() {
-        assert_eq!(lag(&follower(100), &leader(1_100, 0)), None);
-        // Without a response of the leader.
-        assert_eq!(lag(&follower(100), &LeaderView::default()), None);
+        // The lag is exactly `LAG_MAX`.
+        assert_eq!(why_lagging(&follower(100), &leader(1_100, 0)), None);
+        // The leader has not responded.
+        assert_eq!(why_lagging(&follower(100), &LeaderView::default()), None);
         // The snapshot is installed, but the leader does not know yet.
-        assert_eq!(lag(&follower(100), &leader(100, 90)), None);
+        assert_eq!(why_lagging(&follower(100), &leader(100, 90)), None);
     }
 
     #[test]
     fn node_with_large_lag_reports_it() {
-        let reason = lag(&follower(100), &leader(1_101, 0));
+        let reason = why_lagging(&follower(100), &leader(1_101, 0));
         assert_eq!(reason.unwrap(), "behind the leader by 1001 entries");
+
         let mut slow = follower(100);
         slow.commit = 2_000;
-        let reason = lag(&slow, &LeaderView::default());
+        let reason = why_lagging(&slow, &LeaderView::default());
         assert_eq!(reason.unwrap(), "behind the leader by 1900 entries");
-        let reason = lag(&follower(100), &leader(500, 400));
+
+        let reason = why_lagging(&follower(100), &leader(500, 400));
         assert_eq!(reason.unwrap(), "restoring a snapshot, at index 400");
+
+        // The follower has stored a snapshot up to index 300, but has not restored it yet.
         let mut stored = follower(100);
         stored.first_index = 301;
-        let reason = lag(&stored, &leader(500, 0));
+        let reason = why_lagging(&stored, &leader(500, 0));
         assert_eq!(reason.unwrap(), "restoring a snapshot, at index 300");
+
         let mut lost = follower(100);
         lost.leader = None;
-        let reason = lag(&lost, &LeaderView::default());
+        let reason = why_lagging(&lost, &LeaderView::default());
         assert_eq!(reason.unwrap(), "no leader known");
     }
 }

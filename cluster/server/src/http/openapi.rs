@@ -68,6 +68,7 @@ impl Modify for KeyInQuery {
         let Some(mut path) = api.paths.paths.get("/kv/{key}").cloned() else {
             return;
         };
+
         let operations = [&mut path.get, &mut path.put, &mut path.delete];
         for operation in operations.into_iter().flatten() {
             operation
@@ -96,6 +97,7 @@ pub async fn get(
     extract::State(state): extract::State<AppState>,
 ) -> Json<utoipa::openapi::OpenApi> {
     let mut api = Api::openapi();
+    // A node without tokens requires none for any operation.
     if state.settings.tokens.is_none() {
         for path in api.paths.paths.values_mut() {
             let operations = [
@@ -109,6 +111,7 @@ pub async fn get(
             }
         }
     }
+
     api.servers = Some(vec![Server::new("/")]);
     Json(api)
 }

@@ -23,11 +23,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Larger bodies are refused before they are read.
 const BODY_BYTES_MAX: usize = 1 << 20;
 
+/// Returns all routes, each behind the check of the rights that it needs.
 pub fn router(state: AppState) -> Router {
     let open = Router::new()
         .route("/", get(node::page))
         .route("/livez", get(node::livez))
         .route("/readyz", get(node::readyz));
+
     let bounded = || from_fn_with_state(state.clone(), kv::bound_memory);
     let reads = Router::new()
         .route("/cluster", get(cluster::get))
@@ -37,12 +39,14 @@ pub fn router(state: AppState) -> Router {
         .route("/kv", get(kv::get).layer(bounded()))
         .route("/kv/{*key}", get(kv::get).layer(bounded()))
         .route("/raft/api/getPeerList", get(eosc::peer_list));
+
     let change = put(kv::put).delete(kv::delete);
     let writes = Router::new()
         .route("/kv", change.clone().layer(bounded()))
         .route("/kv/{*key}", change.layer(bounded()))
         .route("/txn", post(txn::execute).layer(bounded()))
         .route("/raft/api/set", post(eosc::set).layer(bounded()));
+
     let administration = Router::new()
         .route("/cluster/members", post(admin::add))
         .route("/cluster/members/{id}", delete(admin::remove))
@@ -50,8 +54,10 @@ pub fn router(state: AppState) -> Router {
         .route("/snapshot", post(admin::snapshot))
         .route("/raft/api/addNode", post(eosc::add_node))
         .route("/raft/api/deleteNode", post(eosc::delete_node));
+
     // A backup has no timeout while the client reads it.
     let backup = Router::new().route("/backup", get(admin::backup));
+
     let require = |rights: Rights| from_fn_with_state((state.clone(), rights), authorize);
     open.merge(reads.route_layer(require(Rights::Read)))
         .merge(writes.route_layer(require(Rights::Write)))
@@ -75,8 +81,8 @@ async fn unknown_method() -> ApiError {
     ApiError::new(StatusCode::METHOD_NOT_ALLOWED, message)
 }
 
-/// Requires a token with these rights. If the node has no tokens, requires a request that no page of another site
-/// can send.
+/// Requires a token with these rights. If the node has no tokens, requires a request that no page
+/// of another site can send.
 async fn authorize(
     extract::State((state, needed)): extract::State<(AppState, Rights)>,
     request: Request,
@@ -92,6 +98,7 @@ async fn authorize(
                        set --http-host or --auth-token-file";
         return ApiError::new(StatusCode::FORBIDDEN, message).into_response();
     };
+
     let presented = request.headers().get(AUTHORIZATION);
     let presented = presented.and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
     let Some(token) = presented.and_then(|presented| tokens.find(presented)) else {
@@ -99,7 +106,7 @@ async fn authorize(
             if let Some(ConnectInfo(peer)) = request.extensions().get::<ConnectInfo<SocketAddr>>() {
                 tokens.log_refusal(peer);
             }
-            // Delays this connection alone.
+            // The delay slows down guessing, and affects only this connection.
             sleep(state.settings.limits.wrong_token_delay).await;
         }
         let message = "missing or wrong token; send the header `Authorization: Bearer <token>` \
@@ -109,10 +116,14 @@ async fn authorize(
         response.headers_mut().insert(WWW_AUTHENTICATE, scheme);
         return response;
     };
+
     if token.rights >= needed {
         return next.run(request).await;
     }
-    let (name, rights, needed) = (&token.name, token.rights.name(), needed.name());
+
+    let name = &token.name;
+    let rights = token.rights.name();
+    let needed = needed.name();
     let message = format!(
         "this request needs the right `{needed}`, and the token '{name}' has `{rights}`; use another \
          token or change --auth-token-file"
@@ -120,28 +131,30 @@ async fn authorize(
     ApiError::new(StatusCode::FORBIDDEN, message).into_response()
 }
 
-/// Whether the request cannot come from a page of another site in a user's browser. Such a request
-/// has the page's origin, or, after DNS rebinding, the page's host name.
+/// Returns `false` if the request may come from a page of another site in a user's browser. Such a
+/// request has the page's origin, or, after DNS rebinding, a host name that is not among `names`.
 fn is_same_site<'a>(headers: &HeaderMap, mut names: impl Iterator<Item = &'a String>) -> bool {
     let text = |header| headers.get(header).and_then(|value| value.to_str().ok());
     let Some(host) = text(HOST) else {
         // Browsers always send a host.
         return headers.get(ORIGIN).is_none();
     };
-    let without_port = |host: &str| {
-        let authority = host.parse::<Authority>();
-        authority.map_or_else(|_| String::new(), |it| it.host().to_ascii_lowercase())
+
+    let without_port = |host: &str| match host.parse::<Authority>() {
+        Ok(authority) => authority.host().to_ascii_lowercase(),
+        Err(_) => String::new(),
     };
-    let bare = without_port(host);
-    let is_address = bare.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    let is_own_name = !bare.is_empty() && names.any(|name| without_port(name) == bare);
+    let host_name = without_port(host);
+    let is_address = host_name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    let is_own_name = !host_name.is_empty() && names.any(|name| without_port(name) == host_name);
+    let is_own_host = is_address || is_own_name || host_name == "localhost";
+
     let is_same_origin = |origin: &str| {
         origin
             .split_once("://")
             .is_some_and(|(_, from)| from == host)
     };
-    (is_address || is_own_name || bare == "localhost")
-        && (headers.get(ORIGIN).is_none() || text(ORIGIN).is_some_and(is_same_origin))
+    is_own_host && (headers.get(ORIGIN).is_none() || text(ORIGIN).is_some_and(is_same_origin))
 }
 
 /// Turns errors that name the leader into redirects.
@@ -153,7 +166,9 @@ async fn redirect_to_leader(
     let scheme = state.settings.http_scheme();
     let path = request.uri().path_and_query().cloned();
     let mut response = next.run(request).await;
-    if let (Some(LeaderAddress(address)), Some(path)) = (response.extensions_mut().remove(), path)
+
+    if let Some(LeaderAddress(address)) = response.extensions_mut().remove()
+        && let Some(path) = path
         && let Ok(location) = HeaderValue::from_str(&format!("{scheme}://{address}{path}"))
     {
         *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;

@@ -59,7 +59,7 @@ impl Server {
         }
     }
 
-    /// Serves until `shutdown` completes, then waits up to 10 s for requests in progress.
+    /// Serves until `shutdown` completes. Requests in progress then get the shutdown timeout.
     pub async fn serve(self, listener: TcpListener, shutdown: impl Future<Output = ()>) {
         let limit = ConnectionLimit {
             protocol: "HTTP",
@@ -73,6 +73,7 @@ impl Server {
     }
 }
 
+/// Serves one connection. Once `stop` is true, it completes the current request and closes.
 async fn serve_connection(
     stream: ClientStream,
     peer: SocketAddr,
@@ -85,12 +86,14 @@ async fn serve_connection(
     http.timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(BUFFER_BYTES);
+
     let router = TowerToHyperService::new(server.router);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(peer));
         router.call(request)
     });
     let mut connection = pin!(http.serve_connection(TokioIo::new(Box::pin(stream)), service));
+
     let completed = tokio::select! {
         result = &mut connection => Some(result),
         _ = stop.wait_for(|stop| *stop) => None,
@@ -102,6 +105,7 @@ async fn serve_connection(
             connection.await
         }
     };
+
     if let Err(e) = result {
         let cause = e
             .source()

@@ -123,11 +123,13 @@ pub async fn execute(
 ) -> Result<Json<Outcome>, ApiError> {
     let conditions = transaction.conditions.into_iter().map(Comparison::parse);
     let conditions: Vec<_> = conditions.collect::<Result<_, _>>()?;
-    let operations = operations(&transaction.operations)?;
-    let otherwise = self::operations(&transaction.otherwise)?;
+    let operations = operations_of(&transaction.operations)?;
+    let otherwise = operations_of(&transaction.otherwise)?;
+
     let frontend = &served.frontend;
     let branch = frontend.execute_if(&conditions, &operations, &otherwise, frontend.deadline());
     let branch = branch.await?;
+
     let steps = if branch.is_taken {
         &transaction.operations
     } else {
@@ -136,11 +138,14 @@ pub async fn execute(
     let mut results = branch.results.into_iter();
     Ok(Json(Outcome {
         succeeded: branch.is_taken,
-        results: steps.iter().map(|step| step.result(&mut results)).collect(),
+        results: steps
+            .iter()
+            .map(|step| step.take_result(&mut results))
+            .collect(),
     }))
 }
 
-fn operations(steps: &[Step]) -> Result<Vec<Operation>, ApiError> {
+fn operations_of(steps: &[Step]) -> Result<Vec<Operation>, ApiError> {
     let mut operations = Vec::new();
     for step in steps {
         step.add_to(&mut operations)?;
@@ -184,7 +189,7 @@ impl Step {
     }
 
     /// Takes the results of this step's operations.
-    fn result(&self, results: &mut impl Iterator<Item = OperationResult>) -> StepResult {
+    fn take_result(&self, results: &mut impl Iterator<Item = OperationResult>) -> StepResult {
         let mut result = StepResult::default();
         match results.next() {
             Some(OperationResult::Value(value)) => result.value = value.map(Data::encode),
@@ -192,6 +197,8 @@ impl Step {
             Some(OperationResult::Failed(problem)) => result.error = Some(problem),
             _ => {}
         }
+
+        // A read has a second operation, which returns the version.
         if let Step::Get(_) = self
             && let Some(OperationResult::Value(Some(version))) = results.next()
             && let Ok(version) = <[u8; 16]>::try_from(&version[..])
@@ -215,6 +222,7 @@ impl Data {
         }
     }
 
+    /// Returns the bytes as text if they are UTF-8, and in Base64 otherwise.
     fn encode(bytes: Bytes) -> Self {
         match std::str::from_utf8(&bytes) {
             Ok(text) => Data::Text(text.to_owned()),
