@@ -1,7 +1,8 @@
-//! TLS for Redis and HTTP clients. A changed certificate is used for new connections without a restart.
+//! TLS for Redis and HTTP clients. A changed certificate is used for new connections without a
+//! restart.
 //!
-//! Invariant: certificate and key fit each other. New files that do not, or have expired, are reported, and the
-//! old ones stay.
+//! Invariant: certificate and key fit each other. New files that do not, or have expired, are
+//! reported, and the old ones stay.
 
 use std::io;
 use std::path::PathBuf;
@@ -31,17 +32,17 @@ pub struct ClientTls {
 #[derive(Clone, Debug)]
 struct Loaded {
     config: Arc<ServerConfig>,
-    /// Identifies the files better than their times, which some installers fix.
+    /// The chain shows whether the files have changed. Their times may not, because some installers
+    /// set a fixed time.
     chain: Vec<CertificateDer<'static>>,
 }
 
 impl Loaded {
     fn is_valid_now(&self) -> bool {
-        let parsed = self
-            .chain
-            .first()
-            .map(|own| x509_parser::parse_x509_certificate(own));
-        matches!(parsed, Some(Ok((_, own))) if own.validity().is_valid())
+        let Some(leaf) = self.chain.first() else {
+            return false;
+        };
+        x509_parser::parse_x509_certificate(leaf).is_ok_and(|(_, leaf)| leaf.validity().is_valid())
     }
 }
 
@@ -73,16 +74,13 @@ impl ClientTls {
     /// # Errors
     /// Returns why the files cannot be used; the certificate has not changed.
     pub fn reload_now(&self) -> Result<(), String> {
-        let loaded = load(&self.certificate, &self.key).and_then(|loaded| {
-            let problem = || {
-                format!(
-                    "{} has expired or is not valid yet",
-                    self.certificate.display()
-                )
-            };
-            loaded.is_valid_now().then_some(loaded).ok_or_else(problem)
-        });
-        let loaded = loaded.map_err(|e| format!("{e}; clients get the previous certificate"))?;
+        let refusal = |problem: String| format!("{problem}; clients get the previous certificate");
+        let loaded = load(&self.certificate, &self.key).map_err(refusal)?;
+        if !loaded.is_valid_now() {
+            let path = self.certificate.display();
+            return Err(refusal(format!("{path} has expired or is not valid yet")));
+        }
+
         if loaded.chain != self.current.lock().chain {
             *self.current.lock() = loaded;
             tracing::info!("clients get the new certificate");
@@ -98,13 +96,15 @@ fn load(certificate: &PathBuf, key: &PathBuf) -> Result<Loaded, String> {
             path.display()
         )
     };
+
     let chain: Result<Vec<_>, _> =
         CertificateDer::pem_file_iter(certificate).and_then(|certificates| certificates.collect());
     let chain = chain.map_err(|e| invalid(certificate, &e))?;
     if chain.is_empty() {
         return Err(invalid(certificate, &"no certificate found"));
     }
-    let own = PrivateKeyDer::from_pem_file(key).map_err(|e| invalid(key, &e))?;
+
+    let private_key = PrivateKeyDer::from_pem_file(key).map_err(|e| invalid(key, &e))?;
     #[allow(
         deprecated,
         reason = "rustls 0.23.48 deprecates ring for its lack of post-quantum algorithms"
@@ -114,8 +114,9 @@ fn load(certificate: &PathBuf, key: &PathBuf) -> Result<Loaded, String> {
         .and_then(|config| {
             config
                 .with_no_client_auth()
-                .with_single_cert(chain.clone(), own)
+                .with_single_cert(chain.clone(), private_key)
         });
+
     Ok(Loaded {
         config: Arc::new(config.map_err(|e| invalid(certificate, &e))?),
         chain,

@@ -246,12 +246,46 @@ impl Default for Config {
 impl Config {
     /// Returns the address for HTTP, unless it is off.
     pub fn http_listen(&self) -> Option<&str> {
-        Some(&self.http_listen[..]).filter(|address| *address != "off")
+        match self.http_listen.as_str() {
+            "off" => None,
+            address => Some(address),
+        }
     }
 
     /// Returns when the log is synced.
     pub fn fsync_policy(&self) -> FsyncPolicy {
         self.durability.fsync_policy()
+    }
+
+    /// Refuses contradictory options about the cluster that the node creates or joins.
+    fn check_membership_options(&self) -> Result<(), ConfigError> {
+        let error = |problem: &str| Err(ConfigError(problem.to_owned()));
+
+        if self.await_invitation && !self.join.is_empty() {
+            return error("--await-invitation and --join cannot be combined; give one of them");
+        }
+        if self.await_invitation && self.force_new_cluster.is_some() {
+            return error(
+                "--await-invitation and --force-new-cluster cannot be combined; give one of them",
+            );
+        }
+        if self.replace && self.join.is_empty() {
+            return error("--replace requires --join; give the peer addresses of other members");
+        }
+        if self.members.is_some() && (self.await_invitation || !self.join.is_empty()) {
+            return error("--members replaces --join and --await-invitation; give one of them");
+        }
+
+        let has_id = self.id.is_some() || self.tls_cert.is_some();
+        if (self.members.is_some() || self.replace) && !has_id {
+            return error("--members and --replace need the id of this node; give --id");
+        }
+        if let (Some(members), Some(id)) = (&self.members, self.id)
+            && members.address(NodeNumber(id)).is_none()
+        {
+            return error(&format!("--members lacks this node; add {id}=HOST:PORT"));
+        }
+        Ok(())
     }
 }
 
@@ -261,12 +295,13 @@ impl Config {
 /// # Errors
 /// An argument, a variable or an option in the file is invalid; or `--help` was given.
 pub fn parse(command: Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
-    let mut command = command.mut_args(read_environment);
+    let mut command = command.mut_args(with_variable);
     let matches = command.try_get_matches_from_mut(&arguments)?;
-    let path = matches.get_one::<PathBuf>("config");
-    let Some(path) = path.filter(|_| matches.subcommand().is_none()) else {
-        return Ok(matches);
+    let path = match matches.get_one::<PathBuf>("config") {
+        Some(path) if matches.subcommand().is_none() => path,
+        _ => return Ok(matches),
     };
+
     let invalid = |problem: &dyn Display| {
         let problem = problem.to_string();
         let problem = problem
@@ -278,12 +313,15 @@ pub fn parse(command: Command, mut arguments: Vec<OsString>) -> Result<ArgMatche
     };
     let text = std::fs::read_to_string(path).map_err(|e| invalid(&e))?;
     let table: toml::Table = toml::from_str(&text).map_err(|e| invalid(&e))?;
+
+    // Turn the options of the file into flags, so that clap checks them like all others.
     let mut flags = Vec::new();
     for (name, value) in &table {
         let mut known = command.get_arguments();
         let Some(arg) = known.find(|arg| arg.get_long() == Some(name)) else {
             return Err(invalid(&format!("unknown option `{name}`; see --help")));
         };
+
         let source = matches.value_source(arg.get_id().as_str());
         let is_set = matches!(
             source,
@@ -294,6 +332,8 @@ pub fn parse(command: Command, mut arguments: Vec<OsString>) -> Result<ArgMatche
             flags.push(OsString::from(format!("--{name}={}", to_text(value))));
         }
     }
+
+    // Parse again, with these flags after the program's name.
     arguments.splice(1..1, flags);
     command
         .try_get_matches_from_mut(arguments)
@@ -302,7 +342,7 @@ pub fn parse(command: Command, mut arguments: Vec<OsString>) -> Result<ArgMatche
 
 /// Gives an option its environment variable, and lets a boolean one take a value, so that a flag
 /// can revoke a variable.
-fn read_environment(arg: Arg) -> Arg {
+fn with_variable(arg: Arg) -> Arg {
     let Some(name) = arg.get_long() else {
         return arg;
     };
@@ -312,6 +352,7 @@ fn read_environment(arg: Arg) -> Arg {
     if !is_boolean {
         return arg;
     }
+
     arg.action(ArgAction::Set)
         .num_args(0..=1)
         .require_equals(true)
@@ -322,6 +363,7 @@ fn read_environment(arg: Arg) -> Arg {
         .hide_possible_values(true)
 }
 
+/// Formats a value of the file as the value of a flag.
 fn to_text(value: &toml::Value) -> String {
     match value {
         toml::Value::String(text) => text.clone(),
@@ -336,8 +378,8 @@ fn to_text(value: &toml::Value) -> String {
 /// Limits and timeouts for clients, which have no flags.
 #[derive(Clone, Debug)]
 pub struct ClientLimits {
-    /// Concurrent connections of Redis clients; further ones are refused. Fewer if the process has not
-    /// enough file descriptors. Default: 10,000.
+    /// Concurrent connections of Redis clients; further ones are refused. Fewer if the process has
+    /// not enough file descriptors. Default: 10,000.
     pub connections_max: usize,
     /// Time without a request after which a connection is closed. Default: 1 h.
     pub idle_timeout: Duration,
@@ -379,7 +421,7 @@ pub struct Settings {
     pub tls: Option<Tls>,
     /// Certificate for clients; `None`: their connections are not encrypted.
     pub client_tls: Option<Arc<ClientTls>>,
-    /// `None`: clients need no token.
+    /// Tokens of the clients; `None`: clients need no token.
     pub tokens: Option<Arc<Tokens>>,
     /// Limits for clients.
     pub limits: ClientLimits,
@@ -402,30 +444,9 @@ impl Settings {
     /// # Errors
     /// Options contradict each other, or a file is unreadable or invalid.
     pub fn load(config: Config) -> Result<Self, ConfigError> {
+        config.check_membership_options()?;
+
         let error = |problem: &str| Err(ConfigError(problem.to_owned()));
-        if config.await_invitation && !config.join.is_empty() {
-            return error("--await-invitation and --join cannot be combined; give one of them");
-        }
-        if config.await_invitation && config.force_new_cluster.is_some() {
-            return error(
-                "--await-invitation and --force-new-cluster cannot be combined; give one of them",
-            );
-        }
-        if config.replace && config.join.is_empty() {
-            return error("--replace requires --join; give the peer addresses of other members");
-        }
-        if config.members.is_some() && (config.await_invitation || !config.join.is_empty()) {
-            return error("--members replaces --join and --await-invitation; give one of them");
-        }
-        let has_id = config.id.is_some() || config.tls_cert.is_some();
-        if (config.members.is_some() || config.replace) && !has_id {
-            return error("--members and --replace need the id of this node; give --id");
-        }
-        if let (Some(members), Some(id)) = (&config.members, config.id)
-            && members.address(NodeNumber(id)).is_none()
-        {
-            return error(&format!("--members lacks this node; add {id}=HOST:PORT"));
-        }
         let tls = match (&config.tls_ca, &config.tls_cert, &config.tls_key) {
             (None, None, None) => None,
             (Some(ca), Some(cert), Some(key)) => {
@@ -437,6 +458,7 @@ impl Settings {
                 return error("--tls-ca, --tls-cert and --tls-key must be given together");
             }
         };
+
         let client_tls = match (&config.client_tls_cert, &config.client_tls_key) {
             (None, None) => None,
             (Some(cert), Some(key)) => {
@@ -446,6 +468,7 @@ impl Settings {
             }
             _ => return error("--client-tls-cert and --client-tls-key must be given together"),
         };
+
         let tokens = config.auth_token_file.clone().map(Tokens::read);
         Ok(Settings {
             tls,
@@ -458,9 +481,7 @@ impl Settings {
             replacements_max: 2,
         })
     }
-}
 
-impl Settings {
     /// Returns the scheme of the node's URLs.
     pub fn http_scheme(&self) -> &'static str {
         match self.client_tls {

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::hex::from_hex;
 
-/// Name of a token without one. Clients may give it for every token.
+/// The name of a token that has none in the file. Clients may give this name for every token.
 pub const DEFAULT_NAME: &str = "default";
 
 /// Rights of a client. Each value includes the previous ones.
@@ -84,8 +84,8 @@ impl fmt::Debug for Token {
 /// ```
 ///
 /// 1. If the file has only one word, that is a token with all rights.
-/// 2. Several lines may have the same name, so that a client can change its token without an interruption. Each
-///    token has one line.
+/// 2. Several lines may have the same name, so that a client can change its token without an
+///    interruption. Each token has one line.
 /// 3. A file that cannot be used does not change the tokens.
 pub struct Tokens {
     path: PathBuf,
@@ -114,6 +114,7 @@ impl Tokens {
     pub fn reload_now(&self) -> Result<(), String> {
         let tokens =
             load(&self.path).map_err(|e| format!("{e}; the previous tokens stay valid"))?;
+
         let has_changed = self.current.send_if_modified(|current| {
             let has_changed = *current != tokens;
             *current = tokens;
@@ -167,16 +168,19 @@ fn load(path: &Path) -> Result<Vec<Arc<Token>>, String> {
 
 /// Parses the content of a token file. Errors never show it.
 fn parse(text: &str) -> Result<Vec<Arc<Token>>, String> {
-    let only = text.trim();
-    if !only.is_empty() && !only.contains(char::is_whitespace) && !only.starts_with('#') {
-        let token = Token::new(DEFAULT_NAME, Rights::Admin, only)?;
+    let content = text.trim();
+    let is_one_word = !content.is_empty() && !content.contains(char::is_whitespace);
+    if is_one_word && !content.starts_with('#') {
+        let token = Token::new(DEFAULT_NAME, Rights::Admin, content)?;
         return Ok(vec![Arc::new(token)]);
     }
+
     let mut tokens: Vec<Arc<Token>> = Vec::new();
     for (line, number) in text.lines().map(str::trim).zip(1..) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         let (name, rights, secret) = split(line).ok_or_else(|| {
             format!("line {number}: give NAME RIGHTS TOKEN; the rights are read, write or admin")
         })?;
@@ -187,6 +191,7 @@ fn parse(text: &str) -> Result<Vec<Arc<Token>>, String> {
         }
         tokens.push(Arc::new(token));
     }
+
     if tokens.is_empty() {
         return Err("the file has no token; write one into it".to_owned());
     }
@@ -205,7 +210,7 @@ fn split(line: &str) -> Option<(&str, Rights, &str)> {
 /// The token of one connection. Its rights follow changes of the token file.
 #[derive(Debug)]
 pub struct Login {
-    /// `None`: clients need no token.
+    /// The valid tokens; `None` if clients need no token.
     tokens: Option<watch::Receiver<Vec<Arc<Token>>>>,
     token: Option<Arc<Token>>,
 }
@@ -237,7 +242,8 @@ impl Login {
         name_of(self.token.as_ref())
     }
 
-    /// Returns whether the presented token is valid and has this name. If not, the login stays as it is.
+    /// Logs the client in if the presented token is valid and has this name, and returns whether
+    /// it did. After a failure, the login stays as it is.
     pub fn authenticate(&mut self, name: Option<&[u8]>, presented: &[u8]) -> bool {
         let has_name = |own: &str| {
             name.is_none_or(|name| name == own.as_bytes() || name == DEFAULT_NAME.as_bytes())
@@ -245,13 +251,15 @@ impl Login {
         let Some(tokens) = &self.tokens else {
             return has_name(DEFAULT_NAME);
         };
+
         let token = find(&tokens.borrow(), presented);
-        let token = token.filter(|token| has_name(&token.name));
-        let is_valid = token.is_some();
-        if is_valid {
-            self.token = token;
+        match token {
+            Some(token) if has_name(&token.name) => {
+                self.token = Some(token);
+                true
+            }
+            _ => false,
         }
-        is_valid
     }
 
     /// Forgets the client's token.
@@ -259,8 +267,8 @@ impl Login {
         self.token = None;
     }
 
-    /// Returns whether the tokens have changed since the last [`update`](Self::update). Costs a comparison of two
-    /// numbers.
+    /// Returns whether the tokens have changed since the last [`update`](Self::update). Costs a
+    /// comparison of two numbers.
     pub fn is_outdated(&self) -> bool {
         let tokens = self.tokens.as_ref();
         // The sender lives as long as the server.
@@ -273,11 +281,9 @@ impl Login {
             return;
         };
         let tokens = tokens.borrow_and_update();
-        let own = self.token.take();
-        self.token = own.and_then(|own| {
-            let mut tokens = tokens.iter();
-            tokens.find(|token| token.hash == own.hash).cloned()
-        });
+        if let Some(own) = self.token.take() {
+            self.token = tokens.iter().find(|token| token.hash == own.hash).cloned();
+        }
     }
 }
 
@@ -310,10 +316,8 @@ mod tests {
     #[test]
     fn lines_give_names_and_rights() {
         let text = "# NAME RIGHTS TOKEN\n\nshop\twrite  new\r\nshop write old\nops admin x\n";
-        let (shop, ops) = (
-            ("shop".to_owned(), Rights::Write),
-            ("ops".to_owned(), Rights::Admin),
-        );
+        let shop = ("shop".to_owned(), Rights::Write);
+        let ops = ("ops".to_owned(), Rights::Admin);
         assert_eq!(parsed(text), [shop.clone(), shop, ops]);
         assert_eq!(
             parsed("prometheus read x"),
@@ -327,7 +331,8 @@ mod tests {
         for (text, error) in [
             ("\n", "the file has no token"),
             ("#secret", "the file has no token"),
-            // As a token with all rights, it would be easy to guess.
+            // This incomplete line must not become a single token, which would have all rights and
+            // be easy to guess.
             ("grafana read ", "line 1: give NAME RIGHTS TOKEN"),
             ("shop wirte secret", "line 1: give NAME RIGHTS TOKEN"),
             ("#shop write secret", "the file has no token"),
