@@ -19,7 +19,7 @@ const WAL_FREE: &str = "raft_rocks_server_wal_disk_free_bytes";
 /// The unit of `st_blocks`, whatever the file system.
 const STAT_BLOCK_LEN: u64 = 512;
 
-/// Measures again and again, until the future is dropped.
+/// Updates the gauges periodically, until the future is dropped.
 pub async fn measure(dir: PathBuf, wal_dir: Option<PathBuf>) {
     describe_gauge!(DATA, Unit::Bytes, "Disk space of the data directory.");
     describe_gauge!(
@@ -28,15 +28,22 @@ pub async fn measure(dir: PathBuf, wal_dir: Option<PathBuf>) {
         "Free space on the disk of the data directory."
     );
     describe_gauge!(WAL_FREE, Unit::Bytes, "Free space on the disk of the WALs.");
+
     let mut period = interval(INTERVAL);
     loop {
         period.tick().await;
-        let (dir, wal_dir) = (dir.clone(), wal_dir.clone());
+        let dir = dir.clone();
+        let wal_dir = wal_dir.clone();
         // A hanging disk must not block a thread of the runtime.
         let measured = spawn_blocking(move || {
-            let data = size(&dir, &mut HashSet::new())?;
-            io::Result::Ok((data, free(&dir)?, free(&wal_dir.unwrap_or(dir))?))
+            let data = used_bytes(&dir, &mut HashSet::new())?;
+            io::Result::Ok((
+                data,
+                free_bytes(&dir)?,
+                free_bytes(&wal_dir.unwrap_or(dir))?,
+            ))
         });
+
         // After an error the previous values stay.
         if let Ok(Ok((data, free, wal_free))) = measured.await {
             gauge!(DATA).set(data as f64);
@@ -46,20 +53,21 @@ pub async fn measure(dir: PathBuf, wal_dir: Option<PathBuf>) {
     }
 }
 
-/// Returns the disk space of all files below `dir` other than those in `seen`. A backup has links to the
-/// files of the store.
-fn size(dir: &Path, seen: &mut HashSet<u64>) -> io::Result<u64> {
+/// Returns the disk space of all files below `dir`. A file with several links counts once, because
+/// a backup links to the files of the store.
+fn used_bytes(dir: &Path, seen_inodes: &mut HashSet<u64>) -> io::Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         // RocksDB may have deleted the file meanwhile.
-        let Ok(found) = entry.metadata() else {
+        let Ok(metadata) = entry.metadata() else {
             continue;
         };
-        sum += if found.is_dir() {
-            size(&entry.path(), seen)?
-        } else if found.nlink() == 1 || seen.insert(found.ino()) {
-            found.blocks() * STAT_BLOCK_LEN
+
+        sum += if metadata.is_dir() {
+            used_bytes(&entry.path(), seen_inodes)?
+        } else if metadata.nlink() == 1 || seen_inodes.insert(metadata.ino()) {
+            metadata.blocks() * STAT_BLOCK_LEN
         } else {
             0
         };
@@ -68,13 +76,10 @@ fn size(dir: &Path, seen: &mut HashSet<u64>) -> io::Result<u64> {
 }
 
 /// Returns the bytes that are free for users other than root.
-fn free(dir: &Path) -> io::Result<u64> {
+fn free_bytes(dir: &Path) -> io::Result<u64> {
     let disk = statvfs(dir)?;
-    // The types differ between systems.
-    #[allow(clippy::useless_conversion, reason = "not on every system")]
-    let (blocks, len) = (
-        u64::from(disk.blocks_available()),
-        u64::from(disk.fragment_size()),
-    );
-    Ok(blocks.saturating_mul(len))
+    // The integer types differ between systems.
+    let blocks = u64::from(disk.blocks_available());
+    let block_bytes = u64::from(disk.fragment_size());
+    Ok(blocks.saturating_mul(block_bytes))
 }

@@ -8,6 +8,8 @@ use parking_lot::Mutex;
 
 /// Upper bound in microseconds; longer latencies count as this.
 const LONGEST_US: u64 = 60_000_000;
+/// Precision of the histograms.
+const SIGNIFICANT_DIGITS: u8 = 2;
 
 /// The latencies of one kind of event.
 pub struct Latencies {
@@ -20,9 +22,8 @@ pub struct Latencies {
 impl Latencies {
     /// Creates an empty histogram.
     pub fn new(exported: ::metrics::Histogram) -> Self {
-        let intervals = Mutex::default();
         Latencies {
-            intervals,
+            intervals: Mutex::default(),
             exported,
         }
     }
@@ -31,7 +32,7 @@ impl Latencies {
     pub fn observe(&self, latency: Duration) {
         let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         for interval in self.intervals.lock().iter().filter_map(Weak::upgrade) {
-            // Cannot fail, because the histogram grows.
+            // Recording cannot fail, because the histogram grows.
             let _ = interval.lock().record(us.min(LONGEST_US));
         }
         self.exported.record(latency.as_secs_f64());
@@ -66,13 +67,14 @@ impl IntervalReader {
 
     /// Returns the latencies since the last call.
     pub fn take(&mut self) -> Window {
-        let new = std::mem::replace(&mut *self.interval.lock(), empty());
-        if new.is_empty() {
+        let histogram = std::mem::replace(&mut *self.interval.lock(), empty());
+        if histogram.is_empty() {
             return Window::default();
         }
-        let ms = |quantile| Some(new.value_at_quantile(quantile) as f64 / 1_000.0);
+
+        let ms = |quantile| Some(histogram.value_at_quantile(quantile) as f64 / 1_000.0);
         Window {
-            count: new.len(),
+            count: histogram.len(),
             p50_ms: ms(0.5),
             p99_ms: ms(0.99),
         }
@@ -82,7 +84,7 @@ impl IntervalReader {
 /// Returns a histogram that grows with its values.
 #[expect(clippy::expect_used, reason = "the precision is a constant that fits")]
 fn empty() -> Histogram<u64> {
-    Histogram::new(2).expect("precision")
+    Histogram::new(SIGNIFICANT_DIGITS).expect("precision")
 }
 
 #[cfg(test)]
@@ -97,6 +99,7 @@ mod tests {
         latencies.observe(Duration::from_secs(5));
         let mut reader = IntervalReader::new(&latencies);
         assert_eq!(reader.take(), Window::default());
+
         for ms in 1..=100 {
             latencies.observe(Duration::from_millis(ms));
         }
@@ -110,6 +113,8 @@ mod tests {
             (98.0..=100.0).contains(&window.p99_ms.unwrap()),
             "{window:?}"
         );
+
+        // A latency above `LONGEST_US` counts as that limit of one minute.
         latencies.observe(Duration::from_secs(600));
         let window = reader.take();
         assert_eq!(window.count, 1);
@@ -123,9 +128,11 @@ mod tests {
     #[test]
     fn readers_have_separate_intervals() {
         let latencies = Latencies::new(::metrics::Histogram::noop());
-        let [mut first, mut second] = [(); 2].map(|()| IntervalReader::new(&latencies));
+        let mut first = IntervalReader::new(&latencies);
+        let mut second = IntervalReader::new(&latencies);
         latencies.observe(Duration::ZERO);
         assert_eq!(first.take().count, 1);
+
         drop(first);
         latencies.observe(Duration::from_millis(1));
         assert_eq!(second.take().count, 2);

@@ -1,7 +1,7 @@
 //! Metrics for Prometheus.
 //!
-//! The stores of all nodes in a process share one recorder. The host of each node has a recorder of its own for
-//! the metrics of the driver. The other metrics of a node are computed on request.
+//! The stores of all nodes in a process share one recorder. The host of each node has a recorder of
+//! its own for the metrics of the driver. The other metrics of a node are computed on request.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -22,10 +22,11 @@ use crate::telemetry::latency::Latencies;
 
 /// The store's metric of sync latencies.
 const STORE_SYNC: &str = "raft_rocks_sync_seconds";
+/// The server's name for the same latencies.
 const SYNC: &str = "raft_rocks_server_wal_fsync_duration_seconds";
 
-/// Buckets from memory access to client timeouts.
-const SECONDS: [f64; 14] = [
+/// Bounds of the latency buckets, from the time of a memory access to a client's timeout.
+const BUCKET_SECONDS: [f64; 14] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
 ];
 
@@ -44,7 +45,9 @@ impl ProcessMetrics {
     /// Aggregates recorded values, which use memory until then. Call it regularly, because nothing
     /// guarantees requests for `/metrics`.
     pub fn upkeep(&self) {
-        self.store.iter().for_each(PrometheusHandle::run_upkeep);
+        if let Some(store) = &self.store {
+            store.run_upkeep();
+        }
     }
 
     fn render(&self) -> String {
@@ -70,6 +73,7 @@ fn install() -> ProcessMetrics {
         histogram!(SYNC)
     });
     let syncs = Arc::new(Latencies::new(exported));
+
     let recorder = ProcessRecorder {
         exporter: recorder,
         syncs: Arc::clone(&syncs),
@@ -84,6 +88,7 @@ fn install() -> ProcessMetrics {
             None
         }
     };
+
     raft_rocks::metrics::describe();
     ProcessMetrics { store, syncs }
 }
@@ -91,8 +96,8 @@ fn install() -> ProcessMetrics {
 /// Exports latencies as histograms, which can be aggregated over nodes.
 fn builder() -> PrometheusBuilder {
     let times = Matcher::Suffix("_seconds".to_owned());
-    let builder = PrometheusBuilder::new().set_buckets_for_metric(times, &SECONDS);
-    // Fails only without buckets; the default are summaries.
+    let builder = PrometheusBuilder::new().set_buckets_for_metric(times, &BUCKET_SECONDS);
+    // The call fails only for an empty list of buckets.
     builder.unwrap_or_default()
 }
 
@@ -143,8 +148,8 @@ impl Recorder for ProcessRecorder {
     }
 }
 
-/// The handles of the stores' metrics, which have no labels. A put asks for sixteen of them, and a lookup in the
-/// exporter takes much longer than the update.
+/// The handles of the stores' metrics, which have no labels. A put asks for sixteen of them, and a
+/// lookup in the exporter takes much longer than the update.
 struct StoreHandles<T>([OnceLock<T>; METRICS.len()]);
 
 impl<T> Default for StoreHandles<T> {
@@ -156,7 +161,8 @@ impl<T> Default for StoreHandles<T> {
 impl<T: Clone> StoreHandles<T> {
     /// Returns the result of `register`, which runs only once for a metric of the stores.
     fn get(&self, key: &Key, register: impl FnOnce() -> T) -> T {
-        let (name, mut handles) = (key.name(), METRICS.iter().zip(&self.0));
+        let name = key.name();
+        let mut handles = METRICS.iter().zip(&self.0);
         match handles.find(|(metric, _)| metric.name == name) {
             Some((_, handle)) => handle.get_or_init(register).clone(),
             None => register(),
@@ -206,7 +212,8 @@ impl Default for Proposals {
 pub struct DriverMetrics(PrometheusHandle);
 
 impl DriverMetrics {
-    /// Runs `create_host` with a new recorder, and returns its result with the metrics of that host.
+    /// Runs `create_host` with a new recorder, and returns its result with the metrics of that
+    /// host.
     pub fn of<T>(create_host: impl FnOnce() -> T) -> (T, Self) {
         let recorder = builder().build_recorder();
         let host = with_local_recorder(&recorder, create_host);
@@ -241,10 +248,11 @@ pub struct NodeMetrics<'a> {
 pub fn render(node: &NodeMetrics<'_>) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     with_local_recorder(&recorder, || {
-        counters(node);
-        gauges(node);
-        peers(node.status);
+        record_counters(node);
+        record_gauges(node);
+        record_peer_lag(node.status);
     });
+
     node.driver.upkeep();
     let mut text = process().render();
     text.push_str(&node.driver.0.render());
@@ -252,7 +260,7 @@ pub fn render(node: &NodeMetrics<'_>) -> String {
     text
 }
 
-fn counters(node: &NodeMetrics<'_>) {
+fn record_counters(node: &NodeMetrics<'_>) {
     let raft = &node.status.raft;
     let failed = node.proposals.failed.load(Ordering::Relaxed);
     for (name, value, help) in [
@@ -282,23 +290,25 @@ fn counters(node: &NodeMetrics<'_>) {
     }
 }
 
-fn gauges(node: &NodeMetrics<'_>) {
+fn record_gauges(node: &NodeMetrics<'_>) {
     let raft = &node.status.raft;
-    let flag = |is_so: bool| u64::from(is_so);
+
     let stall = "raft_rocks_server_disk_stall_seconds";
     describe_gauge!(
         stall,
         "Time for which the oldest unfinished write has waited for the disk."
     );
     gauge!(stall).set(node.status.disk_stall.as_secs_f64());
+
     let ahead = "raft_rocks_server_clock_ahead_seconds";
     let help = "Time by which the node's clock is ahead of the other members; 0 if it is small.";
     describe_gauge!(ahead, Unit::Seconds, help);
     gauge!(ahead).set(node.clock_ahead_ms as f64 / 1_000.0);
+
     for (name, value, help) in [
         (
             "raft_rocks_server_clocks_disagree",
-            flag(node.clocks_disagree),
+            u64::from(node.clocks_disagree),
             "1 if no majority of the members agrees on the time, otherwise 0.",
         ),
         (
@@ -339,7 +349,7 @@ fn gauges(node: &NodeMetrics<'_>) {
 }
 
 /// Adds the lag of the other nodes; only the leader knows it.
-fn peers(status: &NodeStatus) {
+fn record_peer_lag(status: &NodeStatus) {
     let name = "raft_rocks_server_peer_lag_entries";
     describe_gauge!(name, "Entries by which a node lags behind this leader.");
     let raft = &status.raft;
