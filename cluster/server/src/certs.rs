@@ -44,11 +44,12 @@ struct PartyArgs {
 /// The certificate exists already, or a file cannot be read or written.
 pub fn run(args: &CertsArgs) -> anyhow::Result<()> {
     let dir = &args.dir;
-    let created = fs::DirBuilder::new()
+    fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
-        .create(dir);
-    created.with_context(|| format!("--dir {}: cannot create it", dir.display()))?;
+        .create(dir)
+        .with_context(|| format!("--dir {}: cannot create it", dir.display()))?;
+
     let authority = open_authority(args)?;
     let (name, pem) = match (args.party.node, args.party.host.first()) {
         (Some(id), _) => (
@@ -64,13 +65,16 @@ pub fn run(args: &CertsArgs) -> anyhow::Result<()> {
     write(dir, &name, &pem)
 }
 
+/// Reads the authority from the directory, or creates it if neither of its files exists.
 fn open_authority(args: &CertsArgs) -> anyhow::Result<Authority> {
-    let (certificate, key) = (args.dir.join("ca.pem"), args.dir.join("ca.key"));
+    let certificate = args.dir.join("ca.pem");
+    let key = args.dir.join("ca.key");
     if !certificate.exists() && !key.exists() {
         let authority = Authority::new(&args.cluster)?;
         write(&args.dir, "ca", authority.pem())?;
         return Ok(authority);
     }
+
     let pem = Pem {
         certificate: read(&certificate)?,
         key: read(&key)?,
@@ -88,10 +92,9 @@ fn write(dir: &Path, name: &str, pem: &Pem) -> anyhow::Result<()> {
     for (extension, text) in [("key", &pem.key), ("pem", &pem.certificate)] {
         let path = dir.join(format!("{name}.{extension}"));
         let mut file = create(&path)?;
-        let written = file
-            .write_all(text.as_bytes())
-            .and_then(|()| file.sync_all());
-        written.with_context(|| format!("cannot write {}", path.display()))?;
+        file.write_all(text.as_bytes())
+            .and_then(|()| file.sync_all())
+            .with_context(|| format!("cannot write {}", path.display()))?;
         println!("created {}", path.display());
     }
     Ok(())

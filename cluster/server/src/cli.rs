@@ -45,14 +45,14 @@ enum Subcommands {
 /// How [`run_until`] ends a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// In good order.
+    /// The node completes the requests in progress, and transfers its leadership.
     Shutdown,
-    /// At once, like a crash.
+    /// The node stops at once, as in a crash.
     Halt,
 }
 
 /// Exit code for invalid options. The systemd unit does not restart the node after it.
-const USAGE: u8 = 2;
+const USAGE_EXIT_CODE: u8 = 2;
 
 /// Returns the definition of the command line.
 pub fn command() -> clap::Command {
@@ -65,7 +65,7 @@ pub fn main<T: Into<OsString>>(arguments: impl IntoIterator<Item = T>) -> ExitCo
     main_with(arguments, |_| {})
 }
 
-/// Like [`main`], after `configure` has changed settings without flags.
+/// Runs the program like [`main`], but lets `configure` change the settings that have no flags.
 pub fn main_with<T: Into<OsString>>(
     arguments: impl IntoIterator<Item = T>,
     configure: impl FnOnce(&mut Settings),
@@ -75,14 +75,16 @@ pub fn main_with<T: Into<OsString>>(
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(e) => {
-            // Fails when the output is closed.
+            // Printing fails if the output is closed.
             let _ = e.print();
-            return ExitCode::from(if e.use_stderr() { USAGE } else { 0 });
+            return ExitCode::from(if e.use_stderr() { USAGE_EXIT_CODE } else { 0 });
         }
     };
+
     if let Some(Subcommands::Certs(args)) = cli.command {
         return exit_code(certs::run(&args));
     }
+
     match Settings::load(cli.config) {
         Ok(mut settings) => {
             configure(&mut settings);
@@ -90,11 +92,12 @@ pub fn main_with<T: Into<OsString>>(
         }
         Err(e) => {
             eprintln!("error: {e}");
-            ExitCode::from(USAGE)
+            ExitCode::from(USAGE_EXIT_CODE)
         }
     }
 }
 
+/// Returns the exit code for a result, and prints its error.
 fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -105,20 +108,23 @@ fn exit_code(result: anyhow::Result<()>) -> ExitCode {
     }
 }
 
+/// Sets up logging and the runtime, and runs a node.
 fn serve(settings: Settings) -> ExitCode {
     let log = tracing_subscriber::fmt()
         .with_max_level(settings.config.log_level)
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr)
-        // Printing such an error would panic on a full disk.
+        // On a full disk, the report of a failed write to the log would panic.
         .log_internal_errors(false);
     match settings.config.log_format {
         LogFormat::Json => log.json().init(),
         LogFormat::Text => log.init(),
     }
-    // The default of a shell is often below the connection limit. Without success, connections
-    // beyond the limit of the system are refused and logged.
+
+    // A shell's default limit of open files is often below the connection limit. If it cannot be
+    // raised, the servers accept fewer connections and log that.
     let _ = rlimit::increase_nofile_limit(u64::MAX);
+
     let runtime = tokio::runtime::Runtime::new().context("starting threads");
     exit_code(runtime.and_then(|runtime| runtime.block_on(run(settings))))
 }
@@ -127,13 +133,16 @@ fn serve(settings: Settings) -> ExitCode {
 async fn run(settings: Settings) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    // Only a process without files to reload ends with its terminal. A service must survive its reload.
+
+    // SIGHUP ends only a process that runs in a terminal and has no files to reload. A service must
+    // survive the signal, which its manager sends for a reload.
     let has_files =
         settings.tls.is_some() || settings.client_tls.is_some() || settings.tokens.is_some();
     if has_files || !std::io::stdin().is_terminal() {
         let hangup = signal(SignalKind::hangup())?;
         tokio::spawn(reload::repeat(settings.clone(), hangup));
     }
+
     let signalled = async {
         tokio::select! {
             _ = terminate.recv() => {}
@@ -144,8 +153,10 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     run_until(settings, signalled).await
 }
 
-/// Runs a node until `stop` completes or the node stops by itself. If its store is corrupt, repairs or
-/// replaces it and runs the node again. After `stop`, the store is closed at the return, also during a remedy.
+/// Runs a node until `stop` completes or the node stops by itself.
+///
+/// If the store is corrupt, this function repairs or replaces it and runs the node again. When it
+/// returns after `stop`, the store is closed, even if a repair was in progress.
 ///
 /// # Errors
 /// Returns why the node cannot start or has stopped by itself, and a remedy.
@@ -155,32 +166,39 @@ pub async fn run_until(
 ) -> anyhow::Result<()> {
     let settings = Arc::new(settings);
     let endpoint = Endpoint::start(&settings).await?;
-    let request = &watch::Sender::new(None);
-    // The result of the node that was stopped on request. It is locked while a node starts or runs.
+
+    let stop_request = &watch::Sender::new(None);
+    // This mutex receives the result of a node that was stopped on request. It is locked while a
+    // node starts or runs.
     let outcome = &Mutex::new(Ok(()));
     let run = |store| {
-        let (settings, endpoint) = (&settings, &endpoint);
+        let settings = &settings;
+        let endpoint = &endpoint;
         async move {
             let mut outcome = outcome.lock().await;
-            let result = run_once(settings, endpoint, &store, request).await;
-            if request.borrow().is_none() {
+            let result = run_once(settings, endpoint, &store, stop_request).await;
+            if stop_request.borrow().is_none() {
                 return result;
             }
+
+            // Pass the result to `stopped` instead of the supervisor, which might begin a repair.
             *outcome = result;
             drop(outcome);
-            // No remedy begins after the request.
             std::future::pending().await
         }
     };
+
     let stopped = async {
         let how = stop.await;
         tracing::info!("shutting down");
-        request.send_replace(Some(how));
-        // The store must be closed before the process ends, so a start is completed. A remedy is not.
+        stop_request.send_replace(Some(how));
+        // The store must be closed before the process ends, so wait for a node that is starting or
+        // running. A repair does not hold the lock.
         std::mem::replace(&mut *outcome.lock().await, Ok(()))
     };
+
     let result = supervised(&settings, endpoint.host(), run, stopped).await;
-    let how = request.borrow().unwrap_or(Stop::Shutdown);
+    let how = stop_request.borrow().unwrap_or(Stop::Shutdown);
     match how {
         Stop::Shutdown => result.and(endpoint.stop().await),
         Stop::Halt => {
@@ -190,15 +208,15 @@ pub async fn run_until(
     }
 }
 
-/// Runs a node until it stops, its store must close, or `request` says how to end it.
+/// Runs a node until it stops, its store must close, or `stop_request` says how to end it.
 async fn run_once(
     settings: &Arc<Settings>,
     endpoint: &Endpoint,
     store: &Store,
-    request: &watch::Sender<Option<Stop>>,
+    stop_request: &watch::Sender<Option<Stop>>,
 ) -> anyhow::Result<()> {
     let requested = || async {
-        let how = request
+        let how = stop_request
             .subscribe()
             .wait_for(Option::is_some)
             .await
@@ -208,17 +226,20 @@ async fn run_once(
     let cancelled = async {
         requested().await;
     };
+
     let instance = match Instance::start_on(settings, endpoint, store, cancelled).await {
-        Err(_) if request.borrow().is_some() => return Ok(()),
+        Err(_) if stop_request.borrow().is_some() => return Ok(()),
         started => started?,
     };
+
     let stall_max = Duration::from_millis(settings.config.disk_stall_exit_ms);
     let cause = tokio::select! {
         how = requested() => return end(instance, how).await,
         stall = disk_stall::reaches(stall_max, instance.node()) => disk_stall::end_process(stall),
         corruption = store.closing() => corruption,
         cause = instance.node().stopped() => {
-            // After a failure, a service manager would start a removed learner again and again.
+            // A removal is no failure, or a service manager would keep restarting a removed
+            // learner.
             if matches!(*cause, Error::ShutDown | Error::Removed) {
                 tracing::info!("shutting down");
                 return instance.shutdown().await;
@@ -226,6 +247,7 @@ async fn run_once(
             describe(&*cause)
         }
     };
+
     tracing::error!("the node has stopped: {cause}");
     instance.shutdown().await?;
     bail!("the node has stopped: {cause}")

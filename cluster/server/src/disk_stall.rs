@@ -14,13 +14,13 @@ use tokio::time::{sleep, timeout};
 
 use crate::kv::Machine;
 
-/// Time between two looks at the disk.
+/// Time between two checks for a stall.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Time for the last line of the log, which may be on the same disk.
 const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns once a write has been waiting for the disk for `limit`, and for how long; never if
-/// `limit` is zero.
+/// Waits until a write has been waiting for the disk for `limit`, and returns the length of the
+/// stall. Never returns if `limit` is zero.
 pub async fn reaches(limit: Duration, node: &Node<Machine>) -> Duration {
     while !limit.is_zero() {
         match timeout(limit, node.status()).await {
@@ -28,7 +28,7 @@ pub async fn reaches(limit: Duration, node: &Node<Machine>) -> Duration {
             Ok(Ok(_)) => sleep(INTERVAL).await,
             // The node has stopped.
             Ok(Err(_)) => break,
-            // Its raft task itself waits for the disk.
+            // The status did not arrive, so the Raft task itself is waiting for the disk.
             Err(_) => return limit,
         }
     }
@@ -39,18 +39,22 @@ pub async fn reaches(limit: Duration, node: &Node<Machine>) -> Duration {
 pub fn end_process(stall: Duration) -> ! {
     // A thread that waits in the kernel would keep the sockets open, and clients would wait too.
     shut_down_sockets();
+
+    // Another thread writes the last line, because the log may hang as well.
     let (sender, logged) = mpsc::channel();
     thread::spawn(move || {
         tracing::error!("a write has been waiting for the disk for {stall:?}; the process ends");
         let _ = sender.send(());
     });
     let _ = logged.recv_timeout(LOG_TIMEOUT);
+
     // Exit handlers would wait for the store.
     let _ = raise(Signal::SIGKILL);
     // The first process of a container ignores that signal.
     std::process::abort();
 }
 
+/// Shuts down all network sockets of the process.
 fn shut_down_sockets() {
     let Ok(files) = std::fs::read_dir("/proc/self/fd") else {
         return;
@@ -60,7 +64,8 @@ fn shut_down_sockets() {
         let Some(descriptor) = name.to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
-        // Not those within the process. Fails for files.
+
+        // Keep the Unix sockets, which the process uses internally. `getsockname` fails for files.
         let address = getsockname::<SockaddrStorage>(descriptor);
         if address.is_ok_and(|address| address.family() != Some(AddressFamily::Unix)) {
             let _ = shutdown(descriptor, Shutdown::Both);

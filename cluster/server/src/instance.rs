@@ -27,7 +27,7 @@ use crate::service::expiry;
 use crate::service::frontend::Frontend;
 use crate::settings::config::{Backend, Config, Redirect, Settings};
 use crate::start::{Starter, warn_if_outgrown};
-use crate::store::{GROUP, lift, supervised};
+use crate::store::{GROUP, flatten_error, supervised};
 use crate::telemetry::disk_usage;
 use crate::telemetry::metrics::DriverMetrics;
 use crate::{http, resp};
@@ -45,13 +45,13 @@ pub struct Instance {
     scrub: ScrubMonitor,
     /// Tasks that run until they are aborted.
     background: JoinSet<()>,
-    /// `None` if the caller keeps it for the next instance.
+    /// The port for other nodes; `None` if the caller keeps it for the next instance.
     endpoint: Option<Endpoint>,
 }
 
 impl Instance {
-    /// Starts the node of the data directory, or a new one. Repairs or replaces a store that does not open;
-    /// corruption that is found later needs [`run_until`](crate::cli::run_until).
+    /// Starts the node of the data directory, or a new one. Repairs or replaces a store that does
+    /// not open; corruption that is found later needs [`run_until`](crate::cli::run_until).
     ///
     /// # Errors
     /// Returns why the node cannot start, and a remedy.
@@ -59,7 +59,8 @@ impl Instance {
         let settings = Arc::new(settings);
         let endpoint = Endpoint::start(&settings).await?;
         let start = |store| {
-            let (settings, endpoint) = (&settings, &endpoint);
+            let settings = &settings;
+            let endpoint = &endpoint;
             async move { Instance::start_on(settings, endpoint, &store, pending()).await }
         };
         match supervised(&settings, endpoint.host(), start, pending()).await {
@@ -84,22 +85,25 @@ impl Instance {
     ) -> anyhow::Result<Self> {
         endpoint.set_current(None);
         publish_repairs(store.repairs());
+
         let listeners = Listeners::bind(&settings.config).await?;
         let addresses = listeners.addresses(endpoint.address)?;
         check_client_exposure(settings, addresses.clients, addresses.http)?;
         let options = node_options(settings, &addresses)?;
-        // Opening a store can take long, so probes are answered before.
+
+        // Opening a store can take long, so the HTTP server starts first and answers probes.
         let slot = http::NodeSlot::default();
         let http = listeners.http.map(|listener| {
             let server = http::Server::new(slot.clone(), Arc::clone(settings));
             ServerTask::spawn(|shutdown| server.serve(listener, shutdown))
         });
+
         match Member::start(settings, endpoint, store, options, &slot, cancelled).await {
             Ok(member) => {
-                let (settings, clients) = (Arc::clone(settings), listeners.clients);
-                Ok(Instance::serve(
-                    settings, member, clients, http, addresses, &slot,
-                ))
+                let settings = Arc::clone(settings);
+                let instance =
+                    Instance::serve(settings, member, listeners.clients, http, addresses, &slot);
+                Ok(instance)
             }
             Err(e) => {
                 if let Some(http) = http {
@@ -111,7 +115,7 @@ impl Instance {
         }
     }
 
-    /// Serves clients of a member.
+    /// Starts to serve the clients of a member, and spawns its background tasks.
     fn serve(
         settings: Arc<Settings>,
         member: Member,
@@ -122,11 +126,13 @@ impl Instance {
     ) -> Self {
         if settings.tokens.is_none() {
             warn_if_exposed("--listen", addresses.clients);
-            addresses
-                .http
-                .inspect(|address| warn_if_exposed("--http-listen", *address));
+            if let Some(address) = addresses.http {
+                warn_if_exposed("--http-listen", address);
+            }
         }
-        let (node, dir) = (member.node, settings.config.dir.clone());
+
+        let node = member.node;
+        let dir = settings.config.dir.clone();
         let wal_dir = settings.config.wal_dir.clone();
         let outgrown = warn_if_outgrown(node.clone(), settings.config.clone());
         let scheme = settings.http_scheme();
@@ -136,11 +142,13 @@ impl Instance {
             member.clocks.clock(),
             member.metrics,
         ));
+
         let server = resp::Server::new(Arc::clone(&frontend));
         let served = http::ServedNode::new(frontend, server.context(), member.storage);
         let served = Arc::new(served);
         slot.set_started(Arc::clone(&served));
         let clients = ServerTask::spawn(|shutdown| server.serve(listener, shutdown));
+
         tracing::info!(
             id = node.id().0,
             "serving clients at {}, nodes at {}",
@@ -150,6 +158,7 @@ impl Instance {
         if let Some(address) = addresses.http {
             tracing::info!("status page at {scheme}://{address}/");
         }
+
         let purge =
             expiry::purge_periodically(node.clone(), member.next_purge, member.clocks.clock());
         let mut background = JoinSet::new();
@@ -159,6 +168,7 @@ impl Instance {
         background.spawn(member.clocks.repeat());
         background.spawn(Arc::clone(&served).sample());
         background.spawn(member.scrub.publish());
+
         Instance {
             node,
             addresses,
@@ -196,16 +206,22 @@ impl Instance {
     /// # Errors
     /// The server for other nodes has failed.
     pub async fn shutdown(self) -> anyhow::Result<()> {
-        self.http.iter().for_each(ServerTask::signal);
+        // Signal the HTTP server first, so that both servers complete their requests at the same
+        // time.
+        if let Some(http) = &self.http {
+            http.signal();
+        }
         self.clients.stop().await?;
         if let Some(http) = self.http {
             http.stop().await?;
         }
+
         drop(self.background);
         self.served.close().await;
         self.node.shutdown().await;
-        // The status reports corruption for as long as the node runs.
+        // The monitor outlives the node, so that the status reports corruption until the end.
         drop(self.scrub);
+
         if let Some(endpoint) = self.endpoint {
             endpoint.stop().await?;
         }
@@ -219,9 +235,11 @@ impl Instance {
         if let Some(http) = self.http {
             http.abort().await;
         }
+
         self.served.close().await;
         self.node.halt().await;
         drop(self.scrub);
+
         if let Some(endpoint) = self.endpoint {
             endpoint.abort().await;
         }
@@ -233,6 +251,7 @@ struct Listeners {
     http: Option<TcpListener>,
 }
 
+/// The addresses on which a node listens.
 #[derive(Clone, Copy)]
 struct Addresses {
     clients: SocketAddr,
@@ -264,6 +283,7 @@ impl Listeners {
     }
 }
 
+/// Translates the settings into the driver's options.
 fn node_options(settings: &Settings, addresses: &Addresses) -> anyhow::Result<NodeOptions> {
     let config = &settings.config;
     let client = config.client_advertise.as_deref();
@@ -276,22 +296,28 @@ fn node_options(settings: &Settings, addresses: &Addresses) -> anyhow::Result<No
         client,
         http: http.transpose()?,
     };
+
     let mut options = NodeOptions::default();
     options.context = published.to_context();
     options.peer.stall_ticks = config.disk_stall_ms.div_ceil(config.tick_ms);
-    // With short ticks, the driver would give up on a request while its client is still willing to wait.
+
+    // With short ticks, the driver would give up on a request while its client is still willing to
+    // wait.
     let timeout_ms = u64::try_from(settings.limits.request_timeout.as_millis())?;
     options.peer.request_ticks = options
         .peer
         .request_ticks
         .max(timeout_ms.div_ceil(config.tick_ms));
+
     options.log.snapshot_entries = config.snapshot_entries;
     options.log.kept_entries = config.keep_entries;
     options.log.kept_bytes = config.keep_mib << 20;
     options.log.kept_entries_max = options.log.kept_entries_max.max(config.keep_entries);
+
     options.digest_entries = config.digest_entries;
     options.application_version = env!("STATE_VERSION").to_owned();
     options.alone_when_removed = config.alone_when_removed;
+
     // A certificate cannot be revoked, so the removal of its node has to lock it out.
     options.join_filter = Some(JoinFilter::new(|node, members| {
         if members.has_left(node.id) {
@@ -299,6 +325,7 @@ fn node_options(settings: &Settings, addresses: &Addresses) -> anyhow::Result<No
         }
         Ok(())
     }));
+
     options.command_bytes_max = COMMAND_BYTES_MAX;
     options.forward_requests = config.redirect == Redirect::Forward;
     Ok(options)
@@ -324,22 +351,28 @@ impl Member {
         cancelled: impl Future<Output = ()>,
     ) -> anyhow::Result<Self> {
         let config = &settings.config;
-        let storage = store.group(GROUP).await.map_err(lift);
+        let storage = store.group(GROUP).await.map_err(flatten_error);
         let storage =
             storage.with_context(|| format!("opening {}", config.dir.join("store").display()))?;
-        let (rows, backend) = (storage.clone(), config.backend);
+
+        let rows = storage.clone();
+        let backend = config.backend;
         let machine = tokio::task::spawn_blocking(move || open_machine(rows, backend)).await??;
         let next_purge = machine.next_purge();
+
         let clock = Arc::clone(machine.clock());
         clock.set_error_ms(settings.clock_error_ms);
         clock.set_last_command(machine.time());
+
+        // A node that has been a member accepts no invitation.
         let mut invitations = endpoint.invitations.clone();
-        if let Some(id) = store.member_id(GROUP).await.map_err(lift)? {
-            invitations
-                .take()
-                .inspect(|invitations| invitations.close(id));
+        if let Some(id) = store.member_id(GROUP).await.map_err(flatten_error)?
+            && let Some(invitations) = invitations.take()
+        {
+            invitations.close(id);
         }
         slot.set_opened(invitations.clone());
+
         let starter = Starter {
             store,
             machine,
@@ -349,11 +382,14 @@ impl Member {
             is_local: endpoint.is_local(),
         };
         let node = starter.start(invitations.as_ref(), cancelled).await?;
+
         let scrub = ScrubMonitor::new(storage.clone());
         endpoint.set_current(Some((node.clone(), scrub.observer())));
-        // Before clients change anything.
+
+        // Compare the clocks before the first command of a client needs a time stamp.
         let mut clocks = ClockComparison::new(clock, node.clone(), settings.tls.clone());
         clocks.compare().await;
+
         Ok(Member {
             node,
             storage,

@@ -27,7 +27,7 @@ impl ScrubMonitor {
         ScrubMonitor { storage }
     }
 
-    /// Returns a view for other nodes.
+    /// Returns a view of the store for the requests of other nodes.
     pub fn observer(&self) -> StoreObserver {
         StoreObserver(Arc::downgrade(&self.storage))
     }
@@ -36,40 +36,45 @@ impl ScrubMonitor {
     pub fn publish(&self) -> impl Future<Output = ()> + use<> {
         describe_counter!(PASSES, "Complete checks of the store for corruption.");
         describe_gauge!(CORRUPT, "1 if the store is corrupt, otherwise 0.");
+
         let storage = Arc::downgrade(&self.storage);
-        let mut passes = 0;
-        let mut update = move || {
-            let status = storage.upgrade()?.store().health();
-            gauge!(CORRUPT).set(u8::from(status.confirmed_corruption.is_some()));
+        let mut known_passes = 0;
+        // The update consumes its handle, so that the store can close while the future sleeps.
+        let mut update = move |storage: Arc<RaftMachineStorage>| {
+            let health = storage.store().health();
+            drop(storage);
+            gauge!(CORRUPT).set(u8::from(health.confirmed_corruption.is_some()));
+
             // A pass that has skipped unreadable data is not complete.
-            let complete = if status.scrub_failure.is_some() {
+            let complete_passes = if health.scrub_failure.is_some() {
                 0
             } else {
-                status.scrub_passes - passes
+                health.scrub_passes - known_passes
             };
-            counter!(PASSES).increment(complete);
-            passes = status.scrub_passes;
-            Some(())
+            counter!(PASSES).increment(complete_passes);
+            known_passes = health.scrub_passes;
         };
-        update();
+
+        update(Arc::clone(&self.storage));
         async move {
-            while update().is_some() {
+            while let Some(storage) = storage.upgrade() {
+                update(storage);
                 sleep(POLL_INTERVAL).await;
             }
         }
     }
 }
 
-/// Does not keep the store open.
+/// A view of the store for the requests of other nodes. It does not keep the store open.
 #[derive(Clone)]
 pub struct StoreObserver(Weak<RaftMachineStorage>);
 
 impl StoreObserver {
     /// Starts to read the whole store without pauses.
     pub fn start_scrub(&self) {
-        self.0
-            .upgrade()
-            .map(|storage| storage.store().request_scrub());
+        if let Some(storage) = self.0.upgrade() {
+            storage.store().request_scrub();
+        }
     }
 
     /// Returns whether a read has found corruption, also before it is confirmed.

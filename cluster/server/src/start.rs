@@ -17,7 +17,7 @@ use raft_rocks_grpc::{Invitation, Invitations};
 use crate::hex::to_hex;
 use crate::kv::Machine;
 use crate::settings::config::Config;
-use crate::store::{GROUP, lift};
+use crate::store::{GROUP, flatten_error};
 
 /// A node that is ready to start.
 pub struct Starter<'a> {
@@ -31,19 +31,23 @@ pub struct Starter<'a> {
     pub is_local: bool,
 }
 
-/// Warns once if the loss of a minority of the directories would create a second cluster.
+/// Warns once when the members that the settings list are no majority of the cluster. If those
+/// members lost their directories, they would create a second cluster.
 pub async fn warn_if_outgrown(node: Node<Machine>, config: Config) {
     if config.await_invitation || !config.join.is_empty() {
         return;
     }
+
     let is_listed = |number: &&NodeNumber| match &config.members {
         Some(members) => members.address(**number).is_some(),
         None => **number == node.id().number(),
     };
     let is_outgrown = |membership: &Membership| {
         let numbers = BTreeSet::from_iter(membership.nodes.iter().map(|node| node.id.number()));
-        numbers.len() > 1 && numbers.iter().filter(is_listed).count() * 2 <= numbers.len()
+        let listed_count = numbers.iter().filter(is_listed).count();
+        numbers.len() > 1 && listed_count * 2 <= numbers.len()
     };
+
     while !is_outgrown(&node.membership()) {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
@@ -64,27 +68,30 @@ impl Starter<'_> {
         invitations: Option<&Invitations>,
         cancelled: impl Future<Output = ()>,
     ) -> anyhow::Result<Node<Machine>> {
-        if let Some(identity) = self.store.identity(GROUP).await.map_err(lift)? {
+        if let Some(identity) = self.store.identity(GROUP).await.map_err(flatten_error)? {
             return self.restart(&identity).await;
         }
         if let Some(invitations) = invitations {
             return self.join_by_invitation(invitations, cancelled).await;
         }
+
         tokio::select! {
             started = self.start_empty() => started,
             () = cancelled => bail!("shut down before the node had a cluster"),
         }
     }
 
-    /// Translates the flags. The driver decides what they mean for the directory.
+    /// Translates the flags into an origin. The driver decides what it means for the directory.
     fn origin(&self) -> Origin {
-        let (config, id) = (self.config, self.id.unwrap_or(NodeId(1)));
+        let config = self.config;
+        let id = self.id.unwrap_or(NodeId(1));
+
         if let Some(members) = &config.members {
             Origin::Members(id.number(), members.clone())
         } else if !config.join.is_empty() {
             let mut options = JoinOptions::default();
             options.id = self.id;
-            options.replaces = self.id.filter(|_| config.replace);
+            options.replaces = if config.replace { self.id } else { None };
             Origin::Join(config.join.clone(), options)
         } else if self.is_local && !config.await_invitation {
             Origin::Bootstrap(id)
@@ -95,13 +102,16 @@ impl Starter<'_> {
 
     async fn start_as(self, origin: Origin) -> anyhow::Result<Node<Machine>> {
         let started = self.store.start(GROUP, self.machine, self.options, origin);
-        started.await.map_err(lift)
+        started.await.map_err(flatten_error)
     }
 
     /// Starts on a store without a node, and adds the remedies of the server to the errors.
     async fn start_empty(self) -> anyhow::Result<Node<Machine>> {
-        let (origin, config) = (self.origin(), self.config);
-        if let Some(former) = self.store.member_id(GROUP).await.map_err(lift)? {
+        let origin = self.origin();
+        let config = self.config;
+
+        // The directory still knows the id of a member that has lost its store.
+        if let Some(former) = self.store.member_id(GROUP).await.map_err(flatten_error)? {
             return self.start_as(origin).await.with_context(|| {
                 format!(
                     "returning as node {former}; to join another cluster, delete {}",
@@ -109,6 +119,7 @@ impl Starter<'_> {
                 )
             });
         }
+
         if config.force_new_cluster.is_some() {
             bail!(
                 "--force-new-cluster: no node in the directory; restore the backup into it or correct \
@@ -118,6 +129,7 @@ impl Starter<'_> {
         if let Origin::Join(members, options) = origin {
             return self.join(members, options).await;
         }
+
         self.start_as(origin)
             .await
             .map_err(|e| match e.downcast_ref() {
@@ -129,13 +141,18 @@ impl Starter<'_> {
             })
     }
 
+    /// Starts the node that the store already contains.
     async fn restart(self, identity: &Identity) -> anyhow::Result<Node<Machine>> {
-        let (stored, config) = (identity.node_id, self.config);
-        if let Some(requested) = self.id.filter(|id| id.number() != stored.number()) {
+        let stored = identity.node_id;
+        if let Some(requested) = self.id
+            && requested.number() != stored.number()
+        {
             return Err(StartError::WrongId { stored, requested }.into());
         }
-        let (cluster, mut origin) = (to_hex(&identity.cluster_id), self.origin());
-        match config.force_new_cluster.map(Vec::from) {
+
+        let cluster = to_hex(&identity.cluster_id);
+        let mut origin = self.origin();
+        match self.config.force_new_cluster.map(Vec::from) {
             // The new cluster has another id, so the flag has no effect at the next start.
             Some(old_cluster_id) if old_cluster_id == identity.cluster_id => {
                 origin = Origin::ForceNewCluster { old_cluster_id };
@@ -147,6 +164,7 @@ impl Starter<'_> {
             }
             None => tracing::info!("node {stored} is already a member of cluster {cluster}"),
         }
+
         self.start_as(origin).await.map_err(|e| match e.downcast_ref() {
             Some(StartError::RestoredCopy(_)) => anyhow!(
                 "{e}: use --force-new-cluster {cluster} if no node of that cluster will ever run again"
@@ -165,6 +183,7 @@ impl Starter<'_> {
         joined.with_context(|| format!("joining the cluster of {names}"))
     }
 
+    /// Accepts the first invitation that does not contradict the node's own id.
     async fn join_by_invitation(
         self,
         invitations: &Invitations,
@@ -177,6 +196,7 @@ impl Starter<'_> {
                 invitation = invitations.next() => invitation,
                 () = &mut cancelled => bail!("shut down before an invitation"),
             };
+
             match (self.id, invitation.id) {
                 (Some(own), Some(asked)) if own != asked => {
                     let cause = format!("the node has id {own}, by its --id or certificate");
@@ -188,10 +208,12 @@ impl Starter<'_> {
         }
     }
 
+    /// Joins the cluster of an invitation, and reports the result to the inviting member.
     async fn accept(self, invitation: Invitation) -> anyhow::Result<Node<Machine>> {
         let mut options = JoinOptions::default();
         options.id = self.id.or(invitation.id);
         options.promote = invitation.promote;
+
         match self.join(invitation.members.clone(), options).await {
             Ok(node) => {
                 invitation.joined(node.id());

@@ -19,8 +19,8 @@ const REPAIRS_PER_REPLACEMENT: usize = 2;
 /// Time for the other nodes to start and elect a leader.
 const LEADER_TICKS: u64 = 100;
 
-/// Calls `run` with the store of the data directory, and again after each remedy for its corruption.
-/// Returns the result of `stop` if that completes first, once no remedy uses the store.
+/// Calls `run` with the store of the data directory, and again after each remedy for its
+/// corruption. Returns the result of `stop` if that completes first, once no remedy uses the store.
 ///
 /// # Errors
 /// The last error of `run`, with the reason why no remedy is left.
@@ -35,45 +35,49 @@ where
     R: Fn(Store) -> F + Send,
     S: Future<Output = anyhow::Result<T>> + Send,
 {
-    // The error must outlive a refusal of the supervisor, which gets `None` in its place.
-    let last = Arc::new(Mutex::new(None));
-    let shared = Arc::clone(&last);
+    // The supervisor may replace the error of `run` by its own refusal, and the user needs both. So
+    // this variable keeps the error, and the supervisor gets `None` in its place.
+    let last_error = Arc::new(Mutex::new(None));
+    let shared_error = Arc::clone(&last_error);
     let run = move |store: Store| {
-        // The supervisor then waits for the end of `run`, which closes its listeners in good order.
+        // After this call the supervisor waits for `run` instead of cancelling it, so that `run`
+        // can close its listeners in good order.
         drop(store.closing());
-        shared.lock().take();
-        let (running, last) = (run(store.clone()), Arc::clone(&shared));
+        shared_error.lock().take();
+
+        let running = run(store.clone());
+        let last_error = Arc::clone(&shared_error);
         async move {
             running.await.map_err(|error| {
                 store.report(error.as_ref());
-                *last.lock() = Some(error);
+                *last_error.lock() = Some(error);
                 None::<RecoveryError>
             })
         }
     };
-    let (host, dir, options) = (
-        host.clone(),
-        settings.config.dir.clone(),
-        recovery_options(settings),
-    );
+
+    let host = host.clone();
+    let dir = settings.config.dir.clone();
+    let options = recovery_options(settings);
+
     async move {
         let stop = async {
             stop.await.map_err(|error| {
-                *last.lock() = Some(error);
+                *last_error.lock() = Some(error);
                 None
             })
         };
         let result = supervise_until(&host, dir, options, run, stop).await;
-        conclude(result, last.lock().take())
+        conclude(result, last_error.lock().take())
     }
 }
 
 /// Combines the result of the supervisor with the last error of the node.
 fn conclude<T>(
     result: Result<T, Option<RecoveryError>>,
-    last: Option<anyhow::Error>,
+    last_error: Option<anyhow::Error>,
 ) -> anyhow::Result<T> {
-    match (result, last) {
+    match (result, last_error) {
         (Ok(value), _) => Ok(value),
         (
             Err(Some(RecoveryError::NotReplaced {
@@ -93,15 +97,14 @@ fn conclude<T>(
             )))
         }
         (Err(Some(failure)), Some(error)) => Err(error.context(failure)),
-        (Err(failure), error) => Err(failure
-            .map(lift)
-            .or(error)
-            .unwrap_or_else(|| anyhow!("the node has stopped"))),
+        (Err(Some(failure)), None) => Err(flatten_error(failure)),
+        (Err(None), Some(error)) => Err(error),
+        (Err(None), None) => Err(anyhow!("the node has stopped")),
     }
 }
 
-/// Converts an error, so that callers find those of the store and of a start by their types.
-pub fn lift(error: RecoveryError) -> anyhow::Error {
+/// Unwraps the errors of the store and of a start, so that callers can downcast to their types.
+pub fn flatten_error(error: RecoveryError) -> anyhow::Error {
     match error {
         RecoveryError::Store(error) => error.into(),
         RecoveryError::Start(error) => error.into(),
@@ -110,7 +113,9 @@ pub fn lift(error: RecoveryError) -> anyhow::Error {
 }
 
 fn recovery_options(settings: &Settings) -> RecoveryOptions {
-    let (config, mut store) = (&settings.config, settings.store.clone());
+    let config = &settings.config;
+
+    let mut store = settings.store.clone();
     store.fsync = config.fsync_policy();
     store.wal_dir.clone_from(&config.wal_dir);
     store.compress_bytes_min = Some(config.compress_bytes_min).filter(|min| *min > 0);
@@ -118,9 +123,10 @@ fn recovery_options(settings: &Settings) -> RecoveryOptions {
     if let Some(mib) = config.reserve_mib {
         store.reserve_bytes = Some(mib << 20);
     }
+
     store.column_families = vec![FAMILY.to_owned()];
     if config.backend != Backend::Rocksdb {
-        // The family stays empty.
+        // The keys are in memory, so only the log needs a memtable.
         store.memtable_bytes.get_or_insert(LOG_MEMTABLE_BYTES);
     }
 

@@ -35,7 +35,7 @@ impl Default for Cluster {
     /// Creates a cluster without nodes.
     fn default() -> Self {
         let log = tracing_subscriber::fmt().with_test_writer();
-        // Fails when another test has set it.
+        // This fails if another test has already installed a subscriber.
         let _ = log.with_max_level(LevelFilter::WARN).try_init();
         Cluster {
             nodes: Nodes::default(),
@@ -71,9 +71,9 @@ impl Cluster {
     /// Starts a node for the first time or again. It joins the cluster of node 1.
     pub async fn start(&mut self, id: u64) {
         let instance = Instance::start(self.settings(id)).await.expect("a node");
-        let addresses = (instance.client_address(), instance.peer_address());
-        let addresses = (addresses.0.to_string(), addresses.1.to_string());
-        self.addresses.insert(id, addresses);
+        let client_address = instance.client_address().to_string();
+        let peer_address = instance.peer_address().to_string();
+        self.addresses.insert(id, (client_address, peer_address));
         self.nodes.insert(id, instance);
     }
 
@@ -82,19 +82,25 @@ impl Cluster {
         let free = || free_address().expect("a free port").to_string();
         let addresses = self.addresses.get(&id).cloned();
         let (listen, peer_listen) = addresses.unwrap_or_else(|| (free(), free()));
-        let first = self.addresses.get(&1).filter(|_| id != 1);
+
         let mut config = Config::default();
         config.id = Some(id);
         config.dir = self.nodes.dir(id);
         config.listen = listen;
         config.peer_listen = peer_listen;
         config.http_listen = "127.0.0.1:0".to_owned();
-        config.join = first.map(|(_, peer)| peer.clone()).into_iter().collect();
+        if id != 1
+            && let Some((_, peer_address)) = self.addresses.get(&1)
+        {
+            config.join = vec![peer_address.clone()];
+        }
         config.durability = Durability::Low;
         config.tick_ms = 30;
+
         let mut settings = Settings::load(config).expect("valid options");
         settings.limits.request_timeout = std::time::Duration::from_secs(20);
-        // The directories are in memory, where preallocation is slow. Servers in processes have the default sizes.
+        // The directories are in memory, where preallocation is slow. Servers in processes have the
+        // default sizes.
         settings.store.reserve_bytes = Some(1 << 20);
         settings.store.memtable_bytes = small_files().memtable_bytes;
         (self.configure)(&mut settings);
@@ -132,15 +138,12 @@ impl Cluster {
         self.nodes.follower().await
     }
 
-    /// Whether a node knows that it is a voter.
+    /// Returns whether a node knows that it is a voter.
     pub async fn is_voter(&self, id: u64) -> bool {
         let status = self.nodes[&id].node().status().await.expect("a status");
-        // It has another id than at first if it has lost its store.
-        status
-            .raft
-            .conf_state
-            .get_voters()
-            .contains(&status.raft.id.0)
+        // The node's current id differs from `id` if it has lost its store.
+        let voters = status.raft.conf_state.get_voters();
+        voters.contains(&status.raft.id.0)
     }
 
     /// Waits until a node is a voter.
@@ -168,8 +171,8 @@ impl Cluster {
     }
 }
 
-/// Changes the value of a key in the closed store of a node, as a fault of the memory would: all checksums
-/// are right.
+/// Changes the value of a key in the closed store of a node, as a fault of the memory would: all
+/// checksums are right.
 #[expect(
     clippy::missing_panics_doc,
     clippy::unwrap_used,
@@ -180,11 +183,14 @@ pub fn change_value(dir: &Path, key: &str) {
     options.column_families = vec![FAMILY.to_owned()];
     let store =
         RaftMachineStorage::open_or_create(dir.join("store"), store_options(options)).unwrap();
+
     let database = store.store().database();
+    // The rows of all values begin with `k`.
     let rows = database.scan(FAMILY, b"k".to_vec()..b"l".to_vec());
     let mut rows = rows.unwrap().map(Result::unwrap);
     let found = rows.find(|(row, _)| row.ends_with(key.as_bytes()));
     let (row, mut value) = found.unwrap();
+
     *value.last_mut().unwrap() += 1;
     let changed = store.batch().put(FAMILY, row.to_vec(), value.to_vec());
     changed.write().unwrap();

@@ -2,7 +2,7 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 use std::time::Duration;
 
@@ -14,14 +14,18 @@ use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
 use crate::settings::config::Settings;
-use crate::store::lift;
+use crate::store::flatten_error;
 
 /// How long a start waits for a port that is in use.
 const BIND_TIMEOUT: Duration = Duration::from_secs(3);
 const BIND_PAUSE: Duration = Duration::from_millis(20);
 
-/// Listens on `address`. A closed listener keeps its port while a child process that has inherited it is starting,
-/// and so does that of a killed process for a moment.
+const ROOT_UID: u32 = 0;
+
+/// Listens on `address`, and waits briefly if the port is in use.
+///
+/// A closed listener keeps its port while a child process that has inherited it is starting. The
+/// listener of a killed process also keeps its port for a moment.
 pub(super) async fn bind(address: &str, flag: &str) -> anyhow::Result<TcpListener> {
     let deadline = Instant::now() + BIND_TIMEOUT;
     let bound = loop {
@@ -32,11 +36,13 @@ pub(super) async fn bind(address: &str, flag: &str) -> anyhow::Result<TcpListene
             bound => break bound,
         }
     };
+
     bound.with_context(|| {
         format!("{flag} {address}: cannot listen; give a free HOST:PORT of this machine")
     })
 }
 
+/// Warns if other machines can reach an address of a node that has no tokens.
 pub(super) fn warn_if_exposed(flag: &str, address: SocketAddr) {
     if !address.ip().is_loopback() {
         tracing::warn!(
@@ -85,16 +91,20 @@ pub(super) fn resolve_id(settings: &Settings) -> anyhow::Result<Option<NodeId>> 
     let Some(tls) = &settings.tls else {
         return Ok(id);
     };
+
     let Party::Node(certified) = *tls.party() else {
         bail!("--tls-cert belongs to a client; create one for the node");
     };
-    if let Some(id) = id.filter(|id| *id != certified.first_id()) {
+    if let Some(id) = id
+        && id != certified.first_id()
+    {
         bail!("--tls-cert belongs to node {certified}, not to --id {id}; correct one of them");
     }
     Ok(Some(certified.first_id()))
 }
 
-/// Returns the address under which others reach what is bound to `bound`.
+/// Returns the address that the node publishes: the `given` value of `flag`, or else the `bound`
+/// address. Refuses a wildcard, to which other machines cannot connect.
 pub(super) fn advertised(
     given: Option<&str>,
     bound: SocketAddr,
@@ -106,6 +116,7 @@ pub(super) fn advertised(
     let (Some((host, _)), Some(1..)) = (host_and_port, port) else {
         bail!("{flag} {address}: invalid address; give HOST:PORT");
     };
+
     let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
     ensure!(
         !host.is_empty() && !ip.is_ok_and(|ip| ip.is_unspecified()),
@@ -114,15 +125,19 @@ pub(super) fn advertised(
     Ok(address)
 }
 
-/// Refuses a data directory that is a store itself or holds other data, or whose store root would take from its owner.
+/// Refuses a data directory that is a store itself or holds other data. Also refuses to run as root
+/// on the store of another user.
 pub(super) fn check_directory(dir: &Path) -> anyhow::Result<()> {
-    let (store, name) = (dir.join("store"), dir.display());
-    let checked = recovery::check_directory(dir).map_err(lift);
-    checked.with_context(|| format!("--dir {name}"))?;
-    let found = store.join("db").metadata().or_else(|_| dir.metadata());
-    let owner = found.map_or(0, |found| found.uid());
+    let name = dir.display();
+    recovery::check_directory(dir)
+        .map_err(flatten_error)
+        .with_context(|| format!("--dir {name}"))?;
+
+    let database = dir.join("store").join("db");
+    let metadata = database.metadata().or_else(|_| dir.metadata());
+    let owner = metadata.map_or(ROOT_UID, |metadata| metadata.uid());
     ensure!(
-        owner == 0 || !Uid::effective().is_root(),
+        owner == ROOT_UID || !Uid::effective().is_root(),
         "--dir {name}: the store belongs to user {owner}, who could not use the files that root creates; run \
          the server with `sudo -u '#{owner}'`, or change the store's owner"
     );
@@ -131,7 +146,6 @@ pub(super) fn check_directory(dir: &Path) -> anyhow::Result<()> {
 
 /// Creates a directory that only this user can read. New parents follow the umask.
 pub(super) fn create_private(dir: &Path) -> anyhow::Result<()> {
-    use std::os::unix::fs::DirBuilderExt;
     let parents = dir.parent().map_or(Ok(()), std::fs::create_dir_all);
     let created = parents.and_then(|()| {
         std::fs::DirBuilder::new()
@@ -146,13 +160,14 @@ pub(super) fn create_private(dir: &Path) -> anyhow::Result<()> {
 mod tests {
     use super::*;
 
-    /// A restart failed if another thread was starting a program at that moment.
+    /// Regression: a restart failed if another thread was starting a program at that moment.
     #[tokio::test]
     async fn bind_waits_for_a_port_that_is_released_soon() {
         let address = raft_rocks_cluster_testkit::free_address()
             .unwrap()
             .to_string();
         let inherited = TcpListener::bind(&address).await.unwrap();
+
         let release = async { drop(inherited) };
         let (bound, ()) = tokio::join!(biased; bind(&address, "--listen"), release);
         bound.unwrap();

@@ -1,4 +1,5 @@
-//! The port for other nodes. It outlives a repair of the store, during which the node exchanges entries with them.
+//! The port for other nodes. It outlives a repair of the store, during which the node exchanges
+//! entries with them.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,9 +17,10 @@ use super::checks::{
 use super::server_task::ServerTask;
 use crate::kv::Machine;
 use crate::scrub::StoreObserver;
-use crate::settings::config::Settings;
+use crate::settings::config::{Config, Settings};
 use crate::telemetry::metrics::{self, DriverMetrics};
 
+/// The node and its store, once the node has started.
 type Current = Option<(Node<Machine>, StoreObserver)>;
 
 /// The driver's host with its server.
@@ -29,7 +31,7 @@ pub(crate) struct Endpoint {
     /// The id of `--id` or of the certificate.
     pub(super) id: Option<NodeId>,
     pub(super) invitations: Option<Invitations>,
-    /// The node once it has started. A joining one receives packets before.
+    /// The started node. A joining node already receives packets while this is `None`.
     current: Arc<RwLock<Current>>,
     server: ServerTask<io::Result<()>>,
     _raft_thread: RaftThread,
@@ -38,28 +40,25 @@ pub(crate) struct Endpoint {
 impl Endpoint {
     /// Checks the data directory, and listens for other nodes.
     pub(crate) async fn start(settings: &Settings) -> anyhow::Result<Self> {
-        let (config, tls) = (&settings.config, &settings.tls);
+        let config = &settings.config;
+        let tls = &settings.tls;
+
         check_directory(&config.dir)?;
         let id = resolve_id(settings)?;
         create_private(&config.dir)?;
+
         let listener = bind(&config.peer_listen, "--peer-listen").await?;
         let address = listener.local_addr()?;
         check_peer_exposure(settings, address)?;
-        // The store looks for a recorder only when it opens.
+
+        // Install the recorder of metrics now, because the store looks for one only when it opens.
         metrics::process();
+
         let raft_thread = RaftThread::start()?;
-        let members = config
-            .members
-            .as_ref()
-            .filter(|_| address.ip().is_unspecified());
-        let listed = members.and_then(|members| members.address(id?.number()));
-        let mut options = HostOptions::new(advertised(
-            config.advertise.as_deref().or(listed),
-            address,
-            "--advertise",
-        )?);
+        let mut options = HostOptions::new(advertised_peer_address(config, id, address)?);
         options.tick = Duration::from_millis(config.tick_ms);
         options.runtime = raft_thread.handle();
+
         let entered = raft_thread.enter();
         let transport = Arc::new(GrpcTransport::new(
             TransportOptions::default(),
@@ -68,6 +67,7 @@ impl Endpoint {
         let (host, metrics) = DriverMetrics::of(|| Host::new(transport.clone(), options));
         let host = host?;
         transport.report_to(host.transport_handle());
+
         let mut server = Server::new(host.transport_handle(), tls.clone());
         let invitations = config.await_invitation.then(Invitations::default);
         if let Some(invitations) = &invitations {
@@ -77,6 +77,7 @@ impl Endpoint {
         let server = with_services(server, &current);
         let server = ServerTask::spawn(|shutdown| server.serve(listener, shutdown));
         drop(entered);
+
         Ok(Endpoint {
             host,
             metrics,
@@ -103,6 +104,7 @@ impl Endpoint {
 
     /// Sets the node that the `Cluster` service uses.
     pub(super) fn set_current(&self, current: Current) {
+        // The former node is dropped after the lock is released.
         let former = std::mem::replace(&mut *self.current.write(), current);
         drop(former);
     }
@@ -118,13 +120,35 @@ impl Endpoint {
     }
 }
 
+/// Returns the address under which other nodes reach the `bound` one. For a wildcard, the default
+/// is this node's address in `--members`.
+fn advertised_peer_address(
+    config: &Config,
+    id: Option<NodeId>,
+    bound: SocketAddr,
+) -> anyhow::Result<String> {
+    let listed = match (&config.members, id) {
+        (Some(members), Some(id)) if bound.ip().is_unspecified() => members.address(id.number()),
+        _ => None,
+    };
+    advertised(config.advertise.as_deref().or(listed), bound, "--advertise")
+}
+
+/// Adds the services that use the node or its store. Each call looks up the current ones.
 fn with_services(server: Server, current: &Arc<RwLock<Current>>) -> Server {
     let shared = Arc::clone(current);
     let store = move || shared.read().as_ref().map(|(_, store)| store.clone());
-    let (entries, scrubbed, current) = (store.clone(), store.clone(), Arc::clone(current));
+    let store_for_entries = store.clone();
+    let store_for_scrub = store.clone();
+    let current = Arc::clone(current);
+
     server
-        .with_entries(move || entries()?.entries())
-        .with_scrub(move || scrubbed().iter().for_each(StoreObserver::start_scrub))
+        .with_entries(move || store_for_entries()?.entries())
+        .with_scrub(move || {
+            if let Some(store) = store_for_scrub() {
+                store.start_scrub();
+            }
+        })
         .with_corruption(move || store().is_some_and(|store| store.has_corruption()))
         .with_current_node(move || current.read().as_ref().map(|(node, _)| node.clone()))
 }

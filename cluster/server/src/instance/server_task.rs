@@ -25,14 +25,17 @@ impl<T: Send + 'static> ServerTask<T> {
             // An error means that the sender was dropped.
             let _ = signal.wait_for(|signal| *signal).await;
         };
+
         let task = tokio::spawn(serve(Box::pin(signalled)));
         ServerTask { shutdown, task }
     }
 
+    /// Asks the server to shut down, without waiting for it.
     pub(super) fn signal(&self) {
         self.shutdown.send_replace(true);
     }
 
+    /// Shuts the server down, and returns its result.
     pub(super) async fn stop(self) -> Result<T, JoinError> {
         self.signal();
         self.task.await
