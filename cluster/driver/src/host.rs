@@ -1,12 +1,15 @@
 //! The tasks, threads and clocks that run the replicas of a store.
 //!
 //! ```text
-//! transport -> TransportHandle -> Mailbox -> group's task: Replica -> LogStore::submit_ready -> Mailbox
-//! Node ---------------------------^               |-> transport           |-> transport (acknowledgements)
-//!                                                 |-> apply pool -> Replica::on_applied -> responses
-//!                                                 |-> snapshot pool: snapshots, compactions, received data
-//!                                                 |-> restore pool
-//!                                                 |-> a task per outgoing snapshot
+//! transport -> TransportHandle -> Mailbox <- Node
+//!                                    |
+//!                         group's task: Replica
+//!                           |-> LogStore::submit_ready -> Mailbox, transport (acknowledgements)
+//!                           |-> transport
+//!                           |-> apply pool -> Replica::on_applied -> responses
+//!                           |-> snapshot pool: snapshots, compactions, received data
+//!                           |-> restore pool
+//!                           |-> a task per outgoing snapshot
 //! ```
 
 pub(crate) mod group;

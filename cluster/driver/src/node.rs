@@ -24,7 +24,7 @@ use crate::replica::{Input, Leadership, NodeStatus};
 /// How long the drop of a node waits for its end.
 const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running node. Its drop stops it.
+/// The state that all handles of a node share. Dropping it stops the node.
 struct Running<M> {
     id: NodeId,
     group: GroupId,
@@ -38,18 +38,21 @@ struct Running<M> {
 impl<M> Drop for Running<M> {
     fn drop(&mut self) {
         self.mailbox.close(Error::ShutDown);
-        let executor = self.host.0.executor.handle.id();
+
+        // Do not block a thread that the node may need in order to finish.
+        let executor = self.host.state.executor.handle.id();
         let is_on_runtime = Handle::try_current().is_ok_and(|current| current.id() == executor);
-        // There it could wait for itself.
         if IS_HOST_THREAD.get() || is_on_runtime {
             return;
         }
-        let (lock, finishing) = &self.mailbox.finishing;
+
         let is_working = |_: &mut ()| !*self.mailbox.finished.borrow();
-        if finishing
-            .wait_while_for(&mut lock.lock(), is_working, DROP_TIMEOUT)
-            .timed_out()
-        {
+        let wait = self.mailbox.finished_signal.wait_while_for(
+            &mut self.mailbox.finished_lock.lock(),
+            is_working,
+            DROP_TIMEOUT,
+        );
+        if wait.timed_out() {
             log::warn!("group {} still works after its drop", self.group);
         }
     }
@@ -62,50 +65,60 @@ impl<M> Drop for Running<M> {
 /// [`HostOptions::runtime`](crate::HostOptions::runtime), it does not wait. Asynchronous code
 /// should use [`halt`](Node::halt) instead, which does not block.
 ///
-/// The future of each method can be dropped. A request or a stop that it has begun may still take effect.
+/// The future of each method can be dropped. A request or a stop that it has begun may still take
+/// effect.
 ///
 /// Stop every node before the process exits: RocksDB crashes if `exit` runs while it closes.
-pub struct Node<M: BatchMachine>(Arc<Running<M>>);
+pub struct Node<M: BatchMachine> {
+    running: Arc<Running<M>>,
+}
 
 impl<M: BatchMachine> fmt::Debug for Node<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Node")
-            .field("group", &self.0.group)
-            .field("id", &self.0.id)
+            .field("group", &self.running.group)
+            .field("id", &self.running.id)
             .finish_non_exhaustive()
     }
 }
 
 impl<M: BatchMachine> Clone for Node<M> {
     fn clone(&self) -> Self {
-        Node(Arc::clone(&self.0))
+        Node {
+            running: Arc::clone(&self.running),
+        }
     }
 }
 
 impl<M: BatchMachine> Node<M> {
     /// Returns the node's id.
     pub fn id(&self) -> NodeId {
-        self.0.id
+        self.running.id
     }
 
     /// Returns the id of its group.
     pub fn group_id(&self) -> GroupId {
-        self.0.group
+        self.running.group
     }
 
     /// Returns its host.
     pub fn host(&self) -> &Host {
-        &self.0.host
+        &self.running.host
     }
 
     /// Returns the id of the cluster, 16 bytes.
     pub fn cluster_id(&self) -> Vec<u8> {
-        self.0.mailbox.cluster_id.get().cloned().unwrap_or_default()
+        self.running
+            .mailbox
+            .cluster_id
+            .get()
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Returns the membership, as far as this node knows it to be committed.
     pub fn membership(&self) -> Membership {
-        self.0.mailbox.membership.borrow().clone()
+        self.running.mailbox.membership.borrow().clone()
     }
 
     /// Replicates a command and returns once the leader has applied it. Waits while too many
@@ -128,7 +141,7 @@ impl<M: BatchMachine> Node<M> {
     /// As [`read`](Node::read).
     pub async fn open_session(&self) -> Result<Session, RequestError> {
         Ok(Session {
-            client: self.0.incarnation ^ fastrand::u64(..),
+            client: self.running.incarnation ^ fastrand::u64(..),
             sequence: 1,
             since: self.read(Consistency::Linearizable).await?,
         })
@@ -149,51 +162,61 @@ impl<M: BatchMachine> Node<M> {
         self.request(request).await
     }
 
+    /// Runs a request for the leader, and records its outcome in the metrics.
     async fn request(&self, request: Request) -> Result<Applied, RequestError> {
         #[cfg(feature = "metrics")]
         let proposed_at = matches!(request, Request::Propose(_)).then(std::time::Instant::now);
+
+        let permit = self.admit().await?;
         let input = |caller| Input::Request(request, caller);
-        let result = self.ask(self.admit().await?, input).await;
+        let result = self.ask(permit, input).await;
+
         #[cfg(feature = "metrics")]
         if let (Ok(_), Some(at)) = (&result, proposed_at) {
-            let metrics = self.0.host.metrics();
-            metrics.record(|m| m.commit_seconds.record(at.elapsed()));
+            let metrics = self.running.host.metrics();
+            metrics.record(|metrics| metrics.commit_seconds.record(at.elapsed()));
         }
         result.map_err(|error| self.counted(error))
     }
 
-    /// Counts a failed request in the metrics.
+    /// Counts a failed request in the metrics, and returns its error.
     fn counted(&self, error: RequestError) -> RequestError {
         #[cfg(feature = "metrics")]
-        self.0.host.metrics().count_failure(&error);
+        self.running.host.metrics().count_failure(&error);
         error
     }
 
-    /// Waits for a place for a request.
+    /// Waits until the node has fewer than `requests_max` requests in progress.
     async fn admit(&self) -> Result<Permit, RequestError> {
-        let permit = Arc::clone(&self.0.mailbox.permits).acquire_owned().await;
+        let permit = Arc::clone(&self.running.mailbox.permits)
+            .acquire_owned()
+            .await;
         permit
             .map(Arc::new)
             .map_err(|_| self.counted(self.stopped_error()))
     }
 
+    /// Passes an input to the replica, and waits for the response.
     async fn ask(
         &self,
         permit: Permit,
         input: impl FnOnce(Responder) -> Input<Responder>,
     ) -> Result<Applied, RequestError> {
         let (sender, result) = oneshot::channel();
-        if !self.0.mailbox.input(input((sender, permit))) {
+        if !self.running.mailbox.input(input((sender, permit))) {
             return Err(self.stopped_error());
         }
+
         match result.await {
             Ok(Ok(Response::Applied(applied))) => Ok(applied),
             Ok(Err(error)) => Err(error),
-            // A member does not ask to join.
-            Ok(Ok(Response::Joined { .. })) | Err(_) => Err(RequestError::OutcomeUnknown),
+            // The node has dropped the request. `Joined` cannot occur, because a member does not
+            // ask to join.
+            Err(_) | Ok(Ok(Response::Joined { .. })) => Err(RequestError::OutcomeUnknown),
         }
     }
 
+    /// Returns why the node has stopped. The caller knows that it has.
     fn cause(&self) -> Arc<Error> {
         let cause = self.stop_cause();
         cause.unwrap_or_else(|| Arc::new(Error::ShutDown))
@@ -226,7 +249,7 @@ impl<M: BatchMachine> Node<M> {
     ) -> Result<u64, RequestError> {
         let input = |caller| Input::Read(consistency, caller);
         match self.ask(permit, input).await {
-            // A failed read has no effect.
+            // A read has no effect, so a retry is always safe.
             Err(RequestError::OutcomeUnknown) => Err(self.counted(RequestError::Dropped)),
             Err(error) => Err(self.counted(error)),
             Ok(applied) => Ok(applied.index),
@@ -248,9 +271,11 @@ impl<M: BatchMachine> Node<M> {
     ) -> Result<R, RequestError> {
         let permit = self.admit().await?;
         self.read_with(consistency, permit.clone()).await?;
+
         let (sender, result) = oneshot::channel();
-        (self.0.queries)(Box::new(move |machine| {
-            let _place = permit;
+        (self.running.queries)(Box::new(move |machine| {
+            // The query counts as a request in progress until it has run.
+            let _permit = permit;
             if sender.is_closed() {
                 // The caller has given up.
                 return;
@@ -259,6 +284,7 @@ impl<M: BatchMachine> Node<M> {
             // The future may have been dropped.
             drop(sender.send(result));
         }));
+
         match result.await {
             Ok(Ok(result)) => Ok(result),
             Ok(Err(panic)) => resume_unwind(panic),
@@ -269,12 +295,12 @@ impl<M: BatchMachine> Node<M> {
     /// Starts an election; [`watch_leader`](Node::watch_leader) reports the result. With leases
     /// the node ignores this while it knows a leader, and for an election timeout after its start.
     pub fn campaign(&self) {
-        self.0.mailbox.input(Input::Campaign);
+        self.running.mailbox.input(Input::Campaign);
     }
 
     /// Starts a snapshot of this node's state machine in the background.
     pub fn snapshot_now(&self) {
-        self.0.mailbox.input(Input::MakeSnapshot);
+        self.running.mailbox.input(Input::MakeSnapshot);
     }
 
     /// Returns the status of the node.
@@ -283,31 +309,31 @@ impl<M: BatchMachine> Node<M> {
     /// [`RequestError::Stopped`]; [`RequestError::Removed`] if that is why it has stopped.
     pub async fn status(&self) -> Result<NodeStatus, RequestError> {
         let (sender, status) = oneshot::channel();
-        self.0.mailbox.send(Event::Status(sender));
+        self.running.mailbox.send(Event::Status(sender));
         status.await.map_err(|_| self.stopped_error())
     }
 
     /// Returns the leader that this node knows.
     pub fn leader(&self) -> Leadership {
-        *self.0.mailbox.leadership.borrow()
+        *self.running.mailbox.leadership.borrow()
     }
 
     /// Watches the leader that this node knows.
     pub fn watch_leader(&self) -> watch::Receiver<Leadership> {
-        self.0.mailbox.leadership.subscribe()
+        self.running.mailbox.leadership.subscribe()
     }
 
     /// Returns why the node has stopped, if it has. After a requested stop the kind is
-    /// [`Stopped`](crate::ErrorKind::Stopped). Check [`Error::is_corruption`] before you open the store
-    /// again.
+    /// [`Stopped`](crate::ErrorKind::Stopped). Check [`Error::is_corruption`] before you open the
+    /// store again.
     pub fn stop_cause(&self) -> Option<Arc<Error>> {
-        self.0.mailbox.stopped.borrow().clone()
+        self.running.mailbox.stopped.borrow().clone()
     }
 
     /// Waits until the node has stopped and released the store, and returns the cause.
     pub async fn stopped(&self) -> Arc<Error> {
-        let mut finished = self.0.mailbox.finished.subscribe();
-        // The sender is not dropped before this handle.
+        let mut finished = self.running.mailbox.finished.subscribe();
+        // The wait cannot fail, because this handle keeps the sender alive.
         let _ = finished.wait_for(|finished| *finished).await;
         self.cause()
     }
@@ -315,13 +341,13 @@ impl<M: BatchMachine> Node<M> {
     /// Stops the node gracefully: transfers leadership, waits up to two election timeouts for
     /// requests in progress, syncs, and releases the store.
     pub async fn shutdown(&self) {
-        self.0.mailbox.input(Input::Shutdown);
+        self.running.mailbox.input(Input::Shutdown);
         self.stopped().await;
     }
 
     /// Stops the node at once, like a crash, and waits until it has released the store.
     pub async fn halt(&self) {
-        self.0.mailbox.close(Error::ShutDown);
+        self.running.mailbox.close(Error::ShutDown);
         self.stopped().await;
     }
 }

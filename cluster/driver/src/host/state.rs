@@ -17,14 +17,16 @@ use crate::options::{HostOptions, NodeOptions};
 use crate::protocol::{Envelope, Packet, SendError, Transport};
 use crate::replica::{Input, MemoryLimits, Refusal};
 
-/// Snapshots that a host sends to another one at the same time. Further ones wait.
+/// The maximum number of snapshots that a host sends to another one at once. Further ones wait.
 const STREAMS_MAX: usize = 8;
+const CONTROL_THREADS: usize = 2;
+const READ_THREADS: usize = 2;
 
-/// Receives the packets of other hosts' recoveries, without blocking.
+/// Receives the packets of other hosts' supervisors. It must not block.
 pub(crate) type RecoveryHandler = Arc<dyn Fn(Packet) + Send + Sync>;
 
-/// Runs the nodes of any number of groups on one store, with one transport and a fixed number of threads.
-/// A clone is another handle. The host lasts as long as a handle or a node.
+/// Runs the nodes of any number of groups on one store, with one transport and a fixed number of
+/// threads. A clone is another handle. The host lasts as long as a handle or a node.
 ///
 /// Groups can come and go at any time: [`builder`](Host::builder) prepares a node,
 /// [`Node::shutdown`](crate::Node::shutdown) stops it, and
@@ -33,19 +35,23 @@ pub(crate) type RecoveryHandler = Arc<dyn Fn(Packet) + Send + Sync>;
 /// the old node [leave](crate::Node::leave).
 ///
 /// Invariants:
-/// 1. A group runs at most once. A packet for any other group is dropped and counted, and creates nothing.
-/// 2. A group's task blocks its thread neither for the disk, nor for a machine, nor for a snapshot. For the
-///    application's own writes to the group, see [`submit_unbounded`](raft_rocks::Batch::submit_unbounded).
-/// 3. An error or a panic stops only its group. A failed store stops each group at its next write, and no
-///    node starts on it.
+/// 1. A group runs at most once. A packet for any other group is dropped and counted, and creates
+///    nothing.
+/// 2. A group's task blocks its thread neither for the disk, nor for a machine, nor for a snapshot.
+///    For the application's own writes to the group, see
+///    [`submit_checked`](raft_rocks::Batch::submit_checked).
+/// 3. An error or a panic stops only its group. A failed store stops each group at its next write,
+///    and no node starts on it.
 /// 4. All groups tick at the same instants, so that their heartbeats leave together.
 #[derive(Clone)]
-pub struct Host(pub(crate) Arc<HostState>);
+pub struct Host {
+    pub(crate) state: Arc<HostState>,
+}
 
 impl fmt::Debug for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Host")
-            .field("address", &self.0.options.address)
+            .field("address", &self.state.options.address)
             .finish_non_exhaustive()
     }
 }
@@ -55,6 +61,7 @@ pub(crate) struct HostState {
     transport: Arc<dyn Transport>,
     pub groups: RwLock<HashMap<GroupId, Arc<Mailbox>>>,
     pub recovery: RwLock<Option<RecoveryHandler>>,
+    /// Runs the tasks of the groups and of their snapshot streams.
     pub executor: Threads,
     pub apply_pool: Threads,
     pub snapshot_pool: Threads,
@@ -64,10 +71,10 @@ pub(crate) struct HostState {
     pub control_pool: Threads,
     /// Runs the turns in which a replica may read the disk.
     pub read_pool: Threads,
-    /// The places for snapshot streams, by the address of the receiver.
+    /// The permits for snapshot streams, by the address of the receiver.
     streams: Mutex<HashMap<String, Arc<Semaphore>>>,
     pub memory: MemoryLimits,
-    /// Packets in mailboxes.
+    /// Limits the total size of the packets in all mailboxes.
     pub received: Arc<Budget>,
     pub packets_dropped: AtomicU64,
     #[cfg(feature = "metrics")]
@@ -92,7 +99,7 @@ pub struct HostStatus {
 impl Host {
     /// Creates a host with checked options.
     pub(crate) fn start(transport: Arc<dyn Transport>, options: HostOptions) -> Result<Self> {
-        Ok(Host(Arc::new(HostState {
+        let state = Arc::new(HostState {
             transport,
             groups: RwLock::default(),
             recovery: RwLock::default(),
@@ -100,8 +107,8 @@ impl Host {
             apply_pool: Threads::pool("raft-apply", options.apply_threads)?,
             snapshot_pool: Threads::pool("raft-snapshot", options.snapshot_threads)?,
             restore_pool: Threads::pool("raft-restore", options.snapshot_threads)?,
-            control_pool: Threads::pool("raft-control", 2)?,
-            read_pool: Threads::pool("raft-read", 2)?,
+            control_pool: Threads::pool("raft-control", CONTROL_THREADS)?,
+            read_pool: Threads::pool("raft-read", READ_THREADS)?,
             streams: Mutex::default(),
             memory: MemoryLimits::new(&options),
             received: Budget::new(options.received_bytes_max),
@@ -110,77 +117,93 @@ impl Host {
             metrics: crate::metrics::Metrics::register(),
             started: Instant::now(),
             options,
-        })))
+        });
+        Ok(Host { state })
     }
 
     /// Returns the options.
     pub fn options(&self) -> &HostOptions {
-        &self.0.options
+        &self.state.options
     }
 
     /// Returns the load.
     pub fn status(&self) -> HostStatus {
-        let mut groups: Vec<_> = self.0.groups.read().keys().copied().collect();
+        let mut groups: Vec<_> = self.state.groups.read().keys().copied().collect();
         groups.sort_unstable();
         HostStatus {
             groups,
-            packets_dropped: self.0.packets_dropped.load(Ordering::Relaxed),
-            request_bytes: self.0.memory.requests.used(),
-            unpersisted_bytes: self.0.memory.unpersisted.used(),
+            packets_dropped: self.state.packets_dropped.load(Ordering::Relaxed),
+            request_bytes: self.state.memory.requests.used(),
+            unpersisted_bytes: self.state.memory.unpersisted.used(),
         }
     }
 
     /// Returns the number that all nodes of this host must have, if any.
     pub(crate) fn certified_number(&self) -> Option<NodeNumber> {
-        self.0.transport.certified_number()
+        self.state.transport.certified_number()
     }
 
-    /// Sends a packet. Fails if the transport panics.
+    /// Sends a packet. The inner result is that of the transport; the outer error is its panic.
     pub(crate) fn send(
         &self,
         Envelope { address, packet }: Envelope,
     ) -> Result<Result<(), SendError>> {
         catch("the transport", || {
-            Ok(self.0.transport.send(&address, packet))
+            Ok(self.state.transport.send(&address, packet))
         })
     }
 
-    /// Sends a packet of the group with this mailbox, and notifies it if the packet has not left.
-    /// Returns that notification.
+    /// Sends a packet for the group with this mailbox. If the transport refuses the packet and the
+    /// replica has to know that, passes a [`Refusal`] to the mailbox, and returns it too.
     pub(crate) fn send_for(&self, mailbox: &Mailbox, envelope: Envelope) -> Option<Refusal> {
-        let packet = &envelope.packet;
-        let (full, unreachable) = (Refusal::at_full_queue(packet), Refusal::of(packet));
-        let sent = self.send(envelope).map_err(|panic| mailbox.close(panic));
-        // Without a notification, the receiver asks again or has a timeout.
-        let refusal = match sent.ok()?.err()? {
-            SendError::Full => full?,
-            SendError::Unreachable => unreachable?,
+        // Some packets need no refusal, because their receiver asks again or has a timeout.
+        let refusal_if_full = Refusal::at_full_queue(&envelope.packet);
+        let refusal_if_unreachable = Refusal::of(&envelope.packet);
+
+        let refusal = match self.send(envelope) {
+            Ok(Ok(())) => return None,
+            Ok(Err(SendError::Full)) => refusal_if_full?,
+            Ok(Err(SendError::Unreachable)) => refusal_if_unreachable?,
+            Err(panic) => {
+                mailbox.close(panic);
+                return None;
+            }
         };
         mailbox.input(Input::Refused(refusal));
         Some(refusal)
     }
 
-    /// Returns the places for snapshot streams to this address.
-    pub(crate) fn streams_to(&self, address: &str) -> Arc<Semaphore> {
-        let mut streams = self.0.streams.lock();
-        streams.retain(|_, places| Arc::strong_count(places) > 1);
-        let places = streams.entry(address.to_owned());
-        Arc::clone(places.or_insert_with(|| Arc::new(Semaphore::new(STREAMS_MAX))))
+    /// Returns the semaphore that limits the snapshot streams to this address.
+    pub(crate) fn stream_permits(&self, address: &str) -> Arc<Semaphore> {
+        let mut streams = self.state.streams.lock();
+        // Forget the semaphores that no stream holds or waits for.
+        streams.retain(|_, permits| Arc::strong_count(permits) > 1);
+
+        let permits = streams
+            .entry(address.to_owned())
+            .or_insert_with(|| Arc::new(Semaphore::new(STREAMS_MAX)));
+        Arc::clone(permits)
+    }
+
+    /// Waits until the entries that are not durable yet fit into the host's limit again.
+    pub(crate) async fn wait_for_write_capacity(&self) {
+        self.state.memory.unpersisted.wait_for_capacity().await;
     }
 
     #[cfg(feature = "metrics")]
     pub(crate) fn metrics(&self) -> &crate::metrics::Metrics {
-        &self.0.metrics
+        &self.state.metrics
     }
 
     /// Returns the first tick after `now`.
     pub(crate) fn tick_after(&self, now: Instant) -> Instant {
-        let tick = self.0.options.tick;
-        let passed = now.saturating_duration_since(self.0.started).as_nanos() % tick.as_nanos();
-        now + (tick - Duration::from_nanos(passed as u64))
+        let tick = self.state.options.tick;
+        let uptime = now.saturating_duration_since(self.state.started);
+        let nanos_since_tick = uptime.as_nanos() % tick.as_nanos();
+        now + (tick - Duration::from_nanos(nanos_since_tick as u64))
     }
 
-    /// Reserves a group and gives it a mailbox, unless it has one.
+    /// Reserves a group and gives it a mailbox. Returns `None` if the group is already in use.
     pub(crate) fn register(
         &self,
         group: GroupId,
@@ -188,10 +211,11 @@ impl Host {
         options: NodeOptions,
     ) -> Option<Registration> {
         let mailbox = Arc::new(Mailbox::new(options.requests_max));
-        match self.0.groups.write().entry(group) {
+        match self.state.groups.write().entry(group) {
             Entry::Occupied(_) => return None,
-            Entry::Vacant(place) => place.insert(Arc::clone(&mailbox)),
+            Entry::Vacant(slot) => slot.insert(Arc::clone(&mailbox)),
         };
+
         Some(Registration {
             host: self.clone(),
             group,
@@ -203,7 +227,7 @@ impl Host {
     }
 }
 
-/// The place of a group on its host. Its drop reports that the group has finished.
+/// The exclusive right to run a group on a host. Dropping it reports that the group has finished.
 pub(crate) struct Registration {
     pub host: Host,
     pub group: GroupId,
@@ -217,10 +241,12 @@ pub(crate) struct Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.host.0.groups.write().remove(&self.group);
-        let _waiters = self.mailbox.finishing.0.lock();
+        self.host.state.groups.write().remove(&self.group);
+
+        // The lock keeps a thread from missing the signal between its check and its wait.
+        let _guard = self.mailbox.finished_lock.lock();
         self.mailbox.finished.send_replace(true);
-        self.mailbox.finishing.1.notify_all();
+        self.mailbox.finished_signal.notify_all();
     }
 }
 
@@ -231,6 +257,7 @@ pub(crate) fn clock() -> Duration {
     if let Ok(time) = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME) {
         return time.into();
     }
+
     static START: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
     START.get_or_init(Instant::now).elapsed()
 }
@@ -250,7 +277,9 @@ mod tests {
     #[test]
     fn missed_ticks_are_skipped() {
         let host = Host::start(Arc::new(Nowhere), HostOptions::new("a")).unwrap();
-        let at = |ms| host.0.started + Duration::from_millis(ms);
+        let at = |ms| host.state.started + Duration::from_millis(ms);
+
+        // By default, a host ticks every 100 ms.
         let ticks = [0, 30, 100, 1030].map(|now| host.tick_after(at(now)));
         assert_eq!(ticks, [100, 100, 200, 1100].map(at));
     }

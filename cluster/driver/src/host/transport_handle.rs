@@ -1,8 +1,9 @@
-//! The entrance for received packets.
+//! The handle through which a transport passes received packets to its host.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
+use super::mailbox::Mailbox;
 use super::state::{Host, HostState};
 use crate::model::NodeNumber;
 use crate::protocol::{Body, Packet, PacketError, ReceiveError};
@@ -15,7 +16,7 @@ pub struct TransportHandle(Weak<HostState>);
 impl Host {
     /// Returns the handle for the transport's received packets.
     pub fn transport_handle(&self) -> TransportHandle {
-        TransportHandle(Arc::downgrade(&self.0))
+        TransportHandle(Arc::downgrade(&self.state))
     }
 }
 
@@ -27,18 +28,19 @@ impl TransportHandle {
     /// The bytes are invalid, of another version, or exceed [`Packet::BYTES_MAX`].
     pub fn decode(&self, bytes: &[u8]) -> Result<Packet, PacketError> {
         Packet::decode_for(bytes, |group, cluster_id| {
-            self.0.upgrade().is_some_and(|host| {
-                let groups = host.groups.read();
-                let own = groups
-                    .get(&group)
-                    .and_then(|mailbox| mailbox.cluster_id.get());
-                own.is_some_and(|own| own == cluster_id)
-            })
+            let Some(host) = self.0.upgrade() else {
+                return false;
+            };
+            let groups = host.groups.read();
+            let own_cluster_id = groups
+                .get(&group)
+                .and_then(|mailbox| mailbox.cluster_id.get());
+            own_cluster_id.is_some_and(|id| id == cluster_id)
         })
     }
 
-    /// Passes a packet to its group without blocking. The group checks cluster, receiver and store, and
-    /// [counts](crate::NodeStatus::packets_refused) and logs its refusals.
+    /// Passes a packet to its group without blocking. The group checks cluster, receiver and store,
+    /// and [counts](crate::NodeStatus::packets_refused) and logs its refusals.
     ///
     /// # Errors
     /// - [`ReceiveError::UnknownGroup`]: the packet is
@@ -47,25 +49,27 @@ impl TransportHandle {
     /// - [`ReceiveError::Stopped`]: the host accepts no more packets.
     pub fn receive(&self, packet: Packet) -> Result<(), ReceiveError> {
         let host = self.0.upgrade().ok_or(ReceiveError::Stopped)?;
-        let is_recovery = matches!(packet.body, Body::Recovery(_));
-        if let Some(handle) = is_recovery.then(|| host.recovery.read().clone()).flatten() {
-            handle(packet);
-        } else if !is_recovery
-            && let Some(mailbox) = host.groups.read().get(&packet.group)
-            // A node that is starting takes only the packets that lead it to its cluster.
-            && (mailbox.cluster_id.get().is_some()
-                || matches!(packet.body, Body::Response(..) | Body::Question(_) | Body::Answer(..)))
+
+        if matches!(packet.body, Body::Recovery(_)) {
+            let handler = host.recovery.read().clone();
+            if let Some(handler) = handler {
+                handler(packet);
+                return Ok(());
+            }
+        } else if let Some(mailbox) = host.groups.read().get(&packet.group)
+            && accepts(mailbox, &packet.body)
         {
             mailbox.deliver(packet, &host.received);
-        } else {
-            // Groups that start, stop or move cause these.
-            log::trace!("packet for group {}, which does not run here", packet.group);
-            host.packets_dropped.fetch_add(1, Ordering::Relaxed);
-            #[cfg(feature = "metrics")]
-            host.metrics.record(|m| m.packets_dropped.increment(1));
-            return Err(ReceiveError::UnknownGroup);
+            return Ok(());
         }
-        Ok(())
+
+        // Such packets are normal while a group starts, stops or moves.
+        log::trace!("packet for group {}, which does not run here", packet.group);
+        host.packets_dropped.fetch_add(1, Ordering::Relaxed);
+        #[cfg(feature = "metrics")]
+        host.metrics
+            .record(|metrics| metrics.packets_dropped.increment(1));
+        Err(ReceiveError::UnknownGroup)
     }
 
     /// Reports that packets to the host at this address were lost, or may have been.
@@ -83,4 +87,15 @@ impl TransportHandle {
     pub fn is_open(&self) -> bool {
         self.0.strong_count() > 0
     }
+}
+
+/// Returns whether a node can handle such a packet. While it starts, it takes only the packets that
+/// lead it to its cluster.
+fn accepts(mailbox: &Mailbox, body: &Body) -> bool {
+    let has_started = mailbox.cluster_id.get().is_some();
+    has_started
+        || matches!(
+            body,
+            Body::Response(..) | Body::Question(_) | Body::Answer(..)
+        )
 }

@@ -12,8 +12,10 @@ thread_local! {
     pub(crate) static IS_HOST_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Threads of tokio. They end after the drop, which does not wait for them.
+/// The threads of a tokio runtime. Dropping this value ends its own threads, but does not wait for
+/// them.
 pub(crate) struct Threads {
+    /// The runtime, unless it belongs to the application.
     runtime: Option<Runtime>,
     pub handle: Handle,
 }
@@ -28,17 +30,22 @@ impl Threads {
     /// Uses the caller's runtime for tasks, or starts one thread.
     pub(crate) fn executor(given: Option<&Handle>) -> Result<Self> {
         if let Some(handle) = given.cloned() {
-            let runtime = None;
-            return Ok(Threads { runtime, handle });
+            return Ok(Threads {
+                runtime: None,
+                handle,
+            });
         }
+
         let mut builder = Builder::new_multi_thread();
         Threads::start("raft", builder.worker_threads(1).enable_time())
     }
 
     fn start(name: &'static str, builder: &mut Builder) -> Result<Self> {
-        builder.on_thread_start(|| IS_HOST_THREAD.set(true));
-        let runtime = builder.thread_name(name).build();
-        let runtime = runtime.map_err(|cause| Error::Thread { name, cause })?;
+        let runtime = builder
+            .on_thread_start(|| IS_HOST_THREAD.set(true))
+            .thread_name(name)
+            .build()
+            .map_err(|cause| Error::Thread { name, cause })?;
         Ok(Threads {
             handle: runtime.handle().clone(),
             runtime: Some(runtime),
@@ -63,7 +70,7 @@ impl Drop for Threads {
     }
 }
 
-/// Turns a panic of `what` into an error.
+/// Runs `work`, and turns its panic into an error that blames `what`.
 pub(crate) fn catch<T>(what: &'static str, work: impl FnOnce() -> Result<T>) -> Result<T> {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or(Err(Error::Panicked(what)))
 }

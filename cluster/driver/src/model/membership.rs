@@ -7,8 +7,8 @@
 //! 2. It contains exactly the nodes of its configuration.
 //! 3. An id names one store forever: a node that lost its disk has forgotten its votes and would
 //!    vote twice under its old id. Ids of removed nodes are kept and never assigned again.
-//! 4. Every member supports the application's level in force. It never falls, and nodes that do not support
-//!    it can neither join nor restart.
+//! 4. Every member supports the application's level in force. It never falls, and nodes that do not
+//!    support it can neither join nor restart.
 
 use std::collections::BTreeSet;
 use std::iter::successors;
@@ -38,8 +38,8 @@ pub struct NodeInfo {
     pub context: Vec<u8>,
     /// Whether the leader promotes this learner to a voter once it has caught up.
     pub promote: bool,
-    /// The id under which this node was a member before it lost its store or left. The leader removes
-    /// a member with that id once this one has caught up.
+    /// The id under which this node was a member before it lost its store or left. The leader
+    /// removes a member with that id once this one has caught up.
     pub replaces: Option<NodeId>,
 }
 
@@ -66,16 +66,18 @@ impl NodeInfo {
     }
 }
 
-/// Leaves room for more ids than a cluster ever assigns.
+/// The highest valid node id. The range above it lets the search for an unused id always end.
 const ID_MAX: u64 = u64::MAX / 2;
+pub(crate) const STORE_ID_BYTES: usize = 16;
 
-// The whole membership must fit a packet together with a message.
+// These limits ensure that the whole membership fits into a packet, together with a message.
 const NODES_MAX: usize = 256;
 pub(crate) const ADDRESS_BYTES_MAX: usize = 1 << 10;
 pub(crate) const CONTEXT_BYTES_MAX: usize = 16 << 10;
 pub(crate) const CHANGES_MAX: usize = 64;
 
-/// Reads at most [`NODES_MAX`] nodes or changes: in memory, one can take fifty times its encoded size.
+/// Reads at most [`NODES_MAX`] nodes or changes: in memory, one can take fifty times its encoded
+/// size.
 pub(crate) fn bounded<'a, D: Deserializer<'a>, T: Deserialize<'a>>(
     from: D,
 ) -> Result<Vec<T>, D::Error> {
@@ -159,8 +161,9 @@ pub enum MembershipError {
     #[doc(hidden)]
     #[error("rejected by raft: {0}")]
     Raft(String),
-    /// The voters after the change could commit nothing: too few of them have responded to the leader within two election
-    /// timeouts, or only those of one [zone](crate::PeerOptions::commit_zones).
+    /// The voters after the change could commit nothing: too few of them have responded to the
+    /// leader within two election timeouts, or only those of one
+    /// [zone](crate::PeerOptions::commit_zones).
     #[doc(hidden)]
     #[error(
         "no live majority would remain: nodes {silent:?} do not respond, or their disks hang; start or \
@@ -220,7 +223,8 @@ pub enum MemberChange {
     Remove(NodeId),
 }
 
-/// The voters, learners, outgoing voters and future learners of a configuration, which has them in any order.
+/// The voters, learners, outgoing voters and future learners of a configuration. Unlike a
+/// `ConfState`, sets compare equal in any order.
 pub type Roles = [BTreeSet<RaftId>; 4];
 
 /// The context of a configuration change.
@@ -267,7 +271,8 @@ impl Membership {
             .rfind(|node| node.id.number() == id.number())
     }
 
-    /// Returns whether a node with the [number](crate::NodeNumber) of this id was removed, and no member has that number.
+    /// Returns whether a node with the [number](crate::NodeNumber) of this id was removed, and no
+    /// member has that number.
     pub fn has_left(&self, id: impl Into<NodeId>) -> bool {
         let id = id.into();
         let is_same = |other: &NodeId| other.number() == id.number();
@@ -285,15 +290,17 @@ impl Membership {
     pub(crate) fn next_id(&self) -> NodeId {
         let ids = self.nodes.iter().map(|node| node.id);
         let numbers = ids.chain(self.retired.iter().copied()).map(NodeId::number);
-        self.unused(numbers.max().unwrap_or_default().0 + 1, 1)
+        let highest = numbers.max().unwrap_or_default();
+        self.first_unused_id(highest.0 + 1, 1)
     }
 
     /// Returns an id that no node has had, with the [number](crate::NodeNumber) of `lost`.
     pub(crate) fn next_id_of(&self, lost: NodeId) -> NodeId {
-        self.unused(lost.0.saturating_add(GENERATION), GENERATION)
+        self.first_unused_id(lost.0.saturating_add(GENERATION), GENERATION)
     }
 
-    fn unused(&self, from: RaftId, step: u64) -> NodeId {
+    /// Returns the first of the ids `from`, `from + step` and so on that no node has had.
+    fn first_unused_id(&self, from: RaftId, step: u64) -> NodeId {
         let is_used = |id: RaftId| self.node(id).is_some() || self.is_retired(id);
         let mut id = from;
         while is_used(id) {
@@ -312,35 +319,34 @@ impl Membership {
     }
 
     /// Checks whether `change` may be carried out; `added` describes its new nodes.
-    ///
-    /// # Errors
-    /// The reason why not.
     pub(crate) fn check(
         &self,
         change: &ConfChangeV2,
         added: &[NodeInfo],
     ) -> Result<(), MembershipError> {
-        let additions = [ConfChangeType::AddNode, ConfChangeType::AddLearnerNode];
-        let is_added = |id| additions.iter().any(|kind| changes(change, id, *kind));
         let fits = |node: &NodeInfo| {
             node.address.len() <= ADDRESS_BYTES_MAX
                 && node.context.len() <= CONTEXT_BYTES_MAX
-                && node.store_id.len() <= 16
+                && node.store_id.len() <= STORE_ID_BYTES
         };
-        let parts = added.len().max(change.get_changes().len());
-        let new = added.iter().filter(|node| self.node(node.id).is_none());
-        if parts > CHANGES_MAX
+        let part_count = added.len().max(change.get_changes().len());
+        let new_nodes = added.iter().filter(|node| self.node(node.id).is_none());
+        if part_count > CHANGES_MAX
             || !added.iter().all(fits)
-            || self.nodes.len() + new.count() > NODES_MAX
+            || self.nodes.len() + new_nodes.count() > NODES_MAX
         {
             return Err(MembershipError::TooLarge);
         }
-        for (at, node) in added.iter().enumerate() {
-            let repeated = added.iter().take(at).any(|other| other.id == node.id);
-            if repeated || !is_added(node.id) {
+
+        for (position, node) in added.iter().enumerate() {
+            let is_repeated = added.iter().take(position).any(|other| other.id == node.id);
+            let is_added = changes(change, node.id, ConfChangeType::AddNode)
+                || changes(change, node.id, ConfChangeType::AddLearnerNode);
+            if is_repeated || !is_added {
                 return Err(MembershipError::UnexpectedNode(node.id));
             }
         }
+
         for single in change.get_changes() {
             let id = NodeId(single.node_id);
             if !(1..=ID_MAX).contains(&id.0) {
@@ -350,9 +356,10 @@ impl Membership {
             if single.get_change_type() == ConfChangeType::RemoveNode {
                 continue;
             }
-            let added = added.iter().find(|node| node.id == id);
-            match (self.node(id), added) {
-                (Some(known), Some(added)) if known.store_id != added.store_id => {
+
+            let described = added.iter().find(|node| node.id == id);
+            match (self.node(id), described) {
+                (Some(known), Some(described)) if known.store_id != described.store_id => {
                     return Err(MembershipError::StoreMismatch(id));
                 }
                 (None, _) if self.is_retired(id) => return Err(MembershipError::RetiredId(id)),
@@ -375,6 +382,7 @@ impl Membership {
             if !self.replaced_by(new).is_empty() {
                 continue;
             }
+
             let holder = self.nodes.iter().chain(added).rfind(|other| {
                 let is_removed = changes(change, other.id, ConfChangeType::RemoveNode);
                 other.id != new.id && other.address == new.address && !is_removed
@@ -386,7 +394,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Follows a change that led to `conf_state`. A node stays until it is in neither half of a
+    /// Applies a change that has led to `conf_state`. A node stays until it is in neither half of a
     /// joint configuration.
     pub(crate) fn follow(&mut self, conf_state: &ConfState, context: ChangeContext) {
         self.level = self.level.max(context.level);
@@ -395,6 +403,7 @@ impl Membership {
                 self.put(node);
             }
         }
+
         let removed = self
             .nodes
             .extract_if(.., |node| !contains(conf_state, node.id));
@@ -402,6 +411,7 @@ impl Membership {
         self.retired.sort_unstable();
     }
 
+    /// Inserts or replaces a node, and keeps the nodes sorted by id.
     fn put(&mut self, node: NodeInfo) {
         self.nodes.retain(|known| known.id != node.id);
         let at = self.nodes.partition_point(|known| known.id < node.id);
@@ -435,9 +445,11 @@ pub(crate) fn changes(change: &ConfChangeV2, id: NodeId, kind: ConfChangeType) -
     parts.any(|part| part.node_id == id.0 && part.get_change_type() == kind)
 }
 
-/// Returns raft's form of a change, and the nodes that it adds. Several parts become one joint change.
+/// Returns raft's form of a change, and the nodes that it adds. Several parts become one joint
+/// change.
 pub(crate) fn encode_changes(changes: Vec<MemberChange>) -> (ConfChangeV2, Vec<NodeInfo>) {
-    let (mut joint, mut nodes) = (ConfChangeV2::default(), Vec::new());
+    let mut joint = ConfChangeV2::default();
+    let mut nodes = Vec::new();
     for change in changes {
         let (kind, id, node) = match change {
             MemberChange::Learner(node) => (ConfChangeType::AddLearnerNode, node.id, Some(node)),
@@ -445,6 +457,7 @@ pub(crate) fn encode_changes(changes: Vec<MemberChange>) -> (ConfChangeV2, Vec<N
             MemberChange::Promote(id) => (ConfChangeType::AddNode, id, None),
             MemberChange::Remove(id) => (ConfChangeType::RemoveNode, id, None),
         };
+
         let mut single = ConfChangeSingle::default();
         single.set_change_type(kind);
         single.node_id = id.0;
@@ -459,9 +472,10 @@ pub(crate) fn decode_change(entry: &Entry) -> Result<Option<(ConfChangeV2, Chang
     if entry.get_entry_type() == EntryType::EntryNormal {
         return Ok(None);
     }
-    // The driver proposes no changes of the first version.
-    let change = ConfChangeV2::from_bytes(&entry.data);
-    let change = change.map_err(|e| Error::format("membership change", e))?;
+
+    // The driver proposes only `ConfChangeV2`, never the older `ConfChange`.
+    let change =
+        ConfChangeV2::from_bytes(&entry.data).map_err(|e| Error::format("membership change", e))?;
     let context = decode("membership change", &entry.context)?;
     Ok(Some((change, context)))
 }
@@ -469,6 +483,8 @@ pub(crate) fn decode_change(entry: &Entry) -> Result<Option<(ConfChangeV2, Chang
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const CLUSTER_ID: [u8; 16] = [7; 16];
 
     fn conf_change(parts: &[(ConfChangeType, u64)]) -> ConfChangeV2 {
         let mut change = ConfChangeV2::default();
@@ -481,6 +497,7 @@ mod tests {
         change
     }
 
+    /// Describes node `id`, whose store id repeats the byte `store`.
     fn node(id: u64, store: u8) -> NodeInfo {
         NodeInfo {
             id: NodeId(id),
@@ -503,15 +520,23 @@ mod tests {
 
     #[test]
     fn changes_of_later_versions_are_refused() {
-        assert!(ConfChangeV2::from_bytes(&[0x08, 99]).is_err());
-        assert!(ConfChangeV2::from_bytes(&[0x12, 2, 0x08, 99]).is_err());
-        assert!(ConfChangeV2::from_bytes(&[0x08, 2, 0x12, 2, 0x08, 2]).is_ok());
+        // These bytes are protobuf. 0x08 begins an enum, in which 2 is a known value and 99 is not.
+        // 0x12 and a length begin a part of the change.
+        let unknown_transition = [0x08, 99];
+        let unknown_change_type = [0x12, 2, 0x08, 99];
+        let both_known = [0x08, 2, 0x12, 2, 0x08, 2];
+
+        assert!(ConfChangeV2::from_bytes(&unknown_transition).is_err());
+        assert!(ConfChangeV2::from_bytes(&unknown_change_type).is_err());
+        assert!(ConfChangeV2::from_bytes(&both_known).is_ok());
     }
 
     #[test]
     fn node_id_is_assigned_once() {
-        let mut membership = Membership::new([7; 16], [node(1, 1), node(2, 2)]);
+        let mut membership = Membership::new(CLUSTER_ID, [node(1, 1), node(2, 2)]);
         assert_eq!(membership.next_id(), 3);
+
+        // The new configuration lacks node 2.
         membership.follow(&ConfState::from((vec![1], vec![])), adding([]));
         assert!(membership.is_retired(2));
         assert_eq!(membership.next_id(), 3);
@@ -519,13 +544,16 @@ mod tests {
         assert_eq!(refused, Err(MembershipError::RetiredId(NodeId(2))));
     }
 
+    /// The ids 0 and above `ID_MAX` are invalid. A cluster with the highest valid id can still
+    /// assign a next one.
     #[test]
     fn check_refuses_id_without_successor() {
-        let mut membership = Membership::new([7; 16], [node(1, 1)]);
+        let mut membership = Membership::new(CLUSTER_ID, [node(1, 1)]);
         for id in [0, ID_MAX + 1, u64::MAX] {
             let refused = membership.check(&conf_change(&[(LEARNER, id)]), &[node(id, 2)]);
             assert_eq!(refused, Err(MembershipError::InvalidId(NodeId(id))));
         }
+
         let highest = conf_change(&[(LEARNER, ID_MAX)]);
         membership.check(&highest, &[node(ID_MAX, 2)]).unwrap();
         let conf_state = ConfState::from((vec![1], vec![ID_MAX]));
@@ -535,10 +563,11 @@ mod tests {
 
     #[test]
     fn member_changes_address_but_not_store() {
-        let mut membership = Membership::new([7; 16], [node(1, 1), node(2, 2)]);
+        let mut membership = Membership::new(CLUSTER_ID, [node(1, 1), node(2, 2)]);
         let same = conf_change(&[(VOTER, 2)]);
         let refused = membership.check(&same, &[node(2, 9)]);
         assert_eq!(refused, Err(MembershipError::StoreMismatch(NodeId(2))));
+
         let mut moved = node(2, 2);
         moved.address = "elsewhere".to_owned();
         membership.check(&same, &[moved.clone()]).unwrap();
@@ -549,18 +578,21 @@ mod tests {
         assert_eq!(membership.node(2), Some(&moved));
     }
 
-    /// An entry that no packet holds stopped the cluster: it was sent again indefinitely.
+    /// Regression: an entry that fitted into no packet was sent again indefinitely, which stopped
+    /// the cluster.
     #[test]
     fn check_refuses_change_that_exceeds_a_packet() {
-        let membership = Membership::new([7; 16], [node(1, 1)]);
-        let (mut large, mut far) = (node(2, 2), node(2, 2));
-        large.context = vec![0; CONTEXT_BYTES_MAX + 1];
-        far.address = "x".repeat(ADDRESS_BYTES_MAX + 1);
-        let full = Membership::new([7; 16], (1..=NODES_MAX as u64).map(|id| node(id, 1)));
+        let membership = Membership::new(CLUSTER_ID, [node(1, 1)]);
+        let mut large_context = node(2, 2);
+        large_context.context = vec![0; CONTEXT_BYTES_MAX + 1];
+        let mut long_address = node(2, 2);
+        long_address.address = "x".repeat(ADDRESS_BYTES_MAX + 1);
+        let full = Membership::new(CLUSTER_ID, (1..=NODES_MAX as u64).map(|id| node(id, 1)));
         let many = (2..=CHANGES_MAX as u64 + 2).map(|id| node(id, 2));
+
         for (membership, added) in [
-            (&membership, vec![large]),
-            (&membership, vec![far]),
+            (&membership, vec![large_context]),
+            (&membership, vec![long_address]),
             (&membership, many.collect()),
             (&full, vec![node(full.next_id().0, 2)]),
         ] {
@@ -570,11 +602,11 @@ mod tests {
         }
     }
 
-    /// Nodes that a change described without adding them were accepted unchecked, so any change
-    /// could replace a member's store.
+    /// Regression: nodes that a change described without adding them were accepted unchecked, so
+    /// any change could replace a member's store.
     #[test]
     fn check_refuses_nodes_that_the_change_does_not_add() {
-        let membership = Membership::new([7; 16], [node(1, 1), node(2, 2)]);
+        let membership = Membership::new(CLUSTER_ID, [node(1, 1), node(2, 2)]);
         for (parts, added, refused) in [
             (vec![(LEARNER, 3)], vec![node(3, 3), node(2, 9)], 2),
             (vec![(REMOVED, 2)], vec![node(2, 9)], 2),
@@ -584,8 +616,10 @@ mod tests {
             let found = membership.check(&conf_change(&parts), &added);
             assert_eq!(found, Err(MembershipError::UnexpectedNode(NodeId(refused))));
         }
+
         let unknown = membership.check(&conf_change(&[(LEARNER, 3)]), &[]);
         assert_eq!(unknown, Err(MembershipError::UnknownNode(NodeId(3))));
+
         let replaced = conf_change(&[(REMOVED, 2), (LEARNER, 3)]);
         membership.check(&replaced, &[node(3, 3)]).unwrap();
     }

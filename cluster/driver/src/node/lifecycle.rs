@@ -5,8 +5,9 @@
 //! 2. A store takes part only under its own id and in one cluster. A restored copy is another
 //!    store, and so is a group that was destroyed and created again.
 //! 3. The data that a machine has from an earlier replica is never read or replicated.
-//! 4. A node starts only from durable state, however its predecessor has ended. Every start begins with
-//!    [`Builder::identity`], which waits for the writes of the group and refuses a failed store.
+//! 4. A node starts only from durable state, however its predecessor has ended. Every start begins
+//!    with [`Builder::identity`], which waits for the writes of the group and refuses a failed
+//!    store.
 
 pub(crate) mod decision;
 mod force;
@@ -21,8 +22,8 @@ use raft::eraftpb::ConfState;
 use super::{Node, Running};
 use crate::apply::Applier;
 use crate::host::{Host, Registration, task};
-use crate::model::error::ErrorKind;
-use crate::model::error::MAJORITY_LOST;
+use crate::model::error::{ErrorKind, MAJORITY_LOST};
+use crate::model::membership::STORE_ID_BYTES;
 use crate::model::{
     BatchMachine, DataLocation, Error, GroupId, Identity, LogStore, MemberChange, Membership,
     MembershipError, NodeId, NodeInfo, RequestError, destruction, encode_changes, identity,
@@ -49,7 +50,8 @@ pub enum StartError {
         /// The rule that it breaks.
         rule: &'static str,
     },
-    /// The host has a node or a builder of this group, or a dropped one has not released the store yet.
+    /// The host has a node or a builder of this group, or a dropped one has not released the store
+    /// yet.
     #[doc(hidden)]
     #[error("group {0} is in use on this host; shut its node down, or wait until it has ended")]
     GroupInUse(GroupId),
@@ -113,15 +115,19 @@ pub enum StartError {
     Join(RequestError),
 }
 
+/// Describes the last error of a failed join, with its remedy.
 fn join_advice(error: &RequestError) -> String {
     match error {
         RequestError::OutcomeUnknown | RequestError::Dropped => {
-            "no response; check that the seeds are the addresses of other hosts that run this group, and that it has a \
-             majority; the log messages of the transport name the seeds that it cannot reach"
+            "no response; check that the seeds are the addresses of other hosts that run this \
+             group, and that it has a majority; the log messages of the transport name the seeds \
+             that it cannot reach"
                 .to_owned()
         }
-        RequestError::NotLeader { leader: None } => format!("the members have no leader; start a majority of the voters; {MAJORITY_LOST}"),
-RequestError::Rejected(reason) => format!("the group refuses this node: {reason}"),
+        RequestError::NotLeader { leader: None } => {
+            format!("the members have no leader; start a majority of the voters; {MAJORITY_LOST}")
+        }
+        RequestError::Rejected(reason) => format!("the group refuses this node: {reason}"),
         RequestError::InvalidChange(MembershipError::RetiredId(id)) => {
             format!(
                 "node id {id} belonged to a removed node; join as a new member, not as its replacement"
@@ -163,7 +169,7 @@ impl StartError {
             | Self::LeftoverData
             | Self::ForceInterrupted
             | Self::NoState => ErrorKind::Refused,
-            // These describe the seed, not the node that starts.
+            // These errors describe the seed, not the node that starts.
             Self::Join(RequestError::Removed | RequestError::Stopped { .. }) => {
                 ErrorKind::Unavailable
             }
@@ -207,7 +213,8 @@ pub(super) fn invalid(name: &'static str, rule: &'static str) -> StartError {
     StartError::InvalidOption { name, rule }
 }
 
-/// Refuses an id under which the host could send no packet.
+/// Refuses an id whose number differs from that in the host's certificate. The host could send no
+/// packet under it.
 fn check_number(host: &Host, id: NodeId) -> Result<(), StartError> {
     match host.certified_number() {
         Some(number) if number != id.number() => Err(invalid(
@@ -258,15 +265,20 @@ impl Host {
             let rule = "must be at most half of the store's write_queue_bytes";
             return Err(invalid("unpersisted_bytes_max", rule));
         }
-        let (group, incarnation) = (GroupId(store.group_id()), u64::from_be_bytes(random()?));
-        let place = self.register(group, incarnation, options);
-        let place = place.ok_or(StartError::GroupInUse(group))?;
-        // Refuses a store without the driver's column family before anything is written.
+
+        let group = GroupId(store.group_id());
+        let incarnation = u64::from_be_bytes(random()?);
+        let registration = self
+            .register(group, incarnation, options)
+            .ok_or(StartError::GroupInUse(group))?;
+
+        // This read fails if the store lacks the driver's column family, before anything is
+        // written.
         destruction::has_machine_data(&store)?;
         Ok(Builder {
             store,
             machine,
-            place,
+            registration,
             expected_id: None,
         })
     }
@@ -276,48 +288,50 @@ impl Host {
 ///
 /// [`identity`](Builder::identity) and [`node_info`](Builder::node_info) may block for a sync.
 ///
-/// After a failed write or sync, every start fails with [`Failed`](raft_rocks::ErrorKind::Failed). Stop the nodes
-/// of all groups of the store, drop all its handles, and open it again.
+/// After a failed write or sync, every start fails with [`Failed`](raft_rocks::ErrorKind::Failed).
+/// Stop the nodes of all groups of the store, drop all its handles, and open it again.
 pub struct Builder<S: LogStore, M: BatchMachine> {
     store: S,
     machine: M,
-    place: Registration,
+    registration: Registration,
     expected_id: Option<NodeId>,
 }
 
 impl<S: LogStore, M: BatchMachine> fmt::Debug for Builder<S, M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Builder")
-            .field("group", &self.place.group)
+            .field("group", &self.registration.group)
             .finish_non_exhaustive()
     }
 }
 
+/// Starts the task of a node whose machine is loaded, and returns the first handle of the node.
 fn launch<M: BatchMachine>(
     applier: Applier<impl LogStore, M>,
     identity: Identity,
-    place: Registration,
+    registration: Registration,
 ) -> Result<Node<M>, StartError> {
-    Ok(Node(Arc::new(Running {
+    let running = Arc::new(Running {
         id: identity.node_id,
-        group: place.group,
-        incarnation: place.incarnation,
-        host: place.host.clone(),
-        mailbox: Arc::clone(&place.mailbox),
-        queries: task::start(applier, identity, place)?,
-    })))
+        group: registration.group,
+        incarnation: registration.incarnation,
+        host: registration.host.clone(),
+        mailbox: Arc::clone(&registration.mailbox),
+        queries: task::start(applier, identity, registration)?,
+    });
+    Ok(Node { running })
 }
 
 impl<S: LogStore, M: BatchMachine> Builder<S, M> {
     /// Returns the host.
     pub fn host(&self) -> &Host {
-        &self.place.host
+        &self.registration.host
     }
 
     /// Returns the mailbox of the future node. Closing it ends a join, and halts the node.
     #[cfg(feature = "recovery")]
     pub(crate) fn mailbox(&self) -> Arc<crate::host::Mailbox> {
-        Arc::clone(&self.place.mailbox)
+        Arc::clone(&self.registration.mailbox)
     }
 
     #[cfg(feature = "recovery")]
@@ -325,7 +339,8 @@ impl<S: LogStore, M: BatchMachine> Builder<S, M> {
         &self.store
     }
 
-    /// Describes this node for [`BootstrapWith`](crate::Origin::BootstrapWith) or for a membership change.
+    /// Describes this node for [`BootstrapWith`](crate::Origin::BootstrapWith) or for a membership
+    /// change.
     ///
     /// The description contains the id of the storage. The first call writes that id, so the
     /// description stays valid after a restart.
@@ -338,13 +353,14 @@ impl<S: LogStore, M: BatchMachine> Builder<S, M> {
             id,
             address: self.host().options().address.clone(),
             store_id: self.store.store_id()?.to_vec(),
-            context: self.place.options.context.clone(),
+            context: self.registration.options.context.clone(),
             promote: false,
             replaces: None,
         })
     }
 
-    /// Returns the identity of the node that the store belongs to, if any, once the group's writes are durable.
+    /// Returns the identity of the node that the store belongs to, if any, once the group's writes
+    /// are durable.
     ///
     /// # Errors
     /// It could not be read, or a write or sync of the store has failed.
@@ -363,19 +379,29 @@ impl<S: LogStore, M: BatchMachine> Builder<S, M> {
 
     /// Checks the identity that an initial member is about to get.
     fn check_initial_members(&self, identity: &Identity) -> Result<(), StartError> {
-        let (id, members) = (identity.node_id, &identity.members);
+        let id = identity.node_id;
+        let members = &identity.members;
         self.check_may_bootstrap()?;
         check_number(self.host(), id)?;
-        let rule =
-            "must be at most 64 valid nodes, with unique addresses and ids from 1 to 2^63 - 1";
-        let initial_members = members.iter().cloned().map(MemberChange::Voter).collect();
-        let ((change, added), empty) = (encode_changes(initial_members), Membership::default());
-        let checked = (empty.check(&change, &added)).and(empty.check_addresses(&change, &added));
-        checked.map_err(|_| invalid("members", rule))?;
+
+        // The members are valid if one change could add them all to an empty cluster.
+        let voters = members.iter().cloned().map(MemberChange::Voter).collect();
+        let (change, added) = encode_changes(voters);
+        let empty = Membership::default();
+        if empty.check(&change, &added).is_err() || empty.check_addresses(&change, &added).is_err()
+        {
+            let rule =
+                "must be at most 64 valid nodes, with unique addresses and ids from 1 to 2^63 - 1";
+            return Err(invalid("members", rule));
+        }
+
         let Some(own) = members.iter().find(|member| member.id == id) else {
             return Err(invalid("members", "must include this node"));
         };
-        if members.iter().any(|member| member.store_id.len() != 16) {
+        if members
+            .iter()
+            .any(|member| member.store_id.len() != STORE_ID_BYTES)
+        {
             let rule = "must have store ids, or a node that has lost its store could vote again; \
                         start with Origin::Members";
             return Err(invalid("members", rule));
@@ -394,6 +420,8 @@ impl<S: LogStore, M: BatchMachine> Builder<S, M> {
         if identity.store_id != self.store.store_id()? {
             return Err(StartError::RestoredCopy(identity.node_id));
         }
+
+        // An earlier run may have recorded that this store must not be used again.
         if let Some(acknowledged) = identity.lost {
             let last = self.store.last_index().map_err(Error::Raft)?;
             return Err(Error::AcknowledgedEntriesLost { acknowledged, last }.into());
@@ -401,15 +429,17 @@ impl<S: LogStore, M: BatchMachine> Builder<S, M> {
         if let Some(index) = identity.diverged {
             return Err(Error::StateDiverged { index }.into());
         }
-        if let Some(successor) = identity
-            .successor
-            .as_ref()
-            .filter(|node| node.address == self.host().options().address)
+        if let Some(successor) = &identity.successor
+            && successor.address == self.host().options().address
         {
             return Err(Error::StoreReplaced { by: successor.id }.into());
         }
-        // An older copy of a replaced store would serve old data next to its cluster.
-        if identity.removed && identity.successor.is_none() && self.place.options.alone_when_removed
+
+        // A node with a successor must not continue alone: its store is an older copy, and would
+        // serve old data next to its cluster.
+        if identity.removed
+            && identity.successor.is_none()
+            && self.registration.options.alone_when_removed
         {
             return self.force_new_cluster();
         }
@@ -434,17 +464,20 @@ impl<S: LogStore, M: BatchMachine> Builder<S, M> {
     fn start_as(self, mut identity: Identity) -> Result<Node<M>, StartError> {
         if identity.is_initial_member {
             self.check_initial_members(&identity)?;
-            let (id, group) = (identity.node_id, self.place.group);
+            let id = identity.node_id;
+            let group = self.registration.group;
             log::info!("node {id} is an initial member of a new cluster for group {group}");
         }
+
         identity.store_id = self.store.store_id()?.to_vec();
         identity::save(&self.store, &identity)?;
         self.run(identity)
     }
 
+    /// Loads the machine, and starts the node whose identity is stored.
     fn run(self, identity: Identity) -> Result<Node<M>, StartError> {
         let applier = load(self.store, self.machine, &identity)?;
-        launch(applier, identity, self.place)
+        launch(applier, identity, self.registration)
     }
 
     /// Checks the store of an initial member, whose machine's state becomes the first snapshot.
@@ -457,8 +490,9 @@ impl<S: LogStore, M: BatchMachine> Builder<S, M> {
         Ok(())
     }
 
+    /// Checks that neither the store nor an external machine has the state of a node.
     fn check_empty(&self) -> Result<(), StartError> {
-        // Such a machine would skip the entries up to its applied index.
+        // A machine that has applied another log would skip the entries up to its applied index.
         let has_applied = matches!(
             self.machine.location(),
             DataLocation::External { applied_index: 1.. }
@@ -484,7 +518,9 @@ fn load<S: LogStore, M: BatchMachine>(
     identity: &Identity,
 ) -> Result<Applier<S, M>, Error> {
     let mut applier = Applier::open(store, machine)?;
-    // A repair may have deleted a corrupt snapshot, so that its absence does not mean a new log.
+
+    // An initial member begins its log at its first start. Test the log and not the snapshot,
+    // because a repair may have deleted a corrupt snapshot.
     if identity.is_initial_member && applier.store().last_index()? == 0 {
         let membership = identity.first_membership();
         let voters: Vec<_> = membership.nodes.iter().map(|member| member.id.0).collect();

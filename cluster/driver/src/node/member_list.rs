@@ -7,7 +7,8 @@ use super::lifecycle::{StartError, invalid};
 use crate::model::ids::GENERATION;
 use crate::model::{ADDRESS_BYTES_MAX, CHANGES_MAX, NodeNumber};
 
-/// The numbers and addresses of the hosts of a group, for [`Origin::Members`](crate::Origin::Members).
+/// The numbers and addresses of the hosts of a group, for
+/// [`Origin::Members`](crate::Origin::Members).
 ///
 /// The number is the identity of a host, which outlasts its volume and its address. The order of
 /// the list has no meaning.
@@ -31,20 +32,25 @@ impl MemberList {
     pub fn new(
         members: impl IntoIterator<Item = (impl Into<NodeNumber>, impl Into<String>)>,
     ) -> Result<Self, StartError> {
-        let (mut list, mut addresses) = (BTreeMap::new(), BTreeSet::new());
+        let mut list = BTreeMap::new();
+        let mut addresses = BTreeSet::new();
         for (number, address) in members {
-            let (number, address): (NodeNumber, String) = (number.into(), address.into());
-            let rule = if !(1..GENERATION).contains(&number.0) {
-                "must have numbers from 1 to 999999999"
-            } else if !(1..=ADDRESS_BYTES_MAX).contains(&address.len()) {
-                "must have addresses of 1 to 1024 bytes"
-            } else if !addresses.insert(address.clone()) || list.insert(number, address).is_some() {
-                "must not repeat a number or an address"
-            } else {
-                continue;
-            };
-            return Err(invalid("members", rule));
+            let number: NodeNumber = number.into();
+            let address: String = address.into();
+            if !(1..GENERATION).contains(&number.0) {
+                return Err(invalid("members", "must have numbers from 1 to 999999999"));
+            }
+            if !(1..=ADDRESS_BYTES_MAX).contains(&address.len()) {
+                return Err(invalid("members", "must have addresses of 1 to 1024 bytes"));
+            }
+            if addresses.contains(&address) || list.contains_key(&number) {
+                return Err(invalid("members", "must not repeat a number or an address"));
+            }
+
+            addresses.insert(address.clone());
+            list.insert(number, address);
         }
+
         if !(1..=CHANGES_MAX).contains(&list.len()) {
             return Err(invalid("members", "must be 1 to 64 hosts"));
         }
@@ -67,12 +73,14 @@ impl FromStr for MemberList {
 
     /// Parses `NUMBER=ADDRESS` pairs that are separated by commas.
     fn from_str(text: &str) -> Result<Self, StartError> {
-        let members = text.split(',').map(|member| {
-            let (number, address) = member.split_once('=')?;
-            Some((number.trim().parse::<NodeNumber>().ok()?, address.trim()))
-        });
-        let rule = "must have the form 1=ADDRESS,2=ADDRESS";
-        let members: Option<Vec<_>> = members.collect();
-        MemberList::new(members.ok_or(invalid("members", rule))?)
+        let malformed = || invalid("members", "must have the form 1=ADDRESS,2=ADDRESS");
+
+        let mut members = Vec::new();
+        for member in text.split(',') {
+            let (number, address) = member.split_once('=').ok_or_else(malformed)?;
+            let number: NodeNumber = number.trim().parse().map_err(|_| malformed())?;
+            members.push((number, address.trim()));
+        }
+        MemberList::new(members)
     }
 }

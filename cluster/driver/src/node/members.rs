@@ -36,8 +36,8 @@ impl<M: BatchMachine> Node<M> {
     }
 
     /// Changes the membership and returns once the change is complete. The removed nodes can then
-    /// be stopped. After [`OutcomeUnknown`](RequestError::OutcomeUnknown), keep them running until a
-    /// remaining voter leads without them.
+    /// be stopped. After [`OutcomeUnknown`](RequestError::OutcomeUnknown), keep them running until
+    /// a remaining voter leads without them.
     ///
     /// Several changes form one joint change. Until it is complete, decisions need a majority of
     /// both the old and the new voters.
@@ -70,7 +70,7 @@ impl<M: BatchMachine> Node<M> {
         changes: Vec<MemberChange>,
     ) -> Result<(), RequestError> {
         if seen.get_voters().is_empty() {
-            // That of a node that has not joined yet.
+            // Only a node that has not joined yet reports a configuration without voters.
             return Err(MembershipError::ConfigurationChanged.into());
         }
         self.change(Some(roles(seen)), changes).await
@@ -84,25 +84,28 @@ impl<M: BatchMachine> Node<M> {
         if let [MemberChange::Remove(id)] = changes[..] {
             self.hand_over_to_last_voter(id).await?;
         }
+
         let request = match changes.len() {
             0 => return Ok(()),
             1..=CHANGES_MAX => Request::ChangeMembership(changes, seen),
-            // The leader might not even decode it.
+            // Refuse here, because the leader might not even decode such a request.
             _ => return Err(MembershipError::TooLarge.into()),
         };
         self.request(request).await.map(drop)
     }
 
-    /// Lets the other one of two voters lead before the leader is removed. If it missed the commit of the removal, it
-    /// would need the vote of a node that knows of its own removal, and may have been destroyed.
+    /// Transfers the leadership if `removed` leads a group of two voters. Otherwise the remaining
+    /// voter could miss the commit of the removal. It would then need the vote of the removed node,
+    /// which may have been destroyed.
     async fn hand_over_to_last_voter(&self, removed: NodeId) -> Result<(), RequestError> {
         if self.leader().leader != Some(removed) {
             return Ok(());
         }
+
         let mut voters = self.status().await?.raft.conf_state.voters;
         voters.retain(|id| *id != removed.0);
         if let [last] = voters[..] {
-            // The leader refuses the removal if that voter is silent.
+            // A failure is ignored: if that voter is silent, the leader refuses the removal.
             let _ = self.transfer_leader(last).await;
         }
         Ok(())
@@ -111,7 +114,7 @@ impl<M: BatchMachine> Node<M> {
     /// Lets this node, when it leads, commit entries only if voters of two zones have stored them
     /// ([`PeerOptions::commit_zones`](crate::PeerOptions::commit_zones)). Call it on every node.
     pub fn set_commit_zones(&self, zones: BTreeMap<NodeId, u64>) {
-        self.0.mailbox.input(Input::CommitZones(zones));
+        self.running.mailbox.input(Input::CommitZones(zones));
     }
 
     /// Transfers leadership and returns once `to` is the leader. The leader accepts no proposals
@@ -138,6 +141,8 @@ impl<M: BatchMachine> Node<M> {
         let Err(error) = self.request_own_removal().await else {
             return Ok(());
         };
+
+        // The node may have been removed despite the error, or before this call.
         match self.status().await {
             Ok(status) if status.removed => Ok(()),
             Err(RequestError::Removed) => Ok(()),
@@ -146,18 +151,22 @@ impl<M: BatchMachine> Node<M> {
         }
     }
 
+    /// Hands over if this node leads, and asks for its removal. Retries once if there was no
+    /// leader.
     async fn request_own_removal(&self) -> Result<(), RequestError> {
         if let Some(successor) = self.status().await?.successor {
             // Without a transfer the others would wait for an election timeout.
             self.transfer_leader(successor).await?;
         }
+
         let mut removed = self.remove(self.id()).await;
         let lacks_leader = matches!(
             removed,
             Err(RequestError::Dropped | RequestError::NotLeader { leader: None })
         );
         if lacks_leader || removed == Err(RequestError::OutcomeUnknown) {
-            // A read ends when a new leader accepts changes, or when this node knows of its removal.
+            // A read ends when a new leader accepts changes, or when this node knows of its
+            // removal.
             let _ = self.read(Consistency::Linearizable).await;
         }
         if lacks_leader {

@@ -46,21 +46,23 @@ pub(crate) enum Recorded {
     },
     /// This node has replaced the stored one.
     ReplacedBy(NodeId),
-    /// The stored node has had more entries.
+    /// The log ends at `last`, but the record shows that the node once had entry `acknowledged`.
     Ahead { acknowledged: u64, last: u64 },
 }
 
 /// The knowledge of a host at the start of a node.
-pub(super) struct Facts {
+pub(super) struct StartContext {
     pub origin: Origin,
+    /// The identity in the store, if there is one.
     pub stored: Option<Identity>,
     pub recorded: Recorded,
     /// The address of this host.
     pub address: String,
     pub seeds: Vec<String>,
+    /// The highest feature level that this host supports.
     pub level: u32,
     /// The future node of an empty store, after [`Step::Describe`].
-    pub own: Option<NodeInfo>,
+    pub new_node: Option<NodeInfo>,
     /// A random id for a new cluster.
     pub new_cluster_id: [u8; 16],
 }
@@ -72,7 +74,8 @@ pub(super) enum Step {
     Restart { even_if_removed: bool },
     /// Make the stored node the only member of a new cluster.
     Force,
-    /// Make the id of the empty store durable, and decide again with this node as [`Facts::own`].
+    /// Make the id of the empty store durable, and decide again with this node as
+    /// [`StartContext::new_node`].
     Describe(NodeId),
     /// Ask the other hosts, and decide again. The texts name the hosts that prevent a decision.
     Wait(Vec<String>),
@@ -89,20 +92,22 @@ pub(super) enum Step {
     },
 }
 
-impl Facts {
+impl StartContext {
     /// Returns the addresses at which the configuration expects the cluster.
-    pub(super) fn listed(&self) -> BTreeSet<String> {
-        match &self.origin {
-            Origin::Join(seeds, _) => seeds.iter().cloned().collect(),
-            _ if self.others().is_empty() => BTreeSet::new(),
-            _ => (self.others().into_keys())
-                .chain([self.address.clone()])
-                .collect(),
+    pub(super) fn listed_addresses(&self) -> BTreeSet<String> {
+        if let Origin::Join(seeds, _) = &self.origin {
+            return seeds.iter().cloned().collect();
         }
+
+        let mut addresses: BTreeSet<_> = self.other_hosts().into_keys().collect();
+        if !addresses.is_empty() {
+            addresses.insert(self.address.clone());
+        }
+        addresses
     }
 
     /// Returns the numbers of the initial members of a new cluster, ascending.
-    pub(super) fn numbers(&self) -> Vec<NodeNumber> {
+    pub(super) fn initial_numbers(&self) -> Vec<NodeNumber> {
         match &self.origin {
             Origin::Members(_, members) => members.iter().map(|(number, _)| number).collect(),
             Origin::Bootstrap(id) => vec![id.number()],
@@ -111,13 +116,16 @@ impl Facts {
     }
 
     /// Returns the hosts to ask before a cluster is created. A seed has no number.
-    pub(super) fn others(&self) -> BTreeMap<String, Option<NodeNumber>> {
+    pub(super) fn other_hosts(&self) -> BTreeMap<String, Option<NodeNumber>> {
         match &self.origin {
-            Origin::Members(own, members) if members.iter().len() > 1 => (members.iter())
+            Origin::Members(own, members) if members.iter().len() > 1 => members
+                .iter()
                 .filter(|(number, _)| number != own)
                 .map(|(number, address)| (address.to_owned(), Some(number)))
                 .collect(),
-            Origin::Members(..) | Origin::Bootstrap(_) => (self.seeds.iter())
+            Origin::Members(..) | Origin::Bootstrap(_) => self
+                .seeds
+                .iter()
                 .filter(|seed| **seed != self.address)
                 .map(|seed| (seed.clone(), None))
                 .collect(),
@@ -127,8 +135,8 @@ impl Facts {
 }
 
 /// Returns the next step of a start, or the reason to refuse it.
-pub(super) fn decide(facts: &Facts, inquiry: &Inquiry) -> Result<Step, StartError> {
-    let requested = match &facts.origin {
+pub(super) fn decide(context: &StartContext, inquiry: &Inquiry) -> Result<Step, StartError> {
+    let requested = match &context.origin {
         Origin::Members(own, members) if members.address(*own).is_none() => {
             return Err(invalid("members", "must include this node"));
         }
@@ -136,17 +144,22 @@ pub(super) fn decide(facts: &Facts, inquiry: &Inquiry) -> Result<Step, StartErro
         Origin::Join(_, options) => options.id.map(|id| id.number().first_id()),
         _ => None,
     };
-    match (&facts.stored, &facts.recorded, &facts.origin) {
-        // The operator overrules the record.
+
+    match (&context.stored, &context.recorded, &context.origin) {
+        // The operator's request to force a new cluster overrules the record.
         (Some(stored), _, Origin::ForceNewCluster { old_cluster_id })
             if stored.cluster_id == *old_cluster_id =>
         {
             Ok(Step::Force)
         }
+
+        // The record proves that the store is outdated.
         (_, &Recorded::ReplacedBy(by), _) => Err(Error::StoreReplaced { by }.into()),
         (_, &Recorded::Ahead { acknowledged, last }, _) => {
             Err(Error::AcknowledgedEntriesLost { acknowledged, last }.into())
         }
+
+        // The store has a node. Only a supervised one may restart with an origin that bootstraps.
         (
             Some(stored),
             Recorded::Unsupervised,
@@ -154,13 +167,15 @@ pub(super) fn decide(facts: &Facts, inquiry: &Inquiry) -> Result<Step, StartErro
         ) => Err(StartError::HasIdentity(stored.node_id)),
         (Some(stored), ..) => {
             check_id(stored.node_id, requested)?;
-            let even_if_removed = facts.listed().is_empty();
+            let even_if_removed = context.listed_addresses().is_empty();
             Ok(Step::Restart { even_if_removed })
         }
+
+        // In all remaining cases the store is empty.
         (None, _, Origin::ForceNewCluster { .. }) | (None, Recorded::Alone, _) => {
             Err(StartError::NoIdentity)
         }
-        // The origin would undo the removal, or create a second cluster.
+        // Following the origin would undo the removal, or create a second cluster.
         (None, &Recorded::Removed(id), _) => {
             Err(StartError::Join(MembershipError::RetiredId(id).into()))
         }
@@ -174,22 +189,10 @@ pub(super) fn decide(facts: &Facts, inquiry: &Inquiry) -> Result<Step, StartErro
             _,
         ) => {
             check_id(*id, requested)?;
-
-            // The record of a copied volume has the addresses of the originals.
-            let listed = facts.listed();
-            let peers = if listed.is_empty() { &peers[..] } else { &[] };
-
-            let more = facts.seeds.iter().cloned().chain(listed);
-            let more = more.filter(|seed| *seed != facts.address && !peers.contains(seed));
-            Ok(Step::Join {
-                cluster_id: cluster_id.clone(),
-                seeds: peers.iter().cloned().chain(more).collect(),
-                options: JoinOptions {
-                    replaces: Some(*id),
-                    ..JoinOptions::default()
-                },
-            })
+            Ok(join_as_replacement(*id, cluster_id, peers, context))
         }
+
+        // Neither the store nor the record knows a node, so the origin decides.
         (None, _, Origin::Existing) => Err(StartError::NoIdentity),
         (None, _, Origin::Join(seeds, options)) => Ok(Step::Join {
             cluster_id: Vec::new(),
@@ -208,10 +211,43 @@ pub(super) fn decide(facts: &Facts, inquiry: &Inquiry) -> Result<Step, StartErro
             *id,
             cluster_id,
             members.clone(),
-            facts.level,
+            context.level,
         )),
-        (None, _, Origin::Bootstrap(id)) => follow_answers(*id, facts, inquiry),
-        (None, _, Origin::Members(own, _)) => follow_answers(own.first_id(), facts, inquiry),
+        (None, _, Origin::Bootstrap(id)) => follow_answers(*id, context, inquiry),
+        (None, _, Origin::Members(own, _)) => follow_answers(own.first_id(), context, inquiry),
+    }
+}
+
+/// Returns the join of a host whose record knows the node `lost_id`, but whose store is empty.
+fn join_as_replacement(
+    lost_id: NodeId,
+    cluster_id: &[u8],
+    recorded_peers: &[String],
+    context: &StartContext,
+) -> Step {
+    // A list overrules the record, because the record of a copied volume has the addresses of the
+    // originals.
+    let listed = context.listed_addresses();
+    let peers = if listed.is_empty() {
+        recorded_peers
+    } else {
+        &[]
+    };
+
+    let mut seeds = peers.to_vec();
+    for seed in context.seeds.iter().cloned().chain(listed) {
+        if seed != context.address && !peers.contains(&seed) {
+            seeds.push(seed);
+        }
+    }
+
+    Step::Join {
+        cluster_id: cluster_id.to_vec(),
+        seeds,
+        options: JoinOptions {
+            replaces: Some(lost_id),
+            ..JoinOptions::default()
+        },
     }
 }
 
@@ -220,17 +256,20 @@ pub(super) fn decide(facts: &Facts, inquiry: &Inquiry) -> Result<Step, StartErro
 pub(super) fn asks_again(
     error: &StartError,
     was_refused: bool,
-    facts: &Facts,
+    context: &StartContext,
     inquiry: &Inquiry,
 ) -> bool {
     inquiry.nodes().any(|(.., cluster)| match error {
-        // A new leader takes every member for running. If that lasts for another attempt, a member
-        // at another address really runs.
+        // A leader refuses to replace a running member, and a new leader assumes that all members
+        // run. Only a second refusal shows that a member at another address really runs.
         StartError::Join(RequestError::InvalidChange(MembershipError::StoreMismatch(id))) => {
             let member = cluster.node_with_number(*id);
-            !was_refused || member.is_some_and(|member| member.address == facts.address)
+            !was_refused || member.is_some_and(|member| member.address == context.address)
         }
-        _ => [ErrorKind::Unavailable, ErrorKind::OutcomeUnknown].contains(&error.kind()),
+        _ => matches!(
+            error.kind(),
+            ErrorKind::Unavailable | ErrorKind::OutcomeUnknown
+        ),
     })
 }
 
@@ -246,21 +285,29 @@ fn initial_member(node_id: NodeId, cluster_id: &[u8], members: Vec<NodeInfo>, le
 }
 
 /// Decides for an empty store whose cluster may or may not exist.
-fn follow_answers(id: NodeId, facts: &Facts, inquiry: &Inquiry) -> Result<Step, StartError> {
-    let Some(own) = &facts.own else {
+fn follow_answers(
+    id: NodeId,
+    context: &StartContext,
+    inquiry: &Inquiry,
+) -> Result<Step, StartError> {
+    let Some(own) = &context.new_node else {
         return Ok(Step::Describe(id));
     };
     if let Some(identity) = identity_of(own, inquiry) {
         check_id(identity.node_id, Some(id))?;
         return Ok(Step::Become(identity));
     }
-    let mut clusters = inquiry.nodes().map(|(.., membership)| membership);
-    let join = clusters.find_map(|cluster| join_if_listed(id, cluster, facts, inquiry));
-    Ok(join.unwrap_or_else(|| create_if_all_empty(own, facts, inquiry)))
+
+    for (.., cluster) in inquiry.nodes() {
+        if let Some(join) = join_if_listed(id, cluster, context, inquiry) {
+            return Ok(join);
+        }
+    }
+    Ok(create_if_all_empty(own, context, inquiry))
 }
 
-/// Returns the identity under which a cluster already counts on this store. It needs no leader,
-/// whose election may depend on this vote.
+/// Returns the identity under which a cluster has already recorded this store. The node then starts
+/// without asking a leader, whose election may depend on its vote.
 fn identity_of(own: &NodeInfo, inquiry: &Inquiry) -> Option<Identity> {
     let identities = inquiry.answers.values().filter_map(|(_, answer)| {
         let Answer::Node {
@@ -270,9 +317,12 @@ fn identity_of(own: &NodeInfo, inquiry: &Inquiry) -> Option<Identity> {
         else {
             return None;
         };
-        let mut nodes = membership.nodes.iter();
+        let member = membership
+            .nodes
+            .iter()
+            .find(|node| node.store_id == own.store_id)?;
         Some(Identity {
-            node_id: nodes.find(|node| node.store_id == own.store_id)?.id,
+            node_id: member.id,
             cluster_id: membership.cluster_id.clone(),
             members: membership.nodes.clone(),
             level: membership.level,
@@ -280,6 +330,8 @@ fn identity_of(own: &NodeInfo, inquiry: &Inquiry) -> Option<Identity> {
             ..Identity::default()
         })
     });
+
+    // Prefer an answer that makes this node an initial member.
     identities.max_by_key(|identity| identity.is_initial_member)
 }
 
@@ -287,11 +339,14 @@ fn identity_of(own: &NodeInfo, inquiry: &Inquiry) -> Option<Identity> {
 fn join_if_listed(
     id: NodeId,
     cluster: &Membership,
-    facts: &Facts,
+    context: &StartContext,
     inquiry: &Inquiry,
 ) -> Option<Step> {
-    let (mut seeds, mut doubts) = (Vec::new(), 0);
-    for (address, number) in facts.others() {
+    // Each host that confirms the cluster becomes a seed. The seeds must outnumber the doubtful
+    // hosts.
+    let mut seeds = Vec::new();
+    let mut doubtful_hosts = 0;
+    for (address, number) in context.other_hosts() {
         match inquiry.answers.get(&address) {
             Some((from, Answer::Node { membership, .. }))
                 if membership.cluster_id == cluster.cluster_id
@@ -299,15 +354,23 @@ fn join_if_listed(
             {
                 seeds.push(address);
             }
-            // If the cluster has this number elsewhere, a wrong address may have led to it.
+            // An empty host is neutral, unless the cluster has its number at another address. A
+            // wrong address may then have led to this cluster.
             Some((_, Answer::Empty { node, .. })) => {
-                let known = cluster.node_with_number(node.id);
-                doubts += usize::from(known.is_some_and(|known| known.address != node.address));
+                if let Some(member) = cluster.node_with_number(node.id)
+                    && member.address != node.address
+                {
+                    doubtful_hosts += 1;
+                }
             }
-            _ => doubts += 1,
+            _ => doubtful_hosts += 1,
         }
     }
-    (seeds.len() > doubts).then(|| Step::Join {
+    if seeds.len() <= doubtful_hosts {
+        return None;
+    }
+
+    Some(Step::Join {
         cluster_id: cluster.cluster_id.clone(),
         seeds,
         options: JoinOptions {
@@ -318,10 +381,15 @@ fn join_if_listed(
     })
 }
 
-fn create_if_all_empty(own: &NodeInfo, facts: &Facts, inquiry: &Inquiry) -> Step {
-    let (mut members, mut common_level) = (vec![own.clone()], facts.level);
-    let (listed, mut awaited) = (facts.numbers(), Vec::new());
-    for (address, number) in facts.others() {
+/// Creates the cluster if this host has the lowest number, and all others were empty in two rounds
+/// (invariant 2). Otherwise returns the step that asks them again.
+fn create_if_all_empty(own: &NodeInfo, context: &StartContext, inquiry: &Inquiry) -> Step {
+    let listed = context.initial_numbers();
+    let mut members = vec![own.clone()];
+    let mut common_level = context.level;
+    let mut awaited = Vec::new();
+
+    for (address, number) in context.other_hosts() {
         let reason = match (inquiry.answers.get(&address), number) {
             (None, _) => "no answer".to_owned(),
             (Some((from, _)), Some(number)) if *from != 0 && from.number() != number => {
@@ -330,12 +398,16 @@ fn create_if_all_empty(own: &NodeInfo, facts: &Facts, inquiry: &Inquiry) -> Step
             (Some((_, Answer::Node { .. })), _) => {
                 "has a cluster that too few listed hosts confirm".to_owned()
             }
+
+            // An empty seed is no obstacle if it only tries to join, or if it is this very host.
             (Some((_, Answer::Empty { node, numbers, .. })), None) => {
                 if numbers.is_empty() || node.store_id == own.store_id {
                     continue;
                 }
                 "may create a cluster too; give all hosts one list of members".to_owned()
             }
+
+            // The remaining cases are empty hosts of the list.
             (Some((_, Answer::Empty { numbers, .. })), _) if *numbers != listed => {
                 format!("lists the members {numbers:?}; give all hosts the same list")
             }
@@ -354,14 +426,19 @@ fn create_if_all_empty(own: &NodeInfo, facts: &Facts, inquiry: &Inquiry) -> Step
                 continue;
             }
         };
-        let name = number.map_or("the seed".to_owned(), |number| format!("node {number}"));
+
+        let name = match number {
+            Some(number) => format!("node {number}"),
+            None => "the seed".to_owned(),
+        };
         awaited.push(format!("{name} at {address} ({reason})"));
     }
+
     if !awaited.is_empty() {
         Step::Wait(awaited)
     } else if inquiry.answers != inquiry.earlier {
         Step::Confirm
     } else {
-        initial_member(own.id, &facts.new_cluster_id, members, common_level)
+        initial_member(own.id, &context.new_cluster_id, members, common_level)
     }
 }

@@ -15,15 +15,19 @@ impl<S: LogStore, M: BatchMachine> Builder<S, M> {
     pub(super) fn force_new_cluster(self) -> Result<Node<M>, StartError> {
         let mut old = self.required_identity()?;
         check_id(old.node_id, self.expected_id)?;
-        let (id, info) = (old.node_id, self.node_info(old.node_id)?);
+        let id = old.node_id;
+        let info = self.node_info(id)?;
         if self.is_empty()? && !old.is_initial_member {
-            // Its cluster may still run.
+            // Refuse before the identity changes, because the node's cluster may still run.
             return Err(StartError::NoState);
         }
+
         log::warn!(
             "node {id} starts a new cluster with all entries in its log, committed or not; no \
              other node of the old cluster may ever run again"
         );
+
+        // The flag prevents a normal restart until the new identity is stored.
         old.forcing = true;
         identity::save(&self.store, &old)?;
         let mut applier = load(self.store, self.machine, &old)?;
@@ -31,6 +35,7 @@ impl<S: LogStore, M: BatchMachine> Builder<S, M> {
         if applier.applied() == 0 {
             return Err(StartError::NoState);
         }
+
         let membership = sole_member(applier.membership(), info, added)?;
         let identity = Identity {
             node_id: id,
@@ -42,7 +47,7 @@ impl<S: LogStore, M: BatchMachine> Builder<S, M> {
         let conf_state = ConfState::from((vec![id.0], vec![]));
         applier.begin_anew(&conf_state, membership)?;
         identity::save(applier.store(), &identity)?;
-        launch(applier, identity, self.place)
+        launch(applier, identity, self.registration)
     }
 }
 
@@ -50,8 +55,10 @@ impl<S: LogStore, M: BatchMachine> Builder<S, M> {
 fn apply_all(
     applier: &mut Applier<impl LogStore, impl BatchMachine>,
 ) -> Result<Vec<NodeId>, Error> {
-    let (mut all, mut added) = (Committed::default(), Vec::new());
+    let mut added = Vec::new();
+    let mut all = Committed::default();
     all.indexes.end = applier.store().last_index()? + 1;
+
     while applier.is_behind(&all) {
         let entries = applier.read(&all)?;
         for entry in &entries {
@@ -64,6 +71,7 @@ fn apply_all(
         }
         applier.apply(&entries, &all)?;
     }
+
     if applier.applied() + 1 < all.indexes.end {
         return Err(Error::format("log", "entries that cannot be applied"));
     }
@@ -78,10 +86,11 @@ fn sole_member(
 ) -> Result<Membership, StartError> {
     let id = info.id;
     let mut membership = Membership::new(random::<16>()?, [info]);
-    let nodes = old.nodes.iter().map(|node| node.id);
-    let retired = old.retired.iter().copied().chain(nodes).chain(added);
     membership.level = old.level;
-    membership.retired = retired.filter(|retired| *retired != id).collect();
+
+    let old_members = old.nodes.iter().map(|node| node.id);
+    let used_ids = old.retired.iter().copied().chain(old_members).chain(added);
+    membership.retired = used_ids.filter(|used| *used != id).collect();
     membership.retired.sort_unstable();
     membership.retired.dedup();
     Ok(membership)
