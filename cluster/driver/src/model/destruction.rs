@@ -1,7 +1,8 @@
 //! The end of a replica, and the data that can outlive it.
 //!
 //! Invariants:
-//! 1. Identity, membership and sessions are metadata of the group, so they end with its log and vote.
+//! 1. Identity, membership and sessions are metadata of the group, so they end with its log and
+//!    vote.
 //! 2. The data of a [`DataLocation::Store`](crate::DataLocation::Store) machine is outside of the
 //!    group. A marker, also outside, is written before this data and deleted after it. A marker
 //!    next to an empty log therefore reveals the data of an earlier replica.
@@ -31,6 +32,7 @@ pub fn destroy_replica<S: LogStore>(
 ) -> Result<()> {
     let empty = store.destroy()?;
     delete_data(&empty).map_err(Error::machine("delete its data"))?;
+
     let mut writes = Writes::default();
     if has_machine_data(&empty)? {
         writes.delete(DRIVER_FAMILY, MARKER_KEY);

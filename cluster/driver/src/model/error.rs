@@ -18,8 +18,8 @@ pub enum ErrorKind {
     NotFound,
     /// The store already has a node, so it cannot bootstrap a cluster. Restart that node.
     AlreadyExists,
-    /// The state of the store, the host or the cluster does not allow the operation. Follow the remedy in the
-    /// message before a retry.
+    /// The state of the store, the host or the cluster does not allow the operation. Follow the
+    /// remedy in the message before a retry.
     Refused,
     /// The operation cannot run now, for instance without a leader. A retry is safe.
     Unavailable,
@@ -37,9 +37,10 @@ pub enum ErrorKind {
 
 /// An error that stops a node. The outcome of its last writes is unknown.
 ///
-/// Wait until the node has [stopped](crate::Node::stopped), and correct the cause. Then open the node again with a
-/// new machine, unless the error [is corruption](Error::is_corruption). After a failed write or sync, first stop the nodes of all
-/// groups of the store, drop all its handles, and open the store again: until then each start is refused.
+/// Wait until the node has [stopped](crate::Node::stopped), and correct the cause. Then open the
+/// node again with a new machine, unless the error [is corruption](Error::is_corruption). After a
+/// failed write or sync, first stop the nodes of all groups of the store, drop all its handles, and
+/// open the store again: until then each start is refused.
 ///
 /// Programs decide on its [`kind`](Self::kind). The variants are not part of the API.
 #[derive(Debug, thiserror::Error)]
@@ -102,8 +103,8 @@ pub enum Error {
         /// The level of this version.
         supported: u32,
     },
-    /// The log lacks entries that this node has acknowledged to the leader: the store is an older copy,
-    /// or has lost synced writes. It may lack votes too.
+    /// The log lacks entries that this node has acknowledged to the leader: the store is an older
+    /// copy, or has lost synced writes. It may lack votes too.
     #[doc(hidden)]
     #[error(
         "the log ends at entry {last}, but this node has acknowledged entry {acknowledged}; do not use \
@@ -225,8 +226,8 @@ impl Error {
         }
     }
 
-    /// Returns whether the node's data is corrupt or lost. Its store must not be opened again; the node
-    /// can [replace](crate::JoinOptions::replaces) it.
+    /// Returns whether the node's data is corrupt or lost. Its store must not be opened again; the
+    /// node can [replace](crate::JoinOptions::replaces) it.
     pub fn is_corruption(&self) -> bool {
         match self {
             Error::Store(error) => error.is_corruption(),
@@ -255,6 +256,7 @@ impl Error {
         }
     }
 
+    /// Returns a function for `map_err` that wraps an error of the state machine.
     pub(crate) fn machine(operation: &'static str) -> impl Fn(io::Error) -> Error {
         move |cause| Error::StateMachine {
             operation: operation.to_owned(),
@@ -262,14 +264,15 @@ impl Error {
         }
     }
 
+    /// Returns the error for the invalid stored record `what`.
     pub(crate) fn format(what: &'static str, found: impl ToString) -> Error {
         let found = found.to_string();
         Error::Format { what, found }
     }
 }
 
-/// Calls the state machine. Its error or panic becomes an error that names the `operation`, which the
-/// operator needs to find the command or snapshot.
+/// Calls the state machine. Its error or panic becomes an error that names the `operation`, which
+/// the operator needs to find the command or snapshot.
 pub(crate) fn call_machine<T>(
     operation: impl FnOnce() -> String,
     call: impl FnOnce() -> io::Result<T>,
@@ -281,6 +284,7 @@ pub(crate) fn call_machine<T>(
             "it panicked: {text}; correct the state machine, because it gets the same input after a restart"
         )))
     });
+
     result.map_err(|cause| Error::StateMachine {
         operation: operation(),
         cause,

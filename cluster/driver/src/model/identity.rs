@@ -40,10 +40,11 @@ pub struct Identity {
     pub removed_as_learner: bool,
     /// The [level](crate::NodeOptions::level) with which the log of an initial member begins.
     pub level: u32,
-    /// The ids and former addresses of members, to which this node sends nothing: its store may be a
-    /// copy, and the originals may still run there.
+    /// The ids and former addresses of members, to which this node sends nothing: its store may be
+    /// a copy, and the originals may still run there.
     pub abandoned: Vec<NodeInfo>,
-    /// The addresses of the listed hosts whose other cluster has stopped this node as a sole member.
+    /// The addresses of the listed hosts whose other cluster has stopped this node as a sole
+    /// member.
     pub contradicted_by: Vec<String>,
 }
 
@@ -73,9 +74,11 @@ message!(Identity {
     contradicted_by: 14
 });
 
+/// Decodes the record under [`IDENTITY_KEY`], if there is one.
 pub(crate) fn parse(record: Option<Vec<u8>>) -> Result<Option<Identity>> {
-    let identity = record.map(|bytes| decode("identity of the node", &bytes));
-    identity.transpose()
+    record
+        .map(|bytes| decode("identity of the node", &bytes))
+        .transpose()
 }
 
 /// Reads the identity, if the store has one.
@@ -83,7 +86,7 @@ pub fn load<S: LogStore>(store: &S) -> Result<Option<Identity>> {
     parse(store.get(METADATA, IDENTITY_KEY)?)
 }
 
-/// Writes the identity, synced.
+/// Writes the identity, and syncs it.
 pub fn save<S: LogStore>(store: &S, identity: &Identity) -> Result<()> {
     let mut writes = Writes::default();
     writes.put(METADATA, IDENTITY_KEY, identity.encode_to_vec());

@@ -116,7 +116,8 @@ pub(crate) fn node_number(id: impl Into<NodeId>) -> NodeNumber {
     id.into().number()
 }
 
-/// Returns the commit zone of a node. A replacement has that of its number.
+/// Returns the commit zone of a node. An id without a zone inherits that of the first id with its
+/// number.
 pub(crate) fn zone_of(zones: &BTreeMap<NodeId, u64>, id: RaftId) -> Option<&u64> {
     let first = node_number(id).first_id();
     zones.get(&NodeId(id)).or_else(|| zones.get(&first))

@@ -22,12 +22,13 @@ pub(crate) struct HostLoad(Arc<Mutex<Totals>>);
 
 #[derive(Debug, Default)]
 struct Totals {
-    /// The number of groups by their stalled ticks, other than 0.
+    /// The number of groups for each value of `stalled_ticks`. Groups that do not stall are
+    /// omitted.
     stalls: BTreeMap<u64, usize>,
     leaders: u64,
 }
 
-/// One group's part of a [`HostLoad`], until it is dropped.
+/// One group's part of a [`HostLoad`]. Dropping the value removes that part.
 pub(crate) struct GroupLoad {
     host: HostLoad,
     own: Load,
@@ -44,6 +45,7 @@ impl GroupLoad {
         let old = std::mem::replace(&mut self.own, new);
         let Totals { stalls, leaders } = &mut *self.host.0.lock();
         *leaders = *leaders + new.leaders - old.leaders;
+
         if let Entry::Occupied(mut groups) = stalls.entry(old.stalled_ticks) {
             *groups.get_mut() -= 1;
             if *groups.get() == 0 {
@@ -53,6 +55,7 @@ impl GroupLoad {
         if new.stalled_ticks > 0 {
             *stalls.entry(new.stalled_ticks).or_default() += 1;
         }
+
         Load {
             stalled_ticks: stalls.last_key_value().map_or(0, |(ticks, _)| *ticks),
             leaders: *leaders,
@@ -89,6 +92,7 @@ impl HostDisk {
     }
 
     /// Returns whether the disk lacks space for a write of `bytes`, or for that of another group.
+    /// Calls `has_space` only if the last measurement has expired.
     pub(crate) fn is_full(
         &self,
         now: Duration,
@@ -98,7 +102,8 @@ impl HostDisk {
         let mut last = self.0.lock();
         last.bytes = last.bytes.max(bytes);
         if now >= last.expires_at {
-            (last.is_full, last.expires_at) = (!has_space(last.bytes), now + last.lifetime);
+            last.is_full = !has_space(last.bytes);
+            last.expires_at = now + last.lifetime;
         }
         last.is_full
     }
@@ -115,10 +120,13 @@ mod tests {
             leaders,
         };
         let host = HostLoad::default();
-        let (mut one, mut other) = (GroupLoad::new(host.clone()), GroupLoad::new(host));
+        let mut one = GroupLoad::new(host.clone());
+        let mut other = GroupLoad::new(host);
+
         assert_eq!(one.update(load(5, 1)), load(5, 1));
         assert_eq!(other.update(load(5, 1)), load(5, 2));
         assert_eq!(other.update(load(2, 0)), load(5, 1));
+
         drop(one);
         assert_eq!(other.update(load(0, 0)), load(0, 0));
     }

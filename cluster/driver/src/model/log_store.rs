@@ -11,7 +11,8 @@ use raft_rocks::{
     StagedSnapshot,
 };
 
-/// Stands for a column family in the driver's own records, which are metadata of their group.
+/// The name of a pseudo column family for the driver's records. Its keys are stored as metadata of
+/// their group.
 pub const METADATA: &str = "raft-metadata";
 
 /// Separates the driver's metadata from that of the application.
@@ -29,8 +30,8 @@ pub struct Writes(Vec<(String, Vec<u8>, Option<Vec<u8>>)>);
 impl Writes {
     /// Puts a key.
     pub fn put(&mut self, family: &str, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
-        let (family, key, value) = (family.to_owned(), key.into(), Some(value.into()));
-        self.0.push((family, key, value));
+        self.0
+            .push((family.to_owned(), key.into(), Some(value.into())));
     }
 
     /// Deletes a key.
@@ -53,17 +54,19 @@ impl Writes {
 /// Returns the disk space for a received snapshot with data in the store: its file, the restored
 /// data next to the old data, and up to two WALs of the default size.
 pub(crate) fn restore_bytes(snapshot_bytes: u64) -> u64 {
-    2 * snapshot_bytes + snapshot_bytes.min(128 << 20)
+    const TWO_WALS_BYTES: u64 = 128 << 20;
+    2 * snapshot_bytes + snapshot_bytes.min(TWO_WALS_BYTES)
 }
 
-/// Gets the context of a read of raft-rs whose entries can be read now.
+/// A callback that receives the context of a postponed read of raft-rs, once its entries are
+/// available.
 pub type OnFetched = Arc<dyn Fn(GetEntriesContext) + Send + Sync>;
 
 /// The storage of one group, on which a node runs.
 ///
 /// Applications pass a [`RaftMachineStorage`]. Only the feature `core` exports the trait, so that
-/// tests can simulate disks. A clone is another handle of the same store. The methods fail like those
-/// of the engine, and a fatal error stops the node.
+/// tests can simulate disks. A clone is another handle of the same store. The methods fail like
+/// those of the engine, and a fatal error stops the node.
 pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Receives the data of a new snapshot.
     type Writer: io::Write + Send + 'static;
@@ -75,7 +78,8 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Returns the id of the group, which is the same on all members.
     fn group_id(&self) -> u64;
 
-    /// Returns the bytes of writes that are not durable at which machines wait. By default they never do.
+    /// Returns the capacity of the store's write queue in bytes. The writes of machines wait while
+    /// it is full. The default is unlimited.
     fn write_queue_bytes(&self) -> usize {
         usize::MAX
     }
@@ -114,7 +118,7 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// panics if a node starts with a lower one.
     fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()>;
 
-    /// Writes keys, synced.
+    /// Writes keys, and syncs them.
     fn write(&self, writes: &Writes) -> Result<()>;
 
     /// Returns the value of a key.
@@ -126,7 +130,7 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Returns the metadata of the stored snapshot.
     fn snapshot_metadata(&self) -> Option<SnapshotMetadata>;
 
-    /// Returns the size of its data, or 0 without a snapshot.
+    /// Returns the size of the stored snapshot's data, or 0 without a snapshot.
     fn snapshot_bytes(&self) -> u64;
 
     /// Returns the id of the replica's storage: random bytes that change when the log is destroyed
@@ -157,18 +161,20 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     fn compact_without_snapshots(&self);
 
     /// Lets [`raft::Storage::entries`] return `LogTemporarilyUnavailable` when a lagging follower
-    /// needs entries that are slow to read. `on_fetched` gets the context of that read once they can
-    /// be read at once; it does not block. By default all reads are synchronous.
+    /// needs entries that are slow to read. `on_fetched` gets the context of that read once they
+    /// can be read at once; it does not block. By default all reads are synchronous.
     fn set_async_fetch(&self, _on_fetched: OnFetched) -> Result<()> {
         Ok(())
     }
 
-    /// Returns whether the entries from this index on can be read without the disk. By default always.
+    /// Returns whether the entries from this index on can be read without the disk. By default
+    /// always.
     fn is_cached_from(&self, _index: u64) -> bool {
         true
     }
 
-    /// Returns whether a read has found corruption that has not been repaired, without reading. By default never.
+    /// Returns whether a read has found corruption that has not been repaired, without reading. By
+    /// default never.
     fn is_corrupt(&self) -> bool {
         false
     }
@@ -190,9 +196,10 @@ pub trait LogStore: raft::Storage + Clone + Send + Sync + 'static {
     /// Makes all earlier writes durable.
     fn sync(&self) -> Result<()>;
 
-    /// Waits until everything that can be read from this log is durable, and fails after a failed write or
-    /// sync. Each start calls it first: an earlier node may have submitted entries that are readable but not
-    /// on the disk, and the new one would acknowledge them. By default it calls [`sync`](Self::sync).
+    /// Waits until everything that can be read from this log is durable, and fails after a failed
+    /// write or sync. Each start calls it first: an earlier node may have submitted entries that
+    /// are readable but not on the disk, and the new one would acknowledge them. By default it
+    /// calls [`sync`](Self::sync).
     fn wait_until_durable(&self) -> Result<()> {
         self.sync()
     }
@@ -216,7 +223,7 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn has_space(&self, write: BulkWrite, bytes: u64) -> bool {
-        // A failed store stops the node at the write.
+        // Other errors are ignored here, because a failed store stops the node at its next write.
         let checked = self.store().check_space(write, bytes);
         !checked.is_err_and(|e| e.kind() == ErrorKind::StorageFull)
     }
@@ -248,7 +255,8 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn record_applied(&self, applied: u64, conf_state: &ConfState, writes: &Writes) -> Result<()> {
-        // The change of an address leaves the members as they are.
+        // The store must not expect new members after each configuration change, because a change
+        // of an address leaves them as they are.
         self.trust_conf_states();
         let batch = self.batch().set_applied_and_conf_state(applied, conf_state);
         with_writes(batch, self, writes).write_unsynced()
@@ -267,17 +275,20 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn scan(&self, family: &str, prefix: &[u8]) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        let low = group_key(self, family, prefix);
+        let stored_prefix = group_key(self, family, prefix);
         let mut rows = if family == METADATA {
-            self.metadata_with_prefix(&low)?
+            self.metadata_with_prefix(&stored_prefix)?
         } else {
             let database = self.store().database();
-            let rows = database.scan(family, PrefixRange(&*low))?;
-            let rows = rows.map(|row| row.map(|(key, value)| (key.into(), value.into())));
-            rows.collect::<Result<_>>()?
+            let rows = database.scan(family, PrefixRange(&*stored_prefix))?;
+            rows.map(|row| row.map(|(key, value)| (key.into(), value.into())))
+                .collect::<Result<_>>()?
         };
+
+        // Remove the bytes that `group_key` has put in front of each key.
+        let added_len = stored_prefix.len() - prefix.len();
         for (key, _) in &mut rows {
-            key.drain(..key.len().min(low.len() - prefix.len()));
+            key.drain(..key.len().min(added_len));
         }
         Ok(rows)
     }
@@ -292,10 +303,12 @@ impl LogStore for RaftMachineStorage {
 
     fn store_id(&self) -> Result<[u8; 16]> {
         if self.creation_id().is_none() {
-            // Other nodes learn the id before the first write of raft.
+            // A group gets its creation id with its first write. Force one, because other nodes
+            // learn the id before raft writes anything.
             let batch = self.batch().put_metadata(METADATA_PREFIX, []);
             batch.must_sync().write()?;
         }
+
         // Groups from before creation ids have zero, and so keep the id that their cluster knows.
         let creation_id = u128::from_be_bytes(self.creation_id().unwrap_or_default());
         let store_id = u128::from_be_bytes(self.store().store_id()?);
@@ -328,8 +341,10 @@ impl LogStore for RaftMachineStorage {
         let mut snapshot = Snapshot::default();
         snapshot.data = staged.reference().to_bytes().into();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (staged.index(), staged.term());
+        metadata.index = staged.index();
+        metadata.term = staged.term();
         metadata.set_conf_state(staged.conf_state());
+
         let batch = self
             .batch()
             .apply_snapshot(&snapshot)
@@ -343,7 +358,8 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn compact_without_snapshots(&self) {
-        // The driver notices by itself that a follower needs a snapshot.
+        // The producer does nothing, because the driver notices by itself that a follower needs a
+        // snapshot.
         self.set_snapshot_producer(Some(Arc::new(drop)));
     }
 
@@ -384,13 +400,15 @@ impl LogStore for RaftMachineStorage {
     }
 
     fn destroy(self) -> Result<Self> {
-        // Fails on the handle of a destroyed group, whose id a later one may have.
+        // This empty write fails if the handle's group was already destroyed. That protects a later
+        // group with the same id.
         self.batch().write()?;
         self.store().destroy_group(self.group_id())?;
         self.store().group(self.group_id())
     }
 }
 
+/// Adds `writes` to a batch of `storage`.
 fn with_writes<'a>(batch: Batch<'a>, storage: &RaftMachineStorage, writes: &Writes) -> Batch<'a> {
     writes.iter().fold(batch, |batch, (family, key, value)| {
         let key = group_key(storage, family, key);
@@ -403,7 +421,8 @@ fn with_writes<'a>(batch: Batch<'a>, storage: &RaftMachineStorage, writes: &Writ
     })
 }
 
-/// The groups of a store share the driver's family: its keys begin with the group's id.
+/// Returns the stored form of a key. The groups of a store share the driver's family, so its keys
+/// begin with the group's id.
 fn group_key(storage: &RaftMachineStorage, family: &str, key: &[u8]) -> Vec<u8> {
     match family {
         METADATA => [METADATA_PREFIX, key].concat(),

@@ -25,7 +25,8 @@ pub(crate) trait Field: Default + PartialEq {
 /// A record that can be a field of another one.
 pub(crate) trait Nested: Message + Default + PartialEq {}
 
-/// Implements [`Field`] with three functions of a module in `prost::encoding`.
+/// Implements [`Field`] with three functions of a module in `prost::encoding`. For a newtype,
+/// `$inner` names the field with the value.
 macro_rules! field {
     ([$($generics:tt)*] $type:ty, $module:ident::{$write:ident, $read:ident, $size:ident} $(, $inner:tt)?) => {
         impl<$($generics)*> Field for $type {
@@ -34,7 +35,8 @@ macro_rules! field {
             }
 
             fn read(&mut self, header: Header, from: &mut impl Buf) -> Result<(), DecodeError> {
-                encoding::$module::$read(header.0, &mut (*self)$(.$inner)?, from, header.1)
+                let (wire_type, context) = header;
+                encoding::$module::$read(wire_type, &mut (*self)$(.$inner)?, from, context)
             }
 
             fn size(&self, tag: u32) -> usize {
@@ -79,8 +81,9 @@ impl Field for Vec<NodeId> {
     }
 
     fn read(&mut self, header: Header, from: &mut impl Buf) -> Result<(), DecodeError> {
+        let (wire_type, context) = header;
         let mut ids = Vec::new();
-        uint64::merge_repeated(header.0, &mut ids, from, header.1)?;
+        uint64::merge_repeated(wire_type, &mut ids, from, context)?;
         self.extend(ids.into_iter().map(NodeId));
         Ok(())
     }
@@ -206,8 +209,11 @@ mod tests {
         };
         derived.children.push(derived.clone());
         let bytes = derived.encode_to_vec();
+
+        // The decoder must skip this integer field, which has the tag 15 and the value 1.
         let unknown_field = [15 << 3, 1];
         let typed = Typed::decode(&*[&bytes[..], &unknown_field].concat()).unwrap();
+
         assert_eq!(
             format!("{typed:?}").replace("Typed", "Derived"),
             format!("{derived:?}")

@@ -9,7 +9,8 @@ pub(crate) struct NodeReport {
     pub applied: u64,
     /// The number of leaders on its host.
     pub host_leaders: u64,
-    /// On a leader, the last entry that all live followers have, unless they need a snapshot anyway.
+    /// On a leader, the last entry that all live followers have, unless they need a snapshot
+    /// anyway.
     pub replicated: u64,
     pub is_disk_full: bool,
     pub is_disk_stalled: bool,

@@ -1,4 +1,5 @@
-//! Requests to a cluster and their results: the one vocabulary of handles, transport and core.
+//! Requests to a cluster and their results. The handles, the transport and the core share these
+//! types.
 
 use std::sync::Arc;
 
@@ -31,8 +32,8 @@ pub struct Session {
     pub since: u64,
 }
 
-/// Identifies a forwarded request over restarts and nodes, so that a response never meets another
-/// request.
+/// Identifies a forwarded request across restarts and nodes, so that a response is never matched to
+/// another request.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Message, Serialize, Deserialize)]
 pub struct RequestKey {
     /// A random number per start of the node.
@@ -51,12 +52,13 @@ pub struct Proposal {
     /// The command.
     #[serde(with = "serde_bytes")]
     pub command: Vec<u8>,
-    /// Set if the node that forwards it looks for it in its log: the only term in which it may be proposed.
+    /// The only term in which the leader may propose the command. It is set if the forwarding node
+    /// looks for the command in its own log.
     pub term: Option<u64>,
 }
 
 impl Proposal {
-    /// Returns a command of this node.
+    /// Returns a proposal that is valid in any term.
     pub fn new(session: Option<Session>, command: Vec<u8>) -> Self {
         Proposal {
             session,
@@ -71,12 +73,13 @@ impl Proposal {
 pub enum Request {
     /// Replicates a command.
     Propose(Proposal),
-    /// Changes the membership; with roles, only if the members still have these.
+    /// Changes the membership. If roles are given, the members must still have exactly these.
     ChangeMembership(
         #[serde(deserialize_with = "bounded")] Vec<MemberChange>,
         Option<Roles>,
     ),
-    /// Adds this node as a learner. The leader assigns an id if that is 0, or if the node replaces a member.
+    /// Adds this node as a learner. The leader assigns an id if that is 0, or if the node replaces
+    /// a member.
     Join(NodeInfo),
     /// Transfers leadership to this voter.
     TransferLeader(NodeId),
@@ -118,7 +121,7 @@ pub enum Response {
     },
 }
 
-/// Larger outputs would not fit a packet.
+/// The maximum size of an output in a response. A larger one would not fit into a packet.
 const OUTPUT_BYTES_MAX: usize = 7 << 20;
 
 impl Response {
@@ -133,8 +136,8 @@ impl Response {
 
 /// The reason why a request was not carried out, or why its outcome is unknown.
 ///
-/// Most callers need only its [`kind`](Self::kind). The variants are part of the protocol between nodes, so
-/// their fields do not change.
+/// Most callers need only its [`kind`](Self::kind). The variants are part of the protocol between
+/// nodes, so their fields do not change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum RequestError {
@@ -150,7 +153,8 @@ pub enum RequestError {
     /// The request may have taken effect, or may still do so.
     #[error("outcome unknown: the request may still take effect; repeat it only if that is safe")]
     OutcomeUnknown,
-    /// Nothing has happened: the leader has too many forwarded requests, or a host is at its memory limit.
+    /// Nothing has happened: the leader has too many forwarded requests, or a host is at its memory
+    /// limit.
     #[error("request queue full; retry later")]
     Busy,
     /// Nothing has happened: another membership change is in progress.
@@ -193,8 +197,8 @@ pub enum RequestError {
         /// The text of the [`Error`](crate::Error), with its remedy.
         cause: Arc<str>,
     },
-    /// Nothing has happened: the leader's disk is full although it has compacted its logs, or too few
-    /// voters have space for a majority. Commands are accepted again as soon as there is space.
+    /// Nothing has happened: the leader's disk is full although it has compacted its logs, or too
+    /// few voters have space for a majority. Commands are accepted again as soon as there is space.
     #[error(
         "disk full on the leader or on too many voters; free space or enlarge the disks, then retry"
     )]
@@ -238,5 +242,5 @@ impl RequestError {
     }
 }
 
-/// The end of a request.
+/// The result of a request.
 pub type RequestResult = Result<Response, RequestError>;

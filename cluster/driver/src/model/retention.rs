@@ -1,4 +1,4 @@
-//! The limits of the log, and its use of them. Pure.
+//! The limits of the log, and the accounting of its size. This module does no I/O.
 
 use prost::Message;
 use raft::eraftpb::Entry;
@@ -6,7 +6,8 @@ use raft::eraftpb::Entry;
 const DEFAULT_SNAPSHOT_ENTRIES: u64 = 10_000;
 const DEFAULT_SNAPSHOT_BYTES: u64 = 256 << 20;
 
-/// The parts into which [`LogLimits::kept_bytes`] is divided; the log can exceed it by one.
+/// The number of spans into which [`LogLimits::kept_bytes`] is divided. The log can exceed the
+/// limit by one span.
 const SPANS: u64 = 16;
 /// The approximate size of an entry without data and context.
 pub(crate) const ENTRY_OVERHEAD_BYTES: u64 = 64;
@@ -71,8 +72,8 @@ pub struct Checkpoint {
 /// The sizes of the applied entries.
 ///
 /// Invariants:
-/// 1. It is stored with the machine's state: next to the applied index, and in snapshots. The limits
-///    therefore hold over restarts, and a start need not read the log.
+/// 1. It is stored with the machine's state: next to the applied index, and in snapshots. The
+///    limits therefore hold over restarts, and a start need not read the log.
 /// 2. Less than [`LogLimits::kept_bytes`] bytes follow the second span, so there are few spans.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct LogUsage {
@@ -86,7 +87,7 @@ pub(crate) struct LogUsage {
     spans: Vec<Span>,
 }
 
-/// The entries after the previous span.
+/// The total size of the entries after the previous span, up to the index `last`.
 #[derive(Clone, PartialEq, Eq, Message)]
 struct Span {
     #[prost(uint64, tag = "1")]
@@ -99,26 +100,34 @@ impl LogUsage {
     /// Adds an entry with these bytes of data and context.
     pub(crate) fn add(&mut self, index: u64, bytes: u64, limits: &LogLimits) {
         self.bytes = self.bytes.saturating_add(bytes);
+
         let bytes = bytes + ENTRY_OVERHEAD_BYTES;
         match self.spans.last_mut() {
             Some(span) if span.bytes < limits.kept_bytes / SPANS => {
-                (span.last, span.bytes) = (index, span.bytes + bytes);
+                span.last = index;
+                span.bytes += bytes;
             }
             _ => {
                 self.spans.push(Span { last: index, bytes });
-                self.spans.drain(..self.last_excess(limits).unwrap_or(0));
+                // The last excess span stays, because its end marks the first entry to keep.
+                if let Some(position) = self.last_excess(limits) {
+                    self.spans.drain(..position);
+                }
             }
         }
     }
 
-    /// Returns the position of the last span that is followed by the bytes to keep.
+    /// Returns the position of the last span that the log need not keep, because at least
+    /// `kept_bytes` follow it.
     fn last_excess(&self, limits: &LogLimits) -> Option<usize> {
-        let mut later: u64 = 0;
-        self.spans.iter().rposition(|span| {
-            let is_excess = later >= limits.kept_bytes;
-            later = later.saturating_add(span.bytes);
-            is_excess
-        })
+        let mut later_bytes: u64 = 0;
+        for (position, span) in self.spans.iter().enumerate().rev() {
+            if later_bytes >= limits.kept_bytes {
+                return Some(position);
+            }
+            later_bytes = later_bytes.saturating_add(span.bytes);
+        }
+        None
     }
 
     /// Returns whether `applied` is far enough from the last checkpoint to be the next one.
@@ -133,6 +142,8 @@ impl LogUsage {
         let growth = entries
             .saturating_mul(ENTRY_OVERHEAD_BYTES)
             .saturating_add(self.bytes);
+
+        // A default limit also waits until the log has grown by the size of the last snapshot.
         let reaches = |amount: u64, limit: Option<u64>, default: u64| match limit {
             Some(limit) => amount >= limit,
             None => amount >= default && growth >= snapshot_bytes(),
@@ -150,7 +161,8 @@ impl LogUsage {
 
     /// Makes `applied` the last checkpoint, and forgets the entries before the log's `first` one.
     pub(crate) fn advance(&mut self, applied: u64, first: u64) {
-        (self.checkpoint, self.bytes) = (applied, 0);
+        self.checkpoint = applied;
+        self.bytes = 0;
         self.spans.retain(|span| span.last >= first);
     }
 
@@ -177,13 +189,18 @@ mod tests {
             ..LogLimits::default()
         };
         let mut usage = LogUsage::default();
+        let needs_snapshot = false;
+
+        // Each entry counts as 100 bytes, so the limit is 160 entries, and a span has 10.
         for index in 1..=1000 {
             usage.add(index, 100 - ENTRY_OVERHEAD_BYTES, &limits);
-            let kept = index + 1 - usage.checkpoint(limits, false).first_kept.max(1);
+            let kept = index + 1 - usage.checkpoint(limits, needs_snapshot).first_kept.max(1);
             assert!((index.min(160)..170).contains(&kept), "{kept} of {index}");
-            assert!(usage.spans.len() <= 18);
+            assert!(usage.spans.len() <= SPANS as usize + 2);
         }
+
+        // This entry alone exceeds the limit.
         usage.add(1001, 20_000, &limits);
-        assert_eq!(usage.checkpoint(limits, false).first_kept, 1001);
+        assert_eq!(usage.checkpoint(limits, needs_snapshot).first_kept, 1001);
     }
 }

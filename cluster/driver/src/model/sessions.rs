@@ -19,11 +19,11 @@ use crate::model::request::{RequestError, RequestKey, Session};
 
 /// The least recently used session beyond this number is forgotten.
 pub(crate) const SESSIONS_MAX: usize = 10_000;
-/// A larger output is not kept for a repetition.
+/// The maximum size of an output that is kept for a repetition of its command.
 const OUTPUT_BYTES_MAX: usize = 4 << 10;
 
-/// The context of a command's entry, empty for most. An entry with neither data nor context is a
-/// new leader's and does not reach the machine.
+/// The context of a command's entry. For most commands it is empty. An entry with neither data nor
+/// context is the first entry of a new leader, and does not reach the machine.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct CommandContext {
     #[prost(message, optional, tag = "1")]
@@ -48,7 +48,8 @@ pub(crate) struct SessionRecord {
     pub sequence: u64,
     #[prost(uint64, tag = "3")]
     pub index: u64,
-    /// Absent when the machine had applied the command before a restart.
+    /// The command's output. It is absent if it is too large, or if the machine had applied the
+    /// command before a restart.
     #[prost(bytes = "vec", optional, tag = "4")]
     pub output: Option<Vec<u8>>,
 }
@@ -63,8 +64,8 @@ pub(crate) struct Sessions {
 impl Sessions {
     /// Returns the sessions by age, so that equal states have equal bytes.
     pub(crate) fn records(&self) -> Vec<SessionRecord> {
-        let by_age = self.by_age.values();
-        by_age
+        self.by_age
+            .values()
             .filter_map(|client| self.by_client.get(client).cloned())
             .collect()
     }
@@ -72,11 +73,12 @@ impl Sessions {
     /// Returns the result of a command that may have been applied, or `None` for a new one.
     pub(crate) fn earlier_result(&self, session: &Session) -> Option<CommandResult> {
         let Some(last) = self.by_client.get(&session.client) else {
-            let may_precede = |oldest: &u64| session.since.saturating_add(1) < *oldest;
-            let may_be_forgotten = self.by_client.len() >= SESSIONS_MAX
-                && self.by_age.keys().next().is_some_and(may_precede);
-            return may_be_forgotten.then_some(Err(RequestError::SessionExpired));
+            if self.may_have_forgotten(session) {
+                return Some(Err(RequestError::SessionExpired));
+            }
+            return None;
         };
+
         match last.sequence.cmp(&session.sequence) {
             Ordering::Less => None,
             Ordering::Equal => Some(Ok(last.output.clone())),
@@ -84,23 +86,37 @@ impl Sessions {
         }
     }
 
-    /// Keeps the output of the command at `index`. Returns its record, unless a later one has replaced it.
+    /// Returns whether an unknown session may be a forgotten one instead of a new one (invariant
+    /// 3).
+    fn may_have_forgotten(&self, session: &Session) -> bool {
+        let earliest_index = session.since.saturating_add(1);
+        let oldest_index = self.by_age.keys().next();
+        self.by_client.len() >= SESSIONS_MAX
+            && oldest_index.is_some_and(|oldest| earliest_index < *oldest)
+    }
+
+    /// Keeps the output of the command at `index`. Returns its record, unless a later one has
+    /// replaced it.
     pub(crate) fn complete(&mut self, index: u64, output: &[u8]) -> Option<&SessionRecord> {
-        let record = self.by_client.get_mut(self.by_age.get(&index)?)?;
+        let client = self.by_age.get(&index)?;
+        let record = self.by_client.get_mut(client)?;
         record.output = (output.len() <= OUTPUT_BYTES_MAX).then(|| output.to_vec());
         Some(record)
     }
 
-    /// Records a command and returns the client that is forgotten for it.
+    /// Records a command. If that exceeds [`SESSIONS_MAX`], forgets the oldest session and returns
+    /// its client.
     pub(crate) fn record(&mut self, record: SessionRecord) -> Option<u64> {
-        let (client, index) = (record.client, record.index);
+        let SessionRecord { client, index, .. } = record;
         if let Some(old) = self.by_client.insert(client, record) {
             self.by_age.remove(&old.index);
         }
         self.by_age.insert(index, client);
+
         if self.by_client.len() <= SESSIONS_MAX {
             return None;
         }
+
         let (_, oldest) = self.by_age.pop_first()?;
         self.by_client.remove(&oldest);
         Some(oldest)
@@ -131,6 +147,7 @@ mod tests {
                 since: 1,
             })
         };
+
         assert_eq!(seen(2), Some(Ok(Some(vec![1]))));
         assert_eq!(seen(3), None);
         assert_eq!(seen(1), Some(Err(RequestError::StaleSequence)));
@@ -142,13 +159,21 @@ mod tests {
         for client in 0..SESSIONS_MAX as u64 {
             assert_eq!(sessions.record(record(client, 1, client + 1)), None);
         }
-        sessions.record(record(0, 2, 20_000));
-        assert_eq!(sessions.record(record(77_777, 1, 20_001)), Some(1));
+
+        // Client 0 sends another command, which makes client 1 the least recently used one.
+        let later_index = 20_000;
+        let new_client = 77_777;
+        sessions.record(record(0, 2, later_index));
+        assert_eq!(
+            sessions.record(record(new_client, 1, later_index + 1)),
+            Some(1)
+        );
         assert_eq!(sessions.records().len(), SESSIONS_MAX);
-        let mut again = Sessions::default();
+
+        let mut restored = Sessions::default();
         for record in sessions.records() {
-            again.record(record);
+            restored.record(record);
         }
-        assert_eq!(again, sessions);
+        assert_eq!(restored, sessions);
     }
 }

@@ -14,9 +14,11 @@ use crate::model::membership::Membership;
 use crate::model::retention::LogUsage;
 use crate::model::sessions::SessionRecord;
 
+/// The name of this data in errors.
 const HEADER: &str = "snapshot header";
 const MAGIC: &[u8; 8] = b"RRDRIV\0\x01";
-/// More than a valid part has: the maximum of sessions with their outputs.
+/// The maximum size of the header or the sessions. Even the maximum number of sessions with their
+/// outputs needs less.
 const PART_BYTES_MAX: u32 = 128 << 20;
 
 #[derive(Clone, PartialEq, Message)]
@@ -54,7 +56,7 @@ pub(crate) fn encode(header: &SnapshotHeader, sessions: Vec<SessionRecord>) -> R
 /// Reads the header. The sessions follow it.
 pub(crate) fn read_header(reader: &mut impl Read) -> Result<SnapshotHeader> {
     let mut magic = [0; 8];
-    reader.read_exact(&mut magic).map_err(failed)?;
+    reader.read_exact(&mut magic).map_err(read_error)?;
     if magic != *MAGIC {
         return Err(Error::format(HEADER, format!("magic {magic:02x?}")));
     }
@@ -66,21 +68,27 @@ pub(crate) fn read_sessions(reader: &mut impl Read) -> Result<Vec<SessionRecord>
     Ok(read_part::<SessionRecords>(reader)?.sessions)
 }
 
+/// Reads a length, and then a message of that length.
 fn read_part<T: Message + Default>(reader: &mut impl Read) -> Result<T> {
     let mut len = [0; 4];
-    reader.read_exact(&mut len).map_err(failed)?;
+    reader.read_exact(&mut len).map_err(read_error)?;
     let len = u32::from_be_bytes(len);
     if len > PART_BYTES_MAX {
         return Err(Error::format(HEADER, format!("length {len}")));
     }
+
     let mut part = Vec::new();
-    let read = reader.take(len.into()).read_to_end(&mut part);
-    read.map_err(failed)?;
+    reader
+        .take(len.into())
+        .read_to_end(&mut part)
+        .map_err(read_error)?;
     decode(HEADER, &part)
 }
 
-fn failed(error: std::io::Error) -> Error {
-    error
-        .downcast()
-        .map_or_else(|e| Error::format(HEADER, e), Error::Store)
+/// Unwraps the store's error from a failed read. Any other failure means an invalid format.
+fn read_error(error: std::io::Error) -> Error {
+    match error.downcast() {
+        Ok(store_error) => Error::Store(store_error),
+        Err(other) => Error::format(HEADER, other),
+    }
 }

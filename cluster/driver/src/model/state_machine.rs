@@ -31,8 +31,8 @@ pub type SnapshotSource = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Sen
 
 /// Called on the leader before a command is proposed, to change or reject it: for instance to
 /// add a timestamp on which all nodes then agree. The proposer gets the error:
-/// [`RequestError::Rejected`] for an invalid command, [`RequestError::Dropped`] if a retry may succeed.
-/// It runs in a task and must not block.
+/// [`RequestError::Rejected`] for an invalid command, [`RequestError::Dropped`] if a retry may
+/// succeed. It runs in a task and must not block.
 pub type Preprocessor = Arc<dyn Fn(Vec<u8>) -> Result<Vec<u8>, RequestError> + Send + Sync>;
 
 /// A deterministic state machine that applies commands in batches, and writes its snapshots on
@@ -53,11 +53,12 @@ pub trait BatchMachine: Send + 'static {
         writes: &mut Writes,
     ) -> io::Result<Vec<Vec<u8>>>;
 
-    /// Freezes the state, which is that of `index`, and returns a function that writes it on another thread.
+    /// Freezes the state, which is that of `index`, and returns a function that writes it on
+    /// another thread.
     ///
     /// # Errors
-    /// A snapshot is impossible now; the driver tries again later. If the error of this call or of the function
-    /// wraps a [`raft_rocks::Error`] about corruption, the store is scrubbed at once.
+    /// A snapshot is impossible now; the driver tries again later. If the error of this call or of
+    /// the function wraps a [`raft_rocks::Error`] about corruption, the store is scrubbed at once.
     fn snapshot_source(&self, index: u64) -> io::Result<SnapshotSource>;
 
     /// Replaces the whole state by the snapshot at `index`. An interrupted restore of a durable
@@ -80,7 +81,8 @@ pub trait BatchMachine: Send + 'static {
         DataLocation::Memory
     }
 
-    /// Returns whether the methods meet the duties of the location.
+    /// Returns whether the driver can run this machine. It cannot run a [`StateMachine`] whose data
+    /// is not in memory.
     #[doc(hidden)]
     fn supports_location(&self) -> bool {
         true
@@ -125,8 +127,8 @@ where
     }
 
     fn restore_from(&mut self, index: u64, source: &mut dyn Read) -> io::Result<()> {
-        // The source reports corruption at its end. The machine might fail earlier, or wrap that
-        // error, and no recovery would follow.
+        // Read all data first, because the source reports corruption only at its end. The machine
+        // might fail earlier, or wrap that error, and no recovery would follow.
         let mut data = Vec::new();
         source.read_to_end(&mut data)?;
         call_at(index, |context| self.restore(&mut &data[..], context))?;
@@ -138,6 +140,7 @@ where
     }
 }
 
+/// Calls a machine with a context for `index`, and converts its error to an `io::Error`.
 fn call_at<T>(
     index: u64,
     call: impl FnOnce(&mut Context<'_>) -> MachineResult<T>,
