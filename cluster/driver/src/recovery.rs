@@ -1,8 +1,8 @@
 //! Keeps a host running when its store is corrupt. This module needs the feature `recovery`.
 //!
 //! `supervise` opens the store and passes it to a function of the application, which starts the
-//! groups. After corruption it cancels that function and stops the groups. It then repairs the store,
-//! or replaces it with a copy from the other members, and calls the function again. The
+//! groups. After corruption it cancels that function and stops the groups. It then repairs the
+//! store, or replaces it with a copy from the other members, and calls the function again. The
 //! chapter "Recovery" in the book of [`raft_rocks`] has an example.
 
 #[cfg(feature = "recovery")]
@@ -33,8 +33,8 @@ mod store;
 #[cfg(feature = "recovery")]
 mod supervisor;
 
-// The simulator runs the choice of a remedy.
 pub use self::remedy::Obstacle;
+// The simulator needs these items to choose a remedy as the supervisor does.
 #[cfg(feature = "core")]
 #[doc(hidden)]
 pub use self::remedy::{

@@ -8,8 +8,9 @@ use crate::model::ids::GroupId;
 /// Reports the end of some work, by `true` or by the drop of its sender.
 pub(super) type End = watch::Receiver<bool>;
 
-/// The ends of abandoned work, each with its group unless it concerns the whole store. The application has no handle
-/// to wait for them, so later operations do.
+/// The [`End`] of each abandoned piece of work, with its group, or with `None` if it concerns the
+/// whole store. The application has no handle to wait for such work, so later operations wait for
+/// it.
 #[derive(Default)]
 pub(super) struct Abandoned(Mutex<Vec<(Option<GroupId>, End)>>);
 
@@ -20,16 +21,24 @@ impl Abandoned {
 
     /// Waits until the abandoned work of a group has ended, or all work for `None`.
     pub async fn wait(&self, group: Option<GroupId>) {
-        while let Some(mut end) = self.find(group) {
+        while let Some(mut end) = self.next_unfinished(group) {
             let _ = end.wait_for(|has_ended| *has_ended).await;
         }
     }
 
-    fn find(&self, group: Option<GroupId>) -> Option<End> {
-        let mut all = self.0.lock();
-        all.retain(|(_, end)| end.has_changed().is_ok() && !*end.borrow());
-        let found = all.iter().find(|(of, _)| group.is_none() || *of == group);
-        found.map(|(_, end)| end.clone())
+    /// Forgets all finished work, and returns a remaining piece of this group, or of any for
+    /// `None`.
+    fn next_unfinished(&self, group: Option<GroupId>) -> Option<End> {
+        let mut unfinished = self.0.lock();
+        unfinished.retain(|(_, end)| {
+            let has_sender = end.has_changed().is_ok();
+            has_sender && !*end.borrow()
+        });
+
+        unfinished
+            .iter()
+            .find(|(owner, _)| group.is_none() || *owner == group)
+            .map(|(_, end)| end.clone())
     }
 }
 

@@ -20,10 +20,13 @@ pub fn check_directory(dir: &Path) -> Result<bool> {
     if classify(&store)?.has_store(&store)? {
         return Ok(true);
     }
-    // A new store next to the data would start empty groups, and an initial member would create its clusters again.
+
+    // Refuse a directory with other data. A new store next to that data would start empty groups,
+    // and an initial member would create its clusters again.
     match classify(dir)? {
         Contents::Store => Err(RecoveryError::UnsupervisedStore(dir.to_owned())),
-        // Stores that were set aside, copies, and names that matter only in the store's own directory.
+        // An inner store is a copy or was set aside. A taken name matters only in the store's own
+        // directory.
         Contents::Foreign {
             kind: ForeignKind::InnerStore | ForeignKind::TakenName,
             ..

@@ -37,7 +37,8 @@ pub enum RecoveryError {
         corruption: String,
         /// The reason.
         obstacle: Obstacle,
-        /// The cluster of the [awaited group](Obstacle::awaited_group) in hexadecimal digits, if there is one.
+        /// The cluster of the [awaited group](Obstacle::awaited_group) in hexadecimal digits, if
+        /// there is one.
         cluster: Option<String>,
     },
     /// The store is an earlier one of its node.
@@ -52,7 +53,8 @@ pub enum RecoveryError {
         /// The node's latest id.
         by: NodeId,
     },
-    /// The record is corrupt and the store is empty, so the host may have been a member of any group.
+    /// The record is corrupt and the store is empty, so the host may have been a member of any
+    /// group.
     #[doc(hidden)]
     #[error("{}: {cause}; delete it if this host is new, or joins as a replacement", path.display())]
     InvalidRecord {
@@ -75,7 +77,8 @@ pub enum RecoveryError {
         /// The group.
         group: GroupId,
     },
-    /// The group has removed this host's node, whose replica is lost. No node was started; other groups can run.
+    /// The group has removed this host's node, whose replica is lost. No node was started; other
+    /// groups can run.
     #[doc(hidden)]
     #[error(
         "group {group} has removed this node, and the store no longer has its replica; before it joins again, call \
@@ -117,6 +120,7 @@ pub enum RecoveryError {
 
 pub(super) type Result<T, E = RecoveryError> = std::result::Result<T, E>;
 
+/// Returns the additional advice for a group that has no leader, or else an empty text.
 fn last_resort(obstacle: &Obstacle) -> String {
     match obstacle {
         Obstacle::NoLeader { .. } => format!("; {MAJORITY_LOST}"),
@@ -158,6 +162,7 @@ impl RecoveryError {
         }
     }
 
+    /// Returns a function for `map_err` that wraps the error of a file operation.
     pub(super) fn io(operation: &'static str, path: &Path) -> impl Fn(io::Error) -> Self {
         move |cause| RecoveryError::Io {
             operation,
@@ -173,7 +178,7 @@ impl From<Error> for RecoveryError {
     }
 }
 
-/// Returns the result of a task, and continues its panic.
+/// Returns the result of a task, or resumes its panic. A cancelled task counts as a closed store.
 pub(super) fn joined<T>(result: Result<Result<T>, JoinError>) -> Result<T> {
     match result.map_err(JoinError::try_into_panic) {
         Ok(result) => result,
@@ -190,8 +195,9 @@ pub(super) async fn blocking<T: Send + 'static>(
 }
 
 impl Error {
-    /// Returns whether the data cannot be used although it may be readable: it lacks acknowledged entries,
-    /// or the state is wrong. Other corruption is found by reads, and may be one of the memory.
+    /// Returns whether the data cannot be used although it may be readable: it lacks acknowledged
+    /// entries, or the state is wrong. Other corruption is found by reads, and may exist only in
+    /// memory.
     pub fn needs_new_store(&self) -> bool {
         matches!(
             self,
@@ -213,6 +219,7 @@ fn causes<'a>(
         if let Some(StartError::Node(error)) = error.downcast_ref() {
             return Some(error);
         }
+
         match error.downcast_ref() {
             Some(Error::Store(cause)) => return Some(cause),
             Some(Error::StateMachine { cause, .. }) => return Some(cause),
@@ -221,6 +228,7 @@ fn causes<'a>(
             }
             _ => {}
         }
+
         match error.downcast_ref() {
             Some(RecoveryError::Io { cause, .. }) => Some(cause),
             Some(RecoveryError::Store(cause)) => Some(cause),
@@ -230,33 +238,37 @@ fn causes<'a>(
     })
 }
 
-/// Returns the corruption that an error or one of its causes proves; a failed read is of the kind `read`.
+/// Returns the corruption that an error or one of its causes proves. A read of corrupt data counts
+/// as `failed_read`.
 pub(super) fn corruption_of(
     error: &(dyn StdError + 'static),
-    read: Corruption,
+    failed_read: Corruption,
 ) -> Option<Corruption> {
-    causes(error).find_map(|error| {
-        let is_replaced = matches!(error.downcast_ref(), Some(RecoveryError::Replaced { .. }));
-        if is_replaced || error.downcast_ref().is_some_and(Error::needs_new_store) {
+    for cause in causes(error) {
+        let is_replaced = matches!(cause.downcast_ref(), Some(RecoveryError::Replaced { .. }));
+        if is_replaced || cause.downcast_ref().is_some_and(Error::needs_new_store) {
             return Some(Corruption::Unusable);
         }
-        error
-            .downcast_ref::<raft_rocks::Error>()?
-            .is_corruption()
-            .then_some(read)
-    })
+        if cause
+            .downcast_ref()
+            .is_some_and(raft_rocks::Error::is_corruption)
+        {
+            return Some(failed_read);
+        }
+    }
+    None
 }
 
 /// Returns whether a full disk or quota has caused an error.
 pub(super) fn is_storage_full(error: &(dyn StdError + 'static)) -> bool {
-    causes(error).any(|error| {
-        let kind = error.downcast_ref().map(io::Error::kind);
+    causes(error).any(|cause| {
+        if let Some(store_error) = cause.downcast_ref::<raft_rocks::Error>() {
+            return store_error.is_storage_full();
+        }
         matches!(
-            kind,
+            cause.downcast_ref().map(io::Error::kind),
             Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-        ) || error
-            .downcast_ref()
-            .is_some_and(raft_rocks::Error::is_storage_full)
+        )
     })
 }
 

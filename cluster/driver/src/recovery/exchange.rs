@@ -12,9 +12,10 @@ use crate::host::state::Host;
 use crate::model::ids::{GroupId, NodeId, RaftId};
 use crate::protocol::transport::{Body, Envelope, Packet};
 
-/// Time for a host to respond.
+/// The time that a host has to respond.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The first pause before a request is repeated; it doubles. A transport drops packets while it connects.
+/// The first pause before a request is repeated; each later one is twice as long. Repetitions are
+/// needed because a transport drops packets while it connects.
 const REPEAT_PAUSE: Duration = Duration::from_millis(200);
 
 /// A request or its response: the content of a [`Body::Recovery`].
@@ -48,7 +49,7 @@ pub(super) struct ReportsRequest {
     pub ids: BTreeMap<u64, RaftId>,
 }
 
-/// The requested groups whose nodes have just served a linearizable read.
+/// The reports of those requested groups whose nodes have just served a linearizable read.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Reports {
     #[prost(message, repeated, tag = "1")]
@@ -67,7 +68,7 @@ pub(super) struct MemberReport {
     pub cluster: String,
     #[prost(uint64, tag = "3")]
     pub id: RaftId,
-    /// raft's `ConfState`.
+    /// The member's encoded `ConfState`.
     #[prost(bytes = "vec", tag = "4")]
     pub conf_state: Vec<u8>,
     /// The addresses of the other members, which the record of the corrupt host may lack.
@@ -83,11 +84,13 @@ pub(super) struct MemberReport {
     pub removed: Option<RaftId>,
 }
 
+/// Asks for the entries `[first, end)` of a group, and for the term of the entry at `anchor`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct EntriesRequest {
     #[prost(uint64, tag = "1")]
     pub group: u64,
-    /// Logs of other clusters can have the same indexes and terms.
+    /// The sender's cluster. The responder checks it, because logs of other clusters can have the
+    /// same indexes and terms.
     #[prost(bytes = "vec", tag = "2")]
     pub cluster_id: Vec<u8>,
     #[prost(uint64, tag = "3")]
@@ -98,7 +101,8 @@ pub(super) struct EntriesRequest {
     pub anchor: u64,
 }
 
-/// The fields of [`raft_rocks::internal::SuppliedEntries`] that the request lacks. No records: the host lacks the first.
+/// The fields of [`raft_rocks::internal::SuppliedEntries`] that the request lacks. `records` is
+/// empty if the host cannot supply the first requested entry.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Entries {
     #[prost(bytes = "vec", repeated, tag = "1")]
@@ -107,8 +111,8 @@ pub(super) struct Entries {
     pub anchor_term: u64,
     #[prost(uint64, tag = "3")]
     pub commit: u64,
-    /// The host cannot read this group before its own repair has begun, or does not know the sender yet. The sender
-    /// should ask again.
+    /// Whether the sender should ask again, because the host cannot read this group before its own
+    /// repair has begun, or does not know the sender yet.
     #[prost(bool, tag = "4")]
     pub is_pending: bool,
 }
@@ -116,6 +120,7 @@ pub(super) struct Entries {
 /// Sends requests, and matches their responses.
 pub(super) struct Exchange {
     pub host: Host,
+    /// The requests that wait for a response, by key.
     waiting: Mutex<HashMap<u64, oneshot::Sender<Content>>>,
 }
 
@@ -125,10 +130,13 @@ impl Exchange {
         Exchange { host, waiting }
     }
 
-    /// Sends one packet as the node `from`, whose number the transport may compare with the certificate.
+    /// Sends one packet as the node `from`, whose number the transport may compare with the
+    /// certificate.
     pub fn send(&self, from: NodeId, address: &str, key: u64, content: Content) {
         let content = Some(content);
         let body = Body::Recovery(RecoveryMessage { key, content }.encode_to_vec());
+
+        // The packet is for the host, so it names no group, cluster or receiver.
         let packet = Packet {
             group: GroupId(0),
             cluster_id: Vec::new(),
@@ -141,25 +149,28 @@ impl Exchange {
             report: Default::default(),
             body,
         };
+
+        // A failure is ignored, because the requester repeats its request.
         let address = address.into();
-        // The request is repeated.
         drop(self.host.send(Envelope { address, packet }));
     }
 
     /// Returns the response of the host at `address`, unless it is silent.
     pub async fn request(&self, from: NodeId, address: &str, request: Content) -> Option<Content> {
-        let (key, (sender, mut response)) = (fastrand::u64(..), oneshot::channel());
+        let key = fastrand::u64(..);
+        let (sender, mut response) = oneshot::channel();
         {
             let mut waiting = self.waiting.lock();
             waiting.retain(|_, sender| !sender.is_closed());
             waiting.insert(key, sender);
         }
-        let (deadline, mut pause) = (Instant::now() + RESPONSE_TIMEOUT, REPEAT_PAUSE);
+
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        let mut pause = REPEAT_PAUSE;
         while Instant::now() < deadline {
             self.send(from, address, key, request.clone());
-            if let Ok(response) =
-                timeout_at(deadline.min(Instant::now() + pause), &mut response).await
-            {
+            let repeat_at = deadline.min(Instant::now() + pause);
+            if let Ok(response) = timeout_at(repeat_at, &mut response).await {
                 return response.ok();
             }
             pause *= 2;

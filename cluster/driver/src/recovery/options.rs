@@ -11,10 +11,12 @@ pub struct RecoveryOptions {
     /// The options of the store, before [`store_options`](crate::store_options). A
     /// [`snapshot_dir`](StoreOptions::snapshot_dir) is refused.
     pub store: StoreOptions,
-    /// Whether a corrupt store may be changed. If not, the host still helps corrupt members. Default: yes.
+    /// Whether a corrupt store may be changed. If not, the host still helps corrupt members.
+    /// Default: yes.
     pub is_enabled: bool,
-    /// Whether every state machine is [`DataLocation::Store`](crate::DataLocation::Store). A repair may then delete
-    /// any corrupt entry that was applied, otherwise only those before the snapshot. Default: no.
+    /// Whether every state machine is [`DataLocation::Store`](crate::DataLocation::Store). A repair
+    /// may then delete any corrupt entry that was applied, otherwise only those before the
+    /// snapshot. Default: no.
     pub machines_in_store: bool,
     /// The maximum number of repairs and verifications within 24 hours. More corruption suggests a
     /// failing disk. Default: 4.

@@ -17,7 +17,7 @@ use crate::model::ids::{GroupId, NodeId};
 use crate::model::membership::NodeInfo;
 
 const FILE: &str = "member.toml";
-/// Starts the first line, which has the hash of the others.
+/// The prefix of the file's first line, which has the hash of the other lines.
 const CHECKSUM: &str = "# sha256 ";
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 
@@ -42,10 +42,11 @@ pub(super) struct GroupRecord {
     pub cluster: String,
     /// The latest id under which the node was a voter, or 0 since its store was set aside.
     pub voter_id: NodeId,
-    /// An index that the node had applied when it first recorded other voters; `None` while there are none.
+    /// An index that the node had applied when it first recorded other voters; `None` while there
+    /// are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared_at: Option<u64>,
-    /// Set once the replica has ended. It has no peers then.
+    /// The reason why the replica has ended, if it has. `peers` is empty then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ending: Option<Ending>,
 }
@@ -64,7 +65,8 @@ impl GroupRecord {
         }
     }
 
-    /// Ends the replica, so that it neither prevents a replacement of the store nor returns after one.
+    /// Ends the replica, so that it neither prevents a replacement of the store nor returns after
+    /// one.
     pub fn end(&mut self, ending: Ending) {
         self.peers.clear();
         self.ending = Some(ending);
@@ -75,7 +77,8 @@ impl GroupRecord {
         self.id != 0 && !self.peers.is_empty()
     }
 
-    /// Returns whether the node is the only member of its cluster, so that its store has the only copy of the data.
+    /// Returns whether the node is the only member of its cluster, so that its store has the only
+    /// copy of the data.
     pub fn is_alone(&self) -> bool {
         self.id != 0 && self.peers.is_empty() && self.ending.is_none()
     }
@@ -98,7 +101,8 @@ impl GroupRecord {
             && self.id > stored.node_id
     }
 
-    /// Returns whether the current store has caught up.
+    /// Returns whether the node has been a voter with its current store, which has therefore caught
+    /// up.
     pub fn was_voter(&self) -> bool {
         self.id != 0 && self.voter_id == self.id
     }
@@ -107,14 +111,16 @@ impl GroupRecord {
 /// The state of a host outside of its store.
 ///
 /// Invariants:
-/// 1. The record lists every group that can hold anything: a group is listed durably before its first write,
-///    and until its destruction is durable. Only the store can complete a record that was lost.
+/// 1. The record lists every group that can hold anything: a group is listed durably before its
+///    first write, and until its destruction is durable. Only the store can complete a record that
+///    was lost.
 /// 2. A store that was set aside is not opened again as a member: the record has a later id.
-/// 3. A group with peers that the store lacks has lost its replica. It is never new.
-/// 4. A corrupt record counts as none, so it has a checksum: a wrong id would condemn an intact store. It is
-///    overwritten only by one that was completed from the store.
-/// 5. A replica counts as removed only if its group has retired the recorded id. A member that merely lacks this id may
-///    lag behind its join.
+/// 3. If a recorded group with peers is missing from the store, it has lost its replica, and is
+///    never bootstrapped.
+/// 4. The file has a checksum, because a wrong id could make an intact store look replaced. A
+///    corrupt record is ignored, and is overwritten only by one that was completed from the store.
+/// 5. A replica counts as removed only if its group has retired the recorded id. A member that
+///    merely lacks this id may lag behind its join.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Record {
     pub groups: BTreeMap<GroupId, GroupRecord>,
@@ -142,13 +148,12 @@ impl Record {
             Some(_) => return Err("wrong checksum".to_owned()),
             None => return Err("no checksum".to_owned()),
         };
+
         let layout: Layout = toml::from_str(body).map_err(|e| e.message().to_owned())?;
         let mut groups = BTreeMap::new();
         for (name, group) in layout.groups {
-            groups.insert(
-                name.parse().map_err(|_| format!("invalid group {name}"))?,
-                group,
-            );
+            let id = name.parse().map_err(|_| format!("invalid group {name}"))?;
+            groups.insert(id, group);
         }
         Ok(Record {
             groups,
@@ -174,19 +179,19 @@ impl Record {
     /// Lists a group of the store. A record that knows the same node or a later one stays as it is.
     pub fn learn(&mut self, group: GroupId, stored: GroupRecord) {
         let known = self.groups.entry(group).or_default();
-        let is_other = known.cluster != stored.cluster
+        let is_other_node = known.cluster != stored.cluster
             || (known.ending.is_some() && known.id.number() != stored.id.number());
-        if stored.id != 0 && (is_other || known.id < stored.id) {
+        if stored.id != 0 && (is_other_node || known.id < stored.id) {
             *known = stored;
         }
     }
 }
 
-/// Returns a group that has lost its only member if the store is missing. No other group may then copy its data
-/// into a new store, because the old one could not return afterwards.
+/// Returns a group that has lost its only member if the store is missing. No other group may then
+/// copy its data into a new store, because the old one could not return afterwards.
 pub(super) fn lost_with_store(record: &Record) -> Option<GroupId> {
-    let mut groups = record.groups.iter();
-    groups.find_map(|(group, known)| known.is_alone().then_some(*group))
+    let (group, _) = record.groups.iter().find(|(_, known)| known.is_alone())?;
+    Some(*group)
 }
 
 /// Returns how many of these times lie within the last day.
@@ -227,8 +232,9 @@ pub(super) struct RecordFile {
 
 struct State {
     record: Record,
+    /// Counts the changes of `record`.
     version: u64,
-    /// Why the file is not used, until the store has listed a member.
+    /// The reason why the file is ignored. It is cleared once the store has supplied a member.
     defect: Option<String>,
 }
 
@@ -244,6 +250,7 @@ impl RecordFile {
         if let Some(defect) = &defect {
             log::warn!("{} is ignored: {defect}", dir.join(FILE).display());
         }
+
         let state = State {
             record: read.unwrap_or_default(),
             version: 0,
@@ -269,41 +276,55 @@ impl RecordFile {
         self.change_part(Record::clone, change);
     }
 
-    /// Does the same for a change of this group alone, without a copy of the others.
+    /// Like [`change`](Self::change), but cheaper. The function must change only this group.
     pub fn change_group(&self, group: GroupId, change: impl FnOnce(&mut Record)) {
         self.change_part(|record| record.groups.get(&group).cloned(), change);
     }
 
+    /// Applies `change`, and raises the version if that has altered the result of `part`.
     fn change_part<P: Eq>(&self, part: impl Fn(&Record) -> P, change: impl FnOnce(&mut Record)) {
         let mut state = self.state.lock();
         let before = part(&state.record);
         change(&mut state.record);
-        state.version += u64::from(part(&state.record) != before);
+        if part(&state.record) != before {
+            state.version += 1;
+        }
     }
 
-    /// Replaces the description of a listed node by that of the running one. Returns whether it has changed.
+    /// Replaces the description of a listed node by that of the running one. Returns whether it has
+    /// changed.
     pub fn update(&self, group: GroupId, mut current: GroupRecord) -> bool {
         let mut state = self.state.lock();
         let Some(known) = state.record.groups.get_mut(&group) else {
             return false;
         };
-        if (known.id, &known.cluster) == (current.id, &current.cluster) {
+
+        // The same node keeps its history: that it was a voter, and since when it has had other
+        // voters.
+        if known.id == current.id && known.cluster == current.cluster {
             if known.was_voter() {
                 current.voter_id = current.id;
             }
-            current.shared_at = current.shared_at.map(|now| known.shared_at.unwrap_or(now));
+            if current.shared_at.is_some() && known.shared_at.is_some() {
+                current.shared_at = known.shared_at;
+            }
         }
+
         let has_changed = *known != current;
         *known = current;
-        state.version += u64::from(has_changed);
+        if has_changed {
+            state.version += 1;
+        }
         has_changed
     }
 
     /// Records that a group has retired this id, unless the host has another one by now.
     pub fn retire(&self, group: GroupId, id: NodeId) {
         self.change_group(group, |record| {
-            let known = record.groups.get_mut(&group);
-            if let Some(known) = known.filter(|known| known.id == id && known.ending.is_none()) {
+            if let Some(known) = record.groups.get_mut(&group)
+                && known.id == id
+                && known.ending.is_none()
+            {
                 log::warn!(
                     "group {group} has removed node {id}, so a new store does not copy this group"
                 );
@@ -312,37 +333,43 @@ impl RecordFile {
         });
     }
 
-    /// Adds the groups of the store, all at once (invariant 1).
+    /// Adds the groups of the store in one change, so that no saved record lists only some of them.
     pub fn complete(&self, stored: Vec<(GroupId, GroupRecord)>) {
         if stored.is_empty() {
             return;
         }
+
         let has_member = stored.iter().any(|(_, group)| group.id != 0);
         self.change(|record| {
-            stored
-                .into_iter()
-                .for_each(|(id, group)| record.learn(id, group))
+            for (id, group) in stored {
+                record.learn(id, group);
+            }
         });
-        self.state.lock().defect.take_if(|_| has_member);
+        if has_member {
+            self.state.lock().defect = None;
+        }
     }
 
     /// Fails if the file is corrupt and the store has not replaced its content.
     pub fn check(&self) -> Result<()> {
-        let defect = self.state.lock().defect.clone();
-        defect.map_or(Ok(()), |cause| {
-            let path = self.dir.join(FILE);
-            Err(RecoveryError::InvalidRecord { path, cause })
-        })
+        let Some(cause) = self.state.lock().defect.clone() else {
+            return Ok(());
+        };
+        let path = self.dir.join(FILE);
+        Err(RecoveryError::InvalidRecord { path, cause })
     }
 
     /// Makes all earlier changes durable.
     pub async fn save(&self) -> Result<()> {
         self.check()?;
-        let needed = self.state.lock().version;
+
+        // Another caller may write this version while this one waits for the lock.
+        let needed_version = self.state.lock().version;
         let mut written = Arc::clone(&self.written).lock_owned().await;
-        if *written >= needed {
+        if *written >= needed_version {
             return Ok(());
         }
+
         let (record, version) = {
             let state = self.state.lock();
             (state.record.clone(), state.version)
@@ -356,15 +383,18 @@ impl RecordFile {
         .await
     }
 
-    /// Saves a change that a node can run without, as it must on a full disk. Returns whether it is durable.
+    /// Tries to save the record, and returns whether it is durable. A failure is only logged, so a
+    /// full disk cannot stop the node.
     pub async fn save_or_warn(&self) -> bool {
         let saved = self.save().await;
-        saved
-            .inspect_err(|e| log::warn!("a corrupt store could not be replaced: {e}"))
-            .is_ok()
+        if let Err(e) = &saved {
+            log::warn!("a corrupt store could not be replaced: {e}");
+        }
+        saved.is_ok()
     }
 }
 
+/// Replaces the file atomically and durably.
 fn write(dir: &Path, record: Record) -> io::Result<()> {
     let new = dir.join("member.toml.new");
     let mut file = File::create(&new)?;
@@ -377,6 +407,7 @@ fn write(dir: &Path, record: Record) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::ids::GENERATION;
 
     fn member(id: u64, cluster: u8) -> GroupRecord {
         GroupRecord {
@@ -388,7 +419,9 @@ mod tests {
     #[test]
     fn layout_of_the_file_is_stable() {
         let body = "replaced_at = [5]\nrepaired_at = []\n\n[groups.0]\nid = 3\npeers = [\"b:1\"]\ncluster = \"01\"\nvoter_id = 0\n";
+        // The body alone lacks the checksum.
         assert!(Record::parse(body).is_err());
+
         let text = format!("{CHECKSUM}{}\n{body}", hash(body));
         let record = Record::parse(&text).unwrap();
         assert_eq!(record.groups, [(GroupId(0), member(3, 1))].into());
@@ -408,6 +441,8 @@ mod tests {
             };
             let text = record.clone().into_text().unwrap();
             assert_eq!(Record::parse(&text).as_ref(), Ok(&record));
+
+            // Truncate the file at each byte, and flip a bit in each byte.
             for at in 0..text.len() {
                 let mut flipped = text.clone().into_bytes();
                 flipped[at] ^= 1;
@@ -418,6 +453,8 @@ mod tests {
         }
     }
 
+    /// The record knows a replacement of node 3 in cluster 1. That outdates the first store of node
+    /// 3 in this cluster, but not a store of node 3 in cluster 2.
     #[test]
     fn later_id_condemns_only_a_store_of_the_same_cluster() {
         let stored = |cluster| Identity {
@@ -426,10 +463,12 @@ mod tests {
             ..Identity::default()
         };
         let mut record = Record::default();
-        record.learn(GroupId(0), member(1_000_000_003, 1));
+        record.learn(GroupId(0), member(GENERATION + 3, 1));
         record.learn(GroupId(0), member(3, 1));
+
         assert!(record.groups[&GroupId(0)].has_replaced(&stored(1)));
         assert!(!record.groups[&GroupId(0)].has_replaced(&stored(2)));
+
         record.learn(GroupId(0), member(3, 2));
         assert_eq!(record.groups[&GroupId(0)], member(3, 2));
     }
@@ -439,11 +478,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), "corrupt").unwrap();
         let file = RecordFile::read(dir.path());
+
         file.complete(vec![(GroupId(1), GroupRecord::default())]);
         assert!(matches!(
             file.save().await,
             Err(RecoveryError::InvalidRecord { .. })
         ));
+
         file.complete(vec![(GroupId(2), member(3, 1))]);
         file.save().await.unwrap();
         assert_eq!(

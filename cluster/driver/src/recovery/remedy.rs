@@ -1,4 +1,5 @@
-//! Chooses the remedy for a corrupt store. Pure: the supervisor and the simulator run this function.
+//! Chooses the remedy for a corrupt store. The module does no I/O, so that the simulator can run it
+//! too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +9,7 @@ use crate::consensus::peer::RaftStatus;
 use crate::model::ids::{GroupId, NodeId, RaftId, node_number, zone_of};
 use crate::model::membership::contains;
 
-/// How the corruption has shown. Later variants are worse.
+/// The way in which corruption was found. Later variants are worse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Corruption {
     /// The scrub has confirmed corruption that stops no node.
@@ -17,18 +18,19 @@ pub enum Corruption {
     AtStart,
     /// A failed read has stopped a running node.
     WhileRunning,
-    /// The data may be readable, but is wrong or outdated ([`Error::needs_new_store`](crate::Error::needs_new_store)).
+    /// The data may be readable, but is wrong or outdated
+    /// ([`Error::needs_new_store`](crate::Error::needs_new_store)).
     Unusable,
 }
 
 /// The remedies that have not helped against this corruption.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tried {
-    /// [`Remedy::Reread`].
+    /// Whether [`Remedy::Reread`] was tried.
     pub reread: bool,
-    /// [`Remedy::Repair`].
+    /// Whether [`Remedy::Repair`] was tried.
     pub repair: bool,
-    /// [`Remedy::Verify`].
+    /// Whether [`Remedy::Verify`] was tried.
     pub verify: bool,
 }
 
@@ -59,8 +61,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Returns the report of the node with this status. A leader does not count while a change is pending,
-    /// which may remove it or another intact voter.
+    /// Returns the report of the node with this status. A leader does not count as intact while a
+    /// change is pending, which may remove it or another intact voter.
     pub fn new(status: &RaftStatus, is_intact: bool) -> Self {
         let mut promoted = status.conf_state.get_learners().to_vec();
         promoted.retain(|id| status.membership.node(*id).is_some_and(|node| node.promote));
@@ -79,9 +81,11 @@ impl Report {
 pub struct GroupReports {
     /// The group.
     pub group: GroupId,
-    /// The id of the corrupt node; `None` if the id or the other members are unknown, or there are none.
+    /// The id of the corrupt node; `None` if the id or the other members are unknown, or there are
+    /// none.
     pub id: Option<RaftId>,
-    /// Whether the group has committed the removal of that id, or the application destroys the replica.
+    /// Whether the group has committed the removal of that id, or the application destroys the
+    /// replica.
     pub has_ended: bool,
     /// The configuration of the corrupt node while it runs.
     pub conf_state: Option<ConfState>,
@@ -92,16 +96,17 @@ pub struct GroupReports {
 /// The input of [`remedy`].
 ///
 /// Invariants of the result:
-/// 1. [`Remedy::Replace`] needs a closed store, and in every group intact voters that are a majority of each
-///    known configuration, also after the promotion of a learner. The corrupt node is never one of them, under
-///    any of its ids. These voters also satisfy the commit zones of every report: the join of the replacement
-///    needs a commit. Groups whose replicas have ended are exempt, but one group must remain.
-/// 2. A store that serves is closed under the same condition, so that its groups stay available. The exception
-///    is the first repair for a node that has stopped: its group may need that node.
+/// 1. [`Remedy::Replace`] needs a closed store, and in every group intact voters that are a
+///    majority of each known configuration, also after the promotion of a learner. The corrupt node
+///    is never one of them, under any of its ids. These voters also satisfy the commit zones of
+///    every report: the join of the replacement needs a commit. Groups whose replicas have ended
+///    are exempt, but one group must remain.
+/// 2. A store that serves is closed under the same condition, so that its groups stay available.
+///    The exception is the first repair for a node that has stopped: its group may need that node.
 /// 3. A remedy that keeps the store precedes its replacement.
 ///
-/// The caller ensures that a host reports its corruption before it requests reports, and until it has acted on
-/// them. Two corrupt hosts then never count on each other.
+/// The caller ensures that a host reports its corruption before it requests reports, and until it
+/// has acted on them. Two corrupt hosts then never count on each other.
 #[derive(Clone, Copy, Debug)]
 pub struct Situation<'a> {
     /// The worst corruption.
@@ -289,12 +294,19 @@ pub fn remedy(situation: &Situation<'_>) -> Remedy {
     } = *situation;
     let may_repair =
         limits.is_enabled && limits.repairs_left > 0 && corruption != Corruption::Unusable;
+
     if situation.is_serving {
+        // Corruption that is not latent keeps a node from running, and its group may need that
+        // node.
         if corruption != Corruption::Latent && may_repair && !tried.repair {
             return Remedy::Close;
         }
-        return check_replaceable(situation).map_or_else(Remedy::KeepRunning, |()| Remedy::Close);
+        return match check_replaceable(situation) {
+            Ok(()) => Remedy::Close,
+            Err(obstacle) => Remedy::KeepRunning(obstacle),
+        };
     }
+
     if corruption == Corruption::AtStart && !tried.reread {
         Remedy::Reread
     } else if may_repair && !tried.repair {
@@ -302,19 +314,26 @@ pub fn remedy(situation: &Situation<'_>) -> Remedy {
     } else if may_repair && !tried.verify && corruption != Corruption::AtStart {
         Remedy::Verify
     } else {
-        check_replaceable(situation).map_or_else(Remedy::Refuse, |()| Remedy::Replace)
+        match check_replaceable(situation) {
+            Ok(()) => Remedy::Replace,
+            Err(obstacle) => Remedy::Refuse(obstacle),
+        }
     }
 }
 
+/// Checks that the limits allow a replacement, and that every remaining group can do without the
+/// store.
 fn check_replaceable(situation: &Situation<'_>) -> Result<(), Obstacle> {
     if !situation.limits.is_enabled {
         return Err(Obstacle::Disabled);
     }
+
     let group = situation.groups.first().ok_or(Obstacle::NoGroups)?.group;
     let remaining = || situation.groups.iter().filter(|known| !known.has_ended);
     if remaining().next().is_none() {
         return Err(Obstacle::NotMember { group });
     }
+
     if situation.limits.replacements_left == 0 {
         return Err(Obstacle::TooManyReplacements);
     }
@@ -330,6 +349,7 @@ fn check_group(known: &GroupReports) -> Result<(), Obstacle> {
     if reports().next().is_none() {
         return Err(Obstacle::NoLeader { group });
     }
+
     let is_intact = |report: &&Report| report.is_intact && contains(&report.conf_state, report.id);
     let intact: BTreeSet<RaftId> = reports()
         .filter(is_intact)
@@ -339,39 +359,44 @@ fn check_group(known: &GroupReports) -> Result<(), Obstacle> {
         check_majority(group, voters, &intact)?;
         reports().try_for_each(|report| check_zones(group, voters, &intact, &report.commit_zones))
     };
-    // The configurations of the others may be later ones.
-    for conf_state in reports()
-        .map(|report| &report.conf_state)
-        .chain(&known.conf_state)
-    {
+
+    // Check every known configuration, because those of the other members may be later ones.
+    let reported_conf_states = reports().map(|report| &report.conf_state);
+    for conf_state in reported_conf_states.chain(&known.conf_state) {
         for voters in [conf_state.get_voters(), conf_state.get_voters_outgoing()] {
             check_voters(voters)?;
         }
     }
+
     for report in reports() {
-        let (conf_state, voters) = (&report.conf_state, report.conf_state.get_voters());
-        // A leader promotes a learner that had caught up just before it stopped.
+        let conf_state = &report.conf_state;
+        let voters = conf_state.get_voters();
+
+        // The leader may still promote a learner, even one that has stopped just after it caught
+        // up.
         for learner in &report.promoted {
-            let mut next = voters.to_vec();
-            next.retain(|id| node_number(*id) != node_number(*learner));
-            next.push(*learner);
-            check_voters(&next)?;
+            let mut future_voters = voters.to_vec();
+            future_voters.retain(|id| node_number(*id) != node_number(*learner));
+            future_voters.push(*learner);
+            check_voters(&future_voters)?;
         }
+
         if voters.is_empty() {
             return Err(Obstacle::NoLeader { group });
         }
-        let others = [conf_state.get_voters_outgoing(), conf_state.get_learners()];
-        if !voters
+        let mut members = voters
             .iter()
-            .chain(others.into_iter().flatten())
-            .any(|id| is_own(*id))
-        {
+            .chain(conf_state.get_voters_outgoing())
+            .chain(conf_state.get_learners());
+        if !members.any(|id| is_own(*id)) {
             return Err(Obstacle::UnknownToMember { group });
         }
     }
     Ok(())
 }
 
+/// Checks that most of `voters` are intact. An empty set passes, because only a joint configuration
+/// has outgoing voters.
 fn check_majority(
     group: GroupId,
     voters: &[RaftId],
@@ -382,6 +407,7 @@ fn check_majority(
     if voters.is_empty() || 2 * intact.len() > voters.len() {
         return Ok(());
     }
+
     let voters = voters.into_iter().map(NodeId).collect();
     Err(Obstacle::NoMajority {
         group,
@@ -400,16 +426,18 @@ fn check_zones(
     let zone = |id: &RaftId| zone_of(zones, *id);
     let all_zones: BTreeSet<_> = voters.iter().map(zone).collect();
     let is_one_zone = all_zones.len() == 1 && !all_zones.contains(&None);
-    let is_complete = voters.iter().all(|id| intact.contains(id));
+    let are_all_intact = voters.iter().all(|id| intact.contains(id));
+
     let intact: Vec<RaftId> = intact
         .iter()
         .copied()
         .filter(|id| voters.contains(id))
         .collect();
     let intact_zones: BTreeSet<_> = intact.iter().filter_map(zone).collect();
-    if zones.is_empty() || is_one_zone || is_complete || intact_zones.len() >= 2 {
+    if zones.is_empty() || is_one_zone || are_all_intact || intact_zones.len() >= 2 {
         return Ok(());
     }
+
     let intact = intact.into_iter().map(NodeId).collect();
     Err(Obstacle::NoSecondZone { group, intact })
 }
@@ -417,14 +445,19 @@ fn check_zones(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::ids::GENERATION;
 
+    const GROUP: GroupId = GroupId(7);
+    const EAST: u64 = 7;
+    const WEST: u64 = 8;
     const LIMITS: Limits = Limits {
         is_enabled: true,
         repairs_left: 1,
         replacements_left: 1,
     };
 
-    /// Returns a group of the corrupt node 1 in which these members report that they are intact.
+    /// Returns a group in which node 1 is corrupt, and the members in `intact` report that they are
+    /// intact. `outgoing` has the former voters of a joint configuration.
     fn group(voters: &[u64], outgoing: &[u64], intact: &[u64]) -> GroupReports {
         let mut conf_state = ConfState::from((voters.to_vec(), vec![]));
         conf_state.set_voters_outgoing(outgoing.to_vec());
@@ -436,7 +469,7 @@ mod tests {
             is_intact: true,
         };
         GroupReports {
-            group: GroupId(7),
+            group: GROUP,
             id: Some(1),
             has_ended: false,
             conf_state: None,
@@ -444,6 +477,7 @@ mod tests {
         }
     }
 
+    /// Returns the situation of a closed store before any remedy.
     fn closed(corruption: Corruption, groups: &[GroupReports]) -> Situation<'_> {
         Situation {
             corruption,
@@ -483,13 +517,20 @@ mod tests {
         assert!(!stable(&[1, 2, 3, 4], &[2, 3]));
         assert!(stable(&[1, 2, 3, 4, 5], &[2, 3, 4]));
         assert!(!stable(&[2, 3], &[2, 3]), "a removed node");
-        let (old, new) = (&[1, 2, 3], &[1, 2, 4]);
+
+        // In a joint configuration, both the old and the new voters need an intact majority.
+        let old = &[1, 2, 3];
+        let new = &[1, 2, 4];
         assert!(!is_replaced(&[group(new, old, &[2, 3])]));
         assert!(!is_replaced(&[group(new, old, &[2, 4])]));
         assert!(is_replaced(&[group(new, old, &[2, 3, 4])]));
+
+        // The configuration of the corrupt node counts too.
         let mut own_differs = group(old, &[], &[2, 3]);
         own_differs.conf_state = Some(ConfState::from((new.to_vec(), vec![])));
         assert!(!is_replaced(&[own_differs]));
+
+        // No majority needs a corrupt learner.
         let mut learner = group(&[2], &[], &[2]);
         learner.reports[0].conf_state.set_learners(vec![1]);
         assert!(is_replaced(&[learner]));
@@ -505,13 +546,16 @@ mod tests {
             }
             is_replaced(&[known])
         };
+
+        // The learner is the corrupt node, then a new node, then a replacement of the corrupt node.
         assert!(!with_learner(&[2], &[2], 1));
         assert!(with_learner(&[2, 3], &[2, 3], 1));
         assert!(!with_learner(&[1, 2, 3], &[2, 3], 4));
         assert!(with_learner(&[1, 2, 3], &[2, 3, 4], 4));
-        assert!(with_learner(&[1, 2, 3], &[2, 3], 1_000_000_001));
+        assert!(with_learner(&[1, 2, 3], &[2, 3], GENERATION + 1));
     }
 
+    /// Lets all members report these pairs of a node and its zone.
     fn in_zones(mut known: GroupReports, zones: &[(u64, u64)]) -> [GroupReports; 1] {
         for report in &mut known.reports {
             report.commit_zones = zones
@@ -524,32 +568,42 @@ mod tests {
 
     #[test]
     fn replacement_needs_intact_voters_of_two_zones() {
-        let three = |zones| is_replaced(&in_zones(group(&[1, 2, 3], &[], &[2, 3]), zones));
-        assert!(three(&[(1, 7), (2, 7), (3, 8)]));
+        let replaces_one_of_three =
+            |zones| is_replaced(&in_zones(group(&[1, 2, 3], &[], &[2, 3]), zones));
+        assert!(replaces_one_of_three(&[(1, EAST), (2, EAST), (3, WEST)]));
         assert!(
-            !three(&[(1, 8), (2, 7), (3, 7)]),
+            !replaces_one_of_three(&[(1, WEST), (2, EAST), (3, EAST)]),
             "the last voter of a zone"
         );
         assert!(
-            three(&[(1, 7), (2, 7), (3, 7), (4, 8)]),
+            replaces_one_of_three(&[(1, EAST), (2, EAST), (3, EAST), (4, WEST)]),
             "voters of one zone"
         );
-        assert!(three(&[(2, 7), (3, 8)]));
-        assert!(!three(&[(2, 7), (3, 7)]), "commits wait for all voters");
-        assert!(!three(&[(4, 7)]), "commits wait for all voters");
+        assert!(replaces_one_of_three(&[(2, EAST), (3, WEST)]));
+        assert!(
+            !replaces_one_of_three(&[(2, EAST), (3, EAST)]),
+            "commits wait for all voters"
+        );
+        assert!(
+            !replaces_one_of_three(&[(4, EAST)]),
+            "commits wait for all voters"
+        );
 
-        let zones = [(1, 8), (2, 7), (3, 7), (4, 7), (5, 8)];
+        // Only node 5, or its later store, can stand in for the zone of the corrupt node.
+        let zones = [(1, WEST), (2, EAST), (3, EAST), (4, EAST), (5, WEST)];
         let replaces = |known| is_replaced(&in_zones(known, &zones));
-        let later = 1_000_000_005;
+        let later = GENERATION + 5;
         assert!(!replaces(group(&[1, 2, 3, 4, 5], &[], &[2, 3, 4])));
         assert!(replaces(group(&[1, 2, 3, 4, 5], &[], &[2, 3, 5])));
         assert!(replaces(group(&[1, 2, later], &[], &[2, later])));
         assert!(!replaces(group(&[2, 3, 5], &[1, 2, 3], &[2, 3, 5])));
+
+        // The zone of a corrupt learner matters only if the learner is about to be promoted.
         let mut learner = group(&[2, 3], &[], &[2, 3]);
         for report in &mut learner.reports {
             report.conf_state.set_learners(vec![1]);
         }
-        assert!(is_replaced(&in_zones(learner.clone(), &[(2, 7)])));
+        assert!(is_replaced(&in_zones(learner.clone(), &[(2, EAST)])));
         assert!(replaces(learner.clone()));
         learner.reports[0].promoted = vec![1];
         assert!(!replaces(learner));
@@ -557,15 +611,18 @@ mod tests {
 
     #[test]
     fn last_voter_of_a_zone_serves_while_any_member_has_the_zones() {
-        let zones = [(1, 8), (2, 7), (3, 7)];
+        let zones = [(1, WEST), (2, EAST), (3, EAST)];
         let mut groups = in_zones(group(&[1, 2, 3], &[], &[2, 3]), &zones);
         let decide = |groups: &[_]| {
             let mut situation = closed(Corruption::Latent, groups);
             situation.is_serving = true;
             remedy(&situation)
         };
-        let (group, intact) = (GroupId(7), vec![NodeId(2), NodeId(3)]);
-        let serves = Remedy::KeepRunning(Obstacle::NoSecondZone { group, intact });
+        let serves = Remedy::KeepRunning(Obstacle::NoSecondZone {
+            group: GROUP,
+            intact: vec![NodeId(2), NodeId(3)],
+        });
+
         for member in 0..2 {
             assert_eq!(decide(&groups), serves);
             groups[0].reports[member].commit_zones.clear();
@@ -576,8 +633,11 @@ mod tests {
     #[test]
     fn corrupt_nodes_are_never_counted() {
         assert!(!is_replaced(&[group(&[1, 2, 3], &[], &[1, 2])]));
-        let later = 1_000_000_001;
+
+        // A report under a later id of the corrupt node does not count either.
+        let later = GENERATION + 1;
         assert!(!is_replaced(&[group(&[later, 2, 3], &[], &[later, 2])]));
+
         let mut other_is_corrupt = group(&[1, 2, 3], &[], &[2, 3]);
         other_is_corrupt.reports[1].is_intact = false;
         assert!(!is_replaced(&[other_is_corrupt]));
@@ -590,6 +650,7 @@ mod tests {
             id: None,
             ..spare.clone()
         };
+
         assert!(is_replaced(&[spare.clone(), spare.clone()]));
         assert!(!is_replaced(&[]));
         for other in [
@@ -604,20 +665,23 @@ mod tests {
 
     #[test]
     fn ended_replica_is_exempt_but_report_of_lagging_member_is_awaited() {
+        // The members of the second group do not know node 1.
         let mut groups = [
             group(&[1, 2, 3], &[], &[2, 3]),
             group(&[2, 3], &[], &[2, 3]),
         ];
         let decide = |groups: &[_]| remedy(&closed(Corruption::Unusable, groups));
-        let lags = Obstacle::UnknownToMember { group: GroupId(7) };
-        assert_eq!(lags.awaited_group(), Some(GroupId(7)));
+        let lags = Obstacle::UnknownToMember { group: GROUP };
+        assert_eq!(lags.awaited_group(), Some(GROUP));
         assert_eq!(decide(&groups), Remedy::Refuse(lags));
+
         groups[1].has_ended = true;
         assert_eq!(decide(&groups), Remedy::Replace);
+
         groups[0].has_ended = true;
         assert_eq!(
             decide(&groups),
-            Remedy::Refuse(Obstacle::NotMember { group: GroupId(7) })
+            Remedy::Refuse(Obstacle::NotMember { group: GROUP })
         );
     }
 
@@ -632,18 +696,26 @@ mod tests {
         assert_eq!(after(Corruption::Unusable), [Replace]);
     }
 
+    /// Only one other voter of three is intact, so the group needs the corrupt store.
     #[test]
     fn needed_store_closes_only_to_repair_a_stopped_node() {
         let groups = [group(&[1, 2, 3], &[], &[2])];
-        let closes = |corruption, repair| {
+        let closes = |corruption, tried| {
             let mut situation = closed(corruption, &groups);
-            (situation.is_serving, situation.tried.repair) = (true, repair);
+            situation.is_serving = true;
+            situation.tried = tried;
             remedy(&situation) == Remedy::Close
         };
-        assert!(!closes(Corruption::Latent, false));
-        assert!(!closes(Corruption::Unusable, false));
-        assert!(closes(Corruption::WhileRunning, false));
-        assert!(!closes(Corruption::WhileRunning, true));
+        let at_first = Tried::default();
+        let after_repair = Tried {
+            repair: true,
+            ..at_first
+        };
+
+        assert!(!closes(Corruption::Latent, at_first));
+        assert!(!closes(Corruption::Unusable, at_first));
+        assert!(closes(Corruption::WhileRunning, at_first));
+        assert!(!closes(Corruption::WhileRunning, after_repair));
     }
 
     #[test]
@@ -652,8 +724,11 @@ mod tests {
         let mut situation = closed(Corruption::WhileRunning, &groups);
         situation.limits.is_enabled = false;
         assert_eq!(steps(situation), [Remedy::Refuse(Obstacle::Disabled)]);
-        (situation.limits.is_enabled, situation.limits.repairs_left) = (true, 0);
+
+        situation.limits.is_enabled = true;
+        situation.limits.repairs_left = 0;
         assert_eq!(steps(situation), [Remedy::Replace]);
+
         situation.limits.replacements_left = 0;
         assert_eq!(
             steps(situation),

@@ -81,7 +81,8 @@ impl Replicas {
             .collect()
     }
 
-    /// Returns the running members that have not replaced their snapshots since corruption was found.
+    /// Returns the running members that have not replaced their snapshots since corruption was
+    /// found.
     pub async fn with_suspect_snapshots(&self) -> Vec<NodeStatus> {
         let nodes: Vec<_> = self.0.lock().values().cloned().collect();
         let statuses = nodes
@@ -110,7 +111,9 @@ impl Replicas {
         shutdowns.collect::<JoinSet<()>>().join_all().await;
     }
 
+    /// Drops the handles of all nodes.
     pub fn clear(&self) {
+        // The drop of a node can block, so it happens after the lock is released.
         let nodes = std::mem::take(&mut *self.0.lock());
         drop(nodes);
     }

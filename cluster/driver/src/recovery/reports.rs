@@ -14,11 +14,11 @@ use super::remedy::{GroupReports, Report};
 use super::site::Site;
 use crate::model::ids::{GroupId, NodeId};
 
-/// Groups in one request, so that the response fits a packet.
+/// The maximum number of groups in one request, so that the response fits into a packet.
 const GROUPS_MAX: usize = 2048;
 
 /// Returns all groups of the record, without reports.
-pub(super) fn unasked(site: &Site) -> Vec<GroupReports> {
+pub(super) fn without_reports(site: &Site) -> Vec<GroupReports> {
     let describe = |(group, known): (&GroupId, &GroupRecord)| GroupReports {
         group: *group,
         id: known.has_peers().then_some(known.id.0),
@@ -33,48 +33,57 @@ pub(super) fn unasked(site: &Site) -> Vec<GroupReports> {
 /// Returns all groups of the record with new reports. A group that was listed meanwhile has none.
 /// The record learns of the removals that the members report.
 pub(super) async fn gather(site: &Arc<Site>) -> Vec<GroupReports> {
-    let known = site.record.get(|record| record.groups.clone());
+    let records = site.record.get(|record| record.groups.clone());
     let mut round = Round {
         site,
         asked: BTreeSet::new(),
         requests: JoinSet::new(),
     };
-    round.ask(
-        known
-            .iter()
-            .map(|(group, known)| (*group, known.peers.clone())),
-    );
+    let recorded_peers = records
+        .iter()
+        .map(|(group, known)| (*group, known.peers.clone()));
+    round.ask(recorded_peers);
+
     let mut reports: BTreeMap<GroupId, Vec<Report>> = BTreeMap::new();
     while let Some(response) = round.requests.join_next().await {
         let Ok(Some(Content::Reports(Reports { members, is_intact }))) = response else {
             continue;
         };
+
         let mut peers = Vec::new();
         for member in members {
             let group = GroupId(member.group);
-            let is_of_cluster = known
+            let is_same_cluster = records
                 .get(&group)
                 .is_some_and(|own| own.cluster == member.cluster);
-            if is_of_cluster && let Ok(conf_state) = ConfState::from_bytes(&member.conf_state) {
-                if let Some(own) = member.removed {
-                    site.record.retire(group, NodeId(own));
-                }
-                let (id, zones) = (member.id, member.commit_zones.into_iter());
-                reports.entry(group).or_default().push(Report {
-                    id,
-                    conf_state,
-                    promoted: member.promoted,
-                    commit_zones: zones.map(|(id, zone)| (NodeId(id), zone)).collect(),
-                    is_intact,
-                });
-                peers.push((group, member.peers));
+            if !is_same_cluster {
+                continue;
             }
+            let Ok(conf_state) = ConfState::from_bytes(&member.conf_state) else {
+                continue;
+            };
+
+            if let Some(own_id) = member.removed {
+                site.record.retire(group, NodeId(own_id));
+            }
+
+            let zones = member.commit_zones.into_iter();
+            reports.entry(group).or_default().push(Report {
+                id: member.id,
+                conf_state,
+                promoted: member.promoted,
+                commit_zones: zones.map(|(id, zone)| (NodeId(id), zone)).collect(),
+                is_intact,
+            });
+            peers.push((group, member.peers));
         }
+
         // Members may have joined or moved while this host was down.
         round.ask(peers);
     }
-    let mut conf_states = own_configurations(site, known.into_keys()).await;
-    let mut groups = unasked(site);
+
+    let mut conf_states = own_configurations(site, records.into_keys()).await;
+    let mut groups = without_reports(site);
     for known in &mut groups {
         known.reports = reports.remove(&known.group).unwrap_or_default();
         known.conf_state = conf_states.remove(&known.group);
@@ -82,18 +91,28 @@ pub(super) async fn gather(site: &Arc<Site>) -> Vec<GroupReports> {
     groups
 }
 
+/// Returns the configurations of this host's nodes. It omits a node that has stopped, or does not
+/// respond in time.
 async fn own_configurations(
     site: &Site,
     groups: impl Iterator<Item = GroupId>,
 ) -> BTreeMap<GroupId, ConfState> {
-    let nodes = groups.filter_map(|group| Some((group, site.replicas.get(group)?)));
-    let statuses = nodes.map(|(group, node)| {
-        timeout(RESPONSE_TIMEOUT, async move {
-            Some((group, node.status().await?.raft.conf_state))
-        })
-    });
-    let statuses = statuses.collect::<JoinSet<_>>().join_all().await;
-    statuses.into_iter().flatten().flatten().collect()
+    let mut requests = JoinSet::new();
+    for group in groups {
+        if let Some(node) = site.replicas.get(group) {
+            requests.spawn(timeout(RESPONSE_TIMEOUT, async move {
+                let status = node.status().await?;
+                Some((group, status.raft.conf_state))
+            }));
+        }
+    }
+
+    let responses = requests.join_all().await;
+    responses
+        .into_iter()
+        .filter_map(Result::ok)
+        .flatten()
+        .collect()
 }
 
 /// The requests of one [`gather`].
@@ -109,26 +128,37 @@ impl Round<'_> {
         let mut by_address: BTreeMap<String, Vec<GroupId>> = BTreeMap::new();
         for (group, addresses) in peers {
             for address in addresses {
-                if address != self.site.exchange.host.options().address
-                    && self.asked.insert((group, address.clone()))
-                {
+                if address == self.site.exchange.host.options().address {
+                    continue;
+                }
+                let is_new = self.asked.insert((group, address.clone()));
+                if is_new {
                     by_address.entry(address).or_default().push(group);
                 }
             }
         }
+
         for (address, groups) in by_address {
-            for groups in groups.chunks(GROUPS_MAX) {
-                let (site, address) = (Arc::clone(self.site), address.clone());
-                let own = |group: &GroupId| Some((group.0, site.record.group(*group)?.id.0));
-                let ids = groups.iter().filter_map(own).collect();
-                let groups = groups.iter().map(|group| group.0).collect();
-                let request = Content::ReportsRequest(ReportsRequest { groups, ids });
-                self.requests.spawn(async move {
-                    site.exchange
-                        .request(site.any_id()?, &address, request)
-                        .await
-                });
+            for chunk in groups.chunks(GROUPS_MAX) {
+                self.send_request(address.clone(), chunk);
             }
         }
+    }
+
+    fn send_request(&mut self, address: String, groups: &[GroupId]) {
+        let mut request = ReportsRequest::default();
+        for group in groups {
+            request.groups.push(group.0);
+            if let Some(known) = self.site.record.group(*group) {
+                request.ids.insert(group.0, known.id.0);
+            }
+        }
+
+        let site = Arc::clone(self.site);
+        let request = Content::ReportsRequest(request);
+        self.requests.spawn(async move {
+            let own_id = site.any_id()?;
+            site.exchange.request(own_id, &address, request).await
+        });
     }
 }

@@ -28,7 +28,8 @@ use crate::model::ids::{GroupId, NodeId};
 use crate::model::log_store::LogStore;
 use crate::model::membership::Membership;
 
-/// The time within which an error of the application counts as caused by a refusal for lack of space.
+/// The time within which an error of the application counts as caused by a refusal for lack of
+/// space.
 const REFUSAL_MEMORY: Duration = Duration::from_secs(60);
 
 /// A failed write, after which the store has to close.
@@ -48,12 +49,12 @@ pub(super) struct Finding {
     pub cause: String,
 }
 
-/// A host with its directory.
+/// A supervised host, with its directory, its record and its nodes.
 ///
 /// Invariants:
 /// 1. A site does not keep its store open, so the store closes with its last node.
-/// 2. [`suspects_corruption`](Self::suspects_corruption) is true from before the supervisor requests reports until the
-///    nodes have stopped, or the supervisor has dropped these reports.
+/// 2. [`suspects_corruption`](Self::suspects_corruption) is true from before the supervisor
+///    requests reports until the nodes have stopped, or the supervisor has dropped these reports.
 pub(super) struct Site {
     pub dir: PathBuf,
     pub options: RecoveryOptions,
@@ -70,12 +71,12 @@ pub(super) struct Site {
     /// The last operation of the application that has failed for lack of space, and its time.
     refusal: Mutex<Option<(String, Instant)>>,
     pub repairs: AtomicU64,
-    /// Threads that use the store hold this for reading.
+    /// Each thread that uses the store holds a read lock, so a write lock waits for all of them.
     threads: Arc<RwLock<()>>,
 }
 
 impl Site {
-    /// Reads the record; this blocks.
+    /// Creates a site. The call blocks while it reads the record.
     pub fn new(host: Host, dir: &Path, options: RecoveryOptions) -> Self {
         Site {
             dir: dir.to_owned(),
@@ -104,7 +105,7 @@ impl Site {
         result
     }
 
-    /// Drops a value that may close the store.
+    /// Drops a value on a thread that may block, because the drop may close the store.
     pub async fn drop_blocking(&self, value: impl Send + 'static) -> Result<()> {
         self.blocking(move || {
             drop(value);
@@ -122,11 +123,13 @@ impl Site {
         self.dir.join(STORE_DIR)
     }
 
-    pub fn open_store(&self) -> Option<RaftStore> {
+    /// Returns the store if it is open for nodes.
+    pub fn store_if_open(&self) -> Option<RaftStore> {
         self.store.lock().upgrade()
     }
 
-    /// Returns an id of this host for the sender of a packet. With certificates, all its ids have the same number.
+    /// Returns an id of this host for the sender of a packet. With certificates, all its ids have
+    /// the same number.
     pub fn any_id(&self) -> Option<NodeId> {
         self.record.get(|record| {
             record
@@ -137,9 +140,10 @@ impl Site {
         })
     }
 
-    /// Keeps the corruption or the lack of space that an error proves; a failed read is of the kind `read`.
-    pub fn note_error(&self, error: &(dyn StdError + 'static), read: Corruption) {
-        if let Some(corruption) = corruption_of(error, read) {
+    /// Remembers the corruption or the lack of space that an error proves. A read of corrupt data
+    /// counts as `failed_read`.
+    pub fn note_error(&self, error: &(dyn StdError + 'static), failed_read: Corruption) {
+        if let Some(corruption) = corruption_of(error, failed_read) {
             self.note(corruption, describe(error));
         } else if is_storage_full(error) {
             *self.refusal.lock() = Some((describe(error), Instant::now()));
@@ -148,13 +152,19 @@ impl Site {
 
     /// Returns and forgets a recent refusal for lack of space.
     pub fn take_refusal(&self) -> Option<WriteFailure> {
-        let (cause, at) = self.refusal.lock().take()?;
-        (at.elapsed() < REFUSAL_MEMORY).then_some(WriteFailure::DiskFull(cause))
+        let (cause, refused_at) = self.refusal.lock().take()?;
+        if refused_at.elapsed() >= REFUSAL_MEMORY {
+            return None;
+        }
+        Some(WriteFailure::DiskFull(cause))
     }
 
     /// Returns the write that has poisoned the store, or has stopped a node for lack of space.
     pub fn write_failure(&self) -> Option<WriteFailure> {
-        match self.open_store().and_then(|store| store.health().failure) {
+        match self
+            .store_if_open()
+            .and_then(|store| store.health().failure)
+        {
             Some(error) if error.is_storage_full() => {
                 Some(WriteFailure::DiskFull(describe(&error)))
             }
@@ -171,6 +181,7 @@ impl Site {
         }
     }
 
+    /// Remembers corruption if it is worse than the known one.
     fn note(&self, corruption: Corruption, cause: String) {
         let mut finding = self.finding.lock();
         if finding
@@ -181,31 +192,36 @@ impl Site {
         }
     }
 
-    /// Returns the worst corruption that lasts. The supervisor alone calls this, between its requests for reports.
+    /// Examines the store and the stopped nodes, and returns the worst corruption. Only the
+    /// supervisor calls this, between its requests for reports.
     pub async fn examine(self: &Arc<Self>) -> Result<Option<Finding>> {
+        // Latent corruption can disappear, so it counts only while the store still confirms it.
         self.finding
             .lock()
             .take_if(|finding| finding.corruption == Corruption::Latent);
-        let Some(store) = self.open_store() else {
+
+        let Some(store) = self.store_if_open() else {
             return Ok(self.finding.lock().clone());
         };
         if let Some(cause) = store.health().confirmed_corruption {
             self.note(Corruption::Latent, cause);
         }
+
         for (group, cause) in self.replicas.stop_causes() {
-            let Some(cause) =
-                cause.filter(|cause| !matches!(**cause, Error::ShutDown | Error::Removed))
-            else {
+            let Some(cause) = cause else { continue };
+            if matches!(*cause, Error::ShutDown | Error::Removed) {
                 continue;
-            };
+            }
+
             // raft-rs panics if it cannot read an entry, which hides the kind of error.
             let mut corruption = corruption_of(&*cause, Corruption::WhileRunning);
             if corruption.is_none() && is_corrupt(&store, group) {
                 // A failed write or sync must end the process, whatever else is corrupt.
                 let store = store.clone();
-                corruption = self
-                    .blocking(move || Ok(store.sync().is_ok().then_some(Corruption::WhileRunning)))
-                    .await?;
+                let can_sync = self.blocking(move || Ok(store.sync().is_ok())).await?;
+                if can_sync {
+                    corruption = Some(Corruption::WhileRunning);
+                }
             }
             if let Some(corruption) = corruption {
                 self.note(corruption, describe(&*cause));
@@ -214,12 +230,13 @@ impl Site {
         Ok(self.finding.lock().clone())
     }
 
-    /// Returns whether any read has found corruption, also before it is confirmed. Other hosts must not count on
-    /// this one then.
+    /// Returns whether any read has found corruption, also before it is confirmed. Other hosts must
+    /// not count on this one then.
     pub fn suspects_corruption(&self) -> bool {
-        let Some(store) = self.open_store() else {
+        let Some(store) = self.store_if_open() else {
             return true;
         };
+
         let is_suspect = |(group, cause): &(GroupId, Option<Arc<Error>>)| {
             cause.as_deref().is_some_and(Error::is_corruption) || is_corrupt(&store, *group)
         };
@@ -238,8 +255,9 @@ fn is_corrupt(store: &RaftStore, group: GroupId) -> bool {
 /// Describes a stored node by its identity, and by its encoded membership if it has applied one.
 pub(super) fn stored_member(identity: &Identity, membership: Option<Vec<u8>>) -> GroupRecord {
     let membership = membership.and_then(|bytes| Membership::decode(&*bytes).ok());
-    let members = membership
-        .as_ref()
-        .map_or(&identity.members, |known| &known.nodes);
+    let members = match &membership {
+        Some(membership) => &membership.nodes,
+        None => &identity.members,
+    };
     GroupRecord::new(identity.node_id, &identity.cluster_id, members)
 }

@@ -36,14 +36,16 @@ use crate::node::origin::Origin;
 use crate::options::{NodeOptions, store_options};
 use crate::replica::NodeStatus;
 
-/// How often the record is compared with the status of a group, besides after each change of its members.
+/// How often the record is compared with the status of a group, besides after each change of its
+/// members.
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A supervised store, valid for one call of the application's function. It opens at its first use.
 ///
-/// Each future can be dropped. An operation that has begun then ends in the background, and a start leaves no node
-/// running. Later operations on its group wait for that, and so does the close of the store. They also wait until a
-/// stopped node has released its machine, so call [`group`](Self::group) before loading the machine of the next one.
+/// Each future can be dropped. An operation that has begun then ends in the background, and a start
+/// leaves no node running. Later operations on its group wait for that, and so does the close of
+/// the store. They also wait until a stopped node has released its machine, so call
+/// [`group`](Self::group) before loading the machine of the next one.
 ///
 /// An error that proves corruption or a full disk also reaches the supervisor.
 #[derive(Clone)]
@@ -60,9 +62,10 @@ impl fmt::Debug for Store {
     }
 }
 
+/// The state of one call of the application's function.
 #[derive(Default)]
 struct Run {
-    /// Operations hold this for reading.
+    /// Each operation holds a read lock, so the close waits for the operations in progress.
     is_closed: Arc<RwLock<bool>>,
     /// Keeps the store open while no node does.
     opened: tokio::sync::Mutex<Option<RaftStore>>,
@@ -70,7 +73,8 @@ struct Run {
     busy: Mutex<BTreeSet<GroupId>>,
     /// The reason for which the store closes.
     closing: watch::Sender<Option<String>>,
-    is_notified: AtomicBool,
+    /// Whether the application has called [`Store::closing`], and so returns by itself.
+    has_listener: AtomicBool,
 }
 
 impl Store {
@@ -87,28 +91,34 @@ impl Store {
     /// - Other kinds: [`RaftStore::open`] failed.
     pub async fn groups(&self) -> Result<Vec<GroupId>> {
         self.operate(None, async |this| {
-            let (store, record) = (this.open().await?, &this.site.record);
+            let store = this.open().await?;
+            let record = &this.site.record;
+
             let mut lost = record.get(|record| record.groups.clone());
             let lost = blocking(move || {
-                // A group that cannot be read fails at its start.
+                // A group that cannot be read does not count as lost. It fails at its start.
                 let stored = BTreeSet::from_iter(store.groups()?.into_iter().map(GroupId));
+                let holds_nothing = |group| matches!(describe(&store, group), Ok(None));
                 lost.retain(|group, known| {
-                    !stored.contains(group)
-                        || (known.ending.is_some() && matches!(describe(&store, *group), Ok(None)))
+                    !stored.contains(group) || (known.ending.is_some() && holds_nothing(*group))
                 });
                 Ok(lost)
-            });
-            let lost = lost.await?;
+            })
+            .await?;
+
             if lost.values().any(GroupRecord::has_peers) {
-                // Their groups may have removed them while the host was down.
+                // A group may have removed its lost replica while the host was down. `gather`
+                // records such removals.
                 reports::gather(&this.site).await;
                 record.save_or_warn().await;
             }
-            let listed = |(group, known): (&GroupId, &GroupRecord)| {
+
+            let mut groups = record.get(|record| record.groups.clone());
+            groups.retain(|group, known| {
                 let is_gone = known.ending == Some(Ending::Removed) && lost.contains_key(group);
-                (known.id != 0 && !is_gone).then_some(*group)
-            };
-            Ok(record.get(|record| record.groups.iter().filter_map(listed).collect()))
+                known.id != 0 && !is_gone
+            });
+            Ok(groups.into_keys().collect())
         })
         .await
     }
@@ -122,7 +132,7 @@ impl Store {
     /// As [`groups`](Self::groups) and [`RaftStore::group`], or the record could not be written.
     pub async fn group(&self, group: impl Into<GroupId>) -> Result<RaftMachineStorage> {
         let group = group.into();
-        self.operate(Some(group), async move |this| this.list(group).await)
+        self.operate(Some(group), async move |this| this.open_group(group).await)
             .await
     }
 
@@ -177,7 +187,8 @@ impl Store {
     /// - [`Refused`](crate::ErrorKind::Refused): the node is running, or the group has lost its
     ///   only replica.
     /// - [`Removed`](crate::ErrorKind::Removed): the group has removed this host's replica.
-    /// - [`Corruption`](crate::ErrorKind::Corruption): the store is an older copy that has been replaced.
+    /// - [`Corruption`](crate::ErrorKind::Corruption): the store is an older copy that has been
+    ///   replaced.
     pub async fn start<M: BatchMachine>(
         &self,
         group: impl Into<GroupId>,
@@ -186,8 +197,10 @@ impl Store {
         origin: Origin,
     ) -> Result<Node<M>> {
         let group = group.into();
-        let (site, dir) = (Arc::clone(&self.site), self.site.dir.clone());
+        let site = Arc::clone(&self.site);
+        let dir = self.site.dir.clone();
         let asks_no_host = matches!(origin, Origin::Bootstrap(_)) && options.seeds.is_empty();
+
         let start = async move |builder: Builder<_, M>,
                                 stored: Option<Identity>,
                                 known: GroupRecord| {
@@ -197,15 +210,23 @@ impl Store {
                      after the loss of its directory; start it with the list of members"
                 );
             }
-            let (id, is_alone) = (known.id, known.is_alone());
-            let replaced = stored.as_ref().filter(|stored| known.has_replaced(stored));
-            let replaced = replaced.map(|stored| stored.node_id);
-            let compared =
-                blocking(move || Ok((recorded(builder.store(), stored, known)?, builder)));
-            let (recorded, builder) = compared.await?;
+
+            let id = known.id;
+            let is_alone = known.is_alone();
+            let replaced = match &stored {
+                Some(stored) if known.has_replaced(stored) => Some(stored.node_id),
+                _ => None,
+            };
+            let (recorded, builder) = blocking(move || {
+                let recorded = compare_with_record(builder.store(), stored, known)?;
+                Ok((recorded, builder))
+            })
+            .await?;
             let was_member = matches!(recorded, Recorded::Member { .. } | Recorded::Removed(_));
+
             let started = builder.start_with(origin, recorded).await;
-            // The remedies for these refusals involve the record.
+
+            // Three refusals get errors of their own, because their remedies involve the record.
             started.map_err(|error| match (error, replaced) {
                 (StartError::NoIdentity, _) if is_alone => {
                     RecoveryError::OnlyReplicaLost { dir, group }
@@ -225,13 +246,15 @@ impl Store {
         self.launch(group, machine, options, start).await
     }
 
-    /// Shuts the node of a group down, destroys its replica as [`destroy_replica`] does, and removes the group
-    /// from the record. First let the node [`leave`](Node::leave), unless the whole group ends. The group is then
-    /// new to this host: [`Origin::Bootstrap`] would create a second cluster.
+    /// Shuts the node of a group down, destroys its replica as [`destroy_replica`] does, and
+    /// removes the group from the record. First let the node [`leave`](Node::leave), unless the
+    /// whole group ends. The group is then new to this host: [`Origin::Bootstrap`] would create a
+    /// second cluster.
     ///
     /// # Errors
-    /// As [`group`](Self::group) and [`destroy_replica`]: repeat the call. If the store is corrupt, the group no longer
-    /// prevents its replacement: return the error to the supervisor, and repeat the call with the next store.
+    /// As [`group`](Self::group) and [`destroy_replica`]: repeat the call. If the store is corrupt,
+    /// the group no longer prevents its replacement: return the error to the supervisor, and repeat
+    /// the call with the next store.
     pub async fn destroy(
         &self,
         group: impl Into<GroupId>,
@@ -240,40 +263,46 @@ impl Store {
         let group = group.into();
         self.operate(Some(group), async move |this| {
             let _busy = Busy::claim(&this.run, group)?;
-            let listed = match this.list(group).await {
-                // This group may be the reason why the store is neither replaced nor created.
-                Err(e) if !needs_other_store(&e) || this.site.record.group(group).is_none() => {
+            let record = &this.site.record;
+
+            // A recorded group is ended even if the store is corrupt or lost. It may be the reason
+            // why the store is neither replaced nor created.
+            let opened = match this.open_group(group).await {
+                Err(e) if !needs_other_store(&e) || record.group(group).is_none() => {
                     return Err(e);
                 }
-                listed => listed,
+                opened => opened,
             };
+
             if let Some(node) = this.site.replicas.remove(group) {
                 node.shutdown().await;
             }
+
             // After a crash, the group must not return as the replacement of a lost replica.
-            this.site.record.change(|record| {
-                record
-                    .groups
-                    .entry(group)
-                    .or_default()
-                    .end(Ending::Destroying)
+            record.change(|record| {
+                let known = record.groups.entry(group).or_default();
+                known.end(Ending::Destroying);
             });
-            this.site.record.save().await?;
-            let storage = match listed {
-                Err(RecoveryError::OnlyReplicaLost { .. }) => this.list(group).await?,
-                listed => listed?,
+            record.save().await?;
+
+            let storage = match opened {
+                // The ended group no longer prevents the creation of an empty store.
+                Err(RecoveryError::OnlyReplicaLost { .. }) => this.open_group(group).await?,
+                opened => opened?,
             };
             blocking(move || Ok(destroy_replica(storage, delete_data)?)).await?;
-            this.site
-                .record
-                .change(|record| drop(record.groups.remove(&group)));
-            this.site.record.save().await
+
+            record.change(|record| {
+                record.groups.remove(&group);
+            });
+            record.save().await
         })
         .await
     }
 
-    /// Reports an error that the application has met in the store, for instance when it opened a state machine.
-    /// Has no effect unless the error or one of its sources proves corruption or a full disk.
+    /// Reports an error that the application has met in the store, for instance when it opened a
+    /// state machine. Has no effect unless the error or one of its sources proves corruption or a
+    /// full disk.
     pub fn report(&self, error: &(dyn StdError + 'static)) {
         self.site.note_error(error, Corruption::AtStart);
     }
@@ -283,7 +312,7 @@ impl Store {
     /// By default the supervisor cancels the application's function then. After this call it
     /// waits for the function to return instead, and ignores the result.
     pub fn closing(&self) -> impl Future<Output = String> + Send + use<> {
-        self.run.is_notified.store(true, Ordering::Relaxed);
+        self.run.has_listener.store(true, Ordering::Relaxed);
         let mut closing = self.run.closing.subscribe();
         async move {
             let cause = closing
@@ -293,6 +322,7 @@ impl Store {
                 .and_then(|cause| cause.clone());
             match cause {
                 Some(cause) => cause,
+                // The run has ended without a reason to close the store.
                 None => std::future::pending().await,
             }
         }
@@ -315,7 +345,7 @@ impl Store {
     /// Announces the close. Returns whether the application listens.
     pub(super) fn notify(&self, cause: &str) -> bool {
         self.run.closing.send_replace(Some(cause.to_owned()));
-        self.run.is_notified.load(Ordering::Relaxed)
+        self.run.has_listener.load(Ordering::Relaxed)
     }
 
     /// Waits for the operations in progress, refuses later ones, and shuts all nodes down.
@@ -324,14 +354,15 @@ impl Store {
         self.site.replicas.shut_down().await;
     }
 
-    /// Leaves it to the nodes to keep the store open.
+    /// Drops the run's own handle of the store, so that only the nodes keep the store open.
     pub(super) async fn release(&self) -> Result<()> {
         self.site
             .drop_blocking(self.run.opened.lock().await.take())
             .await
     }
 
-    /// Runs an operation on one group or on all in a task of its own, before the close.
+    /// Runs an operation on one group, or on all for `None`, unless the store is closed. The
+    /// operation has a task of its own, so it completes even if this future is dropped.
     async fn operate<T, F>(
         &self,
         group: Option<GroupId>,
@@ -341,16 +372,20 @@ impl Store {
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
+        // Wait until abandoned operations and a stopped node have released the group.
         self.site.abandoned.wait(group).await;
         let node = group.and_then(|group| self.site.replicas.get(group));
         if let Some(stopped) = node.filter(|node| node.stop_cause().is_some()) {
             stopped.shutdown().await;
         }
+
         let is_closed = Arc::clone(&self.run.is_closed).read_owned().await;
         if *is_closed {
             return Err(RecoveryError::Closed);
         }
-        let (this, operation) = (self.clone(), operation(self.clone()));
+
+        let this = self.clone();
+        let operation = operation(self.clone());
         let (running, end) = watch::channel(false);
         let task = tokio::spawn(async move {
             let result = operation.await.inspect_err(|e| this.report(e));
@@ -358,71 +393,54 @@ impl Store {
             // An abandoned result may hold the store, so it is dropped before the end is reported.
             Ok((result, running))
         });
+
         let abandon = OnDrop::new(|| self.site.abandoned.add(group, end));
         let ended = task.await;
         abandon.disarm();
-        joined(ended)?.0
+
+        let (result, _running) = joined(ended)?;
+        result
     }
 
-    /// Returns the store; its open completes the record.
+    /// Returns the store. The first call opens it, and completes the record from it.
     async fn open(&self) -> Result<RaftStore> {
         let mut opened = self.run.opened.lock().await;
-        if let Some(store) = self.site.open_store() {
+        if let Some(store) = self.site.store_if_open() {
             return Ok(store);
         }
+
         let site = Arc::clone(&self.site);
         let store = blocking(move || {
-            let (dir, options) = (site.dir.clone(), store_options(site.options.store.clone()));
-            let store = match (check_directory(&dir)?, site.record.get(lost_with_store)) {
-                (true, _) => RaftStore::open(site.store_dir(), options)?,
-                (false, None) => RaftStore::open_or_create(site.store_dir(), options)?,
-                // An empty store would be in the way of a restore.
-                (false, Some(group)) => return Err(RecoveryError::OnlyReplicaLost { dir, group }),
-            };
-            let is_unknown =
-                |group: &GroupId| site.record.group(*group).is_none_or(|known| known.id == 0);
-            let unknown = store.groups()?.into_iter().map(GroupId).filter(is_unknown);
-            let (mut stored, mut failure) = (Vec::new(), None);
-            for group in unknown {
-                let known = match describe(&store, group) {
-                    Ok(known) => known,
-                    Err(e) => {
-                        failure = Some(e);
-                        Some(GroupRecord::default())
-                    }
-                };
-                stored.extend(known.map(|known| (group, known)));
-            }
-            // A kill during a join leaves a group that holds nothing, and would prevent a replacement.
-            let is_stored = |group: &GroupId| stored.iter().any(|(id, _)| id == group);
-            site.record.change(|record| {
-                record
-                    .groups
-                    .retain(|group, known| known.id != 0 || is_stored(group))
-            });
-            site.record.complete(stored);
-            // A repair may make the store readable, which then completes the record.
-            site.record.check().map_err(|e| failure.unwrap_or(e))?;
+            let store = open_or_create(&site)?;
+            complete_record(&site, &store)?;
             Ok(store)
-        });
-        let store = opened.insert(store.await?);
+        })
+        .await?;
+
+        let store = opened.insert(store);
         *self.site.store.lock() = store.downgrade();
         self.site.record.save_or_warn().await;
         Ok(store.clone())
     }
 
-    /// Opens a group, and lists it durably in the record unless it has a node.
-    async fn list(&self, group: GroupId) -> Result<RaftMachineStorage> {
-        let (store, record) = (self.open().await?, &self.site.record);
+    /// Opens a group. Unless the record knows a node of the group, it first lists the group
+    /// durably.
+    async fn open_group(&self, group: GroupId) -> Result<RaftMachineStorage> {
+        let store = self.open().await?;
+
+        let record = &self.site.record;
         if record.group(group).is_none_or(|known| known.id == 0) {
             if record.group(group).is_none() {
                 record.change(|record| record.learn(group, GroupRecord::default()));
             }
             record.save().await?;
         }
+
         blocking(move || Ok(store.group(group.0)?)).await
     }
 
+    /// Calls `start` with the builder, the stored identity and the record of a group, and
+    /// supervises the resulting node. Dropping the future halts that node.
     async fn launch<M: BatchMachine, F: Future<Output = Result<Node<M>>> + Send + 'static>(
         &self,
         group: GroupId,
@@ -432,38 +450,41 @@ impl Store {
         + Send
         + 'static,
     ) -> Result<Node<M>> {
-        let (sender, mut halt) = oneshot::channel();
+        let (guard_sender, mut guard_receiver) = oneshot::channel();
         let started = self.operate(Some(group), move |this| async move {
-            let (_busy, site) = (Busy::claim(&this.run, group)?, &this.site);
-            if site
-                .replicas
-                .get(group)
-                .is_some_and(|node| node.stop_cause().is_none())
+            let _busy = Busy::claim(&this.run, group)?;
+            let site = &this.site;
+            if let Some(node) = site.replicas.get(group)
+                && node.stop_cause().is_none()
             {
                 return Err(RecoveryError::Running(group));
             }
-            let (storage, host) = (this.list(group).await?, site.exchange.host.clone());
-            let prepared = blocking(move || {
+
+            let storage = this.open_group(group).await?;
+            let host = site.exchange.host.clone();
+            let (identity, builder) = blocking(move || {
                 let builder = host.builder(storage, machine, options)?;
                 Ok((builder.identity()?, builder))
-            });
-            let (identity, builder) = prepared.await?;
-            // This runs once the caller has dropped the receiver, whether before or after the start.
-            let (mailbox, shared) = (builder.mailbox(), Arc::clone(site));
+            })
+            .await?;
+
+            // The guard waits in the channel. If the caller drops its future, and with it the
+            // receiver, the guard halts the node, whether before or after the start.
+            let mailbox = builder.mailbox();
             let members = mailbox.membership.subscribe();
-            drop(sender.send(OnDrop::new(move || {
+            let guard_site = Arc::clone(site);
+            let halt_guard = OnDrop::new(move || {
                 mailbox.close(Error::ShutDown);
                 let end = mailbox.finished.subscribe();
-                shared.abandoned.add(Some(group), end);
-            })));
-            let started = start(
-                builder,
-                identity,
-                site.record.group(group).unwrap_or_default(),
-            )
-            .await;
+                guard_site.abandoned.add(Some(group), end);
+            });
+            drop(guard_sender.send(halt_guard));
+
+            let known = site.record.group(group).unwrap_or_default();
+            let started = start(builder, identity, known).await;
             this.record_stored(group).await;
             let node = started?;
+
             let erased: Arc<dyn AnyNode> = Arc::new(node.clone());
             let weak = Arc::downgrade(&erased);
             site.replicas.insert(group, erased);
@@ -476,63 +497,119 @@ impl Store {
             ));
             Ok(node)
         });
+
         let started = started.await;
-        if let Ok(halt) = halt.try_recv() {
-            halt.disarm();
+        if let Ok(halt_guard) = guard_receiver.try_recv() {
+            halt_guard.disarm();
         }
         started
     }
 
     /// Records what an attempt to start has left in a group. A failed one may have left nothing.
     async fn record_stored(&self, group: GroupId) {
-        let (store, record) = (self.open().await, &self.site.record);
+        let store = self.open().await;
         let Ok(stored) = blocking(move || describe(&store?, group)).await else {
-            // The group stays listed.
+            // A group that cannot be read may hold data, so it stays in the record.
             return;
         };
+
+        let record = &self.site.record;
         let is_lost =
             |known: &GroupRecord| known.id != 0 && known.ending != Some(Ending::Destroying);
         record.change_group(group, |record| match stored {
             Some(stored) => record.learn(group, stored),
             None if record.groups.get(&group).is_some_and(is_lost) => {}
-            None => drop(record.groups.remove(&group)),
+            None => {
+                record.groups.remove(&group);
+            }
         });
         record.save_or_warn().await;
     }
 }
 
 /// The exclusive right to start or destroy a group.
-struct Busy<'a>(&'a Run, GroupId);
+struct Busy<'a> {
+    run: &'a Run,
+    group: GroupId,
+}
 
 impl<'a> Busy<'a> {
     fn claim(run: &'a Run, group: GroupId) -> Result<Self> {
         let is_free = run.busy.lock().insert(group);
-        is_free
-            .then(|| Busy(run, group))
-            .ok_or(RecoveryError::Running(group))
+        if !is_free {
+            return Err(RecoveryError::Running(group));
+        }
+        Ok(Busy { run, group })
     }
 }
 
 impl Drop for Busy<'_> {
     fn drop(&mut self) {
-        self.0.busy.lock().remove(&self.1);
+        self.run.busy.lock().remove(&self.group);
     }
+}
+
+/// Opens the store. Creates a missing one, unless it had the only replica of a group.
+fn open_or_create(site: &Site) -> Result<RaftStore> {
+    let options = store_options(site.options.store.clone());
+    let has_store = check_directory(&site.dir)?;
+    if has_store {
+        return Ok(RaftStore::open(site.store_dir(), options)?);
+    }
+
+    if let Some(group) = site.record.get(lost_with_store) {
+        // An empty store would be in the way of a restore.
+        let dir = site.dir.clone();
+        return Err(RecoveryError::OnlyReplicaLost { dir, group });
+    }
+    Ok(RaftStore::open_or_create(site.store_dir(), options)?)
+}
+
+/// Adds the groups of the store whose nodes the record does not know.
+fn complete_record(site: &Site, store: &RaftStore) -> Result<()> {
+    let is_unknown = |group: &GroupId| site.record.group(*group).is_none_or(|known| known.id == 0);
+    let mut stored = Vec::new();
+    let mut read_error = None;
+    for group in store.groups()?.into_iter().map(GroupId).filter(is_unknown) {
+        match describe(store, group) {
+            Ok(Some(known)) => stored.push((group, known)),
+            Ok(None) => {}
+            Err(error) => {
+                read_error = Some(error);
+                stored.push((group, GroupRecord::default()));
+            }
+        }
+    }
+
+    // A kill during a join leaves a recorded group that holds nothing. Forget it, because it would
+    // prevent a replacement.
+    let is_stored = |group: &GroupId| stored.iter().any(|(id, _)| id == group);
+    site.record.change(|record| {
+        record
+            .groups
+            .retain(|group, known| known.id != 0 || is_stored(group))
+    });
+    site.record.complete(stored);
+
+    // If the record is still invalid, prefer the error of the read: a repair may make the store
+    // readable, which then completes the record.
+    site.record.check().map_err(|e| read_error.unwrap_or(e))
 }
 
 /// Describes a group of the store, unless it holds nothing.
 fn describe(store: &RaftStore, group: GroupId) -> Result<Option<GroupRecord>> {
     let storage = store.group(group.0)?;
     let Some(identity) = identity::load(&storage)? else {
-        return Ok((storage.log_range().end > 1).then(GroupRecord::default));
+        let has_log = storage.log_range().end > 1;
+        return Ok(has_log.then(GroupRecord::default));
     };
-    Ok(Some(stored_member(
-        &identity,
-        storage.get(METADATA, MEMBERSHIP_KEY)?,
-    )))
+
+    let membership = storage.get(METADATA, MEMBERSHIP_KEY)?;
+    Ok(Some(stored_member(&identity, membership)))
 }
 
 /// Returns what the record of a group adds to its store.
-fn recorded(
+fn compare_with_record(
     storage: &RaftMachineStorage,
     stored: Option<Identity>,
     known: GroupRecord,
@@ -567,7 +644,8 @@ fn needs_other_store(error: &RecoveryError) -> bool {
         || corruption_of(error, Corruption::AtStart).is_some()
 }
 
-/// Keeps the record of a group up to date with its membership, until the node stops or is forgotten.
+/// Keeps the record of a group up to date with its membership, until the node stops or is
+/// forgotten.
 async fn keep_record(
     site: Arc<Site>,
     group: GroupId,
@@ -575,29 +653,44 @@ async fn keep_record(
     node: Weak<dyn AnyNode>,
     mut members: watch::Receiver<Membership>,
 ) {
-    let (mut was_removed, mut is_saved, mut first_commit) = (false, true, None);
+    let mut was_removed = false;
+    let mut is_saved = true;
+    let mut first_commit = None;
+
     while let Some(running) = node.upgrade().filter(|node| node.stop_cause().is_none()) {
         if let Ok(Some(status)) = timeout(RECORD_INTERVAL, running.status()).await {
-            // A node that a later store has replaced stops right after its removal, and needs its peers.
-            let is_settled = std::mem::replace(&mut was_removed, status.removed) == status.removed;
+            // Record a removal only when a second status shows it. A node that a later store has
+            // replaced stops right after its removal, and needs its recorded peers.
+            let is_settled = was_removed == status.removed;
+            was_removed = status.removed;
+
             // A node that replays its log reports former members.
-            let has_replayed =
-                status.raft.applied >= *first_commit.get_or_insert(status.raft.commit);
-            let current = member_record(&status, &site.exchange.host.options().address);
-            if let Some(current) = current.filter(|_| is_settled && has_replayed)
+            let replay_end = *first_commit.get_or_insert(status.raft.commit);
+            let has_replayed = status.raft.applied >= replay_end;
+
+            let address = &site.exchange.host.options().address;
+            if is_settled
+                && has_replayed
+                && let Some(current) = member_record(&status, address)
                 && running.stop_cause().is_none()
-                && site.record.update(group, current)
             {
-                is_saved = false;
+                let has_changed = site.record.update(group, current);
+                if has_changed {
+                    is_saved = false;
+                }
             }
         }
         drop(running);
-        is_saved = is_saved || site.record.save_or_warn().await;
+
+        if !is_saved {
+            is_saved = site.record.save_or_warn().await;
+        }
         tokio::select! {
             Ok(()) = members.changed(), if !was_removed => {}
             () = sleep(RECORD_INTERVAL) => {}
         }
     }
+
     let cause = node.upgrade().and_then(|node| node.stop_cause());
     if matches!(cause.as_deref(), Some(Error::Removed)) {
         site.record.retire(group, id);
@@ -605,10 +698,14 @@ async fn keep_record(
     }
 }
 
-/// Describes a running node, unless it does not know its place in the cluster.
+/// Returns the record of a running node. Returns `None` if its membership lacks the node, unless
+/// the replica has ended.
 fn member_record(status: &NodeStatus, address: &str) -> Option<GroupRecord> {
-    let (id, membership) = (status.raft.id, &status.raft.membership);
+    let id = status.raft.id;
+    let membership = &status.raft.membership;
     let mut record = GroupRecord::new(id, &membership.cluster_id, &membership.nodes);
+
+    // A removal ends the replica, unless a later store at this address has taken over.
     let is_successor = |member: &NodeInfo| {
         member.id > id && member.id.number() == id.number() && member.address == address
     };
@@ -616,19 +713,17 @@ fn member_record(status: &NodeStatus, address: &str) -> Option<GroupRecord> {
         record.end(Ending::Removed);
         return Some(record);
     }
-    if status.raft.conf_state.get_voters().contains(&id.0) {
+
+    if !membership.nodes.iter().any(|member| member.id == id) {
+        return None;
+    }
+
+    let voters = status.raft.conf_state.get_voters();
+    if voters.contains(&id.0) {
         record.voter_id = id;
     }
-    let is_shared = status
-        .raft
-        .conf_state
-        .get_voters()
-        .iter()
-        .any(|voter| *voter != id.0);
-    record.shared_at = is_shared.then_some(status.raft.applied);
-    membership
-        .nodes
-        .iter()
-        .any(|member| member.id == id)
-        .then_some(record)
+    if voters.iter().any(|voter| *voter != id.0) {
+        record.shared_at = Some(status.raft.applied);
+    }
+    Some(record)
 }

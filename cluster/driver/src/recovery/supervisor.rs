@@ -1,4 +1,10 @@
 //! Runs the application on its store, and the remedies between two runs.
+//!
+//! While the application's function runs, the supervisor polls the store and the nodes. A run ends
+//! when the function returns, when a write fails, or when corruption requires a closed store.
+//! Unless the function has succeeded, the supervisor then stops all nodes and closes the store.
+//! After corruption it applies remedies, and on a full disk it pauses; another run follows. Any
+//! other failure ends the supervision.
 
 use std::path::Path;
 use std::pin::pin;
@@ -6,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_rocks::internal::has_segments;
+use raft_rocks::internal::{WeakStore, has_segments};
 use raft_rocks::tools::{self, describe};
 use tokio::time::{Instant, sleep};
 
@@ -26,33 +32,36 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the same obstacle is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(600);
-/// Time for which a host serves with its corrupt store after its remedies have failed. It doubles with each
-/// failure, up to 256 times.
+/// The time for which a host serves with its corrupt store after its remedies have failed. It
+/// doubles with each failure.
 const FAILURE_PAUSE: Duration = Duration::from_secs(600);
+const FAILURE_PAUSE_DOUBLINGS_MAX: u32 = 8;
 /// The pause before a store is opened again on a disk that was full.
 const SPACE_PAUSE: Duration = Duration::from_secs(1);
-/// Corruption at a start within this time after a reread counts as the same.
+/// If a start finds corruption within this time after a reread, that reread counts as tried.
 const REREAD_MEMORY: Duration = Duration::from_secs(3600);
 
 /// Calls `run` with the store in `dir`, and again after each repair or replacement of that store.
 ///
-/// `run` starts its groups by [`Store::start`], and serves. When the store must close, `run` is dropped or
-/// [notified](Store::closing), and all nodes are shut down. The application must then drop its other handles of the
-/// store within 30 s. The host and its transport keep running.
+/// `run` starts its groups by [`Store::start`], and serves. When the store must close, `run` is
+/// dropped or [notified](Store::closing), and all nodes are shut down. The application must then
+/// drop its other handles of the store within 30 s. The host and its transport keep running.
 ///
-/// If another program fills the disk, a write can fail. The supervisor then closes the store in the same
-/// way, and calls `run` about once a second until it no longer fails for lack of space.
+/// If another program fills the disk, a write can fail. The supervisor then closes the store in the
+/// same way, and calls `run` about once a second until it no longer fails for lack of space.
 ///
-/// If `run` returns `Ok`, so does this function: the nodes keep running and help corrupt members, but the store gets
-/// no more remedies. If the future is dropped, the supervisor drops its handles of the nodes.
+/// If `run` returns `Ok`, so does this function: the nodes keep running and help corrupt members,
+/// but the store gets no more remedies. If the future is dropped, the supervisor drops its handles
+/// of the nodes.
 ///
-/// `dir` holds the store in `store`, a record of its groups and their members in `member.toml`, and the last store
-/// that was set aside in `store.corrupt`. A host has at most one supervisor.
+/// `dir` holds the store in `store`, a record of its groups and their members in `member.toml`, and
+/// the last store that was set aside in `store.corrupt`. A host has at most one supervisor.
 ///
 /// # Errors
-/// Returns the error of `run`, unless corruption or a full disk caused it. Also fails if a write or sync
-/// fails for another reason, if an [obstacle](RecoveryError::obstacle) prevents the replacement of a
-/// corrupt store, or if the store cannot be closed or set aside. All nodes have stopped by then.
+/// Returns the error of `run`, unless corruption or a full disk caused it. Also fails if a write or
+/// sync fails for another reason, if an [obstacle](RecoveryError::obstacle) prevents the
+/// replacement of a corrupt store, or if the store cannot be closed or set aside. All nodes have
+/// stopped by then.
 pub async fn supervise<T, E: From<RecoveryError>, F: Future<Output = Result<T, E>>>(
     host: &Host,
     dir: impl AsRef<Path>,
@@ -65,8 +74,9 @@ pub async fn supervise<T, E: From<RecoveryError>, F: Future<Output = Result<T, E
 
 /// Runs [`supervise`] until `stop` completes, and then returns the result of `stop`.
 ///
-/// The stop drops `run` and abandons a remedy. Unlike a drop of the future, it waits until that remedy and the
-/// operations of `run` have released the store. Shut the nodes down before `stop` completes, so that the store is closed at the return.
+/// The stop drops `run` and abandons a remedy. Unlike a drop of the future, it waits until that
+/// remedy and the operations of `run` have released the store. Shut the nodes down before `stop`
+/// completes, so that the store is closed at the return.
 ///
 /// # Errors
 /// The error of `stop`, or as [`supervise`].
@@ -78,69 +88,110 @@ pub async fn supervise_until<T, E: From<RecoveryError>, F: Future<Output = Resul
     stop: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
     if options.store.snapshot_dir.is_some() {
-        // A repair would miss the files, and a replacement would delete those of the store that is kept.
+        // A repair would miss the files, and a replacement would delete those of the store that is
+        // kept.
         let refusal = StartError::InvalidOption {
             name: "store.snapshot_dir",
             rule: "must not be set in a supervised store; move the files to store/snapshots",
         };
         return Err(RecoveryError::from(refusal).into());
     }
-    let (host, dir) = (host.clone(), dir.as_ref());
+
     // The remedies must find the same directory after a change of the working directory.
+    let dir = dir.as_ref();
     let dir = std::path::absolute(dir).map_err(RecoveryError::io("find", dir))?;
+    let host = host.clone();
     let site = blocking(move || Ok(Arc::new(Site::new(host, &dir, options)))).await?;
     responder::install(&site);
+
     let result = tokio::select! {
         result = run_with_remedies(&site, run) => result,
         result = stop => result,
     };
+
     site.abandoned.wait(None).await;
     // A response to another host may still hold the store.
     site.await_threads().await;
     result
 }
 
+/// Whether the host serves with its store.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Service {
+    /// At least one node runs.
+    Serving,
+    /// No node runs, or a failure has ended the run.
+    Down,
+}
+
+/// The supervisor's decision to close the store.
+struct Close {
+    cause: String,
+    /// The state of the host at the time of the decision.
+    service: Service,
+}
+
+/// The way in which a call of the application's function has ended.
+enum RunEnd<T, E> {
+    Returned(Result<T, E>),
+    /// The supervisor has ended the call, while the host was in this state.
+    Interrupted(Service),
+}
+
+/// Runs the loop that the module describes.
 async fn run_with_remedies<T, E: From<RecoveryError>, F: Future<Output = Result<T, E>>>(
     site: &Arc<Site>,
     mut run: impl FnMut(Store) -> F,
 ) -> Result<T, E> {
     let mut supervisor = Supervisor::new(site);
     supervisor.repair_recorded_corruption().await;
+
     loop {
         let store = Store::new(site);
         let ended = {
             let mut running = pin!(run(store.clone()));
             tokio::select! {
                 biased;
-                result = &mut running => Err(result),
-                due = supervisor.await_close() => {
-                    let (cause, was_serving) = due?;
-                    if store.notify(&cause) {
+                result = &mut running => RunEnd::Returned(result),
+                close = supervisor.await_close() => {
+                    let Close { cause, service } = close?;
+                    let has_listener = store.notify(&cause);
+                    if has_listener {
                         drop(running.await);
                     }
-                    Ok(was_serving)
+                    RunEnd::Interrupted(service)
                 }
             }
         };
-        let (was_serving, error) = match ended {
-            Ok(was_serving) => (was_serving, None),
-            Err(Err(error)) => (false, Some(error)),
-            Err(Ok(value)) => {
+
+        let (service, error) = match ended {
+            RunEnd::Interrupted(service) => (service, None),
+            RunEnd::Returned(Err(error)) => (Service::Down, Some(error)),
+            RunEnd::Returned(Ok(value)) => {
                 store.release().await?;
                 supervisor.keeps_nodes = true;
                 return Ok(value);
             }
         };
-        let (finding, failure) = supervisor.close(&store).await?;
-        let failure = failure.or(site.take_refusal().filter(|_| error.is_some()));
-        // Corruption that stops no node has caused neither of these.
-        let has_failed = error.is_some() || failure.is_some();
-        let finding = finding.filter(|found| !has_failed || found.corruption != Corruption::Latent);
+
+        let (mut finding, mut failure) = supervisor.close(&store).await?;
+
+        // A recent refusal for lack of space explains an error of the application.
+        let refusal = site.take_refusal();
+        if failure.is_none() && error.is_some() {
+            failure = refusal;
+        }
+
+        // Latent corruption stops no node, so it explains neither an error nor a failed write.
+        if error.is_some() || failure.is_some() {
+            finding.take_if(|found| found.corruption == Corruption::Latent);
+        }
+
         // An error may hold a handle of the store, so it is dropped before a remedy.
         match (finding, failure, error) {
             (Some(finding), _, error) => {
                 drop(error);
-                supervisor.treat(&finding, was_serving).await?;
+                supervisor.treat(&finding, service).await?;
             }
             (None, Some(WriteFailure::DiskFull(cause)), error) => {
                 drop(error);
@@ -159,8 +210,10 @@ async fn run_with_remedies<T, E: From<RecoveryError>, F: Future<Output = Result<
     }
 }
 
+/// The state of a supervision that lasts from one run to the next.
 struct Supervisor<'a> {
     site: &'a Arc<Site>,
+    /// The time of the last [`Remedy::Reread`].
     reread_at: Option<Instant>,
     /// How often in a row the host has continued with its corrupt store.
     failures: u32,
@@ -168,6 +221,7 @@ struct Supervisor<'a> {
     paused_until: Instant,
     /// The last obstacle that was logged, and when.
     logged: Option<(Obstacle, Instant)>,
+    /// Whether the nodes keep running after the supervision has ended.
     keeps_nodes: bool,
 }
 
@@ -191,10 +245,11 @@ impl<'a> Supervisor<'a> {
         }
     }
 
+    /// Chooses the next remedy, within the limits that are left for today.
     fn decide(
         &self,
         corruption: Corruption,
-        is_serving: bool,
+        service: Service,
         tried: Tried,
         groups: &[GroupReports],
     ) -> Remedy {
@@ -210,138 +265,181 @@ impl<'a> Supervisor<'a> {
         });
         remedy(&Situation {
             corruption,
-            is_serving,
+            is_serving: service == Service::Serving,
             tried,
             limits,
             groups,
         })
     }
 
-    /// Repairs the corruption that the last run knew. The host is down anyway, and once it runs its groups may not be
-    /// able to spare it.
+    /// Returns whether a repair would be the first remedy once the store is closed.
+    fn would_repair(&self, corruption: Corruption) -> bool {
+        self.decide(corruption, Service::Down, Tried::default(), &[]) == Remedy::Repair
+    }
+
+    /// Repairs the corruption that the last run knew. The host is down anyway, and once it runs its
+    /// groups may not be able to spare it.
     async fn repair_recorded_corruption(&self) {
-        if tools::had_corruption(&self.site.store_dir())
-            && self.decide(Corruption::Latent, false, Tried::default(), &[]) == Remedy::Repair
-        {
+        if tools::had_corruption(&self.site.store_dir()) && self.would_repair(Corruption::Latent) {
             self.repair().await;
         }
     }
 
-    /// Waits until the store must close. Returns the cause, and whether any node still runs.
-    async fn await_close(&mut self) -> Result<(String, bool)> {
-        let mut scrubs = None;
+    /// Waits until the store must close.
+    async fn await_close(&mut self) -> Result<Close> {
+        let mut earlier_scrubs = None;
         loop {
             sleep(POLL_INTERVAL).await;
             if let Some(failure) = self.site.write_failure() {
-                return Ok((failure.to_string(), false));
+                return Ok(Close {
+                    cause: failure.to_string(),
+                    service: Service::Down,
+                });
             }
+
             let Some(finding) = self.site.examine().await? else {
-                scrubs = None;
+                earlier_scrubs = None;
                 continue;
             };
             if !self.site.replicas.is_any_running() {
                 if finding.corruption == Corruption::Latent {
-                    // The application starts or ends.
+                    // Latent corruption stops no node, so the application is just starting or
+                    // ending.
                     continue;
                 }
-                return Ok((finding.cause, false));
+                return Ok(Close {
+                    cause: finding.cause,
+                    service: Service::Down,
+                });
             }
+
             let may_heal = finding.corruption == Corruption::Latent
-                && !self.outlasts_new_snapshots(&mut scrubs).await;
+                && !self.outlasts_new_snapshots(&mut earlier_scrubs).await;
             if may_heal || Instant::now() < self.paused_until {
                 continue;
             }
-            let decide =
-                |groups: &[_]| self.decide(finding.corruption, true, Tried::default(), groups);
-            let mut decision = decide(&reports::unasked(self.site));
-            if matches!(&decision, Remedy::KeepRunning(obstacle) if obstacle.awaited_group().is_some())
-            {
+
+            // Ask the other members only if their reports can change the decision.
+            let decide = |groups: &[_]| {
+                self.decide(
+                    finding.corruption,
+                    Service::Serving,
+                    Tried::default(),
+                    groups,
+                )
+            };
+            let mut decision = decide(&reports::without_reports(self.site));
+            if awaits_reports(&decision) {
                 decision = decide(&reports::gather(self.site).await);
             }
             let Remedy::KeepRunning(obstacle) = decision else {
-                return Ok((finding.cause, true));
+                return Ok(Close {
+                    cause: finding.cause,
+                    service: Service::Serving,
+                });
             };
+
             self.log_obstacle(&finding, obstacle).await;
             sleep(ASK_INTERVAL.saturating_sub(POLL_INTERVAL)).await;
         }
     }
 
-    /// Returns whether corruption has outlasted the new snapshots of the nodes and a scrub after them.
-    /// `scrubs` keeps the number of passes before that scrub.
-    async fn outlasts_new_snapshots(&self, scrubs: &mut Option<u64>) -> bool {
+    /// Returns whether corruption has outlasted the new snapshots of the nodes and a scrub after
+    /// them. The call requests that scrub, and keeps the number of passes before it in
+    /// `earlier_scrubs`.
+    async fn outlasts_new_snapshots(&self, earlier_scrubs: &mut Option<u64>) -> bool {
+        // Wait for each node that is still replacing its snapshot, unless an attempt has failed.
         let nodes = self.site.replicas.with_suspect_snapshots().await;
         if nodes.iter().any(|node| node.raft.snapshot_failures == 0) {
-            *scrubs = None;
+            *earlier_scrubs = None;
             return false;
         }
-        let Some(store) = self.site.open_store() else {
+
+        let Some(store) = self.site.store_if_open() else {
             return false;
         };
         let health = store.health();
-        let before = *scrubs.get_or_insert_with(|| {
+        let before = *earlier_scrubs.get_or_insert_with(|| {
             store.request_scrub();
             health.scrub_passes
         });
         health.scrub_passes > before && health.confirmed_corruption.is_some()
     }
 
-    /// Returns whether only entries are corrupt, which the next start copies or discards. With other
-    /// corruption, the host might not start again.
-    async fn restart_repairs(&self, corruption: Corruption) -> bool {
-        let families = self.site.open_store().map(|store| store.sst_corruption());
-        let mut families = families
+    /// Returns whether only entries are corrupt, which the next start copies or discards. With
+    /// other corruption, the host might not start again.
+    async fn is_repaired_by_restart(&self, corruption: Corruption) -> bool {
+        let sst_reports = self
+            .site
+            .store_if_open()
+            .map(|store| store.sst_corruption());
+        let affects_only_entries = sst_reports
             .into_iter()
             .flatten()
-            .filter_map(|report| report.family);
-        self.decide(corruption, false, Tried::default(), &[]) == Remedy::Repair
-            && families.all(|family| has_segments(&family))
+            .filter_map(|report| report.family)
+            .all(|family| has_segments(&family));
+
+        self.would_repair(corruption)
+            && affects_only_entries
             && self.site.replicas.with_suspect_snapshots().await.is_empty()
     }
 
+    /// Logs why the host keeps its corrupt store, unless it has recently logged the same obstacle.
     async fn log_obstacle(&mut self, finding: &Finding, obstacle: Obstacle) {
-        let last = self.logged.as_ref();
-        if last.is_none_or(|(last, at)| *last != obstacle || at.elapsed() >= LOG_INTERVAL) {
-            let is_full = self
-                .site
-                .open_store()
-                .is_some_and(|store| store.health().storage_full.is_some());
-            let advice = if is_full {
-                "free disk space, which every remedy needs"
-            } else if self.restart_repairs(finding.corruption).await {
-                // A restart can interrupt a group, so the operator chooses the moment.
-                "a restart repairs corrupt entries: restart the corrupt hosts one at a time"
-            } else {
-                obstacle.advice_while_serving()
-            };
-            let (cause, reason) = (&finding.cause, obstacle.reason());
-            log::error!("the store is corrupt: {cause}; it is not replaced: {reason}; {advice}");
-            self.logged = Some((obstacle, Instant::now()));
+        if let Some((last, logged_at)) = &self.logged
+            && *last == obstacle
+            && logged_at.elapsed() < LOG_INTERVAL
+        {
+            return;
         }
+
+        let is_full = self
+            .site
+            .store_if_open()
+            .is_some_and(|store| store.health().storage_full.is_some());
+        let advice = if is_full {
+            "free disk space, which every remedy needs"
+        } else if self.is_repaired_by_restart(finding.corruption).await {
+            // A restart can interrupt a group, so the operator chooses the moment.
+            "a restart repairs corrupt entries: restart the corrupt hosts one at a time"
+        } else {
+            obstacle.advice_while_serving()
+        };
+
+        let cause = &finding.cause;
+        let reason = obstacle.reason();
+        log::error!("the store is corrupt: {cause}; it is not replaced: {reason}; {advice}");
+        self.logged = Some((obstacle, Instant::now()));
     }
 
-    /// Stops all nodes, and returns the worst corruption and a failed write; they may have met more meanwhile.
+    /// Stops all nodes and releases the store. Returns the worst corruption and a failed write,
+    /// including those that the nodes met while they stopped.
     async fn close(&self, store: &Store) -> Result<(Option<Finding>, Option<WriteFailure>)> {
         store.stop().await;
-        let found = (self.site.examine().await?, self.site.write_failure());
+        let finding = self.site.examine().await?;
+        let failure = self.site.write_failure();
+
         self.site.replicas.clear();
-        std::mem::take(&mut *self.site.store.lock());
-        self.site.finding.lock().take();
+        *self.site.store.lock() = WeakStore::default();
+        *self.site.finding.lock() = None;
         store.release().await?;
-        Ok(found)
+        Ok((finding, failure))
     }
 
-    /// Applies remedies to the closed store until it can be opened again.
-    async fn treat(&mut self, finding: &Finding, was_serving: bool) -> Result<()> {
+    /// Applies remedies to the closed store. If they fail, a host that was serving continues with
+    /// the corrupt store.
+    async fn treat(&mut self, finding: &Finding, before_close: Service) -> Result<()> {
         repair::await_closed(self.site).await?;
         match self.apply_remedies(finding).await {
             Ok(()) => self.failures = 0,
-            Err(e) if was_serving => {
+            Err(e) if before_close == Service::Serving => {
                 // Another member may have failed meanwhile, so that a group needs this host again.
                 log::error!(
                     "the node continues with its corrupt store: {}",
                     describe(&e)
                 );
-                self.paused_until = Instant::now() + FAILURE_PAUSE * (1 << self.failures.min(8));
+                let doublings = self.failures.min(FAILURE_PAUSE_DOUBLINGS_MAX);
+                self.paused_until = Instant::now() + FAILURE_PAUSE * (1 << doublings);
                 self.failures += 1;
             }
             Err(e) => return Err(e),
@@ -349,6 +447,7 @@ impl<'a> Supervisor<'a> {
         Ok(())
     }
 
+    /// Tries one remedy after another, until the store can be opened again or none is left.
     async fn apply_remedies(&mut self, finding: &Finding) -> Result<()> {
         let Finding { corruption, cause } = finding;
         let mut tried = Tried {
@@ -357,14 +456,18 @@ impl<'a> Supervisor<'a> {
                 .take()
                 .is_some_and(|at| at.elapsed() < REREAD_MEMORY),
             repair: false,
-            // Each verification counts against the daily limit.
+            // Do not verify again after failed remedies, because each verification counts against
+            // the daily limit.
             verify: *corruption == Corruption::Latent && self.failures > 0,
         };
+
         loop {
-            let mut decision = self.decide(*corruption, false, tried, &reports::unasked(self.site));
+            let groups = reports::without_reports(self.site);
+            let mut decision = self.decide(*corruption, Service::Down, tried, &groups);
             if matches!(&decision, Remedy::Refuse(obstacle) if *obstacle != Obstacle::Disabled) {
                 decision = self.await_majority(*corruption, tried).await?;
             }
+
             match decision {
                 Remedy::Reread => {
                     log::warn!("{cause}; reading the store again");
@@ -376,10 +479,20 @@ impl<'a> Supervisor<'a> {
                     })
                     .await;
                 }
-                Remedy::Repair if self.repair().await => return Ok(()),
-                Remedy::Repair => tried.repair = true,
-                Remedy::Verify if self.verify().await => return Ok(()),
-                Remedy::Verify => tried.verify = true,
+                Remedy::Repair => {
+                    let is_repaired = self.repair().await;
+                    if is_repaired {
+                        return Ok(());
+                    }
+                    tried.repair = true;
+                }
+                Remedy::Verify => {
+                    let is_intact = self.verify().await;
+                    if is_intact {
+                        return Ok(());
+                    }
+                    tried.verify = true;
+                }
                 Remedy::Replace => return repair::set_aside(self.site, cause).await,
                 Remedy::Refuse(obstacle) | Remedy::KeepRunning(obstacle) => {
                     return Err(self.refusal(cause, obstacle));
@@ -391,29 +504,34 @@ impl<'a> Supervisor<'a> {
 
     /// Asks the members until their reports decide, or the time is over.
     async fn await_majority(&self, corruption: Corruption, tried: Tried) -> Result<Remedy> {
-        // The store may know groups that the record lacks, and other corrupt hosts may need its entries.
+        // The store may know groups that the record lacks, and other corrupt hosts may need its
+        // entries.
         let editor = repair::edit(self.site).await.ok();
+
+        let decide = |groups: &[_]| self.decide(corruption, Service::Down, tried, groups);
+        let mut decision = decide(&reports::without_reports(self.site));
         let mut deadline = None;
-        let is_open = |decision: &Remedy| matches!(decision, Remedy::Refuse(obstacle) if obstacle.awaited_group().is_some());
-        let mut decision = self.decide(corruption, false, tried, &reports::unasked(self.site));
-        while is_open(&decision) {
-            decision = self.decide(corruption, false, tried, &reports::gather(self.site).await);
-            // The first round can take longer than the timeout, while the members elect a leader and connect.
+        while awaits_reports(&decision) {
+            decision = decide(&reports::gather(self.site).await);
+
+            // The timeout starts after the first round, which can take long while the members elect
+            // a leader and connect.
             let deadline =
                 *deadline.get_or_insert(Instant::now() + self.site.options.members_timeout);
-            if !is_open(&decision) || Instant::now() >= deadline {
+            if !awaits_reports(&decision) || Instant::now() >= deadline {
                 break;
             }
             sleep(POLL_INTERVAL).await;
         }
+
         if let Some(editor) = editor {
-            self.site
-                .drop_blocking(repair::release(self.site, editor).await)
-                .await?;
+            let editor = repair::release(self.site, editor).await;
+            self.site.drop_blocking(editor).await?;
         }
         Ok(decision)
     }
 
+    /// Returns the error for a corrupt store that is not replaced.
     fn refusal(&self, corruption: &str, obstacle: Obstacle) -> RecoveryError {
         let awaited = obstacle
             .awaited_group()
@@ -425,22 +543,25 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Returns whether the store was corrupt and is repaired.
+    /// Tries to repair the store. Returns whether it was corrupt and is repaired now.
     async fn repair(&self) -> bool {
-        let repaired = repair::repair(self.site).await;
-        let repaired =
-            repaired.inspect_err(|e| log::warn!("the store cannot be repaired: {}", describe(e)));
-        if !repaired.unwrap_or(false) {
+        let is_repaired = repair::repair(self.site).await.unwrap_or_else(|e| {
+            log::warn!("the store cannot be repaired: {}", describe(&e));
+            false
+        });
+        if !is_repaired {
             return false;
         }
+
         self.site.repairs.fetch_add(1, Ordering::Relaxed);
         self.count_repair().await;
         true
     }
 
-    /// Returns whether the store is intact on the disk.
+    /// Reads the whole store, and returns whether it is intact on the disk.
     async fn verify(&self) -> bool {
-        // Before the check, which can take long: an interrupted one counts.
+        // Count the verification first, because it can take long, and an interrupted one must count
+        // too.
         self.count_repair().await;
         match repair::verify(self.site).await {
             Ok(None) => {
@@ -453,10 +574,21 @@ impl<'a> Supervisor<'a> {
         false
     }
 
+    /// Counts a repair or a verification against the daily limit.
     async fn count_repair(&self) {
         self.site
             .record
             .change(|record| add_now(&mut record.repaired_at));
         self.site.record.save_or_warn().await;
+    }
+}
+
+/// Returns whether later reports of the other members can change a decision.
+fn awaits_reports(decision: &Remedy) -> bool {
+    match decision {
+        Remedy::KeepRunning(obstacle) | Remedy::Refuse(obstacle) => {
+            obstacle.awaited_group().is_some()
+        }
+        _ => false,
     }
 }
