@@ -3,8 +3,9 @@
 //!
 //! 1. Implement the engine's [`StateMachine`](raft_rocks::node::StateMachine), or [`BatchMachine`]
 //!    if the state is on disk.
-//! 2. Open a store with [`store_options`], and create one [`Host`] for it. `raft_rocks_grpc::listen`
-//!    returns a host that uses gRPC; [`Host::new`] takes your own [`Transport`].
+//! 2. Open a store with [`store_options`], and create one [`Host`] for it.
+//!    `raft_rocks_grpc::listen` returns a host that uses gRPC; [`Host::new`] takes your own
+//!    [`Transport`].
 //! 3. Start a [`Node`] for each group with [`Builder::start`]. With [`Origin::Members`], the driver
 //!    finds out whether the node creates a cluster, joins one or restarts.
 //! 4. Write with [`Node::propose`], and read with [`Node::query`].
@@ -85,18 +86,17 @@
 //! }
 //! ```
 //!
-//! The chapter "The driver" in the book of [`raft_rocks`] continues with
-//! several nodes and many groups.
+//! The chapter "The driver" in the book of [`raft_rocks`] continues with several nodes and many
+//! groups.
 //!
 //! # Cargo features
 //!
 //! - `protobuf-codec` (default) or `prost-codec` selects the codec of `raft`.
 //! - `recovery` adds `recovery::supervise`, which repairs or replaces a corrupt store.
 //! - `metrics` reports the state of each host through the `metrics` facade.
-//! - `unreleased-raft` needs a
-//!   later revision (see the book of [`raft_rocks`])
-//!   of raft-rs. It adds `PeerOptions::apply_unpersisted_max`, with which a slow disk of the leader
-//!   does not delay writes.
+//! - `unreleased-raft` needs a later revision of raft-rs (see the book of [`raft_rocks`]). It adds
+//!   `PeerOptions::apply_unpersisted_max`, with which a slow disk of the leader does not delay
+//!   writes.
 //! - `core` exposes internals for this project's simulator, and is exempt from SemVer.
 
 mod apply;

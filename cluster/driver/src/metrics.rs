@@ -1,12 +1,14 @@
 //! Metrics of the hosts in a process (feature `metrics`), reported through the crate [`metrics`].
 //!
-//! Install a recorder before you create a [`Host`](crate::Host). The host registers and describes all its metrics
-//! at once, and keeps this recorder. The feature also enables the metrics of the [store](raft_rocks::metrics).
+//! Install a recorder before you create a [`Host`](crate::Host). The host registers and describes
+//! all its metrics at once, and keeps this recorder. The feature also enables the metrics of the
+//! [store](raft_rocks::metrics).
 //!
 //! No metric has a label per group, so the number of series is constant. Use
-//! [`Node::status`](crate::Node::status) to examine one group. Hosts that share a recorder report their sums; to
-//! separate them, create each one within [`with_local_recorder`](::metrics::with_local_recorder). Gauges are
-//! updated at least once per tick, by increments, so the recorder must not reset them.
+//! [`Node::status`](crate::Node::status) to examine one group. Hosts that share a recorder report
+//! their sums; to separate them, create each one within
+//! [`with_local_recorder`](::metrics::with_local_recorder). Gauges are updated at least once per
+//! tick, by increments, so the recorder must not reset them.
 //!
 //! | name | kind | meaning |
 //! |---|---|---|
@@ -29,8 +31,9 @@
 //!
 //! The time of a commit includes forwarding the command to the leader, and applying it there.
 //!
-//! Requests are proposals, reads, membership changes and transfers of the leadership. Each failed attempt counts
-//! under one value of the label `reason`: `not_leader`, `busy`, `dropped`, `outcome_unknown` or `other`.
+//! Requests are proposals, reads, membership changes and transfers of the leadership. Each failed
+//! attempt counts under one value of the label `reason`: `not_leader`, `busy`, `dropped`,
+//! `outcome_unknown` or `other`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -53,6 +56,7 @@ pub(crate) struct Metrics {
     pub snapshots_sent: Counter,
     pub snapshots_restored: Counter,
     pub snapshot_failures: Gauge,
+    /// One counter for each value of the label `reason`.
     pub requests_failed: [Counter; 5],
     pub messages_dropped: Counter,
     pub packets_refused: Counter,
@@ -96,6 +100,7 @@ impl Metrics {
             ["not_leader", "busy", "dropped", "outcome_unknown", "other"]
                 .map(|reason| counter!(name, "reason" => reason))
         };
+
         Metrics {
             groups: gauge(
                 "raft_rocks_driver_groups",
@@ -193,24 +198,35 @@ impl Metrics {
         }
     }
 
+    /// Adds the change between two samples of a group to the gauges and counters of the host.
     fn add_difference(&self, old: &Sample, new: &Sample) {
         let adjust = |gauge: &Gauge, value: fn(&Sample) -> u64| {
             if value(new) != value(old) {
                 gauge.increment(value(new) as f64 - value(old) as f64);
             }
         };
-        adjust(&self.groups, |s| s.is_running.into());
-        adjust(&self.leaders, |s| s.is_leader.into());
-        adjust(&self.groups_without_leader, |s| s.lacks_leader.into());
-        adjust(&self.groups_storage_full, |s| s.storage_full.into());
-        adjust(&self.apply_lag_entries, |s| s.apply_lag);
-        adjust(&self.snapshot_failures, |s| s.snapshot_failures.into());
+        adjust(&self.groups, |group| group.is_running.into());
+        adjust(&self.leaders, |group| group.is_leader.into());
+        adjust(&self.groups_without_leader, |group| {
+            group.lacks_leader.into()
+        });
+        adjust(&self.groups_storage_full, |group| group.storage_full.into());
+        adjust(&self.apply_lag_entries, |group| group.apply_lag);
+        adjust(&self.snapshot_failures, |group| {
+            group.snapshot_failures.into()
+        });
+
+        // A higher term is one event, however many terms the node has skipped.
         let growth = |value: fn(&Sample) -> u64| value(new).saturating_sub(value(old));
+        let elections = growth(|group| group.campaign_term).min(1);
+        let leader_changes = growth(|group| group.leader_term).min(1);
+        let messages_dropped = growth(|group| group.messages_dropped);
+        let packets_refused = growth(|group| group.packets_refused);
         for (counter, events) in [
-            (&self.elections, growth(|s| s.campaign_term).min(1)),
-            (&self.leader_changes, growth(|s| s.leader_term).min(1)),
-            (&self.messages_dropped, growth(|s| s.messages_dropped)),
-            (&self.packets_refused, growth(|s| s.packets_refused)),
+            (&self.elections, elections),
+            (&self.leader_changes, leader_changes),
+            (&self.messages_dropped, messages_dropped),
+            (&self.packets_refused, packets_refused),
         ] {
             if events > 0 {
                 counter.increment(events);

@@ -13,8 +13,13 @@ use crate::model::{
     ADDRESS_BYTES_MAX, CONTEXT_BYTES_MAX, DRIVER_FAMILY, LogLimits, Membership, NodeInfo,
 };
 
+/// The maximum number of threads in a pool.
+const THREADS_MAX: usize = 1024;
+/// The upper bound of the size limits for commands and messages, which must fit into a packet.
+const PAYLOAD_BYTES_MAX: usize = 4 << 20;
+
 /// The name of an invalid option, and the rule that it breaks.
-pub(crate) type Broken = (&'static str, &'static str);
+pub(crate) type BrokenRule = (&'static str, &'static str);
 
 /// The options of a [`Host`](crate::Host). Its groups share all limits.
 #[derive(Clone, Debug)]
@@ -71,23 +76,29 @@ impl HostOptions {
         }
     }
 
-    pub(crate) fn check(&self) -> Result<(), Broken> {
-        let host = self.address.split_once("://");
-        let host = host.map_or(&*self.address, |(_, host)| host);
+    pub(crate) fn check(&self) -> Result<(), BrokenRule> {
+        let host = match self.address.split_once("://") {
+            Some((_scheme, host)) => host,
+            None => &self.address,
+        };
         let is_wildcard = host.starts_with("0.0.0.0") || host.starts_with("[::]");
-        Err(if host.is_empty() || is_wildcard {
-            ("address", "must contain a host that other nodes can reach")
-        } else if self.address.len() > ADDRESS_BYTES_MAX {
-            ("address", "must have at most 1024 bytes")
-        } else if self.tick.is_zero() {
-            ("tick", "must be longer than 0")
-        } else if !(1..=1024).contains(&self.apply_threads) {
-            ("apply_threads", "must be from 1 to 1024")
-        } else if !(1..=1024).contains(&self.snapshot_threads) {
-            ("snapshot_threads", "must be from 1 to 1024")
-        } else {
-            return Ok(());
-        })
+        if host.is_empty() || is_wildcard {
+            return Err(("address", "must contain a host that other nodes can reach"));
+        }
+        if self.address.len() > ADDRESS_BYTES_MAX {
+            return Err(("address", "must have at most 1024 bytes"));
+        }
+
+        if self.tick.is_zero() {
+            return Err(("tick", "must be longer than 0"));
+        }
+        if !(1..=THREADS_MAX).contains(&self.apply_threads) {
+            return Err(("apply_threads", "must be from 1 to 1024"));
+        }
+        if !(1..=THREADS_MAX).contains(&self.snapshot_threads) {
+            return Err(("snapshot_threads", "must be from 1 to 1024"));
+        }
+        Ok(())
     }
 }
 
@@ -100,11 +111,12 @@ pub struct JoinFilter(pub(crate) Arc<CheckJoin>);
 impl JoinFilter {
     /// Creates a filter from a function of the new node and the current members.
     ///
-    /// The node has its future id, and [`replaces`](NodeInfo::replaces) if a member has lost its store. Accept such
-    /// a node, or that member cannot recover. A certificate proves only the [number](crate::NodeNumber) of the id.
+    /// The node has its future id, and [`replaces`](NodeInfo::replaces) if a member has lost its
+    /// store. Accept such a node, or that member cannot recover. A certificate proves only the
+    /// [number](crate::NodeNumber) of the id.
     ///
-    /// An error ends the join with [`Rejected`](crate::RequestError::Rejected) and this reason. The function runs in
-    /// a task and must not block. It can run several times for one join.
+    /// An error ends the join with [`Rejected`](crate::RequestError::Rejected) and this reason. The
+    /// function runs in a task and must not block. It can run several times for one join.
     pub fn new(
         check: impl Fn(&NodeInfo, &Membership) -> Result<(), String> + Send + Sync + 'static,
     ) -> Self {
@@ -120,15 +132,15 @@ impl fmt::Debug for JoinFilter {
 
 /// The options of a node: one group's replica on a host.
 #[derive(Clone, Debug)]
-// A simulator must name every option.
+// With `core` the struct is exhaustive, so that a simulator has to name every option.
 #[cfg_attr(not(feature = "core"), non_exhaustive)]
 pub struct NodeOptions {
     /// Application data that all members learn about this node, such as its address for clients.
     /// Default: empty. Maximum: 16 KiB.
     pub context: Vec<u8>,
-    /// Addresses at which a node that has moved looks for members, in addition to the stored ones: the
-    /// others may have moved too, or have all been replaced. [`Bootstrap`](crate::Origin::Bootstrap)
-    /// asks them whether the cluster exists. Default: none.
+    /// Addresses at which a node that has moved looks for members, in addition to the stored ones:
+    /// the others may have moved too, or have all been replaced.
+    /// [`Bootstrap`](crate::Origin::Bootstrap) asks them whether the cluster exists. Default: none.
     pub seeds: Vec<String>,
     /// The options of the raft core.
     pub peer: PeerOptions,
@@ -144,20 +156,22 @@ pub struct NodeOptions {
     /// The time without progress after which a snapshot stream fails. Default: 30 s.
     pub snapshot_timeout: Duration,
     /// The time after which a [join](crate::Origin::Join) fails. With
-    /// [`Members`](crate::Origin::Members), an empty host keeps waiting for a leader. Default: 30 s.
+    /// [`Members`](crate::Origin::Members), an empty host keeps waiting for a leader. Default: 30
+    /// s.
     pub join_timeout: Duration,
-    /// The filter for the joins of other nodes while this one leads; set it on every member. It does not apply to
-    /// nodes that a member [adds](crate::Node::add_learner). Default: none, so every host that the transport accepts
-    /// can join, also one that was removed.
+    /// The filter for the joins of other nodes while this one leads; set it on every member. It
+    /// does not apply to nodes that a member [adds](crate::Node::add_learner). Default: none, so
+    /// every host that the transport accepts can join, also one that was removed.
     pub join_filter: Option<JoinFilter>,
     /// The number of applied entries after which the nodes compare a digest of the entries and
     /// their outputs. Use the same value on all nodes. Default: 0, which disables the comparison.
     ///
     /// The state machine's outputs must be deterministic. If a majority of the voters agree on
     /// another digest, this node stops with an error of the kind
-    /// [`Corruption`](crate::ErrorKind::Corruption), and can [replace](crate::JoinOptions::replaces) its
-    /// store. At most one node per day stops for this reason. Other differences are only reported
-    /// in [`NodeStatus::differing_members`](crate::NodeStatus::differing_members).
+    /// [`Corruption`](crate::ErrorKind::Corruption), and can
+    /// [replace](crate::JoinOptions::replaces) its store. At most one node per day stops for this
+    /// reason. Other differences are only reported in
+    /// [`NodeStatus::differing_members`](crate::NodeStatus::differing_members).
     pub digest_entries: u64,
     /// The version of the application. Change it whenever the state machine's outputs may change:
     /// nodes compare digests only if their versions are equal. Default: empty.
@@ -168,8 +182,8 @@ pub struct NodeOptions {
     /// that all members support, and the application can then use the features of that level. The
     /// cluster's level never falls, and a node below it can neither join nor restart.
     pub level: u32,
-    /// Whether a removed node starts again as a new single-node cluster with its state, unless a later
-    /// store has replaced it. Default: no.
+    /// Whether a removed node starts again as a new single-node cluster with its state, unless a
+    /// later store has replaced it. Default: no.
     pub alone_when_removed: bool,
 }
 
@@ -195,29 +209,34 @@ impl Default for NodeOptions {
 }
 
 impl NodeOptions {
-    pub(crate) fn check(&self, tick: Duration) -> Result<(), Broken> {
-        let packet = "must be at most 4194304, to fit in a packet";
-        let broken = if self.context.len() > CONTEXT_BYTES_MAX {
-            ("context", "must have at most 16384 bytes")
-        } else if self.command_bytes_max > 4 << 20 {
-            ("command_bytes_max", packet)
-        } else if self.peer.message_bytes_max > 4 << 20 {
-            ("peer.message_bytes_max", packet)
-        } else if self.requests_max == 0 {
-            ("requests_max", "must be at least 1")
-        } else if self.snapshot_timeout.is_zero() {
-            ("snapshot_timeout", "must be longer than 0")
-        } else {
-            return self.peer.check(tick);
-        };
-        Err(broken)
+    pub(crate) fn check(&self, tick: Duration) -> Result<(), BrokenRule> {
+        if self.context.len() > CONTEXT_BYTES_MAX {
+            return Err(("context", "must have at most 16384 bytes"));
+        }
+
+        let must_fit_packet = "must be at most 4194304, to fit in a packet";
+        if self.command_bytes_max > PAYLOAD_BYTES_MAX {
+            return Err(("command_bytes_max", must_fit_packet));
+        }
+        if self.peer.message_bytes_max > PAYLOAD_BYTES_MAX as u64 {
+            return Err(("peer.message_bytes_max", must_fit_packet));
+        }
+
+        if self.requests_max == 0 {
+            return Err(("requests_max", "must be at least 1"));
+        }
+        if self.snapshot_timeout.is_zero() {
+            return Err(("snapshot_timeout", "must be longer than 0"));
+        }
+        self.peer.check(tick)
     }
 }
 
 /// Adds the settings that a driver needs to the options of its store.
 ///
-/// The store then [opens quickly](raft_rocks::VerifyOnOpen::Quick) and is scrubbed in the background. A node that knows
-/// of corruption keeps running, but hands over its leadership; set [`StoreOptions::on_corruption`] to learn of it.
+/// The store then [opens quickly](raft_rocks::VerifyOnOpen::Quick) and is scrubbed in the
+/// background. A node that knows of corruption keeps running, but hands over its leadership; set
+/// [`StoreOptions::on_corruption`] to learn of it.
 ///
 /// List the column families of the application before this call, because the default size of the
 /// memtables depends on them.

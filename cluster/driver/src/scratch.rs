@@ -11,6 +11,7 @@ use crate::options::store_options;
 /// A column family for state machines.
 pub const MACHINE_FAMILY: &str = "machine";
 
+/// A store whose directory is deleted when this value is dropped.
 pub struct Scratch {
     pub store: RaftMachineStorage,
     _dir: TempDir,
