@@ -4,6 +4,8 @@
 .PHONY: clusterlarge clusterprost clusterfuzz clusteropenapi clusterbench clustermanual clusterdeb
 
 IMPORT_SEEDS ?= 300
+# With the prefix `raft-rocks-ctl/`, the features would apply only to the dev-dependency of the tool on itself.
+WHOLE_TOOL := --package raft-rocks-ctl --features cluster,raft-engine
 CLUSTER_NEMESIS_PROGRAM := $(CARGO_TARGET_DIR)/debug/raft-rocks-nemesis
 
 # A test among the targets makes cargo choose the features of `make test-rest`.
@@ -51,11 +53,11 @@ clusterbench: setup ## Compares three nodes of raft-rocks-server with three of e
 	@$(STAGE) "cluster benchmark" $(CARGO_TARGET_DIR)/release/raft-rocks-cluster-bench cluster --etcd "$$(scripts/setup bench)" $(CLUSTER)
 
 clustermanual: setup ## Writes man pages and shell completions of both programs to target/release/manual
-	@$(STAGE) "man pages and completions" cargo run --release $(LOCKED) --package raft-rocks-ctl \
+	@$(STAGE) "man pages and completions" cargo run --release $(LOCKED) $(WHOLE_TOOL) \
 		--example manual -- $(CARGO_TARGET_DIR)/release/manual
 	@gzip --best --force --no-name $(CARGO_TARGET_DIR)/release/manual/*.1
 
 clusterdeb: clustermanual ## Builds a Debian package of both programs in target/debian
 	@scripts/setup deb
-	@$(STAGE) "programs" cargo build --release $(LOCKED) --package raft-rocks-server --package raft-rocks-ctl
+	@$(STAGE) "programs" cargo build --release $(LOCKED) --package raft-rocks-server $(WHOLE_TOOL)
 	@$(STAGE) "Debian package" cargo deb --no-build $(LOCKED) --package raft-rocks-server

@@ -1,5 +1,7 @@
 //! The arguments of the commands for closed stores.
 
+pub mod online;
+
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -8,7 +10,7 @@ use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use tempfile::TempDir;
 
-use crate::online::args::TlsArgs;
+use self::online::TlsArgs;
 
 /// The options of every command.
 #[derive(Args)]

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
+use crate::args::online::OnlineCommand;
 use crate::args::{Common, CopyArgs, DumpArgs, RepairArgs, Store};
 use crate::exit;
 use crate::import::ImportArgs;
-use crate::online::args::{AddArgs, MemberArgs, Target, WatchArgs};
 
 /// Inspects, checks, repairs and copies closed raft-rocks stores, and manages running clusters.
 #[derive(Parser)]
@@ -38,22 +38,8 @@ pub enum Command {
     Restore(CopyArgs),
     /// Creates a store from another storage layout and compares the two
     Import(Box<ImportArgs>),
-    /// Online: prints the state of a node and its cluster
-    Status(Target),
-    /// Online: prints the members, their roles and how far each lags behind the leader
-    Members(Target),
-    /// Online: adds a node that was started with --await-invitation, or promotes a learner
-    Add(AddArgs),
-    /// Online: removes a member; its id cannot be used again
-    Remove(MemberArgs),
-    /// Online: transfers leadership to a member
-    Transfer(MemberArgs),
-    /// Online: makes the node create a snapshot, and waits for it
-    Snapshot(Target),
-    /// Online: makes the node read its whole store now, to find corruption
-    Scrub(Target),
-    /// Online: prints changes of leader, members and lag until interrupted
-    Watch(WatchArgs),
+    #[command(flatten)]
+    Online(OnlineCommand),
 }
 
 impl Command {

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use raft_rocks::Error;
 use raft_rocks::internal::Reason;
 use raft_rocks::rocksdb::ErrorKind;
-use raft_rocks_grpc::ClientError;
 
 /// The exit code; of several findings the highest code counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,23 +55,9 @@ impl Exit {
     pub fn from_anyhow(error: &anyhow::Error) -> Exit {
         if let Some(error) = error.downcast_ref::<Error>() {
             Exit::from_store(error)
-        } else if let Some(error) = error.downcast_ref::<ClientError>() {
-            Exit::from_client(error)
         } else {
             let failure = error.downcast_ref::<Failure>();
             failure.map_or(Exit::Failed, |failure| failure.exit)
-        }
-    }
-
-    fn from_client(error: &ClientError) -> Exit {
-        match error {
-            ClientError::Address(_) => Exit::Failed,
-            ClientError::Unreachable { .. }
-            | ClientError::Certificate { .. }
-            | ClientError::NotANode { .. } => Exit::Unreachable,
-            ClientError::Unavailable { .. } | ClientError::Refused { .. } => Exit::Refused,
-            // Errors added later included: their outcome is unknown here.
-            _ => Exit::OutcomeUnknown,
         }
     }
 
@@ -91,6 +76,15 @@ impl Exit {
             _ => Exit::Failed,
         }
     }
+}
+
+/// Returns the error of a command that needs a Cargo feature which this build lacks.
+#[cfg(not(all(feature = "cluster", feature = "raft-engine")))]
+pub fn missing_feature(command: &str, feature: &str) -> anyhow::Error {
+    anyhow::anyhow!(
+        "{command} needs the feature `{feature}`, which this build lacks; run `cargo install \
+         raft-rocks-ctl --features {feature}`, with `--path apps/ctl` in the repository"
+    )
 }
 
 /// A failed command with its exit code.

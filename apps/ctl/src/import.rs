@@ -4,6 +4,7 @@
 //! States that the other layout does not store are required options, never guesses. The new store
 //! is opened as a node opens it, and compared with the source, before it gets its name.
 
+#[cfg_attr(not(feature = "raft-engine"), path = "import/engine/absent.rs")]
 mod engine;
 mod json;
 mod layout;
@@ -31,15 +32,7 @@ enum LayoutArgs {
 
 pub fn run(common: &Common, args: &ImportArgs) -> Result<Exit> {
     match &args.layout {
-        LayoutArgs::Json(args) => {
-            args.paths.check()?;
-            let layout = json::Json::open(args, common)?;
-            write::import(&layout, &args.paths.store)
-        }
-        LayoutArgs::RaftEngine(args) => {
-            args.paths.check()?;
-            let layout = engine::RaftEngine::open(args, common)?;
-            write::import(&layout, &args.paths.store)
-        }
+        LayoutArgs::Json(args) => json::import(common, args),
+        LayoutArgs::RaftEngine(args) => engine::import(common, args),
     }
 }

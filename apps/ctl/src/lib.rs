@@ -6,6 +6,19 @@
 //!
 //! Data goes to stdout, messages to stderr. `--json` makes stdout one JSON document (`dump`,
 //! `watch`: one per line). `exit::Exit` lists the exit codes.
+//!
+//! # Cargo features
+//!
+//! All are off by default. The checks of a closed store are the same in every build.
+//!
+//! - `cluster` adds the commands for running clusters, and `repair --from`.
+//! - `raft-engine` adds `import raft-engine`.
+//! - `codecs` lets `import json` read a database with any compression.
+
+#![cfg_attr(
+    not(feature = "cluster"),
+    allow(dead_code, reason = "only `online` uses some arguments and exit codes")
+)]
 
 /// Prints a line to stdout. A closed pipe is an error, where `println!` panics.
 macro_rules! outln {
@@ -22,6 +35,7 @@ mod diagnosis;
 mod directory;
 mod exit;
 mod import;
+#[cfg_attr(not(feature = "cluster"), path = "online/absent.rs")]
 mod online;
 mod output;
 mod repair_plan;
@@ -64,7 +78,8 @@ pub fn main() -> ExitCode {
             if io.is_none_or(|e| e.kind() != ErrorKind::BrokenPipe) {
                 eprintln!("raft-rocks-ctl: {}", raft_rocks::tools::describe(&*e));
             }
-            Exit::from_anyhow(&e).into()
+            let exit = online::exit_code(&e).unwrap_or_else(|| Exit::from_anyhow(&e));
+            exit.into()
         }
     }
 }
@@ -83,13 +98,6 @@ fn run(cli: &mut Cli) -> anyhow::Result<Exit> {
         Command::Backup(args) => commands::copies::backup(common, args),
         Command::Restore(args) => commands::copies::restore(args),
         Command::Import(args) => import::run(common, args),
-        Command::Status(target) => online::status(common, target),
-        Command::Members(target) => online::members(common, target),
-        Command::Add(args) => online::add(common, args),
-        Command::Remove(args) => online::remove(common, args),
-        Command::Transfer(args) => online::transfer(common, args),
-        Command::Snapshot(target) => online::snapshot(common, target),
-        Command::Scrub(target) => online::scrub(common, target),
-        Command::Watch(args) => online::watch(common, args),
+        Command::Online(command) => online::run(common, command),
     }
 }

@@ -1,51 +1,66 @@
-//! The commands for running clusters, over gRPC.
+//! The commands for running clusters, over gRPC. `online/absent.rs` replaces this module in a build
+//! without the feature `cluster`.
 
-pub mod args;
 mod change;
+mod connection;
+mod supply;
 mod view;
 mod watch;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
+use raft_rocks_grpc::ClientError;
 use serde_json::{Value, json};
 
-use self::args::{AddArgs, MemberArgs, Target, WatchArgs};
-use self::view::{Connection, View};
+use self::connection::{Connection, block_on};
+pub use self::supply::fetch_supplies;
+use self::view::View;
 use crate::args::Common;
+use crate::args::online::{OnlineCommand, Target};
 use crate::exit::Exit;
 use crate::output;
 
-fn run(command: impl Future<Output = Result<()>>) -> Result<Exit> {
-    block_on(command).map(|()| Exit::Sound)
-}
-
-/// Runs a command that connects to nodes.
-pub fn block_on<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .context("starting the runtime")?;
-    runtime.block_on(command)
-}
-
-pub fn status(common: &Common, target: &Target) -> Result<Exit> {
-    run(async {
-        let view = Connection::open(target).await?.view().await?;
-        output::print(common.json, &view.json())
-    })
-}
-
-pub fn members(common: &Common, target: &Target) -> Result<Exit> {
-    run(async {
-        let view = Connection::open(target).await?.view().await?;
-        if !common.json {
-            return print_table(&view);
+pub fn run(common: &Common, command: &OnlineCommand) -> Result<Exit> {
+    block_on(async {
+        match command {
+            OnlineCommand::Status(target) => status(common, target).await,
+            OnlineCommand::Members(target) => members(common, target).await,
+            OnlineCommand::Add(args) => change::add(common, args).await,
+            OnlineCommand::Remove(args) => change::remove(common, args).await,
+            OnlineCommand::Transfer(args) => change::transfer(common, args).await,
+            OnlineCommand::Snapshot(target) => change::snapshot(common, target).await,
+            OnlineCommand::Scrub(target) => change::scrub(common, target).await,
+            OnlineCommand::Watch(args) => watch::run(common, args).await,
         }
-        let (members, from_leader) = (view.members_json(), view.is_from_leader());
-        output::print(
-            true,
-            &json!({ "members": members, "from_leader": from_leader }),
-        )
+    })?;
+    Ok(Exit::Sound)
+}
+
+/// Returns the exit code for a failed request to a node, or `None` for any other error.
+pub fn exit_code(error: &anyhow::Error) -> Option<Exit> {
+    Some(match error.downcast_ref::<ClientError>()? {
+        ClientError::Address(_) => Exit::Failed,
+        ClientError::Unreachable { .. }
+        | ClientError::Certificate { .. }
+        | ClientError::NotANode { .. } => Exit::Unreachable,
+        ClientError::Unavailable { .. } | ClientError::Refused { .. } => Exit::Refused,
+        // This is also the safe answer for variants that are added later.
+        _ => Exit::OutcomeUnknown,
     })
+}
+
+async fn status(common: &Common, target: &Target) -> Result<()> {
+    let view = Connection::open(target).await?.view().await?;
+    output::print(common.json, &view.json())
+}
+
+async fn members(common: &Common, target: &Target) -> Result<()> {
+    let view = Connection::open(target).await?.view().await?;
+    if !common.json {
+        return print_table(&view);
+    }
+
+    let document = json!({ "members": view.members_json(), "from_leader": view.is_from_leader() });
+    output::print(true, &document)
 }
 
 fn print_table(view: &View) -> Result<()> {
@@ -86,28 +101,4 @@ fn print_table(view: &View) -> Result<()> {
         eprintln!("the leader does not respond; the lag of the members is unknown");
     }
     Ok(())
-}
-
-pub fn add(common: &Common, args: &AddArgs) -> Result<Exit> {
-    run(change::add(common, args))
-}
-
-pub fn remove(common: &Common, args: &MemberArgs) -> Result<Exit> {
-    run(change::remove(common, args))
-}
-
-pub fn transfer(common: &Common, args: &MemberArgs) -> Result<Exit> {
-    run(change::transfer(common, args))
-}
-
-pub fn snapshot(common: &Common, target: &Target) -> Result<Exit> {
-    run(change::snapshot(common, target))
-}
-
-pub fn scrub(common: &Common, target: &Target) -> Result<Exit> {
-    run(change::scrub(common, target))
-}
-
-pub fn watch(common: &Common, args: &WatchArgs) -> Result<Exit> {
-    run(watch::run(common, args))
 }

@@ -2,16 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Result;
 use raft_rocks::internal::SuppliedEntries;
-use raft_rocks::tools::View;
-use raft_rocks_driver::Identity;
-use raft_rocks_grpc::Tls;
-use raft_rocks_grpc::internal::fetch_entries;
-
-use crate::args::SupplyArgs;
-use crate::online;
-use crate::scan::GroupScan;
 
 /// The entries that repair a group.
 pub struct Supply {
@@ -21,64 +12,3 @@ pub struct Supply {
 
 /// The supplies by group.
 pub type Supplies = BTreeMap<u64, Supply>;
-
-/// Fetches the corrupt entries of each group in which nothing else is corrupt. Reports to stderr why
-/// a node did not supply them.
-pub fn fetch(args: &SupplyArgs, view: &View, scans: &[GroupScan]) -> Result<Supplies> {
-    let mut supplies = Supplies::new();
-    if args.from.is_empty() || view.refusal().is_some() {
-        return Ok(supplies);
-    }
-    let tls = args.tls.read()?;
-    for scan in scans.iter().filter(|scan| scan.refusal.is_some()) {
-        let group = scan.states.group;
-        let fetched = fetch_group(args, tls.as_ref(), view, group)?;
-        supplies.extend(fetched.map(|supply| (group, supply)));
-    }
-    Ok(supplies)
-}
-
-fn fetch_group(
-    args: &SupplyArgs,
-    tls: Option<&Tls>,
-    view: &View,
-    group: u64,
-) -> Result<Option<Supply>> {
-    let corrupt = match view.corrupt_entries(group) {
-        Ok(corrupt) => corrupt,
-        Err(e) => {
-            eprintln!("group {group}: other nodes cannot supply what is corrupt: {e}");
-            return Ok(None);
-        }
-    };
-    if corrupt.is_empty() {
-        // An earlier repair was interrupted.
-        return Ok(Some(Supply {
-            entries: Vec::new(),
-            what: "write the log to new SST files".to_owned(),
-        }));
-    }
-    let names: Vec<_> = corrupt.iter().map(ToString::to_string).collect();
-    let cluster_id = cluster_id(view, group)?;
-    let fetched = online::block_on(async {
-        let on_error = |error: &_| eprintln!("group {group}: {error}");
-        Ok(fetch_entries(&args.from, tls, cluster_id.as_deref(), corrupt, on_error).await)
-    })?;
-    if let Some(index) = fetched.missing.first() {
-        eprintln!("group {group}: no node has supplied entry {index}");
-        return Ok(None);
-    }
-    let nodes: Vec<_> = fetched.nodes.into_iter().collect();
-    let (names, nodes) = (names.join(", "), nodes.join(", "));
-    Ok(Some(Supply {
-        entries: fetched.entries,
-        what: format!("copy {names} from {nodes}"),
-    }))
-}
-
-/// Returns the cluster of a group, `None` if the application does not use the driver.
-fn cluster_id(view: &View, group: u64) -> Result<Option<Vec<u8>>> {
-    let metadata = |name: &[u8]| view.metadata(group, name);
-    let identity = Identity::read(metadata);
-    Ok(identity?.map(|identity| identity.cluster_id))
-}

@@ -12,9 +12,10 @@ use crate::args::{Common, RepairArgs};
 use crate::diagnosis::Diagnosis;
 use crate::directory::check_owner;
 use crate::exit::Exit;
+use crate::online;
 use crate::output;
 use crate::repair_plan::{RepairPlan, StoreRepair};
-use crate::supply::{self, Supplies};
+use crate::supply::Supplies;
 
 enum Outcome {
     Sound,
@@ -33,7 +34,7 @@ pub fn run(common: &Common, args: &RepairArgs) -> Result<Exit> {
     let locked = Locked::take(dir).with_context(|| format!("locking {}", dir.display()))?;
     let reading = Reading::locked(common, &locked)?;
     let scans = reading.scan()?;
-    let supplies = supply::fetch(&args.supply, &reading.view, &scans)?;
+    let supplies = online::fetch_supplies(&args.supply, &reading.view, &scans)?;
     let diagnosis = Diagnosis::new(&reading.view, &scans, &supplies);
     let plan = &diagnosis.plan;
     let outcome = if diagnosis.findings.is_empty() {

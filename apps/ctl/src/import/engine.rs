@@ -31,12 +31,14 @@ use tempfile::TempDir;
 use self::files::FileArgs;
 use self::states::{Region, StateArgs, States};
 use super::layout::{Group, Layout, Paths, REPLACE};
+use super::write;
 use crate::args::Common;
+use crate::exit::Exit;
 
 #[derive(Args)]
 pub struct EngineArgs {
     #[command(flatten)]
-    pub paths: Paths,
+    paths: Paths,
 
     #[command(flatten)]
     states: StateArgs,
@@ -45,8 +47,14 @@ pub struct EngineArgs {
     files: FileArgs,
 }
 
+pub fn import(common: &Common, args: &EngineArgs) -> Result<Exit> {
+    args.paths.check()?;
+    let layout = RaftEngine::open(args, common)?;
+    write::import(&layout, &args.paths.store)
+}
+
 /// An open copy of the directory: raft-engine writes to every directory that it opens.
-pub struct RaftEngine<'a> {
+struct RaftEngine<'a> {
     engine: Engine,
     states: &'a StateArgs,
     /// The id and the given values of the region for each group id.
@@ -73,7 +81,7 @@ impl MessageExt for AnyEntry {
 }
 
 impl RaftEngine<'_> {
-    pub fn open<'a>(args: &'a EngineArgs, common: &Common) -> Result<RaftEngine<'a>> {
+    fn open<'a>(args: &'a EngineArgs, common: &Common) -> Result<RaftEngine<'a>> {
         let scratch = common.create_scratch()?;
         let locks = files::copy(&args.paths.source, &args.files, scratch.path())?;
         let config = Config {

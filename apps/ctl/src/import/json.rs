@@ -36,7 +36,9 @@ use super::layout::{
     Group, Layout, Paths, REPLACE, TornTail, base_at, decode_conf_state, decode_hard_state, in_use,
     open_lock,
 };
+use super::write;
 use crate::args::Common;
+use crate::exit::Exit;
 
 const FIRST_INDEX: &str = "/raft/first_index";
 const LAST_INDEX: &str = "/raft/last_index";
@@ -47,7 +49,7 @@ const SNAPSHOT: &str = "/raft/snapshot";
 #[derive(Args)]
 pub struct JsonArgs {
     #[command(flatten)]
-    pub paths: Paths,
+    paths: Paths,
 
     /// The column family [default: the one with a hard state]
     #[arg(long, value_name = "NAME")]
@@ -86,8 +88,14 @@ pub struct JsonArgs {
     torn_tail: TornTail,
 }
 
+pub fn import(common: &Common, args: &JsonArgs) -> Result<Exit> {
+    args.paths.check()?;
+    let layout = Json::open(args, common)?;
+    write::import(&layout, &args.paths.store)
+}
+
 /// A database with this layout, opened read-only.
-pub struct Json<'a> {
+struct Json<'a> {
     db: DB,
     family: String,
     args: &'a JsonArgs,
@@ -104,7 +112,7 @@ fn source_options(wal: &ForeignWal, scratch: &Path) -> rocksdb::Options {
 }
 
 impl Json<'_> {
-    pub fn open<'a>(args: &'a JsonArgs, common: &Common) -> Result<Json<'a>> {
+    fn open<'a>(args: &'a JsonArgs, common: &Common) -> Result<Json<'a>> {
         let source = &args.paths.source;
         let scratch = common.create_scratch()?;
         ensure!(

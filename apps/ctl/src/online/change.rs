@@ -9,9 +9,10 @@ use raft_rocks_grpc::proto::Member;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::args::{AddArgs, MemberArgs, Target};
-use super::view::{Connection, View};
+use super::connection::Connection;
+use super::view::View;
 use crate::args::Common;
+use crate::args::online::{AddArgs, MemberArgs, Target};
 use crate::exit::Failure;
 use crate::output;
 

@@ -2,35 +2,15 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
 use raft_rocks_driver::NodeId;
 use raft_rocks_grpc::proto::{Member, Progress, Role, StatusResponse};
 use raft_rocks_grpc::{ClientError, ClusterClient, Tls};
 use serde_json::{Value, json};
 
-use super::args::Target;
 use crate::output::hex;
 
 /// The view is complete but for the members' progress without the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A connection to the node that handles a command.
-pub struct Connection {
-    pub client: ClusterClient,
-    pub tls: Option<Tls>,
-}
-
-impl Connection {
-    pub async fn open(target: &Target) -> Result<Connection> {
-        let tls = target.tls.read()?;
-        let client = target.connect(tls.as_ref()).await?;
-        Ok(Connection { client, tls })
-    }
-
-    pub async fn view(&mut self) -> Result<View> {
-        Ok(View::fetch(&mut self.client, self.tls.as_ref()).await?)
-    }
-}
 
 pub struct View {
     pub status: StatusResponse,

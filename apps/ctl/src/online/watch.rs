@@ -8,9 +8,9 @@ use raft_rocks_grpc::{ClientError, ClusterClient, Tls};
 use serde_json::{Value, json};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::args::{Target, WatchArgs};
 use super::view::View;
 use crate::args::Common;
+use crate::args::online::{Target, WatchArgs};
 
 /// Time after which a node counts as unreachable.
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);

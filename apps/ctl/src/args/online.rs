@@ -1,11 +1,30 @@
-//! The arguments of the commands for running clusters.
+//! The arguments of the commands for running clusters. A build without the feature `cluster`
+//! accepts them too, so that it can name that feature.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
-use clap::Args;
-use raft_rocks_grpc::{ClientError, ClusterClient, Tls};
+use clap::{Args, Subcommand};
+
+#[derive(Subcommand)]
+pub enum OnlineCommand {
+    /// Online: prints the state of a node and its cluster
+    Status(Target),
+    /// Online: prints the members, their roles and how far each lags behind the leader
+    Members(Target),
+    /// Online: adds a node that was started with --await-invitation, or promotes a learner
+    Add(AddArgs),
+    /// Online: removes a member; its id cannot be used again
+    Remove(MemberArgs),
+    /// Online: transfers leadership to a member
+    Transfer(MemberArgs),
+    /// Online: makes the node create a snapshot, and waits for it
+    Snapshot(Target),
+    /// Online: makes the node read its whole store now, to find corruption
+    Scrub(Target),
+    /// Online: prints changes of leader, members and lag until interrupted
+    Watch(WatchArgs),
+}
 
 /// The certificates for connections to nodes.
 #[derive(Args)]
@@ -21,16 +40,6 @@ pub struct TlsArgs {
     /// Key of the client certificate
     #[arg(long, env = "RAFT_ROCKS_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
-}
-
-impl TlsArgs {
-    pub fn read(&self) -> Result<Option<Tls>> {
-        match (&self.tls_ca, &self.tls_cert, &self.tls_key) {
-            (None, None, None) => Ok(None),
-            (Some(ca), Some(cert), Some(key)) => Ok(Some(Tls::read(ca, cert, key)?)),
-            _ => bail!("--tls-ca, --tls-cert and --tls-key must be given together"),
-        }
-    }
 }
 
 /// The node that handles the command.
@@ -94,10 +103,5 @@ pub struct WatchArgs {
 impl Target {
     pub fn timeout(&self) -> Duration {
         Duration::from_secs(self.timeout)
-    }
-
-    pub async fn connect(&self, tls: Option<&Tls>) -> Result<ClusterClient, ClientError> {
-        let client = ClusterClient::connect(&self.node, tls.cloned()).await?;
-        Ok(client.with_timeout(self.timeout()))
     }
 }
