@@ -109,6 +109,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "lints, prost codec" cargo clippy --all-targets $(ALL_PROST) -- -D warnings
 	@$(STAGE) "types of the engine's fuzz targets" cargo check --manifest-path fuzz/Cargo.toml --features storage_ops $(LOCKED)
 	@$(STAGE) "dependencies of the targets for users" scripts/check-builds "$(ENGINE)" "$(REST)"
+	@$(STAGE) "the tool, default features" scripts/check-tool $(ENGINE)
 	@$(STAGE) "slow variants of the engine's tests" scripts/test --variants $(ENGINE)
 	@$(STAGE) "slow variants of the other tests" scripts/test --variants $(REST)
 	@$(STAGE) "tests, prost codec" scripts/test $(ENGINE_PROST) --lib --test conformance
