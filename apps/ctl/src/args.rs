@@ -129,7 +129,7 @@ pub struct SupplyArgs {
 mod tests {
     use super::*;
 
-    /// Other users could read the copied WALs of a store in a private directory.
+    /// Otherwise other users could read the copied WALs of a store in a private directory.
     #[test]
     fn scratch_directory_is_private() {
         let common = Common {

@@ -25,21 +25,24 @@ impl Diagnosis {
         let mut findings = store::findings(view);
         let mut corrupt = Vec::new();
         for scan in scans {
-            let found = group::findings(scan);
-            if !found.is_empty() {
+            let group_findings = group::findings(scan);
+            if !group_findings.is_empty() {
                 corrupt.push(scan);
             }
-            findings.extend(found);
+            findings.extend(group_findings);
         }
         let mut plan = RepairPlan::new(view, corrupt.into_iter(), supplies);
+
         let opens = findings.is_empty();
-        // Otherwise the same corruption would be listed twice.
+        // The SST files are checked only if the store opens. Otherwise the same corruption could be
+        // listed twice.
         if opens {
-            for (family, finding) in store::corrupt_tables(view) {
-                plan.replace_tables(family);
+            for (family, finding) in store::corrupt_families(view) {
+                plan.add_corrupt_family(family);
                 findings.push(finding);
             }
         }
+
         Diagnosis {
             findings,
             plan,
@@ -49,7 +52,7 @@ impl Diagnosis {
 
     pub fn json(&self) -> Value {
         let steps = self.plan.steps.iter();
-        let steps = steps.map(|step| json!({"what": step.what, "lossy": step.is_lossy}));
+        let steps = steps.map(|step| json!({"what": step.description, "lossy": step.is_lossy()}));
         json!({
             "exit_code": self.plan.exit as u8,
             "findings": self.findings.iter().map(Finding::json).collect::<Vec<_>>(),

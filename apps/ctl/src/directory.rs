@@ -1,7 +1,8 @@
 //! Finds the directory of a store, and checks who may write to it.
 //!
-//! New files belong to the caller, so the store's owner could not open them. Changing their owner afterwards
-//! would not cover an interrupted command, and would change a backup through its hard links.
+//! New files belong to the caller, so the store's owner could not open them. Changing their owner
+//! afterwards would not cover an interrupted command, and would change a backup through its hard
+//! links.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -12,15 +13,17 @@ use raft_rocks::tools::{Contents, classify};
 
 /// Refuses a directory without a store, and changes the `--dir` of a server to the store in it.
 pub fn find_store(dir: &mut PathBuf) -> Result<()> {
-    let (contents, inner) = (classify(dir)?, dir.join("store"));
-    if contents != Contents::Store && classify(&inner).is_ok_and(|of| of == Contents::Store) {
+    let contents = classify(dir)?;
+    let server_store = dir.join("store");
+    if contents != Contents::Store && matches!(classify(&server_store), Ok(Contents::Store)) {
         eprintln!(
             "raft-rocks-ctl: using the server's store {}",
-            inner.display()
+            server_store.display()
         );
-        *dir = inner;
+        *dir = server_store;
         return Ok(());
     }
+
     ensure!(
         contents.has_store(dir)?,
         "no store in {}; name the directory that contains `db`, or the --dir of a server",
@@ -39,18 +42,28 @@ pub fn check_destination(dir: &Path) -> Result<()> {
     if !Uid::effective().is_root() {
         return Ok(());
     }
+
     let dir = std::path::absolute(dir)?;
-    let existing = dir.ancestors().find(|path| path.exists());
-    existing.map_or(Ok(()), check_caller_owns)
+    match dir.ancestors().find(|path| path.exists()) {
+        Some(existing) => check_caller_owns(existing),
+        None => Ok(()),
+    }
 }
 
 fn check_caller_owns(path: &Path) -> Result<()> {
-    let owner = path.metadata().ok().map(|found| Uid::from_raw(found.uid()));
-    let Some(owner) = owner.filter(|owner| *owner != Uid::effective()) else {
+    let Ok(metadata) = path.metadata() else {
         return Ok(());
     };
-    let user = User::from_uid(owner).ok().flatten();
-    let user = user.map_or_else(|| format!("'#{owner}'"), |user| user.name);
+    let owner = Uid::from_raw(metadata.uid());
+    if owner == Uid::effective() {
+        return Ok(());
+    }
+
+    let user = match User::from_uid(owner) {
+        Ok(Some(user)) => user.name,
+        // This is how sudo takes a numeric id.
+        _ => format!("'#{owner}'"),
+    };
     bail!(
         "{} belongs to user {user}, who could not use the files that this command creates; run it with \
          `sudo -u {user}`",

@@ -7,14 +7,14 @@ use raft_rocks::Error;
 use raft_rocks::internal::Reason;
 use raft_rocks::rocksdb::ErrorKind;
 
-/// The exit code; of several findings the highest code counts.
+/// The exit code. If a store has several findings, the tool exits with the highest code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exit {
     /// The store is sound, or the command succeeded.
     Sound = 0,
     /// A usage error, or files that cannot be read or written; the store's state is unknown.
     Failed = 1,
-    /// Corrupt; `repair --yes` repairs it without loss.
+    /// The store is corrupt; `repair --yes` repairs it without loss.
     Corrupt = 2,
     /// Acknowledged data is lost, or may be: replace the node, or accept the loss.
     Lost = 3,
@@ -26,7 +26,7 @@ pub enum Exit {
     Unreachable = 6,
     /// The cluster or this tool refused the command; nothing changed.
     Refused = 7,
-    /// Timed out; the outcome is unknown.
+    /// The command timed out; the outcome is unknown.
     OutcomeUnknown = 8,
 }
 
@@ -55,9 +55,10 @@ impl Exit {
     pub fn from_anyhow(error: &anyhow::Error) -> Exit {
         if let Some(error) = error.downcast_ref::<Error>() {
             Exit::from_store(error)
+        } else if let Some(failure) = error.downcast_ref::<Failure>() {
+            failure.exit
         } else {
-            let failure = error.downcast_ref::<Failure>();
-            failure.map_or(Exit::Failed, |failure| failure.exit)
+            Exit::Failed
         }
     }
 
@@ -69,7 +70,7 @@ impl Exit {
                 Exit::Newer
             }
             Error(Reason::Corruption { .. } | Reason::AcknowledgedWritesLost { .. }) => Exit::Lost,
-            // A corrupt table, found while reading a record.
+            // RocksDB has found a corrupt SST file while it read a record.
             Error(Reason::Rocks { source, .. }) if source.kind() == ErrorKind::Corruption => {
                 Exit::Lost
             }
@@ -95,22 +96,23 @@ pub struct Failure {
 }
 
 impl Failure {
+    fn with_exit(exit: Exit, message: String) -> anyhow::Error {
+        Failure { exit, message }.into()
+    }
+
     /// Returns the error of a command that changed nothing.
     pub fn refused(message: impl Into<String>) -> anyhow::Error {
-        let (exit, message) = (Exit::Refused, message.into());
-        Failure { exit, message }.into()
+        Failure::with_exit(Exit::Refused, message.into())
     }
 
     /// Returns the error of a command whose directory another process has open.
     pub fn in_use(message: impl Into<String>) -> anyhow::Error {
-        let (exit, message) = (Exit::InUse, message.into());
-        Failure { exit, message }.into()
+        Failure::with_exit(Exit::InUse, message.into())
     }
 
     /// Returns the error of a command whose outcome is unknown.
     pub fn timed_out(message: impl Into<String>) -> anyhow::Error {
-        let (exit, message) = (Exit::OutcomeUnknown, message.into());
-        Failure { exit, message }.into()
+        Failure::with_exit(Exit::OutcomeUnknown, message.into())
     }
 }
 

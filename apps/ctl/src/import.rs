@@ -1,8 +1,8 @@
 //! `import`: creates a store from another storage layout.
 //!
-//! An import is right, or it is refused. The source is locked, checked and never changed.
-//! States that the other layout does not store are required options, never guesses. The new store
-//! is opened as a node opens it, and compared with the source, before it gets its name.
+//! The tool refuses an import whose result could be wrong. The source is locked, checked and never
+//! changed. States that the other layout does not store are required options, never guesses. The
+//! new store is opened as a node opens it, and compared with the source, before it gets its name.
 
 #[cfg_attr(not(feature = "raft-engine"), path = "import/engine/absent.rs")]
 mod engine;

@@ -5,7 +5,7 @@
 //! stores, but has no record of use in production. This library has no stable API.
 //!
 //! Data goes to stdout, messages to stderr. `--json` makes stdout one JSON document (`dump`,
-//! `watch`: one per line). `exit::Exit` lists the exit codes.
+//! `watch`: one per line). `--help` lists the exit codes.
 //!
 //! # Cargo features
 //!
@@ -20,7 +20,8 @@
     allow(dead_code, reason = "only `online` uses some arguments and exit codes")
 )]
 
-/// Prints a line to stdout. A closed pipe is an error, where `println!` panics.
+/// Prints a line to stdout. If the pipe is closed, it returns the error from the calling function,
+/// whereas `println!` would panic.
 macro_rules! outln {
     ($($arg:tt)*) => {{
         use std::io::Write as _;
@@ -70,14 +71,17 @@ pub fn main() -> ExitCode {
             };
         }
     };
+
     match run(&mut cli) {
         Ok(exit) => exit.into(),
         Err(e) => {
-            // `raft-rocks-ctl .. | head` is no failure to report.
-            let io = e.downcast_ref::<std::io::Error>();
-            if io.is_none_or(|e| e.kind() != ErrorKind::BrokenPipe) {
+            // A closed pipe, as in `raft-rocks-ctl .. | head`, needs no message.
+            let io_error = e.downcast_ref::<std::io::Error>();
+            let is_closed_pipe = io_error.is_some_and(|e| e.kind() == ErrorKind::BrokenPipe);
+            if !is_closed_pipe {
                 eprintln!("raft-rocks-ctl: {}", raft_rocks::tools::describe(&*e));
             }
+
             let exit = online::exit_code(&e).unwrap_or_else(|| Exit::from_anyhow(&e));
             exit.into()
         }
@@ -88,6 +92,7 @@ fn run(cli: &mut Cli) -> anyhow::Result<Exit> {
     if let Some(dir) = cli.command.store_mut() {
         directory::find_store(dir)?;
     }
+
     let common = &cli.common;
     match &cli.command {
         Command::Inspect(store) => commands::inspect::run(common, store),

@@ -50,7 +50,7 @@ pub fn exit_code(error: &anyhow::Error) -> Option<Exit> {
 
 async fn status(common: &Common, target: &Target) -> Result<()> {
     let view = Connection::open(target).await?.view().await?;
-    output::print(common.json, &view.json())
+    output::print(common, &view.json())
 }
 
 async fn members(common: &Common, target: &Target) -> Result<()> {
@@ -60,43 +60,48 @@ async fn members(common: &Common, target: &Target) -> Result<()> {
     }
 
     let document = json!({ "members": view.members_json(), "from_leader": view.is_from_leader() });
-    output::print(true, &document)
+    output::print_json(&document)
 }
 
+/// The columns of `members`: each title, and its field in the JSON of a member.
+const COLUMNS: [(&str, &str); 7] = [
+    ("id", "id"),
+    ("nodes", "address"),
+    ("clients", "client_address"),
+    ("role", "role"),
+    ("matched", "matched"),
+    ("lag", "lag"),
+    ("active", "active"),
+];
+
 fn print_table(view: &View) -> Result<()> {
-    let titles = ["id", "nodes", "clients", "role", "matched", "lag", "active"];
-    let mut rows = vec![titles.map(str::to_owned)];
+    let mut rows = vec![COLUMNS.map(|(title, _)| title.to_owned())];
     for member in &view.status.members {
         let json = view.member_json(member);
         let cell = |name: &str| match json.get(name) {
             Some(Value::String(text)) => text.clone(),
             Some(Value::Number(number)) => number.to_string(),
-            Some(Value::Bool(is_true)) => if *is_true { "yes" } else { "no" }.to_owned(),
+            Some(Value::Bool(true)) => "yes".to_owned(),
+            Some(Value::Bool(false)) => "no".to_owned(),
             _ => "-".to_owned(),
         };
-        let names = [
-            "id",
-            "address",
-            "client_address",
-            "role",
-            "matched",
-            "lag",
-            "active",
-        ];
-        rows.push(names.map(cell));
+        rows.push(COLUMNS.map(|(_, field)| cell(field)));
     }
-    let mut widths = [0; 7];
+
+    let mut widths = [0; COLUMNS.len()];
     for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = cell.len().max(*width);
         }
     }
+
     for row in &rows {
         let cells = row.iter().zip(&widths);
         let cells = cells.map(|(cell, width)| format!("{cell:width$}"));
         let line = cells.collect::<Vec<_>>().join("  ");
         outln!("{}", line.trim_end());
     }
+
     if !view.is_from_leader() {
         eprintln!("the leader does not respond; the lag of the members is unknown");
     }

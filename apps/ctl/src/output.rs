@@ -4,6 +4,8 @@ use anyhow::Result;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
+use crate::args::Common;
+
 /// Returns a progress bar on stderr; it is hidden when stderr is no terminal.
 pub fn progress_bar(entries: u64) -> Result<ProgressBar> {
     let style =
@@ -16,46 +18,57 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Prints a document as JSON or, without `--json`, as indented lines of names and values.
-pub fn print(is_json: bool, document: &Value) -> Result<()> {
-    if is_json {
-        outln!("{}", serde_json::to_string_pretty(document)?);
-        return Ok(());
+/// Prints a document in the format that `--json` selects.
+pub fn print(common: &Common, document: &Value) -> Result<()> {
+    if common.json {
+        print_json(document)
+    } else {
+        print_text(document)
     }
-    print_text(document, 0)
 }
 
-pub fn print_text(value: &Value, depth: usize) -> Result<()> {
+pub fn print_json(document: &Value) -> Result<()> {
+    outln!("{}", serde_json::to_string_pretty(document)?);
+    Ok(())
+}
+
+/// Prints a document as indented lines of names and values.
+pub fn print_text(document: &Value) -> Result<()> {
+    print_indented(document, 0)
+}
+
+fn print_indented(value: &Value, depth: usize) -> Result<()> {
     let indent = "  ".repeat(depth);
     let Value::Object(fields) = value else {
-        outln!("{indent}{}", plain(value));
+        outln!("{indent}{}", inline_text(value));
         return Ok(());
     };
+
     for (name, value) in fields {
         match value {
             Value::Object(_) => {
                 outln!("{indent}{name}:");
-                print_text(value, depth + 1)?;
+                print_indented(value, depth + 1)?;
             }
             Value::Array(items) if items.iter().any(Value::is_object) => {
                 outln!("{indent}{name}:");
                 for item in items {
                     outln!("{indent}  -");
-                    print_text(item, depth + 2)?;
+                    print_indented(item, depth + 2)?;
                 }
             }
-            _ => outln!("{indent}{name}: {}", plain(value)),
+            _ => outln!("{indent}{name}: {}", inline_text(value)),
         }
     }
     Ok(())
 }
 
-fn plain(value: &Value) -> String {
+fn inline_text(value: &Value) -> String {
     match value {
         Value::Null => "none".to_owned(),
         Value::String(text) => text.clone(),
         Value::Array(items) => {
-            let items: Vec<String> = items.iter().map(plain).collect();
+            let items: Vec<String> = items.iter().map(inline_text).collect();
             format!("[{}]", items.join(", "))
         }
         other => other.to_string(),

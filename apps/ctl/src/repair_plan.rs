@@ -7,7 +7,7 @@ use raft_rocks::Error;
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::tools::{Change, Current, View};
 
-use self::group::Step;
+use self::group::{Loss, Step};
 use crate::exit::Exit;
 use crate::scan::GroupScan;
 use crate::supply::Supplies;
@@ -21,7 +21,7 @@ pub enum StoreRepair {
     /// Keeps what is readable of the WALs, under a new store id.
     AcceptLoss,
     /// Writes the records of all groups to new SST files; loses nothing.
-    ReplaceTables,
+    ReplaceSstFiles,
 }
 
 /// The repair of a store.
@@ -36,132 +36,135 @@ pub struct RepairPlan {
 }
 
 impl RepairPlan {
-    /// Plans the repair of a store in which the groups `corrupt` are corrupt. Those with supplies need
-    /// no other repair.
+    /// Plans the repair of a store and of its `corrupt` groups.
     pub fn new<'a>(
         view: &View,
         corrupt: impl Iterator<Item = &'a GroupScan>,
         supplies: &Supplies,
     ) -> RepairPlan {
-        let mut plan = RepairPlan::of_store(view);
-        for scan in corrupt {
-            let id = scan.states.group;
-            if let Some(supply) = supplies.get(&id) {
-                plan.steps.push(Step {
-                    what: format!("group {id}: {}", supply.what),
-                    is_lossy: false,
-                    changes: Vec::new(),
-                });
-                plan.exit = plan.exit.max(Exit::Corrupt);
-                continue;
-            }
-            let exit = match group::plan(scan) {
-                Ok(steps) if !steps.is_empty() => {
-                    let is_lossy = steps.iter().any(|step| step.is_lossy);
-                    plan.steps.extend(steps);
-                    if is_lossy { Exit::Lost } else { Exit::Corrupt }
-                }
-                Ok(_) => {
-                    let obstacle = format!("group {id}: its records contradict each other");
-                    plan.obstacles.push(obstacle);
-                    Exit::Lost
-                }
-                Err(why) => {
-                    plan.obstacles.push(format!("group {id}: {why}"));
-                    Exit::Lost
-                }
-            };
-            plan.exit = plan.exit.max(exit);
-        }
-        plan
-    }
-
-    fn of_store(view: &View) -> RepairPlan {
         let mut plan = RepairPlan {
             store: StoreRepair::Nothing,
             steps: Vec::new(),
             obstacles: Vec::new(),
-            exit: view.refusal().map_or(Exit::Sound, Exit::from_store),
+            exit: Exit::Sound,
         };
-        let Some(refusal) = view.refusal() else {
-            return plan;
-        };
-        let refusal = match view.current() {
-            Current::Known {
-                manifest,
-                refusal: None,
-            } => {
-                plan.exit = Exit::Corrupt;
-                plan.store = StoreRepair::WriteCurrent(manifest.clone());
-                plan.steps.push(Step {
-                    what: format!("write CURRENT, which named {manifest}"),
-                    is_lossy: false,
-                    changes: Vec::new(),
-                });
-                return plan;
-            }
-            Current::Known {
-                refusal: Some(next),
-                ..
-            } => next,
-            Current::Unknown { manifests } => {
-                let why = format!(
-                    "the store: CURRENT is missing and could name any of {manifests} files"
-                );
-                plan.obstacles.push(why);
-                return plan;
-            }
-            _ => refusal,
-        };
-        match obstacle(view, refusal) {
-            Some(why) => plan.obstacles.push(format!("the store: {why}")),
-            None => {
-                plan.store = StoreRepair::AcceptLoss;
-                plan.steps.push(Step {
-                    what: format!(
-                        "write a new sync marker and a new store id for the remaining data{}",
-                        cuts(view)
-                    ),
-                    is_lossy: true,
-                    changes: Vec::new(),
-                });
-            }
+        if let Some(refusal) = view.refusal() {
+            plan.add_refused_store(view, refusal);
+        }
+
+        for scan in corrupt {
+            let severity = plan.add_corrupt_group(scan, supplies);
+            plan.exit = plan.exit.max(severity);
         }
         plan
     }
 
-    /// Adds the remedy for a corrupt SST file in a store whose groups are intact.
-    pub fn replace_tables(&mut self, family: &str) {
-        if self.store == StoreRepair::ReplaceTables && COLUMN_FAMILIES.contains(&family) {
-            // One step replaces the tables of all families.
-        } else if COLUMN_FAMILIES.contains(&family) {
-            self.store = StoreRepair::ReplaceTables;
-            self.exit = self.exit.max(Exit::Corrupt);
-            self.steps.push(Step {
-                what: "write the logs to new SST files; only deleted records are corrupt"
-                    .to_owned(),
-                is_lossy: false,
-                changes: Vec::new(),
-            });
-        } else {
-            self.exit = self.exit.max(Exit::Lost);
-            let why = format!("column family {family:?}: its data has no other copy in the store");
-            self.obstacles.push(why);
+    /// Adds the step or the obstacle for a store that an open refuses before it reads any group.
+    fn add_refused_store(&mut self, view: &View, refusal: &Error) {
+        self.exit = Exit::from_store(refusal);
+
+        match view.current() {
+            Current::Known {
+                manifest,
+                refusal: None,
+            } => {
+                self.exit = Exit::Corrupt;
+                self.store = StoreRepair::WriteCurrent(manifest.clone());
+                self.add_step(format!("write CURRENT, which named {manifest}"), Loss::None);
+            }
+            // Even with its file `CURRENT`, the store would not open.
+            Current::Known {
+                refusal: Some(later_refusal),
+                ..
+            } => self.add_loss_of_writes(view, later_refusal),
+            Current::Unknown { manifests } => self.obstacles.push(format!(
+                "the store: CURRENT is missing and could name any of {manifests} files"
+            )),
+            _ => self.add_loss_of_writes(view, refusal),
         }
     }
 
+    /// Adds the step that keeps only the readable writes, or the obstacle to that step.
+    fn add_loss_of_writes(&mut self, view: &View, refusal: &Error) {
+        if let Some(why) = obstacle(view, refusal) {
+            self.obstacles.push(format!("the store: {why}"));
+            return;
+        }
+
+        self.store = StoreRepair::AcceptLoss;
+        let cuts = describe_wal_cuts(view);
+        let description =
+            format!("write a new sync marker and a new store id for the remaining data{cuts}");
+        self.add_step(description, Loss::Acknowledged);
+    }
+
+    /// Adds the steps or the obstacle for a group, and returns the severity of its corruption.
+    fn add_corrupt_group(&mut self, scan: &GroupScan, supplies: &Supplies) -> Exit {
+        let id = scan.states.group;
+        // A group for which other nodes have supplied entries needs no other repair.
+        if let Some(supply) = supplies.get(&id) {
+            self.add_step(format!("group {id}: {}", supply.description), Loss::None);
+            return Exit::Corrupt;
+        }
+
+        match group::plan(scan) {
+            Ok(steps) if steps.is_empty() => {
+                let obstacle = format!("group {id}: its records contradict each other");
+                self.obstacles.push(obstacle);
+                Exit::Lost
+            }
+            Ok(steps) => {
+                let is_lossy = steps.iter().any(Step::is_lossy);
+                self.steps.extend(steps);
+                if is_lossy { Exit::Lost } else { Exit::Corrupt }
+            }
+            Err(why) => {
+                self.obstacles.push(format!("group {id}: {why}"));
+                Exit::Lost
+            }
+        }
+    }
+
+    /// Adds the step or the obstacle for a corrupt SST file in a store whose groups are intact.
+    pub fn add_corrupt_family(&mut self, family: &str) {
+        let belongs_to_application = !COLUMN_FAMILIES.contains(&family);
+        if belongs_to_application {
+            self.exit = self.exit.max(Exit::Lost);
+            let why = format!("column family {family:?}: its data has no other copy in the store");
+            self.obstacles.push(why);
+            return;
+        }
+
+        // One step replaces the SST files of all the store's own families.
+        if self.store != StoreRepair::ReplaceSstFiles {
+            self.store = StoreRepair::ReplaceSstFiles;
+            self.exit = self.exit.max(Exit::Corrupt);
+            let description = "write the logs to new SST files; only deleted records are corrupt";
+            self.add_step(description.to_owned(), Loss::None);
+        }
+    }
+
+    /// Adds a step that only describes the repair of the database, or the use of a supply.
+    fn add_step(&mut self, description: String, loss: Loss) {
+        self.steps.push(Step {
+            description,
+            loss,
+            change: None,
+        });
+    }
+
     pub fn is_lossy(&self) -> bool {
-        self.steps.iter().any(|step| step.is_lossy)
+        self.steps.iter().any(Step::is_lossy)
     }
 
     /// Returns the changes of records, in order.
     pub fn changes(&self) -> Vec<Change> {
         let steps = self.steps.iter();
-        steps.flat_map(|step| step.changes.clone()).collect()
+        steps.filter_map(|step| step.change.clone()).collect()
     }
 }
 
-/// Returns why the remaining data cannot become a store, if so.
+/// Returns why the remaining data cannot become a store, or `None` if it can.
 fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
     if Exit::from_store(refusal) == Exit::Newer {
         return Some("it needs a newer raft-rocks");
@@ -178,7 +181,8 @@ fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
              are no state that the store ever had",
         );
     }
-    let is_log_corruption = match refusal {
+
+    let is_wal_corruption = match refusal {
         Error(Reason::AcknowledgedWritesLost { .. }) => true,
         Error(Reason::Corruption { kind, .. }) => match kind {
             CorruptionKind::Wal
@@ -190,11 +194,14 @@ fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
         },
         other => Exit::from_store(other) == Exit::Lost && !view.wal_cuts().is_empty(),
     };
-    let lost = "the missing or corrupt files have no other copy in the store";
-    (!is_log_corruption).then_some(lost)
+    if is_wal_corruption {
+        None
+    } else {
+        Some("the missing or corrupt files have no other copy in the store")
+    }
 }
 
-fn cuts(view: &View) -> String {
+fn describe_wal_cuts(view: &View) -> String {
     let cuts = view.wal_cuts();
     let cuts = cuts.iter().map(|cut| {
         let cut_bytes = cut.len - cut.kept;

@@ -33,7 +33,7 @@ impl fmt::Display for RecordFault {
     }
 }
 
-/// A record that a group has once.
+/// A decoded record, or the reason why it cannot be used.
 type Stored<R> = Result<R, RecordFault>;
 
 /// The records that describe a group: everything but its entries.
@@ -43,6 +43,7 @@ pub struct States {
     pub last: Stored<LastIndex>,
     pub hard_state: Stored<HardState>,
     pub conf_state: Stored<AppliedConfState>,
+    /// The first uncommitted index.
     pub uncommit: Stored<UncommitIndex>,
     /// [`RecordFault::Missing`] is no fault here: a group can be without a snapshot.
     pub snapshot: Stored<SnapshotRecord>,
@@ -52,12 +53,12 @@ impl States {
     pub fn read(view: &View, group: u64) -> Result<States> {
         Ok(States {
             group,
-            first: read(view, group)?,
-            last: read(view, group)?,
-            hard_state: read(view, group)?,
-            conf_state: read(view, group)?,
-            uncommit: read(view, group)?,
-            snapshot: read(view, group)?,
+            first: read_record(view, group)?,
+            last: read_record(view, group)?,
+            hard_state: read_record(view, group)?,
+            conf_state: read_record(view, group)?,
+            uncommit: read_record(view, group)?,
+            snapshot: read_record(view, group)?,
         })
     }
 
@@ -65,6 +66,7 @@ impl States {
     pub fn faults(&self) -> Vec<(Meta, &RecordFault)> {
         let snapshot = self.snapshot.as_ref().err();
         let snapshot = snapshot.filter(|fault| **fault != RecordFault::Missing);
+
         let faults = [
             (Meta::FirstIndex, self.first.as_ref().err()),
             (Meta::LastIndex, self.last.as_ref().err()),
@@ -73,8 +75,8 @@ impl States {
             (Meta::UncommitIndex, self.uncommit.as_ref().err()),
             (Meta::Snapshot, snapshot),
         ];
-        let faults = faults.into_iter();
         faults
+            .into_iter()
             .filter_map(|(meta, fault)| Some((meta, fault?)))
             .collect()
     }
@@ -82,9 +84,14 @@ impl States {
     /// Returns the highest recorded commit index, `None` if the hard state is faulty.
     pub fn commit(&self) -> Option<u64> {
         let hard_state = self.hard_state.as_ref().ok()?;
-        let last = self.last.as_ref().map_or(0, |last| last.commit);
-        let uncommit = self.uncommit.as_ref().map_or(0, |of| of.uncommit_index);
-        Some(hard_state.commit.max(last).max(uncommit.saturating_sub(1)))
+        let mut commit = hard_state.commit;
+        if let Ok(last) = &self.last {
+            commit = commit.max(last.commit);
+        }
+        if let Ok(uncommit) = &self.uncommit {
+            commit = commit.max(uncommit.uncommit_index.saturating_sub(1));
+        }
+        Some(commit)
     }
 
     /// Returns the number of entries between the recorded bounds, 0 if a bound is faulty.
@@ -118,6 +125,7 @@ impl GroupScan {
             Ok(record) => corruption(view.check_snapshot(group, record))?,
             Err(_) => None,
         };
+
         let recorded_last = states.last.as_ref().map_or(0, |last| last.last_index);
         Ok(GroupScan {
             log: LogScan::read(view, group, recorded_last, progress),
@@ -129,7 +137,7 @@ impl GroupScan {
     }
 }
 
-/// Separates corruption, which is a result, from files that cannot be read, which is an error.
+/// Returns the corruption that a check has found. Fails if the check could not read the files.
 fn corruption(checked: raft_rocks::Result<()>) -> Result<Option<Error>> {
     match checked {
         Ok(()) => Ok(None),
@@ -138,7 +146,7 @@ fn corruption(checked: raft_rocks::Result<()>) -> Result<Option<Error>> {
     }
 }
 
-fn read<R: MetaRecord>(view: &View, group: u64) -> Result<Stored<R>> {
+fn read_record<R: MetaRecord>(view: &View, group: u64) -> Result<Stored<R>> {
     match view.get(&keys::meta(group, R::META)) {
         Ok(None) => Ok(Err(RecordFault::Missing)),
         Ok(Some(bytes)) => Ok(record::decode_meta(group, &bytes).map_err(|corruption| {
@@ -147,7 +155,7 @@ fn read<R: MetaRecord>(view: &View, group: u64) -> Result<Stored<R>> {
                 corruption.found, corruption.expected
             ))
         })),
-        // RocksDB cannot read the table that contains it.
+        // RocksDB cannot read the SST file that contains the record.
         Err(e) if Exit::from_store(&e) == Exit::Lost => {
             Ok(Err(RecordFault::Corrupt(e.to_string())))
         }

@@ -7,7 +7,8 @@ use raft_rocks::internal::SuppliedEntries;
 /// The entries that repair a group.
 pub struct Supply {
     pub entries: Vec<SuppliedEntries>,
-    pub what: String,
+    /// The text of this step in the plan.
+    pub description: String,
 }
 
 /// The supplies by group.

@@ -3,10 +3,10 @@
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::read::Reading;
+use super::read::StoreReader;
 use crate::args::{Common, Store};
 use crate::diagnosis::Diagnosis;
-use crate::diagnosis::finding::Code;
+use crate::diagnosis::finding::{Code, Finding};
 use crate::exit::Exit;
 use crate::output;
 
@@ -23,23 +23,24 @@ const ACCEPT: &str = "accept the loss (`raft-rocks-ctl repair STORE --yes --acce
     term and lack committed entries";
 
 pub fn run(common: &Common, store: &Store) -> Result<Exit> {
-    let reading = Reading::open(common, &store.dir)?;
-    let (_, diagnosis) = reading.diagnose()?;
+    let reader = StoreReader::open(common, &store.dir)?;
+    let (_, diagnosis) = reader.diagnose()?;
+
     if common.json {
         let mut document = diagnosis.json();
         if let Value::Object(fields) = &mut document {
             fields.insert("choices".to_owned(), json!(choices(&diagnosis)));
-            fields.insert("open_plan".to_owned(), json!(reading.view.open_plan()));
+            fields.insert("open_plan".to_owned(), json!(reader.view.open_plan()));
         }
-        output::print(true, &document)?;
+        output::print_json(&document)?;
     } else {
-        print(&diagnosis, reading.view.open_plan())?;
+        print(&diagnosis, reader.view.open_plan())?;
     }
     Ok(diagnosis.plan.exit)
 }
 
 fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
-    let (findings, plan) = (&diagnosis.findings, &diagnosis.plan);
+    let Diagnosis { findings, plan, .. } = diagnosis;
     if findings.is_empty() {
         outln!("The store is sound; the node can start.");
         for step in open_plan {
@@ -47,6 +48,7 @@ fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
         }
         return Ok(());
     }
+
     if diagnosis.opens {
         outln!("The node can start, but the store is corrupt.");
     } else {
@@ -57,6 +59,7 @@ fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
         outln!("  Invariant: {}", finding.code.invariant());
         outln!("  Meaning: {}", finding.meaning);
     }
+
     if plan.obstacles.is_empty() {
         outln!("\nRepair:");
         for step in &plan.steps {
@@ -68,6 +71,7 @@ fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
             outln!("  - {obstacle}");
         }
     }
+
     outln!("\nChoices, best first:");
     for (number, choice) in (1..).zip(choices(diagnosis)) {
         outln!("  {number}. {choice}");
@@ -75,6 +79,7 @@ fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
     Ok(())
 }
 
+/// Returns what the operator can do, with the best choice first.
 fn choices(diagnosis: &Diagnosis) -> Vec<&'static str> {
     match diagnosis.plan.exit {
         Exit::Sound => vec!["start the node"],
@@ -85,11 +90,7 @@ fn choices(diagnosis: &Diagnosis) -> Vec<&'static str> {
         Exit::Corrupt => vec![REPAIR, REPLACE],
         _ if diagnosis.opens => vec![REPLACE, BACKUP],
         _ => {
-            let findings = diagnosis.findings.iter();
-            // No copy of entries or snapshots helps while RocksDB refuses the database.
-            let can_help = findings.clone().all(|f| f.code != Code::DatabaseCorrupt);
-            let mut choices =
-                Vec::from_iter(findings.filter(|_| can_help).find_map(|f| remedy(f.code)));
+            let mut choices = Vec::from_iter(first_remedy(&diagnosis.findings));
             choices.extend([REPLACE, BACKUP]);
             if diagnosis.plan.obstacles.is_empty() {
                 choices.push(ACCEPT);
@@ -99,7 +100,17 @@ fn choices(diagnosis: &Diagnosis) -> Vec<&'static str> {
     }
 }
 
-/// Returns the lossless remedy that one kind of corruption has.
+/// Returns the lossless remedy of the first finding that has one.
+fn first_remedy(findings: &[Finding]) -> Option<&'static str> {
+    let mut codes = findings.iter().map(|finding| finding.code);
+    // No copy of entries or snapshots helps while RocksDB refuses the database.
+    if codes.clone().any(|code| code == Code::DatabaseCorrupt) {
+        return None;
+    }
+    codes.find_map(remedy)
+}
+
+/// Returns the lossless remedy for a kind of corruption, if it has one.
 fn remedy(code: Code) -> Option<&'static str> {
     match code {
         Code::SyncMarkerMissing => Some(

@@ -1,4 +1,4 @@
-//! `dump`: prints states and entries, with the corruption of those that have any.
+//! `dump`: prints states and entries, and marks the corrupt ones.
 
 use std::io::{self, Write};
 use std::ops::ControlFlow;
@@ -11,123 +11,138 @@ use raft_rocks::keys::{self, Key};
 use serde_json::{Value, json};
 
 use super::inspect::states_json;
-use super::read::Reading;
+use super::read::StoreReader;
 use crate::args::{Common, Data, DumpArgs};
 use crate::exit::Exit;
 use crate::output::{self, hex};
 use crate::scan::States;
 
 pub fn run(common: &Common, args: &DumpArgs) -> Result<Exit> {
-    let reading = Reading::open(common, &args.store.dir)?;
-    let mut exit = reading.view.refusal().map_or(Exit::Sound, Exit::from_store);
-    if let Some(refusal) = reading.view.refusal() {
+    let reader = StoreReader::open(common, &args.store.dir)?;
+    let mut exit = Exit::Sound;
+    if let Some(refusal) = reader.view.refusal() {
         eprintln!("raft-rocks-ctl: the store is corrupt: {refusal}");
+        exit = Exit::from_store(refusal);
     }
-    for group in reading.groups() {
+
+    for group in reader.groups() {
         if !args.group.is_empty() && !args.group.contains(&group) {
             continue;
         }
-        let states = States::read(&reading.view, group)?;
+
+        let states = States::read(&reader.view, group)?;
         let document = states_json(&states);
         if common.json {
             outln!("{document}");
         } else {
-            output::print(false, &document)?;
+            output::print_text(&document)?;
         }
-        if !args.metadata && !entries(common, args, &reading, group)? {
-            exit = exit.max(Exit::Lost);
+
+        if !args.metadata {
+            let entries_exit = print_entries(common, args, &reader, group)?;
+            exit = exit.max(entries_exit);
         }
     }
     Ok(exit)
 }
 
-/// Prints the entries of a group and returns whether all are sound.
-fn entries(common: &Common, args: &DumpArgs, reading: &Reading, group: u64) -> Result<bool> {
-    let mut out = io::BufWriter::new(io::stdout().lock());
-    let mut is_sound = true;
+/// Prints the entries of a group. Returns [`Exit::Lost`] if one of them is corrupt.
+fn print_entries(
+    common: &Common,
+    args: &DumpArgs,
+    reader: &StoreReader,
+    group: u64,
+) -> Result<Exit> {
+    let low = keys::entry(group, args.from);
     let high = match args.to {
         u64::MAX => keys::entries_end(group),
         to => keys::entry(group, to),
     };
+
+    let mut out = io::BufWriter::new(io::stdout().lock());
+    let mut exit = Exit::Sound;
     let mut written = Ok(());
-    let scanned = reading
-        .view
-        .scan(&keys::entry(group, args.from), &high, |key, value| {
-            let (document, is_whole) = entry(group, key, value, args.data);
-            is_sound &= is_whole;
-            written = if common.json {
-                writeln!(out, "{document}")
-            } else {
-                writeln!(out, "{}", line(&document))
-            };
-            Ok(match written {
-                Ok(()) => ControlFlow::Continue(()),
-                // The reader has closed the pipe.
-                Err(_) => ControlFlow::Break(()),
-            })
-        });
-    match written.and_then(|()| out.flush()) {
-        Err(e) if e.kind() != io::ErrorKind::BrokenPipe => {
-            return Err(e).context("writing to stdout");
+    let scanned = reader.view.scan(&low, &high, |key, value| {
+        let document = entry_json(group, key, value, args.data);
+        if is_corrupt(&document) {
+            exit = Exit::Lost;
         }
-        _ => {}
+
+        written = if common.json {
+            writeln!(out, "{document}")
+        } else {
+            writeln!(out, "{}", entry_line(&document))
+        };
+        Ok(match written {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(_) => ControlFlow::Break(()),
+        })
+    });
+
+    if let Err(e) = written.and_then(|()| out.flush())
+        && e.kind() != io::ErrorKind::BrokenPipe
+    {
+        return Err(e).context("writing to stdout");
     }
+
     match scanned {
-        Ok(()) => Ok(is_sound),
+        Ok(()) => Ok(exit),
         Err(e @ Error(Reason::Rocks { .. } | Reason::Corruption { .. })) => {
             eprintln!("raft-rocks-ctl: group {group}: {e}");
-            Ok(false)
+            Ok(Exit::Lost)
         }
         Err(e) => Err(e.into()),
     }
 }
 
-fn entry(group: u64, key: &[u8], value: &[u8], data: Data) -> (Value, bool) {
+/// Describes a stored entry. If it cannot be decoded, the field `corrupt` has the reason.
+fn entry_json(group: u64, key: &[u8], value: &[u8], data: Data) -> Value {
     let Some(Key::Entry(_, index)) = keys::parse(key) else {
-        let corruption = "unknown key";
-        return (
-            json!({"group": group, "key": keys::display(key), "corrupt": corruption}),
-            false,
-        );
+        return json!({"group": group, "key": keys::display(key), "corrupt": "unknown key"});
     };
+
     match record::view_entry(group, index, value) {
-        Ok(view) => (sound(group, index, &view, data), true),
+        Ok(view) => sound_entry_json(group, index, &view, data),
         Err(corruption) => {
             let why = format!("{}, expected {}", corruption.found, corruption.expected);
-            (
-                json!({"group": group, "index": index, "corrupt": why, "bytes": value.len()}),
-                false,
-            )
+            json!({"group": group, "index": index, "corrupt": why, "bytes": value.len()})
         }
     }
 }
 
-fn sound(group: u64, index: u64, view: &EntryView<'_>, data: Data) -> Value {
-    let shown = |bytes: &[u8]| match data {
+fn is_corrupt(entry: &Value) -> bool {
+    entry.get("corrupt").is_some()
+}
+
+fn sound_entry_json(group: u64, index: u64, view: &EntryView<'_>, data: Data) -> Value {
+    let format_bytes = |bytes: &[u8]| match data {
         Data::Text => {
             String::from_utf8(bytes.to_vec()).unwrap_or_else(|_| bytes.escape_ascii().to_string())
         }
         Data::Hex => hex(bytes),
         Data::None => String::new(),
     };
+
     json!({
         "group": group,
         "index": index,
         "term": view.term,
         "type": format!("{:?}", view.entry_type),
         "bytes": view.data.len(),
-        "data": shown(&view.data),
-        "context": shown(view.context),
+        "data": format_bytes(&view.data),
+        "context": format_bytes(view.context),
     })
 }
 
-fn line(entry: &Value) -> String {
+/// Formats a result of [`entry_json`] as one line of text.
+fn entry_line(entry: &Value) -> String {
     let field = |name: &str| match entry.get(name) {
         Some(Value::String(text)) => text.escape_debug().to_string(),
         Some(other) => other.to_string(),
         None => "?".to_owned(),
     };
-    if entry.get("corrupt").is_some() {
+
+    if is_corrupt(entry) {
         return format!(
             "{} {} corrupt: {}",
             field("group"),

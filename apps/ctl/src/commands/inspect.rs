@@ -9,30 +9,32 @@ use raft_rocks::keys;
 use raft_rocks::tools::{View, wal_dir};
 use serde_json::{Value, json};
 
-use super::read::Reading;
+use super::read::StoreReader;
 use crate::args::{Common, Store};
 use crate::exit::Exit;
 use crate::output::{self, hex};
 use crate::scan::States;
 
 pub fn run(common: &Common, store: &Store) -> Result<Exit> {
-    let reading = Reading::open(common, &store.dir)?;
+    let reader = StoreReader::open(common, &store.dir)?;
     let mut groups = Vec::new();
     let mut is_corrupt = false;
-    for group in reading.groups() {
-        let states = States::read(&reading.view, group)?;
+    for group in reader.groups() {
+        let states = States::read(&reader.view, group)?;
         is_corrupt |= !states.faults().is_empty();
         groups.push(states_json(&states));
     }
-    let mut document = store_json(&reading.view, &store.dir);
+
+    let mut document = store_json(&reader.view, &store.dir);
     if let Value::Object(fields) = &mut document {
         let default = store.dir.join("snapshots");
         let snapshots = common.snapshots.as_deref().unwrap_or(&default);
         fields.insert("snapshot_bytes".to_owned(), bytes_in(snapshots, "").into());
         fields.insert("groups".to_owned(), groups.into());
     }
-    output::print(common.json, &document)?;
-    Ok(match reading.view.refusal() {
+    output::print(common, &document)?;
+
+    Ok(match reader.view.refusal() {
         Some(refusal) => Exit::from_store(refusal),
         None if is_corrupt => Exit::Lost,
         None => Exit::Sound,
@@ -50,8 +52,10 @@ fn store_json(view: &View, dir: &Path) -> Value {
         }),
         Err(e) => e.to_string().into(),
     };
+
     let db = dir.join("db");
-    let logs = wal_dir(dir).unwrap_or_else(|_| db.clone());
+    let wal_dir = wal_dir(dir).unwrap_or_else(|_| db.clone());
+
     json!({
         "store_id": format.as_ref().map(|format| hex(&format.store_id)),
         "format": format.as_ref().map(|format| format.version),
@@ -61,7 +65,7 @@ fn store_json(view: &View, dir: &Path) -> Value {
         "sync_marker": sync_marker,
         "column_families": view.families(),
         "sst_bytes": bytes_in(&db, ".sst"),
-        "wal_bytes": bytes_in(&logs, ".log"),
+        "wal_bytes": bytes_in(&wal_dir, ".log"),
     })
 }
 
@@ -73,11 +77,13 @@ pub fn states_json(states: &States) -> Value {
     let applied = states.conf_state.as_ref().ok();
     let conf_state = applied.map(|applied| &applied.conf_state);
     let snapshot = states.snapshot.as_ref().ok();
+
     let faults = states.faults().into_iter();
     let faults = faults.map(|(meta, fault)| {
         let key = keys::display(&keys::meta(states.group, meta));
         format!("{key}: {fault}")
     });
+
     json!({
         "group": states.group,
         "first_index": first.map(|first| first.first_index),

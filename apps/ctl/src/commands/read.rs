@@ -1,4 +1,4 @@
-//! Reading a whole store, with a progress bar.
+//! Reads a whole store, with a progress bar.
 
 use std::path::Path;
 
@@ -13,38 +13,39 @@ use crate::scan::{GroupScan, States};
 use crate::supply::Supplies;
 
 /// A store that is read through temporary copies of its WALs.
-pub struct Reading {
+pub struct StoreReader {
     pub view: View,
-    /// Declared after the view, which must be dropped first.
+    /// The directory of the copies. It is declared last, because the view must be dropped first.
     _scratch: TempDir,
 }
 
-impl Reading {
+impl StoreReader {
     /// Opens a store that no process has open.
-    pub fn open(common: &Common, dir: &Path) -> Result<Reading> {
-        Reading::with(common, |snapshots, scratch| {
+    pub fn open(common: &Common, dir: &Path) -> Result<StoreReader> {
+        StoreReader::with_scratch(common, |snapshots, scratch| {
             View::open(dir, snapshots, scratch)
         })
         .with_context(|| format!("reading {}", dir.display()))
     }
 
     /// Opens a store whose lock this process holds.
-    pub fn locked(common: &Common, locked: &Locked) -> Result<Reading> {
-        Reading::with(common, |snapshots, scratch| locked.view(snapshots, scratch))
+    pub fn locked(common: &Common, locked: &Locked) -> Result<StoreReader> {
+        StoreReader::with_scratch(common, |snapshots, scratch| locked.view(snapshots, scratch))
     }
 
-    fn with(
+    fn with_scratch(
         common: &Common,
         open: impl FnOnce(Option<&Path>, &Path) -> raft_rocks::Result<View>,
-    ) -> Result<Reading> {
+    ) -> Result<StoreReader> {
         let scratch = common.create_scratch()?;
-        Ok(Reading {
+        Ok(StoreReader {
             view: open(common.snapshots.as_deref(), scratch.path())?,
             _scratch: scratch,
         })
     }
 
-    /// Returns the ids of all groups; none if RocksDB cannot list them, which an open refuses.
+    /// Returns the ids of all groups, or none if RocksDB cannot list them. An open refuses such a
+    /// store.
     pub fn groups(&self) -> Vec<u64> {
         self.view.groups().unwrap_or_default()
     }
@@ -61,14 +62,16 @@ impl Reading {
         if !self.view.is_readable() {
             return Ok(Vec::new());
         }
+
         let groups = self.groups();
         let mut entries: u64 = 0;
         for group in &groups {
             let expected = States::read(&self.view, *group)?.expected_entries();
             entries = entries.saturating_add(expected);
         }
+
         let bar = progress_bar(entries)?;
-        let read = |group: &u64| GroupScan::read(&self.view, *group, |read| bar.inc(read));
+        let read = |group: &u64| GroupScan::read(&self.view, *group, |count| bar.inc(count));
         let scans = groups.iter().map(read).collect();
         bar.finish_and_clear();
         scans

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use raft_rocks::tools::Locked;
 use serde_json::{Value, json};
 
-use super::read::Reading;
+use super::read::StoreReader;
 use crate::args::{Common, RepairArgs};
 use crate::diagnosis::Diagnosis;
 use crate::directory::check_owner;
@@ -18,13 +18,15 @@ use crate::repair_plan::{RepairPlan, StoreRepair};
 use crate::supply::Supplies;
 
 enum Outcome {
+    /// The store needs no repair.
     Sound,
+    /// The plan has obstacles.
     Impossible,
     /// `--yes` is missing.
     DryRun,
     /// The repair is lossy and `--accept-loss` is missing.
     NotAccepted,
-    /// The path is that of the undo copy.
+    /// The repair has run. The path is that of the undo copy.
     Done(PathBuf),
 }
 
@@ -32,10 +34,12 @@ pub fn run(common: &Common, args: &RepairArgs) -> Result<Exit> {
     let dir = &args.store.dir;
     check_owner(dir)?;
     let locked = Locked::take(dir).with_context(|| format!("locking {}", dir.display()))?;
-    let reading = Reading::locked(common, &locked)?;
-    let scans = reading.scan()?;
-    let supplies = online::fetch_supplies(&args.supply, &reading.view, &scans)?;
-    let diagnosis = Diagnosis::new(&reading.view, &scans, &supplies);
+
+    let reader = StoreReader::locked(common, &locked)?;
+    let scans = reader.scan()?;
+    let supplies = online::fetch_supplies(&args.supply, &reader.view, &scans)?;
+    let diagnosis = Diagnosis::new(&reader.view, &scans, &supplies);
+
     let plan = &diagnosis.plan;
     let outcome = if diagnosis.findings.is_empty() {
         Outcome::Sound
@@ -46,10 +50,14 @@ pub fn run(common: &Common, args: &RepairArgs) -> Result<Exit> {
     } else if plan.is_lossy() && !args.accept_loss {
         Outcome::NotAccepted
     } else {
-        Outcome::Done(repair(common, args, locked, reading, plan, &supplies)?)
+        Outcome::Done(repair(common, args, locked, reader, plan, &supplies)?)
     };
+
     let exit = match outcome {
-        Outcome::Done(_) => Reading::open(common, dir)?.diagnose()?.1.plan.exit,
+        Outcome::Done(_) => {
+            let (_, after_repair) = StoreReader::open(common, dir)?.diagnose()?;
+            after_repair.plan.exit
+        }
         _ => plan.exit,
     };
     report(common, &diagnosis, &outcome, exit)?;
@@ -61,7 +69,7 @@ fn repair(
     common: &Common,
     args: &RepairArgs,
     locked: Locked,
-    reading: Reading,
+    reader: StoreReader,
     plan: &RepairPlan,
     supplies: &Supplies,
 ) -> Result<PathBuf> {
@@ -72,32 +80,39 @@ fn repair(
     locked
         .copy_to(&undo)
         .context("making the undo copy; the store is unchanged")?;
-    let changed = || {
+
+    let partly_changed = || {
         let undo = undo.display();
         format!("repairing the store; it may be changed in part, the undo copy is {undo}")
     };
     match &plan.store {
-        StoreRepair::Nothing | StoreRepair::ReplaceTables => {}
-        StoreRepair::WriteCurrent(manifest) => {
-            locked.write_current(manifest).with_context(changed)?
-        }
-        StoreRepair::AcceptLoss => locked.accept_loss(&reading.view).with_context(changed)?,
+        StoreRepair::Nothing | StoreRepair::ReplaceSstFiles => {}
+        StoreRepair::WriteCurrent(manifest) => locked
+            .write_current(manifest)
+            .with_context(partly_changed)?,
+        StoreRepair::AcceptLoss => locked
+            .accept_loss(&reader.view)
+            .with_context(partly_changed)?,
     }
-    drop(reading);
+    drop(reader);
+
     let changes = plan.changes();
     let snapshots = common.snapshots.as_deref();
-    let editor = locked.edit(snapshots).with_context(changed)?;
+    let editor = locked.edit(snapshots).with_context(partly_changed)?;
     if !changes.is_empty() {
-        editor.write(&changes).with_context(changed)?;
+        editor.write(&changes).with_context(partly_changed)?;
     }
+
     for (group, supply) in supplies {
         if !supply.entries.is_empty() {
             let healed = editor.heal(*group, &supply.entries);
-            healed.with_context(changed)?;
+            healed.with_context(partly_changed)?;
         }
     }
-    if !supplies.is_empty() || plan.store == StoreRepair::ReplaceTables {
-        editor.replace_corrupt_sst_files().with_context(changed)?;
+    if !supplies.is_empty() || plan.store == StoreRepair::ReplaceSstFiles {
+        editor
+            .replace_corrupt_sst_files()
+            .with_context(partly_changed)?;
     }
     Ok(undo)
 }
@@ -118,6 +133,7 @@ fn report(common: &Common, diagnosis: &Diagnosis, outcome: &Outcome, exit: Exit)
         Outcome::NotAccepted => ("not accepted", None),
         Outcome::Done(undo) => ("done", Some(undo.display().to_string())),
     };
+
     if common.json {
         let mut document = diagnosis.json();
         if let Value::Object(fields) = &mut document {
@@ -125,8 +141,9 @@ fn report(common: &Common, diagnosis: &Diagnosis, outcome: &Outcome, exit: Exit)
             fields.insert("undo".to_owned(), json!(undo));
             fields.insert("exit_code".to_owned(), (exit as u8).into());
         }
-        return output::print(true, &document);
+        return output::print_json(&document);
     }
+
     let state = if undo.is_some() { "done" } else { "to do" };
     for step in &diagnosis.plan.steps {
         outln!("{state}: {step}");
@@ -134,6 +151,7 @@ fn report(common: &Common, diagnosis: &Diagnosis, outcome: &Outcome, exit: Exit)
     for obstacle in &diagnosis.plan.obstacles {
         outln!("impossible: {obstacle}");
     }
+
     match outcome {
         Outcome::Sound => outln!("sound"),
         Outcome::Impossible => {

@@ -3,33 +3,37 @@
 use anyhow::Result;
 use serde_json::{Value, json};
 
-use super::read::Reading;
+use super::read::StoreReader;
 use crate::args::{Common, Store};
 use crate::exit::Exit;
 use crate::output;
 use crate::scan::GroupScan;
 
 pub fn run(common: &Common, store: &Store) -> Result<Exit> {
-    let reading = Reading::open(common, &store.dir)?;
-    let (scans, diagnosis) = reading.diagnose()?;
+    let reader = StoreReader::open(common, &store.dir)?;
+    let (scans, diagnosis) = reader.diagnose()?;
     let exit = diagnosis.plan.exit;
+
     if common.json {
         let mut document = diagnosis.json();
         if let Value::Object(fields) = &mut document {
             let groups = scans.iter().map(group_json).collect::<Vec<_>>();
             fields.insert("groups".to_owned(), groups.into());
         }
-        output::print(true, &document)?;
+        output::print_json(&document)?;
         return Ok(exit);
     }
+
     for scan in &scans {
-        let (group, log) = (scan.states.group, &scan.log);
+        let group = scan.states.group;
+        let log = &scan.log;
         outln!(
             "group {group}: {} entries, {} bytes",
             log.entries,
             log.bytes
         );
     }
+
     for finding in &diagnosis.findings {
         outln!("{finding}");
     }
@@ -37,6 +41,7 @@ pub fn run(common: &Common, store: &Store) -> Result<Exit> {
     if left_out > 0 {
         outln!("{left_out} more places are corrupt");
     }
+
     if exit == Exit::Sound {
         outln!("sound");
     } else if matches!(exit, Exit::Failed | Exit::Newer) {

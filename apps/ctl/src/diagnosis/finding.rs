@@ -34,7 +34,7 @@ pub enum Code {
 
 impl Code {
     /// Returns the name in output, and the invariant that the store violates.
-    const fn describe(self) -> (&'static str, &'static str) {
+    const fn name_and_invariant(self) -> (&'static str, &'static str) {
         match self {
             Code::AcknowledgedWritesLost => (
                 "acknowledged-writes-lost",
@@ -85,13 +85,13 @@ impl Code {
     }
 
     pub const fn invariant(self) -> &'static str {
-        self.describe().1
+        self.name_and_invariant().1
     }
 }
 
 impl fmt::Display for Code {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.describe().0)
+        f.write_str(self.name_and_invariant().0)
     }
 }
 
@@ -100,7 +100,7 @@ impl fmt::Display for Code {
 pub struct Finding {
     pub code: Code,
     pub group: Option<u64>,
-    /// The key or file.
+    /// The key or file that is corrupt.
     pub at: String,
     pub expected: String,
     pub found: String,
@@ -139,6 +139,7 @@ impl Finding {
                 (place.to_owned(), expected, other.to_string())
             }
         };
+
         Finding {
             code,
             group,
@@ -167,6 +168,7 @@ impl fmt::Display for Finding {
         if let Some(id) = self.group {
             write!(f, "group {id}: ")?;
         }
+
         let Finding {
             code,
             at,

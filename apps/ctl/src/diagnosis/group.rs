@@ -1,28 +1,31 @@
 //! Findings of a group.
 
+use raft_rocks::internal::record::{FirstIndex, LastIndex};
 use raft_rocks::keys::{self, Meta};
 
 use super::finding::{Code, Finding};
 use crate::scan::log::{Fault, Problem};
 use crate::scan::{GroupScan, RecordFault};
 
-/// Returns the findings of a group; none exactly when an open accepts it.
+/// Returns the findings of a group. They are empty if and only if an open accepts the group.
 pub fn findings(scan: &GroupScan) -> Vec<Finding> {
     // A fault that an open accepts lies outside the log, where no read reaches.
     let Some(refusal) = &scan.refusal else {
         return Vec::new();
     };
+
     let mut examination = Examination {
         scan,
         group: scan.states.group,
         commit: scan.states.commit().unwrap_or(u64::MAX),
         findings: Vec::new(),
     };
-    examination.records();
-    examination.entries();
-    examination.bounds();
-    examination.uncommit_index();
-    examination.snapshot_file();
+    examination.check_records();
+    examination.check_entries();
+    examination.check_bounds();
+    examination.check_uncommit_index();
+    examination.check_snapshot_file();
+
     let mut findings = examination.findings;
     if findings.is_empty() {
         let meaning = "bounds, states and snapshot contradict each other; which of them is right \
@@ -38,10 +41,12 @@ pub fn findings(scan: &GroupScan) -> Vec<Finding> {
     findings
 }
 
+/// Collects the findings of a group that an open refuses.
 struct Examination<'a> {
     scan: &'a GroupScan,
     group: u64,
-    /// `u64::MAX` if the hard state is lost: then every entry may be committed.
+    /// The commit index, or `u64::MAX` if the hard state is lost: then every entry may be
+    /// committed.
     commit: u64,
     findings: Vec<Finding>,
 }
@@ -65,7 +70,7 @@ impl Examination<'_> {
         });
     }
 
-    fn records(&mut self) {
+    fn check_records(&mut self) {
         for (meta, fault) in self.scan.states.faults() {
             let code = match fault {
                 RecordFault::Missing => Code::RecordMissing,
@@ -80,6 +85,7 @@ impl Examination<'_> {
                 meaning_of_record(meta),
             );
         }
+
         if let Some(error) = &self.scan.metadata_corruption {
             let meaning = "state of the layer above is lost, such as the node's identity or vote";
             let finding =
@@ -88,8 +94,13 @@ impl Examination<'_> {
         }
     }
 
-    fn entries(&mut self) {
-        let first = self.scan.states.first.as_ref().map_or(0, |f| f.first_index);
+    fn check_entries(&mut self) {
+        let first = self
+            .scan
+            .states
+            .first
+            .as_ref()
+            .map_or(0, |first| first.first_index);
         for problem in self.scan.log.problems_from(first) {
             let Problem {
                 low,
@@ -97,6 +108,7 @@ impl Examination<'_> {
                 fault,
                 detail,
             } = problem;
+
             let code = match fault {
                 Fault::Missing => Code::Hole,
                 Fault::Corrupt => Code::EntryCorrupt,
@@ -107,6 +119,7 @@ impl Examination<'_> {
                 0 => "an entry".to_owned(),
                 more => format!("{} entries up to {high}", more + 1),
             };
+
             let meaning = self.meaning_of_loss(*low, *high);
             self.add(
                 code,
@@ -118,9 +131,11 @@ impl Examination<'_> {
         }
     }
 
+    /// Explains the loss of the entries `low..=high`.
     fn meaning_of_loss(&self, low: u64, high: u64) -> &'static str {
-        let snapshot = self.scan.states.snapshot.as_ref().map_or(0, |s| s.index);
-        if high <= snapshot {
+        let snapshot = self.scan.states.snapshot.as_ref();
+        let snapshot_index = snapshot.map_or(0, |snapshot| snapshot.index);
+        if high <= snapshot_index {
             "the snapshot covers it; nothing is lost if the snapshot is intact"
         } else if low > self.commit {
             "the lost entries may be committed: a leader may have counted this node's \
@@ -132,11 +147,20 @@ impl Examination<'_> {
     }
 
     /// Compares the recorded bounds with the entries.
-    fn bounds(&mut self) {
-        let (states, log) = (&self.scan.states, &self.scan.log);
+    fn check_bounds(&mut self) {
+        let states = &self.scan.states;
         let (Ok(first), Ok(last)) = (&states.first, &states.last) else {
             return;
         };
+
+        self.check_ends_of_log(first, last);
+        self.check_last_index(last);
+        self.check_commit_index(first, last);
+    }
+
+    /// Reports entries that are missing at the end or at the start of the recorded range.
+    fn check_ends_of_log(&mut self, first: &FirstIndex, last: &LastIndex) {
+        let log = &self.scan.log;
         let end = log.highest.max(first.truncated_index);
         if last.last_index > end {
             let meaning = self.meaning_of_loss(end + 1, last.last_index);
@@ -144,7 +168,10 @@ impl Examination<'_> {
             let key = keys::entry(self.group, end + 1);
             self.add(Code::Hole, &key, expected, "the end of the log", meaning);
         }
-        if let Some(lowest) = log.lowest().filter(|lowest| *lowest > first.first_index) {
+
+        if let Some(lowest) = log.lowest()
+            && lowest > first.first_index
+        {
             let meaning = self.meaning_of_loss(first.first_index, lowest - 1);
             let expected = format!("the first entry, {}", first.first_index);
             let key = keys::entry(self.group, first.first_index);
@@ -156,7 +183,12 @@ impl Examination<'_> {
                 meaning,
             );
         }
+    }
+
+    fn check_last_index(&mut self, last: &LastIndex) {
+        let log = &self.scan.log;
         let key = keys::meta(self.group, Meta::LastIndex);
+
         if last.last_index < log.highest {
             let meaning = "entries after the last index would be ignored; the record can be \
                            rebuilt from them";
@@ -181,6 +213,9 @@ impl Examination<'_> {
                 meaning,
             );
         }
+    }
+
+    fn check_commit_index(&mut self, first: &FirstIndex, last: &LastIndex) {
         let log = first.truncated_index..=last.last_index;
         if self.commit != u64::MAX && !log.contains(&self.commit) {
             let meaning = "entries that this node knew to be committed are missing; raft cannot \
@@ -191,15 +226,19 @@ impl Examination<'_> {
         }
     }
 
-    fn uncommit_index(&mut self) {
+    /// Checks the record of the first uncommitted index, which must follow the commit index.
+    fn check_uncommit_index(&mut self) {
         let states = &self.scan.states;
         let (Ok(uncommit), Ok(hard_state), Ok(last)) =
             (&states.uncommit, &states.hard_state, &states.last)
         else {
             return;
         };
+
         let expected = hard_state.commit.max(last.commit).checked_add(1);
-        if let Some(expected) = expected.filter(|index| *index != uncommit.uncommit_index) {
+        if let Some(expected) = expected
+            && expected != uncommit.uncommit_index
+        {
             let key = keys::meta(self.group, Meta::UncommitIndex);
             self.add(
                 Code::UncommitIndexWrong,
@@ -211,7 +250,7 @@ impl Examination<'_> {
         }
     }
 
-    fn snapshot_file(&mut self) {
+    fn check_snapshot_file(&mut self) {
         if let Some(corruption) = &self.scan.snapshot_corruption {
             let meaning = "log and vote are intact, but a state machine that starts from the \
                            snapshot cannot start, and lagging followers cannot be served; copying \
@@ -227,6 +266,7 @@ impl Examination<'_> {
     }
 }
 
+/// Explains the loss of a record.
 fn meaning_of_record(meta: Meta) -> &'static str {
     match meta {
         Meta::FirstIndex => "the record can be rebuilt from the entries if they are complete",

@@ -9,16 +9,21 @@ use crate::exit::Exit;
 
 /// Returns the errors with which an open refuses the store before it reads any group.
 pub fn findings(view: &View) -> Vec<Finding> {
-    let next = match view.current() {
-        Current::Known { refusal, .. } => refusal.as_ref(),
-        _ => None,
-    };
-    let errors = view.refusal().into_iter().chain(next);
-    errors.map(finding).collect()
+    let mut findings = Vec::from_iter(view.refusal().map(finding));
+
+    // If the file `CURRENT` is missing, the open may fail again after a repair has restored it.
+    if let Current::Known {
+        refusal: Some(later_refusal),
+        ..
+    } = view.current()
+    {
+        findings.push(finding(later_refusal));
+    }
+    findings
 }
 
 /// Returns the column families that have corruption outside of the groups' records.
-pub fn corrupt_tables(view: &View) -> impl Iterator<Item = (&str, Finding)> {
+pub fn corrupt_families(view: &View) -> impl Iterator<Item = (&str, Finding)> {
     let meaning = "the column family is not compacted while its corruption is known, so it frees no space; \
                    reads of corrupt keys fail";
     view.families().iter().filter_map(move |family| {

@@ -1,16 +1,18 @@
 //! A raft-engine directory, as TiKV and others write it.
 //!
-//! raft-engine stores entries and application-defined keys, so the user gives the states or their keys.
+//! raft-engine stores entries and application-defined keys, so the user gives the states or their
+//! keys.
 //!
-//! The library (0.4.2) also forgets compactions. A purge moves old entries to a second sequence of files, and
-//! later deletes the file with the command that compacted them. The next open returns these entries again,
-//! even if a leader had replaced them. Therefore:
+//! The library (0.4.2) also forgets compactions. A purge moves old entries to a second sequence of
+//! files, and later deletes the file with the command that compacted them. The next open returns
+//! these entries again, even if a leader had replaced them. Therefore:
 //!
 //! 1. The user gives the truncated entry, and no entry up to it is imported.
-//! 2. If the real log has an entry after the truncated one, all entries after it are right: the write of
-//!    that entry is not purged, and replaces the suffix again at each open.
-//! 3. If the real log is empty, the library may return replaced entries after the truncated one. Unless the
-//!    source has the truncated entry with the given term, its later entries need proof ([`RaftEngine::last`]).
+//! 2. If the real log has an entry after the truncated one, all entries after it are right: the
+//!    write of that entry is not purged, and replaces the suffix again at each open.
+//! 3. If the real log is empty, the library may return replaced entries after the truncated one.
+//!    Unless the source has the truncated entry with the given term, its later entries need proof
+//!    ([`RaftEngine::last_index`]).
 
 mod files;
 mod states;
@@ -30,7 +32,7 @@ use tempfile::TempDir;
 
 use self::files::FileArgs;
 use self::states::{Region, StateArgs, States};
-use super::layout::{Group, Layout, Paths, REPLACE};
+use super::layout::{Base, Group, Layout, Paths, REPLACE};
 use super::write;
 use crate::args::Common;
 use crate::exit::Exit;
@@ -91,9 +93,11 @@ impl RaftEngine<'_> {
         };
         let engine =
             without_panic(|| Engine::open(config)).context("opening a copy of the source")?;
+
         let mut found = engine.raft_groups();
         found.retain(|region| has_data(&engine, *region));
         found.sort_unstable();
+
         let mut regions = BTreeMap::new();
         for (id, region) in args.states.regions(&found)? {
             ensure!(
@@ -103,6 +107,7 @@ impl RaftEngine<'_> {
             );
             regions.insert(region.group.unwrap_or(id), (id, region));
         }
+
         Ok(RaftEngine {
             engine,
             states: &args.states,
@@ -112,6 +117,7 @@ impl RaftEngine<'_> {
         })
     }
 
+    /// Describes `region` of the source as the group `id`, with the values that the user has given.
     fn group(&self, id: u64, region: u64, given: &Region) -> Result<Group> {
         let states = self
             .states
@@ -119,39 +125,46 @@ impl RaftEngine<'_> {
         let mut group = Group {
             id,
             base: states.truncated,
-            last: self.last(region, &states, given.last_index)?,
+            last: self.last_index(region, &states, given.last_index)?,
             hard_state: states.hard_state,
             conf_state: states.conf_state,
             applied: states.applied,
             snapshot: None,
         };
-        group.check()?;
+        group.raise_commit_and_check()?;
         Ok(group)
     }
 
     /// Returns the last index of the real log, and checks that the source has the entries up to it.
-    fn last(&self, region: u64, states: &States, given: Option<u64>) -> Result<u64> {
-        let (index, term) = states.truncated;
-        let first = self.engine.first_index(region).unwrap_or(0);
+    /// `given` is the value of `--last-index`.
+    fn last_index(&self, region: u64, states: &States, given: Option<u64>) -> Result<u64> {
+        let Base { index, term } = states.truncated;
         let last = self.engine.last_index(region).unwrap_or(0).max(index);
-        let stored = self.term(region, index)?;
-        // Replaced entries do not follow the real truncated entry.
-        if (1..last).contains(&index) && given == Some(index) && stored != Some(term) {
+        let stored_term = self.term(region, index)?;
+
+        // The user says that the log is empty. The later entries of the source can be replaced ones
+        // only if the source lacks the real truncated entry.
+        if (1..last).contains(&index) && given == Some(index) && stored_term != Some(term) {
             eprintln!(
                 "raft-rocks-ctl: region {region}: left out the replaced entries up to {last}"
             );
             return Ok(index);
         }
-        if let Some(given) = given.filter(|given| *given != last) {
+        if let Some(given) = given
+            && given != last
+        {
             bail!(
                 "the log ends at {last}, not at {given}; correct --last-index, or name the directory with the \
                  newest files with --spill-dir"
             );
         }
+
         if last == index {
             // No later entry can confirm the truncated one, on which the node's votes depend.
-            let is_plausible =
-                stored.map_or(index <= states.hard_state.commit, |stored| stored == term);
+            let is_plausible = match stored_term {
+                Some(stored_term) => stored_term == term,
+                None => index <= states.hard_state.commit,
+            };
             ensure!(
                 is_plausible || given.is_some(),
                 "the source does not confirm entry {index} of term {term}; correct --truncated-index and \
@@ -159,30 +172,49 @@ impl RaftEngine<'_> {
             );
             return Ok(last);
         }
-        let next = self.term(region, index + 1)?.with_context(|| {
+
+        self.check_first_entry(region, states, stored_term, given)?;
+        Ok(last)
+    }
+
+    /// Checks that the entry after the truncated one exists and belongs to the real log.
+    /// `stored_term` is the term that the source has at the truncated index.
+    fn check_first_entry(
+        &self,
+        region: u64,
+        states: &States,
+        stored_term: Option<u64>,
+        given_last: Option<u64>,
+    ) -> Result<()> {
+        let Base { index, term } = states.truncated;
+        let first = self.engine.first_index(region).unwrap_or(0);
+        let next_term = self.term(region, index + 1)?.with_context(|| {
             format!(
                 "the entries [{}, {first}) are missing; if they are applied, give index and term of the last \
                  applied entry as --truncated-index and --truncated-term",
                 index + 1
             )
         })?;
-        let found = match stored {
-            Some(stored) if stored != term => format!("entry {index} has term {stored}"),
-            Some(_) => return Ok(last),
-            None if index > 0 => format!("entry {} has term {next}", index + 1),
-            None => return Ok(last),
+
+        let found = match stored_term {
+            Some(stored_term) if stored_term == term => return Ok(()),
+            Some(stored_term) => format!("entry {index} has term {stored_term}"),
+            None if index == 0 => return Ok(()),
+            None => format!("entry {} has term {next_term}", index + 1),
         };
-        // The leader of one term writes one sequence of entries.
-        let is_replaced = next < term || Some(next) == stored;
-        let is_proven =
-            next == term || given.is_some() || states.hard_state.commit.max(states.applied) > index;
+
+        // The leader of a term writes one sequence of entries. An entry with the term of a replaced
+        // predecessor is thus replaced too, and one with the truncated term is real.
+        let is_replaced = next_term < term || Some(next_term) == stored_term;
+        let is_committed = states.hard_state.commit.max(states.applied) > index;
+        let is_proven = next_term == term || given_last.is_some() || is_committed;
         ensure!(
             is_proven && !is_replaced,
             "{found} in the source, but the truncated term is {term}; if --truncated-term is right, the entries \
              after {index} may be replaced ones: give the application's --last-index, which is {index} if its \
              log is empty"
         );
-        Ok(last)
+        Ok(())
     }
 
     fn term(&self, region: u64, index: u64) -> Result<Option<u64>> {
@@ -195,10 +227,11 @@ impl RaftEngine<'_> {
         let Some(message) = read.with_context(|| format!("reading entry {index}"))? else {
             return Ok(None);
         };
-        let entry = Entry::parse_from_bytes(&message.write_to_bytes()?).ok();
-        let entry = entry.filter(|entry| entry.index == index);
-        let entry = entry.with_context(|| format!("entry {index} is no eraftpb.Entry; {REPLACE}"));
-        entry.map(Some)
+
+        match Entry::parse_from_bytes(&message.write_to_bytes()?) {
+            Ok(entry) if entry.index == index => Ok(Some(entry)),
+            _ => bail!("entry {index} is no eraftpb.Entry; {REPLACE}"),
+        }
     }
 }
 
@@ -220,22 +253,27 @@ impl Layout for RaftEngine<'_> {
     }
 }
 
-/// Returns whether a region has an entry or a key. The library also lists those that only a command names.
+/// Returns whether a region has an entry or a key. The library also lists those that only a command
+/// names.
 fn has_data(engine: &Engine, region: u64) -> bool {
     let mut has_key = false;
-    let scanned = engine.scan_raw_messages(region, None, None, false, |_, _| {
+    let reverse = false;
+    let scanned = engine.scan_raw_messages(region, None, None, reverse, |_, _| {
         has_key = true;
+        // One key is enough, so the scan stops here.
         false
     });
     has_key || scanned.is_err() || engine.last_index(region).is_some()
 }
 
-/// Calls the library, which panics if batches with valid checksums contradict each other or their headers.
+/// Calls the library, and turns a panic into an error. The library panics if batches with valid
+/// checksums contradict each other or their headers.
 fn without_panic<T>(call: impl FnOnce() -> raft_engine::Result<T>) -> Result<T> {
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|_| {}));
     let result = panic::catch_unwind(AssertUnwindSafe(call));
     panic::set_hook(hook);
+
     match result {
         Ok(result) => Ok(result?),
         Err(_) => Err(anyhow!("the files contradict each other; {REPLACE}")),

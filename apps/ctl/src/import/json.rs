@@ -14,6 +14,7 @@
 //! the node's term, so a vote may be lost. A snapshot has the term of the hard state, which may be
 //! later than that of its entry.
 
+use std::cmp::Ordering;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
@@ -33,8 +34,8 @@ use serde::de::DeserializeOwned;
 use tempfile::TempDir;
 
 use super::layout::{
-    Group, Layout, Paths, REPLACE, TornTail, base_at, decode_conf_state, decode_hard_state, in_use,
-    open_lock,
+    Base, Group, Layout, Paths, REPLACE, TornTail, base_at, decode_conf_state, decode_hard_state,
+    in_use, open_lock,
 };
 use super::write;
 use crate::args::Common;
@@ -100,7 +101,7 @@ struct Json<'a> {
     family: String,
     args: &'a JsonArgs,
     _lock: Option<File>,
-    /// For RocksDB's info log, which it would otherwise write into the source.
+    /// The directory for RocksDB's info log, which it would otherwise write into the source.
     _scratch: TempDir,
 }
 
@@ -123,7 +124,7 @@ impl Json<'_> {
         let lock = lock(source)?;
 
         let wal_dir = args.wal_dir.as_ref().unwrap_or(source);
-        let wal = ForeignWal::scan(source, wal_dir).map_err(corrupt)?;
+        let wal = ForeignWal::scan(source, wal_dir).map_err(source_error)?;
         let wal = wal.with_context(|| {
             let dir = wal_dir.display();
             format!("no WAL file in {dir}; name the source's wal_dir with --wal-dir")
@@ -131,11 +132,12 @@ impl Json<'_> {
 
         let options = source_options(&wal, scratch.path());
         let families = DB::list_cf(&options, source).context("reading the source")?;
-        let db = DB::open_cf_for_read_only(&options, source, &families, false);
+        let fail_if_wal_exists = false;
+        let db = DB::open_cf_for_read_only(&options, source, &families, fail_if_wal_exists);
         let db = db
-            .map_err(explained)
+            .map_err(explain_missing_codec)
             .with_context(|| format!("opening {}", source.display()))?;
-        for tail in wal.check(&db).map_err(corrupt)? {
+        for tail in wal.check(&db).map_err(source_error)? {
             args.torn_tail.accept(&tail.path, tail.kept, tail.len)?;
         }
 
@@ -153,19 +155,24 @@ impl Json<'_> {
         })
     }
 
+    /// Reads a JSON value. `what` names its type in the error.
     fn get<T: DeserializeOwned>(&self, key: &str, what: &str) -> Result<Option<T>> {
         let family = self.db.cf_handle(&self.family);
         let family = family.context("unknown column family")?;
-        let read = self.db.get_pinned_cf(&family, key).map_err(explained);
+        let read = self
+            .db
+            .get_pinned_cf(&family, key)
+            .map_err(explain_missing_codec);
         let Some(bytes) = read.with_context(|| format!("reading {key}"))? else {
             return Ok(None);
         };
+
         let value =
             serde_json::from_slice(&bytes).with_context(|| format!("decoding {key} as {what}"))?;
         Ok(Some(value))
     }
 
-    fn number(&self, key: &str) -> Result<Option<u64>> {
+    fn index(&self, key: &str) -> Result<Option<u64>> {
         self.get(key, "an index")
     }
 
@@ -191,28 +198,38 @@ impl Json<'_> {
     /// Returns the index before the log, and its term.
     fn base(
         &self,
-        (first, last): (u64, u64),
+        first: u64,
+        last: u64,
         applied: u64,
         snapshot: Option<&Snapshot>,
-    ) -> Result<(u64, u64)> {
+    ) -> Result<Base> {
         if first <= 1 {
-            return Ok((0, 0));
+            return Ok(Base { index: 0, term: 0 });
         }
+
         // This layout never deletes entries before the first one.
         if let Some(before) = self.find_entry(first - 1)? {
-            return Ok((before.index, before.term));
+            return Ok(Base {
+                index: before.index,
+                term: before.term,
+            });
         }
-        let snapshot = snapshot.map(|snapshot| snapshot.get_metadata());
-        if let Some(snapshot) = snapshot.filter(|snapshot| snapshot.index == first - 1) {
-            return Ok((snapshot.index, snapshot.term));
+        if let Some(snapshot) = snapshot.map(Snapshot::get_metadata)
+            && snapshot.index == first - 1
+        {
+            return Ok(Base {
+                index: snapshot.index,
+                term: snapshot.term,
+            });
         }
-        let Some(entry) = self.find_entry(first)?.filter(|_| first <= last) else {
-            bail!(
+
+        match self.find_entry(first)? {
+            Some(entry) if first <= last => base_at(&entry, applied),
+            _ => bail!(
                 "the log starts at {first}, but entries {first} and {} are missing",
                 first - 1
-            );
-        };
-        base_at(&entry, applied)
+            ),
+        }
     }
 }
 
@@ -227,28 +244,36 @@ impl Layout for Json<'_> {
             .message(CONF_STATE, decode_conf_state)?
             .with_context(|| format!("{CONF_STATE} is missing"))?;
         let snapshot = self.message(SNAPSHOT, |bytes| Snapshot::parse_from_bytes(bytes).ok())?;
+
         let snapshot_index = snapshot
             .as_ref()
             .map_or(0, |snapshot| snapshot.get_metadata().index);
-        let last = self.number(LAST_INDEX)?.unwrap_or(snapshot_index);
+        let last = self.index(LAST_INDEX)?.unwrap_or(snapshot_index);
         let first = self
-            .number(FIRST_INDEX)?
+            .index(FIRST_INDEX)?
             .unwrap_or(snapshot_index.saturating_add(1));
         let applied = self.args.applied.unwrap_or(hard_state.commit);
-        let base = self.base((first, last), applied, snapshot.as_ref())?;
+        let base = self.base(first, last, applied, snapshot.as_ref())?;
+
         let mut group = Group {
             id: self.args.group,
             base,
-            last: last.max(base.0),
+            last: last.max(base.index),
             hard_state: hard_state.clone(),
             conf_state,
             applied,
             snapshot: None,
         };
-        group.check()?;
+        group.raise_commit_and_check()?;
         self.check_members_are_applied(&group)?;
+
         (group.hard_state.term, group.hard_state.vote) = self.term_and_vote(&hard_state)?;
-        group.snapshot = self.snapshot(&group, snapshot.filter(|_| !self.args.skip_snapshot))?;
+        if let Some(snapshot) = snapshot
+            && snapshot_index > 0
+            && !self.args.skip_snapshot
+        {
+            group.snapshot = Some(self.snapshot_record(&group, &snapshot)?);
+        }
         Ok(vec![group])
     }
 
@@ -259,7 +284,8 @@ impl Layout for Json<'_> {
 }
 
 impl Json<'_> {
-    /// Refuses a configuration that may be newer than the applied index: this layout stores it without an index.
+    /// Refuses a configuration that may be newer than the applied index: this layout stores it
+    /// without an index.
     fn check_members_are_applied(&self, group: &Group) -> Result<()> {
         for index in group.applied + 1..=group.hard_state.commit {
             ensure!(
@@ -273,21 +299,25 @@ impl Json<'_> {
         Ok(())
     }
 
-    /// Returns the stored term and vote if no commit can have lowered the term, or the given term, in which no
-    /// node has voted.
+    /// Returns the stored term and vote if no commit can have lowered the term, or the given term,
+    /// in which no node has voted.
     fn term_and_vote(&self, hard_state: &HardState) -> Result<(u64, u64)> {
         let stored = hard_state.term;
         let Some(term) = self.args.term else {
-            let committed = self.find_entry(hard_state.commit)?;
-            let is_own = committed.map_or(hard_state.commit == 0, |entry| entry.term < stored);
+            // A commit would have set the term to that of the committed entry.
+            let is_own_term = match self.find_entry(hard_state.commit)? {
+                Some(committed) => committed.term < stored,
+                None => hard_state.commit == 0,
+            };
             ensure!(
-                is_own || self.args.keep_term,
+                is_own_term || self.args.keep_term,
                 "this layout replaces the node's term with that of the last committed entry, so a vote after \
                  term {stored} may be lost; give a --term above that of every node, or --keep-term if this node \
                  is known to have had no later term"
             );
             return Ok((stored, hard_state.vote));
         };
+
         ensure!(
             term > stored,
             "--term {term} must be higher than the stored term, {stored}"
@@ -295,45 +325,39 @@ impl Json<'_> {
         Ok((term, 0))
     }
 
-    /// Returns the snapshot, which must fit the log.
-    fn snapshot(
-        &self,
-        group: &Group,
-        snapshot: Option<Snapshot>,
-    ) -> Result<Option<SnapshotRecord>> {
-        let Some(snapshot) = snapshot.filter(|snapshot| snapshot.get_metadata().index > 0) else {
-            return Ok(None);
-        };
-        let (index, term) = (snapshot.get_metadata().index, snapshot.get_metadata().term);
-        let known = match index {
-            index if index == group.base.0 => Some(group.base.1),
-            index if index > group.base.0 && index <= group.applied => {
-                Some(self.entry(group, index)?.term)
-            }
-            index if index < group.base.0 => Some(term),
-            _ => None,
+    /// Converts the snapshot, and refuses one that does not fit the log.
+    fn snapshot_record(&self, group: &Group, snapshot: &Snapshot) -> Result<SnapshotRecord> {
+        let index = snapshot.get_metadata().index;
+        let term = snapshot.get_metadata().term;
+        let fits = match index.cmp(&group.base.index) {
+            // The log has no term to compare with.
+            Ordering::Less => true,
+            Ordering::Equal => term == group.base.term,
+            Ordering::Greater => index <= group.applied && term == self.entry(group, index)?.term,
         };
         ensure!(
-            known == Some(term),
+            fits,
             "the snapshot at {index}, term {term}, contradicts the log or the applied index; if this node has \
              created it, add --skip-snapshot and create a new one later; if it has received it, {REPLACE}"
         );
-        Ok(Some(SnapshotRecord {
+
+        Ok(SnapshotRecord {
             index,
             term,
             conf_state: snapshot.get_metadata().get_conf_state().into(),
             data: snapshot.data.to_vec(),
             file: None,
-        }))
+        })
     }
 }
 
-/// Takes the lock that a running RocksDB holds, with `fcntl`. A read-only open does not take it. The process
-/// loses the lock when it closes any descriptor of the file.
+/// Takes the lock that a running RocksDB holds, with `fcntl`. A read-only open does not take it.
+/// The process loses the lock when it closes any descriptor of the file.
 fn lock(dir: &Path) -> Result<Option<File>> {
     let Some(file) = open_lock(dir)? else {
         return Ok(None);
     };
+
     let whole_file = libc::flock {
         l_type: libc::F_RDLCK as _,
         l_whence: libc::SEEK_SET as _,
@@ -348,8 +372,8 @@ fn lock(dir: &Path) -> Result<Option<File>> {
     }
 }
 
-/// Replaces the remedy of an error, which is that for a store.
-fn corrupt(error: Error) -> anyhow::Error {
+/// Rewords the engine's report of corruption, whose remedy does not fit a foreign database.
+fn source_error(error: Error) -> anyhow::Error {
     match error {
         Error(Reason::Corruption {
             key,
@@ -364,7 +388,7 @@ fn corrupt(error: Error) -> anyhow::Error {
 }
 
 /// Adds the remedy if this build lacks the codec of a compressed database.
-fn explained(error: rocksdb::Error) -> anyhow::Error {
+fn explain_missing_codec(error: rocksdb::Error) -> anyhow::Error {
     let lacks_codec = error.kind() == rocksdb::ErrorKind::NotSupported;
     let error = anyhow::Error::from(error);
     if !lacks_codec {
@@ -376,6 +400,7 @@ fn explained(error: rocksdb::Error) -> anyhow::Error {
     )
 }
 
+/// Returns the only column family that contains a log.
 fn find_family(db: &DB, families: &[String], source: &Path) -> Result<String> {
     let mut found = Vec::new();
     for family in families {
@@ -383,12 +408,14 @@ fn find_family(db: &DB, families: &[String], source: &Path) -> Result<String> {
             continue;
         };
         for key in [HARD_STATE, LAST_INDEX] {
-            if db.get_cf(&handle, key).map_err(explained)?.is_some() {
+            let value = db.get_cf(&handle, key).map_err(explain_missing_codec)?;
+            if value.is_some() {
                 found.push(family);
                 break;
             }
         }
     }
+
     match found[..] {
         [family] => Ok(family.clone()),
         [] => bail!(

@@ -1,8 +1,9 @@
-//! What every foreign layout provides.
+//! The interface of a foreign layout, and the options and checks that all layouts share.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
@@ -27,17 +28,21 @@ pub struct Paths {
 }
 
 impl Paths {
-    /// Refuses a destination that is in use, or whose creation would change the source.
+    /// Refuses a destination of another user, or one whose creation would change the source.
     pub fn check(&self) -> Result<()> {
         check_destination(&self.store)?;
+
         let store = std::path::absolute(&self.store)?;
-        let parent = store.ancestors().find_map(|dir| dir.canonicalize().ok());
-        let dirs = parent.zip(self.source.canonicalize().ok());
-        ensure!(
-            !dirs.is_some_and(|(parent, source)| parent.starts_with(source)),
-            "{} is inside the source; name a directory outside of it",
-            self.store.display()
-        );
+        let existing_parent = store.ancestors().find_map(|dir| dir.canonicalize().ok());
+        if let Some(parent) = existing_parent
+            && let Ok(source) = self.source.canonicalize()
+        {
+            ensure!(
+                !parent.starts_with(source),
+                "{} is inside the source; name a directory outside of it",
+                self.store.display()
+            );
+        }
         Ok(())
     }
 }
@@ -51,7 +56,8 @@ pub struct TornTail {
 }
 
 impl TornTail {
-    /// Reports that only the first `kept` of the `len` bytes of a file are imported, or refuses that.
+    /// Reports that only the first `kept` of the `len` bytes of a file are imported, or refuses
+    /// that.
     pub fn accept(&self, path: &Path, kept: u64, len: u64) -> Result<()> {
         let tail = format!(
             "the last {} of {len} bytes of {}",
@@ -72,10 +78,9 @@ impl TornTail {
 pub fn open_lock(dir: &Path) -> Result<Option<File>> {
     let path = dir.join("LOCK");
     match File::open(&path) {
+        Ok(file) => Ok(Some(file)),
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(None),
-        file => Ok(Some(
-            file.with_context(|| format!("opening {}", path.display()))?,
-        )),
+        Err(e) => Err(e).with_context(|| format!("opening {}", path.display())),
     }
 }
 
@@ -93,7 +98,8 @@ pub fn decode_hard_state(bytes: &[u8]) -> Option<HardState> {
     (state.encode_to_vec() == bytes).then_some(state)
 }
 
-/// Decodes a configuration that encodes back to `bytes` with one of raft's codecs: only prost packs lists.
+/// Decodes a configuration that encodes back to `bytes` with one of raft's codecs: only prost packs
+/// lists.
 pub fn decode_conf_state(bytes: &[u8]) -> Option<ConfState> {
     let state = ConfState::decode(bytes).ok()?;
     let unpacked = eraftpb::ConfState::from(&state).write_to_bytes().ok()?;
@@ -104,15 +110,21 @@ pub fn decode_conf_state(bytes: &[u8]) -> Option<ConfState> {
 pub trait Layout {
     fn groups(&self) -> Result<Vec<Group>>;
 
-    /// Returns the entry at an index in `[base + 1, last]` of the group.
+    /// Returns the entry at an index in [`Group::log_range`].
     fn entry(&self, group: &Group, index: u64) -> Result<Entry>;
 }
 
-/// A group of a foreign layout. Its entries are `[base + 1, last]`.
+/// The index before the first entry of a log, and its term. Both are 0 if nothing is compacted.
+#[derive(Clone, Copy)]
+pub struct Base {
+    pub index: u64,
+    pub term: u64,
+}
+
+/// A group of a foreign layout.
 pub struct Group {
     pub id: u64,
-    /// The index before the first entry, and its term.
-    pub base: (u64, u64),
+    pub base: Base,
     pub last: u64,
     pub hard_state: HardState,
     pub conf_state: ConfState,
@@ -121,16 +133,26 @@ pub struct Group {
 }
 
 impl Group {
+    /// Returns the indexes of the entries.
+    pub fn log_range(&self) -> Range<u64> {
+        self.base.index + 1..self.last + 1
+    }
+
     /// Raises the commit index to the applied index, then checks the states against the log.
-    pub fn check(&mut self) -> Result<()> {
-        let (id, last, applied) = (self.id, self.last, self.applied);
-        let (base, base_term) = self.base;
+    pub fn raise_commit_and_check(&mut self) -> Result<()> {
+        let Group {
+            id, last, applied, ..
+        } = *self;
+        let base = self.base.index;
+        let base_term = self.base.term;
         ensure!(
             last < u64::MAX,
             "group {id}: last index {last} is impossible"
         );
+
         let commit = self.hard_state.commit.max(applied);
         self.hard_state.commit = commit;
+
         ensure!(
             (base..=last).contains(&commit),
             "group {id}: commit index {commit} lies outside the log, {base} to {last}"
@@ -148,7 +170,8 @@ impl Group {
     }
 
     fn check_members(&self) -> Result<()> {
-        let (id, conf) = (self.id, &self.conf_state);
+        let id = self.id;
+        let conf = &self.conf_state;
         let members = || conf.voters.iter().chain(&conf.learners);
         let distinct: BTreeSet<_> = members().filter(|member| **member != 0).collect();
         // A node that has applied nothing may not know its members yet.
@@ -159,16 +182,15 @@ impl Group {
             conf.voters,
             conf.learners
         );
-        // The invariants of `confchange::Changer` in raft-rs, which refuses to start without them.
+
+        // These are the invariants of `confchange::Changer` in raft-rs, which refuses to start
+        // without them.
         let outgoing = &conf.voters_outgoing;
+        let may_be_outgoing = |id: &u64| *id != 0 && !conf.learners.contains(id);
+        let is_demoted = |id: &u64| outgoing.contains(id) && !distinct.contains(id);
         ensure!(
-            outgoing
-                .iter()
-                .all(|id| *id != 0 && !conf.learners.contains(id))
-                && conf
-                    .learners_next
-                    .iter()
-                    .all(|id| outgoing.contains(id) && !distinct.contains(id))
+            outgoing.iter().all(may_be_outgoing)
+                && conf.learners_next.iter().all(is_demoted)
                 && !(conf.auto_leave && outgoing.is_empty()),
             "group {id}: the outgoing voters {outgoing:?} contradict the learners, learners_next or auto_leave"
         );
@@ -178,12 +200,15 @@ impl Group {
 
 /// Returns the base of a log that starts with `first` when the term before it is unknown: `first`
 /// itself, which must be applied.
-pub fn base_at(first: &Entry, applied: u64) -> Result<(u64, u64)> {
+pub fn base_at(first: &Entry, applied: u64) -> Result<Base> {
     ensure!(
         applied >= first.index,
         "the term of index {}, before the first entry, is unknown; the log can start after the \
          first entry only if that is applied",
         first.index - 1
     );
-    Ok((first.index, first.term))
+    Ok(Base {
+        index: first.index,
+        term: first.term,
+    })
 }

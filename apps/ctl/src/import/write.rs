@@ -1,5 +1,6 @@
 //! Writes the new store and compares it with the source.
 
+use std::ops::Range;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
@@ -15,45 +16,56 @@ use super::layout::{Group, Layout};
 use crate::exit::Exit;
 use crate::output::progress_bar;
 
-/// Entries per write and per comparison.
+/// The number of entries per write and per comparison.
 const ENTRIES_PER_WRITE: u64 = 1000;
 
 /// Creates the store under a temporary name, compares it, and moves it to `dir`.
 pub fn import(layout: &impl Layout, dir: &Path) -> Result<Exit> {
     let groups = layout.groups()?;
     ensure!(!groups.is_empty(), "the source has no groups");
-    let entries: u64 = groups.iter().map(|group| group.last - group.base.0).sum();
+
+    let entries: u64 = groups
+        .iter()
+        .map(|group| group.last - group.base.index)
+        .sum();
+    // The progress counts each entry twice: for its copy and for its comparison.
     let bar = progress_bar(2 * entries)?;
     tools::create(dir, |partial| {
         copy(layout, &groups, partial, &bar)?;
         compare(layout, &groups, partial, &bar)
     })?;
     bar.finish_and_clear();
+
     for group in &groups {
         outln!(
             "group {}: entries [{}, {}), commit {}, applied {}: copied and compared",
             group.id,
-            group.base.0 + 1,
+            group.base.index + 1,
             group.last + 1,
             group.hard_state.commit,
             group.applied
         );
     }
-    if groups.iter().any(|group| group.base.0 == 0) {
+    if groups.iter().any(|group| group.base.index == 0) {
         outln!("before you add a node, create a snapshot and compact entry 1 on every member");
     }
     Ok(Exit::Sound)
 }
 
+/// Divides a range of indexes into parts of at most [`ENTRIES_PER_WRITE`].
+fn batches(indexes: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    let end = indexes.end;
+    let starts = indexes.step_by(ENTRIES_PER_WRITE as usize);
+    starts.map(move |start| start..end.min(start.saturating_add(ENTRIES_PER_WRITE)))
+}
+
 fn copy(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar) -> Result<()> {
     let editor = Editor::create(dir)?;
     for group in groups {
-        let mut last_term = group.base.1;
-        let mut next = group.base.0 + 1;
-        while next <= group.last {
-            let high = group.last.min(next.saturating_add(ENTRIES_PER_WRITE - 1));
+        let mut last_term = group.base.term;
+        for batch in batches(group.log_range()) {
             let mut changes = Vec::new();
-            for index in next..=high {
+            for index in batch.clone() {
                 let entry = layout.entry(group, index)?;
                 ensure!(
                     entry.term >= last_term.max(1),
@@ -62,14 +74,15 @@ fn copy(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar) -
                     entry.term
                 );
                 last_term = entry.term;
+
                 let mut value = Vec::new();
                 record::encode_entry(group.id, &entry, &mut value)?;
                 changes.push(Change::Put(keys::entry(group.id, index), value));
             }
             editor.write(&changes)?;
-            bar.inc(high - next + 1);
-            next = high + 1;
+            bar.inc(batch.end - batch.start);
         }
+
         ensure!(
             group.hard_state.term >= last_term,
             "group {}: the node's term, {}, is below term {last_term} of its last entry, so a vote may be lost; \
@@ -77,17 +90,17 @@ fn copy(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar) -
             group.id,
             group.hard_state.term
         );
-        editor.write(&states(group, last_term))?;
+        editor.write(&state_records(group, last_term))?;
     }
     Ok(())
 }
 
-fn states(group: &Group, last_term: u64) -> Vec<Change> {
-    let (base, base_term) = group.base;
+/// Returns the writes of all records of a group other than its entries.
+fn state_records(group: &Group, last_term: u64) -> Vec<Change> {
     let first = FirstIndex {
-        first_index: base + 1,
-        truncated_index: base,
-        truncated_term: base_term,
+        first_index: group.base.index + 1,
+        truncated_index: group.base.index,
+        truncated_term: group.base.term,
     };
     let last = LastIndex {
         last_index: group.last,
@@ -103,6 +116,7 @@ fn states(group: &Group, last_term: u64) -> Vec<Change> {
     let uncommit = UncommitIndex {
         uncommit_index: group.hard_state.commit + 1,
     };
+
     let mut changes = vec![
         put(group.id, &first),
         put(group.id, &last),
@@ -110,12 +124,9 @@ fn states(group: &Group, last_term: u64) -> Vec<Change> {
         put(group.id, &applied),
         put(group.id, &uncommit),
     ];
-    changes.extend(
-        group
-            .snapshot
-            .as_ref()
-            .map(|snapshot| put(group.id, snapshot)),
-    );
+    if let Some(snapshot) = &group.snapshot {
+        changes.push(put(group.id, snapshot));
+    }
     changes
 }
 
@@ -128,21 +139,20 @@ fn put<R: MetaRecord>(group: u64, record: &R) -> Change {
 
 /// Opens the store as a node does and compares everything.
 fn compare(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar) -> Result<()> {
-    let store =
-        RaftStore::open(dir, raft_rocks::tools::options(dir)?).context("opening the new store")?;
+    let store = RaftStore::open(dir, tools::options(dir)?).context("opening the new store")?;
     let mut expected: Vec<u64> = groups.iter().map(|group| group.id).collect();
     expected.sort_unstable();
     ensure!(
         store.groups()? == expected,
         "the groups differ from the source"
     );
+
     for group in groups {
         let storage = store.group(group.id).context("opening the new store")?;
         compare_states(group, &storage)?;
-        let mut next = group.base.0 + 1;
-        while next <= group.last {
-            let high = group.last.min(next.saturating_add(ENTRIES_PER_WRITE - 1));
-            for copied in storage.read_entries(next..high + 1, None)? {
+
+        for batch in batches(group.log_range()) {
+            for copied in storage.read_entries(batch.clone(), None)? {
                 let source = layout.entry(group, copied.index)?;
                 ensure!(
                     copied == source,
@@ -151,8 +161,7 @@ fn compare(layout: &impl Layout, groups: &[Group], dir: &Path, bar: &ProgressBar
                     copied.index
                 );
             }
-            bar.inc(high - next + 1);
-            next = high + 1;
+            bar.inc(batch.end - batch.start);
         }
     }
     Ok(store.close()?)
@@ -166,14 +175,15 @@ fn compare_states(group: &Group, storage: &RaftMachineStorage) -> Result<()> {
         "group {id}: {} differs from the source",
         keys::display(&keys::meta(id, Meta::HardState))
     );
+
     let conf_state = record::ConfState::from(&storage.conf_state());
     ensure!(
         conf_state == group.conf_state,
         "group {id}: the configuration differs from the source"
     );
-    let bounds = (storage.log_range(), storage.applied_index());
+
     ensure!(
-        bounds == (group.base.0 + 1..group.last + 1, group.applied),
+        storage.log_range() == group.log_range() && storage.applied_index() == group.applied,
         "group {id}: the bounds differ from the source"
     );
     Ok(())

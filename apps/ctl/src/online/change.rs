@@ -20,9 +20,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A node that cannot create a snapshot now drops the request, so it is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Prints `document` with `--json`, and otherwise `line`.
 fn report(common: &Common, document: &Value, line: &str) -> Result<()> {
     if common.json {
-        return output::print(true, document);
+        return output::print_json(document);
     }
     outln!("{line}");
     Ok(())
@@ -35,11 +36,13 @@ pub async fn add(common: &Common, args: &AddArgs) -> Result<()> {
         Some(member) => member.address.clone(),
         None => args.address.clone(),
     };
+
     eprintln!("adding {address}; waiting until it has caught up");
     let id = node
         .client
         .add(&address, args.id.map(NodeId), !args.learner)
         .await?;
+
     let role = if args.learner { "learner" } else { "voter" };
     let document = json!({ "id": id, "address": address, "voter": !args.learner });
     report(
@@ -60,7 +63,9 @@ pub async fn remove(common: &Common, args: &MemberArgs) -> Result<()> {
     let mut node = Connection::open(&args.target).await?;
     let view = node.view().await?;
     let Member { id, address, .. } = find_member(&view, &args.member)?;
-    let (id, status) = (*id, &view.status);
+    let id = *id;
+    let status = &view.status;
+
     if id == status.id {
         node.client.leave().await?;
     } else {
@@ -79,6 +84,7 @@ pub async fn remove(common: &Common, args: &MemberArgs) -> Result<()> {
             }
         }
     }
+
     let document = json!({ "id": id, "address": address, "removed": true });
     report(
         common,
@@ -95,9 +101,11 @@ pub async fn transfer(common: &Common, args: &MemberArgs) -> Result<()> {
         let message = format!("node {id} is a learner; promote it with `raft-rocks-ctl add {id}`");
         return Err(Failure::refused(message));
     }
+
     if *id != view.status.leader {
         node.client.transfer_leader(*id).await?;
     }
+
     let deadline = Instant::now() + args.target.timeout();
     loop {
         let status = node.client.status().await?;
@@ -107,6 +115,7 @@ pub async fn transfer(common: &Common, args: &MemberArgs) -> Result<()> {
             let line = format!("node {id} at {address} is the leader in term {term}");
             return report(common, &document, &line);
         }
+
         if Instant::now() >= deadline {
             let message =
                 format!("timed out transferring leadership to node {id}; the outcome is unknown");
@@ -119,28 +128,32 @@ pub async fn transfer(common: &Common, args: &MemberArgs) -> Result<()> {
 pub async fn snapshot(common: &Common, target: &Target) -> Result<()> {
     let mut node = Connection::open(target).await?;
     let before = node.client.status().await?;
-    let (id, wanted) = (before.id, before.applied);
-    let last = before.snapshot_index;
-    eprintln!("node {id}: last snapshot at {last}, applied index {wanted}");
+    let id = before.id;
+    let applied = before.applied;
+    let previous = before.snapshot_index;
+    eprintln!("node {id}: last snapshot at {previous}, applied index {applied}");
+
     let deadline = Instant::now() + target.timeout();
-    let mut ask_at = Instant::now();
+    let mut next_request = Instant::now();
     loop {
-        let now = node.client.status().await?.snapshot_index;
-        if now >= wanted {
-            let document = json!({ "id": id, "snapshot_index": now, "was": last });
-            let line = format!("node {id} has a snapshot at {now}");
+        let latest = node.client.status().await?.snapshot_index;
+        if latest >= applied {
+            let document = json!({ "id": id, "snapshot_index": latest, "was": previous });
+            let line = format!("node {id} has a snapshot at {latest}");
             return report(common, &document, &line);
         }
+
         if Instant::now() >= deadline {
             let waited = target.timeout();
             return Err(Failure::timed_out(format!(
-                "timed out after {waited:?}: the last snapshot of node {id} is still at {now}; see \
+                "timed out after {waited:?}: the last snapshot of node {id} is still at {latest}; see \
                  `raft-rocks-ctl status` and the node's log"
             )));
         }
-        if Instant::now() >= ask_at {
+
+        if Instant::now() >= next_request {
             node.client.snapshot().await?;
-            ask_at = Instant::now() + RETRY_INTERVAL;
+            next_request = Instant::now() + RETRY_INTERVAL;
         }
         sleep(POLL_INTERVAL).await;
     }

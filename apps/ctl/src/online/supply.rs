@@ -11,22 +11,25 @@ use crate::args::SupplyArgs;
 use crate::scan::GroupScan;
 use crate::supply::{Supplies, Supply};
 
-/// Fetches the corrupt entries of each group in which nothing else is corrupt. Reports to stderr why
-/// a node did not supply them.
+/// Fetches the corrupt entries of each group in which nothing else is corrupt. Reports to stderr
+/// why a node did not supply them.
 pub fn fetch_supplies(args: &SupplyArgs, view: &View, scans: &[GroupScan]) -> Result<Supplies> {
     let mut supplies = Supplies::new();
     if args.from.is_empty() || view.refusal().is_some() {
         return Ok(supplies);
     }
+
     let tls = args.tls.read()?;
     for scan in scans.iter().filter(|scan| scan.refusal.is_some()) {
         let group = scan.states.group;
-        let fetched = fetch_group(args, tls.as_ref(), view, group)?;
-        supplies.extend(fetched.map(|supply| (group, supply)));
+        if let Some(supply) = fetch_group(args, tls.as_ref(), view, group)? {
+            supplies.insert(group, supply);
+        }
     }
     Ok(supplies)
 }
 
+/// Returns copies of all corrupt entries of a group, or `None` if the nodes cannot repair it.
 fn fetch_group(
     args: &SupplyArgs,
     tls: Option<&Tls>,
@@ -41,13 +44,14 @@ fn fetch_group(
         }
     };
     if corrupt.is_empty() {
-        // An earlier repair was interrupted.
+        // An interrupted repair has already written the entries, but not yet the new SST files.
         return Ok(Some(Supply {
             entries: Vec::new(),
-            what: "write the log to new SST files".to_owned(),
+            description: "write the log to new SST files".to_owned(),
         }));
     }
-    let names: Vec<_> = corrupt.iter().map(ToString::to_string).collect();
+
+    let ranges: Vec<_> = corrupt.iter().map(ToString::to_string).collect();
     let cluster_id = cluster_id(view, group)?;
     let fetched = block_on(async {
         let on_error = |error: &_| eprintln!("group {group}: {error}");
@@ -57,11 +61,11 @@ fn fetch_group(
         eprintln!("group {group}: no node has supplied entry {index}");
         return Ok(None);
     }
+
     let nodes: Vec<_> = fetched.nodes.into_iter().collect();
-    let (names, nodes) = (names.join(", "), nodes.join(", "));
     Ok(Some(Supply {
         entries: fetched.entries,
-        what: format!("copy {names} from {nodes}"),
+        description: format!("copy {} from {}", ranges.join(", "), nodes.join(", ")),
     }))
 }
 

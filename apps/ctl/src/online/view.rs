@@ -1,4 +1,4 @@
-//! The state of a cluster: the status of one node, and the progress of all by its leader.
+//! The state of a cluster: the status of one node, and the members' progress from its leader.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 
 use crate::output::hex;
 
-/// The view is complete but for the members' progress without the leader.
+/// The time to wait for the leader. Without its response, a view lacks only the members' progress.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct View {
     pub status: StatusResponse,
-    /// `None` when the leader is unknown or does not respond.
+    /// The leader's status; `None` when the leader is unknown or does not respond.
     leader: Option<StatusResponse>,
 }
 
@@ -39,9 +39,10 @@ impl View {
         let is_named = |member: &&Member| {
             member.address == name
                 || member.id.to_string() == name
-                || published(member, "client").as_str() == Some(name)
+                || published_address(member, "client").as_str() == Some(name)
         };
         let has_number = |member: &&Member| NodeId(member.id).number().to_string() == name;
+
         let found = members.clone().find(is_named);
         found.or_else(|| members.find(has_number))
     }
@@ -60,13 +61,16 @@ impl View {
     }
 
     pub fn role_of(&self, id: u64) -> &'static str {
-        match id {
-            id if id == self.status.leader => "leader",
-            id if self.is_voter(id) => "follower",
-            _ => "learner",
+        if id == self.status.leader {
+            "leader"
+        } else if self.is_voter(id) {
+            "follower"
+        } else {
+            "learner"
         }
     }
 
+    /// Returns the leader's status, and the member's progress in it.
     fn progress(&self, id: u64) -> Option<(&StatusResponse, &Progress)> {
         let leader = self.leader.as_ref()?;
         let progress = leader.progress.iter().find(|progress| progress.id == id)?;
@@ -102,8 +106,8 @@ impl View {
         json!({
             "id": member.id,
             "address": member.address,
-            "client_address": published(member, "client"),
-            "http_address": published(member, "http"),
+            "client_address": published_address(member, "client"),
+            "http_address": published_address(member, "http"),
             "role": self.role_of(member.id),
             "voter": self.is_voter(member.id),
             "matched": progress.map(|progress| progress.matched),
@@ -133,18 +137,20 @@ async fn fetch_from_leader(status: &StatusResponse, tls: Option<&Tls>) -> Option
         .members
         .iter()
         .find(|member| member.id == status.leader)?;
+
     let response = async {
         let mut client = ClusterClient::connect(&leader.address, tls.cloned()).await?;
         client.status().await
     };
     let response = tokio::time::timeout(LEADER_TIMEOUT, response);
     let response = response.await.ok()?.ok()?;
-    // It may have lost its leadership meanwhile.
+
+    // The node may have lost its leadership meanwhile.
     (response.leader == response.id).then_some(response)
 }
 
 /// Returns an additional address that the member has published, or null.
-fn published(member: &Member, name: &str) -> Value {
+fn published_address(member: &Member, name: &str) -> Value {
     let context: Value = serde_json::from_slice(&member.context).unwrap_or_default();
     match context.get(name) {
         Some(Value::String(address)) if !address.is_empty() => address.as_str().into(),
@@ -152,6 +158,7 @@ fn published(member: &Member, name: &str) -> Value {
     }
 }
 
+/// Returns the role that a node reports for itself.
 fn role(status: &StatusResponse) -> &'static str {
     let is_voter = status.voters.contains(&status.id);
     match Role::try_from(status.role) {

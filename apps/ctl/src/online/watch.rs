@@ -12,7 +12,7 @@ use super::view::View;
 use crate::args::Common;
 use crate::args::online::{Target, WatchArgs};
 
-/// Time after which a node counts as unreachable.
+/// The time after which a node counts as unreachable.
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn run(common: &Common, args: &WatchArgs) -> Result<()> {
@@ -22,6 +22,7 @@ pub async fn run(common: &Common, args: &WatchArgs) -> Result<()> {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
+
     loop {
         let poll = async {
             ticks.tick().await;
@@ -40,18 +41,21 @@ pub async fn run(common: &Common, args: &WatchArgs) -> Result<()> {
 fn print(common: &Common, mut change: Change) -> Result<()> {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let now = now.unwrap_or_default();
+
     if common.json {
         if let Value::Object(fields) = &mut change.document {
             fields.insert("at_ms".to_owned(), (now.as_millis() as u64).into());
         }
         outln!("{}", change.document);
     } else {
-        let (seconds, millis) = (now.as_secs(), now.subsec_millis());
+        let seconds = now.as_secs();
+        let millis = now.subsec_millis();
         outln!("{seconds}.{millis:03} {}", change.line);
     }
     Ok(())
 }
 
+/// A change of the cluster, in both output formats.
 struct Change {
     document: Value,
     line: String,
@@ -59,7 +63,7 @@ struct Change {
 
 /// The state of a member that was printed last.
 #[derive(PartialEq)]
-struct Known {
+struct MemberState {
     address: String,
     is_voter: bool,
     lag: Option<u64>,
@@ -70,8 +74,9 @@ struct Watcher {
     tls: Option<Tls>,
     /// The nodes to try when the current one does not respond.
     addresses: Vec<String>,
+    /// The leader's id and the term that were printed last.
     leader: Option<(u64, u64)>,
-    members: BTreeMap<u64, Known>,
+    members: BTreeMap<u64, MemberState>,
     is_unreachable: bool,
 }
 
@@ -96,11 +101,12 @@ impl Watcher {
             Err(e) => self.poll_other_members().await.ok_or(e),
         };
         match viewed {
-            Ok(view) => self.compare(&view),
-            Err(e) => self.unreachable(&e),
+            Ok(view) => self.record_view(&view),
+            Err(e) => self.record_failure(&e),
         }
     }
 
+    /// Switches to the first member that responds, and returns its view.
     async fn poll_other_members(&mut self) -> Option<View> {
         for address in &self.addresses {
             let connected = ClusterClient::connect(address, self.tls.clone()).await;
@@ -117,52 +123,65 @@ impl Watcher {
         None
     }
 
-    fn unreachable(&mut self, error: &ClientError) -> Vec<Change> {
-        if std::mem::replace(&mut self.is_unreachable, true) {
+    /// Notes that no member responds. Only the first failure in a row is a change.
+    fn record_failure(&mut self, error: &ClientError) -> Vec<Change> {
+        if self.is_unreachable {
             return Vec::new();
         }
+
+        self.is_unreachable = true;
         vec![Change {
             document: json!({ "event": "unreachable", "error": error.to_string() }),
             line: format!("no member responds: {error}"),
         }]
     }
 
-    fn compare(&mut self, view: &View) -> Vec<Change> {
+    /// Remembers a view, and returns how it differs from the previous one.
+    fn record_view(&mut self, view: &View) -> Vec<Change> {
         let mut changes = Vec::new();
-        if std::mem::take(&mut self.is_unreachable) {
+        if self.is_unreachable {
+            self.is_unreachable = false;
             let node = view.status.id;
             changes.push(Change {
                 document: json!({ "event": "reachable", "node": node }),
                 line: format!("node {node} responds"),
             });
         }
+
         let leader = (view.status.leader, view.status.term);
-        if self.leader.replace(leader) != Some(leader) {
+        if self.leader != Some(leader) {
+            self.leader = Some(leader);
             changes.push(leader_change(leader));
         }
+
         let members = view.status.members.iter();
-        let found: BTreeMap<u64, Known> = members
+        let current: BTreeMap<u64, MemberState> = members
             .map(|member| {
-                let known = Known {
+                let state = MemberState {
                     address: member.address.clone(),
                     is_voter: view.is_voter(member.id),
                     lag: view.lag(member.id),
                 };
-                (member.id, known)
+                (member.id, state)
             })
             .collect();
-        for (id, known) in &found {
-            changes.extend(member_change(*id, self.members.get(id), known));
+
+        for (id, state) in &current {
+            changes.extend(member_change(*id, self.members.get(id), state));
         }
-        let left = self.members.keys().filter(|id| !found.contains_key(id));
+        let left = self.members.keys().filter(|id| !current.contains_key(id));
         changes.extend(left.map(|id| Change {
             document: json!({ "event": "left", "id": id }),
             line: format!("node {id} has left"),
         }));
+
         if !view.status.removed {
-            self.addresses = found.values().map(|known| known.address.clone()).collect();
+            self.addresses = current
+                .values()
+                .map(|state| state.address.clone())
+                .collect();
         }
-        self.members = found;
+        self.members = current;
         changes
     }
 }
@@ -181,13 +200,14 @@ fn leader_change((leader, term): (u64, u64)) -> Change {
     }
 }
 
-fn member_change(id: u64, before: Option<&Known>, now: &Known) -> Option<Change> {
-    let Known {
+/// Returns the change of a member: a new address or role, or else a new lag.
+fn member_change(id: u64, before: Option<&MemberState>, now: &MemberState) -> Option<Change> {
+    let MemberState {
         address,
         is_voter,
         lag,
     } = now;
-    let is_same = |before: &Known| before.address == *address && before.is_voter == *is_voter;
+    let is_same = |before: &MemberState| before.address == *address && before.is_voter == *is_voter;
     if !before.is_some_and(is_same) {
         let role = if *is_voter { "voter" } else { "learner" };
         let behind = lag.map_or_else(String::new, |lag| format!(", {lag} entries behind"));
@@ -198,6 +218,7 @@ fn member_change(id: u64, before: Option<&Known>, now: &Known) -> Option<Change>
             line: format!("node {id} at {address} is a {role}{behind}"),
         });
     }
+
     if before == Some(now) {
         return None;
     }

@@ -3,9 +3,10 @@
 //! Two rules decide what is free of loss: the recorded bounds can be rebuilt from the entries, and
 //! entries that the snapshot covers are not needed. Every other step loses data that the node has
 //! acknowledged. This includes uncommitted entries, because the leader may have counted them, and
-//! the commit index: a node that forgets the commit of a membership change could elect a leader with
-//! the old members.
+//! the commit index: a node that forgets the commit of a membership change could elect a leader
+//! with the old members.
 
+use std::cmp::Ordering;
 use std::fmt;
 
 use raft_rocks::internal::record::{self, FirstIndex, LastIndex, MetaRecord, UncommitIndex};
@@ -17,20 +18,34 @@ use crate::scan::{GroupScan, RecordFault, States};
 /// One step of a repair.
 #[derive(Clone, Debug)]
 pub struct Step {
-    pub what: String,
-    /// Whether the step loses data that the node has acknowledged.
-    pub is_lossy: bool,
-    pub changes: Vec<Change>,
+    pub description: String,
+    pub loss: Loss,
+    /// The change of records, if the step consists of one.
+    pub change: Option<Change>,
+}
+
+/// The data that a step loses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    None,
+    /// The step loses data that the node has acknowledged, so it needs `--accept-loss`.
+    Acknowledged,
+}
+
+impl Step {
+    pub fn is_lossy(&self) -> bool {
+        self.loss == Loss::Acknowledged
+    }
 }
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mark = if self.is_lossy {
+        let mark = if self.is_lossy() {
             " (loses acknowledged data)"
         } else {
             ""
         };
-        write!(f, "{}{mark}", self.what)
+        write!(f, "{}{mark}", self.description)
     }
 }
 
@@ -41,6 +56,7 @@ struct Base {
     term: u64,
 }
 
+/// Collects the steps for one group. Its indexes are those that the group has after the repair.
 struct Planner<'a> {
     scan: &'a GroupScan,
     states: &'a States,
@@ -75,27 +91,31 @@ pub fn plan(scan: &GroupScan) -> Result<Vec<Step>, String> {
     if scan.metadata_corruption.is_some() {
         return Err("a metadata record is corrupt".into());
     }
-    let base = base(scan, conf_state.applied)?;
+
+    let base = find_base(scan, conf_state.applied)?;
     let mut planner = Planner {
         scan,
         states,
         base,
-        last: scan.log.reach(base.index),
-        // Applied entries are committed, also if the last commit is lost.
+        last: scan.log.last_sound_after(base.index),
+        // Applied entries are committed, even if the record of their commit is lost.
         commit: commit.max(conf_state.applied),
         applied: conf_state.applied,
         steps: Vec::new(),
     };
+
     planner.repair_log()?;
     planner.check()?;
-    planner.repair_bounds();
+    planner.repair_first_index();
+    planner.repair_last_index();
+    planner.repair_uncommit_index();
     planner.repair_snapshot();
     Ok(planner.steps)
 }
 
 /// Returns the start of the log: by its record or, if that is faulty, by the entries.
-fn base(scan: &GroupScan, applied: u64) -> Result<Base, String> {
-    let (states, log) = (&scan.states, &scan.log);
+fn find_base(scan: &GroupScan, applied: u64) -> Result<Base, String> {
+    let GroupScan { states, log, .. } = scan;
     if let Ok(first) = &states.first {
         if first.truncated_index.checked_add(1) != Some(first.first_index) {
             return Err("the record of the first index contradicts itself".into());
@@ -105,71 +125,80 @@ fn base(scan: &GroupScan, applied: u64) -> Result<Base, String> {
             term: first.truncated_term,
         });
     }
-    let snapshot = states.snapshot.as_ref().ok();
-    let snapshot = snapshot.filter(|_| scan.snapshot_corruption.is_none());
-    match log.lowest() {
-        Some(1) => Ok(Base { index: 0, term: 0 }),
-        Some(lowest) => match snapshot {
-            Some(s) if s.index.saturating_add(1) >= lowest => Ok(Base {
-                index: s.index,
-                term: s.term,
-            }),
-            // The term before the first entry is lost, so the log starts after that entry.
-            _ if applied >= lowest => Ok(Base {
-                index: lowest,
-                term: log.term(lowest).unwrap_or(0),
-            }),
-            _ => Err(format!(
-                "the term before entry {lowest}, the first one left, is lost"
-            )),
-        },
-        None => match &states.last {
+
+    let Some(lowest) = log.lowest() else {
+        return match &states.last {
             Ok(last) => Ok(Base {
                 index: last.last_index,
                 term: last.last_term,
             }),
             Err(_) => Err("entries and bounds are lost".into()),
-        },
+        };
+    };
+    if lowest == 1 {
+        return Ok(Base { index: 0, term: 0 });
     }
+
+    if let Ok(snapshot) = &states.snapshot
+        && scan.snapshot_corruption.is_none()
+        && snapshot.index.saturating_add(1) >= lowest
+    {
+        return Ok(Base {
+            index: snapshot.index,
+            term: snapshot.term,
+        });
+    }
+
+    // The term before the first entry is lost, so the log must start after that entry.
+    if applied < lowest {
+        return Err(format!(
+            "the term before entry {lowest}, the first one left, is lost"
+        ));
+    }
+    Ok(Base {
+        index: lowest,
+        term: log.term(lowest).unwrap_or(0),
+    })
 }
 
 impl Planner<'_> {
-    /// Returns the highest index that the bounds or the entries know.
+    /// Returns the highest index in the recorded bounds or among the stored entries.
     fn highest(&self) -> u64 {
         let recorded = self.states.last.as_ref().map_or(0, |last| last.last_index);
         recorded.max(self.scan.log.highest).max(self.base.index)
     }
 
+    /// Deletes entries at either end, so that sound entries without a gap remain.
     fn repair_log(&mut self) -> Result<(), String> {
-        let recorded_base = self
-            .states
-            .first
-            .as_ref()
-            .map(|first| first.truncated_index);
-        if self.last < self.highest() && self.last < self.commit {
+        let lacks_committed_entry = self.last < self.highest() && self.last < self.commit;
+        if lacks_committed_entry {
             self.start_after_snapshot()?;
         }
+
+        let recorded_first = self.states.first.as_ref();
+        let recorded_base = recorded_first.map(|first| first.truncated_index);
         let lowest = self.scan.log.lowest().unwrap_or(u64::MAX);
         if recorded_base != Ok(self.base.index) && lowest <= self.base.index {
-            let what = format!(
+            let description = format!(
                 "delete the entries up to {}, which are applied and not needed",
                 self.base.index
             );
             let group = self.states.group;
             let end = keys::entry(group, self.base.index.saturating_add(1));
             let change = Change::DeleteRange(keys::entry(group, 0), end);
-            self.step(what, false, change);
+            self.add_step(description, Loss::None, change);
         }
+
         if self.last < self.highest() {
-            let (from, to) = (self.last + 1, self.highest());
-            let what = format!(
+            let from = self.last + 1;
+            let description = format!(
                 "delete the entries [{from}, {}), which are not known to be committed; entry \
                  {from} is missing or corrupt",
-                to.saturating_add(1)
+                self.highest().saturating_add(1)
             );
             let group = self.states.group;
-            let (low, high) = (keys::entry(group, from), keys::entries_end(group));
-            self.step(what, true, Change::DeleteRange(low, high));
+            let change = Change::DeleteRange(keys::entry(group, from), keys::entries_end(group));
+            self.add_step(description, Loss::Acknowledged, change);
         }
         Ok(())
     }
@@ -189,17 +218,19 @@ impl Planner<'_> {
                  is missing or corrupt"
             ));
         }
+
         self.base = Base {
             index: snapshot.index,
             term: snapshot.term,
         };
-        self.last = self.scan.log.reach(snapshot.index);
+        self.last = self.scan.log.last_sound_after(snapshot.index);
         Ok(())
     }
 
     /// Checks the repaired state by the rules of an open.
     fn check(&self) -> Result<(), String> {
-        let (base, last) = (self.base.index, self.last);
+        let base = self.base.index;
+        let last = self.last;
         if last == u64::MAX {
             return Err(format!("last index {last} is impossible"));
         }
@@ -215,15 +246,18 @@ impl Planner<'_> {
                 self.applied, self.commit
             ));
         }
+
         if (base == 0) != (self.base.term == 0) || self.last_term() < self.base.term {
             return Err("the term at the start of the log contradicts the entries".into());
         }
+
         if let Ok(snapshot) = &self.states.snapshot {
-            let known = match snapshot.index {
-                index if index == base => Some(self.base.term),
-                index => self.scan.log.term(index).filter(|_| index > base),
+            let term_in_log = match snapshot.index.cmp(&base) {
+                Ordering::Less => None,
+                Ordering::Equal => Some(self.base.term),
+                Ordering::Greater => self.scan.log.term(snapshot.index),
             };
-            let fits = known.is_none_or(|term| term == snapshot.term);
+            let fits = term_in_log.is_none_or(|term| term == snapshot.term);
             if !fits || !(1..=self.applied).contains(&snapshot.index) {
                 return Err("the snapshot contradicts the log".into());
             }
@@ -238,66 +272,80 @@ impl Planner<'_> {
         self.scan.log.term(self.last).unwrap_or(0)
     }
 
-    fn repair_bounds(&mut self) {
+    fn repair_first_index(&mut self) {
         let first = FirstIndex {
             first_index: self.base.index + 1,
             truncated_index: self.base.index,
             truncated_term: self.base.term,
         };
         if self.states.first.as_ref() != Ok(&first) {
-            let what = format!("set the first index to {}", first.first_index);
-            self.put(what, false, &first);
+            let description = format!("set the first index to {}", first.first_index);
+            self.add_put(description, Loss::None, &first);
         }
+    }
+
+    fn repair_last_index(&mut self) {
         let recorded = self.states.last.as_ref();
         let last = LastIndex {
             last_index: self.last,
             last_term: self.last_term(),
             commit: self.commit,
         };
+
         if recorded != Ok(&last) {
-            let mut what = format!(
+            let mut description = format!(
                 "set the last index to {}, with term {}",
                 last.last_index, last.last_term
             );
-            let is_lossy = recorded.is_err() && self.states.uncommit.is_err();
-            if is_lossy {
-                what += &format!("; of the commit index only {} is known", last.commit);
+
+            let mut loss = Loss::None;
+            // This record and the uncommit index both have the latest commit index. If both are
+            // lost, the hard state may have only an older one.
+            if recorded.is_err() && self.states.uncommit.is_err() {
+                loss = Loss::Acknowledged;
+                description += &format!("; of the commit index only {} is known", last.commit);
             }
-            self.put(what, is_lossy, &last);
+            self.add_put(description, loss, &last);
         }
+    }
+
+    /// Repairs the record of the first uncommitted index.
+    fn repair_uncommit_index(&mut self) {
         let uncommit = UncommitIndex {
             uncommit_index: self.commit.saturating_add(1),
         };
         if self.states.uncommit.as_ref() != Ok(&uncommit) {
-            let what = format!("set the uncommit index to {}", uncommit.uncommit_index);
-            self.put(what, false, &uncommit);
+            let description = format!("set the uncommit index to {}", uncommit.uncommit_index);
+            self.add_put(description, Loss::None, &uncommit);
         }
     }
 
     fn repair_snapshot(&mut self) {
-        if let (Some(_), Ok(record)) = (&self.scan.snapshot_corruption, &self.states.snapshot) {
-            let what = format!(
+        if self.scan.snapshot_corruption.is_some()
+            && let Ok(record) = &self.states.snapshot
+        {
+            let description = format!(
                 "delete the record of the snapshot at {}, whose file is missing or corrupt; a \
                  state machine that starts from it starts empty",
                 record.index
             );
             let key = keys::meta(self.states.group, Meta::Snapshot);
-            self.step(what, true, Change::Delete(key));
+            self.add_step(description, Loss::Acknowledged, Change::Delete(key));
         }
     }
 
-    fn put<R: MetaRecord>(&mut self, what: String, is_lossy: bool, record: &R) {
+    fn add_put<R: MetaRecord>(&mut self, description: String, loss: Loss, record: &R) {
         let group = self.states.group;
         let key = keys::meta(group, R::META);
         let value = record::encode_meta(group, record);
-        self.step(what, is_lossy, Change::Put(key, value));
+        self.add_step(description, loss, Change::Put(key, value));
     }
 
-    fn step(&mut self, what: String, is_lossy: bool, change: Change) {
+    fn add_step(&mut self, description: String, loss: Loss, change: Change) {
         self.steps.push(Step {
-            what: format!("group {}: {what}", self.states.group),
-            is_lossy,
-            changes: vec![change],
+            description: format!("group {}: {description}", self.states.group),
+            loss,
+            change: Some(change),
         });
     }
 }

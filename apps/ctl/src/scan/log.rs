@@ -6,16 +6,16 @@ use raft_rocks::internal::record;
 use raft_rocks::keys::{self, Key};
 use raft_rocks::tools::View;
 
-/// Problems that are listed; further ones are only counted.
+/// The number of problems that a scan lists. Further ones are only counted.
 const PROBLEMS_MAX: usize = 100;
 
-/// Entries that are read one by one after a failed scan.
+/// The limit on the entries that are read one by one after a failed scan.
 const PROBES_MAX: u64 = 1_000_000;
 
 /// Why an entry cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// There are entries on both sides.
+    /// The entry is absent, although earlier and later entries exist.
     Missing,
     /// The bytes are not those that were written under this key.
     Corrupt,
@@ -66,11 +66,11 @@ impl Run {
     }
 
     fn term(&self, index: u64) -> Option<u64> {
-        let within = (self.low..=self.high).contains(&index);
-        let mut terms = self.terms.iter().rev().filter(|_| within);
-        terms
-            .find(|(from, _)| *from <= index)
-            .map(|(_, term)| *term)
+        if !(self.low..=self.high).contains(&index) {
+            return None;
+        }
+        let (_, term) = self.terms.iter().rfind(|(from, _)| *from <= index)?;
+        Some(*term)
     }
 }
 
@@ -79,12 +79,13 @@ impl Run {
 pub struct LogScan {
     pub runs: Vec<Run>,
     pub problems: Vec<Problem>,
+    /// The number of problems beyond [`PROBLEMS_MAX`].
     pub problems_left_out: u64,
-    /// Whether there are keys between the entries that are none.
+    /// Whether the key range of the entries contains other keys.
     pub has_unknown_keys: bool,
     pub entries: u64,
     pub bytes: u64,
-    /// The highest index with a key.
+    /// The highest index of a stored entry, sound or not; 0 if there is none.
     pub highest: u64,
     /// Whether RocksDB failed to read a part of the log.
     pub is_unreadable: bool,
@@ -99,15 +100,19 @@ impl LogScan {
         mut progress: impl FnMut(u64),
     ) -> Self {
         let mut log = LogScan::default();
-        let (low, high) = (keys::entry(group, 0), keys::entries_end(group));
+        let low = keys::entry(group, 0);
+        let high = keys::entries_end(group);
         let scanned = view.scan(&low, &high, |key, value| {
             match keys::parse(key) {
-                Some(Key::Entry(of, index)) if of == group => log.add(group, index, value),
+                Some(Key::Entry(owner, index)) if owner == group => {
+                    log.add_entry(group, index, value)
+                }
                 _ => log.has_unknown_keys = true,
             }
             progress(1);
             Ok(ControlFlow::Continue(()))
         });
+
         if let Err(e) = scanned {
             log.is_unreadable = true;
             log.probe(view, group, recorded_last, &e.to_string());
@@ -117,56 +122,59 @@ impl LogScan {
 
     /// Reads the entries one by one after a scan has failed.
     fn probe(&mut self, view: &View, group: u64, recorded_last: u64, why: &str) {
-        let mut found_any = false;
+        let mut has_unreadable_entry = false;
         let from = self.highest.saturating_add(1);
         for index in from..=recorded_last.min(from.saturating_add(PROBES_MAX)) {
             match view.get(&keys::entry(group, index)) {
-                Ok(Some(value)) => self.add(group, index, &value),
+                Ok(Some(value)) => self.add_entry(group, index, &value),
                 Ok(None) => {}
                 Err(_) => {
-                    found_any = true;
+                    has_unreadable_entry = true;
                     self.highest = index;
-                    self.problem(index, index, Fault::Unreadable, why);
+                    self.add_problem(index, index, Fault::Unreadable, why);
                 }
             }
         }
-        if !found_any {
+
+        // No single read has failed, so the failure of the scan is reported after the last entry.
+        if !has_unreadable_entry {
             let index = self.highest.saturating_add(1);
-            self.problem(index, index, Fault::Unreadable, why);
+            self.add_problem(index, index, Fault::Unreadable, why);
         }
     }
 
-    fn add(&mut self, group: u64, index: u64, value: &[u8]) {
+    /// Adds the next stored entry to the runs if it is sound, and otherwise to the problems.
+    fn add_entry(&mut self, group: u64, index: u64, value: &[u8]) {
         self.entries += 1;
         self.bytes += value.len() as u64;
-        let follows = self.highest.checked_add(1);
-        if self.highest > 0 && Some(index) != follows {
-            self.problem(self.highest + 1, index - 1, Fault::Missing, "none");
+
+        let expected_index = self.highest.checked_add(1);
+        if self.highest > 0 && Some(index) != expected_index {
+            self.add_problem(self.highest + 1, index - 1, Fault::Missing, "none");
         }
         self.highest = index;
+
         let term = match record::view_entry(group, index, value) {
             Ok(view) => view.term,
             Err(corruption) => {
                 let detail = format!("{} instead of {}", corruption.found, corruption.expected);
-                return self.problem(index, index, Fault::Corrupt, &detail);
+                return self.add_problem(index, index, Fault::Corrupt, &detail);
             }
         };
         let previous = self.runs.last().map_or(0, Run::last_term);
         if term == 0 || term < previous {
             let detail = format!("term {term} after term {previous}");
-            return self.problem(index, index, Fault::FallingTerm, &detail);
+            return self.add_problem(index, index, Fault::FallingTerm, &detail);
         }
-        match self
-            .runs
-            .last_mut()
-            .filter(|run| run.high.checked_add(1) == Some(index))
-        {
-            Some(run) => run.push(term),
-            None => self.runs.push(Run::new(index, term)),
+
+        match self.runs.last_mut() {
+            Some(run) if run.high.checked_add(1) == Some(index) => run.push(term),
+            _ => self.runs.push(Run::new(index, term)),
         }
     }
 
-    fn problem(&mut self, low: u64, high: u64, fault: Fault, detail: &str) {
+    /// Records a fault of the entries `low..=high`, as part of the previous problem if possible.
+    fn add_problem(&mut self, low: u64, high: u64, fault: Fault, detail: &str) {
         if let Some(last) = self.problems.last_mut()
             && last.fault == fault
             && last.high.checked_add(1) == Some(low)
@@ -191,7 +199,7 @@ impl LogScan {
     }
 
     /// Returns the last of the sound entries that follow `index` without a gap, or `index`.
-    pub fn reach(&self, index: u64) -> u64 {
+    pub fn last_sound_after(&self, index: u64) -> u64 {
         let next = index.saturating_add(1);
         let mut runs = self.runs.iter();
         runs.find(|run| (run.low..=run.high).contains(&next))

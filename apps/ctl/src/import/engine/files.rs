@@ -1,9 +1,9 @@
 //! Locks, checks and copies the files of raft-engine before the library reads them.
 //!
-//! The library (0.4.2) treats any invalid batch of the newest file as a torn write and cuts the file
-//! there, ignores the files before a gap in the numbers, and verifies entries only when they are
-//! read. Each of these can lose a vote silently. The library therefore gets a copy that consists of
-//! verified batches only.
+//! The library (0.4.2) treats any invalid batch of the newest file as a torn write and cuts the
+//! file there, ignores the files before a gap in the numbers, and verifies entries only when they
+//! are read. Each of these can lose a vote silently. The library therefore gets a copy that
+//! consists of verified batches only.
 //!
 //! ```text
 //! file    magic text | version: 8 | alignment: 8, in version 2 only | batch...
@@ -12,7 +12,8 @@
 //!         items   | CRC-32: 4                                       little-endian
 //! ```
 //! In version 2 the checksum of the items is XORed with the file's number, so the remains in a
-//! recycled file are invalid. No valid batch follows a torn write, so one that does proves corruption.
+//! recycled file are invalid. No valid batch follows a torn write, so one that does proves
+//! corruption.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -25,7 +26,12 @@ use crate::import::layout::{REPLACE, TornTail, in_use, open_lock};
 
 const MAGIC: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5";
 const BATCH_HEADER_LEN: usize = 16;
+/// The number of digits in a file's name.
 const NUMBER_LEN: usize = 16;
+/// The highest code of a compression, which is that of LZ4.
+const COMPRESSION_MAX: u8 = 1;
+/// The signature of a checksum that is not XORed with the file's number.
+const UNSIGNED: u32 = 0;
 
 /// The endings of the two sequences of files. A directory always has a file of each.
 const QUEUES: [&str; 2] = [".raftlog", ".rewrite"];
@@ -48,10 +54,11 @@ pub struct FileArgs {
 /// Copies the valid batches of `source` to `copy`. Returns the locks that keep raft-engine from
 /// opening the source.
 pub fn copy(source: &Path, args: &FileArgs, copy: &Path) -> Result<Vec<File>> {
-    let dirs = [Some(source), args.spill_dir.as_deref()];
-    let dirs: Vec<&Path> = dirs.into_iter().flatten().collect();
+    let mut dirs = vec![source];
+    dirs.extend(args.spill_dir.as_deref());
     let locks = dirs.iter().filter_map(|dir| lock(dir).transpose());
     let locks = locks.collect::<Result<_>>()?;
+
     for queue in QUEUES {
         let mut files = list(&dirs, queue)?;
         ensure!(
@@ -60,10 +67,12 @@ pub fn copy(source: &Path, args: &FileArgs, copy: &Path) -> Result<Vec<File>> {
             source.display()
         );
         skip_purged(&mut files, queue, args)?;
+
         while let Some((number, path)) = files.pop_first() {
-            let bytes = read_valid(&path, number, files.is_empty(), &args.torn_tail)?;
+            let is_newest = files.is_empty();
+            let bytes = read_valid(&path, number, is_newest, &args.torn_tail)?;
             if !bytes.is_empty() {
-                let written = fs::write(copy.join(name(number, queue)), bytes);
+                let written = fs::write(copy.join(file_name(number, queue)), bytes);
                 written.with_context(|| {
                     let path = path.display();
                     format!(
@@ -88,7 +97,7 @@ fn lock(dir: &Path) -> Result<Option<File>> {
     }
 }
 
-fn name(number: u64, queue: &str) -> String {
+fn file_name(number: u64, queue: &str) -> String {
     format!("{number:0NUMBER_LEN$}{queue}")
 }
 
@@ -104,6 +113,7 @@ fn list(dirs: &[&Path], queue: &str) -> Result<BTreeMap<u64, PathBuf>> {
             let Some(number) = digits.and_then(|digits| digits.parse().ok()) else {
                 continue;
             };
+
             if let Some(other) = files.insert(number, path.clone()) {
                 bail!(
                     "{} and {} have the same number; --spill-dir must name the second directory of this node",
@@ -118,18 +128,20 @@ fn list(dirs: &[&Path], queue: &str) -> Result<BTreeMap<u64, PathBuf>> {
 
 /// Removes the files before the last gap, if the user has confirmed that they are purged.
 fn skip_purged(files: &mut BTreeMap<u64, PathBuf>, queue: &str, args: &FileArgs) -> Result<()> {
-    let predecessors = files.keys().skip(1).rev().map(|number| number - 1);
-    let Some(missing) = predecessors.into_iter().find(|n| !files.contains_key(n)) else {
+    let mut predecessors = files.keys().skip(1).rev().map(|number| number - 1);
+    let Some(missing) = predecessors.find(|number| !files.contains_key(number)) else {
         return Ok(());
     };
     ensure!(
         args.skip_purged_files,
         "{} is missing; if it is in a spill-dir, name that with --spill-dir; if no file was lost and the node \
          was once killed, raft-engine has purged it and all older files: add --skip-purged-files",
-        name(missing, queue)
+        file_name(missing, queue)
     );
+
     let live = files.split_off(&missing);
-    let (count, missing) = (files.len(), name(missing, queue));
+    let count = files.len();
+    let missing = file_name(missing, queue);
     eprintln!("raft-rocks-ctl: left out {count} purged files before {missing}");
     *files = live;
     Ok(())
@@ -138,21 +150,24 @@ fn skip_purged(files: &mut BTreeMap<u64, PathBuf>, queue: &str, args: &FileArgs)
 /// Returns the header and the valid batches of a file, or nothing if its header is torn.
 fn read_valid(path: &Path, number: u64, is_newest: bool, torn_tail: &TornTail) -> Result<Vec<u8>> {
     let mut bytes = fs::read(path).with_context(|| format!("reading {}", path.display()))?;
-    // Files are signed with the low bits.
+    // The checksums of version 2 use only the low 32 bits of the file's number.
     let signature = number as u32;
     let end = valid_len(&bytes, signature);
     if end == bytes.len() && end > 0 {
         return Ok(bytes);
     }
+
+    // The invalid bytes can be a torn write only if no valid batch follows them.
     let is_batch_at = |at| {
         let rest = bytes.get(at..).unwrap_or_default();
-        batch_len(rest, signature).or_else(|| batch_len(rest, 0))
+        batch_len(rest, signature).is_some() || batch_len(rest, UNSIGNED).is_some()
     };
     ensure!(
-        is_newest && (end..bytes.len()).find_map(is_batch_at).is_none(),
+        is_newest && !(end..bytes.len()).any(is_batch_at),
         "{} is corrupt at byte {end}, and later writes exist; {REPLACE}",
         path.display()
     );
+
     torn_tail.accept(path, end as u64, bytes.len() as u64)?;
     bytes.truncate(end);
     Ok(bytes)
@@ -163,7 +178,7 @@ fn valid_len(file: &[u8], signature: u32) -> usize {
     let header = file.strip_prefix(MAGIC).and_then(|rest| {
         let (version, rest) = rest.split_first_chunk()?;
         match u64::from_be_bytes(*version) {
-            1 => Some((rest, 0)),
+            1 => Some((rest, UNSIGNED)),
             // Only the library's own tests align batches.
             2 => Some((rest.strip_prefix(&[0; 8])?, signature)),
             _ => None,
@@ -172,6 +187,7 @@ fn valid_len(file: &[u8], signature: u32) -> usize {
     let Some((mut rest, signature)) = header else {
         return 0;
     };
+
     while let Some(next) = batch_len(rest, signature).and_then(|len| rest.get(len..)) {
         rest = next;
     }
@@ -180,17 +196,19 @@ fn valid_len(file: &[u8], signature: u32) -> usize {
 
 /// Returns the length of the valid batch at the start of `bytes`.
 fn batch_len(bytes: &[u8], signature: u32) -> Option<usize> {
-    let (first, rest) = bytes.split_first_chunk::<8>()?;
-    let [.., compression] = *first;
-    let len = usize::try_from(u64::from_be_bytes(*first) >> 8).ok()?;
-    let offset = usize::try_from(u64::from_be_bytes(*rest.first_chunk()?)).ok()?;
-    let entries = bytes.get(BATCH_HEADER_LEN..offset)?;
-    let is_valid = compression <= 1
-        && has_checksum(bytes.get(offset..len)?, signature)
-        && (entries.is_empty() || has_checksum(entries, 0));
+    let (len_and_compression, rest) = bytes.split_first_chunk::<8>()?;
+    let [.., compression] = *len_and_compression;
+    let len = usize::try_from(u64::from_be_bytes(*len_and_compression) >> 8).ok()?;
+    let items_offset = usize::try_from(u64::from_be_bytes(*rest.first_chunk()?)).ok()?;
+
+    let entries = bytes.get(BATCH_HEADER_LEN..items_offset)?;
+    let is_valid = compression <= COMPRESSION_MAX
+        && has_checksum(bytes.get(items_offset..len)?, signature)
+        && (entries.is_empty() || has_checksum(entries, UNSIGNED));
     is_valid.then_some(len)
 }
 
+/// Returns whether a block ends with the checksum of its other bytes, XORed with `signature`.
 fn has_checksum(block: &[u8], signature: u32) -> bool {
     block.split_last_chunk().is_some_and(|(data, stored)| {
         !data.is_empty() && crc32fast::hash(data) ^ signature == u32::from_le_bytes(*stored)

@@ -11,7 +11,7 @@ use clap::Args;
 use raft_rocks::internal::record::{ConfState, HardState};
 use serde::Deserialize;
 
-use crate::import::layout::{decode_conf_state, decode_hard_state};
+use crate::import::layout::{Base, decode_conf_state, decode_hard_state};
 
 #[derive(Args)]
 pub struct StateArgs {
@@ -126,20 +126,19 @@ impl FromStr for Applied {
 
 /// The states of a region.
 pub struct States {
-    /// The index before the first entry, and its term.
-    pub truncated: (u64, u64),
+    pub truncated: Base,
     pub hard_state: HardState,
     pub conf_state: ConfState,
     pub applied: u64,
 }
 
 impl StateArgs {
-    /// Returns the regions to import with their ids. `found` are those of the source: none of them is left
-    /// out unless the user says so.
+    /// Returns the regions to import with their ids. `found` are those of the source: none of them
+    /// is left out unless the user says so.
     pub fn regions(&self, found: &[u64]) -> Result<Vec<(u64, Region)>> {
         match (&self.states, self.options.region, found) {
             (Some(file), ..) => {
-                let regions = self.read(file, found);
+                let regions = self.read_file(file, found);
                 regions.with_context(|| file.display().to_string())
             }
             (None, Some(id), _) | (None, None, &[id]) => Ok(vec![(id, self.options.clone())]),
@@ -151,13 +150,17 @@ impl StateArgs {
         }
     }
 
-    fn read(&self, file: &Path, found: &[u64]) -> Result<Vec<(u64, Region)>> {
+    /// Reads the file of `--states`, which must have a line for each of the regions `found`.
+    fn read_file(&self, file: &Path, found: &[u64]) -> Result<Vec<(u64, Region)>> {
         ensure!(
             !matches!(self.options.applied, Some(Applied::Index(_))),
             "each region has its own applied index; give it in the file instead of --applied"
         );
+
         let text = fs::read(file)?;
-        let (mut regions, mut listed, mut groups) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        let mut regions = Vec::new();
+        let mut listed = BTreeSet::new();
+        let mut groups = BTreeSet::new();
         for region in serde_json::Deserializer::from_slice(&text).into_iter() {
             let region: Region = region?;
             let id = region.region.context("a line lacks the field \"region\"")?;
@@ -168,6 +171,7 @@ impl StateArgs {
                 regions.push((id, region));
             }
         }
+
         if let Some(id) = found.iter().find(|id| !listed.contains(id)) {
             bail!(
                 "region {id} of the source has no line; add its values, or {{\"region\": {id}, \"skip\": true}} \
@@ -177,8 +181,8 @@ impl StateArgs {
         Ok(regions)
     }
 
-    /// Returns the states of a region. Its own values take precedence over the options. `get` reads a key of
-    /// the region.
+    /// Returns the states of a region. Its own values take precedence over the options. `get` reads
+    /// a key of the region.
     pub fn states(
         &self,
         region: &Region,
@@ -197,31 +201,36 @@ impl StateArgs {
                  without its vote may vote twice in a term)"
             ),
         };
+
         let given = region.conf_state()?.or(self.options.conf_state()?);
         let conf_state = match (given, &self.conf_state_key) {
             (Some(conf_state), _) => conf_state,
             (None, Some(key)) => conf_state_in(&record(key)?, key)?,
             (None, None) => bail!("the members are unknown; give --conf-state-key or --voters"),
         };
+
         let applied = match region.applied.or(self.options.applied) {
             Some(Applied::Index(index)) => index,
             Some(Applied::Commit) => hard_state.commit,
             None => bail!("the applied index is unknown; give --applied, an index or \"commit\""),
         };
-        // rust-protobuf encodes the term 7 and the voters [7] as the same bytes.
+
+        // rust-protobuf encodes the term 7 and the voters [7] as the same bytes, so a hard state
+        // without a commit index may really be a configuration.
         let is_doubtful = hard_state.commit == 0 && (hard_state.vote == 0 || applied > 0);
         ensure!(
             region.term.is_some() || !is_doubtful,
             "the hard state has no commit index, so its key may contain a configuration; give --term, --vote \
              and --commit instead of the key"
         );
-        let truncated = region.truncated_index.zip(region.truncated_term).context(
+
+        let (index, term) = region.truncated_index.zip(region.truncated_term).context(
             "the start of the log is unknown, because raft-engine can forget a compaction; give \
              --truncated-index and --truncated-term of the last entry that the application has compacted or \
              applied, or 0 and 0 if it has compacted none",
         )?;
         Ok(States {
-            truncated,
+            truncated: Base { index, term },
             hard_state,
             conf_state,
             applied,
@@ -230,6 +239,7 @@ impl StateArgs {
 }
 
 impl Region {
+    /// Returns the configuration that the user has given, if any.
     fn conf_state(&self) -> Result<Option<ConfState>> {
         let conf_state = ConfState {
             voters: self.voters.clone().unwrap_or_default(),
@@ -246,6 +256,7 @@ impl Region {
     }
 }
 
+/// Decodes the value of `key` as a configuration, unless it could also be a hard state.
 fn conf_state_in(bytes: &[u8], key: &str) -> Result<ConfState> {
     let remedy = "give --voters and --learners instead of the key";
     // rust-protobuf encodes the voters [7] and the term 7 as the same bytes.
@@ -262,6 +273,7 @@ fn unhex(text: &str) -> Result<Vec<u8>> {
     let digits = digits
         .filter(|digits| digits.len() % 2 == 0)
         .context("a key must consist of pairs of hexadecimal digits")?;
+
     let pairs = digits.chunks_exact(2).map(|pair| match pair {
         [high, low] => u8::try_from(high * 16 + low),
         _ => Ok(0),
