@@ -1,5 +1,5 @@
-//! Writes the man pages and shell completions of both programs to a directory. The programs do not contain
-//! them, because only packages need them.
+//! Writes the man pages and shell completions of both programs to a directory. The programs do not
+//! contain them, because only packages need them.
 
 use std::ffi::OsString;
 use std::io;

@@ -13,7 +13,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
-use common::{Output, contents, corruption, ctl, ctl_once, entries, make_store, on, open};
+use common::{
+    FAILED, IN_USE, LOST, Output, contents, corruption, ctl, ctl_once, entries, make_store, on,
+    open,
+};
 use raft_rocks::internal::Reason;
 use raft_rocks::raft::Storage;
 use raft_rocks::{Error, RaftStore};
@@ -60,11 +63,13 @@ fn restore_keeps_data_and_renews_identity() {
     let places = Places::new();
     make_store(&places.store);
     let before = on(&places.store, &["dump", "--json"]).stdout;
+
     let backed_up = places.backup();
     assert_eq!(backed_up.code, 0, "{backed_up}");
     let backup = contents(&places.backup);
     let restored = places.restore();
     assert_eq!(restored.code, 0, "{restored}");
+
     assert_eq!(on(&places.restored, &["dump", "--json"]).stdout, before);
     assert_eq!(on(&places.restored, &["verify"]).code, 0);
     assert_eq!(store_id(&places.store), store_id(&places.backup));
@@ -74,6 +79,7 @@ fn restore_keeps_data_and_renews_identity() {
         backup,
         "the backup can be restored again"
     );
+
     // The sync marker of one store is refused in the other.
     fs::copy(
         places.store.join("sync-marker"),
@@ -89,26 +95,34 @@ fn restore_keeps_data_and_renews_identity() {
 /// The backup is taken while threads write.
 #[test]
 fn restore_accepts_backup_of_open_store() {
+    const ENTRIES_PER_APPEND: u64 = 5;
+
     let places = Places::new();
     let store = open(&places.store);
-    let (stop, acknowledged) = (AtomicBool::new(false), [0; 3].map(AtomicU64::new));
+    let stop = AtomicBool::new(false);
+    let acknowledged = [0; 3].map(AtomicU64::new);
     let counts = || {
         acknowledged
             .each_ref()
             .map(|count| count.load(Ordering::SeqCst))
     };
+
     let (before, after) = thread::scope(|scope| {
         for (group, count) in acknowledged.iter().enumerate() {
-            let (storage, stop) = (store.group(group as u64).unwrap(), &stop);
+            let storage = store.group(group as u64).unwrap();
+            let stop = &stop;
             scope.spawn(move || {
                 let mut next = 1;
                 while !stop.load(Ordering::Relaxed) {
-                    storage.append(&entries(next..next + 5, 1)).unwrap();
-                    next += 5;
+                    storage
+                        .append(&entries(next..next + ENTRIES_PER_APPEND, 1))
+                        .unwrap();
+                    next += ENTRIES_PER_APPEND;
                     count.store(next - 1, Ordering::SeqCst);
                 }
             });
         }
+
         while counts().into_iter().any(|count| count < 100) {
             thread::yield_now();
         }
@@ -120,12 +134,13 @@ fn restore_accepts_backup_of_open_store() {
     });
     let restored = places.restore();
     assert_eq!(restored.code, 0, "{restored}");
+
     let copy = open(&places.restored);
     for group in 0..3 {
         let storage = copy.group(group as u64).unwrap();
         let last = storage.last_index().unwrap();
         assert!(
-            (before[group]..=after[group] + 5).contains(&last),
+            (before[group]..=after[group] + ENTRIES_PER_APPEND).contains(&last),
             "group {group}: {last}"
         );
         let expected = store
@@ -155,18 +170,20 @@ fn restore_refuses_incomplete_backup() {
             common::flip_bit(&common::files(backup, ".log").pop().unwrap(), 600)
         }),
     ];
+
     for (name, corruption) in corruptions {
         let places = Places::new();
         make_store(&places.store);
-        // The engine's backup contains the log of the last writes; that of the tool has none.
+        // The engine's backup contains the WAL of the last writes; that of the tool has none.
         let store = open(&places.store);
         let storage = store.group(0).unwrap();
         storage.append(&entries(61..90, 4)).unwrap();
         store.backup(&places.backup).unwrap();
         drop((storage, store));
+
         corruption(&places.backup);
         let restored = places.restore();
-        assert_eq!(restored.code, 3, "{name}: {restored}");
+        assert_eq!(restored.code, LOST, "{name}: {restored}");
         assert!(!places.restored.exists(), "{name}");
     }
 }
@@ -187,10 +204,10 @@ fn restore_refuses_existing_directory() {
     let places = Places::new();
     make_store(&places.store);
     assert_eq!(places.backup().code, 0);
-    assert_eq!(places.backup().code, 1, "over a backup");
+    assert_eq!(places.backup().code, FAILED, "over a backup");
     let before = contents(&places.store);
     let restored = Places::run("restore", &places.backup, &places.store);
-    assert_eq!(restored.code, 1, "{restored}");
+    assert_eq!(restored.code, FAILED, "{restored}");
     assert_eq!(contents(&places.store), before);
     let error = RaftStore::restore(&places.backup, &places.store).unwrap_err();
     assert!(
@@ -209,11 +226,12 @@ fn backup_refuses_corrupt_store() {
         let places = Places::new();
         corruption::make(name, &places.store);
         let output = places.backup();
-        assert_eq!(output.code, 3, "{name}: {output}");
+        assert_eq!(output.code, LOST, "{name}: {output}");
         assert!(!places.backup.exists());
     }
+
     let places = Places::new();
-    assert_eq!(places.backup().code, 1, "no store");
+    assert_eq!(places.backup().code, FAILED, "no store");
     assert!(!places.store.exists(), "backup created a store");
 }
 
@@ -223,13 +241,14 @@ fn commands_refuse_store_in_use() {
     make_store(&places.store);
     let store: RaftStore = open(&places.store);
     let path = places.store.to_str().unwrap();
+
     for command in ["inspect", "verify", "dump", "doctor", "repair"] {
         let output = ctl_once([command, path]);
-        assert_eq!(output.code, 4, "{command}: {output}");
+        assert_eq!(output.code, IN_USE, "{command}: {output}");
     }
     assert_eq!(
         ctl_once(["backup", path, places.backup.to_str().unwrap()]).code,
-        4
+        IN_USE
     );
     drop(store);
     assert_eq!(on(&places.store, &["verify"]).code, 0);
@@ -246,6 +265,7 @@ fn commands_find_logs_on_another_device() {
     store.group(7).unwrap().append(&entries(6..9, 1)).unwrap();
     store.close().unwrap();
     fs::remove_file(places.store.join("db/CURRENT")).unwrap();
+
     for command in [
         &["repair", "--yes"][..],
         &["doctor"],
@@ -256,6 +276,7 @@ fn commands_find_logs_on_another_device() {
         let output = on(&places.store, command);
         assert_eq!(output.code, 0, "{command:?}: {output}");
     }
+
     for output in [places.backup(), places.restore()] {
         assert_eq!(output.code, 0, "{output}");
     }
@@ -274,6 +295,7 @@ fn outdated_store_is_neither_repaired_nor_taken_for_corrupt() {
     let places = Places::new();
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures/format-6");
     common::copy_store(Path::new(fixture), &places.store);
+
     for command in [&["repair", "--yes"][..], &["verify"], &["doctor"]] {
         let refused = on(&places.store, command);
         assert!(
@@ -281,11 +303,11 @@ fn outdated_store_is_neither_repaired_nor_taken_for_corrupt() {
             "{refused}"
         );
         assert!(!refused.to_string().contains("corrupt"), "{refused}");
-        assert_eq!(refused.code, 1, "{refused}");
+        assert_eq!(refused.code, FAILED, "{refused}");
     }
 }
 
-/// The tool opened stores with the default reserve, which is 136 MiB.
+/// Regression: the tool opened stores with the default reserve, which is 136 MiB.
 #[test]
 fn copies_leave_the_size_of_the_reserve_alone() {
     let reserve = |dir: &Path| dir.join("reserve").metadata().map_or(0, |file| file.len());

@@ -10,7 +10,7 @@ mod common;
 use std::path::{Path, PathBuf};
 
 use common::corruption::{self, After, Repair};
-use common::{contents, entries, fingerprint, make_store, on, open};
+use common::{CORRUPT, FAILED, LOST, contents, entries, fingerprint, make_store, on, open};
 use expect_test::expect_file;
 use raft_rocks::RaftStore;
 use regex::Regex;
@@ -18,6 +18,8 @@ use serde_json::Value;
 
 test_each_corruption!(check);
 
+/// Runs all commands on the named corrupt store. Only a repair with the necessary options may
+/// change it.
 fn check(name: &str) {
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");
@@ -41,10 +43,11 @@ fn check(name: &str) {
         findings.iter().any(|finding| is_place(&finding["at"])),
         "{verified}"
     );
+
     assert_eq!(on(&store, &["doctor"]).code, corruption.exit);
     for command in ["inspect", "dump"] {
         let output = on(&store, &[command]);
-        assert_ne!(output.code, 1, "{command}: {output}");
+        assert_ne!(output.code, FAILED, "{command}: {output}");
         assert!(!output.stderr.contains("panicked"), "{output}");
     }
     let dry = on(&store, &["repair", "--json"]);
@@ -63,12 +66,13 @@ fn check(name: &str) {
         args.extend(accept);
         on(&store, &args)
     };
+
     let corrupt = contents(&store);
     let (done, after) = match corruption.repair {
         Repair::Lossless(after) => (repair(&[]), after),
         Repair::Lossy(after) => {
             let refused = repair(&[]);
-            assert_eq!(refused.code, 3, "{refused}");
+            assert_eq!(refused.code, LOST, "{refused}");
             assert_eq!(refused.json()["outcome"], "not accepted");
             assert_unchanged(&store, &before, "without --accept-loss");
             (repair(&["--accept-loss"]), after)
@@ -81,6 +85,7 @@ fn check(name: &str) {
             return;
         }
     };
+
     assert_eq!(done.code, 0, "{done}");
     assert_eq!(done.json()["outcome"], "done");
     assert_eq!(contents(&undo), corrupt, "the undo copy");
@@ -89,6 +94,7 @@ fn check(name: &str) {
     assert_eq!(again.json()["outcome"], "sound", "{again}");
 }
 
+/// Returns whether a copy of the store and all its groups open.
 fn opens(store: &Path) -> bool {
     let copy = tempfile::tempdir().unwrap();
     common::copy_store(store, copy.path());
@@ -122,13 +128,13 @@ fn assert_unchanged(
     }
 }
 
-/// Every text of `doctor`. `UPDATE_EXPECT=1` rewrites the file.
+/// Compares every text of `doctor` with a file. `UPDATE_EXPECT=1` rewrites the file.
 #[test]
 fn doctor_explains_each_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let mut texts = String::new();
-    // Checksums depend on random ids, and names of snapshot files, whose length changes
-    // the size of a table, on the number of snapshots that the process has written.
+    // Checksums depend on random ids. The name of a snapshot file depends on the number of
+    // snapshots that the process has written, and its length changes the size of an SST file.
     let varying = Regex::new(r"(?<before> = | size )\d+|[0-9a-f]+(?<after>\.snap)").unwrap();
     let checksum = Regex::new("0x[0-9a-f]{8}").unwrap();
     for corruption in corruption::ALL {
@@ -148,7 +154,7 @@ fn assert_repaired(store: &Path, after: After) {
     assert_eq!(verified.code, 0, "{verified}");
     let store = open(store);
     let storage = store.group(0).unwrap();
-    let (first, last) = (after.first, after.last);
+    let After { first, last, .. } = after;
     assert_eq!(storage.log_range(), first..last + 1);
     assert_eq!(storage.snapshot_metadata().is_some(), after.has_snapshot);
     let mut expected = entries(1..31, 1);
@@ -158,6 +164,7 @@ fn assert_repaired(store: &Path, after: After) {
         expected[first as usize - 1..last as usize]
     );
     assert_eq!(storage.term_at(first - 1).unwrap(), 1);
+
     // The log accepts new entries.
     storage.append(&entries(last + 1..last + 3, 5)).unwrap();
     let other = store.group(7).unwrap();
@@ -186,11 +193,12 @@ fn commands_leave_sound_store_unchanged() {
             let misses_snapshots = format != "--json" && ["verify", "doctor"].contains(&command);
             assert_eq!(
                 output.code,
-                if misses_snapshots { 3 } else { 0 },
+                if misses_snapshots { LOST } else { 0 },
                 "{command}: {output}"
             );
         }
     }
+
     let repaired = on(dir.path(), &["repair", "--yes", "--accept-loss", "--json"]);
     assert_eq!(
         (repaired.code, repaired.json()["outcome"].as_str()),
@@ -220,7 +228,8 @@ fn accepted_loss_renews_store_id() {
     }
 }
 
-/// RocksDB's own repair gives the writes new sequence numbers, so the store looks as if it had lost its end.
+/// RocksDB's own repair gives the writes new sequence numbers, so the store looks as if it had lost
+/// its end.
 #[test]
 #[expect(clippy::disallowed_methods, reason = "it tests the consequences")]
 fn repair_by_rocksdb_is_recognised() {
@@ -243,10 +252,12 @@ fn repair_by_rocksdb_is_recognised() {
         }
         store.close().unwrap();
     }
+
     raft_rocks::rocksdb::DB::repair(&Default::default(), store.join("db")).unwrap();
     assert!(!opens(&store), "the store opens");
+
     let doctor = on(&store, &["doctor"]);
-    assert_eq!(doctor.code, 3, "{doctor}");
+    assert_eq!(doctor.code, LOST, "{doctor}");
     assert!(doctor.stdout.contains("RepairDB"), "{doctor}");
     let repaired = on(&store, &["repair", "--yes", "--accept-loss"]);
     assert_eq!(repaired.code, 0, "{repaired}");
@@ -303,7 +314,7 @@ fn undo_copy_restores_original_store() {
     std::fs::remove_dir_all(&store).unwrap();
     std::fs::rename(undo, &store).unwrap();
     assert_eq!(on(&store, &["dump", "--json"]).stdout, before.stdout);
-    assert_eq!(on(&store, &["verify"]).code, 3);
+    assert_eq!(on(&store, &["verify"]).code, LOST);
 }
 
 #[test]
@@ -322,7 +333,7 @@ fn doctor_names_the_entries_of_a_lost_segment() {
         storage.close().unwrap();
         corruption(&common::largest_table(dir.path()));
         let output = on(dir.path(), &["doctor"]);
-        assert_eq!(output.code, 3, "{output}");
+        assert_eq!(output.code, LOST, "{output}");
         assert!(
             output.stdout.contains(&format!("group {group}"))
                 && output.stdout.contains("20 entries up to 20"),
@@ -346,16 +357,18 @@ fn verify_finds_corruption_in_every_table_block() {
     }
     drop(opened);
     drop(open(&sound));
+
     let table = common::largest_table(&sound);
     let len = std::fs::metadata(&table).unwrap().len() as usize;
     assert!(len > 100_000, "several blocks");
     let name = table.file_name().unwrap();
+
     for place in (500..len - 8000).step_by(8000) {
         let store = dir.path().join(format!("at-{place}"));
         common::copy_store(&sound, &store);
         common::flip_bit(&store.join("db").join(name), place);
         let output = on(&store, &["verify"]);
-        assert_eq!(output.code, 3, "{place}: {output}");
+        assert_eq!(output.code, LOST, "{place}: {output}");
         assert!(!opens(&store));
     }
 }
@@ -363,16 +376,16 @@ fn verify_finds_corruption_in_every_table_block() {
 /// `RAFT_ROCKS_SEED` and `RAFT_ROCKS_CTL_CASES` replay or extend the test.
 #[test]
 fn verify_agrees_with_open_on_random_corruption() {
-    let (seed, cases) = (
-        common::from_env("RAFT_ROCKS_SEED", 11),
-        common::from_env("RAFT_ROCKS_CTL_CASES", 20),
-    );
+    let seed = common::from_env("RAFT_ROCKS_SEED", 11);
+    let cases = common::from_env("RAFT_ROCKS_CTL_CASES", 20);
     println!("seed {seed}, {cases} cases");
-    let (mut random, mut refused) = (fastrand::Rng::with_seed(seed), 0);
+    let mut random = fastrand::Rng::with_seed(seed);
+    let mut refused = 0;
     let dir = tempfile::tempdir().unwrap();
     let sound = dir.path().join("sound");
     make_store(&sound);
-    // Tables and a log of several blocks.
+
+    // The store gets SST files and a WAL of several blocks each.
     let opened = open(&sound);
     let storage = opened.group(0).unwrap();
     storage
@@ -386,6 +399,7 @@ fn verify_agrees_with_open_on_random_corruption() {
         .append(&common::entries_of(1..81, 1, 1000))
         .unwrap();
     drop(opened);
+
     let files: Vec<_> = contents(&sound)
         .into_iter()
         .filter(|(_, bytes)| !bytes.is_empty())
@@ -393,34 +407,38 @@ fn verify_agrees_with_open_on_random_corruption() {
     for case in 0..cases {
         let store = dir.path().join(format!("case-{case}"));
         common::copy_store(&sound, &store);
+
         let (name, bytes) = &files[random.usize(..files.len())];
-        let (place, mut corrupt) = (random.usize(..bytes.len()), bytes.clone());
-        let what = random.u8(..4);
-        match what {
+        let place = random.usize(..bytes.len());
+        let mut corrupt = bytes.clone();
+        let kind = random.u8(..4);
+        match kind {
             0 => corrupt[place] ^= 1 << random.u8(..8),
             1 => corrupt.truncate(place),
             2 => corrupt[place..].fill(0),
             _ => {}
         }
-        if what == 3 {
+        if kind == 3 {
             std::fs::remove_file(store.join(name)).unwrap();
         } else {
             std::fs::write(store.join(name), corrupt).unwrap();
         }
+
         let output = on(&store, &["verify"]);
         let opens = opens(&store);
         let at = format!(
-            "case {case}, {} at {place}, kind {what}: {output}",
+            "case {case}, {} at {place}, kind {kind}: {output}",
             name.display()
         );
         assert_eq!(output.code == 0, opens, "{at}");
         assert!(
-            output.code == 0 || output.code == 2 || output.code == 3,
+            output.code == 0 || output.code == CORRUPT || output.code == LOST,
             "{at}"
         );
         refused += u64::from(!opens);
         std::fs::remove_dir_all(store).unwrap();
     }
+
     assert!(
         (cases / 3..cases).contains(&refused),
         "{refused} of {cases} refused"
@@ -439,7 +457,7 @@ fn with_corrupt_table(dir: &Path, write: impl Fn(&RaftStore)) -> PathBuf {
     store
 }
 
-/// The store was called sound, although the engine never compacted its logs again.
+/// Regression: the store was called sound, although the engine never compacted its logs again.
 #[test]
 fn repair_replaces_a_table_whose_deleted_entries_are_corrupt() {
     let dir = tempfile::tempdir().unwrap();
@@ -461,8 +479,12 @@ fn repair_replaces_a_table_whose_deleted_entries_are_corrupt() {
         storage.batch().put_metadata("last", "").write().unwrap();
         store.seal_segment().unwrap();
     });
+
     let found = on(&store, &["verify", "--json"]);
-    assert_eq!((found.code, found.codes()), (2, vec!["sst-corrupt".into()]));
+    assert_eq!(
+        (found.code, found.codes()),
+        (CORRUPT, vec!["sst-corrupt".into()])
+    );
     assert!(
         on(&store, &["doctor"])
             .stdout
@@ -484,6 +506,10 @@ fn verify_finds_a_corrupt_table_of_the_application() {
         let row = storage.batch().put("rows", "key", value);
         row.write().unwrap();
     });
+
     let found = on(&store, &["verify", "--json"]);
-    assert_eq!((found.code, found.codes()), (3, vec!["sst-corrupt".into()]));
+    assert_eq!(
+        (found.code, found.codes()),
+        (LOST, vec!["sst-corrupt".into()])
+    );
 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 
-use common::{contents, fingerprint, make_store, on};
+use common::{FAILED, contents, fingerprint, make_store, on};
 use raft_engine::{Config, Engine, LogBatch};
 use raft_rocks::internal::Reason;
 use raft_rocks::rocksdb::DB;
@@ -19,7 +19,8 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-/// A mount point cannot be replaced by a rename.
+/// The destination may be a mount point, which a rename cannot replace. On ext4 it contains
+/// `lost+found`.
 #[test]
 fn copies_keep_an_existing_directory() {
     let dir = tempfile::tempdir().unwrap();
@@ -32,12 +33,14 @@ fn copies_keep_an_existing_directory() {
         ("backup", true),
         ("restore", false),
     ];
+
     for (case, (command, is_ext4)) in cases.into_iter().enumerate() {
         let to = dir.path().join(case.to_string());
         fs::create_dir(&to).unwrap();
         if is_ext4 {
             fs::create_dir(to.join("lost+found")).unwrap();
         }
+
         let inode = to.metadata().unwrap().ino();
         let copied = on(&from, &[command, text(&to)]);
         assert_eq!(copied.code, 0, "{copied}");
@@ -60,27 +63,29 @@ fn restore_accepts_a_trailing_slash() {
 #[test]
 fn interrupted_restore_does_not_open_and_can_be_repeated() {
     let dir = tempfile::tempdir().unwrap();
-    let (from, to) = (dir.path().join("store"), dir.path().join("new"));
+    let from = dir.path().join("store");
+    let to = dir.path().join("new");
     fs::create_dir_all(to.join(".raft-rocks-partial/db")).unwrap();
     let opened = RaftStore::open_or_create(&to, StoreOptions::default());
     assert!(
         matches!(opened, Err(Error(Reason::InvalidArgument { .. }))),
         "{opened:?}"
     );
-    assert_eq!(on(&from, &["restore", text(&to)]).code, 1);
+    assert_eq!(on(&from, &["restore", text(&to)]).code, FAILED);
     assert_eq!(fs::read_dir(&to).unwrap().count(), 0);
     make_store(&from);
     assert_eq!(on(&from, &["restore", text(&to)]).code, 0);
 }
 
-/// After a repair by root, the service could not open its files.
+/// Regression: after a repair by root, the service could not open its files.
 #[test]
 fn commands_create_no_files_for_another_user() {
     let dir = tempfile::tempdir().unwrap();
     if dir.path().metadata().unwrap().uid() != 0 {
         return skip("giving files to another user needs root", "not root");
     }
-    let (sound, corrupt) = (dir.path().join("sound"), dir.path().join("corrupt"));
+    let sound = dir.path().join("sound");
+    let corrupt = dir.path().join("corrupt");
     make_store(&sound);
     make_store(&corrupt);
     fs::remove_file(corrupt.join("db/CURRENT")).unwrap();
@@ -88,14 +93,16 @@ fn commands_create_no_files_for_another_user() {
         .args(["-R", "4321", text(dir.path())])
         .status();
     assert!(changed.unwrap().success());
-    let (before, new) = (contents(dir.path()), dir.path().join("new/store"));
+    let before = contents(dir.path());
+    let new = dir.path().join("new/store");
+
     for refused in [
         on(&corrupt, &["repair", "--yes"]),
         on(&sound, &["backup", text(&new)]),
         on(&sound, &["restore", text(&new)]),
         common::ctl(["import", "json", text(&sound), text(&new)]),
     ] {
-        assert_eq!(refused.code, 1, "{refused}");
+        assert_eq!(refused.code, FAILED, "{refused}");
         assert!(refused.stderr.contains("sudo -u '#4321'"), "{refused}");
     }
     for command in ["doctor", "verify", "inspect", "dump"] {
@@ -107,7 +114,8 @@ fn commands_create_no_files_for_another_user() {
 #[test]
 fn commands_find_the_store_in_the_directory_of_a_server() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, backup) = (dir.path().join("store"), dir.path().join("backup"));
+    let store = dir.path().join("store");
+    let backup = dir.path().join("backup");
     make_store(&store);
     let commands = ["doctor", "verify", "inspect", "dump", "repair"].map(|name| vec![name]);
     for args in commands.into_iter().chain([vec!["backup", text(&backup)]]) {
@@ -120,7 +128,8 @@ fn commands_find_the_store_in_the_directory_of_a_server() {
 #[test]
 fn errors_name_their_cause_once() {
     let dir = tempfile::tempdir().unwrap();
-    let (file, new) = (dir.path().join("file"), dir.path().join("new"));
+    let file = dir.path().join("file");
+    let new = dir.path().join("new");
     fs::write(&file, "").unwrap();
     let failed = on(&file, &["restore", text(&new)]);
     assert_eq!(failed.stderr.matches("os error").count(), 1, "{failed}");
@@ -134,7 +143,8 @@ fn make_engine(dir: &Path) {
         dir: text(dir).to_owned(),
         ..Config::default()
     };
-    let (engine, mut batch) = (Engine::open(config).unwrap(), LogBatch::default());
+    let engine = Engine::open(config).unwrap();
+    let mut batch = LogBatch::default();
     batch.put(1, b"vote".to_vec(), b"2".to_vec()).unwrap();
     engine.write(&mut batch, true).unwrap();
 }
@@ -143,7 +153,8 @@ fn make_database(dir: &Path) {
     DB::open_default(dir).unwrap().put("vote", "2").unwrap();
 }
 
-/// `doctor` called a database of the application sound, `backup` rewrote it, and an open started without the vote.
+/// Regression: `doctor` called a database of the application sound, `backup` rewrote it, and an
+/// open started without the vote.
 #[test]
 fn foreign_directories_are_named_and_stay_unchanged() {
     type Make = fn(&Path);
@@ -154,17 +165,21 @@ fn foreign_directories_are_named_and_stay_unchanged() {
         (make_database, "db", "another RocksDB"),
     ];
     let other = tempfile::tempdir().unwrap();
-    let (store, new) = (other.path().join("store"), other.path().join("new"));
+    let store = other.path().join("store");
+    let new = other.path().join("new");
     make_store(&store);
+
     for (make, place, name) in cases {
         let dir = tempfile::tempdir().unwrap();
         make(&dir.path().join(place));
         let before = fingerprint(dir.path());
+
         let opened = RaftStore::open_or_create(&dir, StoreOptions::default());
         let error = opened.unwrap_err().to_string();
         for part in [name, "raft-rocks-ctl import", "with_db"] {
             assert!(error.contains(part), "{error}");
         }
+
         let reads =
             ["doctor", "verify", "inspect", "dump"].map(|command| on(dir.path(), &[command]));
         for refused in reads.into_iter().chain([
@@ -174,7 +189,7 @@ fn foreign_directories_are_named_and_stay_unchanged() {
             on(&store, &["backup", text(dir.path())]),
             on(&store, &["restore", text(dir.path())]),
         ]) {
-            assert_eq!(refused.code, 1, "{refused}");
+            assert_eq!(refused.code, FAILED, "{refused}");
             assert!(refused.stderr.contains(name), "{refused}");
         }
         assert!(fingerprint(dir.path()) == before && !new.exists(), "{name}");

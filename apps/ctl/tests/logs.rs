@@ -11,7 +11,7 @@ mod common;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use common::{contents, entries, entry, files, hard_state, members, on, open};
+use common::{LOST, contents, entries, entry, files, hard_state, members, on, open};
 use raft_rocks::internal::STATE_COLUMN_FAMILY;
 use raft_rocks::internal::record::{self, HardState, LastIndex};
 use raft_rocks::keys::{self, Meta};
@@ -19,7 +19,7 @@ use raft_rocks::raft::Storage;
 use raft_rocks::rocksdb::{self, DB, WriteBatch};
 use raft_rocks::{RaftStore, StoreOptions};
 
-/// Entries per log, after the 10 in the tables.
+/// The number of entries in each WAL. The first 10 entries are in SST files.
 const PER_LOG: u64 = 5;
 
 /// Opens the database without flushing its logs, and starts a new log.
@@ -33,7 +33,8 @@ fn open_without_flush(store: &Path, families: &[&str]) -> DB {
     DB::open_cf(&options, store.join("db"), families).unwrap()
 }
 
-/// Gives each family an unflushed record. [`open_without_flush`] would record an empty one as flushed.
+/// Gives each family an unflushed record. [`open_without_flush`] would record an empty one as
+/// flushed.
 fn write_to_all_families(db: &DB) {
     let mut batch = WriteBatch::default();
     for &family in raft_rocks::COLUMN_FAMILIES {
@@ -43,14 +44,17 @@ fn write_to_all_families(db: &DB) {
     db.flush_wal(true).unwrap();
 }
 
+/// Writes an entry of group 0 with its records, bypassing the store.
 fn append(db: &DB, index: u64) {
-    let (mut batch, mut value) = (WriteBatch::default(), Vec::new());
+    let mut batch = WriteBatch::default();
     let states = db.cf_handle(STATE_COLUMN_FAMILY).unwrap();
     let last = LastIndex {
         last_index: index,
         last_term: 1,
         commit: 3,
     };
+
+    let mut value = Vec::new();
     record::encode_entry(
         0,
         &entry(index, 1, format!("entry {index} of term 1")),
@@ -67,6 +71,7 @@ fn append(db: &DB, index: u64) {
         keys::meta(0, Meta::LastIndex),
         record::encode_meta(0, &last),
     );
+
     // The term differs per entry, so that a lost hard state shows.
     let state = HardState {
         term: index,
@@ -82,7 +87,7 @@ fn append(db: &DB, index: u64) {
     db.flush_wal(true).unwrap();
 }
 
-/// Creates a store with entries in three logs, and returns the logs.
+/// Creates a store whose three WALs end with the entries 15, 20 and 25, and returns the WALs.
 fn several_logs(store: &Path) -> Vec<PathBuf> {
     let opened = open(store);
     let storage = opened.group(0).unwrap();
@@ -92,6 +97,7 @@ fn several_logs(store: &Path) -> Vec<PathBuf> {
     drop((storage, opened));
     // Flushes the entries into tables.
     drop(open(store));
+
     let mut next = 11;
     for _ in 0..3 {
         let db = open_without_flush(store, &["default"]);
@@ -101,19 +107,21 @@ fn several_logs(store: &Path) -> Vec<PathBuf> {
         write_to_all_families(&db);
         next += PER_LOG;
     }
+
     let mut logs = files(store, ".log");
     logs.retain(|log| fs::metadata(log).unwrap().len() > 0);
     assert_eq!(logs.len(), 3, "{logs:?}");
     logs
 }
 
-/// Corrupts the logs, accepts the loss, and compares the last index and the term.
+/// Corrupts the WALs of [`several_logs`], accepts the loss, and expects this last index and term.
 fn assert_repair_keeps(corruption: impl FnOnce(&[PathBuf]), last: u64, term: u64) {
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");
     corruption(&several_logs(&store));
     let verified = on(&store, &["verify"]);
-    assert_eq!(verified.code, 3, "{verified}");
+    assert_eq!(verified.code, LOST, "{verified}");
+
     let repaired = on(&store, &["repair", "--yes", "--accept-loss"]);
     assert_eq!(repaired.code, 0, "{repaired}");
     let storage = open(&store).group(0).unwrap();
@@ -172,6 +180,7 @@ fn families_flushed_apart(store: &Path) -> PathBuf {
     opened.group(0).unwrap().append(&entries(1..11, 1)).unwrap();
     drop(opened);
     drop(open(store));
+
     let db = open_without_flush(store, &["default", "machine"]);
     let machine = db.cf_handle("machine").unwrap();
     db.put_cf(&machine, "key", "never flushed").unwrap();
@@ -183,12 +192,13 @@ fn families_flushed_apart(store: &Path) -> PathBuf {
     append(&db, 16);
     write_to_all_families(&db);
     drop(db);
+
     let mut logs = files(store, ".log").into_iter();
     logs.find(|log| fs::metadata(log).unwrap().len() > 0)
         .unwrap()
 }
 
-/// One column family would be ahead of the other.
+/// Without the lost WAL, the flushed column families would be ahead of the unflushed one.
 #[test]
 fn repair_refuses_column_families_of_different_age() {
     let corruptions: [fn(&Path); 2] = [
@@ -200,8 +210,9 @@ fn repair_refuses_column_families_of_different_age() {
         let store = dir.path().join("store");
         corruption(&families_flushed_apart(&store));
         let before = contents(&store);
+
         let repaired = on(&store, &["repair", "--yes", "--accept-loss", "--json"]);
-        assert_eq!(repaired.code, 3, "{repaired}");
+        assert_eq!(repaired.code, LOST, "{repaired}");
         assert_eq!(repaired.json()["outcome"], "impossible", "{repaired}");
         assert_eq!(contents(&store), before);
     }
@@ -218,6 +229,7 @@ fn repair_keeps_tables_without_synced_log() {
     db.drop_cf("machine").unwrap();
     drop(db);
     fs::remove_file(log).unwrap();
+
     let repaired = on(&store, &["repair", "--yes", "--accept-loss"]);
     assert_eq!(repaired.code, 0, "{repaired}");
     let storage = open(&store).group(0).unwrap();
@@ -243,10 +255,12 @@ fn repair_reads_recycled_logs() {
     }
     drop((storage, opened));
     assert_eq!(on(&store, &["verify"]).code, 0);
+
     let newest = files(&store, ".log").pop().unwrap();
     common::flip_bit(&newest, 700);
     let verified = on(&store, &["verify"]);
-    assert_eq!(verified.code, 3, "{verified}");
+    assert_eq!(verified.code, LOST, "{verified}");
+
     let repaired = on(&store, &["repair", "--yes", "--accept-loss"]);
     assert_eq!(repaired.code, 0, "{repaired}");
     let storage = open(&store).group(0).unwrap();

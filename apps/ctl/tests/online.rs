@@ -26,10 +26,11 @@ use raft_rocks_testkit::{DEADLINE, until};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use common::{Output, ctl_once};
+use common::{FAILED, LOST, Output, ctl_once};
 
 const REFUSED: i32 = 7;
 const UNREACHABLE: i32 = 6;
+const OUTCOME_UNKNOWN: i32 = 8;
 
 /// Runs a command against a node of the cluster.
 async fn ask(cluster: &Cluster, id: u64, args: &[&str]) -> Output {
@@ -45,7 +46,7 @@ async fn ask_at(node: &str, args: &[&str]) -> Output {
         .unwrap()
 }
 
-fn done(output: &Output) -> &Output {
+fn assert_success(output: &Output) -> &Output {
     assert_eq!(output.code, 0, "{output}");
     output
 }
@@ -54,9 +55,10 @@ fn done(output: &Output) -> &Output {
 async fn status_of_any_node_covers_cluster() {
     let mut cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
+
     for id in 1..=3 {
         let output = ask(&cluster, id, &["status", "--json"]).await;
-        let json = done(&output).json();
+        let json = assert_success(&output).json();
         assert_eq!(json["node"]["id"], id);
         assert_eq!(json["node"]["leader"], leader);
         let role = if id == leader { "leader" } else { "follower" };
@@ -73,8 +75,9 @@ async fn status_of_any_node_covers_cluster() {
             assert!(member["lag"].is_u64(), "{output}");
         }
     }
+
     let output = ask(&cluster, 1, &["members"]).await;
-    let lines: Vec<_> = done(&output).stdout.lines().collect();
+    let lines: Vec<_> = assert_success(&output).stdout.lines().collect();
     assert_eq!(lines.len(), 4, "{output}");
     assert!(lines[0].starts_with("id  nodes"), "{output}");
     let line = lines[leader as usize];
@@ -84,9 +87,10 @@ async fn status_of_any_node_covers_cluster() {
     );
     let output = ask(&cluster, 1, &["status"]).await;
     assert!(
-        done(&output).stdout.contains("snapshot_index: "),
+        assert_success(&output).stdout.contains("snapshot_index: "),
         "{output}"
     );
+
     let stopped = cluster.follower().await;
     cluster.kill(stopped).await;
     until("the failure", || async {
@@ -101,6 +105,7 @@ async fn status_of_any_node_covers_cluster() {
     cluster.shutdown().await;
 }
 
+/// A value of node 2 is changed while it is down. Later each node reports that the other differs.
 #[tokio::test(flavor = "multi_thread")]
 async fn status_names_members_with_another_state() {
     let mut cluster = Cluster::default();
@@ -115,6 +120,7 @@ async fn status_names_members_with_another_state() {
             return_old: false,
         }])
     };
+
     let node = cluster.nodes[&1].node().clone();
     let index = node.propose(set("colour", "blue")).await.unwrap().index;
     until("the value on node 2", || async {
@@ -122,10 +128,12 @@ async fn status_names_members_with_another_state() {
         (status.raft.applied >= index).then_some(())
     })
     .await;
+
     let dir = cluster.settings(2).config.dir;
     cluster.kill(2).await;
     change_value(&dir, "colour");
     cluster.start(2).await;
+
     // The interval of the restart is not compared.
     for n in 0..40 {
         let key = if n == 20 { "colour" } else { "other" };
@@ -134,6 +142,7 @@ async fn status_names_members_with_another_state() {
         })
         .await;
     }
+
     // Two voters have no majority against one of them.
     for (id, other) in [(1, 2), (2, 1)] {
         until("the difference", || async {
@@ -153,7 +162,7 @@ async fn status_without_leader_lacks_progress() {
     let follower = 3 - leader;
     cluster.kill(leader).await;
     let output = ask(&cluster, follower, &["members", "--json"]).await;
-    let json = done(&output).json();
+    let json = assert_success(&output).json();
     assert_eq!(json["from_leader"], false);
     assert_eq!(json["members"][0]["lag"], Value::Null);
     let output = ask(&cluster, follower, &["transfer", "9"]).await;
@@ -161,7 +170,10 @@ async fn status_without_leader_lacks_progress() {
     // Without a quorum no change can commit.
     let remove = ["remove", &leader.to_string(), "--timeout", "1"];
     let output = ask(&cluster, follower, &remove).await;
-    assert!([REFUSED, 8].contains(&output.code), "{output}");
+    assert!(
+        [REFUSED, OUTCOME_UNKNOWN].contains(&output.code),
+        "{output}"
+    );
     cluster.kill(follower).await;
 }
 
@@ -172,23 +184,30 @@ async fn transfer_and_remove_wait_for_effect() {
     let follower = cluster.follower().await;
     let client = cluster.client_address(follower);
     let output = ask(&cluster, leader, &["transfer", &client, "--json"]).await;
-    assert_eq!(done(&output).json()["leader"], follower);
+    assert_eq!(assert_success(&output).json()["leader"], follower);
     assert_eq!(cluster.leader().await, follower);
-    done(&ask(&cluster, leader, &["transfer", &client]).await);
+    assert_success(&ask(&cluster, leader, &["transfer", &client]).await);
 
     let unknown = ask(&cluster, leader, &["remove", "9"]).await;
     assert_eq!(unknown.code, REFUSED, "{unknown}");
-    // The leader, by a request to a follower.
+
+    // The roles are swapped now, so this request to a follower removes the leader.
     let output = ask(&cluster, leader, &["remove", &follower.to_string()]).await;
-    assert_eq!(done(&output).stdout.lines().count(), 1, "{output}");
+    assert_eq!(
+        assert_success(&output).stdout.lines().count(),
+        1,
+        "{output}"
+    );
     cluster.kill(follower).await;
-    // The node that handles the request.
+
+    // A node can also remove itself.
     let output = ask(&cluster, leader, &["remove", &leader.to_string(), "--json"]).await;
-    assert_eq!(done(&output).json()["removed"], true);
+    assert_eq!(assert_success(&output).json()["removed"], true);
     cluster.kill(leader).await;
-    let last = 6 - leader - follower;
+
+    let last = (1 + 2 + 3) - leader - follower;
     let output = ask(&cluster, last, &["members", "--json"]).await;
-    let json = done(&output).json();
+    let json = assert_success(&output).json();
     assert_eq!(json["members"].as_array().unwrap().len(), 1, "{output}");
     let output = ask(&cluster, last, &["remove", &last.to_string()]).await;
     assert_eq!(output.code, REFUSED, "the only voter: {output}");
@@ -205,16 +224,16 @@ async fn snapshot_waits_for_creation() {
     }
     let applied = node.status().await.unwrap().raft.applied;
     let output = ask(&cluster, 1, &["snapshot", "--json"]).await;
-    let json = done(&output).json();
+    let json = assert_success(&output).json();
     assert!(
         json["snapshot_index"].as_u64().unwrap() >= applied,
         "{output}"
     );
     assert!(json["was"].as_u64().unwrap() < applied, "{output}");
     // Nothing was applied since.
-    done(&ask(&cluster, 1, &["snapshot"]).await);
+    assert_success(&ask(&cluster, 1, &["snapshot"]).await);
     let output = ask(&cluster, 1, &["scrub", "--json"]).await;
-    assert_eq!(done(&output).json()["id"], 1);
+    assert_eq!(assert_success(&output).json()["id"], 1);
     cluster.shutdown().await;
 }
 
@@ -238,10 +257,10 @@ async fn commands_refuse_wrong_address_or_options() {
         &["add"],
     ] {
         let output = ask(&cluster, 1, args).await;
-        assert_eq!(output.code, 1, "{output}");
+        assert_eq!(output.code, FAILED, "{output}");
     }
     let output = ask_at("nonsense", &["status"]).await;
-    assert_eq!(output.code, 1, "{output}");
+    assert_eq!(output.code, FAILED, "{output}");
     let output = ask(&cluster, 1, &["add", &free]).await;
     assert_eq!(output.code, REFUSED, "{output}");
     cluster.shutdown().await;
@@ -251,6 +270,7 @@ async fn commands_refuse_wrong_address_or_options() {
 struct Files(TempDir);
 
 impl Files {
+    /// Writes a certificate that `authority` issues to `party`, which trusts `ca`.
     fn of(authority: &Authority, ca: &Authority, party: &Party) -> Self {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let pem = authority.issue(party).unwrap();
@@ -280,6 +300,7 @@ async fn commands_require_certificate_of_cluster() {
         Files::of(&impostor, &authority, &Party::Client),
         Files::of(&impostor, &impostor, &Party::Client),
     ];
+
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
         let party = Party::Node(NodeNumber(settings.config.id.take().unwrap()));
@@ -288,6 +309,7 @@ async fn commands_require_certificate_of_cluster() {
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
     });
     cluster.start_all(2).await;
+
     let ask_as = async |files: &Files, args: &[&str]| {
         let flags = files.flags();
         let args: Vec<&str> = args
@@ -297,10 +319,12 @@ async fn commands_require_certificate_of_cluster() {
             .collect();
         ask(&cluster, 2, &args).await
     };
+
     let output = ask_as(&client, &["members", "--json"]).await;
-    assert_eq!(done(&output).json()["from_leader"], true);
+    assert_eq!(assert_success(&output).json()["from_leader"], true);
     let output = ask_as(&client, &["transfer", "2"]).await;
-    done(&output);
+    assert_success(&output);
+
     for stranger in &strangers {
         let output = ask_as(stranger, &["status"]).await;
         assert_eq!(output.code, UNREACHABLE, "{output}");
@@ -310,13 +334,14 @@ async fn commands_require_certificate_of_cluster() {
     cluster.shutdown().await;
 }
 
-/// Node 2 alone has no majority.
+/// Node 2 alone has no majority, but supplies the entry to a client with a valid certificate.
 #[tokio::test(flavor = "multi_thread")]
 async fn repair_copies_entries_from_node_without_leader() {
     let authority = Authority::new("blue").unwrap();
     let impostor = Authority::new("blue").unwrap();
     let client = Files::of(&authority, &authority, &Party::Client);
     let stranger = Files::of(&impostor, &authority, &Party::Client);
+
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
         let party = Party::Node(NodeNumber(settings.config.id.unwrap()));
@@ -325,6 +350,7 @@ async fn repair_copies_entries_from_node_without_leader() {
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
     });
     cluster.start_all(2).await;
+
     let node = cluster.peer_address(2);
     let store = cluster.settings(1).config.dir.join("store");
     let status = cluster.nodes[&1].node().status().await.unwrap();
@@ -335,7 +361,8 @@ async fn repair_copies_entries_from_node_without_leader() {
         .write(&[Change::Delete(keys::entry(0, last))])
         .unwrap();
     drop(editor);
-    for (files, code) in [(stranger, 3), (client, 0)] {
+
+    for (files, code) in [(stranger, LOST), (client, 0)] {
         let mut args = vec!["repair".to_owned(), store.to_str().unwrap().to_owned()];
         args.extend(["--yes", "--from", &node].map(str::to_owned));
         args.extend(files.flags());
@@ -371,13 +398,13 @@ impl Watching {
         Watching { child, lines }
     }
 
-    async fn sees(&mut self, what: &str, is_it: impl Fn(&Value) -> bool) -> Value {
+    async fn sees(&mut self, what: &str, is_expected: impl Fn(&Value) -> bool) -> Value {
         let seen = tokio::time::timeout(DEADLINE, async {
             loop {
                 let line = self.lines.recv().await.expect(what);
                 let value: Value = serde_json::from_str(&line).unwrap();
                 assert!(value["at_ms"].is_u64(), "{value}");
-                if is_it(&value) {
+                if is_expected(&value) {
                     return value;
                 }
             }
@@ -403,8 +430,9 @@ async fn watch_prints_changes_until_interrupted() {
         |id: u64| move |value: &Value| value["event"] == "leader" && value["leader"] == id;
     watching.sees("the leader", is_led_by(leader)).await;
     let output = ask(&cluster, leader, &["transfer", &follower.to_string()]).await;
-    done(&output);
+    assert_success(&output);
     watching.sees("the next leader", is_led_by(follower)).await;
+
     cluster.start(3).await;
     let joined = |value: &Value| value["event"] == "member" && value["id"] == 3;
     watching.sees("the new member", joined).await;
@@ -412,12 +440,14 @@ async fn watch_prints_changes_until_interrupted() {
         cluster.is_voter(3).await.then_some(())
     })
     .await;
+
     // The watched node leaves; `watch` switches to another one.
     let output = ask(&cluster, follower, &["remove", &leader.to_string()]).await;
-    done(&output);
+    assert_success(&output);
     cluster.kill(leader).await;
     let left = |value: &Value| value["event"] == "left" && value["id"] == leader;
     watching.sees("the removal", left).await;
+
     let lag = |value: &Value| value["event"] == "lag" && value["lag"].as_u64() > Some(0);
     cluster.kill(3).await;
     for _ in 0..3 {
@@ -426,6 +456,7 @@ async fn watch_prints_changes_until_interrupted() {
         let _ = tokio::time::timeout(Duration::from_millis(200), proposed).await;
     }
     watching.sees("a lag", lag).await;
+
     let pid = Pid::from_raw(watching.child.id().cast_signed());
     kill(pid, Signal::SIGINT).unwrap();
     let ended = tokio::task::spawn_blocking(move || watching.child.wait().unwrap().code());
@@ -437,6 +468,7 @@ async fn watch_prints_changes_until_interrupted() {
 async fn add_invites_waiting_node() {
     let authority = Authority::new("blue").unwrap();
     let client = Files::of(&authority, &authority, &Party::Client);
+
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
         let party = Party::Node(NodeNumber(settings.config.id.take().unwrap()));
@@ -445,34 +477,39 @@ async fn add_invites_waiting_node() {
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
     });
     cluster.start_all(1).await;
+
     let settings = cluster.settings_of_newcomer(2);
     let address = settings.config.peer_listen.clone();
     let waiting = tokio::spawn(Instance::start(settings));
     let flags = client.flags();
+
     let ask_as = async |node: &str, args: &[&str]| {
         let flags = flags.iter().map(String::as_str);
         let args: Vec<&str> = args.iter().copied().chain(flags).collect();
         ask_at(node, &args).await
     };
+
     let output = until("the waiting node listens", || async {
         let output = ask_as(&address, &["status"]).await;
         (output.code != UNREACHABLE).then_some(output)
     })
     .await;
     assert_eq!(output.code, REFUSED, "{output}");
+
     let first = cluster.peer_address(1);
     let output = ask_as(&first, &["add", &address, "--id", "3"]).await;
     assert_eq!(output.code, REFUSED, "{output}");
     let output = ask_as(&first, &["add", &address, "--learner", "--json"]).await;
-    let json = done(&output).json();
+    let json = assert_success(&output).json();
     assert_eq!(
         (json["id"].as_u64(), json["voter"].as_bool()),
         (Some(2), Some(false))
     );
     cluster.nodes.insert(2, waiting.await.unwrap().unwrap());
     assert!(!cluster.is_voter(2).await);
+
     let output = ask_as(&first, &["add", "2"]).await;
-    done(&output);
+    assert_success(&output);
     until("node 2 is a voter", || async {
         cluster.is_voter(2).await.then_some(())
     })

@@ -10,7 +10,7 @@ mod common;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use common::{copy_store, corruption, entries, make_store, members, on, open};
+use common::{FAILED, LOST, copy_store, corruption, entries, make_store, members, on, open};
 use raft_rocks::raft::eraftpb::{ConfChange, ConfChangeType};
 use raft_rocks::raft::{Config, RawNode};
 use raft_rocks::{RaftMachineStorage, RaftStore};
@@ -58,29 +58,38 @@ fn commands_that_doctor_quotes_repair_the_store() {
 
 #[test]
 fn own_sync_marker_completes_a_copy() {
-    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (store, copy) = (new_store(dir.path()), dir.path().join("copy"));
-    let (dump, marker) = (on(&store, &["dump"]).stdout, copy.join("sync-marker"));
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
+    let store = new_store(dir.path());
+    let copy = dir.path().join("copy");
+    let dump = on(&store, &["dump"]).stdout;
+    let marker = copy.join("sync-marker");
     copy_store(&store, &copy);
+
     fs::remove_file(&marker).unwrap();
     assert!(choices(&copy).remove(0).ends_with("copy that too"));
+
     fs::copy(new_store(other.path()).join("sync-marker"), &marker).unwrap();
     assert!(
         choices(&copy)
             .remove(0)
             .ends_with("own file `sync-marker` back")
     );
+
     fs::copy(store.join("sync-marker"), &marker).unwrap();
     assert_sound(&copy, &dump);
 }
 
-/// For a sound store with its own `snapshot_dir`, the best choice was a backup, and the last one deleted the snapshot.
+/// Regression: for a sound store with its own `snapshot_dir`, the best choice was a backup, and the
+/// last one deleted the snapshot.
 #[test]
 fn snapshot_file_is_named_or_copied_from_a_backup() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, backup) = (new_store(dir.path()), dir.path().join("backup"));
+    let store = new_store(dir.path());
+    let backup = dir.path().join("backup");
     let dump = on(&store, &["dump"]).stdout;
     assert_eq!(on(&store, &["backup", text(&backup)]).code, 0);
+
     let elsewhere = dir.path().join("elsewhere");
     fs::rename(store.join("snapshots"), &elsewhere).unwrap();
     let choice = choices(&store).remove(0);
@@ -92,6 +101,7 @@ fn snapshot_file_is_named_or_copied_from_a_backup() {
         on(&store, &["doctor", "--snapshots", text(&elsewhere)]).code,
         0
     );
+
     copy_store(&backup.join("snapshots"), &store.join("snapshots"));
     assert_sound(&store, &dump);
 }
@@ -110,18 +120,18 @@ fn move_wal(store: &Path) -> PathBuf {
 fn unreadable_store_is_not_given_up() {
     let dir = tempfile::tempdir().unwrap();
     let store = new_store(dir.path());
-    let (dump, marker, moved) = (
-        on(&store, &["dump"]).stdout,
-        store.join("sync-marker"),
-        dir.path().join("moved"),
-    );
+    let dump = on(&store, &["dump"]).stdout;
+    let marker = store.join("sync-marker");
+    let moved = dir.path().join("moved");
+
     // Unlike permissions, a directory in place of the file also stops root.
     fs::rename(&marker, &moved).unwrap();
     fs::create_dir(&marker).unwrap();
     let output = on(&store, &["doctor"]);
-    assert_eq!(output.code, 1, "{output}");
+    assert_eq!(output.code, FAILED, "{output}");
     assert!(!output.stdout.contains("replace the node"), "{output}");
     assert!(output.stdout.contains("run this command again"), "{output}");
+
     fs::remove_dir(&marker).unwrap();
     fs::rename(&moved, &marker).unwrap();
     assert_sound(&store, &dump);
@@ -133,7 +143,7 @@ fn store_without_its_wal_device_keeps_its_tables() {
     let store = new_store(dir.path());
     fs::remove_dir_all(move_wal(&store)).unwrap();
     fs::remove_file(store.join("wal-dir")).unwrap();
-    assert_eq!(on(&store, &["doctor"]).code, 3);
+    assert_eq!(on(&store, &["doctor"]).code, LOST);
     let repaired = on(&store, &["repair", "--yes", "--accept-loss"]);
     assert_eq!(repaired.code, 0, "{repaired}");
     assert_eq!(open(&store).group(7).unwrap().log_range(), 1..6);
@@ -142,12 +152,15 @@ fn store_without_its_wal_device_keeps_its_tables() {
 #[test]
 fn undo_copy_replaces_a_store_with_a_wal_directory() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, undo) = (new_store(dir.path()), dir.path().join("undo"));
+    let store = new_store(dir.path());
+    let undo = dir.path().join("undo");
     let wal = move_wal(&store);
     let marker = fs::read(store.join("sync-marker")).unwrap();
     fs::remove_file(store.join("sync-marker")).unwrap();
+
     let repair = ["repair", "--yes", "--accept-loss", "--undo", text(&undo)];
     assert_eq!(on(&store, &repair).code, 0);
+
     fs::remove_dir_all(&store).unwrap();
     fs::rename(&undo, &store).unwrap();
     fs::write(store.join("sync-marker"), marker).unwrap();
@@ -191,6 +204,7 @@ fn restored_backup_catches_up_as_a_learner() {
         settle(&mut leader);
         leader
     };
+
     let mut initial_members = members();
     initial_members.voters = vec![1];
     open(&store)

@@ -11,7 +11,7 @@ mod peer;
 
 use std::path::Path;
 
-use common::{Output, contents, corruption, entries, make_store, on, open};
+use common::{CORRUPT, LOST, Output, contents, corruption, entries, make_store, on, open};
 use peer::{Lie, Peer};
 use raft_rocks::keys;
 
@@ -47,7 +47,7 @@ fn corrupt_entries_are_copied_without_loss() {
         let dry = repair(&store, &[&node.address], &[]);
         assert_eq!(
             (dry.code, dry.json()["outcome"].as_str()),
-            (2, Some("dry run")),
+            (CORRUPT, Some("dry run")),
             "{dry}"
         );
         let step = &dry.json()["repair"]["steps"][0];
@@ -96,6 +96,7 @@ fn node_with_wrong_entries_is_skipped() {
             "not corrupt",
         ),
     ];
+
     let start = |name: &str, lie| {
         let store = dir.path().join(name);
         make_store(&store);
@@ -103,29 +104,31 @@ fn node_with_wrong_entries_is_skipped() {
     };
     let honest = start("honest", HONEST);
     for (number, (lie, reason)) in lies.into_iter().enumerate() {
-        // Its commit would prove the entry, too.
         let liar = start(&format!("liar-{number}"), lie);
         let store = dir.path().join(format!("store-{number}"));
+        // The entry is uncommitted, because otherwise the liar's commit index would prove it.
         corruption::make("uncommitted_entry_corrupt", &store);
+
         let alone = repair(&store, &[&liar.address], &["--yes"]);
         assert_eq!(
             (alone.code, alone.json()["outcome"].as_str()),
-            (3, Some("not accepted"))
+            (LOST, Some("not accepted"))
         );
         assert!(alone.stderr.contains(reason), "{alone}");
         assert!(
             alone.stderr.contains("no node has supplied entry 57"),
             "{alone}"
         );
-        let nobody = "127.0.0.1:1";
+
+        let unreachable = "127.0.0.1:1";
         let done = repair(
             &store,
-            &[nobody, &liar.address, &honest.address],
+            &[unreachable, &liar.address, &honest.address],
             &["--yes"],
         );
         assert_eq!(done.code, 0, "{done}");
         assert!(
-            done.stderr.contains(reason) && done.stderr.contains(nobody),
+            done.stderr.contains(reason) && done.stderr.contains(unreachable),
             "{done}"
         );
     }
@@ -156,6 +159,7 @@ fn nodes_with_corruption_of_their_own_complete_each_other() {
             db.delete(keys::entry(0, index)).unwrap();
         }
     });
+
     let alone = repair(&store, &[&odd.address], &["--yes"]);
     assert!(
         alone.stderr.contains("no node has supplied entry 40"),
@@ -189,18 +193,21 @@ fn other_corruption_is_not_copied() {
 #[test]
 fn corrupt_table_of_log_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
-    let (sound, store) = (dir.path().join("sound"), dir.path().join("store"));
+    let sound = dir.path().join("sound");
+    let store = dir.path().join("store");
     make_store(&sound);
     let next = common::entries_of(61..161, 4, 1000);
     open(&sound).group(0).unwrap().append(&next).unwrap();
     // Writes the entries to a table.
     drop(open(&sound));
+
     common::copy_store(&sound, &store);
     let table = common::largest_table(&store);
     let len = std::fs::metadata(&table).unwrap().len() as usize;
     common::flip_bit(&table, len / 2);
     let corrupt = on(&store, &["verify", "--json"]);
     assert_eq!(corrupt.codes(), ["sst-corrupt"], "{corrupt}");
+
     let node = Peer::start(&sound, HONEST);
     let done = repair(&store, &[&node.address], &["--yes"]);
     assert_eq!(done.code, 0, "{done}");

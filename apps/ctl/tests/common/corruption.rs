@@ -76,6 +76,8 @@ macro_rules! corruptions {
 
 use Repair::{Impossible, Lossless, Lossy};
 
+// Each case has the form `name: exit code at repair, make;`, with the fields of `Corruption`. The
+// indexes refer to the store of `make_store`.
 corruptions! {
     newest_log_deleted: 3 "acknowledged-writes-lost" "WAL" Lossy(after(11, 30)),
         |store| fs::remove_file(newest_log(store)).unwrap();
@@ -89,12 +91,14 @@ corruptions! {
         |store| fs::remove_file(&files(store, ".sst")[0]).unwrap();
     manifest_corrupt: 3 "database-corrupt" "/MANIFEST-" Impossible,
         |store| flip_manifest(store);
+
     sync_marker_missing: 3 "sync-marker-missing" "sync-marker" Lossy(after(11, 60)),
         |store| fs::remove_file(store.join("sync-marker")).unwrap();
     sync_marker_corrupt: 3 "sync-marker-corrupt" "sync-marker" Lossy(after(11, 60)),
         |store| fs::write(store.join("sync-marker"), vec![0; 8192]).unwrap();
     sync_marker_of_another_store: 3 "sync-marker-foreign" "sync-marker" Lossy(after(11, 60)),
         |store| copy_foreign_sync_marker(store);
+
     current_missing: 2 "current-missing" "CURRENT" Lossless(after(11, 60)),
         |store| fs::remove_file(store.join("db/CURRENT")).unwrap();
     current_empty: 2 "current-missing" "CURRENT" Lossless(after(11, 60)),
@@ -105,6 +109,7 @@ corruptions! {
         |store| tamper(store, |db| db.delete(keys::FORMAT).unwrap());
     format_newer: 5 "format-newer" "the store" Impossible,
         |store| tamper(store, newer_format);
+
     hole_after_commit: 3 "hole" "/raft/entry/55" Lossy(after(11, 54)),
         |store| tamper(store, |db| db.delete(keys::entry(0, 55)).unwrap());
     hole_in_committed_entries: 3 "hole" "/raft/entry/45" Impossible,
@@ -115,6 +120,7 @@ corruptions! {
         |store| tamper(store, |db| db.delete(keys::entry(0, 11)).unwrap());
     last_entry_missing: 3 "hole" "/raft/entry/60" Lossy(after(11, 59)),
         |store| tamper(store, |db| db.delete(keys::entry(0, 60)).unwrap());
+
     last_index_too_low: 2 "last-index-wrong" "/raft/last_index" Lossless(after(11, 60)),
         |store| put(store, &LastIndex { last_index: 58, last_term: 3, commit: 0 });
     last_index_too_high: 3 "hole" "/raft/entry/61" Lossy(after(11, 60)),
@@ -135,12 +141,14 @@ corruptions! {
         |store| delete(store, Meta::HardState);
     conf_state_corrupt: 3 "record-corrupt" "/raft/conf_state" Impossible,
         |store| flip_record(store, &keys::meta(0, Meta::ConfState));
+
     uncommitted_entry_corrupt: 3 "entry-corrupt" "/raft/entry/57" Lossy(after(11, 56)),
         |store| flip_record(store, &keys::entry(0, 57));
     committed_entry_corrupt: 3 "entry-corrupt" "/raft/entry/45" Impossible,
         |store| flip_record(store, &keys::entry(0, 45));
     terms_fall_after_commit: 3 "terms-fall" "/raft/entry/58" Lossy(after(11, 57)),
         |store| put_entry(store, 58, 2);
+
     snapshot_file_missing: 3 "snapshot-file" ".snap"
         Lossy(After { first: 11, last: 60, has_snapshot: false }),
         |store| fs::remove_file(snapshot_file(store)).unwrap();

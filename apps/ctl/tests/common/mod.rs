@@ -22,6 +22,12 @@ use raft_rocks::raft::eraftpb::{ConfState, Entry, HardState};
 use raft_rocks_testkit::small_files;
 use serde_json::Value;
 
+// The exit codes for closed stores, other than 0.
+pub const FAILED: i32 = 1;
+pub const CORRUPT: i32 = 2;
+pub const LOST: i32 = 3;
+pub const IN_USE: i32 = 4;
+
 /// What the tool has printed, and its exit code.
 pub struct Output {
     pub code: i32,
@@ -54,7 +60,8 @@ impl std::fmt::Display for Output {
     }
 }
 
-/// A child process of another test inherits locks between its fork and its exec.
+/// The time to wait for a lock. A child process of another test inherits locks between its fork and
+/// its exec.
 pub const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the tool, again if the store is in use.
@@ -66,7 +73,7 @@ pub fn ctl<I: AsRef<OsStr>>(args: impl IntoIterator<Item = I>) -> Output {
     let start = Instant::now();
     loop {
         let output = ctl_once(&args);
-        if output.code != 4 || start.elapsed() > LOCK_TIMEOUT {
+        if output.code != IN_USE || start.elapsed() > LOCK_TIMEOUT {
             return output;
         }
     }
@@ -130,7 +137,9 @@ pub fn entries_of(range: Range<u64>, term: u64, len: usize) -> Vec<Entry> {
 
 pub fn hard_state(term: u64, vote: u64, commit: u64) -> HardState {
     let mut state = HardState::default();
-    (state.term, state.vote, state.commit) = (term, vote, commit);
+    state.term = term;
+    state.vote = vote;
+    state.commit = commit;
     state
 }
 
@@ -138,9 +147,9 @@ pub fn members() -> ConfState {
     ConfState::from((vec![1, 2, 3], Vec::new()))
 }
 
-/// Creates the store that all corruptions start from. Group 0 has the entries [11, 61), of term 1 up to
-/// 30 and term 3 after it, commit index 50, applied index 40 and a snapshot at 20 in a file; group
-/// 7 has 5 entries. Entries up to 30 are in tables, the others in the log.
+/// Creates the store that all corruptions start from. Group 0 has the entries [11, 61), of term 1
+/// up to 30 and term 3 after it, commit index 50, applied index 40 and a snapshot at 20 in a file;
+/// group 7 has 5 entries. Entries up to 30 are in SST files, the others in the WAL.
 pub fn make_store(dir: &Path) {
     let store = open(dir);
     let storage = store.group(0).unwrap();
@@ -152,6 +161,7 @@ pub fn make_store(dir: &Path) {
         .create_snapshot(20, &members(), &[7; 100_000])
         .unwrap();
     storage.compact(11).unwrap();
+
     let other = store.group(7).unwrap();
     other.initialize_with_conf_state(members()).unwrap();
     other.append(&entries(1..6, 1)).unwrap();

@@ -1,4 +1,4 @@
-//! A node that supplies entries, or something else.
+//! A node that supplies entries, and can falsify its responses.
 
 use std::path::Path;
 
@@ -65,7 +65,7 @@ impl Cluster for Service {
 
     async fn entries(&self, request: Request<EntriesRequest>) -> Reply<EntriesResponse> {
         let request = request.into_inner();
-        // One entry per response.
+        // The limit of one byte puts a single entry in each response.
         let read = self
             .entries
             .read(request.first..request.end, request.anchor, 1);

@@ -23,7 +23,7 @@ impl MessageExt for Message {
     type Entry = Empty;
 
     fn index(entry: &Empty) -> u64 {
-        entry.get_unknown_fields().get(3).unwrap().varint[0]
+        entry.get_unknown_fields().get(INDEX_FIELD).unwrap().varint[0]
     }
 }
 
@@ -31,10 +31,16 @@ const LAYOUT: &str = "raft-engine";
 const HARD_STATE: &[u8] = b"\x01";
 const CONF_STATE: &[u8] = b"\x02";
 const KEYS: &str = "--hard-state-key 01 --conf-state-key 02 --applied commit";
+/// The options for a log of which nothing is compacted.
 const WHOLE: &str = "--hard-state-key 01 --conf-state-key 02 --applied commit --truncated-index 0 --truncated-term 0";
 
 /// The region whose writes fill the files.
 const BUSY: u64 = 99;
+const FILE_BYTES: u64 = 64 << 10;
+
+// The numbers of two fields of `eraftpb.Entry`.
+const TERM_FIELD: u32 = 2;
+const INDEX_FIELD: u32 = 3;
 
 fn config(dir: &Path, file_bytes: u64) -> Config {
     Config {
@@ -46,7 +52,7 @@ fn config(dir: &Path, file_bytes: u64) -> Config {
 }
 
 fn engine(dir: &Path) -> Engine {
-    reopen(&config(dir, 64 << 10))
+    reopen(&config(dir, FILE_BYTES))
 }
 
 /// A child process of another test inherits the lock between its fork and its exec.
@@ -104,7 +110,7 @@ fn fill_files(engine: &Engine, file_bytes: u64, count: u64) {
 }
 
 fn purge(engine: &Engine) {
-    fill_files(engine, 64 << 10, 12);
+    fill_files(engine, FILE_BYTES, 12);
     engine.purge_expired_files().unwrap();
 }
 
@@ -151,6 +157,7 @@ fn import_turns_each_region_into_a_group() {
     put_region(&source, 8, &entries[..50], 50);
     source.compact_to(3, 40);
     drop(source);
+
     let three = json!({"region": 3, "truncated_index": 39, "truncated_term": 2});
     let eight = json!({"region": 8, "group": 1, "truncated_index": 0, "truncated_term": 0});
     let mut refusals = places.refusal(LAYOUT, WHOLE);
@@ -168,6 +175,7 @@ fn import_turns_each_region_into_a_group() {
     }
     let file = states(&places, &[three, eight]);
     refusals += &places.refusal(LAYOUT, &format!("{} {file}", KEYS.replace("commit", "50")));
+
     expect![[r#"
         raft-rocks-ctl: the source has the regions [3, 8]; give the values of each in a file with --states, or import one with --region
         raft-rocks-ctl: DIR/states.json: region 8 of the source has no line; add its values, or {"region": 8, "skip": true} if it is no group
@@ -177,9 +185,11 @@ fn import_turns_each_region_into_a_group() {
         raft-rocks-ctl: region 3: the entries [21, 40) are missing; if they are applied, give index and term of the last applied entry as --truncated-index and --truncated-term
         raft-rocks-ctl: DIR/states.json: each region has its own applied index; give it in the file instead of --applied
     "#]].assert_eq(&refusals);
+
     places.imported(LAYOUT, &format!("{KEYS} {file}"));
     assert_imported(&places.store, 1, &entries[..50]);
     assert_imported(&places.store, 3, &entries[39..]);
+
     places.imported(
         LAYOUT,
         &format!("{KEYS} --region 3 --truncated-index 90 --truncated-term 2"),
@@ -192,8 +202,10 @@ fn import_requires_states_that_raft_engine_lacks() {
     let places = Places::new();
     let entries = random_entries(1..101);
     put_region(&engine(&places.source), 3, &entries, 90);
-    let (hard, conf) = ("--term 7 --vote 1 --commit 60", "--voters 1,2,3");
+    let hard = "--term 7 --vote 1 --commit 60";
+    let conf = "--voters 1,2,3";
     let start = "--truncated-index 0 --truncated-term 0";
+
     let refused = [
         format!("{conf} --applied 60 {start}"),
         format!("{hard} --applied 60 {start}"),
@@ -209,6 +221,7 @@ fn import_requires_states_that_raft_engine_lacks() {
         format!("--term 7 {conf} --applied 60 {start}"),
     ];
     let refusals = refused.map(|options| places.refusal(LAYOUT, &options));
+
     expect![[r#"
         raft-rocks-ctl: region 3: the hard state is unknown; give --hard-state-key, or --term, --vote and --commit (a node without its vote may vote twice in a term)
         raft-rocks-ctl: region 3: the members are unknown; give --conf-state-key or --voters
@@ -223,6 +236,7 @@ fn import_requires_states_that_raft_engine_lacks() {
         raft-rocks-ctl: no region 4; the source has [3]; if the region has no keys and is compacted to its end, confirm that with --last-index
         error: the following required arguments were not provided:
     "#]].assert_eq(&refusals.concat());
+
     places.imported(
         LAYOUT,
         &format!("{hard} {conf} --applied 50 {start} --region 3 --group 0"),
@@ -236,8 +250,8 @@ fn import_requires_states_that_raft_engine_lacks() {
     );
 }
 
-/// Leaves entries 1 to 10 of term 1 in the rewritten files, although `newer` has replaced them and the log is
-/// compacted up to 8.
+/// Leaves entries 1 to 10 of term 1 in the rewritten files, although `newer` has replaced them and
+/// the log is compacted up to 8.
 fn forget_compaction(dir: &Path, newer: &[Entry], commit: u64) {
     let source = engine(dir);
     put_region(&source, 3, &entries(1..11, 1), 4);
@@ -249,7 +263,8 @@ fn forget_compaction(dir: &Path, newer: &[Entry], commit: u64) {
     assert_eq!(engine(dir).first_index(3), Some(1), "the library remembers");
 }
 
-/// The replaced entries 5 to 8 were imported as committed ones, and a follower applied them.
+/// Regression: the replaced entries 5 to 8 were imported as committed ones, and a follower applied
+/// them.
 #[test]
 fn import_leaves_out_entries_of_a_forgotten_compaction() {
     let places = Places::new();
@@ -281,6 +296,7 @@ fn import_leaves_out_replaced_entries_after_an_empty_log() {
     let places = Places::new();
     forget_compaction(&places.source, &entries(5..9, 2), 8);
     let options = format!("{KEYS} --truncated-index 8 --truncated-term 2");
+
     expect![[r#"
         raft-rocks-ctl: region 3: entry 8 has term 1 in the source, but the truncated term is 2; if --truncated-term is right, the entries after 8 may be replaced ones: give the application's --last-index, which is 8 if its log is empty
     "#]].assert_eq(&places.refusal(LAYOUT, &options));
@@ -298,6 +314,7 @@ fn import_accepts_a_region_that_is_compacted_to_its_end() {
     source.compact_to(3, 11);
     source.compact_to(5, 11);
     drop(source);
+
     let lines = [
         json!({"region": 3, "truncated_index": 10, "truncated_term": 2}),
         json!({"region": 4, "truncated_index": 0, "truncated_term": 0}),
@@ -324,13 +341,13 @@ fn twenty_votes(dir: &Path) -> PathBuf {
     files(dir, ".raftlog").remove(0)
 }
 
-/// The library cut the file at the changed bit, and term 20 became 5.
+/// Regression: the library cut the file at the changed bit, and term 20 became 5.
 #[test]
 fn import_refuses_corruption_before_valid_writes() {
     let places = Places::new();
     let file = twenty_votes(&places.source);
     let sound = fs::read(&file).unwrap();
-    // The header of the file, and more than one whole batch.
+    // These offsets cover the header of the file, and more than one whole batch.
     for at in [0, 60, 68, 90].into_iter().chain(400..450) {
         common::flip_bit(&file, at);
         let refusal = places.refusal(LAYOUT, &format!("{WHOLE} --accept-torn-tail"));
@@ -347,6 +364,7 @@ fn import_drops_a_torn_write_only_on_request() {
     fs::write(&file, &bytes[..bytes.len() - 5]).unwrap();
     let refusal = places.refusal(LAYOUT, WHOLE);
     let report = places.imported(LAYOUT, &format!("{WHOLE} --accept-torn-tail"));
+
     expect![[r#"
         raft-rocks-ctl: the last 40 of 1065 bytes of DIR/source/0000000000000001.raftlog are no complete write; if the node was killed or lost power, add --accept-torn-tail; otherwise the file is corrupt: replace the node instead of importing it (docs/guide/migration.md)
         raft-rocks-ctl: dropped the last 40 of 1065 bytes of DIR/source/0000000000000001.raftlog
@@ -354,15 +372,18 @@ fn import_drops_a_torn_write_only_on_request() {
     assert_eq!(stored_hard_state(&places, 3).term, 19);
 }
 
-/// The compression of a batch has no checksum, and the library panics at offsets beyond the compressed entries.
+/// The compression of a batch has no checksum, and the library panics at offsets beyond the
+/// compressed entries.
 #[test]
 fn import_refuses_a_batch_with_another_compression() {
     let places = Places::new();
     put_region(&engine(&places.source), 3, &entries_of(1..4, 1, 10_000), 3);
     let file = files(&places.source, ".raftlog").remove(0);
     let mut bytes = fs::read(&file).unwrap();
+    // The file's header has 69 bytes, and the compression follows 7 bytes of the batch's length.
     bytes[69 + 7] ^= 1;
     fs::write(&file, bytes).unwrap();
+
     expect![[r#"
         raft-rocks-ctl: region 3: reading entry 1: the files contradict each other; replace the node instead of importing it (docs/guide/migration.md)
     "#]].assert_eq(&places.refusal(LAYOUT, WHOLE));
@@ -385,7 +406,7 @@ fn vote_in_each_file(dir: &Path) -> Vec<PathBuf> {
     let source = engine(dir);
     put_region(&source, 3, &entries(1..4, 1), 3);
     for term in 2..=20 {
-        fill_files(&source, 64 << 10, 1);
+        fill_files(&source, FILE_BYTES, 1);
         vote(&source, 3, term, 3);
     }
     files(dir, ".raftlog")
@@ -400,7 +421,7 @@ fn import_reads_the_spill_directory() {
     for file in &vote_in_each_file(&places.source)[12..] {
         fs::rename(file, spill.join(file.file_name().unwrap())).unwrap();
     }
-    let mut config = config(&places.source, 64 << 10);
+    let mut config = config(&places.source, FILE_BYTES);
     config.spill_dir = Some(spill.to_str().unwrap().to_owned());
     drop(reopen(&config));
     let before = common::fingerprint(&spill);
@@ -411,13 +432,16 @@ fn import_reads_the_spill_directory() {
     assert!(help.contains("the node would lose votes"), "{help}");
 }
 
-/// The library ignores all files before a gap, and the import ignored symbolic links.
+/// The library ignores all files before a gap.
+///
+/// Regression: the import ignored symbolic links.
 #[test]
 fn import_refuses_a_gap_in_the_files() {
     let places = Places::new();
     let file = vote_in_each_file(&places.source).remove(7);
     let moved = places.source.with_file_name("moved");
     fs::rename(&file, &moved).unwrap();
+
     expect![[r#"
         raft-rocks-ctl: 0000000000000008.raftlog is missing; if it is in a spill-dir, name that with --spill-dir; if no file was lost and the node was once killed, raft-engine has purged it and all older files: add --skip-purged-files
     "#]].assert_eq(&places.refusal(LAYOUT, WHOLE));
@@ -426,8 +450,8 @@ fn import_refuses_a_gap_in_the_files() {
     assert_eq!(stored_hard_state(&places, 3).term, 20);
 }
 
-/// TiKV wraps the hard state in its `RaftLocalState`, starts logs after index 5 of term 5, and keeps the
-/// identity of the store in region 0.
+/// TiKV wraps the hard state in its `RaftLocalState`, starts logs after index 5 of term 5, and
+/// keeps the identity of the store in region 0.
 #[test]
 fn import_takes_the_states_of_tikv_by_value() {
     let places = Places::new();
@@ -441,9 +465,11 @@ fn import_takes_the_states_of_tikv_by_value() {
     });
     drop(source);
     let start = "--region 2 --voters 3 --applied 5 --truncated-index 5 --truncated-term 5";
+
     expect![[r#"
         raft-rocks-ctl: region 2: key 01 contains no eraftpb.HardState; give --term, --vote and --commit instead of the key
     "#]].assert_eq(&places.refusal(LAYOUT, &format!("{start} --hard-state-key 01")));
+
     let lines = [
         json!({"region": 0, "skip": true}),
         json!({"region": 2, "term": 6, "vote": 3, "commit": 9, "voters": [3], "applied": 5,
@@ -459,17 +485,19 @@ fn import_takes_the_states_of_tikv_by_value() {
     }
 }
 
-/// The hard state of term 7 decoded as the voters [7].
+/// Regression: the hard state of term 7 decoded as the voters [7].
 #[test]
 fn import_refuses_the_key_of_another_record() {
     let places = Places::new();
     put_region(&engine(&places.source), 3, &entries(1..4, 7), 3);
     let as_conf = places.refusal(LAYOUT, &WHOLE.replace("02", "01"));
     let as_hard = places.refusal(LAYOUT, &WHOLE.replace("01", "02"));
+
     expect![[r#"
         raft-rocks-ctl: region 3: key 01 may contain a hard state instead of a configuration; give --voters and --learners instead of the key
         raft-rocks-ctl: region 3: key 02 contains no eraftpb.HardState; give --term, --vote and --commit instead of the key
     "#]].assert_eq(&(as_conf + &as_hard));
+
     places.imported(
         LAYOUT,
         &WHOLE.replace("--conf-state-key 02", "--voters 1,2,3"),
@@ -480,7 +508,8 @@ fn import_refuses_the_key_of_another_record() {
     );
 }
 
-/// Each of these imports was "copied and compared". The node then voted wrongly, or did not start.
+/// Regression: each of these imports was "copied and compared". The node then voted wrongly, or did
+/// not start.
 #[test]
 fn import_refuses_states_that_the_source_or_raft_contradicts() {
     let places = Places::new();
@@ -489,11 +518,13 @@ fn import_refuses_states_that_the_source_or_raft_contradicts() {
     let sole_voter = ConfState::from(([6], [])).write_to_bytes().unwrap();
     write(&source, |batch| batch.put(3, vec![3], sole_voter).unwrap());
     drop(source);
+
     let with = |field: &str, value: Value| {
         let mut line = json!({"region": 3, "truncated_index": 10, "truncated_term": 6, "voters": [1], "learners": [2]});
         line[field] = value;
         format!("{KEYS} {}", states(&places, &[line]))
     };
+
     for (field, value, evidence) in [
         ("truncated_term", json!(3), "does not confirm"),
         ("truncated_index", json!(1000), "does not confirm"),
@@ -519,7 +550,8 @@ struct Application {
 struct Region {
     id: u64,
     model: Model,
-    /// Whether only the application's last index tells that the entries after the truncated one are replaced.
+    /// Whether only the application's last index tells that the entries after the truncated one are
+    /// replaced.
     needs_last_index: bool,
 }
 
@@ -569,17 +601,21 @@ impl Application {
         engine
     }
 
-    /// Closes the engine, or leaves its files as a killed process does. Returns whether it was killed.
+    /// Closes the engine, or leaves its files as a killed process does. Returns whether it was
+    /// killed.
     fn stop(&mut self, engine: Engine, random: &mut Rng) -> bool {
         if random.u8(..3) > 0 {
             return false;
         }
         let dir = PathBuf::from(&self.config.dir);
         let newest = || files(&dir, ".raftlog").pop().unwrap();
-        let (file, before) = (newest(), fs::read(newest()).unwrap());
+        let file = newest();
+        let before = fs::read(newest()).unwrap();
+
         // This vote is torn or lost, and so not acknowledged.
         vote(&engine, 1, u64::MAX, 0);
-        let (torn, mut bytes) = (newest(), fs::read(newest()).unwrap());
+        let torn = newest();
+        let mut bytes = fs::read(newest()).unwrap();
         if torn == file {
             let differs = |at: &usize| before.get(*at) != bytes.get(*at);
             let changed: Vec<usize> = (0..bytes.len()).filter(differs).collect();
@@ -588,6 +624,7 @@ impl Application {
         } else {
             bytes.truncate(random.usize(..80));
         }
+
         crate::kill(&dir, engine);
         fs::write(torn, bytes).unwrap();
         self.was_killed = true;
@@ -597,7 +634,8 @@ impl Application {
 
 impl Region {
     fn step(&mut self, engine: &Engine, random: &mut Rng) {
-        let (truncated, last) = (self.model.truncated, self.model.last());
+        let truncated = self.model.truncated;
+        let last = self.model.last();
         let change = self.model.step(random);
         // After a forgotten compaction, the library panics at an append beyond its old entries.
         if engine
@@ -606,6 +644,7 @@ impl Region {
         {
             engine.compact_to(self.id, truncated + 1);
         }
+
         match change {
             Change::Append(_) => self.needs_last_index = false,
             Change::Install if random.bool() => {
@@ -644,7 +683,8 @@ fn import_of_random_raft_engine_equals_the_model() {
 }
 
 fn random_case(random: &mut Rng) -> Vec<&'static str> {
-    let (places, mut met) = (Places::in_memory(), Vec::new());
+    let places = Places::in_memory();
+    let mut met = Vec::new();
     let mut application = Application::new(&places.source, random);
     let mut is_killed = false;
     for _ in 0..random.u8(1..5) {
@@ -655,7 +695,9 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
         }
         is_killed = application.stop(engine, random);
     }
+
     let regions = &application.regions;
+    // One in four imported logs starts after the applied entry instead of the truncated one.
     let start =
         |region: &Region| [region.model.truncated, region.model.applied][random.usize(..4) / 3];
     let starts: Vec<u64> = regions.iter().map(start).collect();
@@ -666,6 +708,7 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
     };
     let mut lines: Vec<Value> = regions.iter().zip(&starts).map(line).collect();
     let mut options = format!("{KEYS} {}", states(&places, &lines));
+
     let assert_equals_model = || {
         let store = open(&places.store);
         assert_eq!(store.groups().unwrap().len(), regions.len());
@@ -684,6 +727,7 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
             let name = format!("region {}: ", line["region"]);
             output.stderr.lines().last().unwrap().contains(&name)
         };
+
         if output.code == 0 {
             break output.stderr;
         } else if advises("--accept-torn-tail") && is_killed {
@@ -700,8 +744,9 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
                 let HardState {
                     term, vote, commit, ..
                 } = model.hard_state;
-                (line["term"], line["vote"], line["commit"]) =
-                    (term.into(), vote.into(), commit.into());
+                line["term"] = term.into();
+                line["vote"] = vote.into();
+                line["commit"] = commit.into();
                 met.push("hard state by value");
             } else {
                 assert!(
@@ -714,6 +759,7 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
             states(&places, &lines);
         }
     };
+
     assert_equals_model();
     met.extend(
         has_replaced_entries(&application).then_some("forgotten compaction of replaced entries"),
@@ -738,7 +784,8 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
     met
 }
 
-/// Returns whether the library, on a copy of the directory, returns a compacted entry that a leader has replaced.
+/// Returns whether the library, on a copy of the directory, returns a compacted entry that a leader
+/// has replaced.
 fn has_replaced_entries(application: &Application) -> bool {
     let copy = raft_rocks_testkit::scratch().unwrap();
     common::copy_store(Path::new(&application.config.dir), copy.path());
@@ -747,7 +794,7 @@ fn has_replaced_entries(application: &Application) -> bool {
         (1..=model.truncated).any(|index| {
             let entry = engine.get_entry::<Message>(*id, index).unwrap();
             entry.is_some_and(|entry| {
-                entry.get_unknown_fields().get(2).unwrap().varint != [model.term(index)]
+                entry.get_unknown_fields().get(TERM_FIELD).unwrap().varint != [model.term(index)]
             })
         })
     })

@@ -90,6 +90,7 @@ fn import_copies_json_layout() {
     let expected = random_entries(1..ENTRIES + 1);
     let term = expected.last().unwrap().term;
     drop(Origin::make(&places.source, &expected, term, ENTRIES - 10));
+
     let output = places.import("json", "--keep-term");
     assert_eq!(output.code, 0, "{output}");
     assert_imported(&places.store, 0, &expected);
@@ -117,6 +118,7 @@ fn import_drops_stale_entries_of_compacted_json_layout() {
     snapshot.mut_metadata().set_conf_state(members());
     origin.put("/raft/snapshot", snapshot.write_to_bytes().unwrap());
     drop(origin);
+
     let output = places.import("json", "--group 4 --applied 70 --keep-members");
     assert_eq!(output.code, 0, "{output}");
     assert_imported(&places.store, 4, &entries[59..95]);
@@ -156,6 +158,7 @@ fn import_refuses_corrupt_json_layout() {
         |origin| origin.put("/raft/last_index", 70),
         |origin| origin.put("/raft/hard_state", members().write_to_bytes().unwrap()),
     ];
+
     let mut refusals = Places::new().refusal("json", "--keep-term");
     for corruption in corruptions {
         let places = Places::new();
@@ -178,8 +181,8 @@ fn import_refuses_corrupt_json_layout() {
     "#]].assert_eq(&refusals);
 }
 
-/// RocksDB compresses with Snappy if a build has it, as those of Debian, conda-forge and PyPI. The fixture is
-/// from the Python package rocksdict 0.3.29.
+/// RocksDB compresses with Snappy if a build has it, as those of Debian, conda-forge and PyPI. The
+/// fixture is from the Python package rocksdict 0.3.29.
 #[test]
 fn import_reads_compressed_database_or_names_the_missing_feature() {
     let places = Places::new();
@@ -195,6 +198,7 @@ fn import_reads_compressed_database_or_names_the_missing_feature() {
         "#]].assert_eq(&places.refusal("json", "--keep-term"));
         return;
     }
+
     let output = places.import("json", "--keep-term");
     assert_eq!(output.code, 0, "{output}");
     let expected =
@@ -210,7 +214,8 @@ fn vote_up_to_term_20(origin: &Origin) {
     (3..=20).for_each(|term| origin.put_hard_state(&hard_state(term, 2, 3)));
 }
 
-/// RocksDB stopped at the changed bit, and the import took an earlier vote for the last one.
+/// Regression: RocksDB stopped at the changed bit, and the import took an earlier vote for the last
+/// one.
 #[test]
 fn import_refuses_a_corrupt_wal() {
     let places = Places::new();
@@ -223,6 +228,7 @@ fn import_refuses_a_corrupt_wal() {
         assert!(refusal.contains("the source is corrupt"), "{refusal}");
         fs::write(&wal, &sound).unwrap();
     }
+
     fs::write(&wal, &sound[..sound.len() - 5]).unwrap();
     assert!(
         places
@@ -365,8 +371,11 @@ fn import_of_random_json_layout_equals_the_model() {
 }
 
 fn random_case(random: &mut Rng) -> Vec<&'static str> {
-    let (places, mut model, mut met) = (Places::in_memory(), Model::new(), Vec::new());
-    let (mut stored_term, mut is_killed) = (0, false);
+    let places = Places::in_memory();
+    let mut model = Model::new();
+    let mut met = Vec::new();
+    let mut stored_term = 0;
+    let mut is_killed = false;
     for _ in 0..random.u8(1..4) {
         let origin = Origin::new(&places.source);
         stored_term = origin.run(&mut model, random);
@@ -400,11 +409,13 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
             options += " --keep-term";
         } else {
             assert!(advises("--term"), "{output}");
-            (model.hard_state.term, model.hard_state.vote) = (model.hard_state.term + 1, 0);
+            model.hard_state.term += 1;
+            model.hard_state.vote = 0;
             options += &format!(" --term {}", model.hard_state.term);
             met.push("lowered term");
         }
     };
+
     let assert_equals_model = || {
         let storage = open(&places.store).group(0).unwrap();
         model.assert_equals(&storage, model.truncated.saturating_sub(1));

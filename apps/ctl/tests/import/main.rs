@@ -1,5 +1,5 @@
-//! Imports from each source. The random tests compare the new store with a model, because the source's own
-//! library may return wrong data.
+//! Imports from each source. The random tests compare the new store with a model, because the
+//! source's own library may return wrong data.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -19,7 +19,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use common::{Output, ctl, ctl_once, entry, fingerprint, on, open};
+use common::{FAILED, IN_USE, Output, ctl, ctl_once, entry, fingerprint, on, open};
 use raft_rocks::raft::eraftpb::{Entry, EntryType};
 use tempfile::TempDir;
 
@@ -70,7 +70,8 @@ impl Places {
     }
 
     fn command(&self, layout: &str, options: &str) -> Vec<String> {
-        let (source, store) = (self.source.display(), self.store.display());
+        let source = self.source.display();
+        let store = self.store.display();
         words(&format!("import {layout} {source} {store} {options}"))
     }
 
@@ -104,20 +105,21 @@ impl Places {
     /// Runs an import that fails, and returns its first line on stderr.
     fn refusal(&self, layout: &str, options: &str) -> String {
         let output = self.import(layout, options);
-        assert_eq!(output.code, 1, "{output}");
+        assert_eq!(output.code, FAILED, "{output}");
         output.stderr.lines().next().unwrap().to_owned() + "\n"
     }
 
-    /// Does not read the source: closing its file `LOCK` would release the lock of RocksDB.
+    /// Asserts that the import refuses an open source. This function does not read the source:
+    /// closing its file `LOCK` would release the lock of RocksDB.
     fn assert_in_use(&self, layout: &str, options: &str) {
         let output = ctl_once(self.command(layout, options));
-        assert_eq!(output.code, 4, "{output}");
+        assert_eq!(output.code, IN_USE, "{output}");
         assert!(output.stderr.contains("stop the node first"), "{output}");
         assert!(!self.store.exists());
     }
 
-    /// Imports a corrupt source. It must be refused or right, unless the options allow a loss and the messages
-    /// report another one than for the sound source.
+    /// Imports a corrupt source. It must be refused or right, unless the options allow a loss and
+    /// the messages report another one than for the sound source.
     fn import_corrupt(
         &self,
         layout: &str,
@@ -135,7 +137,7 @@ impl Places {
                 "corruption without effect"
             }
             code => {
-                assert_eq!(code, 1, "{output}");
+                assert_eq!(code, FAILED, "{output}");
                 "corruption refused"
             }
         }

@@ -11,12 +11,13 @@ use raft_rocks::raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot
 
 use crate::common::{entry, from_env, hard_state, members};
 
-/// Runs `RAFT_ROCKS_IMPORT_SEEDS` seeds from `RAFT_ROCKS_SEED` on. `case` returns the names of the situations
-/// that it has met, which are counted.
+/// Runs `RAFT_ROCKS_IMPORT_SEEDS` seeds from `RAFT_ROCKS_SEED` on. `case` returns the names of the
+/// situations that it has met, which are counted.
 pub fn for_each_seed(source: &str, default: u64, case: fn(&mut Rng) -> Vec<&'static str>) {
     let first = from_env("RAFT_ROCKS_SEED", 1);
     let seeds = from_env("RAFT_ROCKS_IMPORT_SEEDS", default);
-    let (mut met, mut failed) = (std::collections::BTreeMap::new(), Vec::new());
+    let mut met = std::collections::BTreeMap::new();
+    let mut failed = Vec::new();
     for seed in first..first + seeds {
         // raft-engine caches a block per thread, without the engine's identity.
         let thread = thread::Builder::new().name(format!("{source}, RAFT_ROCKS_SEED={seed}"));
@@ -28,6 +29,7 @@ pub fn for_each_seed(source: &str, default: u64, case: fn(&mut Rng) -> Vec<&'sta
             Err(_) => failed.push(seed),
         }
     }
+
     println!(
         "{source}: {seeds} seeds from {first}, {} violations; {met:?}",
         failed.len()
@@ -93,7 +95,8 @@ impl Model {
     }
 
     pub fn step(&mut self, random: &mut Rng) -> Change {
-        let (commit, last) = (self.hard_state.commit, self.last());
+        let commit = self.hard_state.commit;
+        let last = self.last();
         match random.u8(..20) {
             0..6 => Change::Append(self.append(last + 1, random.u64(1..8), random)),
             6..11 => {
@@ -116,7 +119,8 @@ impl Model {
             }
             _ => {
                 self.append(commit + 1, random.u64(1..10), random);
-                (self.truncated, self.applied) = (self.last(), self.last());
+                self.truncated = self.last();
+                self.applied = self.last();
                 self.hard_state.commit = self.last();
                 Change::Install
             }
@@ -161,6 +165,7 @@ impl Model {
             };
             self.terms.insert(term);
         }
+
         self.entries.truncate(from as usize - 1);
         for index in from..from + count {
             let data = vec![random.u8(..); random.usize(..60)];
@@ -195,8 +200,8 @@ pub fn files(dir: &Path, ending: &str) -> Vec<PathBuf> {
     files
 }
 
-/// Corrupts one of `files`, or deletes one of `deletable`. No cut is as long as a write, because no reader
-/// can detect the loss of the last write as a whole.
+/// Corrupts one of `files`, or deletes one of `deletable`. No cut is as long as a write, because no
+/// reader can detect the loss of the last write as a whole.
 pub fn corrupt(files: &[PathBuf], deletable: &[PathBuf], random: &mut Rng) {
     let files: Vec<_> = files
         .iter()
@@ -204,7 +209,9 @@ pub fn corrupt(files: &[PathBuf], deletable: &[PathBuf], random: &mut Rng) {
         .collect();
     let path = files[random.usize(..files.len())];
     let mut bytes = fs::read(path).unwrap();
-    let (len, at) = (bytes.len(), random.usize(..bytes.len()));
+    let len = bytes.len();
+    let at = random.usize(..bytes.len());
+
     match random.u8(..6) {
         0 if !deletable.is_empty() => {
             return fs::remove_file(&deletable[random.usize(..deletable.len())]).unwrap();

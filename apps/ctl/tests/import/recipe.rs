@@ -10,9 +10,11 @@ pub fn copy(
     data: &[u8],
 ) -> Result<(), Box<dyn std::error::Error>> {
     let state = old.initial_state()?.hard_state;
-    let (first, last) = (old.first_index()?, old.last_index()?);
-    // Some storages, such as MemStorage, forget the term before the first entry. Then the new log begins
-    // after that entry, which must be applied.
+    let first = old.first_index()?;
+    let last = old.last_index()?;
+
+    // Some storages, such as MemStorage, forget the term before the first entry. Then the new log
+    // begins after that entry, which must be applied.
     let (base, term) = match old.term(first - 1) {
         Ok(term) => (first - 1, term),
         Err(_) => (first, old.term(first)?),
@@ -20,6 +22,7 @@ pub fn copy(
     if applied < base {
         return Err(format!("the entries up to {base} must be applied").into());
     }
+
     if base == 0 {
         new.initialize_with_conf_state(members.clone())?;
     } else {
@@ -29,6 +32,7 @@ pub fn copy(
         start.mut_metadata().set_conf_state(members.clone());
         new.apply_snapshot(&start)?;
     }
+
     while new.last_index()? < last {
         let next = new.last_index()? + 1;
         let entries = old.entries(next, last + 1, 1 << 20, GetEntriesContext::empty(false))?;
@@ -37,12 +41,14 @@ pub fn copy(
         }
         new.append(&entries)?;
     }
+
     if (old.initial_state()?.hard_state, old.last_index()?) != (state.clone(), last) {
         return Err("the old node is running".into());
     }
     if state.term < new.term(last)? {
         return Err("the old node has lost its vote".into());
     }
+
     new.set_hard_state(&state)?;
     if applied > 0 {
         new.create_snapshot(applied, members, data)?;

@@ -73,7 +73,8 @@ fn copy_of_random_storage_equals_the_model() {
 }
 
 fn random_case(random: &mut Rng) -> Vec<&'static str> {
-    let (old, mut model) = (MemStorage::new(), Model::new());
+    let old = MemStorage::new();
+    let mut model = Model::new();
     for _ in 0..random.u8(1..60) {
         match model.step(random) {
             Change::None => {}
@@ -84,22 +85,27 @@ fn random_case(random: &mut Rng) -> Vec<&'static str> {
         }
         old.wl().set_hardstate(model.hard_state.clone());
     }
+
     let before = old.first_index().unwrap() - 1;
     let base = old.term(before).map_or(model.truncated, |_| before);
     let dir = raft_rocks_testkit::scratch().unwrap();
     let store = open(dir.path());
     let copy = |group, fault| {
-        let (source, new) = (Source(old.clone(), fault), store.group(group).unwrap());
+        let source = Source(old.clone(), fault);
+        let new = store.group(group).unwrap();
         copy(&source, &new, model.applied, &model.conf_state, b"state").map(|()| new)
     };
+
     let new = copy(0, Fault::None).unwrap();
     model.assert_equals(&new, base);
     assert!(model.applied == 0 || new.snapshot(0, 0).unwrap().data == b"state"[..]);
+
     assert!(model.last() == 0 || copy(1, Fault::LostVote).is_err());
     if model.last() > base {
         assert!(copy(2, Fault::MissingEntry(random.u64(base + 1..=model.last()))).is_err());
     }
     assert!(copy(3, Fault::Running).is_err());
+
     vec![if model.last() > base {
         "entries"
     } else {
@@ -125,7 +131,9 @@ fn copy_keeps_the_states_of_a_mem_storage() -> std::result::Result<(), Box<dyn s
             ..HardState::default()
         });
         old.wl().compact(compacted)?;
-        let (members, data) = (ConfState::from((vec![1, 2, 3], vec![])), b"state");
+
+        let members = ConfState::from((vec![1, 2, 3], vec![]));
+        let data = b"state";
         let new = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default())?;
         copy(&old, &new, applied, &members, data)?;
         assert_eq!((new.first_index()?, new.last_index()?), (first, 19));
