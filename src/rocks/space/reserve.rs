@@ -215,7 +215,48 @@ pub(crate) fn open_releasing_reserves<T>(
         match full_disk {
             Some((reserve, _)) if reserve.path().exists() => reserve.release()?,
             Some((_, shortage)) => return Err(shortage),
-            None => return Err(error),
+            None => return Err(with_kind_of_passed_shortage(error, reserves)),
         }
+    }
+}
+
+/// Gives the kind `StorageFull` to an open that RocksDB has failed for lack of space, although the
+/// space has returned before the probe. Returns other errors unchanged.
+fn with_kind_of_passed_shortage(error: Error, reserves: &[Reserve]) -> Error {
+    if error.has_no_space_code()
+        && let Some(cause) = error.rocksdb_error()
+        && let Some(reserve) = reserves.first()
+    {
+        let cause = io::Error::new(io::ErrorKind::StorageFull, cause.clone());
+        return Error::io("open", &reserve.disk.dir, cause);
+    }
+    error
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+    use crate::error::{ErrorKind, RocksOp};
+
+    /// RocksDB gets ENOSPC from `/dev/full`, while the disk of the store has space.
+    ///
+    /// Regression: the open failed as if the disk were broken.
+    #[test]
+    fn open_reports_a_full_disk_whose_space_has_just_returned() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserves = [Reserve::prepare_for_open(dir.path(), 0, 0).unwrap()];
+        let link = dir.path().join("full.sst");
+        std::os::unix::fs::symlink("/dev/full", &link).unwrap();
+
+        let options = rocksdb::Options::default();
+        let mut writer = rocksdb::SstFileWriter::create(&options);
+        writer.open(&link).unwrap();
+        writer.put("key", "value").unwrap();
+        let no_space = writer.finish().unwrap_err();
+
+        let open = || Err::<(), _>(Error::rocks(RocksOp::Open)(no_space.clone()));
+        let error = open_releasing_reserves(&reserves, &open).unwrap_err();
+
+        assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
     }
 }
