@@ -18,8 +18,8 @@ use crate::protocol::{KEYS, Request, Response};
 pub const CALL_INTERVAL: Duration = Duration::from_millis(5);
 /// The calls on each member after which the clients choose another key.
 const CALLS_PER_KEY: u64 = 4;
-/// The backlog from which a member gets ever fewer calls. Each swap with an unknown outcome can
-/// double the work of the checker.
+/// The backlog from which a member gets ever fewer calls. Each concurrent call on a key can double
+/// the work of the checker.
 const FULL_RATE_BACKLOG: usize = 4;
 
 pub struct Clients {

@@ -1,5 +1,6 @@
 //! The record of one cluster's life, and its check for linearizability.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::ops::Range;
@@ -16,6 +17,8 @@ use crate::protocol::{Register, Response};
 pub const SUCCESSES_MIN: usize = 50;
 /// Limits the checker to a few hundred MiB.
 const CONFIGURATIONS_MAX: usize = 1_000_000;
+/// Stands for each value that no call has seen. The clients never write it.
+const UNSEEN_VALUE: u64 = u64::MAX;
 
 /// A client's swap or read. The times count from the beginning of the history.
 #[derive(Clone)]
@@ -182,9 +185,29 @@ impl History {
         self.check_within(CONFIGURATIONS_MAX)
     }
 
+    /// Returns the calls for the checker.
+    ///
+    /// Values that no call has seen are interchangeable, so they all become [`UNSEEN_VALUE`]. The
+    /// checker then tries one order of their swaps with unknown outcomes, instead of each subset.
+    fn operations(&self) -> Vec<Operation<Access>> {
+        let mut operations = Vec::from_iter(self.calls.iter().filter_map(Call::to_operation));
+        let seen = operations
+            .iter()
+            .filter_map(|operation| operation.action.seen);
+        let seen_values: HashSet<u64> = seen.map(|register| register.value).collect();
+
+        for operation in &mut operations {
+            if let Some(value) = &mut operation.action.new_value
+                && !seen_values.contains(value)
+            {
+                *value = UNSEEN_VALUE;
+            }
+        }
+        operations
+    }
+
     fn check_within(&self, configurations_max: usize) -> Result<()> {
-        let operations = Vec::from_iter(self.calls.iter().filter_map(Call::to_operation));
-        let verdict = check_within(&operations, configurations_max);
+        let verdict = check_within(&self.operations(), configurations_max);
         if let Verdict::Violated(key, _) = verdict {
             bail!(Violation { key });
         }
@@ -294,6 +317,22 @@ mod tests {
 
             assert_eq!(passes, expected, "{response:?}");
         }
+    }
+
+    /// Of 30 swaps without a response, a read proves that three were applied, or claims 31.
+    #[test]
+    fn many_unknown_swaps_are_decided() {
+        let check = |applied| {
+            let mut history = history_up_to(LAST);
+            for value in 1000..1030 {
+                add(&mut history, Some(value), Response::Unknown);
+            }
+            add(&mut history, None, saw(1015, LAST + applied));
+            history.check_within(10_000)
+        };
+
+        check(3).unwrap();
+        assert!(check(31).unwrap_err().is::<Violation>());
     }
 
     #[test]
