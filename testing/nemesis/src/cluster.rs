@@ -140,12 +140,28 @@ impl<'a> Cluster<'a> {
             (successes >= SUCCESSES_MIN).then_some(())
         })?;
 
+        // A node that has lost its writes in a control may never serve again.
+        if self.plan.setup.control.is_some() {
+            return Ok(());
+        }
+
         for member in self.members() {
             self.wait_for(&format!("a read on node {}", member.id), || {
                 read_replica(&member)
             })?;
+            member.forget_full_disk();
         }
         Ok(())
+    }
+
+    /// Waits until each request to a running process has its outcome. The clients must have ended.
+    pub fn wait_for_all_responses(&self) -> Result<()> {
+        self.wait_for("the outcomes of all requests", || {
+            self.members()
+                .iter()
+                .all(|member| member.backlog() == Some(0))
+                .then_some(())
+        })
     }
 
     pub fn hand_over(&self) -> Result<()> {

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use fastrand::Rng;
 use nix::sys::signal::Signal;
 
+use crate::background::repeat_during;
 use crate::cluster::Cluster;
 use crate::member::Member;
 use crate::plan::{Fault, Round};
@@ -21,6 +22,8 @@ const FAULT_MILLIS: Range<u64> = 100..2500;
 const INTERRUPTION_MILLIS: Range<u64> = 0..400;
 /// The time until a crash interrupts a handover.
 const HANDOVER_MILLIS: Range<u64> = 0..20;
+/// The time after which a greedy program takes the disk space that a node has freed.
+const TOP_UP_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Injects the faults of a round into a healthy cluster, and waits until it is healthy again.
 pub fn run_round(cluster: &Cluster, round: Round) -> Result<()> {
@@ -181,7 +184,17 @@ impl Nemesis<'_> {
             victim.fill_disk(if self.rng.bool() { 0 } else { 2 << 20 })?;
         }
 
-        self.hold()?;
+        let is_greedy = self.rng.bool();
+        if is_greedy {
+            let top_up = || {
+                victims
+                    .iter()
+                    .for_each(|victim| victim.volume.lock().top_up())
+            };
+            repeat_during(TOP_UP_INTERVAL, top_up, || self.hold())?;
+        } else {
+            self.hold()?;
+        }
         victims.iter().try_for_each(|victim| victim.free_disk())
     }
 

@@ -6,6 +6,7 @@
 //! that with further seeds.
 #![cfg(target_os = "linux")]
 
+mod background;
 mod campaign;
 mod clients;
 mod cluster;

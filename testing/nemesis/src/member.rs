@@ -254,6 +254,13 @@ impl Member {
         Ok(())
     }
 
+    /// Records that the process has recovered, so that a past full disk explains no further stop.
+    pub fn forget_full_disk(&self) {
+        if let Some(running) = &mut self.state.lock().running {
+            running.excuses.has_met_full_disk = false;
+        }
+    }
+
     /// Ends the process, and verifies the store.
     pub fn retire(&self) -> Result<()> {
         self.kill()?;

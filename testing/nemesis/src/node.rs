@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use raft_rocks::node::{DurableNode, Envelope, MachineResult, NodeConfig, Outcome, RequestId};
 use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
-use raft_rocks::{ErrorKind, FsyncPolicy, RaftMachineStorage, StoreOptions};
+use raft_rocks::{ErrorKind, FsyncPolicy, RaftMachineStorage, StoreOptions, rocksdb};
 
 use self::guide::Input;
 use self::machines::{FAMILY, InMemory, InStore, Registers, encode_command};
@@ -62,15 +62,20 @@ fn init_logger(epoch: SystemTime) {
 /// Reports the error that ends the process, and returns the exit code.
 fn report(error: &(dyn std::error::Error + 'static)) -> ExitCode {
     log::error!("the node stops: {error}");
-    if error
-        .downcast_ref()
-        .is_some_and(raft_rocks::Error::is_storage_full)
-    {
+    if error.downcast_ref().is_some_and(may_be_full_disk) {
         return ExitCode::from(EXIT_STORAGE_FULL);
     }
 
     emit(&Event::Failed(error.to_string()));
     ExitCode::FAILURE
+}
+
+/// Returns whether a full disk can explain an error. After a failed write of its WAL, the store
+/// reports only RocksDB's I/O error if the space has returned at that moment.
+fn may_be_full_disk(error: &raft_rocks::Error) -> bool {
+    let cause = error.rocksdb_error().map(rocksdb::Error::kind);
+    error.is_storage_full()
+        || (error.kind() == ErrorKind::Failed && cause == Some(rocksdb::ErrorKind::IOError))
 }
 
 /// Writes a line with a single system call, which a kill cannot split.

@@ -1,11 +1,10 @@
 //! One history, from the start of its cluster to the verification of the stores.
 
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread;
 use std::time::Duration;
 
 use anyhow::Result;
 
+use crate::background::repeat_during;
 use crate::clients::{self, CALL_INTERVAL, Clients};
 use crate::cluster::Cluster;
 use crate::faults::run_round;
@@ -40,23 +39,11 @@ fn run_plan(cluster: &Cluster, plan: &Plan) -> Result<()> {
     };
     repeat_during(CALL_INTERVAL, || clients.step(cluster), under_load)?;
 
+    if plan.setup.control.is_some() {
+        return Ok(());
+    }
+
+    cluster.wait_for_all_responses()?;
     clients::read_all_keys(cluster)?;
     cluster.compare_replicas()
-}
-
-/// Repeats `step` on another thread until `work` has returned or panicked.
-fn repeat_during<T>(
-    interval: Duration,
-    mut step: impl FnMut() + Send,
-    work: impl FnOnce() -> T,
-) -> T {
-    thread::scope(|scope| {
-        let (_working, end) = mpsc::channel::<()>();
-        scope.spawn(move || {
-            while end.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
-                step();
-            }
-        });
-        work()
-    })
 }

@@ -1,6 +1,7 @@
 //! The disks of the nodes.
 
 use std::fs::File;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -108,6 +109,15 @@ impl Volume {
 
         disk.make_room(disk.fill().saturating_sub(free_bytes));
         Ok(())
+    }
+
+    /// Takes the space that the node has freed on its filled disk. Does nothing during a power cut.
+    pub fn top_up(&self) {
+        if let Volume::Image(disk) = self
+            && let Ok(mut file) = File::options().append(true).open(disk.filling())
+        {
+            while file.write_all(&[7; 16 << 10]).is_ok() {}
+        }
     }
 
     pub fn free(&mut self) -> Result<()> {
