@@ -169,9 +169,6 @@ fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
     if Exit::from_store(refusal) == Exit::Newer {
         return Some("it needs a newer raft-rocks");
     }
-    if matches!(refusal, Error(Reason::OutdatedFormat)) {
-        return Some("its format is outdated");
-    }
     if !view.is_readable() {
         return Some("RocksDB cannot read the database");
     }

@@ -388,7 +388,9 @@ impl RecordFile {
     pub async fn save_or_warn(&self) -> bool {
         let saved = self.save().await;
         if let Err(e) = &saved {
-            log::warn!("a corrupt store could not be replaced: {e}");
+            log::warn!(
+                "cannot save the record that the replacement of a corrupt store would need: {e}"
+            );
         }
         saved.is_ok()
     }

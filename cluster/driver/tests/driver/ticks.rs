@@ -201,7 +201,7 @@ async fn leader_applies_entries_before_its_disk_has_them() {
     .await;
     watched.store.delay_ms.store(600_000, Ordering::SeqCst);
     propose_some(&watched.leader, 10).await;
-    assert_eq!(watched.leader.leader().leader, Some(1));
+    assert_eq!(watched.leader.leader().leader, Some(NodeId(1)));
 }
 
 /// A leader that applies entries early is in this state after a power cut.
