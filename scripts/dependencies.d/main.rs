@@ -23,11 +23,16 @@ fn with_db(dir: &str) -> Result<RaftStore> {
     options.set_wal_compression_type(rocksdb::DBCompressionType::Zstd);
     let db = rocksdb::DB::open_cf(&options, dir, ["raft"])?;
     let options = StoreOptions::default();
-    Ok(RaftStore::open_or_create_with_db(db.into(), "raft", options)?)
+    Ok(RaftStore::open_or_create_with_db(
+        db.into(),
+        "raft",
+        options,
+    )?)
 }
 
 fn verify(storage: &RaftMachineStorage, acknowledged: u64) -> Result<()> {
-    let (first, last) = (storage.first_index()?, storage.last_index()?);
+    let first = storage.first_index()?;
+    let last = storage.last_index()?;
     assert!(last >= acknowledged, "the log ends at {last}");
     let entries = storage.entries(first, last + 1, None, GetEntriesContext::empty(false))?;
     // The snapshot of the bootstrap has index 1.

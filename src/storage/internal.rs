@@ -57,8 +57,8 @@ impl RaftStore {
         self.inner.db.health.found_corruption(None, None, None);
     }
 
-    /// Returns the reports of [`health`](Self::health) that concern column families, without a visit
-    /// of each open group.
+    /// Returns the reports of [`health`](Self::health) that concern column families, without a
+    /// visit of each open group.
     pub fn sst_corruption(&self) -> Vec<CorruptionReport> {
         self.corrupt_families()
     }

@@ -183,9 +183,10 @@ impl<S: LogStore, R> Replica<S, R> {
         self.peer.step_snapshot(message, data)
     }
 
-    /// Handles the applier's report, and returns the responses that it completes. It handles no
-    /// Ready, so the applier's thread can call it and respond without a thread switch. Call it only
-    /// after a [`drain`](Self::drain), not between one and its inputs.
+    /// Handles the applier's report, and returns the responses that it completes.
+    ///
+    /// The call handles no Ready, so the applier's thread can make it and respond without a thread
+    /// switch. The replica must have got no input since its last [`drain`](Self::drain).
     pub fn on_applied(&mut self, progress: Progress) -> Vec<Action<R>> {
         self.peer.core.applied = self.peer.core.applied.max(progress.applied);
         match progress.entries {

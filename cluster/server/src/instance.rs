@@ -355,16 +355,17 @@ impl Member {
         let storage =
             storage.with_context(|| format!("opening {}", config.dir.join("store").display()))?;
 
-        let rows = storage.clone();
+        let machine_storage = storage.clone();
         let backend = config.backend;
-        let machine = tokio::task::spawn_blocking(move || open_machine(rows, backend)).await??;
+        let machine =
+            tokio::task::spawn_blocking(move || open_machine(machine_storage, backend)).await??;
         let next_purge = machine.next_purge();
 
         let clock = Arc::clone(machine.clock());
         clock.set_error_ms(settings.clock_error_ms);
         clock.set_last_command(machine.time());
 
-        // A node that has been a member accepts no invitation.
+        // A node that has been a member accepts no invitation, so the steps below then get `None`.
         let mut invitations = endpoint.invitations.clone();
         if let Some(id) = store.member_id(GROUP).await.map_err(flatten_error)?
             && let Some(invitations) = invitations.take()

@@ -137,7 +137,7 @@ pub(crate) struct Node<S: SimStore> {
     pub level: u32,
     /// The number of starts so far. Events that carry an earlier number are ignored.
     pub start: u64,
-    /// The interval between ticks, by this node's clock.
+    /// The simulated time between two ticks, which depends on the rate of this node's clock.
     pub tick: Time,
     pub paused_until: Time,
     pub slow_disk_until: Time,

@@ -52,13 +52,16 @@ impl<N: Member> Nodes<N> {
     /// and returns its number.
     pub async fn leader(&self) -> u64 {
         until("a leader", || async {
-            let known = || self.values().map(|member| member.node().leader());
-            let with_leader = known().filter(|known| known.leader.is_some());
-            let newest = with_leader.max_by_key(|known| known.term)?;
-            let mut members = self.iter();
-            let (number, _) =
-                members.find(|(_, member)| Some(member.node().id()) == newest.leader)?;
-            (known().filter(|known| *known == newest).count() * 2 > self.len()).then_some(*number)
+            let views = || self.values().map(|member| member.node().leader());
+            let with_leader = views().filter(|view| view.leader.is_some());
+            let newest = with_leader.max_by_key(|view| view.term)?;
+            let (number, _) = self
+                .iter()
+                .find(|(_, member)| Some(member.node().id()) == newest.leader)?;
+
+            let agreeing = views().filter(|view| *view == newest).count();
+            let is_majority = agreeing * 2 > self.len();
+            is_majority.then_some(*number)
         })
         .await
     }

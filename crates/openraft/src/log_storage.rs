@@ -269,12 +269,13 @@ impl<T: Types> GroupLog<T> {
         // The entries may replace existing ones, so readers have to wait (invariant 2).
         let _exclusive = self.rewrites.write();
         let purged = self.purged()?.map(|id| engine_index(T::index(&id)));
-        entries.retain(|entry| Some(entry.index) > purged);
+        entries.retain(|entry| purged.is_none_or(|purged| entry.index > purged));
 
-        let new_start = match entries.first() {
+        let initial_snapshot = match entries.first() {
             // openraft itself begins at 0, but its test suite begins logs at other indexes.
             Some(first) if log.is_empty() && purged.is_none() && first.index > log.end => {
-                Some(empty_log_after(first.index - 1, 1))
+                let lowest_term = 1;
+                Some(empty_log_after(first.index - 1, lowest_term))
             }
             _ => None,
         };
@@ -285,8 +286,9 @@ impl<T: Types> GroupLog<T> {
             // one term.
             batch = batch.truncate(last.index.saturating_add(1));
         }
-        if let Some(new_start) = &new_start {
-            batch = batch.apply_snapshot(new_start);
+        if let Some(snapshot) = &initial_snapshot {
+            // A batch installs its snapshot before its entries, whatever the order of the calls.
+            batch = batch.apply_snapshot(snapshot);
         }
         Ok(batch.submit(for_store(on_durable))?)
     }

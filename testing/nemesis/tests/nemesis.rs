@@ -169,7 +169,7 @@ fn killed_nemesis_leaves_no_process_or_mount() {
     let run = Process::spawn(&mut nemesis(out.path(), "--faults pause,pause,pause"), drop).unwrap();
     paused_node(out.path());
 
-    // An image's path changes when its tmpfs is unmounted, but the random name of its directory stays.
+    // An image's path changes when its tmpfs is unmounted, but its directory keeps its name.
     let name_of = |image: PathBuf| Some(image.parent()?.file_name()?.to_owned());
     let own = Vec::from_iter(
         attached_images()

@@ -139,7 +139,7 @@ fn on_disks_of(disk_bytes: u64, voters: u64, check: impl Fn(&mut Service, &Disk)
     });
 }
 
-/// Node 3 misses 40 MiB of writes. It must restore a single snapshot, and accept entries afterwards.
+/// Node 3 misses 40 MiB of writes. It must restore a single snapshot, and then accept entries.
 fn check_return_of_a_member(service: &mut Service, state_bytes: u64) {
     service.write(state_bytes);
     service.wait_until_applied();

@@ -3,11 +3,11 @@
 //! Invariants:
 //! 1. A proposal is applied only if the applied entry has its index *and* its term: after a change
 //!    of leaders another entry may be at its index.
-//! 2. It is dropped only if another entry is applied at its index, or one of a later term before
-//!    it: terms never decrease along the log. Its absence from this node's log proves nothing: a
-//!    later leader may still have it. Every other end has an unknown outcome.
+//! 2. A proposal is dropped only if another entry is applied at its index, or an entry of a later
+//!    term at a lower index, because terms never decrease along the log. A proposal that is merely
+//!    missing from this node's log has an unknown outcome, since a later leader may have it.
 //! 3. A change of the members whose first entry is applied succeeds, or has an unknown outcome.
-//! 4. A linearizable read is served once the machine has applied the index of its round.
+//! 4. A linearizable read is served once the machine has applied the confirmed read index.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

@@ -379,7 +379,7 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
     cluster.halt(wiped).await;
     std::fs::remove_dir_all(cluster.dir(wiped)).unwrap();
     let impostor = cluster.builder(wiped);
-    // With its former description it would not start.
+    // A node starts only if its entry among the members has the id of its new store.
     members[wiped as usize - 1] = impostor.node_info(wiped).unwrap();
     let impostor = impostor
         .start(Origin::BootstrapWith {
@@ -392,28 +392,31 @@ async fn pitfall_8_wiped_node_is_refused_under_its_old_id() {
 
     let leader = cluster.leader().await;
     impostor.campaign();
-    status_when(&leader, "it is refused", |status| {
+    status_when(&leader, "the impostor is refused", |status| {
         status.packets_refused > 0
     })
     .await;
 
-    // It has no vote: without another node there is no majority.
+    // The impostor has no vote: without another node there is no majority.
     let third = [1, 2, 3]
         .into_iter()
         .find(|id| ![wiped, leader.id().0].contains(id))
         .unwrap();
     let before = leader.status().await.unwrap().packets_refused;
     cluster.halt(third).await;
-    status_when(&leader, "it leads no longer", |status| {
+    status_when(&leader, "the leader steps down", |status| {
         status.raft.leader.is_none()
     })
     .await;
-    status_when(&leader, "it asks in vain", |status| {
-        status.packets_refused > before + 5
-    })
+    status_when(
+        &leader,
+        "several more packets of the impostor are refused",
+        |status| status.packets_refused > before + 5,
+    )
     .await;
     assert_eq!(leader.leader().leader, None);
 
+    // The wiped node is removed, and joins under a new id.
     cluster.reopen(third).await;
     impostor.halt().await;
     drop(impostor);

@@ -15,7 +15,7 @@ const KEYS: usize = 40;
 const KEYS_PER_WRITE: usize = 12;
 /// The length of a value. With small memtables, a few writes fill a table.
 const VALUE_BYTES: std::ops::Range<usize> = 20..3_000;
-/// The timeout of a request, which is shorter than a node's wait for a leader.
+/// The timeout of a request, which is longer than a node's wait for a leader.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The keys with their acknowledged values.

@@ -264,7 +264,7 @@ fn fill_with_keys(servers: &[Server]) -> u64 {
 }
 
 /// Follows the steps of "Full disks" in docs/reference/operations.md on ext4.
-fn check_way_out(delete: impl Fn(&Server, u64)) {
+fn check_recovery_by_deletion(delete: impl Fn(&Server, u64)) {
     let mib = var("RAFT_ROCKS_DISK_MIB").unwrap_or(448);
     let disks: Result<Vec<_>, _> = (0..3)
         .map(|_| Disk::new(FileSystem::Ext4, mib * MIB))
@@ -311,8 +311,9 @@ fn check_way_out(delete: impl Fn(&Server, u64)) {
 
 #[test]
 fn deletion_of_most_keys_frees_full_disks() {
-    check_way_out(|server, keys| {
-        for key in keys / 10..keys {
+    check_recovery_by_deletion(|server, key_count| {
+        // Each deletion is repeated until it finds no key.
+        for key in key_count / 10..key_count {
             server.until_reply(&format!("DEL {key}"), ":0\r\n");
         }
     });
@@ -320,5 +321,5 @@ fn deletion_of_most_keys_frees_full_disks() {
 
 #[test]
 fn deletion_of_all_keys_frees_full_disks() {
-    check_way_out(|server, _| server.until_reply("FLUSHALL", "+OK\r\n"));
+    check_recovery_by_deletion(|server, _| server.until_reply("FLUSHALL", "+OK\r\n"));
 }

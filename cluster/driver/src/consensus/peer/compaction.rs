@@ -144,17 +144,18 @@ impl Compaction {
         let stored = core.snapshot_index();
         let first = core.first_index();
         let raft = &core.raw.raft;
-        let needs_it = |(id, follower): (&u64, &Progress)| {
+        let awaits_snapshot = |(id, follower): (&u64, &Progress)| {
             let waits = follower.matched + 1 < first && followers.is_recent_active(core, *id);
             follower.pending_snapshot > 0
                 || (waits && self.snapshot_for(core, *id, first).is_some())
         };
-        let is_needed =
-            self.needs_snapshots || (core.is_leader() && raft.prs().iter().any(needs_it));
+        let must_stay =
+            self.needs_snapshots || (core.is_leader() && raft.prs().iter().any(awaits_snapshot));
 
-        // The machine reads its state from a received snapshot, and the peer the membership.
-        let is_applied = (1..=core.applied.min(raft.raft_log.applied)).contains(&stored);
-        if !is_needed && is_applied {
+        // The machine reads its state from a received snapshot, and the peer reads the membership.
+        let has_machine_read = stored <= core.applied;
+        let has_peer_read = stored <= raft.raft_log.applied;
+        if stored > 0 && has_machine_read && has_peer_read && !must_stay {
             core.out.discard = Some(stored);
         }
     }

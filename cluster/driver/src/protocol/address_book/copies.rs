@@ -87,7 +87,7 @@ impl AddressBook {
         }
     }
 
-    /// Returns the abandoned addresses that are trusted into use.
+    /// Puts the abandoned addresses that `is_trusted` accepts back into use.
     fn resume(&mut self, is_trusted: impl Fn(&NodeInfo) -> bool) {
         let abandoned = &mut self.identity.abandoned;
         self.is_identity_unsaved |= abandoned.iter().any(&is_trusted);

@@ -88,8 +88,10 @@ async fn several_writes_share_one_sync() {
     assert!(results.iter().all(Result::is_ok), "{results:?}");
 }
 
-/// Regression: the restore of a machine in the store, which writes like this test, filled the
-/// store's queue and locked its group. The next Ready then blocked the one thread of all groups.
+/// The test writes as a machine in the store does during its restore.
+///
+/// Regression: such writes filled the store's queue and locked their group. The next Ready then
+/// blocked the one thread of all groups.
 #[tokio::test]
 async fn writes_of_the_application_to_a_stalled_disk_delay_no_heartbeat() {
     let mut hosts = Hosts::new(2, |_, _| {});
