@@ -324,7 +324,11 @@ fn store_of_an_earlier_build_is_refused_unchanged() {
     refusal(dir, || RaftStore::create(dir, unsynced()));
     refusal(dir, || RaftStore::restore(dir, copies.join("new")));
     assert_outdated(&refusal(dir, || View::open(dir, None, copies)));
-    assert_outdated(&refusal(dir, || Locked::take(dir)?.view(None, copies)));
+
+    let copies = scratch().unwrap();
+    assert_outdated(&refusal(dir, || {
+        Locked::take(dir)?.view(None, copies.path())
+    }));
 }
 
 #[test]
