@@ -156,8 +156,8 @@ pub struct NodeOptions {
     /// The time without progress after which a snapshot stream fails. Default: 30 s.
     pub snapshot_timeout: Duration,
     /// The time after which a [join](crate::Origin::Join) fails. With
-    /// [`Members`](crate::Origin::Members), an empty host keeps waiting for a leader. Default: 30
-    /// s.
+    /// [`Members`](crate::Origin::Members), an empty host keeps waiting for a leader.
+    /// Default: 30 s.
     pub join_timeout: Duration,
     /// The filter for the joins of other nodes while this one leads; set it on every member. It
     /// does not apply to nodes that a member [adds](crate::Node::add_learner). Default: none, so

@@ -22,7 +22,7 @@ use raft_rocks::raft::eraftpb::{ConfState, Entry, HardState};
 use raft_rocks_testkit::small_files;
 use serde_json::Value;
 
-// The exit codes for closed stores, other than 0.
+// Some of the exit codes for closed stores.
 pub const FAILED: i32 = 1;
 pub const CORRUPT: i32 = 2;
 pub const LOST: i32 = 3;

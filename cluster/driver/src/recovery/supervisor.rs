@@ -245,7 +245,7 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    /// Chooses the next remedy, within the limits that are left for today.
+    /// Chooses the next remedy, within the limits for the last 24 hours.
     fn decide(
         &self,
         corruption: Corruption,
