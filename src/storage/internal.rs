@@ -10,6 +10,7 @@ use {super::Batch, crate::config::StoreOptions};
 #[doc(hidden)]
 impl RaftStore {
     /// Returns the database itself, for tests that corrupt or flush it.
+    #[cfg(feature = "tools")]
     pub fn raw_database(&self) -> &crate::rocks::db::Database {
         self.inner.db.families.rocks()
     }
