@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use raft_rocks::internal::Reason;
 use raft_rocks::internal::record;
+use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::tools::{self, Locked, View};
 use raft_rocks::{Error, ErrorKind, RaftStore, StoreOptions, keys};
 use raft_rocks_testkit::{SEGMENT_FAMILY, scratch, settle};
@@ -318,11 +318,19 @@ fn store_of_an_earlier_build_is_refused_unchanged() {
         dir,
     );
 
+    // Each store that was ever opened has this file, but the fixture lacks it.
     fs::write(dir.join("lock"), "").unwrap();
 
-    refusal(dir, || RaftStore::open(dir, unsynced()));
-    refusal(dir, || RaftStore::create(dir, unsynced()));
-    refusal(dir, || RaftStore::restore(dir, copies.join("new")));
+    for error in [
+        refusal(dir, || RaftStore::open(dir, unsynced())),
+        refusal(dir, || RaftStore::create(dir, unsynced())),
+        refusal(dir, || RaftStore::restore(dir, copies.join("new"))),
+    ] {
+        let Reason::Corruption { kind, .. } = &error.0 else {
+            panic!("{error}");
+        };
+        assert_eq!(*kind, CorruptionKind::SyncMarkerMissing);
+    }
     assert_outdated(&refusal(dir, || View::open(dir, None, copies)));
 
     let copies = scratch().unwrap();
