@@ -4,7 +4,8 @@
 //! background threads, and a [`RaftMachineStorage`] is the handle of one group in it. Their methods
 //! mostly collect arguments; the rules of a log are in [`crate::log`].
 //!
-//! - [`open`] has the constructors, and [`groups`] keeps track of the open groups.
+//! - [`open`] has the constructors. [`access`] opens groups and closes the store, and [`groups`]
+//!   keeps track of the open groups.
 //! - [`builder`] collects a write of one group, and [`store_batch`] a write of several groups.
 //! - [`reads`] implements [`raft::Storage`]. `supply` reads entries for the repair of another node.
 //! - [`stats`], [`sizes`] and [`corruption`] report the state of the store.
@@ -16,6 +17,7 @@
 // rustdoc lists the methods in the order of their modules, and the constructors should come first.
 mod open;
 
+mod access;
 pub(crate) mod backup;
 mod builder;
 pub(crate) mod corruption;
@@ -53,7 +55,7 @@ use crate::files::snapshot::reference_of;
 use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
 use crate::format::record::CreationId;
 use crate::log::async_fetch::{Fetcher, Fetches};
-use crate::log::batch::{self, IncomingSnapshot, Write};
+use crate::log::batch::{IncomingSnapshot, Write};
 use crate::log::entry_cache::budget::CacheBudget;
 use crate::log::group_commit::GroupCommit;
 use crate::log::raft_log::{RaftLog, metadata_of};
@@ -62,7 +64,6 @@ use crate::log::watchdog::Watchdog;
 use crate::log::{metadata, recovery};
 use crate::rocks::build_warnings;
 use crate::rocks::db::Db;
-use crate::rocks::db::reader::DatabaseReader;
 use crate::rocks::space::reclaimer::Reclaimer;
 
 pub use self::builder::Batch;
@@ -128,29 +129,6 @@ struct Group {
     snapshot_warnings: Mutex<BTreeMap<u64, u64>>,
 }
 
-/// The numbers of handles that keep a store or its directory in use after [`RaftStore::close`].
-struct OpenHandles {
-    stores: usize,
-    groups: usize,
-    snapshots: usize,
-}
-
-impl OpenHandles {
-    /// Fails with [`Reason::StillOpen`] if any handle is left.
-    fn check_none(self) -> Result<()> {
-        if self.stores + self.groups + self.snapshots == 0 {
-            return Ok(());
-        }
-
-        Err(Error(Reason::StillOpen {
-            stores: self.stores,
-            groups: self.groups,
-            snapshots: self.snapshots,
-        }))
-    }
-}
-
-/// # Groups, data and the close
 impl RaftStore {
     /// Builds the store on an open database, and starts its background threads.
     fn start(mut db: Db, mut snapshots: SnapshotDir, options: StoreOptions) -> Result<Self> {
@@ -199,124 +177,8 @@ impl RaftStore {
         })
     }
 
-    /// Opens a group; the first open verifies its records. Any id is valid;
-    /// [`RaftMachineStorage::open`] uses 0. A group without records starts empty and is stored
-    /// with its first write.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corruption`]: the group's records are corrupt or contradict each other.
-    /// [`ErrorKind::Failed`], [`ErrorKind::Io`]: reading failed.
-    pub fn group(&self, id: u64) -> Result<RaftMachineStorage> {
-        self.inner.commits.check_thread()?;
-
-        let group = self.inner.groups.get(id, || {
-            let db = Arc::clone(&self.inner.db);
-            let commits = Arc::clone(&self.inner.commits);
-            let snapshots = Arc::clone(&self.inner.snapshots);
-            let budget = Arc::clone(&self.inner.cache_budget);
-            let log = RaftLog::open(db, commits, budget, id, snapshots, &self.inner.options)
-                .inspect_err(|error| log::debug!("group {id}: refused to load: {error}"))?;
-
-            Ok(Group {
-                log: Arc::new(log),
-                fetches: RwLock::new(None),
-                producer: RwLock::new(None),
-                has_producer: AtomicBool::new(false),
-                producing: Arc::default(),
-                snapshot_warnings: Mutex::default(),
-            })
-        })?;
-
-        let store = self.clone();
-        let payload = self.options().snapshot_payload;
-        Ok(RaftMachineStorage {
-            group,
-            store,
-            payload,
-        })
-    }
-
     pub(crate) fn options(&self) -> &StoreOptions {
         &self.inner.options
-    }
-
-    /// Returns the ids of the stored groups, ascending.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Failed`]: reading failed.
-    pub fn groups(&self) -> Result<Vec<u64>> {
-        self.inner.db.records.groups()
-    }
-
-    /// Makes all earlier writes durable, under every fsync policy.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Failed`]: this sync or an earlier write has failed, and the store is poisoned.
-    pub fn sync(&self) -> Result<()> {
-        self.inner.commits.barrier(batch::Sync::Force)
-    }
-
-    /// Syncs and closes the store. When this returns `Ok`, the directory is free and can be opened
-    /// again. The memtables are written to SST files first, so that the next open has nothing to
-    /// replay. The store skips that step if disk space is scarce, during a rewrite of SST files, or
-    /// after [`open_with_db`](Self::open_with_db).
-    ///
-    /// Dropping the last handle syncs and closes the store too, but writes no SST files and cannot
-    /// return an error.
-    ///
-    /// # Errors
-    /// - [`ErrorKind::InvalidInput`]: other handles or staged snapshots exist. All writes are
-    ///   synced, and the store is closed when the last of them is dropped.
-    /// - [`ErrorKind::Failed`]: a write or sync has failed, or the files of the store were deleted.
-    pub fn close(self) -> Result<()> {
-        // Note the value that the counter of writes will have after the sync, which itself counts
-        // as a write. A higher value further down reveals a write that the sync may have missed.
-        let synced_writes = self.stats().writes + 1;
-        self.sync()?;
-        self.inner.db.wal.check_presence()?;
-
-        // Count the other handles for the error. Each handle of a group contains one of the store.
-        // The lock of the snapshot directory is held by the store and by each staged snapshot.
-        let inner = self.inner;
-        let snapshot_lock = inner.snapshots.lock_handle();
-        let other_handles = Arc::strong_count(&inner) - 1;
-        let group_handles = inner.groups.handles();
-
-        let Some(mut inner) = Arc::into_inner(inner) else {
-            let handles = OpenHandles {
-                stores: other_handles.saturating_sub(group_handles),
-                groups: group_handles,
-                snapshots: snapshot_lock.strong_count().saturating_sub(1),
-            };
-            return handles.check_none();
-        };
-
-        // Another handle may have written after the sync, and been dropped since.
-        if inner.commits.stats().writes != synced_writes {
-            inner.commits.barrier(batch::Sync::Force)?;
-        }
-
-        // The reclaimer writes too, and no write may follow the flush.
-        let have_writes_ended = true;
-        inner.reclaimer.stop(have_writes_ended);
-        if let Err(e) = inner.db.flush_for_close() {
-            log::warn!("the next open will replay the WAL: {e}");
-        }
-        drop(inner);
-
-        // The store is closed, but a staged snapshot may still keep its directory locked.
-        let handles = OpenHandles {
-            stores: 0,
-            groups: 0,
-            snapshots: snapshot_lock.strong_count(),
-        };
-        handles.check_none()
-    }
-
-    /// Returns a reader of the application's column families. Write to them with
-    /// [`RaftMachineStorage::batch`], together with the applied index.
-    pub fn database(&self) -> DatabaseReader<'_> {
-        DatabaseReader::new(&self.inner.db)
     }
 }
 
