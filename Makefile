@@ -106,7 +106,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "format of the fuzz targets" cargo fmt --manifest-path fuzz/Cargo.toml --check
 	@$(STAGE) "lints" cargo clippy --workspace --all-targets --features tools,metrics $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, default features" cargo clippy --package raft-rocks --package raft-rocks-memstorage $(LOCKED) -- -D warnings
-	@$(STAGE) "lints, features of the driver" cargo clippy --package raft-rocks --package raft-rocks-memstorage --features raft-rocks/internal $(LOCKED) -- -D warnings
+	@$(STAGE) "lints, default features of the driver and gRPC" cargo clippy --package raft-rocks-grpc --package raft-rocks-memstorage $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, prost codec" cargo clippy --all-targets $(ALL_PROST) -- -D warnings
 	@$(STAGE) "types of the engine's fuzz targets" cargo check --manifest-path fuzz/Cargo.toml --features storage_ops $(LOCKED)
 	@$(STAGE) "dependencies of the targets for users" scripts/check-builds "$(ENGINE)" "$(REST)"

@@ -18,9 +18,11 @@ use crate::connector::{connector, with_pings};
 use crate::convert::{change_to_proto, consistency_to_proto};
 use crate::proto::cluster_client::ClusterClient as Calls;
 use crate::proto::{
-    AddRequest, ChangeMembershipRequest, Empty, EntriesRequest, EntriesResponse, ProposeRequest,
-    ReadRequest, StatusResponse, TransferLeaderRequest,
+    AddRequest, ChangeMembershipRequest, Empty, ProposeRequest, ReadRequest, StatusResponse,
+    TransferLeaderRequest,
 };
+#[cfg(feature = "internal")]
+use crate::proto::{EntriesRequest, EntriesResponse};
 use crate::tls::{ANY_NODE, Tls};
 
 /// Timeout for connecting.
@@ -265,6 +267,7 @@ impl ClusterClient {
     }
 
     /// Returns entries of the node's log.
+    #[cfg(feature = "internal")]
     pub(crate) async fn entries(
         &mut self,
         request: EntriesRequest,

@@ -3,7 +3,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use raft::StateRole;
-use raft_rocks::internal::{EntryId, SuppliedEntries};
+use raft_rocks::internal::SuppliedEntries;
 use raft_rocks_driver::{Consistency, MemberChange, NodeId, NodeInfo, NodeStatus};
 
 use crate::proto::member_change::Change;
@@ -134,21 +134,5 @@ pub(crate) fn entries_response(entries: SuppliedEntries, cluster_id: Vec<u8>) ->
         anchor: entries.anchor.index,
         anchor_term: entries.anchor.term,
         commit: entries.commit,
-    }
-}
-
-pub(crate) fn supplied_entries(response: EntriesResponse) -> SuppliedEntries {
-    SuppliedEntries {
-        first: response.first,
-        records: response
-            .records
-            .iter()
-            .map(|bytes| bytes.to_vec())
-            .collect(),
-        anchor: EntryId {
-            index: response.anchor,
-            term: response.anchor_term,
-        },
-        commit: response.commit,
     }
 }

@@ -36,6 +36,7 @@
 //!
 //! - `protobuf-codec` (default) or `prost-codec`: the codec of `raft`, as in `raft-rocks`.
 //! - `certs`: creates a private authority and certificates, for trials and tests.
+//! - `internal`: hidden items for the other crates of this project. They can change in any release.
 //!
 //! [`Transport`]: raft_rocks_driver::Transport
 
@@ -51,6 +52,7 @@ mod incoming;
 mod invitation;
 mod link;
 mod listen;
+#[cfg(feature = "internal")]
 mod missing_entries;
 mod peer;
 pub mod proto;
@@ -70,8 +72,14 @@ pub use tls::{Party, Tls, TlsError};
 pub use transport::GrpcTransport;
 
 /// Plumbing for the server and the tool of the same version. It is not part of the API.
+#[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod internal {
     pub use crate::missing_entries::{FetchedEntries, SupplyError, fetch_entries};
     pub use crate::rate_limited_log::RateLimitedLog;
+
+    /// Returns the configuration of a client that expects node `to`, for tests with bare channels.
+    pub fn client_config(tls: &crate::Tls, to: u64) -> tonic::transport::ClientTlsConfig {
+        tls.client_config(to)
+    }
 }

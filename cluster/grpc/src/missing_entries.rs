@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raft_rocks::internal::SuppliedEntries;
+use raft_rocks::internal::{EntryId, SuppliedEntries};
 use raft_rocks::tools::{CorruptEntries, HealError};
 use tokio::time::{Instant, timeout};
 
 use crate::client::{ClientError, ClusterClient};
-use crate::convert::supplied_entries;
-use crate::proto::EntriesRequest;
+use crate::proto::{EntriesRequest, EntriesResponse};
 use crate::tls::Tls;
 
 /// Time that each node has for all of its responses.
@@ -177,4 +176,20 @@ pub async fn fetch_entries(
         }
     }
     fetched
+}
+
+fn supplied_entries(response: EntriesResponse) -> SuppliedEntries {
+    SuppliedEntries {
+        first: response.first,
+        records: response
+            .records
+            .iter()
+            .map(|bytes| bytes.to_vec())
+            .collect(),
+        anchor: EntryId {
+            index: response.anchor,
+            term: response.anchor_term,
+        },
+        commit: response.commit,
+    }
 }

@@ -97,6 +97,7 @@ impl Server {
 
     /// Lets the `Cluster` service supply entries to `raft-rocks-ctl repair`. This is not part of
     /// the API.
+    #[cfg(feature = "internal")]
     #[doc(hidden)]
     #[must_use]
     pub fn with_entries(

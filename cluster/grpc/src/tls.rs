@@ -203,8 +203,7 @@ impl Tls {
 
     /// Returns the configuration of a client that expects node `to`, or any node of the cluster if
     /// `to` is 0.
-    #[doc(hidden)]
-    pub fn client_config(&self, to: u64) -> ClientTlsConfig {
+    pub(crate) fn client_config(&self, to: u64) -> ClientTlsConfig {
         let [authority, certificate, key] = self.credentials.lock().pem.clone();
         ClientTlsConfig::new()
             .identity(Identity::from_pem(certificate, key))

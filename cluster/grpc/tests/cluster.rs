@@ -16,6 +16,7 @@ use raft_rocks_driver::{
     Transport,
 };
 use raft_rocks_grpc::certs::Authority;
+use raft_rocks_grpc::internal::client_config;
 use raft_rocks_grpc::proto::cluster_client::ClusterClient;
 use raft_rocks_grpc::proto::peer_client::PeerClient;
 use raft_rocks_grpc::proto::{Empty, Frame, ProposeRequest, ReadRequest};
@@ -245,7 +246,7 @@ async fn certificate_authenticates_only_its_own_node() {
     let uri = format!("https://{}", cluster.address(1));
     let connect = |tls: Tls, to| {
         let endpoint = Endpoint::from_shared(uri.clone()).unwrap();
-        let endpoint = endpoint.tls_config(tls.client_config(to)).unwrap();
+        let endpoint = endpoint.tls_config(client_config(&tls, to)).unwrap();
         async move { endpoint.connect().await }
     };
     let tls = |authority: &Authority, party: &Party| {
@@ -488,7 +489,7 @@ async fn certificate_of_removed_node_is_refused_under_every_id() {
 
     let tls = cluster.tls_of(&Party::Node(NodeNumber(2))).unwrap();
     let endpoint = Endpoint::from_shared(format!("https://{}", cluster.address(1))).unwrap();
-    let endpoint = endpoint.tls_config(tls.client_config(1)).unwrap();
+    let endpoint = endpoint.tls_config(client_config(&tls, 1)).unwrap();
     let channel = endpoint.connect().await.unwrap();
 
     let before = cluster.nodes[&1].status().await.unwrap().packets_refused;
