@@ -34,6 +34,9 @@ async fn histories_are_linearizable_under_faults() {
     let report = histories(&arguments).await.unwrap();
     report.print();
     assert_eq!(report.violations, [""; 0]);
-    assert_eq!(report.missing(), []);
     assert_eq!(report.histories, HISTORIES);
+    for kind in FAULTS {
+        let (effective, _) = report.faults.get(&kind).unwrap();
+        assert!(*effective > 0, "{} had no effect", kind.name());
+    }
 }
