@@ -138,6 +138,7 @@ impl<S: StoreUnderTest> ReopenAfterEveryStep<S> {
     }
 }
 
+// `states` keeps its default, because `initial_state` is what raft-rs reads from a reopened store.
 impl<S: StoreUnderTest> StoreUnderTest for ReopenAfterEveryStep<S> {
     type Storage = S::Storage;
 
