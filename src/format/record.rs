@@ -91,8 +91,7 @@ impl Corruption {
     }
 
     /// Returns the error for corruption of the record at `key`.
-    #[doc(hidden)]
-    pub fn at(self, kind: CorruptionKind, key: impl Into<String>) -> Error {
+    pub(crate) fn at(self, kind: CorruptionKind, key: impl Into<String>) -> Error {
         Error::corruption(kind, key, self.expected, self.found)
     }
 }

@@ -6,6 +6,7 @@
     reason = "a test may stop"
 )]
 
+mod hidden;
 mod imports;
 mod source;
 
@@ -242,6 +243,14 @@ fn engine_modules_import_downwards() {
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
+/// Hidden items are exempt from SemVer, so an application must not be able to name one by accident.
+#[test]
+fn engine_has_no_hidden_items_by_default() {
+    let source = workspace().join("src");
+    let found = hidden::ungated(&source.join("lib.rs"), &source, &text_of);
+    assert_eq!(found, [""; 0], "these items need the feature `internal`");
+}
+
 #[test]
 fn driver_and_server_import_downwards() {
     for (source, levels) in CLUSTER_LEVELS {
@@ -443,4 +452,26 @@ fn each_kind_of_breach_is_found() {
             "log.rs:2: only storage/reads.rs implements raft's trait",
         ]
     );
+}
+
+/// Tests the checker itself. Of the three hidden items of a made-up crate, only one lacks a gate.
+#[test]
+fn hidden_item_without_a_gate_is_found() {
+    let files = in_memory(&[
+        (
+            "lib.rs",
+            r#"mod open; #[cfg(feature = "tools")] mod tools;"#,
+        ),
+        ("tools.rs", "#[doc(hidden)] pub fn in_gated_module() {}"),
+        (
+            "open.rs",
+            r#"impl Store {
+                #[cfg(feature = "internal")] #[doc(hidden)] pub fn gated() {}
+                #[doc(hidden)] pub fn exposed() {}
+            }"#,
+        ),
+    ]);
+
+    let found = hidden::ungated(Path::new("lib.rs"), Path::new(""), &files);
+    assert_eq!(found, ["open.rs:3"]);
 }
