@@ -10,7 +10,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
 use tonic::{Code, Status};
 
 use crate::call::{AddVersion, to_status};
-use crate::client::{CONNECT_TIMEOUT, ClientError, connect};
+use crate::client::{CONNECT_TIMEOUT, ClientError, TIMEOUT_MAX, connect};
 use crate::proto::cluster_client::ClusterClient;
 use crate::proto::newcomer_client::NewcomerClient;
 use crate::proto::{Empty, Invitation};
@@ -166,7 +166,7 @@ pub async fn add_member<M: BatchMachine>(
     newcomer: Newcomer,
     timeout: Duration,
 ) -> Result<NodeId, AddError> {
-    let deadline = Instant::now() + timeout;
+    let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
     let status = node.status().await?.raft;
     let members = &status.membership.nodes;
     let known = members

@@ -31,6 +31,8 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEP_ALIVE: Duration = Duration::from_secs(6);
 /// Default timeout of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer timeouts are shortened to one year, because their deadlines could overflow.
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Extra time in which a node can report that its own timeout has expired.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a retry.
@@ -111,9 +113,10 @@ impl ClusterClient {
         })
     }
 
-    /// Sets the timeout of each request. Default: 10 s.
+    /// Sets the timeout of each request. Default: 10 s. A timeout ends after a year at the latest.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
+        let timeout = timeout.min(TIMEOUT_MAX);
         ClusterClient { timeout, ..self }
     }
 

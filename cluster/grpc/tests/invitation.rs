@@ -330,3 +330,20 @@ async fn node_is_added_once_each_refusal_is_corrected() {
     assert_eq!(add(None, DEADLINE).await.unwrap(), 3);
     cluster.invited(waiting).await;
 }
+
+/// Regression: the deadlines of the client and of `add_member` overflowed, and the calls panicked.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_is_added_with_the_longest_timeout() {
+    let mut cluster = Cluster::without_tls();
+    cluster.bootstrap().await;
+    let waiting = cluster.wait_for_invitation(2).await;
+    let address = cluster.address(2);
+
+    let client = ClusterClient::connect(&cluster.address(1), None).await;
+    let mut client = client.unwrap().with_timeout(Duration::MAX);
+    assert_eq!(client.add(&address, None, AS_LEARNER).await.unwrap(), 2);
+    assert_eq!(cluster.invited(waiting).await, Some(2));
+
+    let promoted = add_member(&cluster.nodes[&1], None, newcomer(&address), Duration::MAX).await;
+    assert_eq!(promoted.unwrap(), 2);
+}

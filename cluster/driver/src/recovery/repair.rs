@@ -146,7 +146,7 @@ pub(super) async fn repair(site: &Arc<Site>) -> Result<bool, Failure> {
 async fn repair_groups(site: &Arc<Site>, editor: &Arc<Editor>) -> Result<bool, Failure> {
     let mut pending = with_editor(site, editor, |editor| Ok(editor.groups()?)).await?;
     let mut has_changed = false;
-    let mut deadline = None;
+    let mut waiting_since = None;
 
     loop {
         let mut copier = Copier {
@@ -173,8 +173,8 @@ async fn repair_groups(site: &Arc<Site>, editor: &Arc<Editor>) -> Result<bool, F
         };
 
         // The other members may start later than this one, or be between two remedies themselves.
-        let deadline = *deadline.get_or_insert(Instant::now() + site.options.members_timeout);
-        if !copier.may_get_more || Instant::now() >= deadline {
+        let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
+        if !copier.may_get_more || waited >= site.options.members_timeout {
             return Err(failure);
         }
         pending = incomplete;

@@ -510,15 +510,14 @@ impl<'a> Supervisor<'a> {
 
         let decide = |groups: &[_]| self.decide(corruption, Service::Down, tried, groups);
         let mut decision = decide(&reports::without_reports(self.site));
-        let mut deadline = None;
+        let mut waiting_since = None;
         while awaits_reports(&decision) {
             decision = decide(&reports::gather(self.site).await);
 
             // The timeout starts after the first round, which can take long while the members elect
             // a leader and connect.
-            let deadline =
-                *deadline.get_or_insert(Instant::now() + self.site.options.members_timeout);
-            if !awaits_reports(&decision) || Instant::now() >= deadline {
+            let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
+            if !awaits_reports(&decision) || waited >= self.site.options.members_timeout {
                 break;
             }
             sleep(POLL_INTERVAL).await;

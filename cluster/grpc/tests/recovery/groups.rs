@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raft_rocks_driver::recovery::{Obstacle, RecoveryError};
 use raft_rocks_driver::{GroupId, NodeId};
-use raft_rocks_testkit::{DEADLINE, until};
+use raft_rocks_testkit::until;
 
 use crate::hosts::{COMMANDS, LOGGED, TestHost, corrupt_database, corrupt_entry, start_hosts};
 use crate::starts::{start, with_store};
@@ -96,7 +96,7 @@ async fn host_that_cannot_read_one_group_supplies_the_others_and_is_asked_again(
     first.assert_complete(1).await;
     second.assert_complete(2).await;
 
-    third.options.members_timeout = 2 * DEADLINE;
+    third.options.members_timeout = Duration::MAX;
     third.start();
     // Groups are repaired in the order of their ids.
     until("the repair of the second group", async || {
