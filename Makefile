@@ -142,7 +142,7 @@ openraftcrash: setup ## Kills the openraft adapter, and as root cuts its power; 
 
 fullsize: setup ## Runs the tests of loads and disk space at their full sizes, with the default options (some need root)
 	@scripts/setup mounts
-	@$(STAGE) "logs of several GiB" $(CAMPAIGN) $(ENGINE) --test engine --test faults -- --ignored --nocapture with_default_sizes
+	@$(STAGE) "logs of several GiB" env $(CAMPAIGN) $(ENGINE) --test engine --test faults -- --ignored --nocapture with_default_sizes
 	@$(STAGE) "nodes" env RAFT_ROCKS_FULL_SIZE=true $(CAMPAIGN) $(ENGINE) --test node --test faults -- --nocapture --test-threads 1 \
 		loads:: flow:: transfers:: machines:: disk_space::nodes disk_space::rows
 
