@@ -18,8 +18,8 @@ use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::copy;
 use crate::files::fs::{
     BACKUP_FILE, CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, RESERVE_FILE, canonical,
-    check_vacant, check_whole, create_whole, default_snapshot_dir, evict_from_page_cache, list,
-    remove_dir, remove_file,
+    check_vacant, check_whole, create_empty, create_whole, default_snapshot_dir,
+    evict_from_page_cache, list, remove_dir, remove_file,
 };
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::{self, SnapshotReader};
@@ -361,6 +361,19 @@ impl Locked {
     pub fn copy_to(&self, dir: &Path) -> Result<()> {
         check_destination("dir", dir)?;
         copy::copy_store(&self.dir, dir)
+    }
+
+    /// Copies the store like [`copy_to`](Self::copy_to), and marks the copy as a backup. An open
+    /// refuses it, because it will lack the later votes of the node. The data is not verified.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`]: `dir` is not empty, or lies inside the store.
+    /// [`ErrorKind::Io`]: no copy was made.
+    pub fn backup(&self, dir: &Path) -> Result<()> {
+        create(dir, |partial| {
+            copy::copy_store(&self.dir, partial)?;
+            create_empty(&partial.join(BACKUP_FILE))
+        })
     }
 
     /// Writes a `CURRENT` that names `manifest`.

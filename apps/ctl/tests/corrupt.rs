@@ -88,7 +88,7 @@ fn check(name: &str) {
 
     assert_eq!(done.code, 0, "{done}");
     assert_eq!(done.json()["outcome"], "done");
-    assert_eq!(contents(&undo), corrupt, "the undo copy");
+    assert_eq!(common::undo_contents(&undo), corrupt, "the undo copy");
     assert_repaired(&store, after);
     let again = on(&store, &["repair", "--yes", "--json"]);
     assert_eq!(again.json()["outcome"], "sound", "{again}");

@@ -163,6 +163,7 @@ fn undo_copy_replaces_a_store_with_a_wal_directory() {
 
     fs::remove_dir_all(&store).unwrap();
     fs::rename(&undo, &store).unwrap();
+    fs::remove_file(store.join(common::BACKUP_MARK)).unwrap();
     fs::write(store.join("sync-marker"), marker).unwrap();
     let opened = RaftStore::open_or_create(&store, small_files().with_wal_dir(wal)).unwrap();
     assert_eq!(opened.group(7).unwrap().log_range(), 1..9);

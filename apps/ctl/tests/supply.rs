@@ -66,7 +66,7 @@ fn corrupt_entries_are_copied_without_loss() {
         );
         let undo = done.json()["undo"].as_str().unwrap().to_owned();
         assert!(
-            contents(Path::new(&undo)) == before,
+            common::undo_contents(Path::new(&undo)) == before,
             "{name}: the undo copy"
         );
         assert_eq!(on(&store, &["verify"]).code, 0);

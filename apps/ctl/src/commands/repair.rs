@@ -78,8 +78,8 @@ fn repair(
         None => undo_dir(&args.store.dir)?,
     };
     locked
-        .copy_to(&undo)
-        .context("making the undo copy; the store is unchanged")?;
+        .backup(&undo)
+        .context("the store is unchanged; its undo copy failed (--undo names another directory)")?;
 
     let partly_changed = || {
         let undo = undo.display();
@@ -163,7 +163,8 @@ fn report(common: &Common, diagnosis: &Diagnosis, outcome: &Outcome, exit: Exit)
              output of `raft-rocks-ctl doctor`, then add --accept-loss."
         ),
         Outcome::Done(undo) => eprintln!(
-            "The undo copy is {}. To undo the repair, replace the store with it.",
+            "The undo copy is {}. You can undo the repair only until the node starts again: replace \
+             the store with the copy, and delete its file `unrestored-backup`.",
             undo.display()
         ),
     }

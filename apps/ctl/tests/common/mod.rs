@@ -244,3 +244,13 @@ pub fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let all = all.filter(|(path, _)| !is_left_out(path));
     all.map(|(path, (bytes, _))| (path, bytes)).collect()
 }
+
+/// The file that keeps a backup or an undo copy from opening.
+pub const BACKUP_MARK: &str = "unrestored-backup";
+
+/// Returns the [`contents`] of an undo copy without its [`BACKUP_MARK`], which must exist.
+pub fn undo_contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = contents(dir);
+    files.remove(Path::new(BACKUP_MARK)).unwrap();
+    files
+}

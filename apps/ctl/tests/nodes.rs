@@ -1,0 +1,96 @@
+//! The commands for closed stores on the store of a `DurableNode`, which then starts again.
+#![allow(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "tests may panic"
+)]
+
+mod common;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use common::{on, open};
+use raft_rocks::internal::Reason;
+use raft_rocks::node::{Context, DurableNode, MachineResult, NodeConfig, RowMachine};
+use raft_rocks::{Error, RaftMachineStorage, RaftStore};
+use raft_rocks_testkit::small_files;
+
+const FAMILY: &str = "rows";
+/// The number of commands in the store of [`make_store`].
+const COMMANDS: u8 = 20;
+
+/// Stores each command as the key of a row.
+struct Rows;
+
+impl RowMachine for Rows {
+    type Output = ();
+
+    fn families(&self) -> Vec<&str> {
+        vec![FAMILY]
+    }
+
+    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<()> {
+        context.put(FAMILY, command, "");
+        Ok(())
+    }
+}
+
+fn config() -> NodeConfig {
+    NodeConfig::new("cluster", 1)
+}
+
+/// Creates the store of a sole voter that has applied the commands 0 to 19.
+fn make_store(dir: &Path) -> PathBuf {
+    let store = dir.join("store");
+    let options = small_files().with_column_families([FAMILY]);
+    let storage = RaftMachineStorage::create(&store, options).unwrap();
+
+    let mut node = DurableNode::bootstrap(storage, config(), Rows, &[1]).unwrap();
+    for command in 0..COMMANDS {
+        node.propose([command]).unwrap();
+        node.handle_readies(|_| {}).unwrap();
+    }
+    store
+}
+
+fn restart(store: &Path) -> raft_rocks::Result<DurableNode<Rows>> {
+    DurableNode::restart(open(store).group(0)?, config(), Rows)
+}
+
+/// Asserts that the node has the rows of [`make_store`], and applies a further command.
+fn assert_works(mut node: DurableNode<Rows>) {
+    node.propose([COMMANDS]).unwrap();
+    node.handle_readies(|_| {}).unwrap();
+
+    let rows = node.storage().store().database();
+    for command in 0..=COMMANDS {
+        assert!(rows.get(FAMILY, [command]).unwrap().is_some(), "{command}");
+    }
+}
+
+/// Regression: an operator moved the undo copy back after the node had run, and repaired it again
+/// "without loss". The node started without its later entries, and the cluster lost them.
+#[test]
+fn undo_copy_does_not_open_even_after_its_repair() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = make_store(dir.path());
+    let undo = dir.path().join("undo");
+    fs::remove_file(store.join("db/CURRENT")).unwrap();
+    let repaired = on(
+        &store,
+        &["repair", "--yes", "--undo", undo.to_str().unwrap()],
+    );
+    assert_eq!(repaired.code, 0, "{repaired}");
+    assert_works(restart(&store).unwrap());
+
+    fs::remove_dir_all(&store).unwrap();
+    fs::rename(&undo, &store).unwrap();
+    assert_eq!(on(&store, &["repair", "--yes"]).code, 0);
+
+    let error = RaftStore::open(&store, small_files()).unwrap_err();
+    assert!(
+        matches!(error, Error(Reason::UnrestoredBackup { .. })),
+        "{error}"
+    );
+}
