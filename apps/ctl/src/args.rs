@@ -4,7 +4,7 @@ pub mod online;
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
@@ -29,6 +29,24 @@ pub struct Common {
 }
 
 impl Common {
+    /// Returns the directory in which the tool looks for the snapshot files of a store.
+    pub fn snapshot_dir(&self, store: &Path) -> PathBuf {
+        match &self.snapshots {
+            Some(dir) => dir.clone(),
+            None => store.join("snapshots"),
+        }
+    }
+
+    /// Refuses `--snapshots` for a command that creates a store, which has the default directory.
+    pub fn check_no_snapshot_dir(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            self.snapshots.is_none(),
+            "this command does not take --snapshots; omit it, and then move the files from \
+             `snapshots` in the new store to the node's snapshot directory"
+        );
+        Ok(())
+    }
+
     /// Creates a temporary directory for copies of data, which only this user can read.
     pub fn create_scratch(&self) -> anyhow::Result<TempDir> {
         tempfile::Builder::new()

@@ -31,6 +31,8 @@ enum LayoutArgs {
 }
 
 pub fn run(common: &Common, args: &ImportArgs) -> Result<Exit> {
+    common.check_no_snapshot_dir()?;
+
     match &args.layout {
         LayoutArgs::Json(args) => json::import(common, args),
         LayoutArgs::RaftEngine(args) => engine::import(common, args),

@@ -101,7 +101,7 @@ fn run(cli: &mut Cli) -> anyhow::Result<Exit> {
         Command::Doctor(store) => commands::doctor::run(common, store),
         Command::Repair(args) => commands::repair::run(common, args),
         Command::Backup(args) => commands::copies::backup(common, args),
-        Command::Restore(args) => commands::copies::restore(args),
+        Command::Restore(args) => commands::copies::restore(common, args),
         Command::Import(args) => import::run(common, args),
         Command::Online(command) => online::run(common, command),
     }

@@ -55,6 +55,7 @@ fn check(name: &str) {
     assert_unchanged(&store, &before, "without --yes");
 
     let undo = dir.path().join("undo");
+    let snapshots = store.join("snapshots");
     let repair = |accept: &[&str]| {
         let mut args = vec![
             "repair",
@@ -63,6 +64,9 @@ fn check(name: &str) {
             "--undo",
             undo.to_str().unwrap(),
         ];
+        if name == "snapshot_file_missing" {
+            args.extend(["--snapshots", snapshots.to_str().unwrap()]);
+        }
         args.extend(accept);
         on(&store, &args)
     };

@@ -106,6 +106,51 @@ fn snapshot_file_is_named_or_copied_from_a_backup() {
     assert_sound(&store, &dump);
 }
 
+/// Regression: without `--snapshots`, the repair deleted the record of an intact snapshot, and the
+/// next open deleted its file.
+#[test]
+fn snapshot_in_an_unnamed_directory_is_not_discarded() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = new_store(dir.path());
+    fs::rename(store.join("snapshots"), dir.path().join("elsewhere")).unwrap();
+    // An open with the default options, as that of `backup`, leaves an empty directory.
+    fs::create_dir(store.join("snapshots")).unwrap();
+    let before = common::contents(&store);
+
+    for command in [
+        &["repair", "--yes", "--accept-loss"][..],
+        &["repair", "--yes", "--accept-loss", "--snapshots=misspelt"],
+    ] {
+        let refused = on(&store, command);
+        assert_eq!(refused.code, FAILED, "{refused}");
+        assert!(refused.stderr.contains("with --snapshots"), "{refused}");
+        assert!(common::contents(&store) == before, "the store has changed");
+    }
+}
+
+/// Regression: `restore` ignored `--snapshots`, and the node then reported a corrupt store.
+#[test]
+fn restored_snapshots_are_moved_to_the_directory_of_the_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = new_store(dir.path());
+    let restored = dir.path().join("restored");
+    let snapshots = dir.path().join("snapshots");
+
+    let refused = on(
+        &store,
+        &["restore", text(&restored), "--snapshots", text(&snapshots)],
+    );
+    assert!(refused.stderr.contains("move the files"), "{refused}");
+    assert!(!restored.exists());
+
+    assert_eq!(on(&store, &["restore", text(&restored)]).code, 0);
+    fs::rename(restored.join("snapshots"), &snapshots).unwrap();
+    let mut options = small_files();
+    options.snapshot_dir = Some(snapshots);
+    let storage = RaftMachineStorage::open(&restored, options).unwrap();
+    assert!(storage.open_snapshot().unwrap().is_some());
+}
+
 /// Moves the WAL of a store to another directory, and appends entries 6 to 8 to group 7.
 fn move_wal(store: &Path) -> PathBuf {
     let wal = store.with_file_name("wal");

@@ -29,7 +29,8 @@ pub fn backup(common: &Common, args: &CopyArgs) -> Result<Exit> {
     Ok(Exit::Sound)
 }
 
-pub fn restore(args: &CopyArgs) -> Result<Exit> {
+pub fn restore(common: &Common, args: &CopyArgs) -> Result<Exit> {
+    common.check_no_snapshot_dir()?;
     check_destination(&args.to)?;
     RaftStore::restore(&args.from, &args.to).context("restoring the backup")?;
 

@@ -27,9 +27,8 @@ pub fn run(common: &Common, store: &Store) -> Result<Exit> {
 
     let mut document = store_json(&reader.view, &store.dir);
     if let Value::Object(fields) = &mut document {
-        let default = store.dir.join("snapshots");
-        let snapshots = common.snapshots.as_deref().unwrap_or(&default);
-        fields.insert("snapshot_bytes".to_owned(), bytes_in(snapshots, "").into());
+        let snapshots = common.snapshot_dir(&store.dir);
+        fields.insert("snapshot_bytes".to_owned(), bytes_in(&snapshots, "").into());
         fields.insert("groups".to_owned(), groups.into());
     }
     output::print(common, &document)?;

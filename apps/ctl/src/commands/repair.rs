@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use raft_rocks::tools::Locked;
 use serde_json::{Value, json};
 
@@ -15,6 +15,7 @@ use crate::exit::Exit;
 use crate::online;
 use crate::output;
 use crate::repair_plan::{RepairPlan, StoreRepair};
+use crate::scan::GroupScan;
 use crate::supply::Supplies;
 
 enum Outcome {
@@ -50,6 +51,7 @@ pub fn run(common: &Common, args: &RepairArgs) -> Result<Exit> {
     } else if plan.is_lossy() && !args.accept_loss {
         Outcome::NotAccepted
     } else {
+        check_snapshot_dir(common, dir, &scans)?;
         Outcome::Done(repair(common, args, locked, reader, plan, &supplies)?)
     };
 
@@ -62,6 +64,33 @@ pub fn run(common: &Common, args: &RepairArgs) -> Result<Exit> {
     };
     report(common, &diagnosis, &outcome, exit)?;
     Ok(exit)
+}
+
+/// Refuses to take a snapshot file for lost unless the operator has named its directory.
+///
+/// A store does not record its `snapshot_dir`, so the file may be intact in another place. Without
+/// the record of that snapshot, the next open would delete the file, which the undo copy lacks.
+fn check_snapshot_dir(common: &Common, store: &Path, scans: &[GroupScan]) -> Result<()> {
+    if common.snapshots.as_deref().is_some_and(Path::is_dir) {
+        return Ok(());
+    }
+
+    let dir = common.snapshot_dir(store);
+    for scan in scans {
+        if let Ok(snapshot) = &scan.states.snapshot
+            && let Some(file) = &snapshot.file
+        {
+            ensure!(
+                dir.join(&file.name).exists(),
+                "the store is unchanged: the snapshot file {} is not in {}, but may be intact \
+                 elsewhere; name the node's snapshot directory with --snapshots, even the default \
+                 one, and create that directory if it is lost",
+                file.name,
+                dir.display()
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Carries out the plan and returns the path of the undo copy.

@@ -326,7 +326,7 @@ impl Planner<'_> {
         {
             let description = format!(
                 "delete the record of the snapshot at {}, whose file is missing or corrupt; a \
-                 state machine that starts from it starts empty",
+                 state machine without another copy of its data cannot start",
                 record.index
             );
             let key = keys::meta(self.states.group, Meta::Snapshot);
