@@ -181,15 +181,14 @@ fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
 
     let is_wal_corruption = match refusal {
         Error(Reason::AcknowledgedWritesLost { .. }) => true,
-        Error(Reason::Corruption { kind, .. }) => match kind {
+        Error(Reason::Corruption { kind, .. }) => matches!(
+            kind,
             CorruptionKind::Wal
-            | CorruptionKind::SyncMarker
-            | CorruptionKind::SyncMarkerMissing
-            | CorruptionKind::SyncMarkerForeign => true,
-            CorruptionKind::FormatRecord => false,
-            _ => !view.wal_cuts().is_empty(),
-        },
-        other => Exit::from_store(other) == Exit::Lost && !view.wal_cuts().is_empty(),
+                | CorruptionKind::SyncMarker
+                | CorruptionKind::SyncMarkerMissing
+                | CorruptionKind::SyncMarkerForeign
+        ),
+        _ => false,
     };
     if is_wal_corruption {
         None

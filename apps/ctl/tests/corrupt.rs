@@ -347,6 +347,39 @@ fn doctor_names_the_entries_of_a_lost_segment() {
     }
 }
 
+/// Regression: the unused end of a killed store's WAL counted as its corruption. The repair cut the
+/// WAL, and then failed on the missing file.
+#[test]
+fn lost_table_of_a_killed_store_is_not_blamed_on_the_wal() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = dir.path().join("store");
+    let options = raft_rocks_testkit::small_files().with_column_families(["rows"]);
+    let storage = RaftStore::open_or_create(&store, options)
+        .unwrap()
+        .group(0)
+        .unwrap();
+    // Distinct numbers make the table of this row the largest one, despite compression.
+    let value = Vec::from_iter((0..50_000_u16).flat_map(u16::to_be_bytes));
+    storage.batch().put("rows", "key", value).write().unwrap();
+    storage.close().unwrap();
+    open(&store)
+        .group(0)
+        .unwrap()
+        .append(&entries(1..3, 1))
+        .unwrap();
+
+    let wal = common::files(&store, ".log").pop().unwrap();
+    let mut bytes = std::fs::read(&wal).unwrap();
+    bytes.extend(b"the start of an unsynced write");
+    std::fs::write(&wal, bytes).unwrap();
+    std::fs::remove_file(common::largest_table(&store)).unwrap();
+    let before = fingerprint(&store);
+
+    let refused = on(&store, &["repair", "--yes", "--accept-loss", "--json"]);
+    assert_eq!(refused.json()["outcome"], "impossible", "{refused}");
+    assert_unchanged(&store, &before, "by an impossible repair");
+}
+
 #[test]
 fn verify_finds_corruption_in_every_table_block() {
     let dir = tempfile::tempdir().unwrap();
