@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use crate::error::{Error, Reason, Result};
@@ -91,6 +92,16 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<()> {
         return Ok(());
     }
 
-    fs::copy(from, to)?;
+    copy_writable(from, to)?;
     fs::File::open(to)?.sync_all()
+}
+
+/// Copies a file, and lets its owner write to the copy. The original may be write-protected, as
+/// the files of a backup often are.
+pub(crate) fn copy_writable(from: &Path, to: &Path) -> io::Result<()> {
+    const OWNER_WRITES: u32 = 0o200;
+
+    fs::copy(from, to)?;
+    let mode = fs::metadata(to)?.permissions().mode();
+    fs::set_permissions(to, fs::Permissions::from_mode(mode | OWNER_WRITES))
 }

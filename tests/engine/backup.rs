@@ -1,5 +1,7 @@
 //! Backups during writes: they hold all acknowledged writes, at one moment of all groups.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -8,6 +10,7 @@ use crate::common::deadline::LoopDeadline;
 use crate::common::{self, conf_state, entry, hard_state, snapshot_files, wal_files};
 use raft::Storage;
 use raft_rocks::internal::Reason;
+use raft_rocks::tools::Locked;
 use raft_rocks::{Error, ErrorKind, RaftMachineStorage, RaftStore, StoreOptions};
 
 /// The number of pairs of groups, each of which has one `Writer`.
@@ -378,4 +381,31 @@ fn backup_refuses_a_database_of_the_application() {
         ),
         "{error}"
     );
+}
+
+/// Regression: the copied files kept their mode, so only root could restore such a backup.
+#[test]
+fn write_protected_backup_is_restored() {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup");
+    let storage = RaftMachineStorage::create(dir.path().join("store"), common::unsynced()).unwrap();
+    storage.append(&[entry(1, 1, "command")]).unwrap();
+    storage.store().backup(&backup).unwrap();
+
+    let database = std::fs::read_dir(backup.join("db")).unwrap();
+    let mut files = Vec::from_iter(database.map(|file| file.unwrap().path()));
+    files.push(backup.join("sync-marker"));
+    for file in files {
+        std::fs::set_permissions(file, Permissions::from_mode(0o444)).unwrap();
+    }
+
+    let restored = common::restored(&backup);
+    let storage = RaftMachineStorage::open(restored, common::unsynced()).unwrap();
+    assert_eq!(storage.log_range(), 1..2);
+
+    // Modes do not stop root, and a restore replaces the sync marker. A plain copy shows its mode.
+    let copy = dir.path().join("copy");
+    Locked::take(&backup).unwrap().copy_to(&copy).unwrap();
+    let marker = copy.join("sync-marker").metadata().unwrap();
+    assert!(!marker.permissions().readonly());
 }
