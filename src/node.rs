@@ -16,7 +16,7 @@ mod flow;
 mod followers;
 mod fuse;
 pub(crate) mod guards;
-mod identity;
+pub(crate) mod identity;
 mod inbox;
 mod job;
 pub(crate) mod logger;

@@ -7,6 +7,8 @@
 //! [Store operations]: crate::docs::stores
 
 mod healing;
+#[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+mod nodes;
 
 use std::fmt;
 use std::ops::{ControlFlow, Range};

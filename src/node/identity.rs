@@ -7,7 +7,7 @@ use crate::error::{Error, Reason, Result};
 use crate::storage::{Batch, RaftMachineStorage};
 
 /// The name of the metadata record.
-const IDENTITY_RECORD: &str = "durable-node";
+pub(crate) const IDENTITY_RECORD: &str = "durable-node";
 
 /// Returns whether a node has completed a first start on this storage, so that its next start is a
 /// [`restart`](super::DurableNode::restart).
@@ -25,7 +25,7 @@ pub fn has_node(storage: &RaftMachineStorage) -> Result<bool> {
 ///
 /// Invariant: the record is durable before the node sends a message or stores a received snapshot.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct Identity {
+pub(crate) struct Identity {
     #[prost(uint64, tag = "1")]
     pub node: u64,
     #[prost(string, tag = "2")]
@@ -61,23 +61,38 @@ pub(super) struct Identity {
 impl Identity {
     pub(super) fn load(storage: &RaftMachineStorage) -> Result<Option<Identity>> {
         let record = storage.metadata(IDENTITY_RECORD)?;
-        // An undecodable record becomes the default identity, which `check` refuses for every node.
-        Ok(record.map(|record| Identity::decode(&record[..]).unwrap_or_default()))
+        Ok(record.as_deref().map(Identity::from_record))
+    }
+
+    /// Decodes the record. An undecodable one becomes the default identity, which `check` refuses
+    /// for every node.
+    pub(crate) fn from_record(record: &[u8]) -> Identity {
+        Identity::decode(record).unwrap_or_default()
     }
 
     /// Checks that this stored identity allows the node `expected` to start on the store.
     pub(super) fn check(&self, expected: &Identity) -> Result<()> {
+        self.check_store(&expected.store_id)?;
+
         let Identity { node, cluster, .. } = self;
-        let reason = if self.is_recovering {
-            "its recovery is incomplete; repeat DurableNode::recover"
-        } else if self.store_id != expected.store_id {
-            "it is a restored copy, which can lack votes; use DurableNode::join with a new id and \
-             an empty directory, or DurableNode::recover if the cluster is lost"
-        } else if *node != expected.node || *cluster != expected.cluster {
-            &format!(
+        if *node != expected.node || *cluster != expected.cluster {
+            let reason = format!(
                 "it belongs to node {node} of the cluster {cluster:?}; correct the path or the \
                  NodeConfig"
-            )
+            );
+            return Err(Error::invalid("store", reason));
+        }
+        Ok(())
+    }
+
+    /// Checks that the store, whose id is `store_id`, is still the one that the cluster knows.
+    pub(crate) fn check_store(&self, store_id: &[u8]) -> Result<()> {
+        let reason = if self.is_recovering {
+            "its recovery is incomplete; repeat DurableNode::recover"
+        } else if self.store_id != store_id {
+            "it is a restored copy, or was repaired with a loss, and can lack votes; use \
+             DurableNode::join with a new id and an empty directory, or DurableNode::recover if \
+             the cluster is lost"
         } else {
             return Ok(());
         };
@@ -85,15 +100,15 @@ impl Identity {
     }
 
     /// Refuses a store that is known to lack acknowledged entries. Its vote could elect a leader
-    /// that lacks them too.
-    pub(super) fn check_complete(&self, storage: &RaftMachineStorage) -> Result<()> {
+    /// that lacks them too. `last` is the last index of its log.
+    pub(crate) fn check_complete(&self, last: u64) -> Result<()> {
         let Some(commit) = self.lost_index else {
             return Ok(());
         };
 
         Err(Error(Reason::NodeLostEntries {
             id: self.node,
-            last: storage.log_range().end - 1,
+            last,
             commit,
         }))
     }

@@ -135,7 +135,9 @@ impl<M: StateMachine> DurableNode<M> {
         let raft = &self.raw.raft;
         if guards::proves_lost_entries(raft, &message) {
             self.identity.record_loss(raft.store(), message.commit);
-            return self.identity.check_complete(raft.store());
+            return self
+                .identity
+                .check_complete(raft.store().log_range().end - 1);
         }
 
         if !self.space.admit_message(raft, &mut self.state, &message)? {

@@ -396,7 +396,7 @@ fn check_start(
     let stored = stored_identity(storage)?;
     if let Some(stored) = &stored {
         stored.check(&requested_identity)?;
-        stored.check_complete(storage)?;
+        stored.check_complete(storage.log_range().end - 1)?;
     }
 
     let has_raft_state = storage.hard_state().term > 0

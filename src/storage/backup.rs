@@ -231,7 +231,7 @@ fn can_link(file: &Path, dir: &Path) -> Result<bool> {
 
 /// Fails if `dir` holds a backup that was not restored. A backup has the id of its store and passes
 /// all other checks, but it lacks the later votes, so a node on it could vote twice.
-pub(super) fn check_restored(dir: &Path) -> Result<()> {
+pub(crate) fn check_restored(dir: &Path) -> Result<()> {
     let mark = dir.join(BACKUP_FILE);
     if mark.try_exists().map_err(|e| Error::io("find", &mark, e))? {
         let path = dir.to_owned();

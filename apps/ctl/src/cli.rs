@@ -34,7 +34,7 @@ pub enum Command {
     Repair(RepairArgs),
     /// Copies a sound store; for a running node use RaftStore::backup or its HTTP /backup
     Backup(CopyArgs),
-    /// Creates a store from a backup, with a new store id: for a new node with a new id
+    /// Creates a store from a backup, with a new store id: for a new cluster
     Restore(CopyArgs),
     /// Creates a store from another storage layout and compares the two
     Import(Box<ImportArgs>),

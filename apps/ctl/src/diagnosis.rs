@@ -18,6 +18,10 @@ pub struct Diagnosis {
     pub plan: RepairPlan,
     /// Whether the store and all its groups open despite the findings.
     pub opens: bool,
+    /// Why the node cannot restart although the store has no findings.
+    pub restart_refusal: Option<String>,
+    /// Whether `repair --from` can apply: the database opens, and no `DurableNode` has the store.
+    pub may_copy_entries: bool,
 }
 
 impl Diagnosis {
@@ -43,10 +47,20 @@ impl Diagnosis {
             }
         }
 
+        let mut restart_refusal = None;
+        if findings.is_empty() {
+            restart_refusal = view.check_restart().err().map(|error| error.to_string());
+        }
+
+        let has_durable_node = |scan: &GroupScan| view.has_durable_node(scan.states.group);
+        let may_copy_entries = view.refusal().is_none() && !scans.iter().any(has_durable_node);
+
         Diagnosis {
             findings,
             plan,
             opens,
+            restart_refusal,
+            may_copy_entries,
         }
     }
 

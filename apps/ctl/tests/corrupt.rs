@@ -354,14 +354,9 @@ fn lost_table_of_a_killed_store_is_not_blamed_on_the_wal() {
     let dir = tempfile::tempdir().unwrap();
     let store = dir.path().join("store");
     let options = raft_rocks_testkit::small_files().with_column_families(["rows"]);
-    let storage = RaftStore::open_or_create(&store, options)
-        .unwrap()
-        .group(0)
-        .unwrap();
-    // Distinct numbers make the table of this row the largest one, despite compression.
-    let value = Vec::from_iter((0..50_000_u16).flat_map(u16::to_be_bytes));
-    storage.batch().put("rows", "key", value).write().unwrap();
-    storage.close().unwrap();
+    let opened = RaftStore::open_or_create(&store, options).unwrap();
+    write_large_row(&opened);
+    opened.close().unwrap();
     open(&store)
         .group(0)
         .unwrap()
@@ -482,6 +477,14 @@ fn verify_agrees_with_open_on_random_corruption() {
     );
 }
 
+/// Writes 100 KB to the column family `rows`.
+fn write_large_row(store: &RaftStore) {
+    let storage = store.group(0).unwrap();
+    // Distinct numbers keep the row large despite compression.
+    let value = Vec::from_iter((0..50_000_u16).flat_map(u16::to_be_bytes));
+    storage.batch().put("rows", "key", value).write().unwrap();
+}
+
 /// Returns a store whose only table of 100 KB has a corrupt block in the middle.
 fn with_corrupt_table(dir: &Path, write: impl Fn(&RaftStore)) -> PathBuf {
     let store = dir.join("store");
@@ -536,17 +539,25 @@ fn repair_replaces_a_table_whose_deleted_entries_are_corrupt() {
 #[test]
 fn verify_finds_a_corrupt_table_of_the_application() {
     let dir = tempfile::tempdir().unwrap();
-    let store = with_corrupt_table(dir.path(), |store| {
-        let storage = store.group(0).unwrap();
-        // Distinct numbers keep the row large despite compression.
-        let value = Vec::from_iter((0..50_000_u16).flat_map(u16::to_be_bytes));
-        let row = storage.batch().put("rows", "key", value);
-        row.write().unwrap();
-    });
+    let store = with_corrupt_table(dir.path(), write_large_row);
 
     let found = on(&store, &["verify", "--json"]);
     assert_eq!(
         (found.code, found.codes()),
         (LOST, vec!["sst-corrupt".into()])
     );
+}
+
+/// The tables of the application are checked only once the store opens, so the repair of `CURRENT`
+/// reveals a second corruption.
+#[test]
+fn repair_reports_the_corruption_that_it_reveals() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = with_corrupt_table(dir.path(), write_large_row);
+    std::fs::remove_file(store.join("db/CURRENT")).unwrap();
+
+    let repaired = on(&store, &["repair", "--yes"]);
+
+    assert_eq!(repaired.code, LOST, "{repaired}");
+    assert!(repaired.stderr.contains("further corruption"), "{repaired}");
 }

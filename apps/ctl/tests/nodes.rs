@@ -10,11 +10,11 @@ mod common;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use common::{on, open};
+use common::{LOST, on, open};
 use raft_rocks::internal::Reason;
 use raft_rocks::node::{Context, DurableNode, MachineResult, NodeConfig, RowMachine};
-use raft_rocks::{Error, RaftMachineStorage, RaftStore};
-use raft_rocks_testkit::small_files;
+use raft_rocks::{Error, RaftMachineStorage, RaftStore, keys};
+use raft_rocks_testkit::{small_files, tamper};
 
 const FAMILY: &str = "rows";
 /// The number of commands in the store of [`make_store`].
@@ -93,4 +93,65 @@ fn undo_copy_does_not_open_even_after_its_repair() {
         matches!(error, Error(Reason::UnrestoredBackup { .. })),
         "{error}"
     );
+}
+
+/// Asserts that `doctor` quotes the error of a restart, and that its remedy works.
+fn assert_needs_recovery(store: &Path) {
+    let refusal = restart(store).map(drop).unwrap_err().to_string();
+    let doctor = on(store, &["doctor"]);
+    assert!(doctor.stdout.contains(&refusal), "{doctor}");
+
+    let storage = open(store).group(0).unwrap();
+    assert_works(DurableNode::recover(storage, NodeConfig::new("next", 1), Rows).unwrap());
+    let doctor = on(store, &["doctor"]);
+    assert!(doctor.stdout.contains("the node can start"), "{doctor}");
+}
+
+/// Regression: `doctor` said that the node can start, and nothing named the recovery.
+#[test]
+fn accepted_loss_is_followed_by_a_recovery() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = make_store(dir.path());
+    fs::remove_file(store.join("sync-marker")).unwrap();
+
+    let repaired = on(&store, &["repair", "--yes", "--accept-loss"]);
+
+    assert_eq!(repaired.code, 0, "{repaired}");
+    assert!(
+        repaired.stderr.contains("DurableNode::recover"),
+        "{repaired}"
+    );
+    assert_needs_recovery(&store);
+}
+
+#[test]
+fn backup_is_followed_by_a_restore_and_a_recovery() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = make_store(dir.path());
+    let backup = dir.path().join("backup");
+    let restored = dir.path().join("restored");
+
+    assert_eq!(on(&store, &["backup", backup.to_str().unwrap()]).code, 0);
+    let doctor = on(&backup, &["doctor"]);
+    assert!(doctor.stdout.contains("holds a backup"), "{doctor}");
+
+    assert_eq!(
+        on(&backup, &["restore", restored.to_str().unwrap()]).code,
+        0
+    );
+    assert_needs_recovery(&restored);
+}
+
+/// Regression: the best choice was `repair --from`, which no `DurableNode` answers.
+#[test]
+fn node_without_its_last_entry_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = make_store(dir.path());
+    let last = open(&store).group(0).unwrap().log_range().end - 1;
+    tamper(&store, |db| db.delete(keys::entry(0, last)).unwrap());
+
+    let doctor = on(&store, &["doctor"]);
+
+    assert_eq!(doctor.code, LOST, "{doctor}");
+    assert!(doctor.stdout.contains("1. replace the node"), "{doctor}");
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::read::StoreReader;
 use crate::args::{Common, Store};
 use crate::diagnosis::Diagnosis;
-use crate::diagnosis::finding::{Code, Finding};
+use crate::diagnosis::finding::Code;
 use crate::exit::Exit;
 use crate::output;
 
@@ -15,9 +15,10 @@ const REPAIR: &str =
 const REPLACE: &str = "replace the node: remove it from the cluster, then add a new node with a new \
     id and an empty directory, as a learner; a cluster with a majority of healthy nodes loses \
     nothing";
-const BACKUP: &str = "restore a backup into a new directory (`raft-rocks-ctl restore BACKUP DIR`) and start a \
-    new node with a new id on it, as a learner; the driver and the server refuse this, and need an \
-    empty directory";
+const BACKUP: &str = "if the whole cluster is lost, restore a backup (`raft-rocks-ctl restore BACKUP \
+    DIR`) and create a new cluster on it, for instance with DurableNode::recover";
+const COPY_ENTRIES: &str = "if the other nodes run raft-rocks-server, copy the entries from one of \
+    them (`raft-rocks-ctl repair STORE --from HOST:PORT --yes`); nothing is lost";
 const ACCEPT: &str = "accept the loss (`raft-rocks-ctl repair STORE --yes --accept-loss`) if this is the \
     only node of its cluster or a majority of the nodes is lost; the node may then vote twice in a \
     term and lack committed entries";
@@ -41,6 +42,10 @@ pub fn run(common: &Common, store: &Store) -> Result<Exit> {
 
 fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
     let Diagnosis { findings, plan, .. } = diagnosis;
+    if let Some(refusal) = &diagnosis.restart_refusal {
+        outln!("The store is not corrupt, but its node cannot restart: {refusal}.");
+        return Ok(());
+    }
     if findings.is_empty() {
         outln!("The store is sound; the node can start.");
         for step in open_plan {
@@ -80,7 +85,12 @@ fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
 }
 
 /// Returns what the operator can do, with the best choice first.
-fn choices(diagnosis: &Diagnosis) -> Vec<&'static str> {
+fn choices(diagnosis: &Diagnosis) -> Vec<&str> {
+    // The error names its remedies.
+    if let Some(refusal) = &diagnosis.restart_refusal {
+        return vec![refusal];
+    }
+
     match diagnosis.plan.exit {
         Exit::Sound => vec!["start the node"],
         Exit::Newer => vec!["run the version of raft-rocks that wrote the store, or a newer one"],
@@ -90,7 +100,7 @@ fn choices(diagnosis: &Diagnosis) -> Vec<&'static str> {
         Exit::Corrupt => vec![REPAIR, REPLACE],
         _ if diagnosis.opens => vec![REPLACE, BACKUP],
         _ => {
-            let mut choices = Vec::from_iter(first_remedy(&diagnosis.findings));
+            let mut choices = Vec::from_iter(first_remedy(diagnosis));
             choices.extend([REPLACE, BACKUP]);
             if diagnosis.plan.obstacles.is_empty() {
                 choices.push(ACCEPT);
@@ -101,17 +111,17 @@ fn choices(diagnosis: &Diagnosis) -> Vec<&'static str> {
 }
 
 /// Returns the lossless remedy of the first finding that has one.
-fn first_remedy(findings: &[Finding]) -> Option<&'static str> {
-    let mut codes = findings.iter().map(|finding| finding.code);
+fn first_remedy(diagnosis: &Diagnosis) -> Option<&'static str> {
+    let mut codes = diagnosis.findings.iter().map(|finding| finding.code);
     // No copy of entries or snapshots helps while RocksDB refuses the database.
     if codes.clone().any(|code| code == Code::DatabaseCorrupt) {
         return None;
     }
-    codes.find_map(remedy)
+    codes.find_map(|code| remedy(code, diagnosis))
 }
 
 /// Returns the lossless remedy for a kind of corruption, if it has one.
-fn remedy(code: Code) -> Option<&'static str> {
+fn remedy(code: Code, diagnosis: &Diagnosis) -> Option<&'static str> {
     match code {
         Code::SyncMarkerMissing => Some(
             "if this is a copy of a closed store without the file `sync-marker`, copy that too",
@@ -121,10 +131,9 @@ fn remedy(code: Code) -> Option<&'static str> {
             "if the store has its own snapshot directory, name it with --snapshots; otherwise copy the snapshot \
              file back from a backup of this store that has the same file",
         ),
-        Code::Hole | Code::EntryCorrupt | Code::SstCorrupt => Some(
-            "copy the entries from another node of the cluster (`raft-rocks-ctl repair STORE --from \
-             HOST:PORT --yes`); nothing is lost",
-        ),
+        Code::Hole | Code::EntryCorrupt | Code::SstCorrupt if diagnosis.may_copy_entries => {
+            Some(COPY_ENTRIES)
+        }
         _ => None,
     }
 }

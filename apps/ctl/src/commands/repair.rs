@@ -55,15 +55,21 @@ pub fn run(common: &Common, args: &RepairArgs) -> Result<Exit> {
         Outcome::Done(repair(common, args, locked, reader, plan, &supplies)?)
     };
 
-    let exit = match outcome {
-        Outcome::Done(_) => {
-            let (_, after_repair) = StoreReader::open(common, dir)?.diagnose()?;
-            after_repair.plan.exit
-        }
-        _ => plan.exit,
-    };
-    report(common, &diagnosis, &outcome, exit)?;
-    Ok(exit)
+    if !matches!(outcome, Outcome::Done(_)) {
+        report(common, &diagnosis, &outcome, plan.exit)?;
+        return Ok(plan.exit);
+    }
+
+    // Some corruption shows only in a store that opens.
+    let (_, repaired) = StoreReader::open(common, dir)?.diagnose()?;
+    report(common, &diagnosis, &outcome, repaired.plan.exit)?;
+    if !repaired.findings.is_empty() {
+        eprintln!("The store has further corruption; run `raft-rocks-ctl doctor` again.");
+    }
+    if let Some(refusal) = &repaired.restart_refusal {
+        eprintln!("The node cannot restart: {refusal}.");
+    }
+    Ok(repaired.plan.exit)
 }
 
 /// Refuses to take a snapshot file for lost unless the operator has named its directory.

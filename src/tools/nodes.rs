@@ -1,0 +1,45 @@
+//! What a [`View`] knows about the `DurableNode` of a group.
+
+use super::View;
+use crate::error::Result;
+use crate::log::recovery;
+use crate::node::identity::{IDENTITY_RECORD, Identity};
+use crate::storage::backup::check_restored;
+
+#[doc(hidden)]
+impl View {
+    /// Checks whether the nodes of a store without corruption can restart on it.
+    ///
+    /// # Errors
+    /// The error of that restart: the store is a backup, or a `DurableNode` knows that it may lack
+    /// votes or entries.
+    pub fn check_restart(&self) -> Result<()> {
+        check_restored(&self.dir)?;
+
+        let db = self.db()?;
+        for group in self.groups()? {
+            if let Some(identity) = self.identity(group)? {
+                let (_, last, _) = recovery::bounds(db, group)?;
+                identity.check_store(&db.records.store_id()?)?;
+                identity.check_complete(last.last_index)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a group is known to belong to a `DurableNode`.
+    pub fn has_durable_node(&self, group: u64) -> bool {
+        matches!(self.identity(group), Ok(Some(_)))
+    }
+
+    /// Returns whether a group is known to belong to a `DurableNode` whose machine keeps its data
+    /// in the store.
+    pub fn has_machine_in_store(&self, group: u64) -> bool {
+        matches!(self.identity(group), Ok(Some(identity)) if identity.has_data_in_store)
+    }
+
+    fn identity(&self, group: u64) -> Result<Option<Identity>> {
+        let record = self.metadata(group, IDENTITY_RECORD.as_bytes())?;
+        Ok(record.as_deref().map(Identity::from_record))
+    }
+}
