@@ -114,6 +114,8 @@ pub struct GroupScan {
     pub metadata_corruption: Option<Error>,
     /// The error with which an open refuses the group.
     pub refusal: Option<Error>,
+    /// Whether the state machine is known to write its data atomically with the applied index.
+    has_machine_in_store: bool,
 }
 
 impl GroupScan {
@@ -133,7 +135,18 @@ impl GroupScan {
             snapshot_corruption,
             metadata_corruption: corruption(view.check_metadata(group))?,
             refusal: corruption(view.check_group(group))?,
+            has_machine_in_store: view.has_machine_in_store(group),
         })
+    }
+
+    /// Returns the last entry that the state machine's data in the store is known to contain.
+    pub fn index_of_stored_data(&self) -> Option<u64> {
+        let applied = self.states.conf_state.as_ref().ok()?.applied;
+        // The restore of a snapshot at the applied index may be incomplete.
+        let snapshot = self.states.snapshot.as_ref();
+        let may_be_restoring = snapshot.is_ok_and(|snapshot| snapshot.index == applied);
+
+        (self.has_machine_in_store && !may_be_restoring).then_some(applied)
     }
 }
 

@@ -10,7 +10,7 @@ mod common;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use common::{LOST, on, open};
+use common::{CORRUPT, LOST, on, open};
 use raft_rocks::internal::Reason;
 use raft_rocks::node::{Context, DurableNode, MachineResult, NodeConfig, RowMachine};
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, keys};
@@ -154,4 +154,18 @@ fn node_without_its_last_entry_is_replaced() {
 
     assert_eq!(doctor.code, LOST, "{doctor}");
     assert!(doctor.stdout.contains("1. replace the node"), "{doctor}");
+}
+
+/// Regression: only a snapshot could cover a lost entry, and a machine with rows seldom has one.
+#[test]
+fn entry_that_the_rows_contain_is_not_needed() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = make_store(dir.path());
+    tamper(&store, |db| db.delete(keys::entry(0, 10)).unwrap());
+    assert_eq!(on(&store, &["verify"]).code, CORRUPT);
+
+    let repaired = on(&store, &["repair", "--yes"]);
+
+    assert_eq!(repaired.code, 0, "{repaired}");
+    assert_works(restart(&store).unwrap());
 }

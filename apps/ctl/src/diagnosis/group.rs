@@ -135,7 +135,12 @@ impl Examination<'_> {
     fn meaning_of_loss(&self, low: u64, high: u64) -> &'static str {
         let snapshot = self.scan.states.snapshot.as_ref();
         let snapshot_index = snapshot.map_or(0, |snapshot| snapshot.index);
-        if high <= snapshot_index {
+        let data_index = self.scan.index_of_stored_data().unwrap_or(0);
+
+        // The log must keep the term of the entry at `data_index`, so that entry is needed.
+        if high < data_index {
+            "the state machine's data in the store contains it; nothing is lost if that is intact"
+        } else if high <= snapshot_index {
             "the snapshot covers it; nothing is lost if the snapshot is intact"
         } else if low > self.commit {
             "the lost entries may be committed: a leader may have counted this node's \

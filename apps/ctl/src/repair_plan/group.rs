@@ -1,10 +1,10 @@
 //! The steps that make a group open again.
 //!
 //! Two rules decide what is free of loss: the recorded bounds can be rebuilt from the entries, and
-//! entries that the snapshot covers are not needed. Every other step loses data that the node has
-//! acknowledged. This includes uncommitted entries, because the leader may have counted them, and
-//! the commit index: a node that forgets the commit of a membership change could elect a leader
-//! with the old members.
+//! entries are not needed if the snapshot or the state machine's data in the store covers them.
+//! Every other step loses data that the node has acknowledged. This includes uncommitted entries,
+//! because the leader may have counted them, and the commit index: a node that forgets the commit
+//! of a membership change could elect a leader with the old members.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -172,7 +172,8 @@ impl Planner<'_> {
     fn repair_log(&mut self) -> Result<(), String> {
         let lacks_committed_entry = self.last < self.highest() && self.last < self.commit;
         if lacks_committed_entry {
-            self.start_after_snapshot()?;
+            self.base = self.base_after(self.last + 1)?;
+            self.last = self.scan.log.last_sound_after(self.base.index);
         }
 
         let recorded_first = self.states.first.as_ref();
@@ -203,9 +204,15 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Moves the start of the log past a lost committed entry that the snapshot covers.
-    fn start_after_snapshot(&mut self) -> Result<(), String> {
-        let lost = self.last + 1;
+    /// Returns a start of the log with which the committed entry `lost` is not needed.
+    fn base_after(&self, lost: u64) -> Result<Base, String> {
+        if let Some(index) = self.scan.index_of_stored_data()
+            && index >= lost
+            && let Some(term) = self.scan.log.term(index)
+        {
+            return Ok(Base { index, term });
+        }
+
         let snapshot = self.states.snapshot.as_ref().ok();
         let Some(snapshot) = snapshot.filter(|snapshot| snapshot.index >= lost) else {
             return Err(format!(
@@ -219,12 +226,10 @@ impl Planner<'_> {
             ));
         }
 
-        self.base = Base {
+        Ok(Base {
             index: snapshot.index,
             term: snapshot.term,
-        };
-        self.last = self.scan.log.last_sound_after(snapshot.index);
-        Ok(())
+        })
     }
 
     /// Checks the repaired state by the rules of an open.

@@ -114,6 +114,8 @@ corruptions! {
         |store| tamper(store, |db| db.delete(keys::entry(0, 55)).unwrap());
     hole_in_committed_entries: 3 "hole" "/raft/entry/45" Impossible,
         |store| tamper(store, |db| db.delete(keys::entry(0, 45)).unwrap());
+    hole_in_applied_entries: 3 "hole" "/raft/entry/35" Impossible,
+        |store| tamper(store, |db| db.delete(keys::entry(0, 35)).unwrap());
     hole_covered_by_snapshot: 2 "hole" "/raft/entry/15" Lossless(after(21, 60)),
         |store| tamper(store, |db| db.delete(keys::entry(0, 15)).unwrap());
     first_entry_missing: 2 "hole" "/raft/entry/11" Lossless(after(21, 60)),
