@@ -6,7 +6,7 @@
 //! [A durable cluster]: crate::docs::engine
 //! [Operating a cluster]: crate::docs::node_operation
 
-mod applier;
+pub(crate) mod applier;
 mod capacity;
 mod changes;
 mod context;

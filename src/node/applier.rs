@@ -22,7 +22,7 @@ use crate::storage::rows::OwnedFamilies;
 use crate::storage::{Batch, RaftMachineStorage};
 
 /// The metadata record with the index of the last snapshot that the data in the store contains.
-const RESTORED_RECORD: &str = "durable-node/restored";
+pub(crate) const RESTORED_RECORD: &str = "durable-node/restored";
 
 /// A state machine, and the log index that its data has reached.
 ///

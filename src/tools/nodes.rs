@@ -3,6 +3,7 @@
 use super::View;
 use crate::error::Result;
 use crate::log::recovery;
+use crate::node::applier::RESTORED_RECORD;
 use crate::node::identity::{IDENTITY_RECORD, Identity};
 use crate::storage::backup::check_restored;
 
@@ -36,6 +37,12 @@ impl View {
     /// in the store.
     pub fn has_machine_in_store(&self, group: u64) -> bool {
         matches!(self.identity(group), Ok(Some(identity)) if identity.has_data_in_store)
+    }
+
+    /// Returns whether the data of such a machine is known to contain the snapshot at `index`.
+    pub fn has_restored(&self, group: u64, index: u64) -> bool {
+        let record = self.metadata(group, RESTORED_RECORD.as_bytes());
+        matches!(record, Ok(Some(restored)) if restored == index.to_be_bytes())
     }
 
     fn identity(&self, group: u64) -> Result<Option<Identity>> {

@@ -104,6 +104,36 @@ impl States {
     }
 }
 
+/// What the store has of the data of a group's state machine, apart from the snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MachineData {
+    /// The data is elsewhere, or the group does not belong to a `DurableNode`.
+    Unknown,
+    /// The data is incomplete until the node has restored the stored snapshot.
+    Restoring,
+    /// The data contains all entries up to this index.
+    Applied(u64),
+}
+
+impl MachineData {
+    fn read(view: &View, states: &States) -> MachineData {
+        let Ok(AppliedConfState { applied, .. }) = states.conf_state else {
+            return MachineData::Unknown;
+        };
+        if !view.has_machine_in_store(states.group) {
+            return MachineData::Unknown;
+        }
+
+        if let Ok(snapshot) = &states.snapshot
+            && snapshot.index == applied
+            && !view.has_restored(states.group, applied)
+        {
+            return MachineData::Restoring;
+        }
+        MachineData::Applied(applied)
+    }
+}
+
 /// Everything that a group has on disk.
 pub struct GroupScan {
     pub states: States,
@@ -114,8 +144,7 @@ pub struct GroupScan {
     pub metadata_corruption: Option<Error>,
     /// The error with which an open refuses the group.
     pub refusal: Option<Error>,
-    /// Whether the state machine is known to write its data atomically with the applied index.
-    has_machine_in_store: bool,
+    pub data: MachineData,
 }
 
 impl GroupScan {
@@ -131,22 +160,12 @@ impl GroupScan {
         let recorded_last = states.last.as_ref().map_or(0, |last| last.last_index);
         Ok(GroupScan {
             log: LogScan::read(view, group, recorded_last, progress),
+            data: MachineData::read(view, &states),
             states,
             snapshot_corruption,
             metadata_corruption: corruption(view.check_metadata(group))?,
             refusal: corruption(view.check_group(group))?,
-            has_machine_in_store: view.has_machine_in_store(group),
         })
-    }
-
-    /// Returns the last entry that the state machine's data in the store is known to contain.
-    pub fn index_of_stored_data(&self) -> Option<u64> {
-        let applied = self.states.conf_state.as_ref().ok()?.applied;
-        // The restore of a snapshot at the applied index may be incomplete.
-        let snapshot = self.states.snapshot.as_ref();
-        let may_be_restoring = snapshot.is_ok_and(|snapshot| snapshot.index == applied);
-
-        (self.has_machine_in_store && !may_be_restoring).then_some(applied)
     }
 }
 

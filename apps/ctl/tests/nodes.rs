@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use common::{CORRUPT, LOST, on, open};
 use raft_rocks::internal::Reason;
 use raft_rocks::node::{Context, DurableNode, MachineResult, NodeConfig, RowMachine};
+use raft_rocks::raft::eraftpb::Snapshot;
 use raft_rocks::{Error, RaftMachineStorage, RaftStore, keys};
 use raft_rocks_testkit::{small_files, tamper};
 
@@ -168,4 +169,27 @@ fn entry_that_the_rows_contain_is_not_needed() {
 
     assert_eq!(repaired.code, 0, "{repaired}");
     assert_works(restart(&store).unwrap());
+}
+
+/// Regression: the repair discarded the snapshot, and the node restarted with a part of its rows.
+#[test]
+fn snapshot_of_an_interrupted_restore_is_not_discarded() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = make_store(dir.path());
+
+    // Install a snapshot from a leader, which is large enough to get a file, and corrupt that file.
+    let mut snapshot = Snapshot::default();
+    snapshot.data = vec![7; 100_000].into();
+    snapshot.mut_metadata().index = 100;
+    snapshot.mut_metadata().term = 5;
+    snapshot.mut_metadata().set_conf_state(common::members());
+    let storage = open(&store).group(0).unwrap();
+    storage.apply_snapshot(&snapshot).unwrap();
+    storage.close().unwrap();
+    common::flip_bit(&common::corruption::snapshot_file(&store), 50_000);
+
+    let refused = on(&store, &["repair", "--yes", "--accept-loss"]);
+
+    assert_eq!(refused.code, LOST, "{refused}");
+    assert!(refused.stdout.contains("data is incomplete"), "{refused}");
 }

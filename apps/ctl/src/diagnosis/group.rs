@@ -5,7 +5,7 @@ use raft_rocks::keys::{self, Meta};
 
 use super::finding::{Code, Finding};
 use crate::scan::log::{Fault, Problem};
-use crate::scan::{GroupScan, RecordFault};
+use crate::scan::{GroupScan, MachineData, RecordFault};
 
 /// Returns the findings of a group. They are empty if and only if an open accepts the group.
 pub fn findings(scan: &GroupScan) -> Vec<Finding> {
@@ -135,10 +135,9 @@ impl Examination<'_> {
     fn meaning_of_loss(&self, low: u64, high: u64) -> &'static str {
         let snapshot = self.scan.states.snapshot.as_ref();
         let snapshot_index = snapshot.map_or(0, |snapshot| snapshot.index);
-        let data_index = self.scan.index_of_stored_data().unwrap_or(0);
 
-        // The log must keep the term of the entry at `data_index`, so that entry is needed.
-        if high < data_index {
+        // The log must keep the term of the last applied entry, so that entry is needed.
+        if matches!(self.scan.data, MachineData::Applied(applied) if high < applied) {
             "the state machine's data in the store contains it; nothing is lost if that is intact"
         } else if high <= snapshot_index {
             "the snapshot covers it; nothing is lost if the snapshot is intact"

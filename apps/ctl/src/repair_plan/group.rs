@@ -13,7 +13,7 @@ use raft_rocks::internal::record::{self, FirstIndex, LastIndex, MetaRecord, Unco
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::tools::Change;
 
-use crate::scan::{GroupScan, RecordFault, States};
+use crate::scan::{GroupScan, MachineData, RecordFault, States};
 
 /// One step of a repair.
 #[derive(Clone, Debug)]
@@ -90,6 +90,10 @@ pub fn plan(scan: &GroupScan) -> Result<Vec<Step>, String> {
     }
     if scan.metadata_corruption.is_some() {
         return Err("a metadata record is corrupt".into());
+    }
+    // Without the record of the snapshot, the node would take its partial data for complete.
+    if scan.data == MachineData::Restoring && scan.snapshot_corruption.is_some() {
+        return Err("the state machine's data is incomplete without the snapshot".into());
     }
 
     let base = find_base(scan, conf_state.applied)?;
@@ -206,7 +210,7 @@ impl Planner<'_> {
 
     /// Returns a start of the log with which the committed entry `lost` is not needed.
     fn base_after(&self, lost: u64) -> Result<Base, String> {
-        if let Some(index) = self.scan.index_of_stored_data()
+        if let MachineData::Applied(index) = self.scan.data
             && index >= lost
             && let Some(term) = self.scan.log.term(index)
         {

@@ -239,7 +239,7 @@ fn flip_record(store: &Path, key: &[u8]) {
     });
 }
 
-fn snapshot_file(store: &Path) -> std::path::PathBuf {
+pub fn snapshot_file(store: &Path) -> std::path::PathBuf {
     let listing = fs::read_dir(store.join("snapshots")).unwrap();
     let mut paths = listing.map(|file| file.unwrap().path());
     paths
