@@ -5,13 +5,13 @@ pub mod log;
 use std::fmt;
 
 use anyhow::Result;
-use raft_rocks::Error;
 use raft_rocks::internal::record::{
     self, AppliedConfState, FirstIndex, HardState, LastIndex, MetaRecord, SnapshotRecord,
     UncommitIndex,
 };
 use raft_rocks::keys::{self, Meta};
 use raft_rocks::tools::View;
+use raft_rocks::{COLUMN_FAMILIES, Error};
 
 use self::log::LogScan;
 use crate::exit::Exit;
@@ -107,11 +107,11 @@ impl States {
 /// What the store has of the data of a group's state machine, apart from the snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineData {
-    /// The data is elsewhere, or the group does not belong to a `DurableNode`.
+    /// The data is elsewhere, corrupt or not examined, or the group has no `DurableNode`.
     Unknown,
     /// The data is incomplete until the node has restored the stored snapshot.
     Restoring,
-    /// The data contains all entries up to this index.
+    /// The data is intact, and contains all entries up to this index.
     Applied(u64),
 }
 
@@ -129,6 +129,13 @@ impl MachineData {
             && !view.has_restored(states.group, applied)
         {
             return MachineData::Restoring;
+        }
+
+        for family in view.families() {
+            let belongs_to_application = !COLUMN_FAMILIES.contains(&family.as_str());
+            if belongs_to_application && view.check_sst_files(family).is_err() {
+                return MachineData::Unknown;
+            }
         }
         MachineData::Applied(applied)
     }
@@ -157,14 +164,21 @@ impl GroupScan {
             Err(_) => None,
         };
 
+        // The examination reads all data of the application, so only a repair is worth it.
+        let refusal = corruption(view.check_group(group))?;
+        let data = match refusal {
+            Some(_) => MachineData::read(view, &states),
+            None => MachineData::Unknown,
+        };
+
         let recorded_last = states.last.as_ref().map_or(0, |last| last.last_index);
         Ok(GroupScan {
             log: LogScan::read(view, group, recorded_last, progress),
-            data: MachineData::read(view, &states),
+            data,
             states,
             snapshot_corruption,
             metadata_corruption: corruption(view.check_metadata(group))?,
-            refusal: corruption(view.check_group(group))?,
+            refusal,
         })
     }
 }

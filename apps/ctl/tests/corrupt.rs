@@ -10,7 +10,9 @@ mod common;
 use std::path::{Path, PathBuf};
 
 use common::corruption::{self, After, Repair};
-use common::{CORRUPT, FAILED, LOST, contents, entries, fingerprint, make_store, on, open};
+use common::{
+    CORRUPT, FAILED, LOST, contents, entries, fingerprint, make_store, on, open, write_large_row,
+};
 use expect_test::expect_file;
 use raft_rocks::RaftStore;
 use regex::Regex;
@@ -475,14 +477,6 @@ fn verify_agrees_with_open_on_random_corruption() {
         (cases / 3..cases).contains(&refused),
         "{refused} of {cases} refused"
     );
-}
-
-/// Writes 100 KB to the column family `rows`.
-fn write_large_row(store: &RaftStore) {
-    let storage = store.group(0).unwrap();
-    // Distinct numbers keep the row large despite compression.
-    let value = Vec::from_iter((0..50_000_u16).flat_map(u16::to_be_bytes));
-    storage.batch().put("rows", "key", value).write().unwrap();
 }
 
 /// Returns a store whose only table of 100 KB has a corrupt block in the middle.

@@ -168,7 +168,23 @@ fn entry_that_the_rows_contain_is_not_needed() {
     let repaired = on(&store, &["repair", "--yes"]);
 
     assert_eq!(repaired.code, 0, "{repaired}");
+    assert_eq!(open(&store).group(0).unwrap().log_range().start, 12);
     assert_works(restart(&store).unwrap());
+}
+
+#[test]
+fn corrupt_rows_cover_no_lost_entry() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = make_store(dir.path());
+    common::write_large_row(&open(&store));
+    drop(open(&store));
+    tamper(&store, |db| db.delete(keys::entry(0, 10)).unwrap());
+    common::flip_bit(&common::largest_table(&store), 50_000);
+
+    let refused = on(&store, &["repair", "--yes", "--json"]);
+
+    assert_eq!(refused.codes(), ["hole"]);
+    assert_eq!(refused.json()["outcome"], "impossible", "{refused}");
 }
 
 /// Regression: the repair discarded the snapshot, and the node restarted with a part of its rows.

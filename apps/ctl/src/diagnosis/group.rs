@@ -138,7 +138,7 @@ impl Examination<'_> {
 
         // The log must keep the term of the last applied entry, so that entry is needed.
         if matches!(self.scan.data, MachineData::Applied(applied) if high < applied) {
-            "the state machine's data in the store contains it; nothing is lost if that is intact"
+            "the state machine has applied these entries, and its data in the store is intact"
         } else if high <= snapshot_index {
             "the snapshot covers it; nothing is lost if the snapshot is intact"
         } else if low > self.commit {

@@ -210,13 +210,35 @@ impl Planner<'_> {
 
     /// Returns a start of the log with which the committed entry `lost` is not needed.
     fn base_after(&self, lost: u64) -> Result<Base, String> {
-        if let MachineData::Applied(index) = self.scan.data
-            && index >= lost
-            && let Some(term) = self.scan.log.term(index)
+        let by_snapshot = self.base_at_snapshot(lost);
+        if let Ok(base) = by_snapshot
+            && self.scan.log.last_sound_after(base.index) >= self.commit
         {
-            return Ok(Base { index, term });
+            return Ok(base);
         }
 
+        match self.base_within_data(lost) {
+            Some(base) => Ok(base),
+            None => by_snapshot,
+        }
+    }
+
+    /// Returns the earliest start after `lost` from which sound entries lead to the state machine's
+    /// data in the store. The entry at that start is deleted too, because the log needs its term.
+    fn base_within_data(&self, lost: u64) -> Option<Base> {
+        let MachineData::Applied(applied) = self.scan.data else {
+            return None;
+        };
+
+        let mut runs = self.scan.log.runs.iter();
+        let run = runs.find(|run| run.low > lost && (run.low..=run.high).contains(&applied))?;
+        Some(Base {
+            index: run.low,
+            term: self.scan.log.term(run.low)?,
+        })
+    }
+
+    fn base_at_snapshot(&self, lost: u64) -> Result<Base, String> {
         let snapshot = self.states.snapshot.as_ref().ok();
         let Some(snapshot) = snapshot.filter(|snapshot| snapshot.index >= lost) else {
             return Err(format!(

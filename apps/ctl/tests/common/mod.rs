@@ -254,3 +254,11 @@ pub fn undo_contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files.remove(Path::new(BACKUP_MARK)).unwrap();
     files
 }
+
+/// Writes 100 KB to the column family `rows`.
+pub fn write_large_row(store: &RaftStore) {
+    let storage = store.group(0).unwrap();
+    // Distinct numbers keep the row large despite compression.
+    let value = Vec::from_iter((0..50_000_u16).flat_map(u16::to_be_bytes));
+    storage.batch().put("rows", "key", value).write().unwrap();
+}
