@@ -39,7 +39,7 @@ impl View {
         matches!(self.identity(group), Ok(Some(identity)) if identity.has_data_in_store)
     }
 
-    /// Returns whether the data of such a machine is known to contain the snapshot at `index`.
+    /// Returns whether the data in the store is known to contain the group's snapshot at `index`.
     pub fn has_restored(&self, group: u64, index: u64) -> bool {
         let record = self.metadata(group, RESTORED_RECORD.as_bytes());
         matches!(record, Ok(Some(restored)) if restored == index.to_be_bytes())

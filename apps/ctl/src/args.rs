@@ -37,7 +37,8 @@ impl Common {
         }
     }
 
-    /// Refuses `--snapshots` for a command that creates a store, which has the default directory.
+    /// Refuses `--snapshots` for a command that creates a store. That store has its snapshot files
+    /// in the default directory.
     pub fn check_no_snapshot_dir(&self) -> anyhow::Result<()> {
         anyhow::ensure!(
             self.snapshots.is_none(),

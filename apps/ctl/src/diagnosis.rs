@@ -70,6 +70,7 @@ impl Diagnosis {
         json!({
             "exit_code": self.plan.exit as u8,
             "findings": self.findings.iter().map(Finding::json).collect::<Vec<_>>(),
+            "restart_refusal": self.restart_refusal,
             "repair": {
                 "steps": steps.collect::<Vec<_>>(),
                 "impossible_because": self.plan.obstacles,

@@ -101,11 +101,15 @@ fn assert_needs_recovery(store: &Path) {
     let refusal = restart(store).map(drop).unwrap_err().to_string();
     let doctor = on(store, &["doctor"]);
     assert!(doctor.stdout.contains(&refusal), "{doctor}");
+    assert_eq!(
+        on(store, &["verify", "--json"]).json()["restart_refusal"],
+        refusal
+    );
 
     let storage = open(store).group(0).unwrap();
     assert_works(DurableNode::recover(storage, NodeConfig::new("next", 1), Rows).unwrap());
     let doctor = on(store, &["doctor"]);
-    assert!(doctor.stdout.contains("the node can start"), "{doctor}");
+    assert!(doctor.stdout.contains("The store is sound"), "{doctor}");
 }
 
 /// Regression: `doctor` said that the node can start, and nothing named the recovery.

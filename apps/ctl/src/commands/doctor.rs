@@ -47,7 +47,7 @@ fn print(diagnosis: &Diagnosis, open_plan: &[String]) -> Result<()> {
         return Ok(());
     }
     if findings.is_empty() {
-        outln!("The store is sound; the node can start.");
+        outln!("The store is sound, and will open.");
         for step in open_plan {
             outln!("The next open will {step}.");
         }

@@ -114,7 +114,7 @@ fn repair(
     };
     locked
         .backup(&undo)
-        .context("the store is unchanged; its undo copy failed (--undo names another directory)")?;
+        .context("making the undo copy, whose place --undo can change; the store is unchanged")?;
 
     let partly_changed = || {
         let undo = undo.display();
