@@ -14,7 +14,7 @@ use crate::common::{assert_refused, flip_bit, snapshot_files};
 use crate::harness::counters::{PLACES, Place};
 use crate::harness::link::LINK_KINDS;
 use crate::harness::network::{Links, is_chunk};
-use crate::harness::setup::{CLUSTER, KIB, MBIT, MIB, Setup, is_full_size, scaled};
+use crate::harness::setup::{CLUSTER, KIB, MBIT, MIB, Setup, scaled};
 use crate::harness::{Cluster, Load, Node};
 use crate::heap::peak_bytes;
 
@@ -162,11 +162,7 @@ fn transfer_repeats_few_chunks_on_any_link() {
                 "{kind:?}, {mbit} Mbit/s, lossy {is_lossy}: {time:?}, {bytes} of {state_bytes} bytes"
             );
             assert!(bytes < state_bytes * 3 / 2);
-
-            // Each loss costs a pause of two round trips. The worst case at full size takes 3.7
-            // times as long as the link needs for the data.
-            let slowdown_max = if is_lossy && is_full_size() { 4 } else { 3 };
-            assert!(time.as_secs() * scaled(mbit * MBIT) < slowdown_max * state_bytes);
+            assert!(time.as_secs() * scaled(mbit * MBIT) < 3 * state_bytes);
         }
     }
 }
