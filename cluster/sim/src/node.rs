@@ -113,8 +113,6 @@ pub(crate) struct Running<S: SimStore> {
     pub was_follower: bool,
     /// The last term in which it led.
     pub led_term: u64,
-    /// The first index of the log when the disk last had no space for a snapshot.
-    pub first_index_without_space: Option<u64>,
     pub applied_max: u64,
     /// The time of its last tick or its start.
     pub ticked: Time,
@@ -280,7 +278,6 @@ impl<S: SimStore> Node<S> {
             commit: 0,
             was_follower: true,
             led_term: 0,
-            first_index_without_space: None,
             applied_max: 0,
             ticked: now,
             turns_left: None,

@@ -138,33 +138,31 @@ impl<S: SimStore> World<S> {
     }
 
     /// Checks the number of applied entries in a log, unless its compaction waits for a snapshot.
-    pub(super) fn check_log_length(&mut self, id: u64) -> Step {
-        let needs_snapshots = self.group.location != raft_rocks_driver::DataLocation::Store;
-        let options = self.group.node_options.log;
-        let Some(running) = self.running(id) else {
+    pub(super) fn check_log_length(&self, id: u64) -> Step {
+        let Some(running) = self.group.running(id) else {
             return Ok(());
         };
+        let needs_snapshots = self.group.location != raft_rocks_driver::DataLocation::Store;
         if running.is_making_snapshot || (needs_snapshots && running.snapshot_retry_at.is_some()) {
             return Ok(());
         }
 
-        let core = &running.replica.peer().core;
-        let first = core.store().first_index().unwrap_or(0);
-        if !needs_snapshots && !core.store().has_space_for_snapshot() {
-            running.first_index_without_space = Some(first);
-        }
-
-        // Leaders keep entries for others. So does a follower that could not replace them by a
-        // snapshot, because it may lead next. Its entries stay until its next compaction.
-        let has_led = running.led_term > 0 || core.is_leader();
-        let has_lacked_space = running.first_index_without_space == Some(first);
-        let kept_max = if !has_led && !has_lacked_space {
+        let options = &self.group.node_options.log;
+        // Only leaders keep entries for others.
+        let kept_max = if running.led_term == 0 && !running.replica.peer().core.is_leader() {
             let by_bytes = options.kept_bytes * 17 / 16 / ENTRY_BYTES_MIN + 2;
             options.kept_entries.min(by_bytes)
         } else {
             options.kept_entries_max
         };
 
+        let first = running
+            .replica
+            .peer()
+            .core
+            .store()
+            .first_index()
+            .unwrap_or(0);
         let applied = running.applier.applied();
         // The snapshots of the simulation are too small to delay the next one.
         if applied < first + kept_max + options.snapshot_entries.unwrap_or(10_000) {
