@@ -277,6 +277,9 @@ async fn reads_do_not_multiply_the_bytes_for_a_lagging_follower() {
 }
 
 /// Each read causes a heartbeat, and the response to each heartbeat could release entries.
+///
+/// Regression: each response released an entry that the leader had to fetch from its disk. The
+/// backlog outlasts the wait for the follower's status, so that such entries remain.
 #[tokio::test]
 async fn full_follower_gets_one_append_per_election_timeout() {
     let options = options(1);
@@ -287,7 +290,7 @@ async fn full_follower_gets_one_append_per_election_timeout() {
     let follower = group.add_voter(2, log.clone()).await;
 
     log.set_capacity(Some(0));
-    write_at_once(&group.leader, 50, 100_000).await;
+    write_at_once(&group.leader, 150, 33_000).await;
     status_when(&follower, "a full disk", |status| status.raft.storage_full).await;
 
     for has_reads in [false, true] {

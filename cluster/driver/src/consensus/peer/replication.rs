@@ -151,21 +151,16 @@ impl Replication {
         let is_due = flow.resent_in != round;
         flow.resent_in = round;
 
-        let to = response.from;
-        let earlier_messages = core.raw.raft.msgs.len();
+        if !is_due {
+            step_while_paused(core, response);
+            return;
+        }
+
         // With this limit, raft-rs puts a single entry into an append.
         core.raw.raft.max_msg_size = 0;
         // raft-rs refuses stale messages and those of unknown nodes.
         let _ = core.raw.step(response);
-        let raft = &mut core.raw.raft;
-        raft.max_msg_size = core.options.message_bytes_max;
-
-        let is_skipped = |message: &mut Message| {
-            !is_due && message.to == to && message.get_msg_type() == MessageType::MsgAppend
-        };
-        raft.msgs
-            .extract_if(earlier_messages.., is_skipped)
-            .for_each(drop);
+        core.raw.raft.max_msg_size = core.options.message_bytes_max;
     }
 
     /// Reports that a full queue has refused the entries after `index`, which this node sent in
@@ -220,6 +215,27 @@ impl Replication {
         if core.commit() > self.shared_commit(core) {
             core.raw.raft.bcast_append();
         }
+    }
+}
+
+/// Passes a heartbeat response to raft-rs, which reads no entries for its sender.
+///
+/// It would not suffice to discard the append: entries from the disk leave in a later turn.
+fn step_while_paused(core: &mut Core<impl LogStore>, response: Message) {
+    let from = response.from;
+    let Some(progress) = core.raw.raft.mut_prs().get_mut(from) else {
+        return;
+    };
+
+    // The response ends the pause of any other state (`handle_heartbeat_response` of raft-rs 0.7).
+    let state = std::mem::replace(&mut progress.state, ProgressState::Snapshot);
+    let _ = core.raw.step(response);
+
+    // A later term has reset the progress.
+    if let Some(progress) = core.raw.raft.mut_prs().get_mut(from)
+        && progress.state == ProgressState::Snapshot
+    {
+        progress.state = state;
     }
 }
 
