@@ -88,6 +88,13 @@ impl Pacing {
         is_overdue
     }
 
+    /// Shortens the current pause, because only `missing` of the `total` messages of a window can
+    /// still be on the link. `total` is not zero.
+    pub(super) fn shorten_pause(&mut self, missing: usize, total: usize) {
+        let queue_ticks = self.pause_ticks.saturating_sub(self.pause_ticks_min);
+        self.pause_ticks = self.pause_ticks_min + (queue_ticks * missing).div_ceil(total);
+    }
+
     /// Keeps the current pause within `ticks`.
     pub(super) fn clamp_pause(&mut self, ticks: RangeInclusive<usize>) {
         self.pause_ticks = self.pause_ticks.clamp(*ticks.start(), *ticks.end());

@@ -12,7 +12,7 @@ use raft_rocks::node::Envelope;
 use crate::common::logging::warnings;
 use crate::common::{assert_refused, flip_bit, snapshot_files};
 use crate::harness::counters::{PLACES, Place};
-use crate::harness::link::LINK_KINDS;
+use crate::harness::link::{LINK_KINDS, LinkKind};
 use crate::harness::network::{Links, is_chunk};
 use crate::harness::setup::{CLUSTER, KIB, MBIT, MIB, Setup, scaled};
 use crate::harness::{Cluster, Load, Node};
@@ -135,35 +135,51 @@ fn transfer_needs_memory_for_one_window() {
     assert!(peak < scaled(8 * MIB) + 2 * MIB, "{peak}");
 }
 
+/// Adds a learner to a state of 32 MiB, and returns the simulated time and the bytes of the
+/// transfer. A lossy link loses each 20th message.
+fn transfer_over(kind: LinkKind, mbit: u64, is_lossy: bool) -> (Duration, u64) {
+    let mut cluster = propose_learner(1, Setup::scaled(Place::Memory, |_| scaled(32 * MIB)));
+    cluster.network().links = Links {
+        kind,
+        latency: Duration::from_millis(20),
+        ..Links::of(scaled(mbit * MBIT))
+    };
+    let mut sent = 0;
+    cluster.lose(move |_| {
+        sent += 1;
+        is_lossy && sent % 20 == 0
+    });
+
+    let time = wait_for_join(&mut cluster);
+
+    let bytes = cluster.take_traffic(LEARNER).snapshot_bytes;
+    println!("{kind:?}, {mbit} Mbit/s, lossy {is_lossy}: {time:?}, {bytes} bytes");
+    (time, bytes)
+}
+
 /// A state of 32 MiB crosses each kind of link, with and without the loss of each 20th message.
 #[test]
 fn transfer_repeats_few_chunks_on_any_link() {
     let state_bytes = scaled(32 * MIB);
     for kind in LINK_KINDS {
         for (mbit, is_lossy) in [(10, false), (100, false), (100, true)] {
-            let mut cluster =
-                propose_learner(1, Setup::scaled(Place::Memory, |_| scaled(32 * MIB)));
-            let latency = Duration::from_millis(20);
-            cluster.network().links = Links {
-                kind,
-                latency,
-                ..Links::of(scaled(mbit * MBIT))
-            };
-            let mut sent = 0;
-            cluster.lose(move |_| {
-                sent += 1;
-                is_lossy && sent % 20 == 0
-            });
+            let (time, bytes) = transfer_over(kind, mbit, is_lossy);
 
-            let time = wait_for_join(&mut cluster);
-
-            let bytes = cluster.take_traffic(LEARNER).snapshot_bytes;
-            println!(
-                "{kind:?}, {mbit} Mbit/s, lossy {is_lossy}: {time:?}, {bytes} of {state_bytes} bytes"
-            );
             assert!(bytes < state_bytes * 3 / 2);
             assert!(time.as_secs() * scaled(mbit * MBIT) < 3 * state_bytes);
         }
+    }
+}
+
+/// A window takes seven seconds on this link, and a lost chunk keeps it from moving.
+///
+/// Regression: after the last chunk of such a window, the link was idle for up to two windows.
+#[test]
+fn lost_chunk_is_requested_soon_after_the_rest_of_its_window() {
+    for kind in LINK_KINDS {
+        let (time, _) = transfer_over(kind, 10, true);
+
+        assert!(time.as_secs() * 10 * MBIT < 32 * MIB * 3 / 2);
     }
 }
 

@@ -18,6 +18,7 @@ struct Download {
     offer: Message,
     snapshot: SnapshotReference,
     chunk_bytes: u64,
+    window: Window,
     file: SnapshotWriter,
     /// The length of the data in the file, which is written in order.
     written_bytes: u64,
@@ -36,6 +37,15 @@ struct Download {
 impl Download {
     fn chunk_len(&self, offset: u64) -> u64 {
         self.chunk_bytes.min(self.snapshot.data_bytes - offset)
+    }
+
+    /// Returns the offsets of the chunks within one window from the end of the file.
+    fn window_offsets(&self) -> impl Iterator<Item = u64> + use<> {
+        let window_end = self.written_bytes.saturating_add(self.window.bytes.max(1));
+        let range = self.written_bytes..window_end.min(self.snapshot.data_bytes);
+        range
+            .step_by(self.chunk_bytes as usize)
+            .take(self.window.messages)
     }
 
     /// Returns whether a chunk was requested, and has not arrived before.
@@ -57,6 +67,14 @@ impl Download {
         while let Some(next) = self.early_chunks.remove(&self.written_bytes) {
             self.file.add(&next.data)?;
             self.written_bytes += next.data.len() as u64;
+        }
+
+        // The time of this chunk includes its wait behind a window of others. Early chunks occupy
+        // the window but not the link, so the missing ones have less to wait for.
+        if sent_tick.is_some() && !self.early_chunks.is_empty() {
+            let chunks = self.window_offsets().count();
+            self.pacing
+                .shorten_pause(chunks - self.early_chunks.len(), chunks);
         }
         Ok(())
     }
@@ -121,6 +139,7 @@ impl SnapshotReceiver {
             offer,
             snapshot,
             chunk_bytes: self.chunk_bytes.min(header.len),
+            window: self.window,
             file,
             written_bytes: 0,
             early_chunks: BTreeMap::new(),
@@ -217,12 +236,7 @@ impl SnapshotReceiver {
             return;
         };
 
-        let window_end = download
-            .written_bytes
-            .saturating_add(self.window.bytes.max(1));
-        let range = download.written_bytes..window_end.min(download.snapshot.data_bytes);
-        let offsets = range.step_by(download.chunk_bytes as usize);
-        for offset in offsets.take(self.window.messages) {
+        for offset in download.window_offsets() {
             if download.in_flight.len() >= download.pacing.allowed_messages() {
                 break;
             }
