@@ -88,6 +88,8 @@ fn replay(seed: u64, arguments: &Arguments) -> u64 {
 
 #[derive(Default)]
 struct Totals {
+    /// The seeds that have run. A violation may end the run early.
+    seeds: u64,
     events: u64,
     answered: u64,
     committed: u64,
@@ -117,7 +119,7 @@ fn run_many(arguments: &Arguments) -> u64 {
     bar.finish_and_clear();
 
     let totals = totals.into_inner().unwrap_or_else(|e| e.into_inner());
-    print_totals(&totals, arguments, begun);
+    print_totals(&totals, begun);
     totals.violations
 }
 
@@ -137,6 +139,7 @@ fn work(
 
         let outcome = run_one(from + offset, arguments);
         let mut totals = totals.lock().unwrap_or_else(|e| e.into_inner());
+        totals.seeds += 1;
         match outcome {
             Ok(report) => totals.add(&report),
             Err(violation) => {
@@ -162,14 +165,14 @@ impl Totals {
     }
 }
 
-fn print_totals(totals: &Totals, arguments: &Arguments, begun: Instant) {
+fn print_totals(totals: &Totals, begun: Instant) {
     for &what in COUNTED {
         let count = totals.counts.get(what).copied().unwrap_or(0);
         println!("{what:32} {count:>10}");
     }
     println!(
         "{} seeds in {:.0?}: {} events, {} entries committed, {} operations answered, {} violations",
-        arguments.seeds,
+        totals.seeds,
         begun.elapsed(),
         totals.events,
         totals.committed,
