@@ -57,7 +57,6 @@ fn check(name: &str) {
     assert_unchanged(&store, &before, "without --yes");
 
     let undo = dir.path().join("undo");
-    let snapshots = store.join("snapshots");
     let repair = |accept: &[&str]| {
         let mut args = vec![
             "repair",
@@ -66,14 +65,11 @@ fn check(name: &str) {
             "--undo",
             undo.to_str().unwrap(),
         ];
-        if name == "snapshot_file_missing" {
-            args.extend(["--snapshots", snapshots.to_str().unwrap()]);
-        }
         args.extend(accept);
         on(&store, &args)
     };
 
-    let corrupt = contents(&store);
+    let mut corrupt = contents(&store);
     let (done, after) = match corruption.repair {
         Repair::Lossless(after) => (repair(&[]), after),
         Repair::Lossy(after) => {
@@ -81,6 +77,17 @@ fn check(name: &str) {
             assert_eq!(refused.code, LOST, "{refused}");
             assert_eq!(refused.json()["outcome"], "not accepted");
             assert_unchanged(&store, &before, "without --accept-loss");
+
+            if name == "snapshot_file_missing" {
+                let refused = repair(&["--accept-loss"]);
+                assert!(refused.stderr.contains("an empty file"), "{refused}");
+                assert_unchanged(&store, &before, "without the file");
+
+                let place = findings[0]["at"].as_str().unwrap();
+                let (_, file_name) = place.rsplit_once('/').unwrap();
+                std::fs::write(store.join("snapshots").join(file_name), "").unwrap();
+                corrupt = contents(&store);
+            }
             (repair(&["--accept-loss"]), after)
         }
         Repair::Impossible => {

@@ -106,8 +106,8 @@ fn snapshot_file_is_named_or_copied_from_a_backup() {
     assert_sound(&store, &dump);
 }
 
-/// Regression: without `--snapshots`, the repair deleted the record of an intact snapshot, and the
-/// next open deleted its file.
+/// Regression: without `--snapshots`, or with a wrong directory, the repair deleted the record of
+/// an intact snapshot, and the next open deleted its file.
 #[test]
 fn snapshot_in_an_unnamed_directory_is_not_discarded() {
     let dir = tempfile::tempdir().unwrap();
@@ -120,6 +120,13 @@ fn snapshot_in_an_unnamed_directory_is_not_discarded() {
     for command in [
         &["repair", "--yes", "--accept-loss"][..],
         &["repair", "--yes", "--accept-loss", "--snapshots=misspelt"],
+        &[
+            "repair",
+            "--yes",
+            "--accept-loss",
+            "--snapshots",
+            text(dir.path()),
+        ],
     ] {
         let refused = on(&store, command);
         assert_eq!(refused.code, FAILED, "{refused}");

@@ -51,7 +51,7 @@ pub fn run(common: &Common, args: &RepairArgs) -> Result<Exit> {
     } else if plan.is_lossy() && !args.accept_loss {
         Outcome::NotAccepted
     } else {
-        check_snapshot_dir(common, dir, &scans)?;
+        check_snapshot_files_exist(common, dir, &scans)?;
         Outcome::Done(repair(common, args, locked, reader, plan, &supplies)?)
     };
 
@@ -72,27 +72,22 @@ pub fn run(common: &Common, args: &RepairArgs) -> Result<Exit> {
     Ok(repaired.plan.exit)
 }
 
-/// Refuses to take a snapshot file for lost unless the operator has named its directory.
+/// Refuses to discard a snapshot whose file is missing.
 ///
 /// A store does not record its `snapshot_dir`, so the file may be intact in another place. Without
 /// the record of that snapshot, the next open would delete the file, which the undo copy lacks.
-fn check_snapshot_dir(common: &Common, store: &Path, scans: &[GroupScan]) -> Result<()> {
-    if common.snapshots.as_deref().is_some_and(Path::is_dir) {
-        return Ok(());
-    }
-
-    let dir = common.snapshot_dir(store);
+fn check_snapshot_files_exist(common: &Common, store: &Path, scans: &[GroupScan]) -> Result<()> {
     for scan in scans {
         if let Ok(snapshot) = &scan.states.snapshot
             && let Some(file) = &snapshot.file
         {
+            let path = common.snapshot_dir(store).join(&file.name);
             ensure!(
-                dir.join(&file.name).exists(),
-                "the store is unchanged: the snapshot file {} is not in {}, but may be intact \
-                 elsewhere; name the node's snapshot directory with --snapshots, even the default \
-                 one, and create that directory if it is lost",
-                file.name,
-                dir.display()
+                path.exists(),
+                "the store is unchanged: the snapshot file {} is missing, but may be intact \
+                 elsewhere; name the node's snapshot directory with --snapshots, or confirm the \
+                 loss by creating an empty file at this path",
+                path.display()
             );
         }
     }
