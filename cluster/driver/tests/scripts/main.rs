@@ -164,5 +164,6 @@ scripts! {
         leader_refuses_commands_unless_a_majority_has_space
         leader_with_a_full_disk_hands_over
         proposal_waits_for_the_compaction_of_a_full_disk
+        restart_keeps_entries_unless_a_snapshot_fits
     }
 }
