@@ -69,8 +69,8 @@ impl Download {
             self.written_bytes += next.data.len() as u64;
         }
 
-        // The time of this chunk includes its wait behind a window of others. Early chunks occupy
-        // the window but not the link, so the missing ones have less to wait for.
+        // The new pause assumes that a whole window of chunks shares the link. Chunks that have
+        // arrived early count towards the window but have left the link, so the rest comes sooner.
         if sent_tick.is_some() && !self.early_chunks.is_empty() {
             let chunks = self.window_offsets().count();
             self.pacing

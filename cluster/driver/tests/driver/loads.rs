@@ -279,7 +279,7 @@ async fn reads_do_not_multiply_the_bytes_for_a_lagging_follower() {
 /// Each read causes a heartbeat, and the response to each heartbeat could release entries.
 ///
 /// Regression: each response released an entry that the leader had to fetch from its disk. The
-/// backlog outlasts the wait for the follower's status, so that such entries remain.
+/// test writes so many entries that some are still unsent when it begins to count.
 #[tokio::test]
 async fn full_follower_gets_one_append_per_election_timeout() {
     let options = options(1);

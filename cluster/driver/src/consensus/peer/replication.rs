@@ -218,20 +218,22 @@ impl Replication {
     }
 }
 
-/// Passes a heartbeat response to raft-rs, which reads no entries for its sender.
+/// Passes a heartbeat response to raft-rs, and keeps it from answering with an append.
 ///
-/// It would not suffice to discard the append: entries from the disk leave in a later turn.
+/// Discarding the append afterwards would not suffice. If the entries have to be fetched from the
+/// disk, raft-rs makes the append in a later turn.
 fn step_while_paused(core: &mut Core<impl LogStore>, response: Message) {
     let from = response.from;
     let Some(progress) = core.raw.raft.mut_prs().get_mut(from) else {
         return;
     };
 
-    // The response ends the pause of any other state (`handle_heartbeat_response` of raft-rs 0.7).
+    // Only a follower in the state `Snapshot` stays paused when it responds to a heartbeat
+    // (`handle_heartbeat_response` of raft-rs 0.7).
     let state = std::mem::replace(&mut progress.state, ProgressState::Snapshot);
     let _ = core.raw.step(response);
 
-    // A later term has reset the progress.
+    // Restore the state, unless the response had a later term, which resets all progress.
     if let Some(progress) = core.raw.raft.mut_prs().get_mut(from)
         && progress.state == ProgressState::Snapshot
     {
