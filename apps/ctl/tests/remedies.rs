@@ -135,6 +135,33 @@ fn snapshot_in_an_unnamed_directory_is_not_discarded() {
     }
 }
 
+/// Two groups lose their snapshot files. One refusal names all that the operator has to confirm.
+#[test]
+fn loss_of_several_snapshot_files_is_confirmed_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = new_store(dir.path());
+    let other = open(&store).group(7).unwrap();
+    other.set_applied(5).unwrap();
+    other.create_snapshot(5, &members(), &[7; 100_000]).unwrap();
+    drop(other);
+
+    let snapshots = store.join("snapshots");
+    fs::remove_dir_all(&snapshots).unwrap();
+    fs::create_dir(&snapshots).unwrap();
+
+    let repair = ["repair", "--yes", "--accept-loss"];
+    let refused = on(&store, &repair);
+    let lines = refused.stderr.lines();
+    let paths: Vec<_> = lines.filter(|line| line.ends_with(".snap")).collect();
+    assert_eq!(paths.len(), 2, "{refused}");
+
+    for path in paths {
+        fs::write(snapshots.join(Path::new(path).file_name().unwrap()), "").unwrap();
+    }
+    let repaired = on(&store, &repair);
+    assert_eq!(repaired.code, 0, "{repaired}");
+}
+
 /// Regression: `restore` ignored `--snapshots`, and the node then reported a corrupt store.
 #[test]
 fn restored_snapshots_are_moved_to_the_directory_of_the_node() {

@@ -77,20 +77,22 @@ pub fn run(common: &Common, args: &RepairArgs) -> Result<Exit> {
 /// A store does not record its `snapshot_dir`, so the file may be intact in another place. Without
 /// the record of that snapshot, the next open would delete the file, which the undo copy lacks.
 fn check_snapshot_files_exist(common: &Common, store: &Path, scans: &[GroupScan]) -> Result<()> {
-    for scan in scans {
-        if let Ok(snapshot) = &scan.states.snapshot
-            && let Some(file) = &snapshot.file
-        {
-            let path = common.snapshot_dir(store).join(&file.name);
-            ensure!(
-                path.exists(),
-                "the store is unchanged: the snapshot file {} is missing, but may be intact \
-                 elsewhere; name the node's snapshot directory with --snapshots, or confirm the \
-                 loss by creating an empty file at this path",
-                path.display()
-            );
-        }
-    }
+    let dir = common.snapshot_dir(store);
+    let missing: Vec<String> = scans
+        .iter()
+        .filter_map(|scan| scan.states.snapshot.as_ref().ok()?.file.as_ref())
+        .map(|file| dir.join(&file.name))
+        .filter(|path| !path.exists())
+        .map(|path| path.display().to_string())
+        .collect();
+
+    ensure!(
+        missing.is_empty(),
+        "the store is unchanged: snapshot files are missing, but may be intact elsewhere; name the \
+         node's snapshot directory with --snapshots, or confirm the loss by creating an empty file \
+         at each of these paths:\n{}",
+        missing.join("\n")
+    );
     Ok(())
 }
 
