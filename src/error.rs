@@ -1194,6 +1194,8 @@ pub enum CorruptionKind {
     SyncMarkerForeign,
     /// A file of RocksDB's other than the WAL.
     Database,
+    /// A record of RocksDB's MANIFEST. The edits before it describe an earlier state of the store.
+    Manifest,
     /// RocksDB's file `CURRENT` is missing or empty.
     CurrentMissing,
 }
@@ -1208,6 +1210,7 @@ impl fmt::Display for CorruptionKind {
             CorruptionKind::SnapshotFile => "snapshot file",
             CorruptionKind::FormatRecord => "format record",
             CorruptionKind::Wal => "WAL",
+            CorruptionKind::Manifest => "MANIFEST",
             CorruptionKind::SyncMarker
             | CorruptionKind::SyncMarkerMissing
             | CorruptionKind::SyncMarkerForeign => "sync marker",

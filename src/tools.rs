@@ -169,6 +169,13 @@ impl View {
         cuts.collect()
     }
 
+    /// Returns the number of bytes at the end of a refused store's MANIFEST that are not read:
+    /// everything from its first invalid record on.
+    pub fn unread_manifest_bytes(&self) -> u64 {
+        let cut = self.database.manifest_cut.as_ref();
+        cut.map_or(0, |cut| cut.old_len - cut.new_len)
+    }
+
     /// Returns whether some column families contain writes that the others lack and the readable
     /// WALs cannot restore.
     pub fn is_inconsistent(&self) -> bool {
@@ -386,15 +393,15 @@ impl Locked {
         write_current(&self.dir.join(DATABASE_DIR), manifest)
     }
 
-    /// Reduces the store to the data that `view` reads: cuts the WALs at the first corruption, and
-    /// writes a new sync marker and a new store id. Later checks cannot detect the lost writes any
-    /// more.
+    /// Reduces the store to the data that `view` reads: cuts the WALs and the MANIFEST at their
+    /// first corruption, and writes a new sync marker and a new store id. Later checks cannot
+    /// detect the lost writes any more.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`]: RocksDB cannot read the database, or its column families are
     /// [inconsistent](View::is_inconsistent); nothing was changed. [`ErrorKind::Failed`],
-    /// [`ErrorKind::Io`]: some changes may be complete; the next open either refuses the store or
-    /// accepts the reduced one.
+    /// [`ErrorKind::Io`]: some changes may be complete; the store does not open under its old id,
+    /// and the call can be repeated with a new view.
     pub fn accept_loss(&self, view: &View) -> Result<()> {
         salvage::check_acceptable(&self.dir, &view.database)?;
 

@@ -1,5 +1,5 @@
-//! Truncated MANIFESTs, which no longer name the newest tables and deleted WALs. Truncated at any
-//! record, a store must keep its data or refuse to open.
+//! Truncated and partly zeroed MANIFESTs, which no longer name the newest tables and deleted WALs.
+//! Whichever record is lost, a store must keep its data or refuse to open.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -102,28 +102,58 @@ fn records(manifest: &[u8]) -> Vec<usize> {
 /// `held`, or report a loss. Returns the number of refused opens.
 fn truncate_everywhere(dir: &Path, options: &StoreOptions, held: &State) -> usize {
     let manifest = std::fs::read(manifest_of(dir)).unwrap();
+    let cuts = records(&manifest)
+        .into_iter()
+        .flat_map(|begin| [begin, begin + HEADER_LEN + 2]);
+    let versions = cuts.map(|cut| manifest[..cut].to_vec());
+    open_with_each(versions, dir, options, held)
+}
+
+/// Zeroes each record from offset `start` on in a copy of the MANIFEST, and checks the opens like
+/// [`truncate_everywhere`].
+fn zero_each_record(start: usize, dir: &Path, options: &StoreOptions, held: &State) -> usize {
+    let manifest = std::fs::read(manifest_of(dir)).unwrap();
+    let mut bounds = [records(&manifest), vec![manifest.len()]].concat();
+    bounds.retain(|bound| *bound >= start);
+
+    let versions = bounds
+        .windows(2)
+        .map(|pair| zeroed(&manifest, pair[0]..pair[1]));
+    open_with_each(versions, dir, options, held)
+}
+
+fn zeroed(manifest: &[u8], range: Range<usize>) -> Vec<u8> {
+    let mut bytes = manifest.to_vec();
+    bytes[range].fill(0);
+    bytes
+}
+
+/// Opens a copy of the store with each version of its MANIFEST, and counts the refusals. All other
+/// opens must find the state `held`.
+fn open_with_each(
+    versions: impl Iterator<Item = Vec<u8>>,
+    dir: &Path,
+    options: &StoreOptions,
+    held: &State,
+) -> usize {
     let mut refused = 0;
     let mut lost = Vec::new();
-    for begin in records(&manifest) {
-        for cut in [begin, begin + HEADER_LEN + 2] {
-            let copied = raft_rocks_testkit::scratch().unwrap();
-            copy_store(dir, copied.path());
-            std::fs::write(manifest_of(copied.path()), &manifest[..cut]).unwrap();
+    for (number, manifest) in versions.enumerate() {
+        let copied = raft_rocks_testkit::scratch().unwrap();
+        copy_store(dir, copied.path());
+        std::fs::write(manifest_of(copied.path()), &manifest).unwrap();
 
-            let found = RaftMachineStorage::open_or_create(copied.path(), options.clone());
-            let what = format!("truncated to {cut} of {} bytes", manifest.len());
-            match found {
-                Ok(storage) => {
-                    let found = state(&storage, options);
-                    lost.extend(
-                        (found != *held)
-                            .then(|| format!("{what}: found {found:?}, expected {held:?}")),
-                    );
+        let what = format!("version {number} with {} bytes", manifest.len());
+        match open(copied.path(), options) {
+            Ok(storage) => {
+                let found = state(&storage, options);
+                if found != *held {
+                    lost.push(format!("{what}: found {found:?}, expected {held:?}"));
                 }
-                Err(e) => {
-                    assert!(is_loss(&e), "{what}: {e}");
-                    refused += 1;
-                }
+            }
+            Err(e) => {
+                assert!(is_loss(&e), "{what}: {e}");
+                refused += 1;
             }
         }
     }
@@ -436,4 +466,109 @@ fn flushes_are_not_undone_if_only_the_last_log_exists() {
     move_newest(root.path(), &database_dir(&killed));
     let opened = RaftMachineStorage::open_or_create(&killed, StoreOptions::default()).unwrap();
     assert_eq!(opened.hard_state().term, 3);
+}
+
+/// Flushes all column families, and waits until RocksDB has released their WAL.
+fn flush(storage: &RaftMachineStorage) {
+    storage.store().seal_segment().unwrap();
+    raft_rocks_testkit::settle(storage.store());
+}
+
+/// The power fails before the edits of a flush are synced, so their WAL still exists. A sector can
+/// end anywhere in these edits, and the store must open without the part before or after that end.
+///
+/// Regression: an intact store was refused if a valid record followed the lost sector.
+#[test]
+fn unsynced_edits_may_lose_any_sector() {
+    let options = options(RECYCLED_WALS, &[FAMILY]);
+    let live = tempfile::tempdir().unwrap();
+    let cut = tempfile::tempdir().unwrap();
+    let storage = open(live.path(), &options).unwrap();
+    write(&storage, live.path(), NewWals(0), &options);
+    copy_live(storage.store(), live.path(), cut.path());
+    let synced_len = std::fs::read(manifest_of(cut.path())).unwrap().len();
+
+    flush(&storage);
+    for (table, _) in common::tables(&database_dir(live.path())) {
+        let copy = database_dir(cut.path()).join(table.file_name().unwrap());
+        std::fs::copy(&table, copy).unwrap();
+    }
+    std::fs::copy(manifest_of(live.path()), manifest_of(cut.path())).unwrap();
+    let manifest = std::fs::read(manifest_of(cut.path())).unwrap();
+
+    let held = state(&storage, &options);
+    let sector_ends = (1..=HEADER_LEN + 1).chain([100, 300]);
+    let versions = sector_ends.flat_map(|len| {
+        let end = synced_len + len;
+        [synced_len..end, end..end + 100].map(|lost| zeroed(&manifest, lost))
+    });
+    assert_eq!(open_with_each(versions, cut.path(), &options, &held), 0);
+    assert_eq!(zero_each_record(synced_len, cut.path(), &options, &held), 0);
+}
+
+#[test]
+fn zeros_in_synced_edits_are_refused_or_harmless() {
+    for recycle_wal in [FRESH_WALS, RECYCLED_WALS] {
+        let options = options(recycle_wal, &[FAMILY]);
+        let live = tempfile::tempdir().unwrap();
+        let killed = tempfile::tempdir().unwrap();
+        let storage = open(live.path(), &options).unwrap();
+        write(&storage, live.path(), NewWals(2), &options);
+        let held = state(&storage, &options);
+        copy_live(storage.store(), live.path(), killed.path());
+        storage.close().unwrap();
+
+        for dir in [killed.path(), live.path()] {
+            assert!(zero_each_record(0, dir, &options, &held) > 0);
+        }
+    }
+}
+
+/// A power cut leaves an old sync marker, and the first edit of a completed flush is zeroed. Only
+/// the edits after it show that writes are missing.
+#[test]
+fn edits_after_a_hole_reveal_writes_that_the_sync_marker_lacks() {
+    let options = options(FRESH_WALS, &[]);
+    let live = tempfile::tempdir().unwrap();
+    let cut = tempfile::tempdir().unwrap();
+    let storage = open(live.path(), &options).unwrap();
+    flush(&storage);
+    let old_marker = std::fs::read(common::sync_marker_file(live.path())).unwrap();
+    let old_len = std::fs::read(manifest_of(live.path())).unwrap().len();
+
+    write(&storage, live.path(), NewWals(0), &options);
+    flush(&storage);
+    copy_live(storage.store(), live.path(), cut.path());
+    std::fs::write(common::sync_marker_file(cut.path()), old_marker).unwrap();
+
+    let held = state(&storage, &options);
+    assert!(zero_each_record(old_len, cut.path(), &options, &held) > 0);
+}
+
+/// A new MANIFEST begins between the flushes of two families, so its initial state already has the
+/// last sequence number. Zeros in the second flush must not lose that family's writes silently.
+#[test]
+fn zeroed_flush_of_one_family_is_refused_in_a_new_manifest() {
+    let options = options(FRESH_WALS, &[FAMILY]);
+    let live = tempfile::tempdir().unwrap();
+    let killed = tempfile::tempdir().unwrap();
+    let storage = open(live.path(), &options).unwrap();
+    let first_manifest = manifest_of(live.path());
+    write(&storage, live.path(), NewWals(0), &options);
+
+    // The edit that names these keys is so long that the next edit begins a new MANIFEST.
+    let batch = storage.batch().put(FAMILY, vec![0; 9 << 10], "");
+    batch.put(FAMILY, vec![255; 9 << 10], "").write().unwrap();
+    storage.sync().unwrap();
+
+    let db = storage.store().raw_database();
+    for &family in [FAMILY].iter().chain(raft_rocks::COLUMN_FAMILIES) {
+        db.flush_cf(&db.cf_handle(family).unwrap()).unwrap();
+    }
+    assert_ne!(manifest_of(live.path()), first_manifest);
+    copy_live(storage.store(), live.path(), killed.path());
+    remove_listed_logs(killed.path());
+
+    let held = state(&storage, &options);
+    assert!(zero_each_record(0, killed.path(), &options, &held) > 0);
 }

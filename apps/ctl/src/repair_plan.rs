@@ -18,7 +18,7 @@ pub enum StoreRepair {
     Nothing,
     /// Names this MANIFEST in `CURRENT`; loses nothing.
     WriteCurrent(String),
-    /// Keeps what is readable of the WALs, under a new store id.
+    /// Keeps what is readable of the MANIFEST and the WALs, under a new store id.
     AcceptLoss,
     /// Writes the records of all groups to new SST files; loses nothing.
     ReplaceSstFiles,
@@ -92,7 +92,7 @@ impl RepairPlan {
         }
 
         self.store = StoreRepair::AcceptLoss;
-        let cuts = describe_wal_cuts(view);
+        let cuts = describe_cuts(view);
         let description =
             format!("write a new sync marker and a new store id for the remaining data{cuts}");
         self.add_step(description, Loss::Acknowledged);
@@ -179,25 +179,26 @@ fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
         );
     }
 
-    let is_wal_corruption = match refusal {
+    let has_lost_only_writes = match refusal {
         Error(Reason::AcknowledgedWritesLost { .. }) => true,
         Error(Reason::Corruption { kind, .. }) => matches!(
             kind,
             CorruptionKind::Wal
+                | CorruptionKind::Manifest
                 | CorruptionKind::SyncMarker
                 | CorruptionKind::SyncMarkerMissing
                 | CorruptionKind::SyncMarkerForeign
         ),
         _ => false,
     };
-    if is_wal_corruption {
+    if has_lost_only_writes {
         None
     } else {
         Some("the missing or corrupt files have no other copy in the store")
     }
 }
 
-fn describe_wal_cuts(view: &View) -> String {
+fn describe_cuts(view: &View) -> String {
     let cuts = view.wal_cuts();
     let cuts = cuts.iter().map(|cut| {
         let cut_bytes = cut.len - cut.kept;
@@ -206,5 +207,11 @@ fn describe_wal_cuts(view: &View) -> String {
             cut.len, cut.name
         )
     });
-    cuts.collect()
+    let mut text: String = cuts.collect();
+
+    let manifest_bytes = view.unread_manifest_bytes();
+    if manifest_bytes > 0 {
+        text += &format!("; cut the last {manifest_bytes} bytes of the MANIFEST");
+    }
+    text
 }

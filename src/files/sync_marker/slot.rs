@@ -84,6 +84,16 @@ impl MarkerRecord {
         }
     }
 
+    /// Returns a record that fits no database, so that a store cannot open during its repair.
+    #[cfg(feature = "tools")]
+    pub(crate) fn of_repair() -> MarkerRecord {
+        MarkerRecord {
+            database_id: DatabaseId::new(b"unfinished repair"),
+            sequence: 1,
+            ..MarkerRecord::of_creation()
+        }
+    }
+
     /// Returns whether the store's creation has not finished. Such a store has no data of a caller.
     pub(crate) fn is_of_creation(&self) -> bool {
         self.sequence == 0

@@ -267,7 +267,7 @@ impl DbContents {
         }
 
         let is_reserved = |family: &String| family == SEGMENT_COLUMN_FAMILY;
-        match Manifest::current(path) {
+        match manifest::current_manifest(path).and_then(Manifest::read) {
             Ok(manifest) if manifest.state.families.values().any(is_reserved) => {
                 Ok(DbContents::OfStore)
             }

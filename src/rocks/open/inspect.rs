@@ -65,7 +65,8 @@ pub(super) fn inspect(
     let database = if let Some(name) = assumed_manifest {
         read_database(&db_dir, wal_dir, Manifest::read(db_dir.join(name))?)?
     } else if manifest::has_current(&db_dir)? {
-        read_database(&db_dir, wal_dir, Manifest::current(&db_dir)?)?
+        let path = manifest::current_manifest(&db_dir)?;
+        read_database(&db_dir, wal_dir, Manifest::read(path)?)?
     } else {
         let mut files = list_if_present(&db_dir)?.into_iter();
         InspectedDb::Absent {

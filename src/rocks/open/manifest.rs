@@ -6,18 +6,19 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::version_edit::ManifestState;
-use super::wal_scan::{self, Payload, ValidPayloads};
+use super::wal_scan::{self, Payload, TornTail, ValidPayloads};
+use super::wals::WalFile;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 
-/// The complete edits of a MANIFEST.
+/// The edits of a MANIFEST, up to its first invalid record.
 ///
-/// A torn edit may follow them, which an open cuts off. The cut is safe, because RocksDB acts on an
-/// edit only after it has synced it. The cut is needed, because RocksDB 11.8 reports corruption if
-/// only some pages of the edit have reached the disk.
+/// A torn write may follow them, which an open cuts off. The cut is safe, because RocksDB acts on
+/// an edit only after it has synced it. The cut is needed, because RocksDB 11.8 reports corruption
+/// if only some sectors of the write have reached the disk.
 ///
-/// A synced last edit that became corrupt later looks like a torn one. Other checks of the open
-/// detect that case: SST files are missing, or the sequence numbers reveal a flush whose WAL is
-/// gone (docs/internals/integrity.md).
+/// Synced edits that became corrupt later look like a torn write. The plan therefore allows the cut
+/// only if the SST files of the remaining edits and the WALs together have all writes
+/// (docs/internals/integrity.md).
 pub(crate) struct Manifest {
     pub path: PathBuf,
     /// The length of the file in bytes.
@@ -26,15 +27,46 @@ pub(crate) struct Manifest {
     pub end: usize,
     pub state: ManifestState,
     pub(super) edits: Vec<Payload>,
+    pub(super) hole: Option<Hole>,
+}
+
+/// An invalid record of a MANIFEST that valid ones follow.
+pub(super) struct Hole {
+    pub offset: usize,
+    /// The last sequence number that the later edits report as flushed, or 0 if they report none.
+    pub later_sequence: u64,
+}
+
+impl Hole {
+    fn find(tail: &TornTail<'_>) -> Option<Hole> {
+        if !tail.has_later_records {
+            return None;
+        }
+
+        let mut later_state = ManifestState::default();
+        for edit in &tail.later_payloads {
+            // The known fields of an edit are evidence even if an unknown one follows them.
+            let _ = later_state.add(edit);
+        }
+        Some(Hole {
+            offset: tail.offset,
+            later_sequence: later_state.last_sequence,
+        })
+    }
 }
 
 impl Manifest {
-    /// Reads the MANIFEST that `CURRENT` names in the database at `path`.
+    /// Reads the MANIFEST that `CURRENT` names in the database at `path`, for a caller that lets
+    /// RocksDB read the file without a cut.
     ///
     /// # Errors
-    /// As [`Manifest::read`].
+    /// As [`Manifest::read`]. A [`Hole`] is corruption too.
     pub(crate) fn current(path: &Path) -> Result<Manifest> {
-        Manifest::read(current_manifest(path)?)
+        let manifest = Manifest::read(current_manifest(path)?)?;
+        match &manifest.hole {
+            Some(hole) => Err(invalid_record(&manifest.path, hole.offset)),
+            None => Ok(manifest),
+        }
     }
 
     /// Reads a MANIFEST. Refuses one that ends within its initial state: RocksDB would ignore the
@@ -55,11 +87,13 @@ impl Manifest {
             invalid_offset,
         } = wal_scan::payloads(bytes);
 
-        // A crash can tear the last record. Any other invalid record is corruption.
-        if let Some(offset) = invalid_offset
-            && wal_scan::torn_tail(bytes) != Some(offset)
-        {
-            return Err(corrupt(&path, offset, "a valid record", "another one"));
+        // A crash can tear the last write. Any other invalid record is corruption.
+        let mut hole = None;
+        if let Some(offset) = invalid_offset {
+            match wal_scan::torn_tail(bytes) {
+                Some(tail) if tail.offset == offset => hole = Hole::find(&tail),
+                _ => return Err(invalid_record(&path, offset)),
+            }
         }
 
         let mut state = ManifestState::default();
@@ -74,7 +108,12 @@ impl Manifest {
 
         if !state.is_complete {
             let expected = "the complete initial state of a MANIFEST";
-            return Err(corrupt(&path, end, expected, "the end of the file"));
+            return Err(corrupt(
+                &path,
+                end,
+                expected,
+                "the end of its valid records",
+            ));
         }
 
         Ok(Manifest {
@@ -83,7 +122,21 @@ impl Manifest {
             end,
             state,
             edits,
+            hole,
         })
+    }
+
+    /// Returns whether the invalid end of the file has held the flushes of some column families,
+    /// whose WAL is gone. The sequence numbers of the remaining `wals` cannot reveal this loss.
+    pub(crate) fn has_lost_flush(&self, wals: &[WalFile]) -> bool {
+        let Some(numbers) = self.state.unproven_wals() else {
+            return false;
+        };
+
+        let has_wal = wals
+            .iter()
+            .any(|wal| numbers.contains(&wal.number) && !wal.is_blank());
+        self.end < self.len && !has_wal
     }
 }
 
@@ -136,7 +189,7 @@ fn is_file(path: &Path) -> Result<bool> {
 
 /// Returns the file that `CURRENT` names. A missing file is reported as corruption here, because
 /// RocksDB has no distinct error for this case.
-fn current_manifest(path: &Path) -> Result<PathBuf> {
+pub(crate) fn current_manifest(path: &Path) -> Result<PathBuf> {
     let current = path.join("CURRENT");
     let text = String::from_utf8_lossy(&read(&current)?).into_owned();
 
@@ -159,6 +212,10 @@ fn current_manifest(path: &Path) -> Result<PathBuf> {
 pub(crate) fn corrupt(manifest: &Path, offset: usize, expected: &str, found: &str) -> Error {
     let key = format!("byte {offset} of {}", manifest.display());
     Error::corruption(CorruptionKind::Database, key, expected, found)
+}
+
+fn invalid_record(manifest: &Path, offset: usize) -> Error {
+    corrupt(manifest, offset, "a valid record", "another one")
 }
 
 /// The last edits of a MANIFEST, if their sync failed and RocksDB then deleted their new SST files.

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::checksums::EntryFile;
 use super::inspect::{DatabaseFiles, InspectedDb, Inspection};
+use super::manifest::Manifest;
 use super::version_edit::ManifestState;
 use super::wals::{self, WalFile};
 use crate::config::{COLUMN_FAMILIES, has_segments};
@@ -104,7 +105,9 @@ impl Plan {
 pub(super) fn plan(inspection: &Inspection) -> Result<Plan> {
     let db_dir = inspection.dir.join(DATABASE_DIR);
     match &inspection.database {
-        InspectedDb::Present(files) => plan_recovery(inspection, files, &db_dir),
+        InspectedDb::Present(files) => {
+            plan_recovery(inspection, files, &db_dir).map_err(|e| blame_hole(&files.manifest, e))
+        }
 
         // A database has lost its `CURRENT`. Refuse it, or RocksDB would create a new database over
         // the remaining files.
@@ -153,6 +156,7 @@ fn plan_recovery(inspection: &Inspection, files: &DatabaseFiles, db_dir: &Path) 
     check_synced(inspection, sequence)
         .and_then(|()| check_wals(&inspection.wal_dir, files, state, wal_writes.last_sequence))
         .map_err(|e| wal_writes.corruption.unwrap_or(e))?;
+    check_cut_edits(&inspection.wal_dir, files, sequence)?;
 
     let mut wal_cuts = Vec::new();
     let mut replayed_bytes = 0;
@@ -175,6 +179,47 @@ fn plan_recovery(inspection: &Inspection, files: &DatabaseFiles, db_dir: &Path) 
         replayed_bytes,
         entry_files: entry_files(state, db_dir),
     })
+}
+
+/// Checks that the WALs, which end with `sequence`, make up for the invalid end of the MANIFEST.
+fn check_cut_edits(dir: &Path, files: &DatabaseFiles, sequence: u64) -> Result<()> {
+    // After a power cut, the edits after a hole can know of later writes than the sync marker.
+    if let Some(hole) = &files.manifest.hole {
+        wals::check_end(dir, sequence, sequence.max(hole.later_sequence))?;
+    }
+
+    if files.manifest.has_lost_flush(&files.wals) {
+        let expected = "the WAL that only some column families have flushed";
+        return Err(corrupt(CorruptionKind::Wal, dir, expected, "none"));
+    }
+    Ok(())
+}
+
+/// Reports missing data as the result of a hole in the MANIFEST, if there is one. RocksDB has then
+/// deleted files in accordance with the edits that the plan cannot use.
+fn blame_hole(manifest: &Manifest, error: Error) -> Error {
+    let Some(hole) = &manifest.hole else {
+        return error;
+    };
+
+    let (kind, consequence) = match &error.0 {
+        Reason::AcknowledgedWritesLost { .. }
+        | Reason::Corruption {
+            kind: CorruptionKind::Wal,
+            ..
+        } => (CorruptionKind::Manifest, "writes are missing".to_owned()),
+        // No cut can repair this, because the earlier edits need a file that is gone.
+        Reason::Corruption {
+            kind: CorruptionKind::Database,
+            key,
+            ..
+        } => (CorruptionKind::Database, format!("{key} does not match")),
+        _ => return error,
+    };
+
+    let key = format!("byte {} of {}", hole.offset, manifest.path.display());
+    let found = format!("another one, and without the edits from there on, {consequence}");
+    Error::corruption(kind, key, "a valid record", found)
 }
 
 /// Returns the SST files of the entries. The store's other files need no comparison with their

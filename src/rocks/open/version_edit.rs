@@ -19,6 +19,7 @@
 //! the length of the value.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use super::wal_scan::Payload;
 
@@ -44,6 +45,10 @@ pub(crate) struct ManifestState {
     /// `last_sequence` when all families had last completed their flushes. The WALs must have all
     /// later writes, because some family may not have flushed them.
     pub settled_sequence: u64,
+    /// The value of `last_sequence` when all families had last flushed the same WALs. A higher
+    /// `settled_sequence` is only an upper bound: one family was ahead of the others when the
+    /// MANIFEST began, or when RocksDB released an older WAL.
+    aligned_sequence: u64,
     /// Whether the initial state is complete.
     pub is_complete: bool,
     /// The number of the first WAL that recovery reads.
@@ -86,6 +91,8 @@ impl ManifestState {
     pub(crate) fn add(&mut self, edit: &[u8]) -> Option<()> {
         let is_initial_state = !self.is_complete;
         let previous_min_wal = self.min_wal;
+        let previous_sequence = self.last_sequence;
+        let was_aligned = !self.are_families_flushed_apart();
 
         let mut input = Input::new(edit);
         let mut family_edit = FamilyEdit::default();
@@ -96,8 +103,16 @@ impl ManifestState {
 
         // RocksDB releases a WAL only after all families have flushed their writes in it.
         let has_released_wals = self.min_wal > previous_min_wal;
-        if is_initial_state || has_released_wals || !self.are_families_flushed_apart() {
+        let is_aligned = !self.are_families_flushed_apart();
+        if is_initial_state || has_released_wals || is_aligned {
             self.settled_sequence = self.last_sequence;
+        }
+
+        // An incomplete initial state may not have named the family that lags yet.
+        if self.is_complete && is_aligned {
+            self.aligned_sequence = self.last_sequence;
+        } else if self.is_complete && was_aligned {
+            self.aligned_sequence = previous_sequence;
         }
         Some(())
     }
@@ -191,6 +206,15 @@ impl ManifestState {
     /// dropped every family that they mention.
     pub(crate) fn flushed_wals_end(&self) -> Option<u64> {
         self.unflushed_wals.values().copied().max()
+    }
+
+    /// Returns the numbers of the WALs that only some families have flushed, if `settled_sequence`
+    /// may count their writes as flushed by all.
+    pub(super) fn unproven_wals(&self) -> Option<Range<u64>> {
+        if self.aligned_sequence >= self.settled_sequence {
+            return None;
+        }
+        Some(self.min_wal..self.flushed_wals_end()?)
     }
 
     /// Returns whether the SST files of one family may have later writes than those of another.

@@ -216,11 +216,22 @@ pub(crate) fn starts_with_record(bytes: &[u8], number: u64) -> bool {
     reader.parse(reader.rest_of_block(0)).is_some() || is_foreign(reader.rest_of_block(0))
 }
 
-/// Returns the offset of a torn write at the end of a file of plain records.
+/// The rest of a file of plain records, from an invalid record that a power cut can have left.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct TornTail<'a> {
+    /// The offset of the invalid record.
+    pub offset: usize,
+    /// Whether valid records follow. A write of several records can lose only its first sector.
+    pub has_later_records: bool,
+    /// The payloads of those later records that are not fragments.
+    pub later_payloads: Vec<&'a [u8]>,
+}
+
+/// Returns the part of a file of plain records that may be a torn write.
 ///
 /// Returns `None` if all records are valid, or if the first invalid record cannot be a torn write,
-/// for example because it begins the file or because a valid record follows it.
-pub(crate) fn torn_tail(bytes: &[u8]) -> Option<usize> {
+/// for example because it begins the file.
+pub(crate) fn torn_tail(bytes: &[u8]) -> Option<TornTail<'_>> {
     let reader = RecordReader { bytes, number: 0 };
     let mut offset = 0;
     while offset < bytes.len() {
@@ -229,11 +240,8 @@ pub(crate) fn torn_tail(bytes: &[u8]) -> Option<usize> {
             Err(NoRecord::BlockEnd) => offset = next_block(offset),
             // A write that has lost a page has a wrong checksum, but none of the other defects.
             Err(NoRecord::Corruption(reason)) if reason != WRONG_CHECKSUM => return None,
-            Err(_) => {
-                let starts_record = |start| reader.parse(reader.rest_of_block(start)).is_some();
-                let is_torn = offset > 0 && !(offset + 1..bytes.len()).any(starts_record);
-                return if is_torn { Some(offset) } else { None };
-            }
+            Err(_) if offset == 0 => return None,
+            Err(_) => return Some(reader.tail_from(offset)),
         }
     }
     None
@@ -465,6 +473,26 @@ impl<'a> RecordReader<'a> {
             Some(record) => Ok(record),
             None => Err(self.classify_invalid(offset, format)),
         }
+    }
+
+    /// Collects the valid records after the invalid one at `offset`, whose length is unknown.
+    fn tail_from(&self, offset: usize) -> TornTail<'a> {
+        let mut tail = TornTail {
+            offset,
+            has_later_records: false,
+            later_payloads: Vec::new(),
+        };
+
+        for start in offset + 1..self.bytes.len() {
+            let Some(record) = self.parse(self.rest_of_block(start)) else {
+                continue;
+            };
+            tail.has_later_records = true;
+            if record.fragment == Fragment::Whole {
+                tail.later_payloads.push(record.payload);
+            }
+        }
+        tail
     }
 
     /// Decides whether the invalid record at `offset` can be the end of the WAL, or is corrupt.

@@ -5,7 +5,8 @@ use std::path::Path;
 use super::view::{DatabaseView, same_name_in};
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::fs::DATABASE_DIR;
-use crate::files::wal_dir;
+use crate::files::sync_marker::slot::MarkerRecord;
+use crate::files::{sync_marker, wal_dir};
 use crate::rocks::offline::renew_identity;
 use crate::rocks::wal::files as wal_files;
 
@@ -29,13 +30,22 @@ pub(crate) fn check_acceptable(dir: &Path, view: &DatabaseView) -> Result<()> {
     Err(Error::corruption(kind, key, expected, found))
 }
 
-/// Makes a store of the data that `view` reads: cuts the WALs at the first corruption and gives the
-/// store a new identity. The caller holds the lock and has called [`check_acceptable`].
+/// Makes a store of the data that `view` reads: cuts the WALs and the MANIFEST at their first
+/// corruption, and gives the store a new identity. The caller holds the lock and has called
+/// [`check_acceptable`].
 pub(crate) fn accept_loss(dir: &Path, view: &DatabaseView) -> Result<()> {
-    // The cuts name the view's copies of the WALs. Apply them to the originals.
+    // The cuts can remove the only evidence of the loss. If the repair is killed after them, the
+    // store must not open under its old id.
+    sync_marker::write_new(dir, &MarkerRecord::of_repair())?;
+
+    // The cuts name the view's copies of the files. Apply them to the originals.
     let wal_dir = wal_dir::find(dir)?;
     for cut in &view.cuts {
         wal_files::cut_file(&same_name_in(&cut.path, &wal_dir), cut.new_len)?;
+    }
+    if let Some(cut) = &view.manifest_cut {
+        let manifest = same_name_in(&cut.path, &dir.join(DATABASE_DIR));
+        wal_files::cut_file(&manifest, cut.new_len)?;
     }
 
     renew_identity(dir)

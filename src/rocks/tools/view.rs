@@ -23,7 +23,7 @@ use crate::rocks::db::Db;
 use crate::rocks::open::manifest::{self, Manifest};
 use crate::rocks::open::plan::{Cut, Plan};
 use crate::rocks::open::read_only::{self, check_recovery, plan_of};
-use crate::rocks::open::rocksdb_version;
+use crate::rocks::open::{rocksdb_version, wals};
 use crate::rocks::wal::files::{self as wal_files, cut_file};
 use crate::rocks::{format_record, options};
 
@@ -60,6 +60,8 @@ pub(crate) struct DatabaseView {
     /// The parts of a refused store's WALs that are not read: everything from the first corrupt or
     /// torn record on.
     pub cuts: Vec<Cut>,
+    /// The part of a refused store's MANIFEST that is not read, from its first invalid record on.
+    pub manifest_cut: Option<Cut>,
     /// Whether some families were flushed past the point at which the cut WALs end. These families
     /// then contain writes that the others have lost.
     pub is_inconsistent: bool,
@@ -87,6 +89,7 @@ impl DatabaseView {
             db: None,
             families: Vec::new(),
             cuts: Vec::new(),
+            manifest_cut: None,
             is_inconsistent: false,
         };
 
@@ -145,12 +148,13 @@ impl DatabaseView {
         check_result.and(load_result)
     }
 
-    /// Reads the copy of a refused store up to the first corruption of its WALs.
+    /// Reads the copy of a refused store up to the first corruption of its MANIFEST and its WALs.
     fn read_refused(&mut self, copy_dir: &Path) -> Result<()> {
-        let Manifest {
-            path, end, state, ..
-        } = Manifest::current(copy_dir)?;
-        cut_file(&path, end as u64)?;
+        let manifest = Manifest::read(manifest::current_manifest(copy_dir)?)?;
+        self.manifest_cut = Cut::new(&manifest.path, manifest.end, manifest.len);
+        cut_file(&manifest.path, manifest.end as u64)?;
+
+        let state = &manifest.state;
         self.families = state.family_names();
 
         // Remove the links to unused SST files. The recovery may give a new SST file the same name,
@@ -165,10 +169,11 @@ impl DatabaseView {
             fs::metadata(copy_dir.join(format!("{number:06}.log")))
                 .is_ok_and(|metadata| metadata.len() >= *synced_len)
         });
+        let wals = wals::scan(copy_dir, state.min_wal).unwrap_or_default();
 
         // If a synced WAL is missing or too short, the others may hold writes from after a gap.
         // `None` then discards all WALs, which leaves the state of the SST files.
-        let flushed_sequence = if has_all_wals {
+        let flushed_sequence = if has_all_wals && !manifest.has_lost_flush(&wals) {
             Some(state.settled_sequence)
         } else {
             None

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 pub enum Code {
     AcknowledgedWritesLost,
     WalCorrupt,
+    ManifestCorrupt,
     SyncMarkerMissing,
     SyncMarkerCorrupt,
     SyncMarkerForeign,
@@ -41,6 +42,10 @@ impl Code {
                 "the WAL reaches the sequence number in the sync marker",
             ),
             Code::WalCorrupt => ("wal-corrupt", "the WAL is intact up to its last sync"),
+            Code::ManifestCorrupt => (
+                "manifest-corrupt",
+                "the MANIFEST is intact up to its last sync",
+            ),
             Code::SyncMarkerMissing => (
                 "sync-marker-missing",
                 "the sync marker, the file `sync-marker`, is next to the database",

@@ -43,6 +43,7 @@ fn classify(error: &Error) -> Code {
         Error(Reason::AcknowledgedWritesLost { .. }) => Code::AcknowledgedWritesLost,
         Error(Reason::Corruption { kind, .. }) => match kind {
             CorruptionKind::Wal => Code::WalCorrupt,
+            CorruptionKind::Manifest => Code::ManifestCorrupt,
             CorruptionKind::SyncMarkerMissing => Code::SyncMarkerMissing,
             CorruptionKind::SyncMarkerForeign => Code::SyncMarkerForeign,
             CorruptionKind::SyncMarker => Code::SyncMarkerCorrupt,
@@ -65,7 +66,7 @@ fn meaning(code: Code) -> &'static str {
              twice in a term, and a leader may count entries that it lacks: the cluster could lose \
              committed entries"
         }
-        Code::WalCorrupt => {
+        Code::WalCorrupt | Code::ManifestCorrupt => {
             "all writes after the corruption are lost, including acknowledged votes and entries"
         }
         Code::SyncMarkerMissing | Code::SyncMarkerCorrupt => {

@@ -334,7 +334,7 @@ fn has_foreign_record_finds_valid_record_of_unknown_type() {
 }
 
 #[test]
-fn torn_tail_ignores_corruption_before_valid_record() {
+fn torn_tail_reports_valid_records_after_an_invalid_one() {
     let mut wal = WalWriter::new(Format::Plain, 0);
     wal.batch_of_len(100);
     let first_end = wal.bytes.len();
@@ -345,11 +345,13 @@ fn torn_tail_ignores_corruption_before_valid_record() {
     // The last record is torn if its end is zeroed or missing.
     let mut torn = whole.clone();
     torn[first_end + 20..].fill(0);
-    assert_eq!(torn_tail(&torn), Some(first_end));
-    assert_eq!(torn_tail(&whole[..whole.len() - 1]), Some(first_end));
+    for bytes in [&torn, &whole[..whole.len() - 1]] {
+        let tail = torn_tail(bytes).unwrap();
+        assert_eq!(tail.offset, first_end);
+        assert!(!tail.has_later_records);
+    }
 
-    // An invalid record is not torn if it is the first, or lies in the middle. Byte 20 of a record
-    // is in its payload.
+    // An invalid record is not torn if it is the first. Byte 20 of a record is in its payload.
     let mut corrupt = whole.clone();
     corrupt[20] ^= 1;
     assert_eq!(torn_tail(&corrupt), None, "no valid record before it");
@@ -357,7 +359,10 @@ fn torn_tail_ignores_corruption_before_valid_record() {
     wal.batch_of_len(50);
     let mut corrupt = wal.bytes.clone();
     corrupt[first_end + 20] ^= 1;
-    assert_eq!(torn_tail(&corrupt), None, "a valid record after it");
+    let tail = torn_tail(&corrupt).unwrap();
+    assert_eq!(tail.offset, first_end);
+    assert!(tail.has_later_records);
+    assert_eq!(tail.later_payloads, [&corrupt[whole.len() + HEADER_LEN..]]);
 }
 
 /// RocksDB loops forever on a recyclable header that follows plain records. The search must find
