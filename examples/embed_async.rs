@@ -4,16 +4,18 @@
 //! `cargo run --example embed_async` starts a group of one twice. The random test in
 //! `tests/node/random.rs` runs the same node in larger groups with faults.
 
+mod catch_up;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
 
-use raft_rocks::raft::eraftpb::{
-    ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType,
-};
-use raft_rocks::raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole};
+use raft_rocks::raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message};
+use raft_rocks::raft::{Config, INVALID_ID, RawNode, StateRole};
 use raft_rocks::{RaftMachineStorage, RaftMessage, SnapshotRequest, StoreOptions};
+
+use self::catch_up::CatchUps;
 
 pub(crate) type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -39,6 +41,7 @@ pub(crate) struct Node {
     /// The configuration after the applied entries. The stored one can be older.
     members: ConfState,
     needs_snapshot: Arc<AtomicBool>,
+    catch_ups: CatchUps,
     completions: Sender<Written>,
 }
 
@@ -71,6 +74,7 @@ impl Node {
             durable_term: 0,
             members: ConfState::default(),
             needs_snapshot,
+            catch_ups: CatchUps::default(),
             completions,
         };
         node.restore()?;
@@ -82,6 +86,7 @@ impl Node {
     pub fn tick(&mut self) {
         if self.pending_writes == 0 || self.raw.raft.state == StateRole::Leader {
             self.raw.tick();
+            self.catch_ups.tick(&mut self.raw);
         }
     }
 
@@ -136,7 +141,7 @@ impl Node {
             self.apply(entry)?;
         }
         self.raw.advance_apply();
-        Ok(self.report_snapshots(send_now))
+        Ok(send_now)
     }
 
     /// Handles the end of a write, and returns the messages to send now.
@@ -146,14 +151,15 @@ impl Node {
         self.pending_writes -= 1;
         self.durable_term = written.term;
         self.raw.on_persist_ready(written.number);
-        Ok(self.report_snapshots(written.messages))
+        Ok(written.messages)
     }
 
     /// Creates a snapshot if a follower or the compaction needs one, and compacts a long log.
-    pub fn snapshot_and_compact(&self, kept_entries: u64) -> Result<()> {
+    pub fn snapshot_and_compact(&mut self, kept_entries: u64) -> Result<()> {
         let storage = self.raw.store();
         let applied = self.raw.raft.raft_log.applied;
-        let is_log_long = applied >= storage.log_range().start + 2 * kept_entries;
+        let first_kept = self.catch_ups.first_kept(&self.raw, kept_entries);
+        let is_log_long = first_kept > storage.log_range().start + kept_entries;
 
         if self.needs_snapshot.swap(false, Ordering::Relaxed) || is_log_long {
             storage.create_snapshot(
@@ -164,22 +170,9 @@ impl Node {
         }
 
         if is_log_long {
-            storage.compact(applied + 1 - kept_entries)?;
+            storage.compact(first_kept)?;
         }
         Ok(())
-    }
-
-    /// Reports each snapshot among `messages` to raft-rs as sent, and returns the messages.
-    ///
-    /// Without a report, the leader would never repeat a lost snapshot. With large snapshots,
-    /// report the end of the transfer instead.
-    fn report_snapshots(&mut self, messages: Vec<Message>) -> Vec<Message> {
-        for message in &messages {
-            if message.get_msg_type() == MessageType::MsgSnapshot {
-                self.raw.report_snapshot(message.to, SnapshotStatus::Finish);
-            }
-        }
-        messages
     }
 
     /// Loads the stored members, and the counters of the stored snapshot if there is one.

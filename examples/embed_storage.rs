@@ -2,19 +2,25 @@
 //! walks through it, and the comments name the obligations from the crate's first page.
 //!
 //! `cargo run --example embed_storage` replicates a text on three nodes, compacts their logs, adds
-//! a fourth node, and restarts them all. [`Node`] is the part to copy. [`Cluster`] stands in for
-//! your transport and timer.
+//! a fourth node, and restarts them all. [`Node`] and the module [`catch_up`] are the parts to
+//! copy. [`Cluster`] stands in for your transport and timer.
+
+mod catch_up;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
+#[cfg(test)]
+use raft_rocks::raft::eraftpb::MessageType;
 use raft_rocks::raft::eraftpb::{
-    ConfChange, ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType,
+    ConfChange, ConfChangeType, ConfChangeV2, Entry, EntryType, Message,
 };
-use raft_rocks::raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole};
+use raft_rocks::raft::{Config, INVALID_ID, RawNode, StateRole};
 use raft_rocks::{RaftMachineStorage, RaftMessage, StoreOptions};
 use tempfile::TempDir;
+
+use self::catch_up::CatchUps;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -22,10 +28,11 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 const KEPT_ENTRIES: u64 = 5;
 
 /// One member of a group. After an error, drop it and start it again (obligation 2, errors).
-struct Node {
-    raw: RawNode<RaftMachineStorage>,
+pub(crate) struct Node {
+    pub raw: RawNode<RaftMachineStorage>,
     /// The state machine, in memory. Each command is appended to it.
     text: Vec<u8>,
+    catch_ups: CatchUps,
 }
 
 impl Node {
@@ -42,7 +49,7 @@ impl Node {
         Ok(storage.close()?)
     }
 
-    fn start(id: u64, dir: &Path) -> Result<Node> {
+    pub fn start(id: u64, dir: &Path) -> Result<Node> {
         // Obligation 7, identity: `open` refuses a lost directory, because its vote is lost too.
         let storage = RaftMachineStorage::open(dir, StoreOptions::default())?;
 
@@ -63,13 +70,20 @@ impl Node {
         let mut node = Node {
             raw,
             text: Vec::new(),
+            catch_ups: CatchUps::default(),
         };
         node.restore()?;
         Ok(node)
     }
 
+    /// Advances the clock. Call it at a fixed interval, say every 50 ms.
+    pub fn tick(&mut self) {
+        self.raw.tick();
+        self.catch_ups.tick(&mut self.raw);
+    }
+
     /// Does the work that ticks, messages and proposals have caused.
-    fn handle_readies(&mut self, mut send: impl FnMut(Message)) -> Result<()> {
+    pub fn handle_readies(&mut self, mut send: impl FnMut(Message)) -> Result<()> {
         while self.raw.has_ready() {
             let mut ready = self.raw.ready();
 
@@ -90,10 +104,6 @@ impl Node {
             committed.extend(light.take_committed_entries());
 
             for message in messages {
-                // Without a report, the leader would never repeat a lost snapshot.
-                if message.get_msg_type() == MessageType::MsgSnapshot {
-                    self.raw.report_snapshot(message.to, SnapshotStatus::Finish);
-                }
                 send(message);
             }
 
@@ -157,14 +167,14 @@ impl Node {
         Ok(())
     }
 
-    fn compact(&self) -> Result<()> {
+    fn compact(&mut self) -> Result<()> {
         let storage = self.raw.store();
-        let applied = self.raw.raft.raft_log.applied;
-        if applied >= storage.log_range().start + 2 * KEPT_ENTRIES {
+        let first_kept = self.catch_ups.first_kept(&self.raw, KEPT_ENTRIES);
+        if first_kept > storage.log_range().start + KEPT_ENTRIES {
             // Obligation 6, snapshots: store a snapshot first, because restarts and slow followers
             // need it in place of the deleted entries.
-            self.create_snapshot(applied)?;
-            storage.compact(applied + 1 - KEPT_ENTRIES)?;
+            self.create_snapshot(self.raw.raft.raft_log.applied)?;
+            storage.compact(first_kept)?;
         }
         Ok(())
     }
@@ -204,10 +214,10 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives each node a tick and its messages. A real node ticks by the clock, say every 50 ms.
+    /// Gives each node a tick and its messages.
     fn run_round(&mut self) -> Result<()> {
         for (node, inbox) in self.nodes.values_mut() {
-            node.raw.tick();
+            node.tick();
             for message in inbox.try_iter() {
                 // raft-rs refuses some messages, such as the responses of a removed node.
                 let _ = node.raw.step(message);

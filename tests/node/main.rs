@@ -9,6 +9,12 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+#[path = "../../examples/embed_storage.rs"]
+#[allow(
+    clippy::duplicate_mod,
+    reason = "both examples have the module `catch_up`"
+)]
+mod embed_storage;
 mod harness;
 mod heap;
 
@@ -23,6 +29,7 @@ mod loads;
 mod machines;
 #[cfg(feature = "metrics")]
 mod metrics;
+mod plain_loops;
 mod random;
 mod ranges;
 mod recovery;

@@ -19,7 +19,7 @@ mod running;
 pub mod setup;
 
 #[path = "../../../examples/embed_async.rs"]
-mod embed_async;
+pub mod embed_async;
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
