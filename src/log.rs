@@ -5,7 +5,7 @@
 //! - A read takes indexes and terms from [`group_state`], and recent entries from [`entry_cache`].
 //!   Older entries come from RocksDB, optionally on the thread of [`async_fetch`].
 //! - [`recovery`] loads and verifies a group when it is opened. Afterwards, [`scrub`] looks for
-//!   corruption in the background, and [`watchdog`] for deleted files.
+//!   corruption in the background, and [`watchdog`] for deleted files and slow writes.
 
 pub(crate) mod async_fetch;
 pub(crate) mod batch;

@@ -145,6 +145,12 @@ impl Families {
         self.rocks.property_int_value_cf(&handle, name).ok()?
     }
 
+    /// Returns the bytes per second to which RocksDB limits all writes, if it does.
+    pub(crate) fn delayed_write_rate(&self) -> Option<u64> {
+        let rate = self.property(&self.raft_family, properties::ACTUAL_DELAYED_WRITE_RATE);
+        rate.filter(|rate| *rate > 0)
+    }
+
     pub(crate) fn sst_stats(&self) -> SstStats {
         let raft_property = |name: &PropName| self.property(&self.raft_family, name).unwrap_or(0);
         let new_ssts = |family: &String| self.property(family, &properties::num_files_at_level(0));

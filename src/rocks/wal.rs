@@ -35,6 +35,7 @@
 pub(crate) mod files;
 pub(super) mod length;
 pub(super) mod switch;
+pub(crate) mod timer;
 
 use std::borrow::Borrow;
 use std::path::{Path, PathBuf};
@@ -62,6 +63,7 @@ use crate::rocks::wal::files as wal_files;
 use crate::rocks::wal::files::min_wal_number;
 use crate::rocks::wal::length::WalLength;
 use crate::rocks::wal::switch::WalSwitch;
+use crate::rocks::wal::timer::CallTimer;
 
 /// The largest buffer for joining batches that is kept between writes. It is twice the size up to
 /// which the group commit merges writes.
@@ -117,6 +119,8 @@ pub(crate) struct Wal {
     written_bytes: AtomicU64,
     /// The successful syncs since the open.
     syncs: AtomicU64,
+    pub(crate) write_timer: CallTimer,
+    pub(crate) sync_timer: CallTimer,
     /// The number of the first segment since the open, for messages. The first write sets it.
     first_segment: OnceLock<u64>,
     poison: Poison,
@@ -189,6 +193,7 @@ impl Writer<'_> {
         let wal = self.wal;
         let batches = batches.iter().map(Borrow::<EncodedBatch>::borrow);
         wal.check_poison()?;
+        let _timed = wal.write_timer.start();
         if let Some(segments) = segments {
             wal.first_segment.get_or_init(|| segments.first);
         }
@@ -288,6 +293,8 @@ impl Wal {
             syncing: Mutex::default(),
             written_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
+            write_timer: CallTimer::default(),
+            sync_timer: CallTimer::default(),
             first_segment: OnceLock::new(),
             poison: Poison::default(),
             presence,
@@ -402,6 +409,7 @@ impl Wal {
         let syncing = self.syncing.lock();
         self.check_poison()?;
         let _busy = WAL_ACTIVITY.begin_sync();
+        let timed = self.sync_timer.start();
 
         if let Some(own) = &self.own {
             own.length.lock().prepare_sync(&own.dir);
@@ -421,6 +429,7 @@ impl Wal {
                 .map_err(|e| self.fail(e))?;
         }
         self.syncs.fetch_add(1, Ordering::Relaxed);
+        drop(timed);
 
         // Hand the lock directly to the next waiting thread. A move of entries syncs after each of
         // its steps, and could otherwise overtake a waiting append several times.

@@ -26,5 +26,6 @@ mod io_faults;
 mod power_cut;
 mod requests;
 mod resources;
+mod slow_disk;
 
 raft_rocks_testkit::private_mounts!();

@@ -8,6 +8,7 @@
 // IO_SHIM_MARK    a file outside the root, created at the fault, with the name of the thread
 // IO_SHIM_DURABLE a directory outside the root: what a power cut would leave, see below
 // IO_SHIM_SECONDS after which a process that hangs prints the stacks of its threads and ends
+// IO_SHIM_WAL_SYNC_MS the delay of each sync of a WAL
 //
 // Points are numbered for each function and kind of file apart, because background threads
 // write between the others: the seventeenth write to a WAL stays the seventeenth.
@@ -23,6 +24,7 @@
 #include <execinfo.h>
 #include <fcntl.h>
 #include <linux/magic.h>
+#include <poll.h>
 #include <pthread.h>
 #include <semaphore.h>
 #include <signal.h>
@@ -298,8 +300,14 @@ int fprintf(FILE *file, const char *format, ...) {
     return done;
 }
 
+static void delay_sync(const char *path) {
+    const char *delay_ms = getenv("IO_SHIM_WAL_SYNC_MS");
+    if (delay_ms && below(path) && strstr(path, ".log")) poll(NULL, 0, atoi(delay_ms));
+}
+
 #define SYNC(name) \
     int name(int fd) { \
+        delay_sync(PATH_OF(fd)); \
         int action = enter(#name, PATH_OF(fd)); \
         if (action == SHORT_WRITE) _exit(DIED); \
         if (action > 0) dropped(fd); \
