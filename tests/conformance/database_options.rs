@@ -86,10 +86,13 @@ fn classified() -> impl Iterator<Item = (&'static str, Class)> {
         .flat_map(classes)
 }
 
-/// Returns whether the linked RocksDB has the first of these options.
+/// Returns whether the linked RocksDB has the first of these options. Only RocksDB 10 may lack one,
+/// so that a wrong or removed name cannot switch a test off.
 fn exists(options: &&&str) -> bool {
     let name = first_name(options);
-    name == "row_cache" || classified().any(|(known, _)| known == name)
+    let is_known = name == "row_cache" || classified().any(|(known, _)| known == name);
+    assert!(is_known || cfg!(rocksdb_10), "RocksDB has no option {name}");
+    is_known
 }
 
 /// Returns the name of the first option in a text such as `table.name=value;other=value`.
@@ -485,10 +488,15 @@ fn other_families_are_refused_only_if_they_affect_the_store() {
     };
 
     open(&with("compaction_style=kCompactionStyleFIFO"), &[]).unwrap();
-    assert_doubtful(
-        &with("inplace_update_support=true"),
-        "inplace_update_support",
-    );
+    for options in [
+        "inplace_update_support=true",
+        "preclude_last_level_data_seconds=3600",
+        "preserve_internal_time_seconds=3600",
+        "experimental_mempurge_threshold=1.0",
+    ] {
+        assert_doubtful(&with(options), first_name(options));
+    }
+
     let conversion = "min_tombstones_for_range_conversion=2";
     let blobs = "enable_blob_direct_write=true;other.enable_blob_files=true";
     for options in [conversion, blobs].iter().filter(exists) {
@@ -532,19 +540,50 @@ fn memory_checks_are_refused_without_a_skip_list() {
 }
 
 /// The caller can accept `optimize_manifest_for_recovery` alone, but not together with recycled
-/// WALs. The loop skips the test if the linked RocksDB lacks the option.
+/// WALs. RocksDB 10 lacks the option.
 #[test]
+#[cfg(not(rocksdb_10))]
 fn optimized_recovery_is_refused_with_recycled_wals() {
-    for option in ["optimize_manifest_for_recovery"].iter().filter(exists) {
-        let dir = scratch().unwrap();
-        let open_with = |recycled: u32| {
-            let options = format!("{option}=true;recycle_log_file_num={recycled}");
-            open_database(&dir.path().join("db"), &options).unwrap()
-        };
+    let option = "optimize_manifest_for_recovery";
+    let dir = scratch().unwrap();
+    let open_with = |recycled: u32| {
+        let options = format!("{option}=true;recycle_log_file_num={recycled}");
+        open_database(&dir.path().join("db"), &options).unwrap()
+    };
 
-        refusal(&open_with(2), option, &[option, "recycle_log_file_num"]);
-        open(&open_with(0), &[option]).unwrap();
-    }
+    refusal(&open_with(2), option, &[option, "recycle_log_file_num"]);
+    open(&open_with(0), &[option]).unwrap();
+}
+
+/// Shows with RocksDB alone why `preclude_last_level_data_seconds` is doubtful in every family.
+#[test]
+#[cfg(not(rocksdb_10))]
+fn tiered_storage_makes_rocksdb_lose_collected_blobs() {
+    let unreadable_rows = |seconds: u32| {
+        let dir = scratch().unwrap();
+        let options = format!(
+            "enable_blob_files=true;enable_blob_garbage_collection=true;\
+             disable_auto_compactions=true;preclude_last_level_data_seconds={seconds}"
+        );
+        let db = open_database(&dir.path().join("db"), &options).unwrap();
+        let family = db.cf_handle(LOG_FAMILY).unwrap();
+
+        // The keys of the four SST files overlap, so the compaction has to merge them.
+        for file in 0..4 {
+            for row in (file..100_u8).step_by(4) {
+                db.put_cf(&family, [row], "value").unwrap();
+            }
+            db.flush_cf(&family).unwrap();
+        }
+        db.compact_range_cf(&family, None::<&[u8]>, None::<&[u8]>);
+
+        (0..100)
+            .filter(|row| db.get_cf(&family, [*row]).is_err())
+            .count()
+    };
+
+    assert_eq!(unreadable_rows(0), 0);
+    assert!(unreadable_rows(3600) > 0);
 }
 
 /// Regression: recycled WALs needed no consent. If the application then ingested an SST file, RocksDB

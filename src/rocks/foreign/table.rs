@@ -194,6 +194,11 @@ pub(super) const OTHER_FAMILY: OptionClasses = &[
     ("enable_blob_direct_write", Unsafe(FALSE, UNSYNCED_BLOBS)),
     ("inplace_update_support", Doubtful(FALSE, "it disables consistent reads in the whole database")),
     ("min_tombstones_for_range_conversion", Unsafe(ZERO, SCANS_DELETE)),
+    ("preclude_last_level_data_seconds", Doubtful(ZERO,
+        "with garbage collection of blob files, a compaction of RocksDB 11.8.1 then makes synced rows unreadable")),
+    // These also change the records that a flush or a compaction writes.
+    ("experimental_mempurge_threshold", Doubtful(&["0.000000"], EXPERIMENTAL)),
+    ("preserve_internal_time_seconds", Doubtful(ZERO, EXPERIMENTAL)),
 ];
 
 /// The listed options that the linked RocksDB does not have.
