@@ -1,18 +1,50 @@
 //! The number of syncs under each policy. A process kill would prove nothing, because the page
-//! cache survives it. `tests/conformance/database_options.rs` compares the count with RocksDB's.
+//! cache survives it.
+//!
+//! The tests that count syncs also run in a borrowed database, where RocksDB's statistics must agree
+//! with the store's counter. A store's own database has no statistics, so
+//! `tests/faults/requests.rs` observes its system calls.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::common::{conf_state, entries, hard_state, snapshot};
 use raft::Storage;
-use raft_rocks::{FsyncPolicy, RaftMachineStorage, StoreOptions};
+use raft_rocks::rocksdb::statistics::Ticker;
+use raft_rocks::rocksdb::{DB, Options};
+use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 
-fn open(dir: &std::path::Path, fsync: FsyncPolicy) -> RaftMachineStorage {
+fn options(fsync: FsyncPolicy) -> StoreOptions {
     let mut options = StoreOptions::default();
     options.fsync = fsync;
     options.column_families = vec!["kv".to_owned()];
     options.snapshot_inline_bytes_max = 1024;
-    RaftMachineStorage::open_or_create(dir, options).unwrap()
+    options
+}
+
+fn open(dir: &std::path::Path, fsync: FsyncPolicy) -> RaftMachineStorage {
+    RaftMachineStorage::open_or_create(dir, options(fsync)).unwrap()
+}
+
+/// Returns a store with its own database and one with a borrowed database, each with its meter.
+fn open_both(dir: &std::path::Path, fsync: FsyncPolicy) -> [(RaftMachineStorage, Meter); 2] {
+    let own = RaftStore::create(dir.join("own"), options(fsync)).unwrap();
+
+    let mut rocks = Options::default();
+    rocks.create_if_missing(true);
+    rocks.create_missing_column_families(true);
+    rocks.enable_statistics();
+    let db = DB::open_cf(&rocks, dir.join("borrowed"), ["raft", "kv"]).unwrap();
+    let borrowed = RaftStore::create_with_db(Arc::new(db), "raft", options(fsync)).unwrap();
+
+    [(own, None), (borrowed, Some(rocks))]
+        .map(|(store, statistics)| (store.group(0).unwrap(), Meter { store, statistics }))
+}
+
+struct Meter {
+    store: RaftStore,
+    /// The options of a borrowed database, which give access to RocksDB's counters.
+    statistics: Option<Options>,
 }
 
 struct Cost {
@@ -21,53 +53,69 @@ struct Cost {
     logged: u64,
 }
 
-/// Returns the number of syncs and logged bytes during `run`.
-fn cost(storage: &RaftMachineStorage, run: impl FnOnce()) -> Cost {
-    let before = storage.store().stats();
-    run();
-    let after = storage.store().stats();
-    Cost {
-        syncs: after.wal_syncs - before.wal_syncs,
-        logged: after.wal_bytes - before.wal_bytes,
+impl Meter {
+    /// Returns the number of syncs and logged bytes during `run`.
+    fn cost(&self, run: impl FnOnce()) -> Cost {
+        let before = self.store.stats();
+        let rocksdb_before = self.rocksdb_syncs();
+        run();
+        let after = self.store.stats();
+
+        let syncs = after.wal_syncs - before.wal_syncs;
+        assert_eq!(
+            self.rocksdb_syncs(),
+            rocksdb_before.map(|count| count + syncs)
+        );
+        Cost {
+            syncs,
+            logged: after.wal_bytes - before.wal_bytes,
+        }
+    }
+
+    fn rocksdb_syncs(&self) -> Option<u64> {
+        let statistics = self.statistics.as_ref()?;
+        Some(statistics.get_ticker_count(Ticker::WalFileSynced))
     }
 }
 
 #[test]
 fn write_is_synced_before_it_returns_under_always() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = open(dir.path(), FsyncPolicy::Always);
+    for (storage, meter) in open_both(dir.path(), FsyncPolicy::Always) {
+        for index in 1..50 {
+            let batch = entries(index..index + 1, 1);
+            let bytes = batch.iter().map(|e| e.data.len() as u64).sum::<u64>();
+            let Cost { syncs, logged } = meter.cost(|| storage.append(&batch).unwrap());
+            // There is no other writer, so the sync and the bytes belong to this append.
+            assert_eq!(syncs, 1, "append {index}");
+            assert!(logged > bytes, "append {index} logged {logged} bytes");
+            assert_eq!(storage.persisted_index(), index);
+        }
 
-    for index in 1..50 {
-        let batch = entries(index..index + 1, 1);
-        let bytes = batch.iter().map(|e| e.data.len() as u64).sum::<u64>();
-        let Cost { syncs, logged } = cost(&storage, || storage.append(&batch).unwrap());
-        // There is no other writer, so the sync and the bytes belong to this append.
-        assert_eq!(syncs, 1, "append {index}");
-        assert!(logged > bytes, "append {index} logged {logged} bytes");
-        assert_eq!(storage.persisted_index(), index);
+        // Each of these other changes of Raft state costs one sync too.
+        let truncate = || storage.batch().truncate(45).write().unwrap();
+        assert_eq!(meter.cost(truncate).syncs, 1, "a truncation");
+
+        let vote = hard_state(2, 3, 10);
+        assert_eq!(
+            meter.cost(|| storage.set_hard_state(&vote).unwrap()).syncs,
+            1,
+            "a vote"
+        );
+
+        let received = snapshot(60, 2, &[1, 2], "state");
+        assert_eq!(
+            meter
+                .cost(|| storage.apply_snapshot(&received).unwrap())
+                .syncs,
+            1,
+            "a snapshot"
+        );
+
+        let voters = conf_state(&[1, 2, 3]);
+        let set = || storage.set_applied_and_conf_state(60, &voters).unwrap();
+        assert_eq!(meter.cost(set).syncs, 1, "a configuration");
     }
-
-    // Each of these other changes of Raft state costs one sync too.
-    let truncate = || storage.batch().truncate(45).write().unwrap();
-    assert_eq!(cost(&storage, truncate).syncs, 1, "a truncation");
-
-    let vote = hard_state(2, 3, 10);
-    assert_eq!(
-        cost(&storage, || storage.set_hard_state(&vote).unwrap()).syncs,
-        1,
-        "a vote"
-    );
-
-    let received = snapshot(60, 2, &[1, 2], "state");
-    assert_eq!(
-        cost(&storage, || storage.apply_snapshot(&received).unwrap()).syncs,
-        1,
-        "a snapshot"
-    );
-
-    let voters = conf_state(&[1, 2, 3]);
-    let set = || storage.set_applied_and_conf_state(60, &voters).unwrap();
-    assert_eq!(cost(&storage, set).syncs, 1, "a configuration");
 }
 
 /// A commit index and application data need no sync, because Raft can commit and apply the entries
@@ -75,67 +123,70 @@ fn write_is_synced_before_it_returns_under_always() {
 #[test]
 fn commit_and_applied_index_alone_need_no_sync() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = open(dir.path(), FsyncPolicy::Always);
-    storage.append(&entries(1..10, 1)).unwrap();
-    storage.set_hard_state(&hard_state(1, 1, 0)).unwrap();
+    for (storage, meter) in open_both(dir.path(), FsyncPolicy::Always) {
+        storage.append(&entries(1..10, 1)).unwrap();
+        storage.set_hard_state(&hard_state(1, 1, 0)).unwrap();
 
-    // Term and vote stay the same, and the commit index rises to 4.
-    let commit_only = hard_state(1, 1, 4);
-    assert_eq!(
-        cost(&storage, || storage.set_hard_state(&commit_only).unwrap()).syncs,
-        0
-    );
+        // Term and vote stay the same, and the commit index rises to 4.
+        let commit_only = hard_state(1, 1, 4);
+        assert_eq!(
+            meter
+                .cost(|| storage.set_hard_state(&commit_only).unwrap())
+                .syncs,
+            0
+        );
 
-    let put = || {
-        storage
-            .batch()
-            .put("kv", "a", "1")
-            .set_applied(5)
-            .write()
-            .unwrap()
-    };
-    let Cost { syncs, logged } = cost(&storage, put);
-    assert_eq!(syncs, 0);
-    assert!(logged > 0);
+        let put = || {
+            storage
+                .batch()
+                .put("kv", "a", "1")
+                .set_applied(5)
+                .write()
+                .unwrap()
+        };
+        let Cost { syncs, logged } = meter.cost(put);
+        assert_eq!(syncs, 0);
+        assert!(logged > 0);
 
-    let forced = || {
-        storage
-            .batch()
-            .put("kv", "a", "2")
-            .set_applied(6)
-            .must_sync()
-            .write()
-            .unwrap()
-    };
-    assert_eq!(cost(&storage, forced).syncs, 1, "on request");
+        let forced = || {
+            storage
+                .batch()
+                .put("kv", "a", "2")
+                .set_applied(6)
+                .must_sync()
+                .write()
+                .unwrap()
+        };
+        assert_eq!(meter.cost(forced).syncs, 1, "on request");
 
-    let empty = cost(&storage, || storage.append(&[]).unwrap());
-    assert_eq!(empty.syncs, 0, "nothing to write");
-    assert_eq!(empty.logged, 0, "nothing to write");
+        let empty = meter.cost(|| storage.append(&[]).unwrap());
+        assert_eq!(empty.syncs, 0, "nothing to write");
+        assert_eq!(empty.logged, 0, "nothing to write");
+    }
 }
 
 #[test]
 fn never_policy_syncs_on_request_and_at_close() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = open(dir.path(), FsyncPolicy::Never);
+    for (storage, meter) in open_both(dir.path(), FsyncPolicy::Never) {
+        let append = || storage.append(&entries(1..10, 1)).unwrap();
+        assert_eq!(meter.cost(append).syncs, 0);
+        assert_eq!(storage.last_index().unwrap(), 9);
+        assert_eq!(storage.persisted_index(), 0);
 
-    let append = || storage.append(&entries(1..10, 1)).unwrap();
-    assert_eq!(cost(&storage, append).syncs, 0);
-    assert_eq!(storage.last_index().unwrap(), 9);
-    assert_eq!(storage.persisted_index(), 0);
+        assert_eq!(meter.cost(|| storage.sync().unwrap()).syncs, 1);
+        assert_eq!(storage.persisted_index(), 9);
 
-    assert_eq!(cost(&storage, || storage.sync().unwrap()).syncs, 1);
-    assert_eq!(storage.persisted_index(), 9);
+        storage.append(&entries(7..8, 2)).unwrap();
+        assert_eq!(storage.last_index().unwrap(), 7, "entry 7 was replaced");
+        assert_eq!(storage.persisted_index(), 6, "entry 7 was replaced");
 
-    storage.append(&entries(7..8, 2)).unwrap();
-    assert_eq!(storage.last_index().unwrap(), 7, "entry 7 was replaced");
-    assert_eq!(storage.persisted_index(), 6, "entry 7 was replaced");
-
-    // The close fails because `storage` is still open, but it must sync nevertheless.
-    let store = storage.store().clone();
-    let close = || drop(store.close().unwrap_err());
-    assert_eq!(cost(&storage, close).syncs, 1, "with open handles");
-    assert_eq!(storage.persisted_index(), 7);
+        // The close fails because `storage` is still open, but it must sync nevertheless.
+        let store = storage.store().clone();
+        let close = || drop(store.close().unwrap_err());
+        assert_eq!(meter.cost(close).syncs, 1, "with open handles");
+        assert_eq!(storage.persisted_index(), 7);
+    }
 }
 
 /// Even under `Never`, a snapshot that adds or replaces a file syncs the WAL. The replaced file is
@@ -143,23 +194,23 @@ fn never_policy_syncs_on_request_and_at_close() {
 #[test]
 fn snapshot_file_is_synced_under_every_policy() {
     let dir = tempfile::tempdir().unwrap();
-    let storage = open(dir.path(), FsyncPolicy::Never);
-    storage.append(&entries(1..10, 1)).unwrap();
-    let voters = conf_state(&[1]);
+    for (storage, meter) in open_both(dir.path(), FsyncPolicy::Never) {
+        storage.append(&entries(1..10, 1)).unwrap();
+        let voters = conf_state(&[1]);
 
-    // `open` keeps snapshots of up to 1,024 bytes inline, and larger ones in files.
-    let inline_len = 10;
-    let file_len = 5000;
-    let syncs_of_snapshot = |at: u64, len: usize| {
-        cost(&storage, || {
-            storage.create_snapshot(at, &voters, &vec![1; len]).unwrap()
-        })
-        .syncs
-    };
+        // `open` keeps snapshots of up to 1,024 bytes inline, and larger ones in files.
+        let inline_len = 10;
+        let file_len = 5000;
+        let syncs_of_snapshot = |at: u64, len: usize| {
+            meter
+                .cost(|| storage.create_snapshot(at, &voters, &vec![1; len]).unwrap())
+                .syncs
+        };
 
-    assert_eq!(syncs_of_snapshot(3, inline_len), 0, "inline");
-    assert_eq!(syncs_of_snapshot(4, file_len), 1, "with a file");
-    assert_eq!(syncs_of_snapshot(5, inline_len), 1, "deletes the file");
+        assert_eq!(syncs_of_snapshot(3, inline_len), 0, "inline");
+        assert_eq!(syncs_of_snapshot(4, file_len), 1, "with a file");
+        assert_eq!(syncs_of_snapshot(5, inline_len), 1, "deletes the file");
+    }
 }
 
 #[test]

@@ -47,6 +47,32 @@ fn new_disk(system: FileSystem) -> Option<Disk> {
         .ok()
 }
 
+/// The child marks the return of each write by creating a directory, so the trace shows the calls
+/// that have preceded the acknowledgement.
+#[test]
+fn kernel_syncs_the_wal_before_an_append_returns() {
+    let calls = calls_of(test_name!(), |dir| {
+        let mark = |name: &str| std::fs::create_dir(dir.with_file_name(name)).unwrap();
+        let storage = RaftMachineStorage::create(dir, StoreOptions::default()).unwrap();
+        mark("created");
+        storage.append(&[entry(1, 1, "data")]).unwrap();
+        mark("appended");
+        storage.batch().set_commit(1).write().unwrap();
+        mark("committed");
+    });
+    let Some(mut calls) = calls else { return };
+
+    calls.retain(|call| call.function == "mkdir" || call.kind == "wal");
+    calls.retain(|call| ["mkdir", "write", "fdatasync"].contains(&call.function.as_str()));
+    let functions = Vec::from_iter(calls.iter().map(|call| call.function.as_str()));
+    let steps = Vec::from_iter(functions.split(|function| *function == "mkdir"));
+    let [.., append, commit, _close] = steps[..] else {
+        panic!("the marks are missing: {functions:?}");
+    };
+    assert_eq!(append, ["write", "fdatasync"]);
+    assert_eq!(commit, ["write"]);
+}
+
 /// A close flushes 12 MiB of entries and 12 MiB of the application's rows. Their SST files must
 /// reach the disk in parts of about 1 MiB.
 ///
