@@ -35,7 +35,7 @@ use crate::rocks::db::Db;
 use crate::rocks::offline;
 use crate::rocks::open::contents::{check_destination, require_store};
 use crate::rocks::tools::salvage;
-use crate::rocks::tools::view::{DatabaseView, write_current};
+use crate::rocks::tools::view::{DatabaseView, with_paths_of, write_current};
 use crate::storage::supply::SuppliedEntries;
 
 pub use self::healing::{CorruptEntries, HealError};
@@ -48,6 +48,7 @@ pub use crate::rocks::tools::view::Current;
 pub struct View {
     database: DatabaseView,
     dir: PathBuf,
+    scratch: PathBuf,
     snapshots: SnapshotDir,
     _lock: Option<Lock>,
 }
@@ -116,6 +117,7 @@ impl View {
         Ok(View {
             database,
             dir: dir.to_path_buf(),
+            scratch: scratch.to_path_buf(),
             snapshots: snapshots_of(dir, snapshots),
             _lock: lock,
         })
@@ -197,13 +199,13 @@ impl View {
     /// Returns the groups that have a key, in ascending order.
     ///
     /// # Errors
-    /// [`ErrorKind::Failed`], [`ErrorKind::Corruption`]: RocksDB cannot read them.
+    /// [`ErrorKind::Io`], [`ErrorKind::Corruption`]: RocksDB cannot read them.
     pub fn groups(&self) -> Result<Vec<u64>> {
         // The state records of the groups can be readable although other SST files are not. Read
         // the format record to report such corruption here, because no repair of a group fixes it.
         self.get(crate::format::keys::FORMAT)?;
 
-        self.db()?.records.groups_with_any_record()
+        self.with_db(|db| db.records.groups_with_any_record())
     }
 
     /// Returns the bytes of a record.
@@ -211,7 +213,7 @@ impl View {
     /// # Errors
     /// As [`View::groups`].
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.db()?.records.get(key)
+        self.with_db(|db| db.records.get(key))
     }
 
     /// Visits the records in `[low, high)` in order until `visit` breaks.
@@ -224,7 +226,7 @@ impl View {
         high: &[u8],
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
-        self.db()?.records.scan(low, high, visit)
+        self.with_db(|db| db.records.scan(low, high, visit))
     }
 
     /// Checks a group and its snapshot file.
@@ -232,7 +234,7 @@ impl View {
     /// # Errors
     /// As [`RaftStore::group`](crate::RaftStore::group).
     pub fn check_group(&self, group: u64) -> Result<()> {
-        recovery::load(self.db()?, &self.snapshots, group, Depth::Full).map(drop)
+        self.with_db(|db| recovery::load(db, &self.snapshots, group, Depth::Full).map(drop))
     }
 
     /// Returns the corrupt entries of a group if another node can supply them, as
@@ -241,15 +243,15 @@ impl View {
     /// # Errors
     /// As [`Editor::corrupt_entries`].
     pub fn corrupt_entries(&self, group: u64) -> Result<Vec<CorruptEntries>> {
-        healing::corrupt_entries(self.db()?, &self.snapshots, group)
+        self.with_db(|db| healing::corrupt_entries(db, &self.snapshots, group))
     }
 
     /// Returns the value of a metadata record of a group.
     ///
     /// # Errors
-    /// [`ErrorKind::Failed`], [`ErrorKind::Corruption`]: it cannot be read.
+    /// As [`View::groups`].
     pub fn metadata(&self, group: u64, name: &[u8]) -> Result<Option<Vec<u8>>> {
-        metadata::get(self.db()?, group, name)
+        self.with_db(|db| metadata::get(db, group, name))
     }
 
     /// Checks all metadata records of a group.
@@ -257,7 +259,7 @@ impl View {
     /// # Errors
     /// As [`View::metadata`].
     pub fn check_metadata(&self, group: u64) -> Result<()> {
-        metadata::scan(self.db()?, group, b"", |_, _| {})
+        self.with_db(|db| metadata::scan(db, group, b"", |_, _| {}))
     }
 
     /// Reads all SST files of a column family, including the deleted records that a compaction
@@ -266,7 +268,7 @@ impl View {
     /// # Errors
     /// As [`View::groups`].
     pub fn check_sst_files(&self, family: &str) -> Result<()> {
-        self.db()?.health.scrub_family(family)
+        self.with_db(|db| db.health.scrub_family(family))
     }
 
     /// Checks the complete file of a snapshot, if the snapshot has one.
@@ -287,17 +289,16 @@ impl View {
         SnapshotReader::open(&self.snapshots, group, record)
     }
 
-    /// Returns the database, or an error if RocksDB cannot read it.
-    fn db(&self) -> Result<&Db> {
-        self.database.db.as_ref().ok_or_else(|| {
+    /// Reads the copy of the database. An error names the files of the store, because the copy no
+    /// longer exists when the operator sees the message.
+    fn with_db<T>(&self, read: impl FnOnce(&Db) -> Result<T>) -> Result<T> {
+        let Some(db) = &self.database.db else {
             let path = self.dir.display().to_string();
-            Error::corruption(
-                CorruptionKind::Database,
-                path,
-                "a readable database",
-                "none",
-            )
-        })
+            let kind = CorruptionKind::Database;
+            return Err(Error::corruption(kind, path, "a readable database", "none"));
+        };
+
+        read(db).map_err(|e| with_paths_of(&self.dir, e, &self.scratch))
     }
 }
 

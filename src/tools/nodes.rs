@@ -17,11 +17,10 @@ impl View {
     pub fn check_restart(&self) -> Result<()> {
         check_restored(&self.dir)?;
 
-        let db = self.db()?;
         for group in self.groups()? {
             if let Some(identity) = self.identity(group)? {
-                let (_, last, _) = recovery::bounds(db, group)?;
-                identity.check_store(&db.records.store_id()?)?;
+                let (_, last, _) = self.with_db(|db| recovery::bounds(db, group))?;
+                identity.check_store(&self.with_db(|db| db.records.store_id())?)?;
                 identity.check_complete(last.last_index)?;
             }
         }

@@ -15,7 +15,7 @@ use rocksdb::DB;
 
 use super::wal_cuts::consistent_prefix;
 use crate::config::StoreOptions;
-use crate::error::{Error, ErrorKind, Reason, Result};
+use crate::error::{CorruptionKind, Error, ErrorKind, Reason, Result};
 use crate::files::copy::copy_writable;
 use crate::files::fs::{DATABASE_DIR, list, list_numbered, remove_file, write_whole};
 use crate::files::wal_dir;
@@ -108,7 +108,6 @@ impl DatabaseView {
             (_, Ok(plan)) => view.read_planned(plan, dir, &copy_dir),
             (_, Err(_)) => view.read_refused(&copy_dir),
         };
-        let read_result = read_result.map_err(|e| with_paths_of(dir, e, scratch));
 
         let refusal = match (plan_result, read_result) {
             (_, Err(e @ Error(Reason::Io { .. }))) => return Err(e),
@@ -122,6 +121,7 @@ impl DatabaseView {
                 None
             }
         };
+        let refusal = refusal.map(|e| with_paths_of(dir, e, scratch));
 
         match &mut view.current {
             Current::Known {
@@ -280,11 +280,27 @@ pub(crate) fn write_current(path: &Path, manifest: &str) -> Result<()> {
 }
 
 /// Makes an error name the files of the store in `dir` instead of their copies in `scratch`.
-fn with_paths_of(dir: &Path, mut error: Error, scratch: &Path) -> Error {
-    if let Reason::Corruption { key, found, .. } = &mut error.0 {
-        for text in [key, found] {
-            *text = text.replace(&*scratch.to_string_lossy(), &dir.to_string_lossy());
+pub(crate) fn with_paths_of(dir: &Path, mut error: Error, scratch: &Path) -> Error {
+    let db_dir = dir.join(DATABASE_DIR);
+    let original = db_dir.display().to_string();
+    let copy = scratch.join(DATABASE_DIR).display().to_string();
+    let rename = |text: &str| text.replace(&copy, &original);
+
+    match &mut error.0 {
+        Reason::Corruption { key, found, .. } => {
+            *key = rename(key);
+            *found = rename(found);
         }
+        Reason::UnsupportedRocksDb { reason, .. } => *reason = rename(reason),
+        // The text of RocksDB's error cannot be changed, so an equivalent error replaces it.
+        Reason::Rocks { source, .. } => {
+            let cause = rename(source.as_ref());
+            if source.kind() == rocksdb::ErrorKind::Corruption {
+                return Error::corruption(CorruptionKind::Database, original, "valid files", cause);
+            }
+            return Error::io("read", &db_dir, std::io::Error::other(cause));
+        }
+        _ => {}
     }
     error
 }
