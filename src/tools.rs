@@ -14,6 +14,7 @@ use std::fmt;
 use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 
+use self::healing::EntryFiles;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
@@ -34,8 +35,8 @@ use crate::log::recovery::{self, Depth};
 use crate::rocks::db::Db;
 use crate::rocks::offline;
 use crate::rocks::open::contents::{check_destination, require_store};
-use crate::rocks::tools::salvage;
 use crate::rocks::tools::view::{DatabaseView, with_paths_of, write_current};
+use crate::rocks::tools::{rewrite, salvage};
 use crate::storage::supply::SuppliedEntries;
 
 pub use self::healing::{CorruptEntries, HealError};
@@ -128,6 +129,12 @@ impl View {
     /// [`View::check_group`] does that.
     pub fn refusal(&self) -> Option<&Error> {
         self.database.refusal.as_ref()
+    }
+
+    /// Returns whether the only cause of the [refusal](View::refusal) is a corrupt footer, index or
+    /// other meta block in SST files of entries. The view then reads all other records.
+    pub fn is_refused_for_entry_files(&self) -> bool {
+        self.database.is_refused_for_entry_files
     }
 
     /// Describes the changes with which the store would open: cuts of torn writes, deletions of
@@ -423,6 +430,22 @@ impl Locked {
             snapshots: snapshots_of(&self.dir, snapshots),
             dir: self.dir,
             db,
+            entry_files: EntryFiles::Accepted,
+        })
+    }
+
+    /// Opens a store that is [refused for its entry files](View::is_refused_for_entry_files), like
+    /// [`edit`](Self::edit). It stays refused until [`Editor::replace_corrupt_sst_files`].
+    ///
+    /// # Errors
+    /// As [`RaftStore::open`](crate::RaftStore::open).
+    pub fn edit_despite_entry_files(self, snapshots: Option<&Path>) -> Result<Editor> {
+        let db = rewrite::open_despite_entry_files(&self.dir, self.lock)?;
+        Ok(Editor {
+            snapshots: snapshots_of(&self.dir, snapshots),
+            dir: self.dir,
+            db,
+            entry_files: EntryFiles::Refused,
         })
     }
 }
@@ -432,6 +455,7 @@ pub struct Editor {
     dir: PathBuf,
     db: Db,
     snapshots: SnapshotDir,
+    entry_files: EntryFiles,
 }
 
 impl fmt::Debug for Editor {
@@ -455,6 +479,7 @@ impl Editor {
             snapshots: snapshots_of(dir, None),
             dir: dir.to_path_buf(),
             db,
+            entry_files: EntryFiles::Accepted,
         })
     }
 
@@ -538,7 +563,7 @@ impl Editor {
     /// [`ErrorKind::Corruption`]: a record cannot be read. Otherwise as [`Editor::write`]. No
     /// record is lost.
     pub fn replace_corrupt_sst_files(self) -> Result<bool> {
-        healing::replace_corrupt_sst_files(&self.dir, self.db)
+        healing::replace_corrupt_sst_files(&self.dir, self.db, self.entry_files)
     }
 
     /// Deletes the corrupt entries of a group if its state machine has applied them durably, and a

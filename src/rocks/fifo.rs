@@ -70,8 +70,9 @@ impl OldSsts {
 
         // Limiting the family to the size of its new files makes RocksDB delete all old ones.
         let new_ssts = self.newer_ssts(&rocks)?;
-        let new_bytes = new_ssts.iter().map(|(_, size)| size).sum();
-        delete_oldest(&rocks, self.family, new_bytes)?;
+        let new_bytes: usize = new_ssts.iter().map(|(_, size)| size).sum();
+        // Empty logs have no new file, and RocksDB divides by the limit.
+        delete_oldest(&rocks, self.family, new_bytes.max(1))?;
 
         // Verify that no old file is left.
         let Some((name, _)) = self.remaining_ssts(&rocks)?.pop() else {

@@ -33,7 +33,7 @@ use std::fmt;
 use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
-use crate::config::COLUMN_FAMILIES;
+use crate::config::{COLUMN_FAMILIES, has_segments};
 use crate::error::{CorruptionKind, Error, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader;
@@ -469,11 +469,28 @@ fn encode_compaction(
         .put(changes, &keys::meta(group, Meta::FirstIndex), &value)
 }
 
+/// The result of an open's checks of the footers and meta blocks in the SST files of the entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum EntryFiles {
+    Accepted,
+    /// The files must be replaced even if a scrub succeeds, since RocksDB verifies fewer blocks.
+    Refused,
+}
+
 /// Replaces all SST files of each column family that has a corrupt file, and closes the store.
 /// Returns whether any file was corrupt.
-pub(super) fn replace_corrupt_sst_files(dir: &Path, db: Db) -> Result<bool> {
+pub(super) fn replace_corrupt_sst_files(
+    dir: &Path,
+    db: Db,
+    entry_files: EntryFiles,
+) -> Result<bool> {
     let mut old_ssts = Vec::new();
     for &family in COLUMN_FAMILIES {
+        if entry_files == EntryFiles::Refused && has_segments(family) {
+            old_ssts.push(rewrite::current_ssts(&db, family)?);
+            continue;
+        }
+
         match db.health.scrub_family(family) {
             Err(e) if e.is_corruption() => old_ssts.push(rewrite::current_ssts(&db, family)?),
             result => result?,

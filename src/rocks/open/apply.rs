@@ -21,7 +21,7 @@ use rocksdb::DB;
 use super::checksums::{self, Doubt};
 use super::contents::{self, IfMissing};
 use super::plan::Plan;
-use super::read_only::{self, check_recovery, explain, plan_of};
+use super::read_only::{self, check_recovery, explain, plan_of, plan_of_repair};
 use crate::config::{COLUMN_FAMILIES, StoreOptions, SyncMarkerPolicy, VerifyOnOpen};
 use crate::error::Result;
 use crate::files::fs::{
@@ -78,12 +78,24 @@ impl PlannedOpen {
 
     /// Inspects a store whose lock the caller has taken, and makes its plan.
     pub(in crate::rocks) fn locked(dir: &Path, wal_dir: PathBuf, lock: Lock) -> Result<Self> {
+        PlannedOpen::with_plan(dir, wal_dir, lock, |dir, wal_dir| {
+            plan_of(dir, wal_dir, None)
+        })
+    }
+
+    /// Locks the WALs too, and then calls `make_plan` with the directories of the store and of them.
+    pub(in crate::rocks) fn with_plan(
+        dir: &Path,
+        wal_dir: PathBuf,
+        lock: Lock,
+        make_plan: fn(&Path, &Path) -> Result<Plan>,
+    ) -> Result<Self> {
         Ok(PlannedOpen {
             locks: Locks {
                 _wals: wal_dir::lock(dir, &wal_dir)?,
                 _store: Some(lock),
             },
-            plan: plan_of(dir, &wal_dir, None)?,
+            plan: make_plan(dir, &wal_dir)?,
             dir: dir.to_owned(),
             wal_dir,
         })
@@ -257,10 +269,12 @@ impl PlannedOpen {
             };
 
             // A retry needs a new plan, because the failed attempt has changed the files.
-            let plan = if is_retry {
-                &plan_of(&self.dir, &self.wal_dir, None)?
-            } else {
+            let plan = if !is_retry {
                 &self.plan
+            } else if self.plan.has_corrupt_entry_files {
+                &plan_of_repair(&self.dir, &self.wal_dir)?
+            } else {
+                &plan_of(&self.dir, &self.wal_dir, None)?
             };
 
             let parts = self
@@ -306,6 +320,10 @@ impl PlannedOpen {
         // (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the WAL again after ENOSPC, and
         // records its length as synced although the kernel may have dropped some of its pages.
         rocks_options.set_manual_wal_flush(true);
+        if plan.has_corrupt_entry_files {
+            // RocksDB then fails only the reads that need such a file, instead of its open.
+            rocks_options.set_paranoid_checks(false);
+        }
 
         // To create families or to replay WALs, RocksDB appends one edit per family to the
         // MANIFEST, and a later loss of the last edits would undo this for some families. In these

@@ -5,8 +5,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::manifest::{self, AbandonedTail, Manifest};
-use super::sst_file::{self, SstFile};
+use super::sst_file::{self, Fault, SstFile};
 use super::wals::{self, WalFile};
+use crate::config::has_segments;
 use crate::error::{Error, Result};
 use crate::files::fs::{DATABASE_DIR, LOST_AND_FOUND, list_if_present, list_numbered, was_opened};
 use crate::files::sync_marker;
@@ -47,6 +48,34 @@ pub(super) struct DatabaseFiles {
     pub orphans: Vec<PathBuf>,
     /// The WALs that a recovery can need, oldest first.
     pub wals: Vec<WalFile>,
+}
+
+impl Inspection {
+    /// Hides the corrupt footers and meta blocks of the SST files of entries from the plan. Returns
+    /// whether there were any.
+    ///
+    /// A missing or exchanged file stays visible, because it can be the only evidence that the
+    /// MANIFEST has lost edits.
+    pub(super) fn ignore_corrupt_entry_files(&mut self) -> bool {
+        let InspectedDb::Present(files) = &mut self.database else {
+            return false;
+        };
+
+        let state = &files.manifest.state;
+        let mut has_corrupt_file = false;
+        for (number, listed) in &state.live_ssts {
+            if let Some(family) = state.families.get(&listed.family)
+                && has_segments(family)
+                && let Some(file) = files.ssts.get_mut(number)
+                && matches!(file.origin, Err(Fault::Footer | Fault::Block))
+            {
+                file.len = listed.len;
+                file.origin = Ok(None);
+                has_corrupt_file = true;
+            }
+        }
+        has_corrupt_file
+    }
 }
 
 /// Reads the store in `dir`. If `CURRENT` is lost, a tool can name the MANIFEST to read in

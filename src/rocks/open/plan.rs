@@ -40,6 +40,8 @@ pub(crate) struct Plan {
     pub replayed_bytes: u64,
     /// The SST files whose checksums the default open verifies.
     pub entry_files: Vec<EntryFile>,
+    /// Whether RocksDB may be unable to open some of these files. Only a repair has such a plan.
+    pub has_corrupt_entry_files: bool,
 }
 
 /// The truncation of a file.
@@ -178,6 +180,7 @@ fn plan_recovery(inspection: &Inspection, files: &DatabaseFiles, db_dir: &Path) 
         needs_replay: wal_writes.last_sequence.is_some(),
         replayed_bytes,
         entry_files: entry_files(state, db_dir),
+        has_corrupt_entry_files: false,
     })
 }
 

@@ -23,6 +23,18 @@ pub(crate) fn plan_of(dir: &Path, wal_dir: &Path, assumed_manifest: Option<&str>
         .map_err(|e| explain(&dir.join(DATABASE_DIR), wal_dir, e))
 }
 
+/// Returns the plan for a repair that replaces the SST files of the entries. It makes all checks of
+/// [`plan_of`], except those of the footers and meta blocks of these files.
+pub(crate) fn plan_of_repair(dir: &Path, wal_dir: &Path) -> Result<Plan> {
+    let mut inspection = inspect(dir, wal_dir, None)?;
+    let has_corrupt_entry_files = inspection.ignore_corrupt_entry_files();
+
+    Ok(Plan {
+        has_corrupt_entry_files,
+        ..plan(&inspection)?
+    })
+}
+
 /// Adds evidence to the error of an open: the newer RocksDB that has written to the database, or
 /// the entries that were in lost SST files.
 pub(super) fn explain(db_dir: &Path, wal_dir: &Path, error: Error) -> Error {

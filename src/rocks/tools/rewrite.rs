@@ -2,13 +2,22 @@
 
 use std::path::Path;
 
-use crate::config::COLUMN_FAMILIES;
+use crate::config::{COLUMN_FAMILIES, StoreOptions};
 use crate::error::{Result, RocksOp};
-use crate::files::fs::DATABASE_DIR;
+use crate::files::fs::{DATABASE_DIR, Lock};
 use crate::files::wal_dir;
 use crate::rocks::db::Db;
+use crate::rocks::db::assemble::OpenMode;
 use crate::rocks::fifo::OldSsts;
+use crate::rocks::open::apply::PlannedOpen;
+use crate::rocks::open::read_only::plan_of_repair;
 use crate::rocks::options::database_error;
+
+/// Opens a locked store even if SST files of its entries have a corrupt footer or meta block.
+pub(crate) fn open_despite_entry_files(dir: &Path, lock: Lock) -> Result<Db> {
+    let store = PlannedOpen::with_plan(dir, wal_dir::find(dir)?, lock, plan_of_repair)?;
+    store.apply(&StoreOptions::default(), OpenMode::Tool)
+}
 
 /// Returns the SST files that a family has now, for a later [`delete_ssts`].
 pub(crate) fn current_ssts(db: &Db, family: &'static str) -> Result<OldSsts> {
@@ -50,7 +59,7 @@ mod tests {
     use rocksdb::{DB, IteratorMode};
 
     use super::*;
-    use crate::config::{RAFT_COLUMN_FAMILY, StoreOptions};
+    use crate::config::RAFT_COLUMN_FAMILY;
     use crate::format::write_batch::BatchEncoder;
     use crate::rocks::db::reader::Row;
     use crate::rocks::fifo::{delete_oldest, open_fifo};

@@ -22,7 +22,7 @@ use crate::files::wal_dir;
 use crate::rocks::db::Db;
 use crate::rocks::open::manifest::{self, Manifest};
 use crate::rocks::open::plan::{Cut, Plan};
-use crate::rocks::open::read_only::{self, check_recovery, plan_of};
+use crate::rocks::open::read_only::{self, check_recovery, plan_of, plan_of_repair};
 use crate::rocks::open::{rocksdb_version, wals};
 use crate::rocks::wal::files::{self as wal_files, cut_file};
 use crate::rocks::{format_record, options};
@@ -65,6 +65,9 @@ pub(crate) struct DatabaseView {
     /// Whether some families were flushed past the point at which the cut WALs end. These families
     /// then contain writes that the others have lost.
     pub is_inconsistent: bool,
+    /// Whether corrupt footers or meta blocks in SST files of entries are the only cause of the
+    /// refusal.
+    pub is_refused_for_entry_files: bool,
 }
 
 impl DatabaseView {
@@ -91,6 +94,7 @@ impl DatabaseView {
             cuts: Vec::new(),
             manifest_cut: None,
             is_inconsistent: false,
+            is_refused_for_entry_files: false,
         };
 
         // If `CURRENT` is lost, an open fails for that reason. Plan again with the only MANIFEST to
@@ -106,7 +110,10 @@ impl DatabaseView {
             // RocksDB can read nothing without knowing the MANIFEST.
             (Current::Unknown { .. }, _) => Ok(()),
             (_, Ok(plan)) => view.read_planned(plan, dir, &copy_dir),
-            (_, Err(_)) => view.read_refused(&copy_dir),
+            (_, Err(_)) => match plan_of_repair(dir, &wal_dir) {
+                Ok(plan) => view.read_planned(&plan, dir, &copy_dir),
+                Err(_) => view.read_refused(&copy_dir),
+            },
         };
 
         let refusal = match (plan_result, read_result) {
@@ -145,7 +152,10 @@ impl DatabaseView {
         // Load the database even if the check fails, so that tools can show its data.
         let check_result = check_recovery(&rocks, plan, dir, copy_dir);
         let load_result = self.load(rocks);
-        check_result.and(load_result)
+        check_result.and(load_result)?;
+
+        self.is_refused_for_entry_files = plan.has_corrupt_entry_files;
+        Ok(())
     }
 
     /// Reads the copy of a refused store up to the first corruption of its MANIFEST and its WALs.
