@@ -56,6 +56,10 @@ pub(crate) struct Identity {
     /// The families of the last `RowMachine` that has started.
     #[prost(string, repeated, tag = "9")]
     pub row_families: Vec<String>,
+    /// Whether the machine of the last start kept its data only in memory, if that is known. A
+    /// repair must not discard the snapshot of such a machine.
+    #[prost(bool, optional, tag = "10")]
+    pub has_data_in_memory: Option<bool>,
 }
 
 impl Identity {

@@ -23,7 +23,7 @@ use super::followers::Followers;
 use super::fuse::Fuse;
 use super::identity::Identity;
 use super::logger::raft_logger;
-use super::machine::StateMachine;
+use super::machine::{DataLocation, StateMachine};
 use super::options::{APPLY_BYTES_MAX, NodeConfig, invalid_config};
 use super::pacing::Window;
 use super::reorder::EarlyAppends;
@@ -192,6 +192,7 @@ impl<M: StateMachine> DurableNode<M> {
         // get neither the former configuration changes nor a snapshot with the former members.
         identity.origin = crc32c::crc32c(&random_id()?).max(1);
         identity.has_data_in_store = former_identity.has_data_in_store;
+        identity.has_data_in_memory = former_identity.has_data_in_memory;
         identity.row_families = former_identity.row_families;
         identity.batch(&storage).compact(end).write()?;
 
@@ -294,6 +295,7 @@ fn resume_machine<M: StateMachine>(
     applier.resume(storage, identity.has_data_in_store)?;
 
     identity.has_data_in_store = applier.is_in_store();
+    identity.has_data_in_memory = Some(applier.location == DataLocation::Memory);
     AppliedState::new(storage, config, applier)
 }
 

@@ -38,6 +38,12 @@ impl View {
         matches!(self.identity(group), Ok(Some(identity)) if identity.has_data_in_store)
     }
 
+    /// Returns whether the machine of a group's `DurableNode` keeps its data only in memory, or
+    /// `None` if the store does not record that.
+    pub fn has_machine_in_memory(&self, group: u64) -> Option<bool> {
+        self.identity(group).ok()??.has_data_in_memory
+    }
+
     /// Returns whether the data in the store is known to contain the group's snapshot at `index`.
     pub fn has_restored(&self, group: u64, index: u64) -> bool {
         let record = self.metadata(group, RESTORED_RECORD.as_bytes());
