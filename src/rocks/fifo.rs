@@ -68,11 +68,15 @@ impl OldSsts {
     pub(super) fn delete(&self, path: &Path, wal_dir: &Path) -> Result<()> {
         let rocks = open_fifo(path, wal_dir, self.family)?;
 
-        // Limiting the family to the size of its new files makes RocksDB delete all old ones.
+        // FIFO compaction starts only if level 0 has a file, and empty logs leave no new one there.
         let new_ssts = self.newer_ssts(&rocks)?;
-        let new_bytes: usize = new_ssts.iter().map(|(_, size)| size).sum();
-        // Empty logs have no new file, and RocksDB divides by the limit.
-        delete_oldest(&rocks, self.family, new_bytes.max(1))?;
+        if new_ssts.is_empty() {
+            delete_below_level_zero(&rocks, self.family)?;
+        }
+
+        // Limiting the family to the size of its new files makes RocksDB delete all old ones.
+        let new_bytes = new_ssts.iter().map(|(_, size)| size).sum();
+        delete_oldest(&rocks, self.family, new_bytes)?;
 
         // Verify that no old file is left.
         let Some((name, _)) = self.remaining_ssts(&rocks)?.pop() else {
@@ -140,6 +144,18 @@ pub(super) fn open_fifo(path: &Path, wal_dir: &Path, family: &str) -> Result<DB>
     database.set_paranoid_checks(false);
     DB::open_cf_descriptors(&database, path, descriptors)
         .map_err(database_error(RocksOp::Open, path))
+}
+
+/// Atomically deletes the SST files of a family except those in level 0, which are the newest.
+fn delete_below_level_zero(rocks: &DB, family: &str) -> Result<()> {
+    let Some(family) = rocks.cf_handle(family) else {
+        return Ok(());
+    };
+
+    // No key of the store begins with the highest byte.
+    rocks
+        .delete_file_in_range_cf(&family, [u8::MIN], [u8::MAX])
+        .map_err(database_error(RocksOp::Write, rocks.path()))
 }
 
 /// Deletes the oldest SST files of a family until the others have at most `bytes_max` bytes.
