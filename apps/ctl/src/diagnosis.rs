@@ -47,6 +47,8 @@ impl Diagnosis {
             }
         }
 
+        plan.check_start(view, scans);
+
         let mut restart_refusal = None;
         if findings.is_empty() {
             restart_refusal = view.check_restart().err().map(|error| error.to_string());

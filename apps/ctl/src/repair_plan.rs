@@ -9,7 +9,7 @@ use raft_rocks::tools::{Change, Current, View};
 
 use self::group::{Loss, Step};
 use crate::exit::Exit;
-use crate::scan::GroupScan;
+use crate::scan::{GroupScan, Rows};
 use crate::supply::Supplies;
 
 /// The repair of the database as a whole, which precedes that of its groups.
@@ -20,13 +20,13 @@ pub enum StoreRepair {
     WriteCurrent(String),
     /// Keeps what is readable of the MANIFEST and the WALs, under a new store id.
     AcceptLoss,
-    /// Writes the records of all groups to new SST files; loses nothing.
-    ReplaceSstFiles,
 }
 
 /// The repair of a store.
 pub struct RepairPlan {
     pub store: StoreRepair,
+    /// Whether the repair ends by writing the records of all groups to new SST files.
+    pub replaces_sst_files: bool,
     /// All steps in order.
     pub steps: Vec<Step>,
     /// Why the store cannot be repaired; empty if it can.
@@ -44,17 +44,28 @@ impl RepairPlan {
     ) -> RepairPlan {
         let mut plan = RepairPlan {
             store: StoreRepair::Nothing,
+            replaces_sst_files: false,
             steps: Vec::new(),
             obstacles: Vec::new(),
             exit: Exit::Sound,
         };
-        if let Some(refusal) = view.refusal() {
+
+        // The plans of the groups decide whether the entries in a corrupt file are needed.
+        let mut has_corrupt_file = view.is_refused_for_entry_files();
+        if let Some(refusal) = view.refusal()
+            && !has_corrupt_file
+        {
             plan.add_refused_store(view, refusal);
         }
 
         for scan in corrupt {
             let severity = plan.add_corrupt_group(scan, supplies);
             plan.exit = plan.exit.max(severity);
+            has_corrupt_file |= scan.log.scan_failure.is_some();
+        }
+
+        if has_corrupt_file {
+            plan.add_replacement("write the logs to new SST files, and delete the corrupt ones");
         }
         plan
     }
@@ -108,7 +119,7 @@ impl RepairPlan {
         }
 
         match group::plan(scan) {
-            Ok(steps) if steps.is_empty() => {
+            Ok(steps) if steps.is_empty() && scan.log.scan_failure.is_none() => {
                 let obstacle = format!("group {id}: its records contradict each other");
                 self.obstacles.push(obstacle);
                 Exit::Lost
@@ -129,19 +140,43 @@ impl RepairPlan {
     pub fn add_corrupt_family(&mut self, family: &str) {
         let belongs_to_application = !COLUMN_FAMILIES.contains(&family);
         if belongs_to_application {
-            self.exit = self.exit.max(Exit::Lost);
             let why = format!("column family {family:?}: its data has no other copy in the store");
-            self.obstacles.push(why);
+            self.add_obstacle(why);
             return;
         }
 
-        // One step replaces the SST files of all the store's own families.
-        if self.store != StoreRepair::ReplaceSstFiles {
-            self.store = StoreRepair::ReplaceSstFiles;
+        self.add_replacement("write the logs to new SST files; only deleted records are corrupt");
+    }
+
+    /// Adds the one step that replaces the SST files of all the store's own families.
+    fn add_replacement(&mut self, description: &str) {
+        if !self.replaces_sst_files {
+            self.replaces_sst_files = true;
             self.exit = self.exit.max(Exit::Corrupt);
-            let description = "write the logs to new SST files; only deleted records are corrupt";
             self.add_step(description.to_owned(), Loss::None);
         }
+    }
+
+    /// Adds an obstacle if the repair would leave a store on which no node starts.
+    pub fn check_start(&mut self, view: &View, scans: &[GroupScan]) {
+        if self.steps.is_empty() || !self.obstacles.is_empty() {
+            return;
+        }
+
+        if view.groups().is_err() {
+            self.add_obstacle("the store: RocksDB cannot list its groups".to_owned());
+        } else if self.store == StoreRepair::AcceptLoss
+            && let Some(why) = obstacle_to_recovery(view, scans)
+        {
+            self.add_obstacle(format!(
+                "the store: its node would have to be recovered, but {why}"
+            ));
+        }
+    }
+
+    fn add_obstacle(&mut self, why: String) {
+        self.exit = self.exit.max(Exit::Lost);
+        self.obstacles.push(why);
     }
 
     /// Adds a step that only describes the repair of the database, or the use of a supply.
@@ -195,6 +230,24 @@ fn obstacle(view: &View, refusal: &Error) -> Option<&'static str> {
         None
     } else {
         Some("the missing or corrupt files have no other copy in the store")
+    }
+}
+
+/// Returns why no group could start under a new store id, which only `DurableNode::recover` and a
+/// plain `RawNode` accept.
+fn obstacle_to_recovery(view: &View, scans: &[GroupScan]) -> Option<&'static str> {
+    let needs_recovery = |scan: &GroupScan| view.has_durable_node(scan.states.group);
+    if scans.is_empty() || !scans.iter().all(needs_recovery) {
+        return None;
+    }
+
+    let mut states = scans.iter().flat_map(|scan| &scan.states.conf_state);
+    if states.all(|state| state.conf_state.voters.is_empty()) {
+        Some("it has not received a state yet")
+    } else if Rows::read(view) == Rows::Unreadable {
+        Some("the data of the application is corrupt")
+    } else {
+        None
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub mod log;
 
+use std::cell::OnceCell;
 use std::fmt;
 
 use anyhow::Result;
@@ -104,40 +105,76 @@ impl States {
     }
 }
 
-/// What the store has of the data of a group's state machine, apart from the snapshot.
+/// The condition of the application's column families, which all groups share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rows {
+    /// The store has no such family.
+    Absent,
+    Intact,
+    Unreadable,
+}
+
+impl Rows {
+    /// Reads all data of the application.
+    pub fn read(view: &View) -> Rows {
+        let mut rows = Rows::Absent;
+        for family in view.families() {
+            if COLUMN_FAMILIES.contains(&family.as_str()) {
+                continue;
+            }
+            if view.check_sst_files(family).is_err() {
+                return Rows::Unreadable;
+            }
+            rows = Rows::Intact;
+        }
+        rows
+    }
+}
+
+/// What is known about the data of a group's state machine, apart from the snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineData {
-    /// The data is elsewhere, corrupt or not examined, or the group has no `DurableNode`.
+    /// The data is corrupt or not examined, or the store has no sign of it.
     Unknown,
+    /// The data is in memory, so each start restores the snapshot at the applied index.
+    InMemory,
     /// The data is incomplete until the node has restored the stored snapshot.
     Restoring,
-    /// The data is intact, and contains all entries up to this index.
-    Applied(u64),
+    /// The data is intact, and contains all entries up to the applied index.
+    Applied,
+    /// The data should contain all applied entries, but only the operator can confirm that.
+    /// It is in another database, or in rows that a plain `RawNode` maintains.
+    Unverified,
 }
 
 impl MachineData {
-    fn read(view: &View, states: &States) -> MachineData {
+    /// Examines the data of a machine that is not known to be in memory.
+    fn read(view: &View, states: &States, rows: Rows) -> MachineData {
         let Ok(AppliedConfState { applied, .. }) = states.conf_state else {
             return MachineData::Unknown;
         };
-        if !view.has_machine_in_store(states.group) {
+
+        let group = states.group;
+        if !view.has_machine_in_store(group) {
+            let is_external = view.has_machine_in_memory(group) == Some(false);
+            let may_have_rows = !view.has_durable_node(group) && rows == Rows::Intact;
+            if is_external || may_have_rows {
+                return MachineData::Unverified;
+            }
             return MachineData::Unknown;
         }
 
         if let Ok(snapshot) = &states.snapshot
             && snapshot.index == applied
-            && !view.has_restored(states.group, applied)
+            && !view.has_restored(group, applied)
         {
             return MachineData::Restoring;
         }
 
-        for family in view.families() {
-            let belongs_to_application = !COLUMN_FAMILIES.contains(&family.as_str());
-            if belongs_to_application && view.check_sst_files(family).is_err() {
-                return MachineData::Unknown;
-            }
+        match rows {
+            Rows::Absent | Rows::Intact => MachineData::Applied,
+            Rows::Unreadable => MachineData::Unknown,
         }
-        MachineData::Applied(applied)
     }
 }
 
@@ -156,30 +193,64 @@ pub struct GroupScan {
 
 impl GroupScan {
     /// Reads a whole group and calls `progress` with the number of entries read since the last
-    /// call.
-    pub fn read(view: &View, group: u64, progress: impl FnMut(u64)) -> Result<GroupScan> {
+    /// call. `rows` is filled by the first group that needs it.
+    pub fn read(
+        view: &View,
+        group: u64,
+        rows: &OnceCell<Rows>,
+        progress: impl FnMut(u64),
+    ) -> Result<GroupScan> {
         let states = States::read(view, group)?;
         let snapshot_corruption = match &states.snapshot {
             Ok(record) => corruption(view.check_snapshot(group, record))?,
             Err(_) => None,
         };
 
-        // The examination reads all data of the application, so only a repair is worth it.
         let refusal = corruption(view.check_group(group))?;
-        let data = match refusal {
-            Some(_) => MachineData::read(view, &states),
-            None => MachineData::Unknown,
+        let data = if view.has_machine_in_memory(group) == Some(true) {
+            MachineData::InMemory
+        } else if refusal.is_some() {
+            // The examination reads all data of the application, so only a repair is worth it.
+            MachineData::read(view, &states, *rows.get_or_init(|| Rows::read(view)))
+        } else {
+            MachineData::Unknown
         };
 
+        // Without its first index, a log cannot be read past a corrupt block.
+        let recorded_first = states
+            .first
+            .as_ref()
+            .map_or(u64::MAX, |first| first.first_index);
         let recorded_last = states.last.as_ref().map_or(0, |last| last.last_index);
         Ok(GroupScan {
-            log: LogScan::read(view, group, recorded_last, progress),
+            log: LogScan::read(view, group, recorded_first..=recorded_last, progress)?,
             data,
             states,
             snapshot_corruption,
             metadata_corruption: corruption(view.check_metadata(group))?,
             refusal,
         })
+    }
+
+    /// Returns whether a machine in memory has applied entries, but no record of a snapshot.
+    pub fn lacks_needed_snapshot(&self) -> bool {
+        let has_applied = matches!(&self.states.conf_state, Ok(state) if state.applied > 0);
+        let lacks_snapshot = matches!(self.states.snapshot, Err(RecordFault::Missing));
+        self.data == MachineData::InMemory && has_applied && lacks_snapshot
+    }
+
+    /// Returns the term of a faulty entry if the other records prove it.
+    pub fn term_of_lost(&self, index: u64) -> Option<u64> {
+        let last = self.states.last.as_ref().ok()?;
+        if index >= last.last_index {
+            return (index == last.last_index).then_some(last.last_term);
+        }
+
+        // Terms never decrease, so an entry between two entries of one term has that term too.
+        let first = self.states.first.as_ref().ok()?;
+        let before = self.log.term_before(index).unwrap_or(first.truncated_term);
+        let after = self.log.term(index + 1).unwrap_or(last.last_term);
+        (before == after).then_some(after)
     }
 }
 

@@ -152,7 +152,13 @@ fn backup_is_followed_by_a_restore_and_a_recovery() {
 fn node_without_its_last_entry_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let store = make_store(dir.path());
-    let last = open(&store).group(0).unwrap().log_range().end - 1;
+
+    // Append an entry that the rows do not contain, and delete it.
+    let storage = open(&store).group(0).unwrap();
+    let last = storage.log_range().end;
+    let entry = common::entry(last, storage.hard_state().term, [COMMANDS]);
+    storage.append(&[entry]).unwrap();
+    drop(storage);
     tamper(&store, |db| db.delete(keys::entry(0, last)).unwrap());
 
     let doctor = on(&store, &["doctor"]);

@@ -1,5 +1,6 @@
 //! Reads a whole store, with a progress bar.
 
+use std::cell::OnceCell;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
@@ -44,8 +45,8 @@ impl StoreReader {
         })
     }
 
-    /// Returns the ids of all groups, or none if RocksDB cannot list them. An open refuses such a
-    /// store.
+    /// Returns the ids of all groups, or none if RocksDB cannot list them. The diagnosis reports
+    /// that.
     pub fn groups(&self) -> Vec<u64> {
         self.view.groups().unwrap_or_default()
     }
@@ -71,7 +72,8 @@ impl StoreReader {
         }
 
         let bar = progress_bar(entries)?;
-        let read = |group: &u64| GroupScan::read(&self.view, *group, |count| bar.inc(count));
+        let rows = OnceCell::new();
+        let read = |group: &u64| GroupScan::read(&self.view, *group, &rows, |count| bar.inc(count));
         let scans = groups.iter().map(read).collect();
         bar.finish_and_clear();
         scans

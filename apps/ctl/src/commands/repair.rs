@@ -118,7 +118,7 @@ fn repair(
         format!("repairing the store; it may be changed in part, the undo copy is {undo}")
     };
     match &plan.store {
-        StoreRepair::Nothing | StoreRepair::ReplaceSstFiles => {}
+        StoreRepair::Nothing => {}
         StoreRepair::WriteCurrent(manifest) => locked
             .write_current(manifest)
             .with_context(partly_changed)?,
@@ -126,11 +126,20 @@ fn repair(
             .accept_loss(&reader.view)
             .with_context(partly_changed)?,
     }
+    let has_refused_files = reader.view.is_refused_for_entry_files();
     drop(reader);
 
     let changes = plan.changes();
     let snapshots = common.snapshots.as_deref();
-    let editor = locked.edit(snapshots).with_context(partly_changed)?;
+    let editor = if has_refused_files {
+        locked.edit_despite_entry_files(snapshots)
+    } else {
+        locked.edit(snapshots)
+    };
+    let editor = editor.with_context(partly_changed)?;
+
+    // One atomic write takes the lost entries out of all logs. If the repair is interrupted after
+    // it, the next one finds corrupt files that no log needs, and only replaces them.
     if !changes.is_empty() {
         editor.write(&changes).with_context(partly_changed)?;
     }
@@ -141,7 +150,7 @@ fn repair(
             healed.with_context(partly_changed)?;
         }
     }
-    if !supplies.is_empty() || plan.store == StoreRepair::ReplaceSstFiles {
+    if !supplies.is_empty() || plan.replaces_sst_files {
         editor
             .replace_corrupt_sst_files()
             .with_context(partly_changed)?;
@@ -149,12 +158,20 @@ fn repair(
     Ok(undo)
 }
 
-/// Returns a path next to the store with the time in its name.
+/// Returns an unused path next to the store with the time in its name.
 fn undo_dir(dir: &Path) -> Result<PathBuf> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-    let mut name = dir.canonicalize()?.into_os_string();
-    name.push(format!(".undo-{now}"));
-    Ok(name.into())
+    let store = dir.canonicalize()?;
+    let mut seconds = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
+
+    // An interrupted repair may have made its copy within the same second.
+    loop {
+        let mut name = store.clone().into_os_string();
+        name.push(format!(".undo-{seconds}"));
+        if !Path::new(&name).exists() {
+            return Ok(name.into());
+        }
+        seconds += 1;
+    }
 }
 
 fn report(common: &Common, diagnosis: &Diagnosis, outcome: &Outcome, exit: Exit) -> Result<()> {

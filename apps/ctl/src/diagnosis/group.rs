@@ -7,21 +7,25 @@ use super::finding::{Code, Finding};
 use crate::scan::log::{Fault, Problem};
 use crate::scan::{GroupScan, MachineData, RecordFault};
 
-/// Returns the findings of a group. They are empty if and only if an open accepts the group.
+/// Returns the findings of a group. They are empty if and only if an open accepts the group, and its
+/// state machine has the snapshot that it is known to need.
 pub fn findings(scan: &GroupScan) -> Vec<Finding> {
-    // A fault that an open accepts lies outside the log, where no read reaches.
-    let Some(refusal) = &scan.refusal else {
-        return Vec::new();
-    };
-
     let mut examination = Examination {
         scan,
         group: scan.states.group,
         commit: scan.states.commit().unwrap_or(u64::MAX),
         findings: Vec::new(),
     };
+    examination.check_needed_snapshot();
+
+    // Any other fault that an open accepts lies outside the log, where no read reaches.
+    let Some(refusal) = &scan.refusal else {
+        return examination.findings;
+    };
+
     examination.check_records();
     examination.check_entries();
+    examination.check_scan();
     examination.check_bounds();
     examination.check_uncommit_index();
     examination.check_snapshot_file();
@@ -41,7 +45,7 @@ pub fn findings(scan: &GroupScan) -> Vec<Finding> {
     findings
 }
 
-/// Collects the findings of a group that an open refuses.
+/// Collects the findings of a group.
 struct Examination<'a> {
     scan: &'a GroupScan,
     group: u64,
@@ -68,6 +72,15 @@ impl Examination<'_> {
             found: found.to_string(),
             meaning,
         });
+    }
+
+    fn check_needed_snapshot(&mut self) {
+        if self.scan.lacks_needed_snapshot() {
+            let key = keys::meta(self.group, Meta::Snapshot);
+            let expected = "the snapshot of a state machine in memory";
+            let meaning = meaning_of_record(Meta::Snapshot);
+            self.add(Code::RecordMissing, &key, expected, "none", meaning);
+        }
     }
 
     fn check_records(&mut self) {
@@ -131,13 +144,32 @@ impl Examination<'_> {
         }
     }
 
+    /// Reports a failed scan of the log, unless an unreadable entry explains it.
+    fn check_scan(&mut self) {
+        let log = &self.scan.log;
+        let is_explained = log
+            .problems
+            .iter()
+            .any(|problem| problem.fault == Fault::Unreadable);
+
+        if let Some(cause) = &log.scan_failure
+            && !is_explained
+        {
+            let key = keys::entry(self.group, log.lowest_stored.unwrap_or(0));
+            let meaning =
+                "a corrupt SST file stops the scan of this log, so the group does not open";
+            self.add(Code::SstCorrupt, &key, "a readable log", cause, meaning);
+        }
+    }
+
     /// Explains the loss of the entries `low..=high`.
     fn meaning_of_loss(&self, low: u64, high: u64) -> &'static str {
         let snapshot = self.scan.states.snapshot.as_ref();
         let snapshot_index = snapshot.map_or(0, |snapshot| snapshot.index);
+        let conf_state = self.scan.states.conf_state.as_ref();
+        let applied = conf_state.map_or(0, |state| state.applied);
 
-        // The log must keep the term of the last applied entry, so that entry is needed.
-        if matches!(self.scan.data, MachineData::Applied(applied) if high < applied) {
+        if self.scan.data == MachineData::Applied && high <= applied {
             "the state machine has applied these entries, and its data in the store is intact"
         } else if high <= snapshot_index {
             "the snapshot covers it; nothing is lost if the snapshot is intact"
@@ -173,7 +205,7 @@ impl Examination<'_> {
             self.add(Code::Hole, &key, expected, "the end of the log", meaning);
         }
 
-        if let Some(lowest) = log.lowest()
+        if let Some(lowest) = log.lowest_stored
             && lowest > first.first_index
         {
             let meaning = self.meaning_of_loss(first.first_index, lowest - 1);

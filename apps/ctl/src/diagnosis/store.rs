@@ -9,6 +9,18 @@ use crate::exit::Exit;
 
 /// Returns the errors with which an open refuses the store before it reads any group.
 pub fn findings(view: &View) -> Vec<Finding> {
+    if let Some(refusal) = view.refusal()
+        && view.is_refused_for_entry_files()
+    {
+        let meaning = "the file holds only entries; the findings of the groups name the lost ones";
+        return vec![Finding::from_error(
+            Code::SstCorrupt,
+            None,
+            refusal,
+            meaning,
+        )];
+    }
+
     let mut findings = Vec::from_iter(view.refusal().map(finding));
 
     // If the file `CURRENT` is missing, the open may fail again after a repair has restored it.

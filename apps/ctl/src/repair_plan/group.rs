@@ -5,6 +5,9 @@
 //! Every other step loses data that the node has acknowledged. This includes uncommitted entries,
 //! because the leader may have counted them, and the commit index: a node that forgets the commit
 //! of a membership change could elect a leader with the old members.
+//!
+//! An entry that a corrupt part of an SST file could hold counts as lost, like a missing one. A
+//! repair is refused if the state machine is known to be unable to start after it.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -73,8 +76,9 @@ struct Planner<'a> {
 /// The reason why the group cannot be repaired.
 pub fn plan(scan: &GroupScan) -> Result<Vec<Step>, String> {
     let states = &scan.states;
-    if scan.log.is_unreadable {
-        return Err("RocksDB cannot read all of its SST files".into());
+    // Only the recorded bounds tell which entries a corrupt block could hold.
+    if scan.log.scan_failure.is_some() && (states.first.is_err() || states.last.is_err()) {
+        return Err("an SST file is corrupt, and the bounds of the log are lost".into());
     }
     if scan.log.has_unknown_keys {
         return Err("there are unknown keys between the entries".into());
@@ -91,12 +95,10 @@ pub fn plan(scan: &GroupScan) -> Result<Vec<Step>, String> {
     if scan.metadata_corruption.is_some() {
         return Err("a metadata record is corrupt".into());
     }
-    // Without the record of the snapshot, the node would take its partial data for complete.
-    if scan.data == MachineData::Restoring && scan.snapshot_corruption.is_some() {
-        return Err("the state machine's data is incomplete without the snapshot".into());
-    }
 
     let base = find_base(scan, conf_state.applied)?;
+    check_machine_can_start(scan, base, conf_state.applied)?;
+
     let mut planner = Planner {
         scan,
         states,
@@ -115,6 +117,28 @@ pub fn plan(scan: &GroupScan) -> Result<Vec<Step>, String> {
     planner.repair_uncommit_index();
     planner.repair_snapshot();
     Ok(planner.steps)
+}
+
+/// Checks that the state machine does not depend on a snapshot that is lost.
+fn check_machine_can_start(scan: &GroupScan, base: Base, applied: u64) -> Result<(), String> {
+    if scan.snapshot_corruption.is_none() && !scan.lacks_needed_snapshot() {
+        return Ok(());
+    }
+
+    let is_latest_state = matches!(&scan.states.snapshot, Ok(record) if record.index == applied);
+    let obstacle = match scan.data {
+        // The log cannot replace the snapshot, because it never has the machine's initial state.
+        MachineData::InMemory => {
+            "the state machine is in memory, and cannot start without the snapshot"
+        }
+        // Without the record of the snapshot, the node would take its partial data for complete.
+        MachineData::Restoring => "the state machine's data is incomplete without the snapshot",
+        MachineData::Unknown if is_latest_state && base.index > 0 => {
+            "the snapshot is the only known copy of the state machine's data"
+        }
+        MachineData::Unknown | MachineData::Applied | MachineData::Unverified => return Ok(()),
+    };
+    Err(obstacle.into())
 }
 
 /// Returns the start of the log: by its record or, if that is faulty, by the entries.
@@ -174,25 +198,11 @@ impl Planner<'_> {
 
     /// Deletes entries at either end, so that sound entries without a gap remain.
     fn repair_log(&mut self) -> Result<(), String> {
-        let lacks_committed_entry = self.last < self.highest() && self.last < self.commit;
-        if lacks_committed_entry {
-            self.base = self.base_after(self.last + 1)?;
-            self.last = self.scan.log.last_sound_after(self.base.index);
+        let mut loss = Loss::None;
+        if self.lacks_committed_entry() {
+            loss = self.skip_covered_entries()?;
         }
-
-        let recorded_first = self.states.first.as_ref();
-        let recorded_base = recorded_first.map(|first| first.truncated_index);
-        let lowest = self.scan.log.lowest().unwrap_or(u64::MAX);
-        if recorded_base != Ok(self.base.index) && lowest <= self.base.index {
-            let description = format!(
-                "delete the entries up to {}, which are applied and not needed",
-                self.base.index
-            );
-            let group = self.states.group;
-            let end = keys::entry(group, self.base.index.saturating_add(1));
-            let change = Change::DeleteRange(keys::entry(group, 0), end);
-            self.add_step(description, Loss::None, change);
-        }
+        self.delete_entries_before_log(loss);
 
         if self.last < self.highest() {
             let from = self.last + 1;
@@ -208,54 +218,102 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Returns a start of the log with which the committed entry `lost` is not needed.
-    fn base_after(&self, lost: u64) -> Result<Base, String> {
-        let by_snapshot = self.base_at_snapshot(lost);
-        if let Ok(base) = by_snapshot
-            && self.scan.log.last_sound_after(base.index) >= self.commit
+    fn lacks_committed_entry(&self) -> bool {
+        self.last < self.highest() && self.last < self.commit
+    }
+
+    /// Moves the start of the log past all lost committed entries, and returns the resulting loss.
+    fn skip_covered_entries(&mut self) -> Result<Loss, String> {
+        if let Ok(snapshot) = &self.states.snapshot
+            && self.scan.snapshot_corruption.is_none()
+            && snapshot.index > self.last
         {
-            return Ok(base);
+            self.start_after(Base {
+                index: snapshot.index,
+                term: snapshot.term,
+            });
+        }
+        if !self.lacks_committed_entry() {
+            return Ok(Loss::None);
         }
 
-        match self.base_within_data(lost) {
-            Some(base) => Ok(base),
-            None => by_snapshot,
+        let loss = match self.scan.data {
+            MachineData::Applied => Loss::None,
+            MachineData::Unverified => Loss::Acknowledged,
+            _ => return Err(self.describe_lost_entry()),
+        };
+        if self.applied > self.last {
+            self.start_after(self.base_within_data()?);
+        }
+
+        if self.lacks_committed_entry() {
+            return Err(self.describe_lost_entry());
+        }
+        Ok(loss)
+    }
+
+    fn start_after(&mut self, base: Base) {
+        self.base = base;
+        self.last = self.scan.log.last_sound_after(base.index);
+    }
+
+    /// Returns the earliest start from which sound entries lead to the applied index. The entry at
+    /// that start is deleted too, because the log needs its term.
+    fn base_within_data(&self) -> Result<Base, String> {
+        let log = &self.scan.log;
+        let mut runs = log.runs.iter();
+        let index = match runs.find(|run| (run.low..=run.high).contains(&self.applied)) {
+            Some(run) => run.low,
+            None => self.applied,
+        };
+
+        match log.term(index).or_else(|| self.scan.term_of_lost(index)) {
+            Some(term) => Ok(Base { index, term }),
+            None => Err(format!(
+                "the term of entry {index}, the last applied one, is lost"
+            )),
         }
     }
 
-    /// Returns the earliest start after `lost` from which sound entries lead to the state machine's
-    /// data in the store. The entry at that start is deleted too, because the log needs its term.
-    fn base_within_data(&self, lost: u64) -> Option<Base> {
-        let MachineData::Applied(applied) = self.scan.data else {
-            return None;
+    /// Explains why the log cannot do without the committed entry that follows its sound entries.
+    fn describe_lost_entry(&self) -> String {
+        let lost = self.last + 1;
+        let reason = match &self.states.snapshot {
+            Ok(snapshot) if snapshot.index >= lost => {
+                "the file of the snapshot that covers it is missing or corrupt"
+            }
+            _ => "no snapshot covers it",
         };
-
-        let mut runs = self.scan.log.runs.iter();
-        let run = runs.find(|run| run.low > lost && (run.low..=run.high).contains(&applied))?;
-        Some(Base {
-            index: run.low,
-            term: self.scan.log.term(run.low)?,
-        })
+        format!("entry {lost} is committed and lost, and {reason}")
     }
 
-    fn base_at_snapshot(&self, lost: u64) -> Result<Base, String> {
-        let snapshot = self.states.snapshot.as_ref().ok();
-        let Some(snapshot) = snapshot.filter(|snapshot| snapshot.index >= lost) else {
-            return Err(format!(
-                "entry {lost} is committed and lost, and no snapshot covers it"
-            ));
+    fn delete_entries_before_log(&mut self, loss: Loss) {
+        let base = self.base.index;
+        let has_such_entries = match &self.states.first {
+            Ok(first) => first.truncated_index < base,
+            Err(_) => self
+                .scan
+                .log
+                .lowest_stored
+                .is_some_and(|lowest| lowest <= base),
         };
-        if self.scan.snapshot_corruption.is_some() {
-            return Err(format!(
-                "entry {lost} is committed and lost, and the file of the snapshot that covers it \
-                 is missing or corrupt"
-            ));
+        if !has_such_entries {
+            return;
         }
 
-        Ok(Base {
-            index: snapshot.index,
-            term: snapshot.term,
-        })
+        let reason = match loss {
+            Loss::None => "are applied and not needed",
+            Loss::Acknowledged => "are lost unless the state machine has applied them durably",
+        };
+        let description = format!("delete the entries up to {base}, which {reason}");
+
+        let group = self.states.group;
+        let end = keys::entry(group, base.saturating_add(1));
+        self.add_step(
+            description,
+            loss,
+            Change::DeleteRange(keys::entry(group, 0), end),
+        );
     }
 
     /// Checks the repaired state by the rules of an open.
@@ -355,13 +413,23 @@ impl Planner<'_> {
         if self.scan.snapshot_corruption.is_some()
             && let Ok(record) = &self.states.snapshot
         {
+            let loss = match self.scan.data {
+                MachineData::Applied => Loss::None,
+                _ => Loss::Acknowledged,
+            };
+            let effect = match loss {
+                Loss::None => "the state machine's data in the store is intact",
+                Loss::Acknowledged => {
+                    "a state machine without another copy of its data cannot start"
+                }
+            };
             let description = format!(
-                "delete the record of the snapshot at {}, whose file is missing or corrupt; a \
-                 state machine without another copy of its data cannot start",
+                "delete the record of the snapshot at {}, whose file is missing or corrupt; \
+                 {effect}",
                 record.index
             );
             let key = keys::meta(self.states.group, Meta::Snapshot);
-            self.add_step(description, Loss::Acknowledged, Change::Delete(key));
+            self.add_step(description, loss, Change::Delete(key));
         }
     }
 

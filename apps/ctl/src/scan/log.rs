@@ -1,16 +1,14 @@
 //! The entries of a group as they are on disk, within the recorded bounds or not.
 
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, RangeInclusive};
 
-use raft_rocks::internal::record;
+use raft_rocks::internal::{Reason, record};
 use raft_rocks::keys::{self, Key};
 use raft_rocks::tools::View;
+use raft_rocks::{Error, Result};
 
 /// The number of problems that a scan lists. Further ones are only counted.
 const PROBLEMS_MAX: usize = 100;
-
-/// The limit on the entries that are read one by one after a failed scan.
-const PROBES_MAX: u64 = 1_000_000;
 
 /// Why an entry cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,20 +83,26 @@ pub struct LogScan {
     pub has_unknown_keys: bool,
     pub entries: u64,
     pub bytes: u64,
+    /// The lowest index of a stored entry, sound or not.
+    pub lowest_stored: Option<u64>,
     /// The highest index of a stored entry, sound or not; 0 if there is none.
     pub highest: u64,
-    /// Whether RocksDB failed to read a part of the log.
-    pub is_unreadable: bool,
+    /// Why RocksDB could not scan the log. All entries may still be readable one by one, if the
+    /// corrupt part of the SST file has only replaced entries or those of other groups.
+    pub scan_failure: Option<String>,
 }
 
 impl LogScan {
-    /// Reads every entry. `recorded_last` is the last index by the group's own record.
+    /// Reads every entry. `recorded` are the indexes of the log by the group's own records.
+    ///
+    /// # Errors
+    /// A read has failed for another reason than corruption, so its entry may be intact.
     pub fn read(
         view: &View,
         group: u64,
-        recorded_last: u64,
+        recorded: RangeInclusive<u64>,
         mut progress: impl FnMut(u64),
-    ) -> Self {
+    ) -> Result<Self> {
         let mut log = LogScan::default();
         let low = keys::entry(group, 0);
         let high = keys::entries_end(group);
@@ -113,46 +117,52 @@ impl LogScan {
             Ok(ControlFlow::Continue(()))
         });
 
-        if let Err(e) = scanned {
-            log.is_unreadable = true;
-            log.probe(view, group, recorded_last, &e.to_string());
+        match scanned {
+            Ok(()) => return Ok(log),
+            Err(e) if e.is_corruption() => log.scan_failure = Some(evidence(&e)),
+            Err(e) => return Err(e),
         }
-        log
+
+        // A scan cannot pass a corrupt block. The read of a single entry fails only if that block
+        // could hold the entry.
+        let next = log.highest.saturating_add(1).max(*recorded.start());
+        for index in next..=*recorded.end() {
+            log.probe(view, group, index)?;
+            progress(1);
+        }
+        Ok(log)
     }
 
-    /// Reads the entries one by one after a scan has failed.
-    fn probe(&mut self, view: &View, group: u64, recorded_last: u64, why: &str) {
-        let mut has_unreadable_entry = false;
-        let from = self.highest.saturating_add(1);
-        for index in from..=recorded_last.min(from.saturating_add(PROBES_MAX)) {
-            match view.get(&keys::entry(group, index)) {
-                Ok(Some(value)) => self.add_entry(group, index, &value),
-                Ok(None) => {}
-                Err(_) => {
-                    has_unreadable_entry = true;
-                    self.highest = index;
-                    self.add_problem(index, index, Fault::Unreadable, why);
-                }
+    /// Reads a single entry.
+    fn probe(&mut self, view: &View, group: u64, index: u64) -> Result<()> {
+        match view.get(&keys::entry(group, index)) {
+            Ok(Some(value)) => self.add_entry(group, index, &value),
+            Ok(None) => {}
+            Err(e) if e.is_corruption() => {
+                self.advance_to(index);
+                self.add_problem(index, index, Fault::Unreadable, &evidence(&e));
             }
+            Err(e) => return Err(e),
+        }
+        Ok(())
+    }
+
+    /// Records that the next stored entry has `index`, and the gap before it.
+    fn advance_to(&mut self, index: u64) {
+        let expected_index = self.highest.checked_add(1);
+        if self.highest > 0 && Some(index) != expected_index {
+            self.add_problem(self.highest + 1, index - 1, Fault::Missing, "none");
         }
 
-        // No single read has failed, so the failure of the scan is reported after the last entry.
-        if !has_unreadable_entry {
-            let index = self.highest.saturating_add(1);
-            self.add_problem(index, index, Fault::Unreadable, why);
-        }
+        self.lowest_stored.get_or_insert(index);
+        self.highest = index;
     }
 
     /// Adds the next stored entry to the runs if it is sound, and otherwise to the problems.
     fn add_entry(&mut self, group: u64, index: u64, value: &[u8]) {
         self.entries += 1;
         self.bytes += value.len() as u64;
-
-        let expected_index = self.highest.checked_add(1);
-        if self.highest > 0 && Some(index) != expected_index {
-            self.add_problem(self.highest + 1, index - 1, Fault::Missing, "none");
-        }
-        self.highest = index;
+        self.advance_to(index);
 
         let term = match record::view_entry(group, index, value) {
             Ok(view) => view.term,
@@ -211,10 +221,24 @@ impl LogScan {
         self.runs.iter().find_map(|run| run.term(index))
     }
 
+    /// Returns the term of the last sound entry before the faulty entry `index`.
+    pub fn term_before(&self, index: u64) -> Option<u64> {
+        let run = self.runs.iter().rfind(|run| run.high < index)?;
+        Some(run.last_term())
+    }
+
     /// Returns the problems that reach `from` or lie after it.
     pub fn problems_from(&self, from: u64) -> impl Iterator<Item = &Problem> {
         self.problems
             .iter()
             .filter(move |problem| problem.high >= from)
+    }
+}
+
+/// Describes corruption without the error's advice to replace the node, which a repair may spare.
+fn evidence(error: &Error) -> String {
+    match error {
+        Error(Reason::Corruption { found, .. }) => found.clone(),
+        other => other.to_string(),
     }
 }

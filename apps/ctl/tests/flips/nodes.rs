@@ -1,0 +1,78 @@
+//! Corrupt SST files in the log of a `DurableNode`.
+//!
+//! Regression: the tool gave up on a store with any unreadable entry, even one that was not needed.
+
+use raft_rocks::node::DurableNode;
+
+use crate::machines::{COMMANDS, List, Machine, Rows, assert_restart, config, make_members};
+use crate::store::Part::{self, Block, Footer, Index, Properties};
+
+const LAST: u64 = COMMANDS - 1;
+
+/// Makes the flips of each case in a copy of a sole voter's store, repairs it and restarts the node.
+fn assert_each_is_repaired(machine: &impl Machine, cases: &[(Part, &[u64])]) {
+    for group in [0, 7] {
+        let [sound] = make_members(group, machine);
+
+        for &(part, commands) in cases {
+            let store = sound.copy();
+            for &number in commands {
+                store.flip(part, group, number);
+            }
+
+            store.assert_repairs_without_loss();
+            assert_restart(&[store], group, machine);
+        }
+    }
+}
+
+#[test]
+fn blocks_that_the_rows_cover_are_dropped() {
+    let cases: [(Part, &[u64]); 3] = [(Block, &[300]), (Block, &[LAST]), (Block, &[205, 299, 420])];
+    assert_each_is_repaired(&Rows, &cases);
+}
+
+#[test]
+fn files_that_the_rows_cover_are_dropped() {
+    assert_each_is_repaired(&Rows, &[(Index, &[250]), (Footer, &[LAST])]);
+}
+
+#[test]
+fn blocks_that_the_snapshot_covers_are_dropped() {
+    assert_each_is_repaired(&List::INLINE, &[(Block, &[340]), (Block, &[205, 299])]);
+}
+
+#[test]
+fn file_that_the_snapshot_covers_is_dropped() {
+    assert_each_is_repaired(&List::IN_FILE, &[(Properties, &[250])]);
+}
+
+/// The snapshot has command 399, but not the next one in its block. The sole voter has not stored
+/// the commit of the later commands, so the operator may give them up.
+#[test]
+fn corruption_that_reaches_past_the_snapshot_is_a_loss() {
+    let [sound] = make_members(0, &List::INLINE);
+
+    for (part, number) in [(Block, 399), (Footer, 340)] {
+        let store = sound.copy();
+        store.flip(Block, 0, 250);
+        store.flip(part, 0, number);
+
+        store.assert_repairs_with_loss();
+
+        let node = DurableNode::restart(store.group(0), config(1), List::INLINE).unwrap();
+        assert!(List::numbers(&node).ends_with(b"00000399"));
+    }
+}
+
+#[test]
+fn repaired_members_lead_and_follow_in_their_group() {
+    let stores = make_members::<3>(0, &Rows);
+
+    for (store, number) in stores.iter().zip([LAST, 340]) {
+        store.flip(Block, 0, number);
+        store.assert_repairs_without_loss();
+    }
+
+    assert_restart(&stores, 0, &Rows);
+}
