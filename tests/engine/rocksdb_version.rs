@@ -94,6 +94,10 @@ fn raise_table_format(dir: &Path) {
         // An SST file ends with its format version (4 bytes) and a magic number (8 bytes).
         let at = bytes.len() - 12;
         bytes[at..at + 4].copy_from_slice(&8_u32.to_le_bytes());
+
+        // Another format also gives the footer another checksum.
+        let checksum_at = bytes.len() - 48;
+        bytes[checksum_at] ^= 1;
     });
 }
 

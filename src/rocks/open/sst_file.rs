@@ -25,6 +25,7 @@ use crate::error::{Error, Result};
 pub(super) const FOOTER_LEN: usize = 53;
 /// The place of the footer's own checksum, which is computed with zeros in this place.
 pub(super) const FOOTER_CHECKSUM: Range<usize> = 5..9;
+const FOOTER_FORMAT: Range<usize> = 41..45;
 /// The length of the compression type and the checksum that follow each block.
 const TRAILER_LEN: u64 = 5;
 const MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
@@ -156,14 +157,11 @@ impl Footer {
         let stored_checksum = LittleEndian::read_u32(&bytes[FOOTER_CHECKSUM]);
         let salt = LittleEndian::read_u32(&bytes[9..13]);
         let metaindex_len = u64::from(LittleEndian::read_u32(&bytes[13..17]));
-        let format = LittleEndian::read_u32(&bytes[41..45]);
+        let format = LittleEndian::read_u32(&bytes[FOOTER_FORMAT]);
         let magic = LittleEndian::read_u64(&bytes[45..]);
 
         if magic != MAGIC {
             return Err(Fault::Footer);
-        }
-        if format > FORMAT_MAX {
-            return Err(Fault::NewerFormat);
         }
 
         // Compute the checksum as if the type were XXH3. If it matches although the footer names
@@ -171,6 +169,17 @@ impl Footer {
         bytes[0] = XXH3;
         bytes[FOOTER_CHECKSUM].fill(0);
         let is_valid_as_xxh3 = checksum(&bytes, salt, offset) == Some(stored_checksum);
+
+        if format > FORMAT_MAX {
+            // Likewise, the number of the format is corrupt if the checksum matches a known one.
+            for known_format in 6..=FORMAT_MAX {
+                LittleEndian::write_u32(&mut bytes[FOOTER_FORMAT], known_format);
+                if checksum(&bytes, salt, offset) == Some(stored_checksum) {
+                    return Err(Fault::Footer);
+                }
+            }
+            return Err(Fault::NewerFormat);
+        }
 
         match (format, checksum_type) {
             (_, XXH3) if is_valid_as_xxh3 => Ok(Some(Footer {

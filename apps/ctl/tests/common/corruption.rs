@@ -203,6 +203,10 @@ fn newer_table_format(store: &Path) {
     let mut bytes = fs::read(table).unwrap();
     let at = bytes.len() - 12;
     bytes[at] = 99;
+
+    // Another format also gives the footer another checksum.
+    let checksum_at = bytes.len() - 48;
+    bytes[checksum_at] ^= 1;
     fs::write(table, bytes).unwrap();
 }
 

@@ -5,7 +5,7 @@
 use raft_rocks::node::DurableNode;
 
 use crate::machines::{COMMANDS, List, Machine, Rows, assert_restart, config, make_members};
-use crate::store::Part::{self, Block, Footer, Index, Properties};
+use crate::store::Part::{self, Block, Footer, Format, Index, Properties};
 
 const LAST: u64 = COMMANDS - 1;
 
@@ -34,7 +34,10 @@ fn blocks_that_the_rows_cover_are_dropped() {
 
 #[test]
 fn files_that_the_rows_cover_are_dropped() {
-    assert_each_is_repaired(&Rows, &[(Index, &[250]), (Footer, &[LAST])]);
+    assert_each_is_repaired(
+        &Rows,
+        &[(Index, &[250]), (Footer, &[LAST]), (Format, &[250])],
+    );
 }
 
 #[test]

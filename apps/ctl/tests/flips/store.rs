@@ -30,6 +30,8 @@ pub enum Part {
     Index,
     Properties,
     Footer,
+    /// The number of the file's format, in the footer.
+    Format,
 }
 
 pub struct Store {
@@ -82,11 +84,13 @@ impl Store {
         for file in files {
             // The index directly precedes the properties, whose names have this prefix.
             let properties = find(&file, "rocksdb").unwrap();
+            let len = file.metadata().unwrap().len() as usize;
             let offset = match part {
                 Part::Block => find(&file, text).unwrap(),
                 Part::Index => properties - 15,
                 Part::Properties => properties,
-                Part::Footer => file.metadata().unwrap().len() as usize - 1,
+                Part::Footer => len - 1,
+                Part::Format => len - 12,
             };
             common::flip_bit(&file, offset);
         }
