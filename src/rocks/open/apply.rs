@@ -83,7 +83,7 @@ impl PlannedOpen {
         })
     }
 
-    /// Locks the WALs too, and then calls `make_plan` with the directories of the store and of them.
+    /// Locks the WALs too, and then calls `make_plan` with `dir` and `wal_dir`.
     pub(in crate::rocks) fn with_plan(
         dir: &Path,
         wal_dir: PathBuf,

@@ -7,8 +7,8 @@ use super::finding::{Code, Finding};
 use crate::scan::log::{Fault, Problem};
 use crate::scan::{GroupScan, MachineData, RecordFault};
 
-/// Returns the findings of a group. They are empty if and only if an open accepts the group, and its
-/// state machine has the snapshot that it is known to need.
+/// Returns the findings of a group. They are empty if and only if an open accepts the group, and
+/// its state machine has the snapshot that it is known to need.
 pub fn findings(scan: &GroupScan) -> Vec<Finding> {
     let mut examination = Examination {
         scan,

@@ -9,7 +9,7 @@ use crate::store::Part::{self, Block, Footer, Format, Index, Properties};
 
 const LAST: u64 = COMMANDS - 1;
 
-/// Makes the flips of each case in a copy of a sole voter's store, repairs it and restarts the node.
+/// Makes the flips of each case in a copy of a sole voter's store, then repairs and restarts it.
 fn assert_each_is_repaired(machine: &impl Machine, cases: &[(Part, &[u64])]) {
     for group in [0, 7] {
         let [sound] = make_members(group, machine);

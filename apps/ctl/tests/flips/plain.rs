@@ -35,8 +35,8 @@ fn take_snapshot(storage: &RaftMachineStorage, index: u64) {
         .unwrap();
 }
 
-/// Returns a store in which the groups from 1 on share one segment. Each has the committed entries 1
-/// to 100, and a snapshot at the given index.
+/// Returns a store in which the groups from 1 on share one segment. Each has the committed entries
+/// 1 to 100, and a snapshot at the given index.
 fn shared_segment(snapshots: &[u64]) -> Store {
     let store = Store::new(&[]);
     let opened = common::open(&store.path);
@@ -144,7 +144,7 @@ fn first_block_of_a_log_with_high_indexes_is_dropped() {
     assert_replays(&store, 0, BASE + 51..BASE + 101);
 }
 
-/// The entries that replace those in the corrupt block have the same keys, and are still in the WAL.
+/// The entries that replace those in the corrupt block have the same keys, and are in the WAL.
 #[test]
 fn block_of_replaced_entries_does_not_shorten_the_log() {
     let store = Store::new(&[]);
