@@ -203,6 +203,13 @@ impl Setup {
         Workload::after(self.seed ^ (group << 32), !self.syncs.may_lose(), done)
     }
 
+    /// Returns the models of the groups in a new store.
+    fn empty_groups(&self) -> Vec<Group> {
+        (0..self.groups)
+            .map(|id| Group::new(id, self.workload(id, 0)))
+            .collect()
+    }
+
     fn read_acknowledged(&self) -> Vec<u64> {
         let bytes = std::fs::read(&self.acknowledged).unwrap();
         let slots = bytes.chunks_exact(8);
@@ -232,13 +239,24 @@ fn child(setup: &Setup) {
         .write(true)
         .open(&setup.acknowledged)
         .unwrap();
+    write_until_cut(setup, &store, move |slot, count| {
+        report.write_all_at(&count.to_le_bytes(), slot * 8).unwrap();
+    });
+}
+
+/// Runs all workloads, and calls `report` with each new count and its slot.
+fn write_until_cut(
+    setup: &Setup,
+    store: &RaftStore,
+    report: impl Fn(u64, u64) + Send + Sync + 'static,
+) {
     let reports = Arc::new(Reports {
-        file: report,
+        report: Box::new(report),
         total: AtomicU64::new(0),
         cut_after: setup.cut_after,
     });
     if setup.rewrites {
-        delete_a_long_log(&store, setup.groups).unwrap();
+        delete_a_long_log(store, setup.groups).unwrap();
     }
 
     std::thread::scope(|threads| {
@@ -246,20 +264,19 @@ fn child(setup: &Setup) {
             // A default WAL holds 16 MiB. Write 13 to 16 MiB after zero, one or two whole WALs, so
             // that the cut comes near the end of the first or second WAL, or of a recycled one.
             let mib = 13 + 16 * (setup.cut_after % 3) + setup.cut_after % 4;
-            (0..mib).for_each(|_| slide_bulk(&store).unwrap());
-            threads.spawn(|| while slide_bulk(&store).is_ok() {});
+            (0..mib).for_each(|_| slide_bulk(store).unwrap());
+            threads.spawn(|| while slide_bulk(store).is_ok() {});
         }
         if setup.rewrites {
-            threads.spawn(|| while delete_a_long_log(&store, setup.groups).is_ok() {});
+            threads.spawn(|| while delete_a_long_log(store, setup.groups).is_ok() {});
         }
         if !setup.syncs.may_lose() {
-            threads.spawn(|| while write_churn_step(setup, &store, &reports).is_ok() {});
+            threads.spawn(|| while write_churn_step(setup, store, &reports).is_ok() {});
         }
         if setup.batches {
-            threads.spawn(|| while write_batch(setup, &store, &reports).is_ok() {});
+            threads.spawn(|| while write_batch(setup, store, &reports).is_ok() {});
         }
         for (group, done) in (0..setup.groups).zip(setup.read_acknowledged()) {
-            let store = &store;
             let reports = Arc::clone(&reports);
             threads.spawn(move || write_group(setup, store, group, done, &reports));
         }
@@ -357,15 +374,14 @@ fn random_bytes(len: usize) -> Vec<u8> {
 
 /// Reports acknowledged writes to the parent.
 struct Reports {
-    file: File,
+    report: Box<dyn Fn(u64, u64) + Send + Sync>,
     total: AtomicU64,
     cut_after: u64,
 }
 
 impl Reports {
     fn record(&self, slot: u64, done: u64) {
-        let bytes = done.to_le_bytes();
-        self.file.write_all_at(&bytes, slot * 8).unwrap();
+        (self.report)(slot, done);
     }
 
     fn has_asked_for_cut(&self) -> bool {
@@ -447,9 +463,9 @@ struct Child {
 }
 
 impl Child {
-    fn start(setup: &Setup, test: &str) -> Child {
+    fn start(setup: &Setup, mut command: Command) -> Child {
         let stderr = setup.acknowledged.with_file_name("stderr");
-        let process = test_process(test)
+        let process = command
             .env(CHILD, setup.to_text())
             .stdout(Stdio::piped())
             .stderr(File::create(&stderr).unwrap())
@@ -525,6 +541,14 @@ struct Seen {
 impl Seen {
     fn cuts_after_writes(&self) -> u64 {
         self.cuts - self.cuts_in_recovery
+    }
+
+    fn assert_nothing_is_lost(&self) {
+        assert_eq!(self.refused, 0, "{self:?}");
+        assert_eq!(self.lost, 0, "{self:?}");
+        assert_eq!(self.wrong, 0, "{self:?}");
+        assert_eq!(self.regressed, 0, "{self:?}");
+        assert_eq!(self.holes, 0, "{self:?}");
     }
 
     /// Appends the counts to the report of `make crash`.
@@ -657,9 +681,8 @@ impl Run {
         Ok(())
     }
 
-    /// Runs `cuts` rounds of writes, a power cut and a check on one store with random settings.
-    /// Ends early if the store refuses to open.
-    fn use_up(&mut self, mut disks: Disks, cuts: u64) {
+    /// Chooses the settings for a new store, whose WALs are in its own directory.
+    fn random_setup(&mut self, store: PathBuf, acknowledged: PathBuf) -> Setup {
         // Small memtables cause flushes, which would sync the writes of a control.
         let sizes: &[usize] = if self.syncs.may_lose() {
             &[64 << 20]
@@ -667,14 +690,10 @@ impl Run {
             &[64 << 10, 256 << 10, 4 << 20]
         };
         let varies_options = self.memtable_bytes != Some(0);
-        let mut setup = Setup {
-            store: disks.store.store(),
-            wal_dir: disks
-                .wal
-                .as_ref()
-                .map(Disk::mount_point)
-                .unwrap_or_default(),
-            acknowledged: disks.store.outside("acknowledged"),
+        Setup {
+            store,
+            wal_dir: PathBuf::new(),
+            acknowledged,
             seed: self.random.u64(..),
             groups: [1, 8, 32][self.random.usize(..3)],
             memtable_bytes: self
@@ -688,16 +707,29 @@ impl Run {
             // The control has no batches, because they destroy groups, which every policy syncs.
             batches: !self.syncs.may_lose() && self.random.bool(),
             cut_after: 0,
-        };
+        }
+    }
 
-        let mut groups: Vec<Group> = (0..setup.groups)
-            .map(|id| Group::new(id, setup.workload(id, 0)))
-            .collect();
+    /// Makes the next child continue the workloads of `groups` for a random number of writes.
+    fn prepare_round(&mut self, setup: &mut Setup, groups: &[Group]) {
+        setup.write_acknowledged(&groups.iter().map(|group| group.done).collect::<Vec<_>>());
+
+        // The control needs so many dirty pages that `write_back_some` is unlikely to save all.
+        let at_least = if self.syncs.may_lose() { 100 } else { 1 };
+        setup.cut_after = at_least + self.random.u64(..40 * (1 + setup.groups / 2));
+    }
+
+    /// Runs `cuts` rounds of writes, a power cut and a check on one store with random settings.
+    /// Ends early if the store refuses to open.
+    fn use_up(&mut self, mut disks: Disks, cuts: u64) {
+        let mut setup = self.random_setup(disks.store.store(), disks.store.outside("acknowledged"));
+        if let Some(disk) = &disks.wal {
+            setup.wal_dir = disk.mount_point();
+        }
+
+        let mut groups = setup.empty_groups();
         for _ in 0..cuts {
-            setup.write_acknowledged(&groups.iter().map(|group| group.done).collect::<Vec<_>>());
-            // The control needs so many dirty pages that `write_back_some` is unlikely to save all.
-            let at_least = if self.syncs.may_lose() { 100 } else { 1 };
-            setup.cut_after = at_least + self.random.u64(..40 * (1 + setup.groups / 2));
+            self.prepare_round(&mut setup, &groups);
 
             let (acknowledged, reported) = self.cut(&mut disks, &setup);
             // One round in four cuts the power again, while the next child recovers the store.
@@ -729,7 +761,7 @@ impl Run {
     /// counts limit how many writes the store can have.
     fn cut(&mut self, disks: &mut Disks, setup: &Setup) -> (Vec<u64>, Vec<u64>) {
         self.seen.cuts += 1;
-        let mut child = Child::start(setup, self.test);
+        let mut child = Child::start(setup, test_process(self.test));
         child.wait_for_cut_request();
         (0..self.random.u32(..1_000_000)).for_each(|_| std::hint::spin_loop());
 
@@ -860,11 +892,7 @@ fn run(test: &'static str, syncs: Syncs, wals: Wals) -> Option<Seen> {
 /// Cuts the power repeatedly, and checks that the store always opens with its synced writes.
 fn check_nothing_is_lost(test: &'static str, syncs: Syncs, wals: Wals) {
     if let Some(seen) = run(test, syncs, wals) {
-        assert_eq!(seen.refused, 0, "{seen:?}");
-        assert_eq!(seen.lost, 0, "{seen:?}");
-        assert_eq!(seen.wrong, 0, "{seen:?}");
-        assert_eq!(seen.regressed, 0, "{seen:?}");
-        assert_eq!(seen.holes, 0, "{seen:?}");
+        seen.assert_nothing_is_lost();
     }
 }
 

@@ -226,11 +226,7 @@ impl Disk {
     }
 
     fn unmounted(parent: &Path) -> Result<Disk, String> {
-        // The errors of mkfs and mount would not name this cause.
-        #[expect(unsafe_code, reason = "the call has no arguments and cannot fail")]
-        if unsafe { libc::geteuid() } != 0 {
-            return Err("not root".to_owned());
-        }
+        require_root()?;
 
         let dir = tempfile::tempdir_in(parent).map_err(|e| e.to_string())?;
         let disk = Disk {
@@ -384,21 +380,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Unmounts the disk, and retries while it is busy. A process that another test has just forked
-    /// keeps our files open until its `exec`.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "between two attempts; no event announces it"
-    )]
     fn unmount(&mut self) -> Result<(), String> {
-        let deadline = Instant::now() + UNMOUNT_PATIENCE;
-        loop {
-            match run(Command::new("umount").arg(self.mount_point())) {
-                Ok(()) => break,
-                Err(e) if !e.contains("busy") || Instant::now() >= deadline => return Err(e),
-                Err(_) => std::thread::sleep(Duration::from_millis(20)),
-            }
-        }
+        unmount(&self.mount_point())?;
         self.mounted = false;
         Ok(())
     }
@@ -406,21 +389,7 @@ impl Disk {
     /// Writes back random dirty pages, as the kernel does under memory pressure. `whole` also syncs
     /// some files completely, in random order.
     pub fn write_back_some(&self, random: &mut fastrand::Rng, whole: bool) -> io::Result<()> {
-        let mut files = Vec::new();
-        list(&self.mount_point(), &mut files)?;
-        random.shuffle(&mut files);
-        for path in files {
-            // A deleted file needs no writeback.
-            let Ok(file) = OpenOptions::new().read(true).open(&path) else {
-                continue;
-            };
-            match random.u8(..8) {
-                0 if whole => file.sync_data()?,
-                1..5 => write_back_pages(&file, random)?,
-                _ => {}
-            }
-        }
-        Ok(())
+        write_back_some(&self.mount_point(), random, whole)
     }
 }
 
@@ -445,6 +414,32 @@ fn default_dir() -> PathBuf {
     }
 }
 
+fn require_root() -> Result<(), String> {
+    // The errors of mkfs and mount would not name this cause.
+    #[expect(unsafe_code, reason = "the call has no arguments and cannot fail")]
+    if unsafe { libc::geteuid() } != 0 {
+        return Err("not root".to_owned());
+    }
+    Ok(())
+}
+
+/// Unmounts a disk, and retries while it is busy. A process that another test has just forked
+/// keeps our files open until its `exec`.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "between two attempts; no event announces it"
+)]
+fn unmount(mount_point: &Path) -> Result<(), String> {
+    let deadline = Instant::now() + UNMOUNT_PATIENCE;
+    loop {
+        match run(Command::new("umount").arg(mount_point)) {
+            Ok(()) => return Ok(()),
+            Err(e) if !e.contains("busy") || Instant::now() >= deadline => return Err(e),
+            Err(_) => std::thread::sleep(Duration::from_millis(20)),
+        }
+    }
+}
+
 fn run(command: &mut Command) -> Result<(), String> {
     let name = command.get_program().to_string_lossy().into_owned();
     let output = command.output().map_err(|e| format!("{name}: {e}"))?;
@@ -463,6 +458,24 @@ fn list(dir: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
             Ok(kind) if kind.is_dir() => list(&file.path(), files)?,
             Ok(_) => files.push(file.path()),
             Err(_) => {}
+        }
+    }
+    Ok(())
+}
+
+fn write_back_some(dir: &Path, random: &mut fastrand::Rng, whole: bool) -> io::Result<()> {
+    let mut files = Vec::new();
+    list(dir, &mut files)?;
+    random.shuffle(&mut files);
+    for path in files {
+        // A deleted file needs no writeback.
+        let Ok(file) = OpenOptions::new().read(true).open(&path) else {
+            continue;
+        };
+        match random.u8(..8) {
+            0 if whole => file.sync_data()?,
+            1..5 => write_back_pages(&file, random)?,
+            _ => {}
         }
     }
     Ok(())
