@@ -2,6 +2,9 @@
 //!
 //! A program that mounts them has to invoke [`private_mounts!`](crate::private_mounts).
 
+pub mod cache;
+pub mod trace;
+
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -103,7 +106,8 @@ impl FileSystem {
         is_listed() || (run(Command::new("modprobe").arg(self.name())).is_ok() && is_listed())
     }
 
-    fn format(self, image: &Path) -> Result<(), String> {
+    /// Returns the command that formats the image in its next argument.
+    fn mkfs(self) -> Command {
         let mut mkfs = Command::new(format!("mkfs.{}", self.name()));
         match self {
             // No blocks reserved for root. Lazy initialisation would write at random moments.
@@ -114,7 +118,7 @@ impl FileSystem {
             FileSystem::Xfs => mkfs.args(["-q", "-f", "-m", "reflink=1"]),
             FileSystem::Btrfs => mkfs.args(["-q", "-f"]),
         };
-        run(mkfs.arg(image))
+        mkfs
     }
 }
 
@@ -168,7 +172,7 @@ impl Disk {
 
         let image = File::create(self.image()).map_err(|e| e.to_string())?;
         image.set_len(bytes).map_err(|e| e.to_string())?;
-        system.format(&self.image())?;
+        run(system.mkfs().arg(self.image()))?;
         self.mount()?;
         Ok(self)
     }
