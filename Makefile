@@ -7,7 +7,7 @@
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-rest crash nemesis bench microbench fuzz book
-.PHONY: check models powercuts soak package setup fullsize openraftcrash
+.PHONY: check models powercuts cachecuts soak package setup fullsize openraftcrash
 
 STAGE := scripts/stage
 CARGO_TARGET_DIR ?= target
@@ -29,6 +29,7 @@ FUZZ_SECONDS ?= 60
 FUZZ_TARGETS ?= entry_codec keys storage_ops wal manifest sst_end envelope
 CRASH_ROUNDS ?= 160
 POWER_CUTS ?= 1000
+IMAGES ?= 600
 FILE_SYSTEMS ?= ext4 xfs btrfs
 CLUSTER_SEEDS ?= 2000
 # `make test` uses fixed seeds. The long targets run the same tests with more rounds, and with new seeds.
@@ -72,7 +73,7 @@ test-rest: setup ## Tests all other crates: the openraft adapter, the tool, the 
 	@scripts/test --doc $(REST)
 
 crash: setup ## Simulates kills, I/O errors and corrupt files, and as root power cuts and full disks; CRASH_ROUNDS (160) scales it
-	@scripts/setup mounts
+	@scripts/setup crash
 	@$(BUILD_ENGINE_PROGRAM) raft-rocks-crash
 	@$(STAGE) "fault tests" $(CRASH_PROGRAM) --rounds $(CRASH_ROUNDS) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash $(CRASH)
 
@@ -134,6 +135,11 @@ powercuts: setup ## Divides POWER_CUTS (1,000) among ext4, xfs and btrfs, with a
 	@set -e; systems=($(FILE_SYSTEMS)); for system in $${systems[@]}; do \
 		RAFT_ROCKS_CUT_FS=$$system $(STAGE) "power cuts on $$system" $(CRASH_PROGRAM) --part "power cuts" --part control \
 			--rounds $$((($(POWER_CUTS) - 1) / $${#systems[@]} + 1)) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash/$$system; done
+
+cachecuts: setup ## Checks IMAGES (600) power cuts of a disk with a volatile cache on ext4 and xfs, with a control on each (needs root and FUSE)
+	@scripts/setup crash
+	@$(BUILD_ENGINE_PROGRAM) raft-rocks-crash
+	@$(STAGE) "power cuts with a volatile cache" $(CRASH_PROGRAM) --part "volatile cache" --rounds $(IMAGES) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash/cache
 
 openraftcrash: setup ## Kills the openraft adapter, and as root cuts its power; CRASH_ROUNDS (160) scales it
 	@scripts/setup mounts

@@ -16,6 +16,9 @@
 //! `RAFT_ROCKS_CUT_MEMTABLE` sets the memtable size, and `RAFT_ROCKS_CUT_KEEP=1` counts failures
 //! instead of stopping at the first.
 
+mod recording;
+mod volatile_cache;
+
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileExt;
@@ -467,6 +470,7 @@ impl Child {
         let stderr = setup.acknowledged.with_file_name("stderr");
         let process = command
             .env(CHILD, setup.to_text())
+            .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(File::create(&stderr).unwrap())
             .spawn()

@@ -9,6 +9,8 @@ const CASES_PER_CUT: u64 = 8;
 const CUTS_PER_FULL_DISK: u64 = 100;
 /// The most seeds of random work on small disks, which the default scale reaches.
 const SPACE_SEEDS_MAX: u64 = 200;
+/// The variable with the memtable size for power cuts.
+const MEMTABLE: &str = "RAFT_ROCKS_CUT_MEMTABLE";
 /// Small enough to switch and recycle WALs all the time.
 const TINY_MEMTABLE_BYTES: u64 = 64 << 10;
 /// The size with which the tests of power cuts keep the default options.
@@ -62,12 +64,12 @@ impl Part {
 /// Returns all parts at the scale of this number of power cuts.
 pub fn all(rounds: u64) -> Vec<Part> {
     let mut parts = power_cuts(rounds);
+    parts.extend(volatile_cache(rounds));
     parts.extend(other_faults(rounds));
     parts
 }
 
 fn power_cuts(rounds: u64) -> Vec<Part> {
-    const MEMTABLE: &str = "RAFT_ROCKS_CUT_MEMTABLE";
     let cuts = |name, test, count: u64| {
         Part::new(name, Program::Faults, &["--exact", test])
             .with("RAFT_ROCKS_CUT_ROUNDS", count)
@@ -111,6 +113,33 @@ fn power_cuts(rounds: u64) -> Vec<Part> {
             "power_cut::unsynced_writes_are_lost",
             rounds / 10,
         ),
+    ]
+}
+
+/// Returns the parts that divide `images` between ext4 and xfs, and their controls.
+/// `make cachecuts` selects them by the start of their names.
+fn volatile_cache(images: u64) -> Vec<Part> {
+    const SYNCED: &str = "power_cut::volatile_cache::synced_writes_survive_loss_of_cache";
+    const CONTROL: &str = "power_cut::volatile_cache::unsynced_writes_are_lost_with_cache";
+    let cuts = |name, test, system: &str, count: u64| {
+        Part::new(name, Program::Faults, &["--exact", test])
+            .with("RAFT_ROCKS_CUT_FS", system)
+            .with("RAFT_ROCKS_CUT_IMAGES", count)
+            .with("RAFT_ROCKS_CUT_KEEP", 1)
+    };
+
+    // The default options get few images, because their large WALs are slow to record and recover.
+    let few = images.div_ceil(20);
+    let many = images.div_ceil(2) - few;
+    vec![
+        cuts("volatile cache, ext4", SYNCED, "ext4", many),
+        cuts("volatile cache, xfs", SYNCED, "xfs", many),
+        cuts("volatile cache, ext4, default options", SYNCED, "ext4", few)
+            .with(MEMTABLE, DEFAULT_MEMTABLE),
+        cuts("volatile cache, xfs, default options", SYNCED, "xfs", few)
+            .with(MEMTABLE, DEFAULT_MEMTABLE),
+        cuts("volatile cache, ext4, control", CONTROL, "ext4", few),
+        cuts("volatile cache, xfs, control", CONTROL, "xfs", few),
     ]
 }
 

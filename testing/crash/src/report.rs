@@ -10,7 +10,7 @@ use crate::parts::Part;
 use crate::run::PartResult;
 
 /// The names and labels of the counts of every report, in order.
-const COUNTS: [(&str, &str); 20] = [
+const COUNTS: [(&str, &str); 31] = [
     ("kills", "killed processes"),
     ("power_cuts", "power cuts, also during recovery"),
     ("cut_refused", "  stores refused"),
@@ -21,6 +21,17 @@ const COUNTS: [(&str, &str); 20] = [
     ("control_rounds", "control: power cuts without syncs"),
     ("control_rounds_with_loss", "  with the expected loss"),
     ("weak_controls", "  runs with too few losses"),
+    ("images", "images with a volatile cache"),
+    ("images_in_recovery", "  cut during a recovery"),
+    ("images_in_manifest_sync", "  cut during a MANIFEST's sync"),
+    ("images_with_manifest_gap", "    with its first sector lost"),
+    ("images_repaired", "  opened after a MANIFEST repair"),
+    ("images_refused", "  stores refused"),
+    ("images_with_loss", "  with acknowledged writes lost"),
+    ("image_wrong_states", "  wrong states"),
+    ("control_images", "control: images without syncs"),
+    ("control_images_with_loss", "  with the expected loss"),
+    ("images_unmountable", "further images that did not mount"),
     ("io_points", "I/O calls made to fail"),
     ("io_point_runs", "  runs"),
     ("io_point_violations", "  violations"),
@@ -34,12 +45,15 @@ const COUNTS: [(&str, &str); 20] = [
 ];
 
 /// The counts that must be zero.
-const VIOLATIONS: [&str; 11] = [
+const VIOLATIONS: [&str; 14] = [
     "cut_refused",
     "lost",
     "hard_state_regressed",
     "holes",
     "weak_controls",
+    "images_refused",
+    "images_with_loss",
+    "image_wrong_states",
     "io_point_violations",
     "corruption_silent",
     "torn_refused",
