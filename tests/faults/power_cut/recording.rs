@@ -28,23 +28,24 @@ const KILLED: u64 = 1_003;
 const MANIFEST_SYNC_BEGINS: u64 = 1_004;
 /// The value of this mark is the disk block that holds the end of the MANIFEST.
 const MANIFEST_SYNC_ENDS: u64 = 1_005;
+const CLOSED: u64 = 1_006;
 
 /// The state of the store at a cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// No process uses the store. The file system may be replaying its journal.
+    /// No process uses the store.
     Closed,
     Creating,
     Recovering,
     Writing,
     /// The writing process has just been killed.
     Killed,
-    /// The second process closes the store, and the file system is unmounted.
+    /// The second process closes the store, or has just done so.
     Closing,
 }
 
-/// A moment for a power cut: the kill, or the last moment before a flush completes. An earlier
-/// moment would have no other images, and fewer acknowledged writes.
+/// A moment for a power cut: the end of a child, or the last moment before a flush completes. An
+/// earlier moment would have no other images, and fewer acknowledged writes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cut {
     /// The number of events before the cut.
@@ -98,6 +99,7 @@ impl Recording {
             let mut only_recovery = setup.clone();
             only_recovery.cut_after = 0;
             start_child(&only_recovery).wait_for_cut_request();
+            marker.mark(CLOSED, 0).unwrap();
         });
 
         let events = recorded.unwrap().unwrap();
@@ -117,6 +119,9 @@ impl Recording {
 
         for event in &self.events {
             match *event {
+                // The mount and the unmount overwrite the file system's metadata in place. A cut
+                // there tests only whether the kernel tolerates torn blocks, and it often does not.
+                Event::Flush if cut.phase == Phase::Closed => {}
                 Event::Flush => cuts.push(cut),
                 Event::Mark(CREATION_BEGINS, _) => cut.phase = Phase::Creating,
                 Event::Mark(RECOVERY_BEGINS, _) => cut.phase = Phase::Recovering,
@@ -127,6 +132,10 @@ impl Recording {
                 }
                 Event::Mark(KILLED, _) => {
                     cut.phase = Phase::Killed;
+                    cuts.push(cut);
+                    cut.phase = Phase::Closed;
+                }
+                Event::Mark(CLOSED, _) => {
                     cuts.push(cut);
                     cut.phase = Phase::Closed;
                 }
