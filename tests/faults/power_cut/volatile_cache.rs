@@ -9,7 +9,9 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
-use raft_rocks::{RaftStore, Result};
+use raft_rocks::internal::{CorruptionKind, Reason};
+use raft_rocks::tools::Locked;
+use raft_rocks::{Error, RaftStore, Result};
 use raft_rocks_testkit::disk::FileSystem;
 use raft_rocks_testkit::disk::cache::CacheDisk;
 use raft_rocks_testkit::disk::trace::{Image, Sector};
@@ -299,6 +301,10 @@ impl Campaign {
     fn check_image(&mut self, setup: &Setup, required: &Required) -> Option<Vec<Group>> {
         let checked = match setup.open() {
             Ok(store) => self.check_store(store, required).map(Some),
+            Err(Error(Reason::Corruption {
+                kind: CorruptionKind::Manifest,
+                ..
+            })) => self.repair_and_check(setup, required).map(|()| None),
             Err(error) => Err(error),
         };
 
@@ -311,6 +317,20 @@ impl Campaign {
             self.run.seen.assert_nothing_is_lost();
         }
         checked.ok().flatten()
+    }
+
+    /// Cuts a torn MANIFEST as `raft-rocks-ctl repair --accept-loss` does. Only unsynced edits can
+    /// be torn, so the store must still have all required writes.
+    fn repair_and_check(&mut self, setup: &Setup, required: &Required) -> Result<()> {
+        eprintln!("repairing the MANIFEST");
+        let scratch = tempfile::tempdir().unwrap();
+        let locked = Locked::take(&setup.store)?;
+        locked.accept_loss(&locked.view(None, scratch.path())?)?;
+        drop(locked);
+
+        self.check_store(setup.open()?, required)?;
+        self.counts.repaired += 1;
+        Ok(())
     }
 
     /// Compares the store with the models, and checks that it accepts a new write.
