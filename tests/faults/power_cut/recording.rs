@@ -163,6 +163,14 @@ impl Recording {
         }
     }
 
+    /// Returns whether the child has reported a write between the last flush and `cut`.
+    pub fn has_new_acknowledgement(&self, cut: Cut) -> bool {
+        let newest_first = self.events[..cut.position].iter().rev();
+        newest_first
+            .take_while(|event| !matches!(event, Event::Flush))
+            .any(|event| matches!(event, Event::Mark(key, _) if *key < CREATION_BEGINS))
+    }
+
     /// Returns the image of `cut` in which the whole cache survives.
     pub fn image(&self, cut: Cut) -> Image<'_> {
         Image::after(&self.events[..cut.position])

@@ -4,7 +4,7 @@
 //! The test makes a [`Recording`], and checks the images of several cuts in it. The next recording
 //! begins on the last of these images, so it includes the recovery from a power cut.
 //!
-//! `RAFT_ROCKS_CUT_IMAGES` sets the least number of images (12).
+//! `RAFT_ROCKS_CUT_IMAGES` sets the least number of images (24).
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -27,11 +27,13 @@ const RECORDINGS_PER_STORE: u64 = 3;
 /// The most images that a run adds in order to reach each of its aims.
 const EXTRA_IMAGES_MAX: u64 = 200;
 
-/// A kind of cut. Random cuts alone would nearly always interrupt a sync of the WAL.
+/// A kind of cut. Random cuts alone would rarely hit some of these moments.
 #[derive(Clone, Copy, Debug)]
 enum Aim {
     Anywhere,
     During(Phase),
+    /// Only this cut can reveal an acknowledgement that comes one flush too early.
+    AfterAcknowledgement,
     ManifestSync,
     /// The cut of [`Recording::image_with_manifest_gap`].
     ManifestGap,
@@ -44,7 +46,7 @@ const AIMS: [Aim; 6] = [
     Aim::ManifestGap,
     Aim::Anywhere,
     Aim::During(Phase::Writing),
-    Aim::During(Phase::Writing),
+    Aim::AfterAcknowledgement,
 ];
 
 /// The cuts of the control, which may cause no flush while it writes.
@@ -55,6 +57,7 @@ impl Aim {
         match self {
             Aim::Anywhere => true,
             Aim::During(phase) => cut.phase == phase,
+            Aim::AfterAcknowledgement => recording.has_new_acknowledgement(cut),
             Aim::ManifestSync => cut.manifest_block.is_some(),
             Aim::ManifestGap => recording.image_with_manifest_gap(cut).is_some(),
         }
@@ -155,7 +158,7 @@ impl Campaign {
 
         let mut campaign = Campaign {
             run: Run::new(test, syncs, Wals::Recycled),
-            images_min: var("RAFT_ROCKS_CUT_IMAGES").unwrap_or(12),
+            images_min: var("RAFT_ROCKS_CUT_IMAGES").unwrap_or(24),
             counts: Counts::default(),
         };
 
