@@ -1,0 +1,64 @@
+//! The pace, the output and the store options of each kind of node.
+
+use std::io::Write;
+use std::process::ExitCode;
+use std::sync::mpsc::Receiver;
+use std::time::{Duration, Instant};
+
+use raft_rocks::{ErrorKind, FsyncPolicy, StoreOptions, rocksdb};
+
+use super::machines::FAMILY;
+use crate::protocol::{Control, EXIT_STORAGE_FULL, Event, Setup};
+
+/// Gives elections after 0.5 to 1 s.
+pub const TICK: Duration = Duration::from_millis(25);
+const INPUTS_PER_READY_MAX: usize = 256;
+
+/// Waits for an input until `deadline`, and returns it with those that are queued behind it.
+pub fn receive_until<T>(queue: &Receiver<T>, deadline: Instant) -> Vec<T> {
+    let timeout = deadline.saturating_duration_since(Instant::now());
+    let mut inputs = Vec::from_iter(queue.recv_timeout(timeout));
+    inputs.extend(queue.try_iter().take(INPUTS_PER_READY_MAX));
+    inputs
+}
+
+/// Reports the error that ends the process, and returns the exit code.
+pub fn report(error: &(dyn std::error::Error + 'static)) -> ExitCode {
+    log::error!("the node stops: {error}");
+    if error.downcast_ref().is_some_and(may_be_full_disk) {
+        return ExitCode::from(EXIT_STORAGE_FULL);
+    }
+
+    emit(&Event::Failed(error.to_string()));
+    ExitCode::FAILURE
+}
+
+/// Returns whether a full disk can explain an error. After a failed write of its WAL, the store
+/// reports only RocksDB's I/O error if the space has returned at that moment.
+fn may_be_full_disk(error: &raft_rocks::Error) -> bool {
+    let cause = error.rocksdb_error().map(rocksdb::Error::kind);
+    error.is_storage_full()
+        || (error.kind() == ErrorKind::Failed && cause == Some(rocksdb::ErrorKind::IOError))
+}
+
+/// Writes a line with a single system call, which a kill cannot split.
+pub fn emit(event: &Event) {
+    if let Ok(line) = serde_json::to_string(event) {
+        // The write fails only if the nemesis has ended, which also kills this process.
+        drop(std::io::stdout().write_all((line + "\n").as_bytes()));
+    }
+}
+
+pub fn store_options(setup: Setup) -> StoreOptions {
+    let mut options = StoreOptions::default();
+    if setup.has_data_in_store {
+        options = options.with_column_families([FAMILY]);
+    }
+    if setup.has_small_memtables {
+        options = options.with_memtable_bytes(1 << 20);
+    }
+    if setup.control == Some(Control::NoSync) {
+        options.fsync = FsyncPolicy::Never;
+    }
+    options
+}
