@@ -1,6 +1,8 @@
 //! Disks that a column family of the application fills.
 
-use raft_rocks::{BulkWrite, RaftMachineStorage, StoreOptions};
+use std::time::{Duration, Instant};
+
+use raft_rocks::{BulkWrite, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::until_blocking;
 
@@ -54,6 +56,43 @@ fn outgrow_disk_with(log: &RaftMachineStorage, value: Vec<u8>) {
     }
 }
 
+/// Asks an idle store for far too many `bytes` until it has stopped sealing segments, and returns
+/// the number of these seals. Each request waits for two rounds in which the reclaimer tries all
+/// that it can.
+///
+/// If the WALs did not shrink during the last writes, the reclaimer tries again a second later.
+/// Only a longer time without a seal thus shows that it has finished.
+///
+/// # Panics
+/// The store keeps sealing.
+fn seals_until_settled(store: &RaftStore, bytes: u64) -> u64 {
+    const QUIET_TIME: Duration = Duration::from_millis(1200);
+    const QUIET_REQUESTS: u64 = 2;
+    // The last memtable and a rewrite take a seal each, and each can be followed by one per WAL.
+    const SEALS_MAX: u64 = 2 * (1 + 4);
+
+    let earlier_seals = store.stats().segments_sealed;
+    let mut seals = 0;
+    let mut last_seal = Instant::now();
+    let mut quiet_requests = 0;
+
+    while quiet_requests < QUIET_REQUESTS {
+        let is_retry_due = last_seal.elapsed() >= QUIET_TIME;
+        assert!(!fits(store.wait_for_space(BulkWrite::Proposal, bytes)));
+
+        let count = store.stats().segments_sealed - earlier_seals;
+        assert!(count <= SEALS_MAX, "{count} seals without a write");
+        if count > seals {
+            seals = count;
+            last_seal = Instant::now();
+            quiet_requests = 0;
+        } else if is_retry_due {
+            quiet_requests += 1;
+        }
+    }
+    seals
+}
+
 /// The application's data has filled the disk. The idle store must then stop sealing segments, and
 /// no RocksDB compaction may fail.
 ///
@@ -67,23 +106,14 @@ fn full_store_without_writes_creates_no_files() {
             outgrow_disk(&log);
             let store = log.store();
 
-            // Asking for far too much makes the reclaimer try all that it can. Each call waits for
-            // two of its rounds, and returns the number of seals so far.
-            let seals_after_wait = || {
-                assert!(!fits(
-                    store.wait_for_space(BulkWrite::Proposal, mib * MIB / 2)
-                ));
-                store.stats().segments_sealed
-            };
-            let seals = [(); 3].map(|()| seals_after_wait());
+            let seals = seals_until_settled(store, mib * MIB / 2);
 
             let wals = wal_files(&disk.store()).len();
             let files = database_dir(&disk.store()).read_dir().unwrap().count();
             println!(
-                "{mib}: seals {seals:?}, {wals} WALs, {files} files, {:?}",
+                "{mib}: {seals} late seals, {wals} WALs, {files} files, {:?}",
                 store.disk_usage()
             );
-            assert_eq!(seals, [seals[0]; 3]);
             assert!(wals <= 4);
             let failures = store
                 .raw_database()
