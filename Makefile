@@ -77,10 +77,10 @@ crash: setup ## Simulates kills, I/O errors and corrupt files, and as root power
 	@$(BUILD_ENGINE_PROGRAM) raft-rocks-crash
 	@$(STAGE) "fault tests" $(CRASH_PROGRAM) --rounds $(CRASH_ROUNDS) --seed $(SEED) --out $(CARGO_TARGET_DIR)/crash $(CRASH)
 
-nemesis: setup ## Checks clusters of DurableNode for linearizability under kills, partitions and, as root, power cuts; NEMESIS passes flags (--minutes 45)
+nemesis: setup ## Checks clusters of DurableNode and of RawNode for linearizability under kills, partitions and, as root, power cuts; NEMESIS passes flags (--minutes 45)
 	@scripts/setup mounts
 	@$(BUILD_ENGINE_PROGRAM) raft-rocks-node-nemesis
-	@$(STAGE) "nemesis: DurableNode under faults" $(CARGO_TARGET_DIR)/debug/raft-rocks-node-nemesis --seed $(SEED) --out $(CARGO_TARGET_DIR)/nemesis $(NEMESIS)
+	@$(STAGE) "nemesis: clusters under faults" $(CARGO_TARGET_DIR)/debug/raft-rocks-node-nemesis --seed $(SEED) --out $(CARGO_TARGET_DIR)/nemesis $(NEMESIS)
 
 # The test kit is selected, but not compiled, so that this target and the next share their RocksDB.
 bench: setup ## Compares the store with raft-engine, RocksDB and bare files; COMPARE passes flags (--quick); VOLUME=ext4 or xfs adds an emulated network volume (needs root)

@@ -1,8 +1,9 @@
-//! The command line, the series of histories, and their summary.
+//! The command line and the series of histories.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, ValueEnum, value_parser};
@@ -11,20 +12,21 @@ use crate::cluster::Cluster;
 use crate::history::{Counts, History, Violation};
 use crate::plan::{Fault, Plan};
 use crate::plot;
-use crate::protocol::Control;
+use crate::protocol::{Control, Kind};
 use crate::run::run_history;
+use crate::summary::Summary;
 use crate::volume::Images;
 
 /// The histories within which the checker has to reject a control. A mistake can stay harmless, or
 /// stop a node before a client sees it.
 const CONTROL_HISTORIES_MAX: u64 = 5;
 
-/// Runs clusters of DurableNode under faults, and checks that their histories are linearizable.
+/// Runs clusters under faults, and checks that their histories are linearizable.
 #[derive(Parser)]
 #[command(args_override_self = true)]
 pub struct Arguments {
-    /// The number of histories. Each has a new cluster, and takes about 35 seconds.
-    #[arg(long, default_value_t = 5, value_parser = value_parser!(u64).range(1..))]
+    /// The number of histories. Each has a new cluster, and takes about 30 seconds.
+    #[arg(long, default_value_t = 8, value_parser = value_parser!(u64).range(1..))]
     histories: u64,
     /// Begins new histories for this time instead.
     #[arg(long, conflicts_with = "histories", value_parser = value_parser!(u64).range(1..))]
@@ -35,8 +37,14 @@ pub struct Arguments {
     /// The faults of each history, separated by commas [default: each that this machine allows].
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
+    /// The kind of the members [default: each seed runs with both].
+    #[arg(long)]
+    members: Option<Kind>,
+    /// Delays each fdatasync [default: 50 for raw-nodes with every third seed, and otherwise 0].
+    #[arg(long, value_parser = value_parser!(u64).range(..=100))]
+    sync_millis: Option<u64>,
     /// Plants a mistake, and succeeds only if the checker rejects a history.
-    #[arg(long, conflicts_with_all = ["faults", "histories", "minutes"])]
+    #[arg(long, conflicts_with_all = ["faults", "histories", "minutes", "members", "sync_millis"])]
     control: Option<Control>,
     /// The directory for the plots, and for the files of a failed history.
     #[arg(long, default_value = "target/nemesis")]
@@ -44,6 +52,20 @@ pub struct Arguments {
 }
 
 impl Arguments {
+    /// Refuses a fault that the selected members would never meet.
+    fn check_faults(&self) -> Result<()> {
+        if let Some(kind) = self.members
+            && let Some(fault) = self.faults.iter().find(|fault| !fault.applies_to(kind))
+        {
+            bail!(
+                "the fault {} does not apply to {}; leave it out, or pass other --members",
+                flag_value(fault),
+                flag_value(&kind)
+            );
+        }
+        Ok(())
+    }
+
     fn is_complete(&self, histories: u64, start: Instant) -> bool {
         match self.minutes {
             Some(minutes) => start.elapsed().as_secs() / 60 >= minutes,
@@ -53,6 +75,8 @@ impl Arguments {
 }
 
 pub fn run(arguments: &Arguments) -> Result<()> {
+    arguments.check_faults()?;
+
     let out = &arguments.out;
     fs::create_dir_all(out)
         .with_context(|| format!("cannot create {}; pass another --out", out.display()))?;
@@ -60,7 +84,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let mut faults = arguments.faults.clone();
     let images = Images::new(out);
     if let Err(error) = &images {
-        let needs_image = arguments.control == Some(Control::NoSync)
+        let needs_image = matches!(arguments.control, Some(Control::NoSync | Control::EarlyAck))
             || faults.iter().any(|fault| fault.needs_image());
         ensure!(
             !needs_image,
@@ -76,8 +100,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     let mut campaign = Campaign {
         arguments,
         images: images.ok(),
-        counts: Vec::new(),
-        strikes: Vec::new(),
+        summaries: BTreeMap::new(),
     };
     match arguments.control {
         Some(control) => campaign.run_control(control),
@@ -88,27 +111,51 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 struct Campaign<'a> {
     arguments: &'a Arguments,
     images: Option<Images>,
-    /// The counts of each history so far.
-    counts: Vec<Counts>,
-    /// The faults of all histories so far.
-    strikes: Vec<Fault>,
+    summaries: BTreeMap<Kind, Summary>,
 }
 
 impl Campaign<'_> {
     /// Runs histories until the first failure.
     fn run_histories(&mut self, faults: &[Fault]) -> Result<()> {
-        let names = Vec::from_iter(faults.iter().map(flag_value));
-        let flags = format!("--histories 1 --faults {}", names.join(","));
+        let arguments = self.arguments;
+        let mut kinds = Kind::value_variants().to_vec();
+        kinds.retain(|kind| arguments.members.is_none_or(|selected| selected == *kind));
+        kinds.retain(|kind| faults.iter().any(|fault| fault.applies_to(*kind)));
 
         let start = Instant::now();
-        let mut seed = self.arguments.seed;
-        while !self.arguments.is_complete(self.counts.len() as u64, start) {
-            self.run_and_report(&Plan::new(seed, faults), &flags)?;
-            seed = seed.wrapping_add(1);
+        for (histories, kind) in (0..).zip(kinds.iter().cycle()) {
+            if arguments.is_complete(histories, start) {
+                break;
+            }
+            let seed = arguments.seed.wrapping_add(histories / kinds.len() as u64);
+            self.run_seed(seed, *kind, faults)?;
         }
 
-        self.print_summary(faults);
+        for (kind, summary) in &self.summaries {
+            println!("\nmembers: {}", flag_value(kind));
+            summary.print(*kind);
+        }
+        println!("\nplots: {}", arguments.out.display());
         Ok(())
+    }
+
+    /// Runs one history with those of `faults` that apply to its members.
+    fn run_seed(&mut self, seed: u64, kind: Kind, faults: &[Fault]) -> Result<()> {
+        let mut faults = faults.to_vec();
+        faults.retain(|fault| fault.applies_to(kind));
+
+        let mut plan = Plan::new(seed, kind, &faults);
+        if let Some(millis) = self.arguments.sync_millis {
+            plan.setup.sync_delay = Duration::from_millis(millis);
+        }
+
+        let flags = format!(
+            "--histories 1 --members {} --sync-millis {} --faults {}",
+            flag_value(&kind),
+            plan.setup.sync_delay.as_millis(),
+            Vec::from_iter(faults.iter().map(flag_value)).join(",")
+        );
+        self.run_and_report(&plan, &flags)
     }
 
     fn run_control(&mut self, control: Control) -> Result<()> {
@@ -130,11 +177,13 @@ impl Campaign<'_> {
     /// Runs a history, prints its line and draws its plot. Keeps its files unless it passes.
     fn run_and_report(&mut self, plan: &Plan, flags: &str) -> Result<()> {
         let seed = plan.seed;
+        let kind = plan.setup.kind;
+        let name = format!("seed-{seed}-{}", flag_value(&kind));
         let out = &self.arguments.out;
         let repeat = format!("make nemesis SEED={seed} NEMESIS=\"{flags}\"");
 
         // The repetition of a seed must not replace the evidence of its failure.
-        let dir = tempfile::TempDir::with_prefix_in(format!("seed-{seed}-"), out)?.keep();
+        let dir = tempfile::TempDir::with_prefix_in(format!("{name}-"), out)?.keep();
         fs::write(dir.join("plan.txt"), format!("{repeat}\n{plan:#?}\n"))?;
 
         let cluster = Cluster::new(plan, self.images.as_ref(), &dir)?;
@@ -142,9 +191,7 @@ impl Campaign<'_> {
 
         let history = cluster.history.lock();
         let verdict = history.check();
-        self.counts.push(history.counts);
-        self.strikes
-            .extend(history.strikes.iter().map(|strike| strike.fault));
+        self.summaries.entry(kind).or_default().add(&history);
 
         let result = if verdict.is_ok() {
             "linearizable"
@@ -155,7 +202,7 @@ impl Campaign<'_> {
         println!("{line}");
 
         if verdict.is_ok() {
-            plot::draw(&history, &line, &out.join(format!("seed-{seed}.svg")))?;
+            plot::draw(&history, &line, &out.join(format!("{name}.svg")))?;
             fs::remove_dir_all(&dir)?;
         } else {
             println!(
@@ -167,39 +214,6 @@ impl Campaign<'_> {
             }
         }
         verdict
-    }
-
-    fn print_summary(&self, faults: &[Fault]) {
-        println!();
-        for fault in Fault::value_variants() {
-            if faults.contains(fault) {
-                let count = self
-                    .strikes
-                    .iter()
-                    .filter(|struck| *struck == fault)
-                    .count();
-                println!("{fault:<28}{count:>10}");
-            } else {
-                println!("{fault:<28}{:>10}", "left out");
-            }
-        }
-
-        println!();
-        let print_total = |name: &str, count: fn(&Counts) -> u64| {
-            println!(
-                "{name:<28}{:>10}",
-                self.counts.iter().map(count).sum::<u64>()
-            );
-        };
-        print_total("swaps acknowledged", |counts| counts.swaps as u64);
-        print_total("reads served", |counts| counts.reads as u64);
-        print_total("snapshots installed", |counts| counts.snapshots);
-        print_total("their offers and chunks", |counts| counts.snapshot_messages);
-        print_total("stops on full disks", |counts| counts.stops_on_full_disks);
-        print_total("stores verified", |counts| counts.verified_stores);
-        print_total("linearizable histories", |_| 1);
-
-        println!("\nplots: {}", self.arguments.out.display());
     }
 }
 
@@ -222,8 +236,9 @@ fn describe(plan: &Plan, history: &History) -> String {
         ..
     } = history.counts;
     format!(
-        "seed {}, {} nodes, data in {place}, {} faults, {swaps} swaps, {reads} reads, {snapshots} snapshots",
+        "seed {}, {}, {} nodes, data in {place}, {} faults, {swaps} swaps, {reads} reads, {snapshots} snapshots",
         plan.seed,
+        flag_value(&plan.setup.kind),
         plan.setup.voters,
         history.strikes.len()
     )

@@ -12,7 +12,7 @@ use fastrand::Rng;
 
 use crate::cluster::Cluster;
 use crate::member::Member;
-use crate::protocol::{KEYS, Request, Response};
+use crate::protocol::{KEYS, Kind, Request, Response};
 
 /// The time between two calls on each member.
 pub const CALL_INTERVAL: Duration = Duration::from_millis(5);
@@ -25,22 +25,29 @@ const FULL_RATE_BACKLOG: usize = 4;
 pub struct Clients {
     rng: Rng,
     steps: u64,
-    /// The key of all current calls, so that they contend.
+    /// The first key of the current calls, which is the same on all members so that they contend.
     key: u64,
+    /// The number of consecutive keys that get a call at once.
+    keys_per_step: u64,
     last_value: u64,
 }
 
 impl Clients {
-    pub fn new(seed: u64) -> Self {
+    pub fn new(seed: u64, kind: Kind) -> Self {
         Clients {
             rng: Rng::with_seed(seed),
             steps: 0,
             key: 0,
+            keys_per_step: match kind {
+                Kind::DurableNode => 1,
+                // These keys belong to different groups, whose entries then share batches.
+                Kind::RawNodes => 3,
+            },
             last_value: 0,
         }
     }
 
-    /// Begins a swap or a read on each member. Only those that take themselves for the leader
+    /// Begins swaps or reads on each member. Only those that take themselves for the leader
     /// accept a swap.
     pub fn step(&mut self, cluster: &Cluster) {
         self.steps += 1;
@@ -52,14 +59,15 @@ impl Clients {
             if let Some(backlog) = member.backlog()
                 && self.rng.usize(..=backlog) < FULL_RATE_BACKLOG
             {
-                self.call(cluster, &member);
+                for offset in 0..self.keys_per_step {
+                    self.call(cluster, &member, (self.key + offset) % KEYS);
+                }
             }
         }
     }
 
-    fn call(&mut self, cluster: &Cluster, member: &Member) {
+    fn call(&mut self, cluster: &Cluster, member: &Member, key: u64) {
         self.last_value += 1;
-        let key = self.key;
         let new_value = self.rng.bool().then_some(self.last_value);
         let request = match new_value {
             Some(value) => Request::Swap { key, value },

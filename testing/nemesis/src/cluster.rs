@@ -197,10 +197,10 @@ impl<'a> Cluster<'a> {
                 .iter()
                 .map(|member| read_replica(member))
                 .collect::<Option<_>>()?;
-            let index = replicas.first()?.applied_index;
+            let indexes = &replicas.first()?.applied_indexes;
             replicas
                 .iter()
-                .all(|replica| replica.applied_index == index)
+                .all(|replica| replica.applied_indexes == *indexes)
                 .then_some(replicas)
         })?;
 

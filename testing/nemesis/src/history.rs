@@ -105,6 +105,10 @@ pub struct Counts {
     pub reads: usize,
     pub snapshots: u64,
     pub snapshot_messages: u64,
+    pub sent_snapshots: u64,
+    pub shared_batches: u64,
+    pub fetches: u64,
+    pub compactions: u64,
     pub stops_on_full_disks: u64,
     pub verified_stores: u64,
 }

@@ -1,9 +1,9 @@
-//! `make nemesis`: runs processes of `DurableNode` under faults, and checks their clients' results.
+//! `make nemesis`: runs clusters under faults, and checks their clients' results.
 //!
 //! A *history* is the life of one cluster. Its seed gives a `plan`, whose `faults` strike the
 //! `cluster` while the `clients` swap and read registers. Each `member` of the cluster is a process
-//! of this program that runs a `node`. `run` puts these parts together, and the `campaign` repeats
-//! that with further seeds.
+//! of this program that runs a `node`: a `DurableNode`, or eight plain `RawNode`s on one store.
+//! `run` puts these parts together, and the `campaign` repeats that with further seeds.
 #![cfg(target_os = "linux")]
 
 mod background;
@@ -18,6 +18,7 @@ mod plan;
 mod plot;
 mod protocol;
 mod run;
+mod summary;
 mod volume;
 
 use std::process::ExitCode;

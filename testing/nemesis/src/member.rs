@@ -308,6 +308,10 @@ fn handle_output(id: u64, line: &str, pending: &Pending, history: &Mutex<History
             counts.snapshots += 1;
             counts.snapshot_messages += messages;
         }
+        Event::SharedBatch => history.lock().counts.shared_batches += 1,
+        Event::Fetched => history.lock().counts.fetches += 1,
+        Event::SnapshotSent => history.lock().counts.sent_snapshots += 1,
+        Event::Compacted => history.lock().counts.compactions += 1,
         Event::Failed(reason) => history.lock().failures.push(format!("node {id}: {reason}")),
     }
 }

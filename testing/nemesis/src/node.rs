@@ -6,6 +6,8 @@ mod durable;
 #[expect(dead_code, reason = "only the transport is used")]
 mod guide;
 mod machines;
+mod raw;
+mod slow_syncs;
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -16,7 +18,8 @@ use raft_rocks::node::MachineResult;
 use self::common::{emit, report};
 use self::durable::Server;
 use self::machines::{InMemory, InStore};
-use crate::protocol::{Event, Settings};
+use self::raw::RawServer;
+use crate::protocol::{Event, Kind, Settings};
 
 /// Runs a node until it is killed or fails.
 pub fn main(settings: &str) -> ExitCode {
@@ -32,11 +35,14 @@ pub fn main(settings: &str) -> ExitCode {
 fn run(settings: &str) -> MachineResult<ExitCode> {
     let settings: Settings = serde_json::from_str(settings)?;
     init_logger(settings.epoch);
+    slow_syncs::delay_by(settings.setup.sync_delay);
 
-    if settings.setup.has_data_in_store {
-        Server::<InStore>::start(settings).map(Server::serve)
-    } else {
-        Server::<InMemory>::start(settings).map(Server::serve)
+    match settings.setup.kind {
+        Kind::RawNodes => RawServer::start(settings).map(RawServer::serve),
+        Kind::DurableNode if settings.setup.has_data_in_store => {
+            Server::<InStore>::start(settings).map(Server::serve)
+        }
+        Kind::DurableNode => Server::<InMemory>::start(settings).map(Server::serve),
     }
 }
 

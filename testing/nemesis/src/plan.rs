@@ -1,11 +1,15 @@
 //! The cluster and the faults that follow from a seed. This module does no I/O.
 
 use std::fmt;
+use std::time::Duration;
 
 use clap::ValueEnum;
 use fastrand::Rng;
 
-use crate::protocol::{Control, Setup};
+use crate::protocol::{Control, Kind, Setup};
+
+/// Much longer than the replication of a swap, so that a power cut exposes an early response.
+const SLOW_SYNC_DELAY: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Fault {
@@ -38,6 +42,12 @@ impl Fault {
 
     pub fn is_crash(self) -> bool {
         self == Fault::Kill || self.is_power_cut()
+    }
+
+    /// Returns whether members of this kind are built to handle the fault.
+    pub fn applies_to(self, kind: Kind) -> bool {
+        let needs_driver = matches!(self, Fault::FullDisk | Fault::Handover | Fault::Replacement);
+        kind == Kind::DurableNode || !needs_driver
     }
 
     pub fn needs_image(self) -> bool {
@@ -81,15 +91,20 @@ pub struct Plan {
 
 impl Plan {
     /// Returns a plan with a round for each of `faults`, in a random order.
-    pub fn new(seed: u64, faults: &[Fault]) -> Self {
+    pub fn new(seed: u64, kind: Kind, faults: &[Fault]) -> Self {
         let mut rng = Rng::with_seed(seed);
 
         // Any four seeds in a row have both sizes with both machines.
         let setup = Setup {
+            kind,
             voters: if seed % 4 < 2 { 3 } else { 5 },
             has_data_in_store: seed % 2 == 1,
             has_small_memtables: rng.bool(),
             kept_bytes: if rng.bool() { 64 << 10 } else { 512 << 10 },
+            sync_delay: match kind {
+                Kind::RawNodes if seed.is_multiple_of(3) => SLOW_SYNC_DELAY,
+                _ => Duration::ZERO,
+            },
             control: None,
         };
 
@@ -118,12 +133,17 @@ impl Plan {
 
     /// Returns a plan with a mistake, and the fault that exposes it.
     pub fn of_control(seed: u64, control: Control) -> Self {
-        let fault = match control {
-            Control::NoSync => Fault::CutAll,
-            Control::LocalReads => Fault::TwoWayPartition,
+        let (kind, faults) = match control {
+            Control::NoSync => (Kind::DurableNode, vec![Fault::CutAll; 2]),
+            Control::LocalReads => (Kind::DurableNode, vec![Fault::TwoWayPartition; 2]),
+            // A cut loses only a few swaps here, whose keys may get no further call.
+            Control::EarlyAck => (Kind::RawNodes, vec![Fault::CutAll; 4]),
         };
 
-        let mut plan = Plan::new(seed, &[fault; 2]);
+        let mut plan = Plan::new(seed, kind, &faults);
+        if control == Control::EarlyAck {
+            plan.setup.sync_delay = SLOW_SYNC_DELAY;
+        }
         plan.setup.control = Some(control);
         plan
     }
@@ -135,8 +155,8 @@ mod tests {
 
     #[test]
     fn seed_decides_the_plan() {
-        let faults = Fault::value_variants();
-        assert_eq!(Plan::new(7, faults), Plan::new(7, faults));
-        assert_ne!(Plan::new(7, faults).rounds, Plan::new(8, faults).rounds);
+        let plan = |seed| Plan::new(seed, Kind::DurableNode, Fault::value_variants());
+        assert_eq!(plan(7), plan(7));
+        assert_ne!(plan(7).rounds, plan(8).rounds);
     }
 }

@@ -1,7 +1,7 @@
 //! The settings of a node's process, and the lines of JSON on its standard input and output.
 
 use std::path::PathBuf;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +13,9 @@ pub const EXIT_STORAGE_FULL: u8 = 3;
 
 /// The number of registers, whose keys begin at 0.
 pub const KEYS: u64 = 64;
+
+/// The number of plain `RawNode`s in a process. The ids of their groups begin at 0.
+pub const GROUPS: u64 = 8;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Settings {
@@ -33,16 +36,30 @@ pub enum Start {
     Restart,
 }
 
+/// The program that the members of a cluster run.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
+)]
+pub enum Kind {
+    /// One DurableNode.
+    DurableNode,
+    /// Eight plain RawNodes on one store, with fixed members and asynchronous writes.
+    RawNodes,
+}
+
 /// The settings that all nodes of a cluster share.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Setup {
+    pub kind: Kind,
     pub voters: u64,
     pub has_data_in_store: bool,
     /// Whether the memtables are so small that the faults also meet flushes and recycled WALs.
     /// Otherwise the stores have the default options.
     pub has_small_memtables: bool,
-    /// See `NodeConfig::kept_bytes`.
+    /// See `NodeConfig::kept_bytes`. Plain `RawNode`s have a fixed limit for each group.
     pub kept_bytes: u64,
+    /// The time that each `fdatasync` waits before it begins.
+    pub sync_delay: Duration,
     pub control: Option<Control>,
 }
 
@@ -53,6 +70,8 @@ pub enum Control {
     NoSync,
     /// A node that is cut off from the majority serves reads without DurableNode::read.
     LocalReads,
+    /// Plain RawNodes acknowledge their writes before on_durable, and all nodes lose power.
+    EarlyAck,
 }
 
 /// The state of a key.
@@ -75,7 +94,7 @@ pub enum Request {
     },
     /// A linearizable read of the whole [`Replica`].
     GetReplica,
-    /// Succeeds if the node takes itself for the leader.
+    /// Succeeds if the node takes itself for the leader of group 0.
     CheckLead,
     HandOver,
     AddLearner {
@@ -103,7 +122,8 @@ pub enum Response {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Replica {
-    pub applied_index: u64,
+    /// The applied index of each group.
+    pub applied_indexes: Vec<u64>,
     /// The voters of both halves of a joint configuration, in ascending order.
     pub voters: Vec<u64>,
     pub learners: Vec<u64>,
@@ -122,6 +142,14 @@ pub enum Event {
     Installed {
         messages: u64,
     },
+    /// A `StoreBatch` with entries of several groups has become durable.
+    SharedBatch,
+    /// A plain `RawNode` has sent entries at the end of an asynchronous fetch.
+    Fetched,
+    /// A plain `RawNode` has sent a snapshot.
+    SnapshotSent,
+    /// A plain `RawNode` has compacted its log.
+    Compacted,
     /// A panic, or an error that no fault may cause. An exit code would not do, because a kill can
     /// overtake the exit.
     Failed(String),

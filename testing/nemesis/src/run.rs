@@ -30,7 +30,7 @@ fn run_plan(cluster: &Cluster, plan: &Plan) -> Result<()> {
         cluster.add_member(Start::Bootstrap)?;
     }
 
-    let mut clients = Clients::new(plan.seed);
+    let mut clients = Clients::new(plan.seed, plan.setup.kind);
     let under_load = || {
         cluster.wait_for_service()?;
         plan.rounds

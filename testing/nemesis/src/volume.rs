@@ -12,6 +12,8 @@ use nix::sys::statvfs::statvfs;
 use raft_rocks::tools::View;
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 
+use crate::protocol::GROUPS;
+
 /// Enough for a store with the default options. The images are sparse.
 const IMAGE_BYTES: u64 = 1 << 30;
 /// The most images that exist at once: five voters and a new member.
@@ -137,8 +139,12 @@ impl Volume {
         for family in view.families() {
             view.check_sst_files(family)?;
         }
-        view.check_group(0)?;
-        Ok(view.check_metadata(0)?)
+        // A corrupt group can be missing from the list of the store.
+        for group in 0..GROUPS {
+            view.check_group(group)?;
+            view.check_metadata(group)?;
+        }
+        Ok(())
     }
 
     /// Copies a store that would otherwise end with its image.
@@ -156,18 +162,23 @@ impl Volume {
 
 #[cfg(test)]
 mod tests {
-    use raft_rocks::RaftMachineStorage;
+    use raft_rocks::RaftStore;
 
     use super::*;
 
     #[test]
     fn verification_finds_an_altered_byte_in_a_snapshot() {
+        check_altered_snapshot(0);
+        check_altered_snapshot(GROUPS - 1);
+    }
+
+    fn check_altered_snapshot(group: u64) {
         let dir = tempfile::tempdir().unwrap();
         let volume = Volume::Directory(dir.path().join("store"));
-        let storage =
-            RaftMachineStorage::create(volume.store(), raft_rocks_testkit::small_files()).unwrap();
+        let store = RaftStore::create(volume.store(), raft_rocks_testkit::small_files()).unwrap();
+        let storage = store.group(group).unwrap();
         storage.bootstrap(([1], []), &[7; 200_000]).unwrap();
-        drop(storage);
+        drop((storage, store));
         volume.verify().unwrap();
 
         let mut files = volume

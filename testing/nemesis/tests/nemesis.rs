@@ -1,4 +1,4 @@
-//! One short history, and the ways in which the nemesis has to fail.
+//! A short history of each kind, and the ways in which the nemesis has to fail.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used, reason = "a test may stop")]
 
@@ -37,6 +37,13 @@ fn output_of(command: &mut Command) -> String {
         String::from_utf8_lossy(&output.stderr)
     );
     text
+}
+
+/// Returns a directory in which the files of a failure outlive the test.
+fn lasting_dir() -> PathBuf {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))
+        .unwrap()
+        .keep()
 }
 
 /// Returns a number from the summary.
@@ -95,21 +102,85 @@ fn attached_images() -> impl Iterator<Item = PathBuf> {
 
 #[test]
 fn short_history_with_each_fault_is_linearizable() {
-    // The files of a failure outlive the test.
-    let out = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))
-        .unwrap()
-        .keep();
+    let out = lasting_dir();
 
     let output = output_of(&mut nemesis(&out, "--histories 1"));
 
     let snapshots = total(&output, "snapshots installed");
     assert!(snapshots > 0);
     assert!(total(&output, "their offers and chunks") > 3 * snapshots);
-    assert!(out.join(format!("seed-{}.svg", seed())).exists());
+    assert!(
+        out.join(format!("seed-{}-durable-node.svg", seed()))
+            .exists()
+    );
     if has_images() {
         assert!(total(&output, "power cut of all") > 0);
     }
     fs::remove_dir_all(out).unwrap();
+}
+
+/// On a busy machine, the victims of a history may miss too few writes to need a snapshot. Further
+/// seeds then follow, each of which has to pass.
+#[test]
+fn short_history_of_raw_nodes_uses_each_feature_and_is_linearizable() {
+    let out = lasting_dir();
+    let mut faults = "pause,two-way-partition,kill";
+    let mut unused = vec![
+        "batches of several groups",
+        "asynchronous fetches",
+        "snapshots installed",
+        "compactions",
+    ];
+    if has_images() {
+        faults = "two-way-partition,cut-one,cut-all";
+        unused.push("power cuts in total");
+    }
+
+    for offset in 0..5 {
+        let seed = seed().wrapping_add(offset);
+        let flags = format!("--members raw-nodes --histories 1 --faults {faults} --seed {seed}");
+        let output = output_of(&mut nemesis(&out, &flags));
+
+        unused.retain(|feature| total(&output, feature) == 0);
+        if unused.is_empty() {
+            return fs::remove_dir_all(out).unwrap();
+        }
+    }
+    panic!("no history had {unused:?}");
+}
+
+#[test]
+fn kinds_of_members_take_turns_by_default() {
+    let out = tempfile::tempdir().unwrap();
+    let output = output_of(&mut nemesis(out.path(), "--histories 2 --faults pause"));
+    assert!(output.contains("members: durable-node"));
+    assert!(output.contains("members: raw-nodes"));
+}
+
+#[test]
+fn replacement_of_fixed_members_is_refused() {
+    let out = tempfile::tempdir().unwrap();
+    let flags = "--members raw-nodes --faults kill,replacement";
+
+    let refusal = nemesis(out.path(), flags).output().unwrap();
+
+    assert!(!refusal.status.success());
+    assert!(String::from_utf8_lossy(&refusal.stderr).contains("replacement does not apply"));
+}
+
+/// The second run has the plan of the control, but not its mistake.
+#[test]
+fn checker_rejects_slow_syncs_only_with_early_acknowledgements() {
+    if has_images() {
+        let out = lasting_dir();
+        let output = output_of(&mut nemesis(&out, "--control early-ack"));
+        assert!(output.contains("are not linearizable"));
+
+        let faults = ["cut-all"; 4].join(",");
+        let flags = format!("--members raw-nodes --histories 1 --sync-millis 50 --faults {faults}");
+        output_of(&mut nemesis(&out, &flags));
+        fs::remove_dir_all(out).unwrap();
+    }
 }
 
 #[test]

@@ -195,7 +195,7 @@ impl<M: Registers> Server<M> {
         let members = self.node.members();
         let voters = BTreeSet::from_iter(members.voters.iter().chain(&members.voters_outgoing));
         Ok(Replica {
-            applied_index: self.node.status().applied_index,
+            applied_indexes: vec![self.node.status().applied_index],
             voters: voters.into_iter().copied().collect(),
             learners: members.learners.clone(),
             registers: (0..KEYS)

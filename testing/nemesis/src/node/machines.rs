@@ -30,8 +30,13 @@ pub fn encode_command(key: u64, value: u64) -> Vec<u8> {
     encode_pair(key, value, COMMAND_LEN)
 }
 
+/// Returns the key and the value.
+pub fn decode_command(command: &[u8]) -> MachineResult<[u64; 2]> {
+    decode_pair(command, COMMAND_LEN)
+}
+
 /// Returns two numbers, followed by noise up to `len`.
-fn encode_pair(first: u64, second: u64, len: usize) -> Vec<u8> {
+pub fn encode_pair(first: u64, second: u64, len: usize) -> Vec<u8> {
     let mut bytes = [first, second].map(u64::to_be_bytes).concat();
     let mut noise = vec![0; len - bytes.len()];
     fastrand::Rng::with_seed(first ^ second).fill(&mut noise);
@@ -41,7 +46,7 @@ fn encode_pair(first: u64, second: u64, len: usize) -> Vec<u8> {
 }
 
 /// Reverses [`encode_pair`], and checks each byte.
-fn decode_pair(bytes: &[u8], len: usize) -> MachineResult<[u64; 2]> {
+pub fn decode_pair(bytes: &[u8], len: usize) -> MachineResult<[u64; 2]> {
     let [first, second, ..] = bytes.as_chunks().0 else {
         return Err("a command or row is truncated".into());
     };
@@ -54,11 +59,11 @@ fn decode_pair(bytes: &[u8], len: usize) -> MachineResult<[u64; 2]> {
     Ok([first, second])
 }
 
-fn encode_row(register: Register) -> Vec<u8> {
+pub fn encode_row(register: Register) -> Vec<u8> {
     encode_pair(register.value, register.version, ROW_LEN)
 }
 
-fn decode_row(row: Option<&[u8]>) -> MachineResult<Register> {
+pub fn decode_row(row: Option<&[u8]>) -> MachineResult<Register> {
     let Some(row) = row else {
         return Ok(Register::default());
     };
@@ -89,7 +94,7 @@ impl StateMachine for InMemory {
     type Output = Register;
 
     fn apply(&mut self, command: &[u8], _: &mut Context) -> MachineResult<Register> {
-        let [key, value] = decode_pair(command, COMMAND_LEN)?;
+        let [key, value] = decode_command(command)?;
         let old = self.register(key);
 
         let version = old.version + 1;
@@ -144,7 +149,7 @@ impl RowMachine for InStore {
     }
 
     fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<Register> {
-        let [key, value] = decode_pair(command, COMMAND_LEN)?;
+        let [key, value] = decode_command(command)?;
         let key = key.to_be_bytes();
         let old = decode_row(context.get(FAMILY, key)?.as_deref())?;
 
