@@ -64,6 +64,14 @@ fn fill(log: &RaftMachineStorage) -> u64 {
     (0..).take_while(|_| append_kib(log, 256)).count() as u64 / 4
 }
 
+/// Keeps a filled store full until the result is dropped. Otherwise the reclaimer can still shrink
+/// the WALs a second after a refusal, so that further entries fit.
+fn keep_full(log: &RaftMachineStorage) -> impl Sized {
+    let paused = log.store().pause_reclaiming();
+    fill(log);
+    paused
+}
+
 /// Two groups take turns in filling a disk of 64 MiB with entries. The full store must report its
 /// state, still accept a vote and a compaction, and then be healthy again.
 #[test]
@@ -78,11 +86,13 @@ fn own_entries_are_refused_until_a_compaction() {
             assert!(mib >= 28, "only {mib} MiB fit");
 
             // The store is full, but not poisoned.
+            let full = keep_full(&log);
             let health = store.health();
             assert!(!health.is_ok());
             assert!(health.failure.is_none());
             assert!(health.storage_full.is_some());
             assert!(!fits(store.check_space(BulkWrite::Proposal, 1)));
+            drop(full);
 
             log.set_hard_state(&hard_state(round + 2, 1, log.hard_state().commit))
                 .unwrap();
@@ -105,6 +115,7 @@ fn checked_entries_are_accepted_after_others_have_taken_their_space() {
         let log = store.group(1).unwrap();
         let other = store.group(2).unwrap();
         fill(&other);
+        let full = keep_full(&other);
 
         let entries = [entry(1, 1, vec![7; 2 << 20])];
         let (sender, outcome) = std::sync::mpsc::channel();
@@ -116,6 +127,7 @@ fn checked_entries_are_accepted_after_others_have_taken_their_space() {
             .unwrap();
         outcome.recv_timeout(DEADLINE).unwrap().unwrap();
 
+        drop(full);
         compact_keeping(&other, 0);
         until_blocking("space", || append_kib(&log, 256).then_some(()));
     });
