@@ -180,6 +180,8 @@ impl Node {
         self.members = self.raw.store().conf_state();
         if let Some(snapshot) = self.raw.store().open_snapshot()? {
             self.counters = serde_json::from_str(&std::io::read_to_string(snapshot)?)?;
+        } else if self.raw.store().applied_index() > 0 {
+            return Err("the snapshot is lost; replace this node".into());
         }
         Ok(())
     }

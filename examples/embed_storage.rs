@@ -163,6 +163,8 @@ impl Node {
         self.text.clear();
         if let Some(mut snapshot) = self.raw.store().open_snapshot()? {
             std::io::copy(&mut snapshot, &mut self.text)?;
+        } else if self.raw.store().applied_index() > 0 {
+            return Err("the snapshot is lost; replace this node".into());
         }
         Ok(())
     }

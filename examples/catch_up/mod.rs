@@ -28,8 +28,8 @@ struct CatchUp {
 }
 
 impl CatchUps {
-    /// Reports unacknowledged snapshots as failed, or raft-rs would never send them again. A
-    /// success needs no report, because the follower's response ends the wait.
+    /// Reports a snapshot as failed if raft-rs still waits for it after a pause. raft-rs then asks
+    /// the follower again, and repeats the snapshot only if it is missing.
     pub fn tick(&mut self, raw: &mut RawNode<RaftMachineStorage>) {
         self.update(raw);
 
@@ -67,9 +67,11 @@ impl CatchUps {
                 .map_or(0, |progress| progress.matched)
         };
 
-        // A follower has caught up when it has its snapshot, and the usual entries are enough.
-        self.followers
-            .retain(|&id, follower| matched(id) < follower.snapshot_index.max(usual_first));
+        // A follower has caught up when it gets entries again, and the usual ones are enough.
+        self.followers.retain(|&id, _| {
+            let state = raw.raft.prs().get(id).map(|progress| progress.state);
+            state != Some(ProgressState::Replicate) || matched(id) < usual_first
+        });
 
         let mut first = usual_first;
         for (&id, follower) in &self.followers {

@@ -211,3 +211,17 @@ fn leader_keeps_limited_entries_for_a_restore_that_never_ends() {
     pair.run(1, 1, endless);
     assert!(pair.leader_entries() <= 2 * KEPT_ENTRIES);
 }
+
+/// The follower asks for a snapshot although it has all entries, so raft-rs ignores its response.
+#[test]
+fn follower_gets_entries_again_after_a_requested_snapshot() {
+    let mut pair = Pair::new(Example::asynchronous);
+    pair.run(1, 0, OnSnapshot::Restore(0));
+
+    pair.follower.raw().request_snapshot().unwrap();
+    pair.run(1, 0, OnSnapshot::Restore(0));
+    pair.run(3, 1, OnSnapshot::Restore(0));
+
+    assert_eq!(pair.sent_snapshots, 2);
+    assert!(pair.lag() <= 1);
+}
