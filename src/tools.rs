@@ -33,6 +33,7 @@ use crate::format::write_batch::BatchEncoder;
 use crate::log::metadata;
 use crate::log::recovery::{self, Depth};
 use crate::rocks::db::Db;
+use crate::rocks::db::reader::DatabaseReader;
 use crate::rocks::offline;
 use crate::rocks::open::contents::{check_destination, require_store};
 use crate::rocks::tools::view::{DatabaseView, with_paths_of, write_current};
@@ -276,6 +277,17 @@ impl View {
     /// As [`View::groups`].
     pub fn check_sst_files(&self, family: &str) -> Result<()> {
         self.with_db(|db| db.health.scrub_family(family))
+    }
+
+    /// Returns whether a column family of the application has a row.
+    ///
+    /// # Errors
+    /// As [`View::groups`].
+    pub fn has_rows(&self, family: &str) -> Result<bool> {
+        self.with_db(|db| {
+            let first_row = DatabaseReader::new(db).scan(family, ..)?.next();
+            Ok(first_row.transpose()?.is_some())
+        })
     }
 
     /// Checks the complete file of a snapshot, if the snapshot has one.

@@ -108,7 +108,7 @@ impl States {
 /// The condition of the application's column families, which all groups share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rows {
-    /// The store has no such family.
+    /// The store has no such family, or only empty ones.
     Absent,
     Intact,
     Unreadable,
@@ -122,10 +122,14 @@ impl Rows {
             if COLUMN_FAMILIES.contains(&family.as_str()) {
                 continue;
             }
-            if view.check_sst_files(family).is_err() {
-                return Rows::Unreadable;
+            match view
+                .check_sst_files(family)
+                .and_then(|()| view.has_rows(family))
+            {
+                Ok(true) => rows = Rows::Intact,
+                Ok(false) => {}
+                Err(_) => return Rows::Unreadable,
             }
-            rows = Rows::Intact;
         }
         rows
     }

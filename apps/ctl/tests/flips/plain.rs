@@ -178,7 +178,8 @@ fn without_last_applied_entry(next_term: u64) -> Store {
     let store = Store::new(&["rows"]);
     let storage = store.group(0);
     append(&storage, 1..101, 100);
-    storage.set_applied(100).unwrap();
+    let batch = storage.batch().put("rows", "key", "value");
+    batch.set_applied(100).write().unwrap();
     storage.close().unwrap();
 
     store

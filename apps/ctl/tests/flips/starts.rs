@@ -114,3 +114,13 @@ fn no_message_names_the_scratch_directory() {
         }
     }
 }
+
+/// Regression: the empty family counted as another copy of the state.
+#[test]
+fn snapshot_of_a_plain_node_with_an_empty_family_is_not_discarded() {
+    let store = Store::new(&[FAMILY]);
+    store.group(0).bootstrap(([1], []), &[7; 100_000]).unwrap();
+    flip_snapshot_file(&store);
+
+    store.assert_has_no_repair("the only known copy");
+}
