@@ -129,3 +129,36 @@ fn repair_of_a_wal_also_cuts_a_torn_manifest() {
     assert_eq!(repaired.code, 0, "{repaired}");
     open(&store).group(0).unwrap();
 }
+
+/// Regression: there was no repair if the remaining edits had flushed only some column families.
+#[test]
+fn repair_leaves_out_a_flush_whose_last_edit_is_corrupt() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = dir.path().join("store");
+    for indexes in [1..11, 11..21] {
+        let storage = open(&store).group(0).unwrap();
+        raft_rocks_testkit::settle(storage.store());
+        storage.append(&entries(indexes, 1)).unwrap();
+        storage.close().unwrap();
+    }
+
+    // Each run of zeros ends the valid edits at another place in the last flush.
+    let len = fs::read(manifest_of(&store)).unwrap().len();
+    let mut repairs = 0;
+    for distance in [1, 100, 200, 300] {
+        let copy = dir.path().join(distance.to_string());
+        common::copy_store(&store, &copy);
+        let mut bytes = fs::read(manifest_of(&copy)).unwrap();
+        bytes[len - distance..].fill(0);
+        fs::write(manifest_of(&copy), bytes).unwrap();
+
+        let repaired = on(&copy, REPAIR);
+        assert_eq!(repaired.code, 0, "{repaired}");
+
+        let is_repaired = store_id(&copy) != store_id(&store);
+        let end = if is_repaired { 11 } else { 21 };
+        assert_eq!(open(&copy).group(0).unwrap().log_range(), 1..end);
+        repairs += u32::from(is_repaired);
+    }
+    assert!(repairs > 0);
+}

@@ -126,6 +126,30 @@ impl Manifest {
         })
     }
 
+    /// Returns the MANIFEST up to the last edit after which all column families had flushed the
+    /// same WALs, if there is such an edit.
+    #[cfg(feature = "tools")]
+    pub(crate) fn before_partial_flush(&self) -> Option<Manifest> {
+        let mut state = ManifestState::default();
+        let mut count = 0;
+        for (position, edit) in self.edits.iter().enumerate() {
+            state.add(&edit.bytes)?;
+            if state.is_complete && !state.are_families_flushed_apart() {
+                count = position + 1;
+            }
+        }
+
+        let edits = self.edits.get(..count)?;
+        Some(Manifest {
+            path: self.path.clone(),
+            len: self.len,
+            end: edits.last()?.end,
+            state: ManifestState::from_edits(edits)?,
+            edits: edits.to_vec(),
+            hole: None,
+        })
+    }
+
     /// Returns whether the invalid end of the file has held the flushes of some column families,
     /// whose WAL is gone. The sequence numbers of the remaining `wals` cannot reveal this loss.
     pub(crate) fn has_lost_flush(&self, wals: &[WalFile]) -> bool {

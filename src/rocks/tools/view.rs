@@ -160,7 +160,20 @@ impl DatabaseView {
 
     /// Reads the copy of a refused store up to the first corruption of its MANIFEST and its WALs.
     fn read_refused(&mut self, copy_dir: &Path) -> Result<()> {
-        let manifest = Manifest::read(manifest::current_manifest(copy_dir)?)?;
+        let mut manifest = Manifest::read(manifest::current_manifest(copy_dir)?)?;
+        self.plan_wal_cuts(copy_dir, &manifest)?;
+
+        // If the valid edits end within a flush whose WAL is gone, leave out that whole flush.
+        let has_sst = |number: &u64| copy_dir.join(format!("{number:06}.sst")).exists();
+        if self.is_inconsistent
+            && manifest.end < manifest.len
+            && let Some(earlier) = manifest.before_partial_flush()
+            && earlier.state.live_ssts.keys().all(has_sst)
+        {
+            manifest = earlier;
+            self.plan_wal_cuts(copy_dir, &manifest)?;
+        }
+
         self.manifest_cut = Cut::new(&manifest.path, manifest.end, manifest.len);
         cut_file(&manifest.path, manifest.end as u64)?;
 
@@ -175,6 +188,27 @@ impl DatabaseView {
             }
         }
 
+        for cut in &self.cuts {
+            cut_file(&cut.path, cut.new_len)?;
+        }
+
+        // The MANIFEST lists the lengths of the WALs before the cuts, so RocksDB must ignore them.
+        // That needs a writable open: a read-only open of RocksDB 11.8 would dereference a null
+        // pointer (`recovery_ctx` in `DBImpl::Recover`).
+        let mut rocks_options = read_only::lenient_options(copy_dir);
+        rocks_options.set_track_and_verify_wals_in_manifest(false);
+        let defaults = StoreOptions::default();
+        let rocks = options::recover(copy_dir, &rocks_options, &defaults, &self.families)?;
+
+        // Load the database even without a valid format record, so that tools can show its data.
+        let format_result = format_record::read(&rocks);
+        let load_result = self.load(rocks);
+        format_result.and(load_result)
+    }
+
+    /// Finds the part of the WALs that continues the SST files of `manifest`.
+    fn plan_wal_cuts(&mut self, copy_dir: &Path, manifest: &Manifest) -> Result<()> {
+        let state = &manifest.state;
         let has_all_wals = state.required_wals().all(|(number, synced_len)| {
             fs::metadata(copy_dir.join(format!("{number:06}.log")))
                 .is_ok_and(|metadata| metadata.len() >= *synced_len)
@@ -193,22 +227,7 @@ impl DatabaseView {
         self.is_inconsistent =
             state.are_families_flushed_apart() && prefix.next_sequence <= state.last_sequence;
         self.cuts = prefix.cuts;
-        for cut in &self.cuts {
-            cut_file(&cut.path, cut.new_len)?;
-        }
-
-        // The MANIFEST lists the lengths of the WALs before the cuts, so RocksDB must ignore them.
-        // That needs a writable open: a read-only open of RocksDB 11.8 would dereference a null
-        // pointer (`recovery_ctx` in `DBImpl::Recover`).
-        let mut rocks_options = read_only::lenient_options(copy_dir);
-        rocks_options.set_track_and_verify_wals_in_manifest(false);
-        let defaults = StoreOptions::default();
-        let rocks = options::recover(copy_dir, &rocks_options, &defaults, &self.families)?;
-
-        // Load the database even without a valid format record, so that tools can show its data.
-        let format_result = format_record::read(&rocks);
-        let load_result = self.load(rocks);
-        format_result.and(load_result)
+        Ok(())
     }
 
     fn load(&mut self, rocks: DB) -> Result<()> {
