@@ -131,7 +131,7 @@ const TABLES: [(&str, &str, &[Row]); 7] = [
     ("million", "One log of a million entries of 256 B", &[
         plotted("restart after a close", "ms", "open_1m_256", "value"),
         Row { ours: &[RaftRocksQuick], ..listed("the same if raft-rocks verifies the entries later", "ms", "open_1m_256", "value") },
-        listed("restart after a kill", "ms", "open_killed_1m_256", "value"),
+        plotted("restart after a kill", "ms", "open_killed_1m_256", "value"),
         plotted("read of 1,000 entries from the page cache", "us", "read_cold_1000x256", "p50_us"),
     ]),
     ("volume", "Emulated network volume", &[
