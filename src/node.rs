@@ -40,8 +40,10 @@ mod streams;
 mod tester;
 mod transfer;
 mod votes;
+mod writes;
 
 use std::fmt;
+use std::task::Waker;
 
 use raft::eraftpb::{ConfChangeType, ConfState, Entry, Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
@@ -58,6 +60,7 @@ use self::stall::Stall;
 use self::state::AppliedState;
 use self::transfer::receiver::SnapshotReceiver;
 use self::votes::FirstCatchUp;
+use self::writes::PendingWrites;
 use crate::error::{Error, ErrorKind, Reason, Result};
 use crate::format::messages::RaftMessage;
 use crate::rocks::space::rule::BulkWrite;
@@ -78,7 +81,8 @@ pub use self::tester::MachineTester;
 /// The node meets all [obligations of the caller](crate#obligations-of-the-caller). It has no
 /// clock or sockets. Pass it [ticks](Self::tick), [messages](Self::step) and
 /// [proposals](Self::propose), and then call [`handle_readies`](Self::handle_readies), which acts
-/// on them. The [crate's example](crate#example-with-a-durablenode) shows these calls.
+/// on them. The [crate's example](crate#example-with-a-durablenode) shows these calls. With a
+/// [waker](Self::set_waker), the node keeps working while its disk syncs commands.
 ///
 /// The first start of a node is [`bootstrap`](Self::bootstrap), [`join`](Self::join),
 /// [`adopt`](Self::adopt) or [`recover`](Self::recover). Each later one is
@@ -115,6 +119,7 @@ pub struct DurableNode<M: StateMachine> {
     receiver: SnapshotReceiver,
     space: NodeSpace,
     stall: Stall,
+    writes: PendingWrites,
     departure: Departure,
     /// The size of the largest command that fits in an envelope.
     command_bytes_max: u64,
@@ -145,6 +150,7 @@ impl<M: StateMachine> DurableNode<M> {
             node.receiver.tick(&node.raw.raft);
             node.stall.tick(&node.raw.raft);
             node.departure.tick();
+            node.writes.tick(&node.raw.raft);
 
             if node.is_electable() {
                 node.tick_raft();
@@ -269,9 +275,9 @@ impl<M: StateMachine> DurableNode<M> {
         self.requests.add_read()
     }
 
-    /// Passes the lead to the voter that can serve soonest, so that a shutdown causes no election
-    /// timeout. The request ends as [`Outcome::HandedOver`] or [`Outcome::Unknown`]. Until then,
-    /// keep the node running. It finishes its proposals, and refuses new ones.
+    /// Passes the lead to the voter that acknowledges soonest, so that a shutdown causes no
+    /// election timeout. The request ends as [`Outcome::HandedOver`] or [`Outcome::Unknown`]. Until
+    /// then, keep the node running. It finishes its proposals, and refuses new ones.
     ///
     /// # Errors
     /// Nothing has changed after these errors:
@@ -323,6 +329,26 @@ impl<M: StateMachine> DurableNode<M> {
         self.pending_campaign.get_or_insert(message);
     }
 
+    /// Lets [`handle_readies`](Self::handle_readies) return before new commands are durable, so
+    /// that reads and heartbeats need not wait for the disk. A further call replaces the waker.
+    ///
+    /// A thread of the store calls `waker` when writes have ended or failed. Call `handle_readies`
+    /// after each wake, and as always after each tick, so that a lost wake costs at most a tick.
+    /// Like any waker, this one must not block: use `try_send` on a bounded channel.
+    ///
+    /// A leader with a waker hands over if its syncs keep taking more than a tick, and several
+    /// times as long as those of a majority.
+    ///
+    /// `handle_readies` still waits for the disk:
+    /// - for terms, votes, snapshots and configuration changes, and once per compaction and per
+    ///   memtable;
+    /// - if the unsynced commands exceed half of
+    ///   [`write_queue_bytes`](crate::StoreOptions::write_queue_bytes);
+    /// - if a sync has taken an election timeout, so that a leader with a hanging disk is replaced.
+    pub fn set_waker(&mut self, waker: Waker) {
+        self.writes.set_waker(waker);
+    }
+
     /// Reports that the connection to a node is lost. A leader then sends it no more entries until
     /// it responds. The call is optional, because the leader also detects lost messages itself.
     pub fn report_unreachable(&mut self, id: u64) {
@@ -360,7 +386,8 @@ impl<M: StateMachine> DurableNode<M> {
 
     /// Writes, sends and applies the results of all inputs, and returns the requests that have
     /// ended. The inputs since the last call share one sync, and the proposals also share their
-    /// messages. `send` should queue or drop each message without blocking.
+    /// messages. `send` should queue or drop each message without blocking. The call waits for the
+    /// sync unless the node has a [waker](Self::set_waker).
     ///
     /// # Errors
     /// - [`ErrorKind::Failed`]: the store or the machine has failed, or an earlier call has

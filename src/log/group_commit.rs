@@ -293,9 +293,7 @@ impl GroupCommit {
         // disk space, such as votes.
         let disk_bytes = if bulk.is_some() { bytes as u64 } else { 0 };
         match bulk {
-            Some(bulk) if submission == Submission::Checked => {
-                db.space.admit_checked(bulk, disk_bytes)
-            }
+            Some(bulk) if submission.is_checked() => db.space.admit_checked(bulk, disk_bytes),
             Some(bulk) => db.space.admit(&db.wal, bulk, disk_bytes)?,
             None => {}
         }
@@ -303,7 +301,7 @@ impl GroupCommit {
         // Then reserve queue capacity. If that fails, give the disk space back.
         let size = Size {
             bytes: bytes + WRITE_OVERHEAD_BYTES,
-            is_bounded: submission != Submission::Checked,
+            is_bounded: !submission.is_checked(),
         };
         self.queue
             .reserve(size)
@@ -314,7 +312,7 @@ impl GroupCommit {
             db,
             disk_bytes,
             size,
-            caller_writes: submission == Submission::CallerWrites,
+            submission,
         })
     }
 
@@ -322,6 +320,16 @@ impl GroupCommit {
     /// necessarily synced. Returns false if the store has failed; `on_durable` gets the error.
     pub(crate) fn wait_written(&self, ticket: u64) -> bool {
         self.queue.wait_written(ticket)
+    }
+
+    /// See [`CommitQueue::hold_syncs`].
+    pub(crate) fn hold_syncs(&self) {
+        self.queue.hold_syncs();
+    }
+
+    /// See [`CommitQueue::allow_syncs_through`].
+    pub(crate) fn allow_syncs_through(&self, ticket: u64) {
+        self.queue.allow_syncs_through(ticket);
     }
 
     /// Returns whether a write has to be synced under the store's fsync policy.
@@ -369,7 +377,7 @@ pub(crate) struct Reserved<'a> {
     db: &'a Db,
     disk_bytes: u64,
     size: Size,
-    caller_writes: bool,
+    submission: Submission,
 }
 
 impl Drop for Reserved<'_> {
@@ -402,7 +410,11 @@ impl Reserved<'_> {
             }),
             size: reserved.size,
             sync: reserved.commits.needs_sync(sync),
-            caller_writes: reserved.caller_writes,
+            caller_writes: reserved.submission == Submission::CallerWrites,
+            pipeline: match reserved.submission {
+                Submission::Pipelined { group } => Some(group),
+                _ => None,
+            },
         }
     }
 
@@ -457,9 +469,17 @@ pub(crate) enum Submission {
     /// The caller waits neither for capacity nor for disk space, because it limits its pending
     /// writes itself, and has already checked the space.
     Checked,
+    /// Like `Checked`, for a node that goes on to submit further writes of its group.
+    Pipelined { group: u64 },
     /// Like `Bounded`, but no thread is woken for the write. The caller must call
     /// [`GroupCommit::wait_written`], which writes on the calling thread.
     CallerWrites,
+}
+
+impl Submission {
+    fn is_checked(self) -> bool {
+        matches!(self, Submission::Checked | Submission::Pipelined { .. })
+    }
 }
 
 /// Commits a request without changes, which waits for all earlier ones and, if `sync` is set, for a
@@ -478,6 +498,7 @@ fn barrier(queue: &CommitQueue<DatabaseJournal>, sync: bool) -> Result<()> {
         size,
         sync,
         caller_writes: false,
+        pipeline: None,
     };
     queue.commit(request).map(drop)
 }
@@ -615,6 +636,7 @@ mod tests {
             },
             sync: false,
             caller_writes: false,
+            pipeline: None,
         }
     }
 

@@ -417,6 +417,17 @@ impl RaftLog {
             self.sync()?;
         }
 
+        self.check_writable()
+    }
+
+    /// Waits until all earlier writes of the store are acknowledged, without a further sync.
+    pub(crate) fn wait_for_earlier_writes(&self) -> Result<()> {
+        self.commits.barrier(Sync::No)
+    }
+
+    /// Fails if the group has been destroyed, or the store is poisoned.
+    #[inline]
+    pub(crate) fn check_writable(&self) -> Result<()> {
         self.check_alive()?;
         self.db.wal.check_poison()
     }
@@ -515,6 +526,7 @@ impl RaftLog {
         let ticket = self.enqueue(write, submission, move |result| drop(sender.send(result)))?;
 
         let wait_for_result = move || {
+            self.commits.allow_syncs_through(ticket);
             receiver
                 .recv()
                 .unwrap_or_else(|_| Err(self.db.wal.poisoned()))
@@ -534,8 +546,7 @@ impl RaftLog {
                 .reserve(&self.db, write.estimated_len(), write.bulk(), submission)?;
 
         let mut writer = self.writer.lock();
-        self.check_alive()?;
-        self.db.wal.check_poison()?;
+        self.check_writable()?;
 
         let staged = self.stage(&mut writer, &write)?;
         write.keep_files();

@@ -29,6 +29,8 @@ struct Follower {
     report: Report,
     /// The ticks since the follower's last response, or `usize::MAX` before its first one.
     silent_ticks: usize,
+    /// The position of the follower's last acknowledgement among those of all followers.
+    last_acknowledgement: u64,
     log_lag: Lag,
     apply_lag: Lag,
 }
@@ -41,6 +43,15 @@ impl Follower {
 
         self.silent_ticks = 0;
         self.report = report;
+    }
+
+    fn send<S: Storage>(&mut self, raft: &mut Raft<S>, mut window: Window, last_index: u64) {
+        if self.is_full() {
+            // Keep sending, but one message at a time. A follower with a full disk drops commands,
+            // but still accepts the entries of elections and configuration changes.
+            window.messages = 1;
+        }
+        self.flow.send(raft, window, last_index);
     }
 
     /// Returns the last index that the follower has both acknowledged and applied. A plain
@@ -113,6 +124,10 @@ pub(super) struct Followers {
     term: Option<u64>,
     /// The index of the first entry of that term.
     term_start_index: u64,
+    /// The last index of the log at the last call of `replicate`.
+    replicated_index: u64,
+    /// The number of responses that have acknowledged new entries.
+    acknowledgements: u64,
     window: Window,
     chunk_bytes: u64,
 }
@@ -123,6 +138,8 @@ impl Followers {
             by_id: BTreeMap::new(),
             term: None,
             term_start_index: 0,
+            replicated_index: 0,
+            acknowledgements: 0,
             window,
             chunk_bytes,
         }
@@ -154,6 +171,7 @@ impl Followers {
                 snapshots: SnapshotSender::new(id, self.chunk_bytes),
                 report: Report::default(),
                 silent_ticks: usize::MAX,
+                last_acknowledgement: 0,
                 log_lag: Lag::new(raft.raft_log.committed),
                 apply_lag: Lag::new(raft.raft_log.committed),
             });
@@ -203,6 +221,10 @@ impl Followers {
         {
             follower.record_response(sender);
             if kind == MsgAppendResponse {
+                if !message.reject && message.index > matched_index(&raw.raft, message.from) {
+                    self.acknowledgements += 1;
+                    follower.last_acknowledgement = self.acknowledgements;
+                }
                 follower.snapshots.record_response(&raw.raft, &message);
                 follower.flow.step_append_response(raw, message, sender);
             } else {
@@ -265,15 +287,20 @@ impl Followers {
             return;
         }
 
-        let last_index = raft.raft_log.last_index();
+        self.replicated_index = raft.raft_log.last_index();
         for follower in self.by_id.values_mut() {
-            let mut window = self.window;
-            if follower.is_full() {
-                // Keep sending, but one message at a time. A follower with a full disk drops
-                // commands, but still accepts the entries of elections and configuration changes.
-                window.messages = 1;
+            follower.send(raft, self.window, self.replicated_index);
+        }
+    }
+
+    /// Sends entries only to the followers whose windows were too small for the last
+    /// [`replicate`](Self::replicate).
+    pub(super) fn replicate_to_lagging<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        for (id, follower) in &mut self.by_id {
+            let progress = raft.prs().get(*id);
+            if progress.is_some_and(|progress| progress.next_idx <= self.replicated_index) {
+                follower.send(raft, self.window, self.replicated_index);
             }
-            follower.flow.send(raft, window, last_index);
         }
     }
 
@@ -324,14 +351,17 @@ impl Followers {
                 && self.is_caught_up(raft, **id)
         });
 
-        // Prefer more disk space, then a longer log, then a more recent response, then a lower id.
+        // Prefer more disk space, then a longer log, then no missed heartbeat, and then the voter
+        // that has acknowledged that log first.
         let best = candidates.max_by_key(|(id, follower)| {
-            let recency = Reverse(follower.silent_ticks);
+            let overdue_ticks = follower
+                .silent_ticks
+                .saturating_sub(raft.heartbeat_timeout());
             (
                 follower.report.space,
                 matched_index(raft, **id),
-                recency,
-                Reverse(**id),
+                Reverse(overdue_ticks),
+                Reverse(follower.last_acknowledgement),
             )
         });
         best.map(|(id, _)| *id)

@@ -4,12 +4,32 @@
 //! does that work in three phases:
 //! 1. The node stores the snapshot of a finished job, and measures its free disk space, which it
 //!    reports in each message.
-//! 2. It handles Readies until raft-rs has none. `prepare_ready` passes the postponed work to
-//!    raft-rs, and `handle_ready` writes, sends and applies the result.
+//! 2. It acknowledges the writes that have ended, and handles Readies until raft-rs has none.
+//!    `prepare_ready` passes the postponed work to raft-rs, and `handle_ready` writes, sends and
+//!    applies the result.
 //! 3. It continues the transfers of snapshots, ends the finished handovers, and creates a snapshot
 //!    or compacts the log if necessary.
 //!
 //! An error can leave a Ready half handled, so the caller stops the node after any error.
+//!
+//! # Messages during a sync
+//!
+//! With a waker, commands and their commit index become durable in the background. Every other
+//! write blocks behind them, so the node's term, vote, snapshot and configuration changes are
+//! always durable. A message has to wait only if its receiver relies on the sender's commands:
+//!
+//! - **A response to an append waits**, because the leader counts it towards a commit. This
+//!   includes the response to a repeated append, whose entries an earlier Ready is still writing. A
+//!   rejection waits too, or the leader would take the unacknowledged entries before it for lost.
+//! - **A leader's appends, heartbeats and snapshots leave.** raft-rs counts the leader's own copy
+//!   only after `on_persist_ready`, so a commit index rests on durable copies alone (Raft
+//!   dissertation, 10.2.1). A leader that loses entries in a crash never leads that term again.
+//! - **A response to a heartbeat leaves**, because it confirms only the term. The leader uses its
+//!   commit index only for configuration changes, whose commit is durable.
+//! - **Requests and responses of reads leave**, because they need only a term and a commit index.
+//! - **Votes and requests for votes leave**, after the blocking write of the vote has made the
+//!   whole log durable. A pre-vote promises nothing.
+//! - **`MsgTimeoutNow` leaves**, because its receiver has acknowledged the whole log.
 
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Raft, Ready, StateRole};
@@ -23,6 +43,7 @@ use super::guards;
 use super::machine::StateMachine;
 use super::requests::Outcome;
 use super::votes::FirstCatchUp;
+use super::writes::DeferredReady;
 use crate::error::Result;
 use crate::storage::RaftMachineStorage;
 
@@ -84,6 +105,8 @@ impl<M: StateMachine> DurableNode<M> {
 
     /// Handles Readies until there is none.
     pub(super) fn drain_readies(&mut self, send: &mut impl FnMut(Message)) -> Result<()> {
+        self.acknowledge_durable(send)?;
+
         // Try to apply entries even if there is no Ready. A departing leader delays a committed
         // change, and an acknowledgement or a tick can end that delay without causing a Ready.
         while self.prepare_ready() || self.apply_committed()? {
@@ -96,7 +119,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// Passes the postponed work to raft-rs, and returns whether raft-rs has a Ready.
     fn prepare_ready(&mut self) -> bool {
         self.start_pending_campaign();
-        self.hand_over_if_disk_stays_full();
+        self.hand_over_if_disk_is_unfit();
 
         // Postpone the `ReadIndex` request until the leader has committed an entry of its term,
         // because raft-rs would drop an earlier request.
@@ -104,7 +127,11 @@ impl<M: StateMachine> DurableNode<M> {
             self.raw.read_index(self.requests.next_read_index_context());
         }
 
-        self.followers.replicate(&mut self.raw.raft);
+        if self.writes.take_send_turn() {
+            self.followers.replicate(&mut self.raw.raft);
+        } else {
+            self.followers.replicate_to_lagging(&mut self.raw.raft);
+        }
         self.raw.has_ready()
     }
 
@@ -124,20 +151,27 @@ impl<M: StateMachine> DurableNode<M> {
         }
     }
 
-    /// Transfers the leadership to a voter with disk space, if this node keeps lacking space.
-    fn hand_over_if_disk_stays_full(&mut self) {
+    /// Transfers the leadership to a voter with disk space, if this node's disk stays full or slow.
+    fn hand_over_if_disk_is_unfit(&mut self) {
         let raft = &self.raw.raft;
-        if !self.space.has_lasting_shortage(raft)
-            || self.state.awaits_compaction_of_rows()
-            || raft.lead_transferee.is_some()
-        {
+        if raft.lead_transferee.is_some() {
             return;
         }
+
+        let is_full =
+            self.space.has_lasting_shortage(raft) && !self.state.awaits_compaction_of_rows();
+        let reason = if is_full {
+            "lacks disk space"
+        } else if self.writes.is_disk_slow(raft) {
+            "has a slow disk, whose syncs take several times as long as those of its followers"
+        } else {
+            return;
+        };
 
         let voters = &self.state.members.voters;
         if let Some(successor) = self.followers.successor(raft, voters, SpaceFor::Proposals) {
             log::warn!(
-                "node {} lacks disk space, and hands over to node {successor}",
+                "node {} {reason}, and hands over to node {successor}",
                 raft.id
             );
             self.raw.transfer_leader(successor);
@@ -155,36 +189,78 @@ impl<M: StateMachine> DurableNode<M> {
             ready.take_messages().into_iter().for_each(&mut *send);
         }
 
-        // 2. One atomic write makes snapshot, entries and vote durable.
-        self.write_ready(&ready)?;
+        // 2. One atomic write. Afterwards everything is durable, except perhaps for commands.
+        if self.may_write_in_background(&ready) {
+            self.writes.submit(&self.state.storage, &ready)?;
+        } else {
+            self.write_ready(&ready)?;
+        }
+        let number = ready.number();
+        log::trace!("node {} wrote Ready {number}", self.raw.raft.id);
 
-        // 3. raft-rs learns of the write, which may commit more entries.
+        // 3. raft-rs can now read the Ready from the store, but does not count it as durable yet.
         let has_snapshot = !ready.snapshot().is_empty();
-        let mut messages = ready.take_messages();
-        messages.extend(ready.take_persisted_messages());
+        let mut messages = ready.take_persisted_messages();
+        messages.extend(ready.take_messages());
         self.unapplied_entries
             .extend(ready.take_committed_entries());
         self.requests.confirm_reads(ready.read_states());
-        let mut light_ready = self.raw.advance_append(ready);
-        messages.extend(light_ready.take_messages());
+        self.raw.advance_append_async(ready);
 
         // 4. A received snapshot replaces the state. The machine reads the stored copy.
         if has_snapshot {
             self.restore_snapshot()?;
         }
 
-        // 5. Only now may the node acknowledge the write.
-        messages.into_iter().for_each(send);
+        // 5. The Ready is acknowledged once no write is pending. Other messages need not wait.
+        let others =
+            Vec::from_iter(messages.extract_if(.., |message| !is_append_response(message)));
+        let responses = messages;
+        if let Some(durable) = self.writes.defer(DeferredReady { number, responses }) {
+            self.acknowledge(durable, send);
+        }
+        self.acknowledge_durable(send)?;
+        others.into_iter().for_each(send);
 
         // 6. Apply last: a configuration change must not alter raft-rs while a Ready is pending.
-        self.unapplied_entries
-            .extend(light_ready.take_committed_entries());
+        //    raft-rs returns only committed entries that are durable on this node.
         self.apply_committed()?;
         self.raw.advance_apply_to(self.state.index());
         Ok(())
     }
 
-    /// Writes a Ready, atomically with the records of the node that depend on it.
+    /// Acknowledges the Readies whose writes have ended in the background.
+    fn acknowledge_durable(&mut self, send: &mut impl FnMut(Message)) -> Result<()> {
+        while let Some(durable) = self.writes.take_durable(&self.raw.raft)? {
+            self.acknowledge(durable, send);
+        }
+        Ok(())
+    }
+
+    /// Reports a durable Ready to raft-rs, which may commit more entries, and to the leader.
+    fn acknowledge(&mut self, durable: DeferredReady, send: &mut impl FnMut(Message)) {
+        self.raw.on_persist_ready(durable.number);
+        durable.responses.into_iter().for_each(send);
+    }
+
+    /// Returns whether the node has a waker, and the Ready nothing but commands to make durable.
+    fn may_write_in_background(&self, ready: &Ready) -> bool {
+        let raft = &self.raw.raft;
+        if !self.writes.accepts(raft.store(), ready) {
+            return false;
+        }
+
+        let stored = raft.store().hard_state();
+        let changes_vote = stored.term != raft.term || stored.vote != raft.vote;
+        let has_snapshot = !ready.snapshot().is_empty() || self.receiver.has_staged();
+        let changes_members = ready.entries().iter().any(is_conf_change)
+            || commits_change(raft, ready)
+            || self.first_catch_up == FirstCatchUp::Unwritten;
+        !changes_vote && !has_snapshot && !changes_members
+    }
+
+    /// Writes a Ready, atomically with the records of the node that depend on it. Waits for this
+    /// write and all earlier ones.
     fn write_ready(&mut self, ready: &Ready) -> Result<()> {
         let raft = &self.raw.raft;
 
@@ -208,9 +284,7 @@ impl<M: StateMachine> DurableNode<M> {
             batch = self.identity.add_to(batch);
         }
 
-        batch.write_checked()?;
-        log::trace!("node {} wrote Ready {}", raft.id, ready.number());
-        Ok(())
+        batch.write_checked()
     }
 
     /// Restores the snapshot that the last Ready has stored, and discards the work that it
@@ -322,6 +396,10 @@ impl<M: StateMachine> DurableNode<M> {
             events::completed_handover(raft);
         }
     }
+}
+
+fn is_append_response(message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgAppendResponse
 }
 
 /// Returns whether a Ready commits a configuration change.

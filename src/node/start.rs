@@ -34,6 +34,7 @@ use super::state::AppliedState;
 use super::streams::Attempt;
 use super::transfer::receiver::SnapshotReceiver;
 use super::votes::{BOOTSTRAP_INDEX, FirstCatchUp};
+use super::writes::PendingWrites;
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::reference_of;
 use crate::rocks::format_record::random_id;
@@ -251,6 +252,7 @@ impl<M: StateMachine> DurableNode<M> {
             receiver: SnapshotReceiver::new(config.chunk_bytes(), window),
             space: NodeSpace::default(),
             stall: Stall::default(),
+            writes: PendingWrites::default(),
             departure: Departure::default(),
             command_bytes_max: config.command_bytes_max(),
             unapplied_entries: Vec::new(),

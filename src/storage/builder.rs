@@ -380,6 +380,19 @@ impl<'a> Batch<'a> {
         self.log.submit(self.write, Submission::Checked, on_durable)
     }
 
+    /// Submits as [`submit_checked`](Self::submit_checked) does, for a node that submits further
+    /// writes before this one is durable.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn submit_pipelined(
+        mut self,
+        on_durable: impl FnOnce(Result<()>) + Send + 'static,
+    ) -> Result<()> {
+        self.prepare()?;
+        let group = self.log.group();
+        self.log
+            .submit(self.write, Submission::Pipelined { group }, on_durable)
+    }
+
     pub(super) fn log(&self) -> &'a Arc<RaftLog> {
         self.log
     }

@@ -31,6 +31,12 @@ impl RaftStore {
         self.inner.db.space.compactions.checkpoint.lock()
     }
 
+    /// Leaves all later submitted writes unsynced until a call blocks behind them, as
+    /// [`sync`](Self::sync) does. For tests.
+    pub fn hold_syncs(&self) {
+        self.inner.commits.hold_syncs();
+    }
+
     /// Returns [`StoreOptions::write_queue_bytes`], the size of the unacknowledged writes at which
     /// [`Batch::submit`] blocks. A driver that must not block refuses proposals before that size.
     pub fn write_queue_bytes(&self) -> usize {

@@ -318,6 +318,7 @@ fn play(
         },
         sync: write.sync,
         caller_writes: matches!(write.way, Way::SubmitAndWait),
+        pipeline: matches!(write.way, Way::Unbounded).then_some(0),
     };
     let size = request.size;
     let answered = {

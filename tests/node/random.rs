@@ -6,6 +6,9 @@
 //! messages. Half of the machines freeze their states. After the faults, the group has a bounded
 //! time to commit a command and apply it on all members.
 //!
+//! Two of three starts give the node a waker. Its syncs end late, and a power cut loses the writes
+//! that wait for them.
+//!
 //! In each third run, all nodes have the snapshots of a `RowMachine`, and some commands delete a
 //! range.
 //!
@@ -41,7 +44,7 @@ const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
 /// The number of different names that `Shared::count` gets. A round of 30 or more seeds must
 /// produce them all.
-const KINDS_OF_EVENTS: usize = 19;
+const KINDS_OF_EVENTS: usize = 21;
 
 /// A cluster with its faults. Removed nodes keep running.
 struct Run {
@@ -248,6 +251,7 @@ impl Run {
                     leader.input(|node| node.hand_over_to(to));
                 }
             }
+            189..195 => self.any_member().sync_time = TICK * self.rng.choice([0, 0, 1, 3]).unwrap(),
             _ => {}
         }
     }
@@ -290,7 +294,7 @@ impl Run {
             .any(|m| m.message().get_msg_type() == MessageType::MsgAppend);
         let stops = (has_snapshot && self.fault(5)) || (has_append && self.fault(30));
 
-        // Simulate a slow disk: a plain node sometimes learns of at most one completed write.
+        // Simulate a slow disk: a node sometimes learns of at most one completed write or sync.
         let writes = if self.fault(3) {
             self.rng.usize(..2)
         } else {

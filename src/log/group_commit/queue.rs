@@ -50,7 +50,7 @@
 //! 9. A sync that is due during a write begins after that write or after one more: callers that
 //!    write by themselves yield to the committer, which writes the queue at most once before it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -113,6 +113,9 @@ pub(crate) struct Request<J: Journal> {
     /// Whether the caller will call [`CommitQueue::wait_written`], so that no thread has to be
     /// woken.
     pub caller_writes: bool,
+    /// Identifies a caller that submits further requests without waiting for this one. However many
+    /// requests such a *pipeline* has, it counts as one caller.
+    pub pipeline: Option<u64>,
 }
 
 /// Limits of the queue, in bytes.
@@ -211,6 +214,8 @@ struct QueueState<J: Journal> {
     backlog: Backlog,
     waiters: Waiters,
     last_ticket: u64,
+    /// The last ticket for which a sync may begin. Only [`CommitQueue::hold_syncs`] sets a limit.
+    sync_limit: u64,
     /// Whether a thread holds the writing role.
     writing: bool,
     /// Whether a thread holds the syncing role.
@@ -256,6 +261,7 @@ impl<J: Journal> QueueState<J> {
             backlog: Backlog::default(),
             waiters: Waiters::default(),
             last_ticket: 0,
+            sync_limit: u64::MAX,
             writing: false,
             syncing: false,
             acknowledging: false,
@@ -351,6 +357,30 @@ impl<J: Journal> QueueState<J> {
         !self.failed && is_next_in_order && !batch.iter().any(needs_committer)
     }
 
+    /// Counts the callers of the `completed` requests that are likely to submit another one.
+    fn returning_callers(&self, completed: &VecDeque<AcceptedRequest<J>>) -> usize {
+        let mut callers = 0;
+        let mut pipelines = BTreeSet::new();
+        for accepted in completed {
+            if let Some(pipeline) = accepted.request.pipeline {
+                pipelines.insert(pipeline);
+            } else if !accepted.request.caller_writes {
+                callers += 1;
+            }
+        }
+        if pipelines.is_empty() {
+            return callers;
+        }
+
+        // A pipeline with a further request is already waiting for the next sync.
+        for accepted in self.unacknowledged.iter().chain(&self.queued) {
+            if let Some(pipeline) = &accepted.request.pipeline {
+                pipelines.remove(pipeline);
+            }
+        }
+        callers + pipelines.len()
+    }
+
     /// Keeps an emptied list for reuse, unless its allocation is large.
     fn recycle(&mut self, list: VecDeque<AcceptedRequest<J>>) {
         if self.spare_lists.len() < SPARE_LISTS_MAX && list.capacity() <= SPARE_CAPACITY_MAX {
@@ -360,7 +390,9 @@ impl<J: Journal> QueueState<J> {
 
     /// Returns whether a written request needs a sync, and the syncing role is free.
     fn wants_sync(&self, durable_ticket: u64) -> bool {
-        let awaits_sync = |accepted: &AcceptedRequest<J>| accepted.awaits_sync(durable_ticket);
+        let awaits_sync = |accepted: &AcceptedRequest<J>| {
+            accepted.awaits_sync(durable_ticket) && accepted.ticket <= self.sync_limit
+        };
         !self.syncing && !self.failed && self.unacknowledged.iter().any(awaits_sync)
     }
 }
@@ -404,6 +436,23 @@ impl<J: Journal> CommitQueue<J> {
         self.state.lock().stats
     }
 
+    /// From now on, begins a sync only when a caller blocks for it. Tests use this to choose the
+    /// moment at which submitted writes become durable.
+    pub(crate) fn hold_syncs(&self) {
+        let mut state = self.state.lock();
+        state.sync_limit = state.last_ticket;
+    }
+
+    /// Lets [held](Self::hold_syncs) syncs run for a caller that blocks until its enqueued request
+    /// is completed.
+    pub(crate) fn allow_syncs_through(&self, ticket: u64) {
+        let mut state = self.state.lock();
+        if state.sync_limit < ticket {
+            state.sync_limit = ticket;
+            self.wake(&state);
+        }
+    }
+
     /// Returns whether a sync waits for the end of a write.
     #[cfg(test)]
     pub(crate) fn sync_is_due(&self) -> bool {
@@ -429,6 +478,7 @@ impl<J: Journal> CommitQueue<J> {
         let result_slot = Arc::clone(&completion);
         let done = Box::new(move |result| result_slot.set(result));
         let ticket = self.push(&mut state, request, done);
+        state.sync_limit = state.sync_limit.max(ticket);
         drop(state);
 
         completion.wait().map(|()| ticket)
@@ -548,6 +598,7 @@ impl<J: Journal> CommitQueue<J> {
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
+        state.sync_limit = u64::MAX;
         self.overlap_wakeup.notify_all();
         self.committer_wakeup.notify_all();
     }
@@ -889,10 +940,7 @@ impl<J: Journal> CommitQueue<J> {
         state.acknowledging = true;
 
         // Expect one new request from each caller that relies on the committer for its writes.
-        let returning_callers = completed
-            .iter()
-            .filter(|accepted| !accepted.request.caller_writes)
-            .count();
+        let returning_callers = state.returning_callers(&completed);
         if returning_callers > 0 {
             state.expected_ticket = state.last_ticket + returning_callers as u64;
             state.pauses = 0;

@@ -191,6 +191,10 @@ impl SnapshotReceiver {
         self.staged.push(file);
     }
 
+    pub(in crate::node) fn has_staged(&self) -> bool {
+        !self.staged.is_empty()
+    }
+
     /// Returns the file to which the snapshot of a Ready refers, if any, and deletes the others.
     pub(in crate::node) fn take_staged(&mut self, snapshot: &Snapshot) -> Option<StagedSnapshot> {
         self.staged

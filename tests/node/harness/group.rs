@@ -10,7 +10,8 @@ use raft_rocks_testkit::{scratch, small_files};
 use tempfile::TempDir;
 
 use super::ELECTION_TICKS;
-use super::setup::CLUSTER;
+use super::disk;
+use super::setup::{CLUSTER, has_waker};
 
 pub struct Group<M: StateMachine> {
     /// The running nodes. Remove one to stop it.
@@ -60,6 +61,9 @@ impl<M: StateMachine> Group<M> {
     fn run(&mut self, id: u64, mut node: DurableNode<M>) {
         node.set_election_timeout(ELECTION_TICKS + 2 * id as usize)
             .unwrap();
+        if has_waker() {
+            disk::hold_syncs(&mut node);
+        }
         self.nodes.insert(id, node);
     }
 
@@ -114,9 +118,10 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Lets each node handle its Readies, and delivers the messages. Returns whether there were
-    /// any.
+    /// any, or a sync has ended.
     pub fn exchange(&mut self) -> bool {
         let mut sent = Vec::new();
+        let mut has_synced = false;
         for (id, node) in &mut self.nodes {
             let result = node
                 .wait_for_snapshot()
@@ -125,6 +130,7 @@ impl<M: StateMachine> Group<M> {
                 Ok(outcomes) => self.outcomes.extend(outcomes),
                 Err(error) => _ = self.errors.entry(*id).or_insert(error),
             }
+            has_synced |= disk::finish_sync(node.storage());
         }
 
         let has_sent = !sent.is_empty();
@@ -137,7 +143,7 @@ impl<M: StateMachine> Group<M> {
                 self.errors.entry(to).or_insert(error);
             }
         }
-        has_sent
+        has_sent || has_synced
     }
 
     pub fn settle(&mut self) {

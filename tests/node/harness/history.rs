@@ -170,6 +170,21 @@ impl History {
         }
     }
 
+    /// Checks that a leader counts only its durable entries towards a commit (invariant 4).
+    pub fn check_own_copy(node: &RawNode<RaftMachineStorage>) {
+        let raft = &node.raft;
+        if raft.state == StateRole::Leader
+            && let Some(own) = raft.prs().get(raft.id)
+        {
+            assert!(
+                own.matched <= node.store().persisted_index(),
+                "node {} counts its entry {}, which is not durable",
+                raft.id,
+                own.matched
+            );
+        }
+    }
+
     /// Checks invariant 2. `counters` is the node's data, which is at `index`.
     pub fn check_state(
         &mut self,

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::mpsc::channel;
+use std::time::Duration;
 
 use fastrand::Rng;
 use raft_rocks::RaftMachineStorage;
@@ -14,6 +15,7 @@ use raft_rocks::node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId, ha
 use raft_rocks_testkit::fail_wal_writes;
 
 use super::counters::{Machine, PLACES, Place};
+use super::disk;
 use super::embed_async::{self, Result};
 use super::history::History;
 use super::network::{Network, Payload};
@@ -61,6 +63,10 @@ pub struct Member {
     /// The store, which can outlive its node.
     probe: Option<Rc<Probe>>,
     is_disk_full: bool,
+    /// The simulated time that a sync of commands takes, if the node has a waker.
+    pub sync_time: Duration,
+    /// The start of the running sync.
+    sync_start: Option<Duration>,
     /// The number of stop points (see [`Probe`]) after which the node stops.
     pub stops_after: Option<u32>,
     pub dir: PathBuf,
@@ -81,6 +87,8 @@ impl Member {
             checked_index: None,
             probe: None,
             is_disk_full: false,
+            sync_time: Duration::ZERO,
+            sync_start: None,
             stops_after: None,
             dir: root.join(id.to_string()),
             data: root.join(format!("data-{id}")),
@@ -110,7 +118,14 @@ impl Member {
             node.storage().clone(),
             self.shared.history.clone(),
         ));
-        self.running = Some(Running::Durable(node.into(), BTreeMap::new()));
+        self.running = Some(self.with_waker_of_setup(node));
+    }
+
+    fn with_waker_of_setup(&self, mut node: DurableNode<Machine>) -> Running {
+        if self.setup.has_waker {
+            disk::hold_syncs(&mut node);
+        }
+        Running::Durable(node.into(), BTreeMap::new())
     }
 
     /// Creates the store for a random kind of node, which [`start`](Self::start) runs.
@@ -169,6 +184,8 @@ impl Member {
         config.raft.max_committed_size_per_ready = self.rng.choice([1, u64::MAX]).unwrap();
         config.in_flight_bytes = self.rng.choice([0, 500, config.in_flight_bytes]).unwrap();
 
+        self.setup.has_waker = self.rng.u8(..3) != 0;
+
         // One in eight starts turns a plain node into a `DurableNode`.
         self.is_plain &= self.rng.u8(..8) != 0;
 
@@ -214,7 +231,7 @@ impl Member {
         } else {
             DurableNode::join(storage, config, machine)
         };
-        Ok(Running::Durable(node?.into(), BTreeMap::new()))
+        Ok(self.with_waker_of_setup(node?))
     }
 
     /// Passes inputs to a running node, and handles its Readies.
@@ -245,8 +262,41 @@ impl Member {
     /// Lets a running node handle its Readies, and checks the results against the history, if any.
     ///
     /// A plain node writes asynchronously, and is first notified of at most `writes` completed
-    /// writes. A `DurableNode` ignores this number.
+    /// writes. A `DurableNode` with a waker completes at most as many syncs.
     pub fn handle_readies(&mut self, writes: usize) {
+        self.handle_readies_once(writes);
+        for _ in 0..writes {
+            if !self.finish_due_sync() {
+                break;
+            }
+            self.handle_readies_once(0);
+        }
+    }
+
+    /// Ends the sync of a node with a waker once it has taken its time. Returns whether it has.
+    pub fn finish_due_sync(&mut self) -> bool {
+        let start = self.sync_start.take();
+        let (Some(Running::Durable(..)), Some(probe)) = (&self.running, &self.probe) else {
+            return false;
+        };
+        if !disk::has_pending_writes(&probe.storage) {
+            return false;
+        }
+
+        let now = self.shared.network.borrow().now;
+        let start = start.unwrap_or(now);
+        if now - start < self.sync_time {
+            self.sync_start = Some(start);
+            return false;
+        }
+
+        disk::finish_sync(&probe.storage);
+        probe.stop_point(0);
+        self.shared.count("late syncs");
+        true
+    }
+
+    fn handle_readies_once(&mut self, writes: usize) {
         let (Some(running), Some(probe), shared) = (&mut self.running, &self.probe, &self.shared)
         else {
             return;
@@ -276,6 +326,7 @@ impl Member {
                 probe.stop_point(applied);
                 let mut history = history.borrow_mut();
                 history.check_role(running.raw());
+                History::check_own_copy(running.raw());
                 if self.checked_index.replace(applied) != Some(applied) {
                     history.check_state(running.raw(), running.data());
                 }
@@ -315,6 +366,7 @@ impl Member {
 
     pub fn end_faults(&mut self) {
         self.stops_after = None;
+        self.sync_time = Duration::ZERO;
         if self.is_disk_full {
             self.close();
         }
@@ -356,6 +408,7 @@ impl Member {
         };
         let dir = self.dir.clone();
         let image = dir.with_extension("image");
+        disk::wait_until_written(&probe.storage);
         copy_live(probe.storage.store(), &dir, &image);
 
         let (synced_wal, synced) = probe.synced();
@@ -366,6 +419,9 @@ impl Member {
             let wal = File::options().write(true).open(wal).unwrap();
             wal.set_len(new_len).unwrap();
             self.shared.count("power cuts that lost writes");
+            if disk::has_pending_writes(&probe.storage) {
+                self.shared.count("power cuts during a sync");
+            }
         } else {
             self.shared.count("kills");
         }

@@ -9,6 +9,7 @@
 #![allow(dead_code, reason = "two test programs use different parts")]
 
 pub mod counters;
+pub mod disk;
 pub mod group;
 pub mod history;
 pub mod link;
@@ -266,9 +267,13 @@ impl Cluster {
     /// Lets a node handle its Readies, and returns its messages instead of sending them.
     pub fn output(&mut self, id: u64) -> Vec<Envelope> {
         let mut sent = Vec::new();
-        let outcomes = self.node(id).handle_readies(|envelope| sent.push(envelope));
-        self.shared.outcomes.borrow_mut().extend(outcomes.unwrap());
-        sent
+        loop {
+            let outcomes = self.node(id).handle_readies(|envelope| sent.push(envelope));
+            self.shared.outcomes.borrow_mut().extend(outcomes.unwrap());
+            if !self.member(id).finish_due_sync() {
+                return sent;
+            }
+        }
     }
 
     /// Lets each node handle its Readies, and then take its messages. Returns whether any arrived.

@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use raft_rocks::RaftMachineStorage;
 
+use super::disk;
 use super::history::History;
 use crate::common::{logging, sync_marker_file, wal_files_in};
 
@@ -80,6 +81,8 @@ impl Probe {
         let Some(history) = &self.history else {
             return;
         };
+
+        disk::wait_until_written(&self.storage);
 
         // If the node has just synced, record the WAL's length before the next write adds to it.
         self.synced();

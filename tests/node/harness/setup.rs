@@ -20,6 +20,12 @@ pub fn is_full_size() -> bool {
     var("RAFT_ROCKS_FULL_SIZE").unwrap_or(false)
 }
 
+/// Returns whether the nodes have wakers unless their test chooses. `make check` repeats the tests
+/// with `RAFT_ROCKS_WAKER=true`.
+pub fn has_waker() -> bool {
+    var("RAFT_ROCKS_WAKER").unwrap_or(false)
+}
+
 /// Returns a sixteenth of a size or rate, or all of it with `RAFT_ROCKS_FULL_SIZE=true`.
 pub fn scaled(full_size: u64) -> u64 {
     if is_full_size() {
@@ -40,6 +46,8 @@ pub struct Setup {
     pub ballast: fn(u64) -> u64,
     /// Whether the machines freeze their states. The test then has to end each job.
     pub can_freeze: bool,
+    /// Whether the nodes have wakers. Their stores then sync commands only when the harness asks.
+    pub has_waker: bool,
 }
 
 impl Setup {
@@ -50,6 +58,7 @@ impl Setup {
             config: NodeConfig::new(CLUSTER, 1),
             ballast: |_| 0,
             can_freeze: false,
+            has_waker: has_waker(),
         }
     }
 
@@ -79,6 +88,7 @@ impl Setup {
             config,
             ballast,
             can_freeze: false,
+            has_waker: has_waker(),
         }
     }
 }
