@@ -8,6 +8,7 @@
 
 pub(crate) mod applier;
 mod capacity;
+mod catch_up;
 mod changes;
 mod context;
 mod envelope;
@@ -145,7 +146,7 @@ impl<M: StateMachine> DurableNode<M> {
         let _ = self.guarded(|node| {
             node.requests.tick();
             node.state
-                .tick(node.followers.first_needed_index(&node.raw.raft));
+                .tick(node.followers.needed_indexes(&node.raw.raft));
             node.space.tick(&node.raw.raft);
             node.receiver.tick(&node.raw.raft);
             node.stall.tick(&node.raw.raft);

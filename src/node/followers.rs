@@ -3,20 +3,20 @@
 //! Received messages reach raft-rs through [`Followers::step`], which records the responses of the
 //! followers. With these records, the leader chooses a successor, decides whether a learner may
 //! become a voter, and keeps the entries that followers still need. Each record also has the
-//! [`Flow`] and the [`SnapshotSender`] that control the replication to its follower.
+//! [`Flow`], the [`SnapshotSender`] and the [`CatchUp`] that control its follower's replication.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
-use raft::{ProgressState, Raft, RawNode, StateRole, Storage};
+use raft::{Raft, RawNode, StateRole, Storage};
 
+use super::catch_up::{CatchUp, NeededIndexes};
 use super::envelope::{Report, SpaceFor, TransferHeader};
 use super::flow::{Flow, allow_messages};
 use super::options::MESSAGE_BYTES;
 use super::pacing::Window;
 use super::status::FollowerStatus;
-use super::transfer::SILENT_ELECTIONS_MAX;
 use super::transfer::sender::SnapshotSender;
 use super::votes::BOOTSTRAP_INDEX;
 use crate::error::{Error, Reason, Result};
@@ -25,6 +25,7 @@ use crate::storage::RaftMachineStorage;
 struct Follower {
     flow: Flow,
     snapshots: SnapshotSender,
+    catch_up: CatchUp,
     /// The report in the follower's last response.
     report: Report,
     /// The ticks since the follower's last response, or `usize::MAX` before its first one.
@@ -41,6 +42,7 @@ impl Follower {
             self.flow.pacing.reset_pause();
         }
 
+        self.catch_up.record_response();
         self.silent_ticks = 0;
         self.report = report;
     }
@@ -128,6 +130,10 @@ pub(super) struct Followers {
     replicated_index: u64,
     /// The number of responses that have acknowledged new entries.
     acknowledgements: u64,
+    /// The first index of the log at the last call of `notice_compaction`.
+    first_index: u64,
+    /// The ticks since `replicated_index` has changed.
+    idle_ticks: usize,
     window: Window,
     chunk_bytes: u64,
 }
@@ -140,6 +146,8 @@ impl Followers {
             term_start_index: 0,
             replicated_index: 0,
             acknowledgements: 0,
+            first_index: 0,
+            idle_ticks: 0,
             window,
             chunk_bytes,
         }
@@ -152,6 +160,7 @@ impl Followers {
         let is_same_term = self.term == term;
         if !is_same_term {
             self.term = term;
+            self.first_index = raft.raft_log.first_index();
             self.term_start_index = raft.raft_log.last_index();
         }
 
@@ -169,6 +178,7 @@ impl Followers {
             self.by_id.entry(id).or_insert(Follower {
                 flow: Flow::new(raft, id, self.chunk_bytes.min(MESSAGE_BYTES)),
                 snapshots: SnapshotSender::new(id, self.chunk_bytes),
+                catch_up: CatchUp::new(id),
                 report: Report::default(),
                 silent_ticks: usize::MAX,
                 last_acknowledgement: 0,
@@ -199,9 +209,45 @@ impl Followers {
                 .tick(follower.reached_index(matched), commit);
 
             follower.flow.tick(&raw.raft);
-            follower
-                .snapshots
-                .tick(raw, follower.report, follower.silent_ticks);
+        }
+        self.tick_catch_ups(raw);
+    }
+
+    fn tick_catch_ups<S: Storage>(&mut self, raw: &mut RawNode<S>) {
+        self.idle_ticks += 1;
+        let is_idle = self.idle_ticks > raw.raft.election_timeout();
+        let caught_up = self.caught_up(&raw.raft);
+        let majority = self.leading_majority(&raw.raft);
+
+        for (id, follower) in &mut self.by_id {
+            if caught_up.contains(id) {
+                follower.catch_up.record_caught_up();
+            }
+            if is_idle || majority.contains(id) {
+                follower.catch_up.end_pause(raw);
+            }
+
+            follower.catch_up.tick(raw, &mut follower.snapshots);
+            if !follower.catch_up.is_paused() {
+                follower.snapshots.tick(raw, follower.report);
+            }
+        }
+    }
+
+    /// Gives up the followers that a compaction has overtaken since the last call.
+    pub(super) fn notice_compaction<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        if self.by_id.is_empty() {
+            return;
+        }
+
+        let deleted = self.first_index..raft.raft_log.first_index();
+        self.first_index = deleted.end;
+        if !deleted.is_empty() {
+            for follower in self.by_id.values_mut() {
+                follower
+                    .catch_up
+                    .record_compaction(raft, &mut follower.snapshots, &deleted);
+            }
         }
     }
 
@@ -269,9 +315,12 @@ impl Followers {
         for snapshot in snapshots {
             if self.term == Some(snapshot.term)
                 && let Some(follower) = self.by_id.get_mut(&snapshot.to)
-                && let Some(whole) = follower.snapshots.begin(raw, snapshot, follower.report)?
+                && !follower.catch_up.is_paused()
             {
-                send(whole, None);
+                follower.catch_up.record_snapshot();
+                if let Some(whole) = follower.snapshots.begin(raw, snapshot, follower.report)? {
+                    send(whole, None);
+                }
             }
         }
 
@@ -287,7 +336,12 @@ impl Followers {
             return;
         }
 
-        self.replicated_index = raft.raft_log.last_index();
+        let last_index = raft.raft_log.last_index();
+        if self.replicated_index != last_index {
+            self.replicated_index = last_index;
+            self.idle_ticks = 0;
+        }
+
         for follower in self.by_id.values_mut() {
             follower.send(raft, self.window, self.replicated_index);
         }
@@ -392,25 +446,62 @@ impl Followers {
     /// Returns the lowest index that a follower still needs from the log. A compaction beyond it
     /// would force the leader to send that follower a snapshot.
     pub(super) fn first_needed_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
-        let needed_indexes = self.by_id.iter().filter_map(|(id, follower)| {
-            let progress = raft.prs().get(*id)?;
-
-            let is_gone = follower.silent_ticks >= SILENT_ELECTIONS_MAX * raft.election_timeout();
-            if is_gone && !follower.snapshots.excuses_silence() {
-                return None;
-            }
-
-            Some(match progress.state {
-                ProgressState::Probe => progress.next_idx,
-                ProgressState::Replicate => progress.matched + 1,
-                ProgressState::Snapshot => progress.pending_snapshot + 1,
-            })
-        });
-
-        // A follower whose next entry is already compacted needs a snapshot in any case.
-        needed_indexes
-            .filter(|index| *index >= raft.raft_log.first_index())
+        let followers = self.by_id.values();
+        followers
+            .filter_map(|follower| follower.catch_up.needed_index(raft))
             .min()
+    }
+
+    /// Returns that index for all followers, and for the [essential](super::catch_up) ones.
+    pub(super) fn needed_indexes<S: Storage>(&self, raft: &Raft<S>) -> NeededIndexes {
+        let mut essential = self.leading_majority(raft);
+        essential.extend(self.caught_up(raft));
+
+        let needed_index = |id| self.by_id.get(id)?.catch_up.needed_index(raft);
+        NeededIndexes {
+            by_any: self.first_needed_index(raft),
+            by_essential: essential.iter().filter_map(needed_index).min(),
+        }
+    }
+
+    fn caught_up<S: Storage>(&self, raft: &Raft<S>) -> Vec<u64> {
+        let ids = self.by_id.keys().copied();
+        ids.filter(|id| self.is_caught_up(raft, *id)).collect()
+    }
+
+    /// Returns the live voters with disk space and the longest logs that form a majority with this
+    /// node, in both halves of a joint configuration. Returns all voters if there are too few.
+    fn leading_majority<S: Storage>(&self, raft: &Raft<S>) -> Vec<u64> {
+        let mut voters = Vec::from_iter(self.by_id.keys().copied());
+        voters.retain(|id| raft.prs().conf().voters().contains(*id));
+        voters.sort_by_key(|id| matched_index(raft, *id));
+
+        let is_majority = |ids: &[u64]| {
+            let ids = ids.iter().copied().chain([raft.id]);
+            raft.prs().has_quorum(&ids.collect())
+        };
+        let is_full = |id: &u64| self.by_id.get(id).is_some_and(Follower::is_full);
+        let mut majority = voters.clone();
+        majority.retain(|id| self.is_live(raft, *id) && !is_full(id));
+        if !is_majority(&majority) {
+            return voters;
+        }
+
+        // Leave out each voter that the rest can do without, beginning with the shortest log.
+        for voter in voters {
+            let mut rest = majority.clone();
+            rest.retain(|id| *id != voter);
+            if is_majority(&rest) {
+                majority = rest;
+            }
+        }
+        majority
+    }
+
+    /// Returns whether a transfer keeps the disk space of a snapshot in use.
+    pub(super) fn has_open_snapshot(&self) -> bool {
+        let mut followers = self.by_id.values();
+        followers.any(|follower| follower.snapshots.has_open_file())
     }
 
     pub(super) fn status<S: Storage>(&self, raft: &Raft<S>) -> Vec<FollowerStatus> {

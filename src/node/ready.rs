@@ -55,6 +55,7 @@ impl<M: StateMachine> DurableNode<M> {
     ) -> Result<()> {
         self.state.collect_job()?;
         self.space.measure(&self.raw.raft, &mut self.state)?;
+        self.followers.notice_compaction(&mut self.raw.raft);
 
         let group = self.storage().group_id();
         let cluster = self.identity.cluster_id(group);
@@ -99,8 +100,12 @@ impl<M: StateMachine> DurableNode<M> {
         }
 
         self.end_handovers();
+
+        self.state.has_open_snapshot = self.followers.has_open_snapshot();
         self.state
-            .snapshot_and_compact(|| self.followers.first_needed_index(&self.raw.raft))
+            .snapshot_and_compact(|| self.followers.first_needed_index(&self.raw.raft))?;
+        self.followers.notice_compaction(&mut self.raw.raft);
+        Ok(())
     }
 
     /// Handles Readies until there is none.

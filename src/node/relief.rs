@@ -17,6 +17,7 @@ pub(super) enum Step {
     Half,
     /// All that no follower needs.
     Unneeded,
+    /// All that no [essential](super::catch_up) follower needs.
     All,
 }
 

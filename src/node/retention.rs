@@ -66,6 +66,12 @@ impl LogRetention {
         self.bytes
     }
 
+    /// Returns the size of the applied entries from `index` on, in whole runs.
+    pub(super) fn bytes_from(&self, index: u64) -> u64 {
+        let runs = self.runs.iter().rev().take_while(|run| run.end > index);
+        runs.map(|run| run.bytes).sum()
+    }
+
     /// Returns the index after the last applied entry.
     fn end(&self) -> u64 {
         self.runs.back().map_or(self.first, |run| run.end)

@@ -106,6 +106,9 @@ impl NodeSpace {
         }
         self.is_measured = true;
 
+        // This check refuses nothing, so only its other errors matter.
+        fits(state.make_space_ahead())?;
+
         let can_lead = self.has_space_to_lead(raft, state)?;
         if self.shortage.is_paused() {
             // The node has dropped a snapshot. This report keeps the leader from sending it again.

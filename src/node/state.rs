@@ -17,6 +17,7 @@ use raft::eraftpb::{ConfState, Entry, SnapshotMetadata};
 
 use super::applier::{Applier, snapshot_metadata};
 use super::capacity::CapacityWatch;
+use super::catch_up::NeededIndexes;
 use super::job::SnapshotJob;
 use super::machine::StateMachine;
 use super::options::NodeConfig;
@@ -32,6 +33,9 @@ use crate::storage::{RaftMachineStorage, SnapshotRequest};
 
 /// The bytes of applied entries between two checks of the free disk space.
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
+
+/// A leader looks ahead by the bytes that it keeps for dispensable members, divided by this number.
+const LOOKAHEAD_DIVISOR: u64 = 8;
 
 /// The machine and the configuration that result from the entries up to `index`.
 ///
@@ -58,8 +62,12 @@ pub(super) struct AppliedState<M> {
     pub capacity: CapacityWatch,
     pub metrics: NodeMetrics,
     relief: Relief,
-    /// The first entry that a follower needed at the last tick.
-    needed_index: Option<u64>,
+    /// The entries that the followers needed at the last tick.
+    needed: NeededIndexes,
+    /// Whether a transfer is reading a snapshot, whose replacement would free no disk space.
+    pub has_open_snapshot: bool,
+    /// Whether a second snapshot has been found not to fit since the last tick.
+    lacks_space_for_second_snapshot: bool,
     /// The bytes of the entries that were applied since the start of the node or the last call of
     /// `compact`, even if that call could delete nothing.
     bytes_since_compaction: u64,
@@ -102,7 +110,9 @@ impl<M: StateMachine> AppliedState<M> {
             capacity: CapacityWatch::default(),
             metrics: NodeMetrics::new(storage.group_id(), config.raft.id),
             relief: Relief::default(),
-            needed_index: None,
+            needed: NeededIndexes::default(),
+            has_open_snapshot: false,
+            lacks_space_for_second_snapshot: false,
             bytes_since_compaction: 0,
             bytes_at_space_check: 0,
         })
@@ -112,9 +122,9 @@ impl<M: StateMachine> AppliedState<M> {
         self.index
     }
 
-    /// Counts a tick. `needed_index` is that of the first entry that a follower still needs.
-    pub(super) fn tick(&mut self, needed_index: Option<u64>) {
-        self.needed_index = needed_index;
+    pub(super) fn tick(&mut self, needed: NeededIndexes) {
+        self.needed = needed;
+        self.lacks_space_for_second_snapshot = false;
         self.relief.tick(self.storage.store(), self.election_ticks);
         self.shortage
             .tick(self.storage.store(), self.election_ticks);
@@ -192,7 +202,10 @@ impl<M: StateMachine> AppliedState<M> {
     ) -> Result<()> {
         // The flag can be cleared even if no snapshot is possible now, because raft-rs repeats its
         // request for as long as a follower needs a snapshot.
-        if self.needs_snapshot.swap(false, Ordering::Relaxed) && self.may_snapshot() {
+        if self.needs_snapshot.swap(false, Ordering::Relaxed)
+            && self.may_snapshot()
+            && !self.must_wait_for_transfer()
+        {
             self.begin_snapshot()?;
         }
 
@@ -237,18 +250,48 @@ impl<M: StateMachine> AppliedState<M> {
         if is_storage_full(&space_check)
             && let Some(step) = self.relief.next_step(store, write, bytes)
         {
-            let needed_index = self.needed_index.unwrap_or(u64::MAX);
+            let needed_index = self.needed.by_any.unwrap_or(u64::MAX);
+            let essential_index = self.needed.by_essential.unwrap_or(u64::MAX);
             let first_index = match step {
                 Step::Half => self
                     .retention
                     .first_index_within(self.retention.bytes() / 2)
                     .min(needed_index),
                 Step::Unneeded => needed_index.min(self.index + 1),
-                Step::All => self.index + 1,
+                Step::All => essential_index.min(self.index + 1),
             };
             self.compact(first_index)?;
         }
         space_check
+    }
+
+    /// Makes space for future proposals while the log is kept for a member that the leader may give
+    /// up. The space of a compaction takes a while to return, so a refusal would come too late.
+    ///
+    /// # Errors
+    /// As [`make_space`](Self::make_space).
+    pub(super) fn make_space_ahead(&mut self) -> Result<()> {
+        let bytes_from =
+            |index: Option<u64>| index.map_or(0, |index| self.retention.bytes_from(index));
+        let dispensable_bytes =
+            bytes_from(self.needed.by_any) - bytes_from(self.needed.by_essential);
+        if dispensable_bytes == 0 {
+            return Ok(());
+        }
+
+        // The more a member costs, the earlier it is given up.
+        self.make_space(BulkWrite::Proposal, dispensable_bytes / LOOKAHEAD_DIVISOR)
+    }
+
+    /// Returns whether a new snapshot, next to the one that a transfer keeps open, would leave too
+    /// little space for proposals.
+    fn must_wait_for_transfer(&mut self) -> bool {
+        if self.has_open_snapshot && !self.lacks_space_for_second_snapshot {
+            let space = self.storage.store().space();
+            let fits = space.would_accept(BulkWrite::Proposal, self.applier.size.bytes);
+            self.lacks_space_for_second_snapshot = !fits;
+        }
+        self.has_open_snapshot && self.lacks_space_for_second_snapshot
     }
 
     /// Returns whether a lack of space may end with a compaction of the rows. That can take several
@@ -379,7 +422,10 @@ impl<M: StateMachine> AppliedState<M> {
         self.bytes_at_space_check = 0;
 
         if self.may_snapshot() && !self.applier.record_applied(&self.storage, &self.members)? {
-            self.begin_snapshot()?;
+            let is_snapshot_optional = first <= self.storage.applied_index() + 1;
+            if !(is_snapshot_optional && self.must_wait_for_transfer()) {
+                self.begin_snapshot()?;
+            }
         }
         self.delete_entries(first)
     }

@@ -259,6 +259,13 @@ impl Space {
         attempt().inspect_err(|_| self.compactions.report_shortage())
     }
 
+    /// Returns whether a write would be accepted. Unlike [`check`](Self::check), this method does
+    /// not treat a lack of space as a shortage.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn would_accept(&self, write: BulkWrite, bytes: u64) -> bool {
+        self.promise_write(&self.measure(), write, bytes).is_ok()
+    }
+
     /// Returns whether a state machine that has grown by `new_bytes` may soon be too large for a
     /// snapshot: it would not fit after the same growth again. The rule does not prevent this,
     /// because its margin covers only the present size of the largest snapshot or of the
@@ -288,6 +295,14 @@ impl Space {
         let last_refusal = self.standing.lock().last_refusal;
         let (write, bytes) = last_refusal.unwrap_or((BulkWrite::Entries, 0));
         self.check(write, bytes, false)
+    }
+
+    /// Waits until the last refused write fits, or the reclaimer has done what it can for it.
+    pub(crate) fn wait_for_reclaiming(&self) {
+        let last_refusal = self.standing.lock().last_refusal;
+        if let Some((write, bytes)) = last_refusal {
+            let _ = self.check(write, bytes, true);
+        }
     }
 
     /// Measures the disks, and applies the rule to a write of `bytes`. On success, `bytes_to_queue`

@@ -31,6 +31,12 @@ impl RaftStore {
         self.inner.db.space.compactions.checkpoint.lock()
     }
 
+    /// Waits until the store has freed the space that it can for its last refused write. For tests
+    /// whose simulated time is faster than the store's threads.
+    pub fn wait_for_reclaiming(&self) {
+        self.inner.db.space.wait_for_reclaiming();
+    }
+
     /// Leaves all later submitted writes unsynced until a call blocks behind them, as
     /// [`sync`](Self::sync) does. For tests.
     pub fn hold_syncs(&self) {

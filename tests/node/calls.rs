@@ -343,8 +343,9 @@ fn proposals_of_a_deposed_leader_are_dropped_or_unknown() {
 fn proposal_that_a_snapshot_contains_is_not_dropped() {
     let mut cluster = Cluster::without_nodes(Place::Memory);
 
-    // The nodes keep no applied entries, so a lagging node needs a snapshot.
+    // The nodes keep no applied entries, even for a lagging node, which so needs a snapshot.
     cluster.setup.config.kept_entries = Some(0);
+    cluster.setup.config.kept_bytes = 0;
     cluster.bootstrap(3);
 
     // One exchange delivers the entry, but not its acknowledgements.

@@ -19,6 +19,7 @@ mod harness;
 mod heap;
 
 mod calls;
+mod catch_ups;
 mod checks;
 mod envelopes;
 mod flow;
@@ -37,3 +38,4 @@ mod rows;
 mod services;
 mod transfers;
 mod votes;
+mod wakers;

@@ -218,8 +218,9 @@ impl SnapshotReceiver {
         let is_stalled = download.idle_ticks >= SILENT_ELECTIONS_MAX * raft.election_timeout();
         if is_stalled {
             log::warn!(
-                "node {} gets no chunk of the snapshot from node {}, and gives it up; check that the \
-                 transport carries messages of NodeConfig::envelope_bytes_max",
+                "node {} gets no chunk of the snapshot from node {}, and gives it up; read that node's \
+                 warnings, and check that the transport carries messages of \
+                 NodeConfig::envelope_bytes_max",
                 raft.id,
                 download.offer.from
             );

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{Message, SnapshotMetadata};
 use raft::{Progress, ProgressState, Raft, RawNode, SnapshotStatus, Storage};
 
-use super::{SILENT_ELECTIONS_MAX, transfer_message};
+use super::transfer_message;
 use crate::error::Result;
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::node::envelope::{Report, SpaceFor, TransferHeader, TransferStep};
@@ -31,8 +31,8 @@ struct Source {
 ///
 /// Invariants:
 /// 1. Each chunk answers a request, and the sender keeps none in memory.
-/// 2. The file stays open until the follower acknowledges it, stays silent, or no longer asks for a
-///    snapshot that the log does not continue.
+/// 2. The file stays open until the follower acknowledges it, or the leader
+///    [gives the follower up](crate::node::catch_up).
 /// 3. After a whole snapshot or an abandoned transfer, the next attempt follows a pause, which
 ///    doubles each time.
 pub(in crate::node) struct SnapshotSender {
@@ -65,10 +65,25 @@ impl SnapshotSender {
         progress.state == ProgressState::Snapshot || self.pause > 0
     }
 
-    /// Returns whether the follower may be silent only because it restores a snapshot, or because a
-    /// whole one blocks its connection. Both can take longer than any timeout.
-    pub(in crate::node) fn excuses_silence(&self) -> bool {
+    /// Returns whether the follower may be restoring a snapshot, or a whole one may be blocking its
+    /// connection.
+    pub(in crate::node) fn has_sent_all(&self) -> bool {
         self.has_sent_all
+    }
+
+    pub(in crate::node) fn has_open_file(&self) -> bool {
+        self.source.is_some()
+    }
+
+    /// Closes the snapshot. The next attempt follows the usual pause.
+    pub(in crate::node) fn withdraw(&mut self) {
+        self.source = None;
+        self.has_sent_all = false;
+    }
+
+    /// Closes the snapshot, and forgets all attempts.
+    pub(in crate::node) fn reset(&mut self) {
+        *self = SnapshotSender::new(self.to, self.chunk_bytes);
     }
 
     /// Begins an attempt with a `MsgSnapshot` of raft-rs, and returns the snapshot if it goes
@@ -82,8 +97,7 @@ impl SnapshotSender {
         mut message: Message,
         follower: Report,
     ) -> Result<Option<Message>> {
-        self.source = None;
-        self.has_sent_all = false;
+        self.withdraw();
         self.idle_ticks = 0;
 
         // A compaction may have replaced the snapshot since raft-rs has asked for it.
@@ -123,7 +137,7 @@ impl SnapshotSender {
             && !response.reject
             && response.index >= progress.pending_snapshot.max(progress.matched + 1)
         {
-            *self = SnapshotSender::new(self.to, self.chunk_bytes);
+            self.reset();
         }
     }
 
@@ -180,13 +194,7 @@ impl SnapshotSender {
     }
 
     /// Repeats or withdraws the offer, or else counts the pause before the next attempt.
-    /// `silent_ticks` is the time since the follower's last message.
-    pub(in crate::node) fn tick<S: Storage>(
-        &mut self,
-        raw: &mut RawNode<S>,
-        follower: Report,
-        silent_ticks: usize,
-    ) {
+    pub(in crate::node) fn tick<S: Storage>(&mut self, raw: &mut RawNode<S>, follower: Report) {
         let raft = &raw.raft;
         let progress = raft.prs().get(self.to);
         if progress.is_none_or(|progress| progress.state != ProgressState::Snapshot) {
@@ -203,9 +211,7 @@ impl SnapshotSender {
         let has_space = follower.space > SpaceFor::Votes;
 
         if let Some(source) = &mut self.source {
-            let is_gone = silent_ticks >= SILENT_ELECTIONS_MAX * election_ticks;
-            let is_outdated = source.metadata.index + 1 < raft.raft_log.first_index();
-            if is_gone || follower.is_plain || (is_outdated && is_pause_over) {
+            if follower.is_plain {
                 self.source = None;
             } else if has_space && self.idle_ticks.is_multiple_of(election_ticks) {
                 source.is_offer_due = true;

@@ -4,6 +4,8 @@
 //! they and the memtables are an eighth as large. The stores free space in the background, so the
 //! ticks of these tests follow the real time.
 
+mod slow_members;
+
 use std::time::{Duration, Instant};
 
 use raft_rocks::node::{Context, MachineResult, RowMachine};
@@ -49,6 +51,16 @@ impl RowMachine for Map {
     }
 }
 
+/// Returns a command that writes noise to the rows with these numbers.
+fn command_for(numbers: &[u64]) -> Vec<u8> {
+    let mut command = vec![0; numbers.len() * ROW_BYTES as usize];
+    fastrand::fill(&mut command);
+    for (row, number) in command.chunks_mut(ROW_BYTES as usize).zip(numbers) {
+        row[..KEY_LEN].copy_from_slice(&number.reverse_bits().to_be_bytes());
+    }
+    command
+}
+
 struct Service {
     group: Group<Map>,
     last_tick: Instant,
@@ -79,12 +91,7 @@ impl Service {
     fn write(&mut self, bytes: u64) {
         let numbers = Vec::from_iter(0..bytes / ROW_BYTES);
         for numbers in numbers.chunks(128) {
-            let mut command = vec![0; numbers.len() * ROW_BYTES as usize];
-            fastrand::fill(&mut command);
-            for (row, number) in command.chunks_mut(ROW_BYTES as usize).zip(numbers) {
-                row[..KEY_LEN].copy_from_slice(&number.reverse_bits().to_be_bytes());
-            }
-
+            let command = command_for(numbers);
             self.run_until("a proposal", |group| {
                 match group.leader().propose(command.clone()) {
                     Ok(_) => true,

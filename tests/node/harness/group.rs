@@ -1,4 +1,4 @@
-//! A small cluster for tests that bring their own machine. Its messages arrive at once.
+//! A small cluster for tests that bring their own machine. By default, its messages arrive at once.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,9 +9,10 @@ use raft_rocks::{Error, RaftMachineStorage, Row, StoreOptions};
 use raft_rocks_testkit::{scratch, small_files};
 use tempfile::TempDir;
 
-use super::ELECTION_TICKS;
 use super::disk;
+use super::network::Network;
 use super::setup::{CLUSTER, has_waker};
+use super::{ELECTION_TICKS, TICK};
 
 pub struct Group<M: StateMachine> {
     /// The running nodes. Remove one to stop it.
@@ -21,6 +22,9 @@ pub struct Group<M: StateMachine> {
     pub outcomes: BTreeMap<RequestId, Outcome<M::Output>>,
     /// The bytes of snapshots that the nodes have sent.
     pub snapshot_bytes: u64,
+    /// The members whose incoming messages pass through `network`.
+    pub distant: Vec<u64>,
+    pub network: Network,
     pub options: StoreOptions,
     pub config: NodeConfig,
     /// The directories of the stores that are not in `root`.
@@ -36,6 +40,8 @@ impl<M: StateMachine> Group<M> {
             errors: BTreeMap::new(),
             outcomes: BTreeMap::new(),
             snapshot_bytes: 0,
+            distant: Vec::new(),
+            network: Network::default(),
             options: small_files().with_column_families(families.to_vec()),
             config: NodeConfig::new(CLUSTER, 1),
             dirs: BTreeMap::new(),
@@ -133,6 +139,13 @@ impl<M: StateMachine> Group<M> {
             has_synced |= disk::finish_sync(node.storage());
         }
 
+        for envelope in sent.extract_if(.., |envelope| self.distant.contains(&envelope.to())) {
+            self.network.send(envelope.message().from, envelope);
+        }
+        for id in &self.distant {
+            sent.extend(self.network.receive(*id));
+        }
+
         let has_sent = !sent.is_empty();
         for envelope in sent {
             self.snapshot_bytes += envelope.message().get_snapshot().data.len() as u64;
@@ -151,6 +164,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     pub fn tick(&mut self) {
+        self.network.now += TICK;
         self.nodes.values_mut().for_each(DurableNode::tick);
         self.settle();
     }

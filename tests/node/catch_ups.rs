@@ -1,0 +1,135 @@
+//! The members for which a leader keeps its log. `tests/faults/disk_space/rows/slow_members.rs` has
+//! the cases with small disks.
+
+use raft::eraftpb::ConfChangeType::AddLearnerNode;
+use raft::eraftpb::MessageType;
+
+use crate::common::logging::warnings;
+use crate::harness::counters::Place;
+use crate::harness::network::is_chunk;
+use crate::harness::setup::{KIB, MIB, Setup, scaled};
+use crate::harness::{Cluster, Load, Node};
+
+fn mib_per_second(mib: u64) -> Load {
+    Load::writes(16 * mib, scaled(64 * KIB))
+}
+
+/// Regression: a new leader kept no entries for members that had not responded to it yet.
+#[test]
+fn former_leader_needs_no_snapshot_after_a_short_absence() {
+    let mut cluster = Cluster::with(3, Setup::scaled(Place::Store, |_| scaled(63 * MIB)));
+    cluster.run(1, mib_per_second(4));
+
+    cluster.stop(1);
+    cluster.run(10, mib_per_second(4));
+    cluster.start(1, Node::restart).unwrap();
+    cluster.wait_until(|cluster| cluster.count(1) == cluster.count(2));
+
+    assert_eq!(cluster.take_traffic(1).snapshots, 0);
+}
+
+/// Lets node 2 receive a snapshot, and cuts it off before it can acknowledge that.
+fn begin_restore(cluster: &mut Cluster) {
+    let restores = cluster.node(2).machine().restores;
+    cluster.lose(|envelope| {
+        let message = envelope.message();
+        message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject
+    });
+    cluster.cut_off(&[]);
+    cluster.wait_until(|cluster| cluster.node(2).machine().restores > restores);
+
+    cluster.cut_off(&[2]);
+    cluster.lose(|_| false);
+}
+
+/// Lets time pass, and returns whether the leader still has the entries after node 2's snapshot.
+fn is_log_kept_after(cluster: &mut Cluster, seconds: u64) -> bool {
+    cluster.wait_seconds(seconds);
+    cluster.propose(1);
+    cluster.node(1).status().first_index <= cluster.node(2).status().last_index + 1
+}
+
+/// Regression: the leader waited indefinitely for a member that had died during its restore.
+#[test]
+fn wait_for_a_restore_is_bounded_and_doubles_after_a_late_return() {
+    let mut setup = Setup::new(Place::Memory);
+    setup.ballast = |_| MIB;
+    setup.config.kept_entries = Some(0);
+    let mut cluster = Cluster::with(1, setup);
+    cluster.start(2, Node::join).unwrap();
+    cluster
+        .node(1)
+        .change_members(&[(AddLearnerNode, 2)])
+        .unwrap();
+
+    for limit in [128, 256] {
+        begin_restore(&mut cluster);
+        assert!(is_log_kept_after(&mut cluster, limit - 2));
+        assert!(!is_log_kept_after(&mut cluster, 4));
+    }
+}
+
+/// Returns a cluster whose node 3 gets heartbeats but no data. Its log is limited to 8 MiB, which
+/// [`run_until_given_up`] writes in two seconds.
+fn with_slow_voter() -> Cluster {
+    let mut setup = Setup::scaled(Place::Store, |_| scaled(MIB));
+    setup.config.kept_bytes = scaled(MIB);
+    let cluster = Cluster::with(3, setup);
+    cluster.lose(|envelope| {
+        envelope.to() == 3 && (is_chunk(envelope) || !envelope.message().entries.is_empty())
+    });
+    cluster
+}
+
+/// Returns the seconds until the leader logs that it gives node 3 up.
+fn run_until_given_up(cluster: &mut Cluster) -> u64 {
+    for seconds in 1..60 {
+        let lines = warnings(|| drop(cluster.run(1, mib_per_second(4))));
+        if lines.iter().any(|line| line.contains("gives up node 3")) {
+            return seconds;
+        }
+    }
+    panic!("the leader has not given up the member");
+}
+
+/// Regression: a transfer ran to its end although the log no longer continued its snapshot.
+#[test]
+fn overtaken_transfer_ends_and_is_repeated_after_growing_pauses() {
+    let mut cluster = with_slow_voter();
+    run_until_given_up(&mut cluster);
+    run_until_given_up(&mut cluster);
+
+    for pause in [2, 4, 8] {
+        cluster.take_traffic(3);
+        cluster.run(pause - 1, mib_per_second(4));
+        let traffic = cluster.take_traffic(3);
+        assert_eq!(traffic.snapshots + traffic.snapshot_bytes, 0);
+
+        assert!(run_until_given_up(&mut cluster) <= 4);
+    }
+}
+
+#[test]
+fn pause_ends_with_the_load() {
+    let mut cluster = with_slow_voter();
+    (0..4).for_each(|_| _ = run_until_given_up(&mut cluster));
+    cluster.lose(|_| false);
+
+    cluster.wait_seconds(2);
+
+    assert_eq!(cluster.count(3), cluster.count(1));
+}
+
+#[test]
+fn paused_voter_catches_up_when_the_majority_needs_it() {
+    let mut cluster = with_slow_voter();
+    (0..4).for_each(|_| _ = run_until_given_up(&mut cluster));
+    cluster.lose(|_| false);
+
+    // The leader accepts proposals for half a second, so it is not idle yet at the end.
+    cluster.stop(2);
+    cluster.run(1, mib_per_second(1));
+    cluster.tick(&[1, 3], 6);
+
+    assert_eq!(cluster.count(3), cluster.count(1));
+}
