@@ -113,6 +113,8 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "dependencies of the targets for users" scripts/check-builds "$(ENGINE)" "$(REST)"
 	@$(STAGE) "the tool, default features" scripts/check-tool $(ENGINE)
 	@$(STAGE) "slow variants of the engine's tests" scripts/test --variants $(ENGINE)
+	@$(STAGE) "nodes with wakers" env RAFT_ROCKS_WAKER=true scripts/test $(ENGINE) --test node --test faults -- \
+		flow:: loads:: transfers:: catch_ups:: handovers:: plain_member disk_space::nodes disk_space::rows
 	@$(STAGE) "slow variants of the other tests" scripts/test --variants $(REST)
 	@$(STAGE) "tests, prost codec" scripts/test $(ENGINE_PROST) --lib --test conformance
 	@$(STAGE) "clusters and envelopes, prost codec" scripts/test $(ENGINE_PROST) --test node -- nodes_survive limits::
@@ -150,7 +152,7 @@ fullsize: setup ## Runs the tests of loads and disk space at their full sizes, w
 	@scripts/setup mounts
 	@$(STAGE) "logs of several GiB" env $(CAMPAIGN) $(ENGINE) --test engine --test faults -- --ignored --nocapture with_default_sizes
 	@$(STAGE) "nodes" env RAFT_ROCKS_FULL_SIZE=true $(CAMPAIGN) $(ENGINE) --test node --test faults -- --nocapture --test-threads 1 \
-		loads:: flow:: transfers:: machines:: disk_space::nodes disk_space::rows
+		loads:: flow:: transfers:: catch_ups:: machines:: disk_space::nodes disk_space::rows
 
 soak: setup ## Writes 20 GiB to 256 changing groups and fails if resources grow (SOAK="--rounds 6")
 	@$(STAGE) "soak" cargo run $(LOCKED) --package raft-rocks-bench -- soak $(SOAK)

@@ -18,6 +18,10 @@ use crate::error::Result;
 use crate::log::batch::entries_len;
 use crate::storage::RaftMachineStorage;
 
+/// The points that each tick of an outrun sync adds to the slowness, while every tick takes one away.
+/// The slowness thus rises if the group waits for its leader's disk for over a quarter of the time.
+const POINTS_PER_OUTRUN_TICK: usize = 4;
+
 /// The work that waits until a Ready and all earlier ones are durable.
 pub(super) struct DeferredReady {
     pub number: u64,
@@ -67,8 +71,8 @@ pub(super) struct PendingWrites {
     bytes: usize,
     /// The ticks since the oldest write has become the oldest.
     waited_ticks: usize,
-    /// The ticks that this leader has spent in consecutive syncs which its followers have outrun.
-    outrun_ticks: usize,
+    /// Measures the recent time that this leader has spent in syncs which its followers have outrun.
+    slowness: usize,
     /// Whether a write has ended or a tick has passed since the last [`Self::take_send_turn`].
     has_send_turn: bool,
 }
@@ -184,11 +188,8 @@ impl PendingWrites {
 
         // Judge each sync by its oldest write. The limit keeps a single stall from deciding.
         let sync_ticks = std::mem::take(&mut self.waited_ticks);
-        let shares_earlier_sync = sync_ticks == 0 && write.ticks > 0;
         if write.is_outrun() {
-            self.outrun_ticks += sync_ticks.min(election_ticks / 2);
-        } else if !shares_earlier_sync {
-            self.outrun_ticks = 0;
+            self.slowness += POINTS_PER_OUTRUN_TICK * sync_ticks.min(election_ticks / 2);
         }
         Some(write.deferred)
     }
@@ -196,8 +197,9 @@ impl PendingWrites {
     pub(super) fn tick(&mut self, raft: &Raft<RaftMachineStorage>) {
         self.has_send_turn = true;
         if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
-            self.outrun_ticks = 0;
+            self.slowness = 0;
         }
+        self.slowness = self.slowness.min(slowness_max(raft)).saturating_sub(1);
 
         // A completed write waits only for the caller, which says nothing about the disk.
         let Some(completions) = &self.completions else {
@@ -222,11 +224,15 @@ impl PendingWrites {
         std::mem::take(&mut self.has_send_turn) || self.writes.is_empty()
     }
 
-    /// Returns whether this leader's syncs have held up the group for one and a half election
-    /// timeouts, which takes at least three syncs.
+    /// Returns whether this leader's syncs keep holding up the group. That takes at least three
+    /// syncs, and more than an election timeout.
     pub(super) fn is_disk_slow(&self, raft: &Raft<RaftMachineStorage>) -> bool {
-        2 * self.outrun_ticks >= 3 * raft.election_timeout()
+        self.slowness > slowness_max(raft)
     }
+}
+
+fn slowness_max(raft: &Raft<RaftMachineStorage>) -> usize {
+    POINTS_PER_OUTRUN_TICK * raft.election_timeout()
 }
 
 /// Records the result of a write on the committer's thread. One wake serves all writes of a sync.

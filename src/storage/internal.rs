@@ -43,6 +43,12 @@ impl RaftStore {
         self.inner.commits.hold_syncs();
     }
 
+    /// Lets the first `writes` of [`Stats::writes`](crate::Stats::writes) complete despite
+    /// [`hold_syncs`](Self::hold_syncs). For tests.
+    pub fn allow_syncs_through(&self, writes: u64) {
+        self.inner.commits.allow_syncs_through(writes);
+    }
+
     /// Returns [`StoreOptions::write_queue_bytes`], the size of the unacknowledged writes at which
     /// [`Batch::submit`] blocks. A driver that must not block refuses proposals before that size.
     pub fn write_queue_bytes(&self) -> usize {

@@ -214,7 +214,7 @@ struct QueueState<J: Journal> {
     backlog: Backlog,
     waiters: Waiters,
     last_ticket: u64,
-    /// The last ticket for which a sync may begin. Only [`CommitQueue::hold_syncs`] sets a limit.
+    /// The last ticket whose sync may take place. Only [`CommitQueue::hold_syncs`] sets a limit.
     sync_limit: u64,
     /// Whether a thread holds the writing role.
     writing: bool,
@@ -333,6 +333,7 @@ impl<J: Journal> QueueState<J> {
         }
 
         // Take the requests before the first one that still needs a sync.
+        let durable_ticket = durable_ticket.min(self.sync_limit);
         let awaits_sync = |accepted: &AcceptedRequest<J>| accepted.awaits_sync(durable_ticket);
         match self.unacknowledged.iter().position(awaits_sync) {
             Some(0) => VecDeque::new(),

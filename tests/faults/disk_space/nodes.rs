@@ -231,6 +231,36 @@ fn accepted_entries_are_written_although_the_disk_has_filled_since() {
     });
 }
 
+/// A callback occupies the store's committer, so that the leader's commands stay in its queue.
+#[test]
+fn unwritten_commands_of_a_node_with_a_waker_count_as_used_space() {
+    on_cluster(|cluster, _| {
+        let node = cluster.node(1);
+        let storage = node.storage().clone();
+        let free_mib = || {
+            let has_space =
+                |mib: &u64| fits(storage.store().check_space(BulkWrite::Snapshot, mib * MIB));
+            (1..).take_while(has_space).count()
+        };
+        let free_before = free_mib();
+
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        storage
+            .batch()
+            .submit(move |_| _ = released.recv())
+            .unwrap();
+        until_blocking("the callback runs", || {
+            (storage.store().stats().queued_writes == 0).then_some(())
+        });
+        node.set_waker(std::task::Waker::noop().clone());
+        node.propose(command(3 * MIB)).unwrap();
+        node.handle_readies(drop).unwrap();
+
+        assert_eq!(storage.store().stats().queued_writes, 1);
+        assert!(free_mib() <= free_before - 2);
+    });
+}
+
 /// Runs a check in which node 2 has just been proposed as a learner, and has a disk of
 /// `disk_bytes`. The state has one command and 400 MiB, and is kept in the store. Both sizes are
 /// [`scaled`].
@@ -429,7 +459,13 @@ fn changes_that_outgrow_the_disk_leave_a_store_that_opens() {
                 cluster.node(1).propose("large").unwrap();
             }
 
-            assert_stopped_by_full_disk(cluster.node(1).handle_readies(drop).unwrap_err());
+            // With a waker, only the call after the sync applies the commands.
+            let node = cluster.node(1);
+            let result = node.handle_readies(drop).and_then(|_| {
+                node.storage().sync().unwrap();
+                node.handle_readies(drop)
+            });
+            assert_stopped_by_full_disk(result.unwrap_err());
             cluster.stop(1);
             // The store opens although no space has been freed.
             cluster.storage(1).close().unwrap();

@@ -1,33 +1,57 @@
 //! The syncs of a node with a waker, which end when the test says so.
 
+use std::sync::mpsc::{Receiver, channel};
 use std::task::Waker;
 
-use raft_rocks::node::{DurableNode, StateMachine};
+use raft_rocks::node::{DurableNode, Role, StateMachine};
 use raft_rocks::{ErrorKind, RaftMachineStorage};
 
-/// Gives a node a waker. Its commands then stay unsynced until [`finish_sync`], or until the node
-/// blocks.
+/// Gives a node a waker. Its commands then stay unsynced until a [`RunningSync`] ends, or until the
+/// node blocks.
 pub fn hold_syncs(node: &mut DurableNode<impl StateMachine>) {
     node.storage().store().hold_syncs();
     node.set_waker(Waker::noop().clone());
 }
 
-pub fn has_pending_writes(storage: &RaftMachineStorage) -> bool {
-    storage.store().stats().queued_writes > 0
+/// A sync, which covers only the writes before its beginning.
+pub struct RunningSync {
+    writes: u64,
+    /// Gets the result of an empty write that follows these writes.
+    end: Receiver<raft_rocks::Result<()>>,
 }
 
-/// Makes the pending writes durable, and returns whether there were any.
-pub fn finish_sync(storage: &RaftMachineStorage) -> bool {
-    let is_pending = has_pending_writes(storage);
-    if is_pending {
-        allow_injected_failure(storage.sync());
+impl RunningSync {
+    /// Begins a sync if the node waits for one.
+    pub fn begin(node: &DurableNode<impl StateMachine>) -> Option<RunningSync> {
+        let log = &node.raw().raft.raft_log;
+        if log.persisted >= log.last_index() || node.status().role == Role::Stopped {
+            return None;
+        }
+
+        let storage = node.storage();
+        let (sender, end) = channel();
+        allow_injected_failure(
+            storage
+                .batch()
+                .submit(move |result| drop(sender.send(result))),
+        );
+        wait_until_written(storage);
+
+        let writes = storage.store().stats().writes;
+        Some(RunningSync { writes, end })
     }
-    is_pending
+
+    pub fn finish(self, storage: &RaftMachineStorage) {
+        storage.store().allow_syncs_through(self.writes);
+        if let Ok(result) = self.end.recv() {
+            allow_injected_failure(result);
+        }
+    }
 }
 
 /// Waits until the pending writes are in the WAL or have failed, so that a seed repeats its run.
 pub fn wait_until_written(storage: &RaftMachineStorage) {
-    if has_pending_writes(storage) {
+    if storage.store().stats().queued_writes > 0 {
         allow_injected_failure(storage.batch().write_unsynced());
     }
 }

@@ -136,7 +136,10 @@ impl<M: StateMachine> Group<M> {
                 Ok(outcomes) => self.outcomes.extend(outcomes),
                 Err(error) => _ = self.errors.entry(*id).or_insert(error),
             }
-            has_synced |= disk::finish_sync(node.storage());
+            if let Some(sync) = disk::RunningSync::begin(node) {
+                sync.finish(node.storage());
+                has_synced = true;
+            }
         }
 
         for envelope in sent.extract_if(.., |envelope| self.distant.contains(&envelope.to())) {

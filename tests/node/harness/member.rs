@@ -15,7 +15,7 @@ use raft_rocks::node::{DurableNode, Envelope, NodeConfig, Outcome, RequestId, ha
 use raft_rocks_testkit::fail_wal_writes;
 
 use super::counters::{Machine, PLACES, Place};
-use super::disk;
+use super::disk::{self, RunningSync};
 use super::embed_async::{self, Result};
 use super::history::History;
 use super::network::{Network, Payload};
@@ -65,8 +65,8 @@ pub struct Member {
     is_disk_full: bool,
     /// The simulated time that a sync of commands takes, if the node has a waker.
     pub sync_time: Duration,
-    /// The start of the running sync.
-    sync_start: Option<Duration>,
+    /// The running sync, and the time of its start.
+    sync: Option<(RunningSync, Duration)>,
     /// The number of stop points (see [`Probe`]) after which the node stops.
     pub stops_after: Option<u32>,
     pub dir: PathBuf,
@@ -88,7 +88,7 @@ impl Member {
             probe: None,
             is_disk_full: false,
             sync_time: Duration::ZERO,
-            sync_start: None,
+            sync: None,
             stops_after: None,
             dir: root.join(id.to_string()),
             data: root.join(format!("data-{id}")),
@@ -275,22 +275,22 @@ impl Member {
 
     /// Ends the sync of a node with a waker once it has taken its time. Returns whether it has.
     pub fn finish_due_sync(&mut self) -> bool {
-        let start = self.sync_start.take();
-        let (Some(Running::Durable(..)), Some(probe)) = (&self.running, &self.probe) else {
+        let (Some(Running::Durable(node, _)), Some(probe)) = (&self.running, &self.probe) else {
             return false;
         };
-        if !disk::has_pending_writes(&probe.storage) {
-            return false;
-        }
 
         let now = self.shared.network.borrow().now;
-        let start = start.unwrap_or(now);
-        if now - start < self.sync_time {
-            self.sync_start = Some(start);
-            return false;
+        if self.sync.is_none() {
+            self.sync = RunningSync::begin(node).map(|sync| (sync, now));
         }
+        let Some((sync, _)) = self
+            .sync
+            .take_if(|(_, start)| now - *start >= self.sync_time)
+        else {
+            return false;
+        };
 
-        disk::finish_sync(&probe.storage);
+        sync.finish(&probe.storage);
         probe.stop_point(0);
         self.shared.count("late syncs");
         true
@@ -375,6 +375,7 @@ impl Member {
 
     pub fn close(&mut self) {
         self.running = None;
+        self.sync = None;
         self.probe = None;
         self.is_disk_full = false;
     }
@@ -419,7 +420,7 @@ impl Member {
             let wal = File::options().write(true).open(wal).unwrap();
             wal.set_len(new_len).unwrap();
             self.shared.count("power cuts that lost writes");
-            if disk::has_pending_writes(&probe.storage) {
+            if probe.storage.persisted_index() + 1 < probe.storage.log_range().end {
                 self.shared.count("power cuts during a sync");
             }
         } else {
