@@ -8,6 +8,7 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::net::{TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
+use std::task::{Wake, Waker};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -77,7 +78,7 @@ fn main() -> Result<()> {
     let len_max = config.envelope_bytes_max;
 
     let dir = format!("data/node-{id}");
-    let node = match env::args().nth(2).as_deref() {
+    let mut node = match env::args().nth(2).as_deref() {
         None => start(&dir, config)?,
         Some("recover") => {
             if let Some(backup) = env::args().nth(3) {
@@ -88,7 +89,10 @@ fn main() -> Result<()> {
         }
         Some(_) => return Err(usage.into()),
     };
-    run(node, &listen(id, len_max)?)
+
+    let (inputs, waker) = listen(id, len_max)?;
+    node.set_waker(waker);
+    run(node, &inputs)
 }
 
 /// Restarts the node of a store, or else waits for the operator to choose its first start.
@@ -116,6 +120,17 @@ const QUEUE_LEN: usize = 1024;
 pub(crate) enum Input {
     Message(Box<Envelope>),
     Line(String),
+    /// A sync has ended, so `handle_readies` has work.
+    Synced,
+}
+
+struct SyncWaker(SyncSender<Input>);
+
+impl Wake for SyncWaker {
+    fn wake(self: Arc<Self>) {
+        // A waker must not block. If the queue is full, the loop is about to run anyway.
+        drop(self.0.try_send(Input::Synced));
+    }
 }
 
 struct Server {
@@ -145,6 +160,7 @@ fn run(node: DurableNode<Map>, inputs: &Receiver<Input>) -> Result<()> {
         for input in first.into_iter().chain(inputs.try_iter().take(QUEUE_LEN)) {
             match input {
                 Input::Line(line) => lines.push(line),
+                Input::Synced => {}
                 Input::Message(envelope) => {
                     // Printing is enough: after a fatal error, `handle_readies` below fails too.
                     if let Err(error) = server.node.step(*envelope) {
@@ -353,10 +369,12 @@ fn receive(stream: TcpStream, len_max: u64, inputs: &SyncSender<Input>) -> Resul
     Ok(())
 }
 
-/// Starts the threads that read the terminal and the connections of peers.
-pub(crate) fn listen(id: u64, len_max: u64) -> Result<Receiver<Input>> {
+/// Starts the threads that read the terminal and the connections of peers. Returns the queue of
+/// their inputs, and a waker that adds to it.
+pub(crate) fn listen(id: u64, len_max: u64) -> Result<(Receiver<Input>, Waker)> {
     let listener = TcpListener::bind(address(id)?)?;
     let (sender, inputs) = sync_channel(QUEUE_LEN);
+    let waker = Waker::from(Arc::new(SyncWaker(sender.clone())));
 
     let lines = sender.clone();
     thread::spawn(move || {
@@ -373,5 +391,5 @@ pub(crate) fn listen(id: u64, len_max: u64) -> Result<Receiver<Input>> {
             });
         }
     });
-    Ok(inputs)
+    Ok((inputs, waker))
 }

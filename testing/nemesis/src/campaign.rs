@@ -40,7 +40,7 @@ pub struct Arguments {
     /// The kind of the members [default: each seed runs with both].
     #[arg(long)]
     members: Option<Kind>,
-    /// Delays each fdatasync [default: 50 for raw-nodes with every third seed, and otherwise 0].
+    /// Delays each fdatasync [default: 50 with every third seed, and otherwise 0].
     #[arg(long, value_parser = value_parser!(u64).range(..=100))]
     sync_millis: Option<u64>,
     /// Plants a mistake, and succeeds only if the checker rejects a history.

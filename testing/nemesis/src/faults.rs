@@ -22,6 +22,8 @@ const FAULT_MILLIS: Range<u64> = 100..2500;
 const INTERRUPTION_MILLIS: Range<u64> = 0..400;
 /// The time until a crash interrupts a handover.
 const HANDOVER_MILLIS: Range<u64> = 0..20;
+/// The length of a slow sync: from a tick to more than an election timeout.
+const SLOW_SYNC_MILLIS: [u64; 4] = [50, 150, 300, 1500];
 /// The time after which a greedy program takes the disk space that a node has freed.
 const TOP_UP_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -66,6 +68,7 @@ impl Nemesis<'_> {
             Fault::OneWayPartition => self.partition(&[(&others, &victims)]),
             Fault::TwoWayPartition => self.partition(&[(&victims, &others), (&others, &victims)]),
             Fault::FullDisk => self.fill_disks(&victims),
+            Fault::SlowSyncs => self.slow_syncs(&victims),
             Fault::Handover => self.operate(HANDOVER_MILLIS, |cluster| cluster.hand_over()),
             Fault::Replacement => self.replace(victims.first().context("no victim")?),
         };
@@ -91,7 +94,7 @@ impl Nemesis<'_> {
             Fault::Pause | Fault::OneWayPartition | Fault::TwoWayPartition => {
                 self.rng.usize(1..=members / 2)
             }
-            Fault::Kill | Fault::FullDisk => self.rng.usize(1..=members),
+            Fault::Kill | Fault::FullDisk | Fault::SlowSyncs => self.rng.usize(1..=members),
             Fault::CutMajority => members / 2 + 1,
             Fault::CutAll => members,
         }
@@ -196,6 +199,21 @@ impl Nemesis<'_> {
             self.hold()?;
         }
         victims.iter().try_for_each(|victim| victim.free_disk())
+    }
+
+    fn slow_syncs(&mut self, victims: &[Arc<Member>]) -> Result<()> {
+        for victim in victims {
+            let millis = self.rng.choice(SLOW_SYNC_MILLIS).unwrap_or_default();
+            victim.slow_syncs_by(Duration::from_millis(millis));
+        }
+
+        // The fault lasts twice as long as others, so that a slow leader has time to hand over.
+        self.sleep(FAULT_MILLIS);
+        self.hold()?;
+        for victim in victims {
+            victim.slow_syncs_by(Duration::ZERO);
+        }
+        Ok(())
     }
 
     fn replace(&mut self, old: &Member) -> Result<()> {

@@ -237,6 +237,12 @@ impl Member {
         self.send(&Request::SetUnreachable(ids.to_vec()), drop);
     }
 
+    /// Slows the syncs of the running process by `extra`, beyond the delay of its setup.
+    pub fn slow_syncs_by(&self, extra: Duration) {
+        let delay = self.state.lock().settings.setup.sync_delay + extra;
+        self.send(&Request::SetSyncDelay(delay), drop);
+    }
+
     pub fn fill_disk(&self, free_bytes: u64) -> Result<()> {
         let mut state = self.state.lock();
         state.is_disk_full = true;

@@ -23,6 +23,8 @@ pub enum Fault {
     TwoWayPartition,
     /// Another program fills the disks of any number of nodes.
     FullDisk,
+    /// The syncs of any number of nodes are slow.
+    SlowSyncs,
     /// The leader passes its lead on.
     Handover,
     /// A new node joins, and takes the place of a running or a lost one.
@@ -46,7 +48,10 @@ impl Fault {
 
     /// Returns whether members of this kind are built to handle the fault.
     pub fn applies_to(self, kind: Kind) -> bool {
-        let needs_driver = matches!(self, Fault::FullDisk | Fault::Handover | Fault::Replacement);
+        let needs_driver = matches!(
+            self,
+            Fault::FullDisk | Fault::SlowSyncs | Fault::Handover | Fault::Replacement
+        );
         kind == Kind::DurableNode || !needs_driver
     }
 
@@ -63,6 +68,7 @@ impl fmt::Display for Fault {
             Fault::OneWayPartition => "one-way partition",
             Fault::TwoWayPartition => "two-way partition",
             Fault::FullDisk => "full disk",
+            Fault::SlowSyncs => "slow syncs",
             Fault::Handover => "handover",
             Fault::Replacement => "replacement",
             Fault::CutOne => "power cut of one",
@@ -101,9 +107,10 @@ impl Plan {
             has_data_in_store: seed % 2 == 1,
             has_small_memtables: rng.bool(),
             kept_bytes: if rng.bool() { 64 << 10 } else { 512 << 10 },
-            sync_delay: match kind {
-                Kind::RawNodes if seed.is_multiple_of(3) => SLOW_SYNC_DELAY,
-                _ => Duration::ZERO,
+            sync_delay: if seed.is_multiple_of(3) {
+                SLOW_SYNC_DELAY
+            } else {
+                Duration::ZERO
             },
             control: None,
         };

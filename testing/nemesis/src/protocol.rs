@@ -107,6 +107,8 @@ pub enum Request {
     },
     /// Replaces [`Settings::unreachable`].
     SetUnreachable(Vec<u64>),
+    /// Replaces [`Setup::sync_delay`] until the process ends.
+    SetSyncDelay(Duration),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -1,4 +1,4 @@
-//! The registers on a `DurableNode`.
+//! The registers on a `DurableNode`. Each third member has no waker.
 
 use std::collections::{BTreeSet, HashMap};
 use std::process::ExitCode;
@@ -12,6 +12,7 @@ use raft_rocks::{ErrorKind, RaftMachineStorage};
 use super::common::{TICK, emit, receive_until, report, store_options};
 use super::guide::{self, Input};
 use super::machines::{Registers, encode_command};
+use super::slow_syncs;
 use crate::protocol::{
     Control, Event, KEYS, Register, Replica, Request, Response, Settings, Start,
 };
@@ -51,7 +52,7 @@ impl<M: Registers> Server<M> {
         };
 
         let voters = Vec::from_iter(1..=setup.voters);
-        let node = match settings.start {
+        let mut node = match settings.start {
             Start::Bootstrap => DurableNode::bootstrap(storage, config, M::default(), &voters)?,
             Start::Join => DurableNode::join(storage, config, M::default())?,
             Start::Restart => DurableNode::restart(storage, config, M::default())?,
@@ -62,9 +63,14 @@ impl<M: Registers> Server<M> {
             node.storage().store().sync()?;
         }
 
+        let (inputs, waker) = guide::listen(settings.id, envelope_bytes_max)?;
+        if !settings.id.is_multiple_of(3) {
+            node.set_waker(waker);
+        }
+
         Ok(Server {
             node,
-            inputs: guide::listen(settings.id, envelope_bytes_max)?,
+            inputs,
             settings,
             links: HashMap::new(),
             waiting: HashMap::new(),
@@ -86,6 +92,7 @@ impl<M: Registers> Server<M> {
         for input in receive_until(&self.inputs, self.next_tick) {
             match input {
                 Input::Line(line) => self.handle_line(&line)?,
+                Input::Synced => {}
                 Input::Message(envelope) => {
                     self.snapshot_messages += u64::from(envelope.is_snapshot());
                     self.node.step(*envelope)?;
@@ -127,6 +134,10 @@ impl<M: Registers> Server<M> {
                 return Ok(Progress::Ended(Response::Done));
             }
             Request::CheckLead => return Ok(Progress::Ended(Response::Refused)),
+            Request::SetSyncDelay(delay) => {
+                slow_syncs::delay_by(delay);
+                return Ok(Progress::Ended(Response::Done));
+            }
             Request::SetUnreachable(ref ids) => {
                 self.settings.unreachable.clone_from(ids);
                 return Ok(Progress::Ended(Response::Done));

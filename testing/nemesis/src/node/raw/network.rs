@@ -44,11 +44,12 @@ pub struct Network {
 impl Network {
     /// Starts to pass the messages of other nodes and the requests of the nemesis to `inputs`.
     pub fn start(settings: &Settings, inputs: Sender<Input>) -> MachineResult<Self> {
-        let received = guide::listen(settings.id, ENVELOPE_BYTES_MAX)?;
+        let (received, _waker) = guide::listen(settings.id, ENVELOPE_BYTES_MAX)?;
         thread::spawn(move || {
             for input in received {
                 drop(inputs.send(match input {
                     guide::Input::Line(line) => Input::Line(line),
+                    guide::Input::Synced => continue,
                     guide::Input::Message(envelope) => Input::Message(envelope.into_plain().into()),
                 }));
             }
