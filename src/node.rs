@@ -24,6 +24,7 @@ pub(crate) mod logger;
 pub(crate) mod machine;
 mod meter;
 mod options;
+mod ownership;
 mod pacing;
 mod ready;
 mod relief;
@@ -505,6 +506,7 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Returns the storage, for reads and backups. Only the node may change its log and states.
+    /// The store refuses other writes to the families of a [`RowMachine`] until the node is dropped.
     pub fn storage(&self) -> &RaftMachineStorage {
         &self.state.storage
     }

@@ -32,6 +32,7 @@
 //! - [`states`] keeps a copy of the groups' state records in memory.
 //! - [`format_record`] stores the format version and the id of a store.
 //! - [`group_map`] is a fast hash map by group id.
+//! - [`owners`] knows the families that only a running node may change.
 //!
 //! # Opening
 //!
@@ -60,6 +61,7 @@ pub(crate) mod health;
 pub(crate) mod offline;
 pub(crate) mod open;
 pub(crate) mod options;
+pub(crate) mod owners;
 pub(crate) mod records;
 mod resources;
 pub(crate) mod segments;

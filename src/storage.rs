@@ -33,7 +33,7 @@ pub(crate) mod store_batch;
 #[cfg(feature = "internal")]
 pub(crate) mod supply;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -89,12 +89,6 @@ struct StoreInner {
     options: StoreOptions,
     snapshots: Arc<SnapshotDir>,
     groups: Arc<Groups<Group>>,
-    /// The column families that the machines of running nodes own.
-    #[cfg_attr(
-        any(feature = "fork-jopemachine", feature = "fork-rmqtt"),
-        allow(dead_code, reason = "only `DurableNode` uses it")
-    )]
-    owned_families: Mutex<BTreeSet<String>>,
     /// Stops last, after the group commit has finished the queued writes.
     reclaimer: Reclaimer,
     _close_event: CloseEvent,
@@ -169,7 +163,6 @@ impl RaftStore {
             snapshots: Arc::new(snapshots),
             cache_budget: Arc::new(CacheBudget::new(options.entry_cache_capacity())),
             groups,
-            owned_families: Mutex::default(),
             options,
         };
         Ok(RaftStore {
@@ -219,6 +212,9 @@ pub struct RaftMachineStorage {
     store: RaftStore,
     /// The form in which this handle exchanges snapshots with raft-rs.
     payload: SnapshotPayload,
+    /// Whether this handle may change the families that its group owns. The application never gets
+    /// such a handle.
+    is_family_owner: bool,
 }
 
 /// # The Ready loop
@@ -439,7 +435,12 @@ impl RaftMachineStorage {
     /// Starts one atomic write of several parts.
     #[inline]
     pub fn batch(&self) -> Batch<'_> {
-        Batch::new(&self.group.log, self.payload, &self.group.has_producer)
+        Batch::new(
+            &self.group.log,
+            self.payload,
+            &self.group.has_producer,
+            self.is_family_owner,
+        )
     }
 
     /// Submits the write of [`write_ready`](Self::write_ready) and returns without waiting for

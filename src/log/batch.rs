@@ -165,6 +165,8 @@ pub(crate) struct RareParts<'a> {
     pub metadata: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// Changes to the application's column families.
     pub application: Vec<ApplicationChange>,
+    /// The group whose owned families these changes may include.
+    pub family_owner: Option<u64>,
     /// For a `Ready` without entries, the signs that the caller has taken entries out of it.
     expected: Option<Expectations>,
 }
@@ -281,6 +283,7 @@ impl<'a> Write<'a> {
             initialize: None,
             metadata: _,
             application: _,
+            family_owner: _,
             expected: None,
         }) = self.rare_parts.as_deref()
         else {
@@ -321,6 +324,7 @@ impl<'a> Write<'a> {
             initialize: rare_parts.initialize,
             metadata: rare_parts.metadata,
             application: rare_parts.application,
+            family_owner: rare_parts.family_owner,
             expected: rare_parts.expected,
         });
 
@@ -702,9 +706,10 @@ impl<'a> Draft<'a> {
             let value = value.as_deref();
             metadata::stage(self.db, &mut self.changes, self.group, name, value)?;
         }
-        self.db
-            .records
-            .put_application(&mut self.changes, &rare_parts.application)
+
+        let rows = &rare_parts.application;
+        self.db.owners.check(rare_parts.family_owner, rows)?;
+        self.db.records.put_application(&mut self.changes, rows)
     }
 
     /// Sets the initial configuration of a group that has neither a configuration nor a log.

@@ -420,6 +420,12 @@ impl RaftLog {
         self.check_writable()
     }
 
+    /// Waits until a write that another thread has begun to stage is queued or refused.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn wait_for_writer(&self) {
+        drop(self.writer.lock());
+    }
+
     /// Waits until all earlier writes of the store are acknowledged, without a further sync.
     pub(crate) fn wait_for_earlier_writes(&self) -> Result<()> {
         self.commits.barrier(Sync::No)

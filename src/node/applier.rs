@@ -61,7 +61,7 @@ impl<M: StateMachine> Applier<M> {
         }
 
         let families = match machine.row_families() {
-            Some(names) => Some(OwnedFamilies::claim(storage.store(), &names)?),
+            Some(names) => Some(OwnedFamilies::claim(storage, &names)?),
             None => None,
         };
         let size = StateSize {
@@ -117,6 +117,7 @@ impl<M: StateMachine> Applier<M> {
     }
 
     fn restore_data(&mut self, storage: &RaftMachineStorage) -> Result<()> {
+        let storage = writing_handle(self.families.as_ref(), storage);
         let applied = storage.applied_index();
         let snapshot = match storage.open_snapshot()? {
             Some(snapshot) if snapshot.reference().index == applied => snapshot,
@@ -167,6 +168,7 @@ impl<M: StateMachine> Applier<M> {
         members: &ConfState,
         mut on_output: impl FnMut(&Entry, M::Output),
     ) -> Result<()> {
+        let storage = writing_handle(self.families.as_ref(), storage);
         let Some(last) = entries.last() else {
             return Ok(());
         };
@@ -297,4 +299,12 @@ fn has_snapshot_at(storage: &RaftMachineStorage, index: u64) -> bool {
     storage
         .snapshot_metadata()
         .is_some_and(|stored| stored.index == index)
+}
+
+/// Returns the handle through which a machine with these families changes the store.
+fn writing_handle<'a>(
+    families: Option<&'a OwnedFamilies>,
+    storage: &'a RaftMachineStorage,
+) -> &'a RaftMachineStorage {
+    families.map_or(storage, OwnedFamilies::storage)
 }

@@ -88,13 +88,14 @@ pub trait RowMachine {
     /// Returns the names of the machine's column families, which must not change while it runs.
     ///
     /// **A restore deletes all their rows.** A start therefore fails with
-    /// [`ErrorKind::InvalidInput`] if another running node of the store names one of them. It also
-    /// fails unless they are in
+    /// [`ErrorKind::InvalidInput`] if one of them belongs to another group of the store, running or
+    /// stopped, until that group is destroyed. It also fails unless they are in
     /// [`StoreOptions::column_families`](crate::StoreOptions::column_families), and after
-    /// `open_with_db`. A change of any other family stops the node.
+    /// `open_with_db`. A change of any other family stops the node. While the node exists, the
+    /// store refuses all other writes to its families.
     ///
-    /// A later version may add a family. Once that has rows, its snapshots stop older nodes, and a
-    /// start that no longer names it fails.
+    /// A later version may add a family, which must be empty at that restart. Once it has rows, its
+    /// snapshots stop older nodes, and a start that no longer names it fails.
     fn families(&self) -> Vec<&str>;
 
     /// Applies a committed command, as [`StateMachine::apply`] does.

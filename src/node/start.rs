@@ -25,6 +25,7 @@ use super::identity::Identity;
 use super::logger::raft_logger;
 use super::machine::{DataLocation, StateMachine};
 use super::options::{APPLY_BYTES_MAX, NodeConfig, invalid_config};
+use super::ownership;
 use super::pacing::Window;
 use super::reorder::EarlyAppends;
 use super::requests::Requests;
@@ -75,6 +76,10 @@ impl<M: StateMachine> DurableNode<M> {
         let mut members = ConfState::from((voters.to_vec(), []));
         members.voters.sort_unstable();
         let applier = Applier::new(machine, &storage)?;
+        if let Some(families) = &applier.families {
+            ownership::record(families, &mut identity)?;
+        }
+
         let metadata = snapshot_metadata(BOOTSTRAP_INDEX, BOOTSTRAP_TERM, &members);
         let snapshot = applier.stage_snapshot(&storage, &metadata, &Attempt::default())?;
 
@@ -87,10 +92,7 @@ impl<M: StateMachine> DurableNode<M> {
         identity.origin = checksum.max(1);
 
         identity.batch(&storage).bootstrap_from(snapshot).write()?;
-
-        // The start claims the families again.
-        drop(applier.families);
-        DurableNode::start(storage, config, applier.machine, identity, "bootstrap")
+        DurableNode::start(storage, config, applier, identity, "bootstrap")
     }
 
     /// Starts a further member on an empty store, under an id that the group has never had. It gets
@@ -103,7 +105,8 @@ impl<M: StateMachine> DurableNode<M> {
     pub fn join(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let mut identity = check_start(&storage, &config, StoreContents::Nothing)?;
         identity.is_joining = true;
-        DurableNode::start(storage, config, machine, identity, "join")
+        let applier = Applier::new(machine, &storage)?;
+        DurableNode::start(storage, config, applier, identity, "join")
     }
 
     /// Starts an existing member under its id, on a store that an import or a plain `RawNode` has
@@ -124,7 +127,8 @@ impl<M: StateMachine> DurableNode<M> {
     /// [`ErrorKind::Failed`] if the machine cannot restore the snapshot; the call can be repeated.
     pub fn adopt(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let identity = check_start(&storage, &config, StoreContents::Log)?;
-        DurableNode::start(storage, config, machine, identity, "adopt")
+        let applier = Applier::new(machine, &storage)?;
+        DurableNode::start(storage, config, applier, identity, "adopt")
     }
 
     /// Starts a node that has run on this store before. The call restores the machine if necessary,
@@ -140,7 +144,12 @@ impl<M: StateMachine> DurableNode<M> {
     ///   acknowledged entries. An older copy of the store that has met no such leader still starts.
     pub fn restart(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let identity = check_start(&storage, &config, StoreContents::Node)?;
-        DurableNode::start(storage, config, machine, identity, "restart")
+        let applier = Applier::new(machine, &storage)?;
+        if let Some(families) = &applier.families {
+            ownership::check_upgrade(families, &identity)?;
+        }
+
+        DurableNode::start(storage, config, applier, identity, "restart")
     }
 
     /// Forms a new cluster after the loss of a majority, with this node as its only member. The
@@ -165,7 +174,8 @@ impl<M: StateMachine> DurableNode<M> {
     pub fn recover(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let mut identity = new_identity(&storage, &config)?;
         let mut former_identity = check_recoverable(&storage, &config)?;
-        let mut state = resume_machine(&storage, &config, machine, &mut former_identity)?;
+        let applier = Applier::new(machine, &storage)?;
+        let mut state = resume_machine(&storage, &config, applier, &mut former_identity)?;
 
         // Commit the whole log. It then contradicts the log of the former cluster, so the same
         // write marks the store, which from now on refuses every start except `recover`.
@@ -205,11 +215,11 @@ impl<M: StateMachine> DurableNode<M> {
     fn start(
         storage: RaftMachineStorage,
         config: NodeConfig,
-        machine: M,
+        applier: Applier<M>,
         mut identity: Identity,
         kind: &str,
     ) -> Result<Self> {
-        let state = resume_machine(&storage, &config, machine, &mut identity)?;
+        let state = resume_machine(&storage, &config, applier, &mut identity)?;
         identity.batch(&storage).write()?;
         DurableNode::start_raft(storage, &config, state, identity, kind)
     }
@@ -286,13 +296,11 @@ impl<M: StateMachine> DurableNode<M> {
 fn resume_machine<M: StateMachine>(
     storage: &RaftMachineStorage,
     config: &NodeConfig,
-    machine: M,
+    mut applier: Applier<M>,
     identity: &mut Identity,
 ) -> Result<AppliedState<M>> {
-    let mut applier = Applier::new(machine, storage)?;
     if let Some(families) = &applier.families {
-        families.check_covers(&identity.row_families)?;
-        identity.row_families = families.names().to_vec();
+        ownership::record(families, identity)?;
     }
     applier.resume(storage, identity.has_data_in_store)?;
 

@@ -21,6 +21,7 @@ use crate::format::write_batch::EncodedBatch;
 use crate::rocks::families::{Families, scan_options};
 use crate::rocks::fifo::ReplacedSsts;
 use crate::rocks::health::SstHealth;
+use crate::rocks::owners::FamilyOwners;
 use crate::rocks::records::Records;
 use crate::rocks::space::Space;
 use crate::rocks::space::deleter::Deletion;
@@ -47,6 +48,7 @@ pub(crate) struct Db {
     pub old_wals: Mutex<Vec<Deletion>>,
     /// Whether the open found all entries in SST files that match their checksums, or in the WAL.
     pub has_verified_files: bool,
+    pub owners: FamilyOwners,
     /// The WALs that a close no longer needs after its flush.
     stale_wals: StaleWals,
     /// The SST files that [`Db::replace_corrupt_states`] has replaced, and that a close deletes.
@@ -73,6 +75,7 @@ impl Db {
             records,
             old_wals: Mutex::default(),
             has_verified_files: false,
+            owners: FamilyOwners::default(),
             stale_wals: StaleWals::default(),
             replaced_states: ReplacedSsts::default(),
             _locks: locks,

@@ -49,6 +49,7 @@ impl RaftStore {
             group,
             store,
             payload,
+            is_family_owner: false,
         })
     }
 

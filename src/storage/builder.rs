@@ -35,6 +35,8 @@ pub struct Batch<'a> {
     payload: SnapshotPayload,
     has_producer: &'a AtomicBool,
     write: Write<'a>,
+    /// Whether the batch may change the families that its group owns.
+    is_family_owner: bool,
     /// A received snapshot, which [`Batch::prepare`] adds to `write`.
     snapshot: Option<&'a Snapshot>,
     /// The file with the data of `snapshot`, if the snapshot is only a reference.
@@ -51,12 +53,14 @@ impl<'a> Batch<'a> {
         log: &'a Arc<RaftLog>,
         payload: SnapshotPayload,
         has_producer: &'a AtomicBool,
+        is_family_owner: bool,
     ) -> Self {
         Batch {
             log,
             payload,
             has_producer,
             write: Write::default(),
+            is_family_owner,
             snapshot: None,
             staged: None,
             bootstrap: None,
@@ -218,6 +222,9 @@ impl<'a> Batch<'a> {
 
     /// Puts a key into one of the application's column families. Destroying the group does not
     /// delete the key.
+    ///
+    /// A write that puts or deletes keys in a family of a running `RowMachine` fails with
+    /// [`ErrorKind::InvalidInput`].
     pub fn put(
         self,
         family: impl Into<String>,
@@ -249,6 +256,10 @@ impl<'a> Batch<'a> {
     }
 
     pub(crate) fn change_rows(mut self, family: String, change: RowChange) -> Self {
+        if self.is_family_owner {
+            self.write.rare_parts().family_owner = Some(self.log.group());
+        }
+
         self.write
             .rare_parts()
             .application

@@ -1,20 +1,27 @@
 //! The column families that a node snapshots and restores as a whole.
 
-use super::RaftStore;
+use std::sync::Arc;
+
+use super::{Group, RaftMachineStorage, RaftStore};
 use crate::error::{Error, Result};
+use crate::log::batch::Sync;
+use crate::log::metadata;
 
 /// The exclusive ownership of some column families of the application.
 ///
-/// Invariant: no family of a store has two owners, because a restore deletes all its rows.
+/// Invariants:
+/// 1. No family of a store has two owners, because a restore deletes all its rows.
+/// 2. While this value exists, only writes through [`storage`](Self::storage) change the rows. Any
+///    other write was in RocksDB before `claim` returned, or is refused when it is staged.
 pub(crate) struct OwnedFamilies {
-    store: RaftStore,
+    storage: RaftMachineStorage,
     names: Vec<String>,
 }
 
 impl OwnedFamilies {
     /// # Errors
-    /// There is no name, or a family is not one of the application, or has an owner.
-    pub(crate) fn claim(store: &RaftStore, names: &[&str]) -> Result<Self> {
+    /// There is no name, or a family is not one of the application, or has a running owner.
+    pub(crate) fn claim(storage: &RaftMachineStorage, names: &[&str]) -> Result<Self> {
         if names.is_empty() {
             return Err(Error::invalid(
                 "machine",
@@ -22,34 +29,40 @@ impl OwnedFamilies {
             ));
         }
 
-        let mut owned = store.inner.owned_families.lock();
+        let db = &storage.store.inner.db;
         for name in names {
-            let fault = if !store
-                .inner
-                .db
-                .families
-                .of_application()
-                .any(|known| known == name)
-            {
-                "is none of the application; pass it in StoreOptions::column_families, and do not \
-                 use open_with_db"
-            } else if owned.contains(*name) {
-                "belongs to another running node; give each group its own families"
-            } else {
-                continue;
-            };
-            return Err(Error::invalid(
-                "machine",
-                format!("its column family {name:?} {fault}"),
-            ));
+            if !db.families.of_application().any(|known| known == name) {
+                let reason = format!(
+                    "its column family {name:?} is none of the application; pass it in \
+                     StoreOptions::column_families, and do not use open_with_db"
+                );
+                return Err(Error::invalid("machine", reason));
+            }
         }
 
         let names = Vec::from_iter(names.iter().map(|name| (*name).to_owned()));
-        owned.extend(names.clone());
-        Ok(OwnedFamilies {
-            store: store.clone(),
+        db.owners.claim(storage.group_id(), &names)?;
+        let families = OwnedFamilies {
+            storage: RaftMachineStorage {
+                is_family_owner: true,
+                ..storage.clone()
+            },
             names,
-        })
+        };
+
+        storage.store.wait_for_staged_writes()?;
+        Ok(families)
+    }
+
+    /// Returns the only handle that can change the rows. It must not reach the application.
+    pub(crate) fn storage(&self) -> &RaftMachineStorage {
+        &self.storage
+    }
+
+    pub(crate) fn has_rows(&self, family: &str) -> Result<bool> {
+        let database = self.storage.store.database();
+        let first_row = database.scan(family, ..)?.next().transpose()?;
+        Ok(first_row.is_some())
     }
 
     pub(crate) fn names(&self) -> &[String] {
@@ -59,9 +72,8 @@ impl OwnedFamilies {
     /// Refuses to give up one of the `former` families while it has rows. The snapshots of this
     /// node would lack them, and so would each member that restores one.
     pub(crate) fn check_covers(&self, former: &[String]) -> Result<()> {
-        let database = self.store.database();
         for name in former {
-            if !self.names.contains(name) && database.scan(name, ..)?.next().is_some() {
+            if !self.names.contains(name) && self.has_rows(name)? {
                 let reason = format!(
                     "it no longer names the column family {name:?}, which has rows; run the version \
                      that names it, and delete the rows with a command if they are obsolete"
@@ -74,7 +86,7 @@ impl OwnedFamilies {
 
     /// Returns the size of the SST files and memtables, including replaced rows.
     pub(crate) fn bytes(&self) -> u64 {
-        let families = &self.store.inner.db.families;
+        let families = &self.storage.store.inner.db.families;
         self.names
             .iter()
             .map(|name| families.family_bytes(name))
@@ -83,22 +95,45 @@ impl OwnedFamilies {
 
     /// Estimates the number of rows.
     pub(crate) fn row_count(&self) -> u64 {
-        let families = &self.store.inner.db.families;
+        let families = &self.storage.store.inner.db.families;
         self.names.iter().map(|name| families.row_count(name)).sum()
     }
 
     /// Returns the disk space that the deletion of all rows would free.
     pub(crate) fn reclaimable_bytes(&self) -> Result<u64> {
-        self.store.inner.db.families.unlinked_sst_bytes(&self.names)
+        self.storage
+            .store
+            .inner
+            .db
+            .families
+            .unlinked_sst_bytes(&self.names)
     }
 }
 
 impl Drop for OwnedFamilies {
     fn drop(&mut self) {
-        self.store
-            .inner
-            .owned_families
-            .lock()
-            .retain(|name| !self.names.contains(name));
+        self.storage.store.inner.db.owners.release(&self.names);
+    }
+}
+
+impl RaftStore {
+    /// Returns a metadata record of a group without opening it, which would verify its log.
+    pub(crate) fn group_metadata(&self, group: u64, name: &str) -> Result<Option<Vec<u8>>> {
+        metadata::get(&self.inner.db, group, name.as_bytes())
+    }
+
+    /// Waits until RocksDB has each write that has passed its checks before this call.
+    fn wait_for_staged_writes(&self) -> Result<()> {
+        // A write keeps its group locked from its checks until it is in the queue.
+        let log_of = |group: &Group| Arc::clone(&group.log);
+        let mut next_id = Some(0);
+        while let Some(id) = next_id
+            && let Some(log) = self.inner.groups.read_next(id, log_of)
+        {
+            log.wait_for_writer();
+            next_id = log.group().checked_add(1);
+        }
+
+        self.inner.commits.barrier(Sync::No)
     }
 }

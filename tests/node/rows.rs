@@ -2,10 +2,13 @@
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::mpsc::sync_channel;
+use std::thread;
 
 use expect_test::expect;
 use raft::eraftpb::ConfChangeType::AddLearnerNode;
 use raft::eraftpb::{Message, MessageType};
+use raft_rocks::Batch;
 use raft_rocks::ErrorKind::{Failed, InvalidInput};
 use raft_rocks::node::{Context, DurableNode, Envelope, MachineResult, MachineTester, RowMachine};
 
@@ -223,9 +226,142 @@ fn start_refuses_families_that_are_missing_or_have_an_owner() {
     assert_refused(start(1, tables(3)), InvalidInput, "column_families");
 
     let owner = start(1, tables(1)).unwrap();
-    assert_refused(start(2, tables(2)), InvalidInput, "another running node");
+    assert_refused(
+        start(2, tables(2)),
+        InvalidInput,
+        "\"a\" belongs to another running node, of group 1",
+    );
     drop(owner);
+    assert_refused(
+        start(2, tables(2)),
+        InvalidInput,
+        "\"a\" belongs to group 1",
+    );
+
+    storage.store().destroy_group(1).unwrap();
     start(2, tables(2)).unwrap();
+}
+
+/// Regression: the restore of a joining group replaced the rows of a stopped one.
+#[test]
+fn stopped_group_keeps_its_families_after_a_reopen() {
+    let mut group = Group::new(FAMILIES);
+    group.bootstrap(1, || tables(1));
+    group.apply("a key 1");
+    let (storage, config) = group.open(1);
+    let other = storage.store().group(7).unwrap();
+    let refuse = |start: fn(_, _, _) -> raft_rocks::Result<DurableNode<Tables>>| {
+        let result = start(other.clone(), config.clone(), tables(2));
+        assert_refused(result, InvalidInput, "\"a\" belongs to group 0");
+    };
+
+    refuse(DurableNode::join);
+    assert_eq!(storage.store().groups().unwrap(), [0]);
+
+    other.initialize_with_conf_state(([1], [])).unwrap();
+    refuse(DurableNode::adopt);
+    refuse(DurableNode::recover);
+
+    let mut separate = tables(0);
+    separate.families = &["b"];
+    DurableNode::adopt(other.clone(), config.clone(), separate).unwrap();
+    refuse(DurableNode::restart);
+
+    let owner = DurableNode::restart(storage, config, tables(1)).unwrap();
+    assert_eq!(owner.machine().reloads, [1]);
+}
+
+/// Regression: the local rows of one member became a part of its replica.
+#[test]
+fn restart_refuses_to_add_a_family_that_has_local_rows() {
+    let mut group = Group::new(FAMILIES);
+    group.bootstrap(1, || tables(1));
+    let (storage, config) = group.open(1);
+    let restart = |machine| DurableNode::restart(storage.clone(), config.clone(), machine);
+    storage.batch().put("b", "local", "").write().unwrap();
+
+    assert_refused(restart(tables(2)), InvalidInput, "\"b\" has local rows");
+    restart(tables(1)).unwrap();
+
+    storage.batch().delete_range("b", ..).write().unwrap();
+    restart(tables(2)).unwrap();
+}
+
+const OWNED_BY_GROUP_0: &str = "\"a\" belongs to the running RowMachine of group 0";
+
+/// Regression: such writes were accepted, and the replicas differed.
+#[test]
+fn writes_to_the_families_of_a_running_node_are_refused() {
+    let mut group = Group::new(FAMILIES);
+    group.bootstrap(1, || tables(1));
+    group.apply("a key 1");
+    let rows = group.rows(1, "a");
+    let own = group.node(1).storage().clone();
+    let store = own.store();
+    let changes: [fn(Batch) -> Batch; 3] = [
+        |batch| batch.put("a", "key", "local"),
+        |batch| batch.delete("a", "key"),
+        |batch| batch.delete_range("a", ..),
+    ];
+
+    for storage in [own.clone(), store.group(7).unwrap()] {
+        for change in changes {
+            let batch = || change(storage.batch().put("b", "local", ""));
+            for result in [
+                batch().write(),
+                batch().write_unsynced(),
+                batch().submit(drop),
+                batch().submit_checked(drop),
+                store.batch().push(batch()).write(),
+                store.batch().push(batch()).submit(drop),
+            ] {
+                assert_refused(result, InvalidInput, OWNED_BY_GROUP_0);
+            }
+        }
+
+        let mut tester = MachineTester::with_storage(tables(1), storage);
+        assert_refused(tester.apply("a key"), InvalidInput, OWNED_BY_GROUP_0);
+    }
+    assert_eq!(group.rows(1, "a"), rows);
+    assert_eq!(group.rows(1, "b"), []);
+
+    // The node still works, and holds only its own family, until it stops.
+    group.apply("a key");
+    own.batch().put("b", "local", "").write().unwrap();
+    group.nodes.clear();
+    own.batch().put("a", "local", "").write().unwrap();
+}
+
+/// Another thread submits rows until it is refused. Its batches are large, so that the start is
+/// likely to meet one that is checked but not written.
+#[test]
+fn write_that_races_with_a_start_is_refused_or_precedes_the_reload() {
+    const BATCH_ROWS: usize = 2000;
+
+    for _ in 0..10 {
+        let mut group = Group::<Tables>::new(FAMILIES);
+        let (storage, config) = group.open(1);
+        let other = storage.store().group(7).unwrap();
+        let (sender, next_batch) = sync_channel(0);
+        let writer = thread::spawn(move || {
+            (0..20)
+                .take_while(|number| {
+                    let mut batch = other.batch();
+                    for row in 0..BATCH_ROWS {
+                        batch = batch.put("a", format!("{number} {row}"), "");
+                    }
+                    let _ = sender.send(());
+                    batch.submit(drop).is_ok()
+                })
+                .count()
+        });
+
+        next_batch.into_iter().nth(1).unwrap();
+        let node = DurableNode::join(storage, config, tables(1)).unwrap();
+
+        let accepted_batches = writer.join().unwrap();
+        assert_eq!(node.machine().reloads, [accepted_batches * BATCH_ROWS]);
+    }
 }
 
 /// Regression: after a rollback, the node's snapshots silently lacked the rows of the new family.
