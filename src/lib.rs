@@ -241,6 +241,7 @@ pub use crate::format::keys;
 pub use crate::format::messages::RaftMessage;
 pub use crate::rocks::db::reader::{DatabaseReader, Row};
 pub use crate::rocks::space::rule::BulkWrite;
+pub use crate::storage::pinned::PinnedReader;
 pub use config::{
     COLUMN_FAMILIES, CorruptionCallback, CorruptionPolicy, CorruptionReport, FsyncPolicy,
     SnapshotPayload, StoreOptions, SyncMarkerPolicy, VerifyOnOpen,

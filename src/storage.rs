@@ -10,6 +10,7 @@
 //! - [`reads`] implements [`raft::Storage`]. `supply` reads entries for the repair of another node.
 //! - [`stats`], [`sizes`] and [`corruption`] report the state of the store.
 //! - [`backup`] makes and restores backups.
+//! - [`pinned`] has the reader that another thread can own.
 //!
 //! Every handle keeps the store open. Dropping the last one stops the threads and closes the
 //! database, in the order of the fields of [`StoreInner`].
@@ -24,6 +25,7 @@ pub(crate) mod corruption;
 mod groups;
 #[cfg(feature = "internal")]
 mod internal;
+pub(crate) mod pinned;
 mod reads;
 #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
 pub(crate) mod rows;

@@ -25,8 +25,8 @@ use crate::files::snapshot::reader::SnapshotReader;
 use crate::rocks::db::reader::DatabaseReader;
 use crate::rocks::records::application::{RowBuffer, RowChange};
 use crate::rocks::space::rule::BulkWrite;
+use crate::storage::RaftMachineStorage;
 use crate::storage::rows::OwnedFamilies;
-use crate::storage::{RaftMachineStorage, RaftStore};
 
 /// The bytes that an SST file adds to a row: sequence number, lengths, filter and index.
 const SST_ROW_OVERHEAD_BYTES: u64 = 16;
@@ -108,15 +108,6 @@ pub trait RowMachine {
     }
 }
 
-self_cell::self_cell!(
-    /// A pinned reader that another thread can own.
-    struct PinnedView {
-        owner: RaftStore,
-        #[not_covariant]
-        dependent: DatabaseReader,
-    }
-);
-
 #[diagnostic::do_not_recommend]
 impl<M: RowMachine> StateMachine for M {
     type Output = <M as RowMachine>::Output;
@@ -143,12 +134,11 @@ impl<M: RowMachine> StateMachine for M {
     }
 
     fn freeze(&mut self, context: &Context<'_>) -> MachineResult<Option<FrozenState>> {
-        let store = context.storage()?.store().clone();
-        let view = PinnedView::new(store, |store| store.database().pinned());
+        let view = context.storage()?.store().pinned_reader();
         let families = sorted_families(self);
 
         Ok(Some(Box::new(move |out| {
-            view.with_dependent(|_, reader| write_rows(reader, &families, out))
+            write_rows(view.reader(), &families, out)
         })))
     }
 

@@ -10,7 +10,9 @@ use raft::eraftpb::ConfChangeType::AddLearnerNode;
 use raft::eraftpb::{Message, MessageType};
 use raft_rocks::Batch;
 use raft_rocks::ErrorKind::{Failed, InvalidInput};
-use raft_rocks::node::{Context, DurableNode, Envelope, MachineResult, MachineTester, RowMachine};
+use raft_rocks::node::{
+    Context, DurableNode, Envelope, MachineResult, MachineTester, Outcome, RowMachine,
+};
 
 use crate::common::{assert_refused, copy_live, logging, snapshot};
 use crate::harness::counters::{FAMILY, Place};
@@ -185,6 +187,37 @@ fn job_writes_the_rows_from_the_time_of_its_freeze() {
     assert!(cluster.finish_job(1));
 
     assert_eq!(cluster.count(2), 21);
+}
+
+/// The scan begins only after later commands, and after the node has stopped.
+#[test]
+fn pinned_reader_scans_the_state_of_its_read_on_another_thread() {
+    let mut group = Group::new(FAMILIES);
+    group.bootstrap(3, || tables(1));
+    group.apply("a deleted 1");
+    group.apply("a replaced 1");
+    let expected = group.rows(1, "a");
+
+    let read = group.node(2).read();
+    group.settle();
+    assert_eq!(group.outcomes[&read], Outcome::Readable);
+    let reader = group.node(2).storage().store().pinned_reader();
+
+    for command in ["a deleted", "a replaced 2", "a new 1"] {
+        group.apply(command);
+    }
+    assert_ne!(group.rows(2, "a"), expected);
+    group.nodes.clear();
+
+    let scan = thread::spawn(move || {
+        let forward = reader.scan("a", ..).unwrap().map(Result::unwrap);
+        assert_eq!(Vec::from_iter(forward), expected);
+
+        let backward = reader.scan_reverse("a", ..).unwrap().map(Result::unwrap);
+        assert!(backward.eq(expected.into_iter().rev()));
+        assert_eq!(reader.get("a", "new").unwrap(), None);
+    });
+    scan.join().unwrap();
 }
 
 /// The stored snapshot has the machine's former format, and would suit the learner otherwise.
