@@ -7,7 +7,7 @@ mod lock_service;
 use std::sync::mpsc::channel;
 
 use raft_rocks::ErrorKind::InvalidInput;
-use raft_rocks::node::{Context, MachineResult, MachineTester, Role, RowMachine};
+use raft_rocks::node::{Context, MachineResult, MachineTester, Outcome, Role, RowMachine};
 
 use self::lock_service::{CLIENTS, Change, LOCKS, Locks, Timers};
 use crate::common::assert_refused;
@@ -191,4 +191,56 @@ fn refusal_of_another_initial_state_names_the_order_of_its_bytes() {
     let request = cluster.output(1).remove(0);
 
     assert_refused(cluster.node(2).step(request), InvalidInput, "HashMap");
+}
+
+const JOBS: &str = "jobs";
+
+/// `push JOB` adds a job, and `pop` removes and returns the oldest one.
+struct Queue;
+
+impl RowMachine for Queue {
+    type Output = Option<Vec<u8>>;
+
+    fn families(&self) -> Vec<&str> {
+        vec![JOBS]
+    }
+
+    fn apply(&mut self, command: &[u8], context: &mut Context) -> MachineResult<Self::Output> {
+        if let Some(job) = command.strip_prefix(b"push ") {
+            context.put(JOBS, context.index().to_be_bytes(), job);
+            return Ok(None);
+        }
+        if command != b"pop" {
+            return Err("this version does not know the command".into());
+        }
+
+        let Some(oldest) = context.stored()?.scan(JOBS, ..)?.next() else {
+            return Ok(None);
+        };
+        let (key, job) = oldest?;
+        context.delete(JOBS, key);
+        Ok(Some(job.into()))
+    }
+}
+
+/// The commands after the restart are applied together, and each must see the earlier ones.
+#[test]
+fn queue_returns_each_job_once_and_in_order() {
+    let mut group = Group::new(&[JOBS]);
+    group.bootstrap(1, || Queue);
+    group.apply("push z");
+    group.restart(1, Queue);
+    group.settle();
+
+    let commands = ["push a", "pop", "pop", "pop", "push m", "pop"];
+    let requests = commands.map(|command| group.leader().propose(command).unwrap());
+    group.settle();
+
+    let jobs = [None, Some("z"), Some("a"), None, None, Some("m")];
+    for (request, job) in requests.iter().zip(jobs) {
+        assert_eq!(
+            group.outcomes[request],
+            Outcome::Applied(job.map(Vec::from))
+        );
+    }
 }
