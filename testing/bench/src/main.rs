@@ -16,6 +16,7 @@ mod image;
 mod logs;
 mod outcome;
 mod report;
+mod rows;
 mod scenarios;
 mod settings;
 mod soak;
@@ -58,6 +59,8 @@ enum Command {
     },
     /// Measures the CPU time, messages and writes of a command on three DurableNodes
     Commands(commands::CommandsArgs),
+    /// Compares the CPU time and written bytes of a RowMachine with those of a tuned RocksDB
+    Rows(rows::RowsArgs),
     /// Measures appends with and without compressed entries
     Compression(TurnArgs),
     /// Measures appends on a busy disk, with the WALs there and on a second disk
@@ -86,6 +89,7 @@ fn main() -> ExitCode {
         Command::Compare(args) => scenarios::compare(&args),
         Command::Publish { results } => summary::publish(&results),
         Command::Commands(args) => commands::run(&args),
+        Command::Rows(args) => rows::run(&args),
         Command::Compression(args) => compression::run(&args),
         Command::WalDir { turns, second_disk } => wal_dir::run(&turns, &second_disk),
         Command::Groups(args) => groups::run(&args),

@@ -283,6 +283,20 @@ fn commands_of_a_burst_share_their_messages_and_writes() {
     assert!(table.ends_with("| 0.12 | 0.05 |\n"), "{output:?}");
 }
 
+/// The command fails if a read misses its rows, or if the contenders differ at the end.
+#[test]
+fn rows_prints_a_line_for_each_operation() {
+    let dir = new_dir();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-rocks-bench"));
+    command.args(["rows", "--thousands=1", "--dir"]);
+
+    let output = command.arg(dir.path()).output().unwrap();
+
+    assert!(output.status.success(), "{output:?}");
+    let table = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(table.lines().skip(2).count(), 6, "{table}");
+}
+
 #[test]
 fn soak_and_groups_run_on_a_minimal_load() {
     let dir = new_dir();
