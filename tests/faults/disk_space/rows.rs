@@ -168,7 +168,8 @@ fn check_return_of_a_member(service: &mut Service, state_bytes: u64) {
     );
 }
 
-/// The guide asks for three times the rows, twice the log of 32 MiB, and 648 MiB.
+/// The guide asks for three times the rows, twice the log of 32 MiB, and 648 MiB. A restore must
+/// not need the further space that the guide adds for dead rows.
 ///
 /// Regression: the snapshot of the guide's machine was too large for such a disk.
 #[test]
