@@ -183,3 +183,42 @@ fn check_of_a_machine_with_its_own_snapshots_needs_its_families() {
     );
     MachineTester::check_with_families(&[FAMILY], new_machine, &COMMANDS.repeat(7), view).unwrap();
 }
+
+/// Passes the number of earlier commands in all runs to a function that changes rows.
+struct Stamps<'a>(&'a AtomicUsize, fn(usize, &mut Context));
+
+impl RowMachine for Stamps<'_> {
+    type Output = ();
+
+    fn families(&self) -> Vec<&str> {
+        vec![FAMILY]
+    }
+
+    fn apply(&mut self, _: &[u8], context: &mut Context) -> MachineResult<()> {
+        let Stamps(clock, change) = self;
+        change(clock.fetch_add(1, Ordering::Relaxed), context);
+        Ok(())
+    }
+}
+
+#[test]
+fn check_finds_different_rows_that_the_view_does_not_read() {
+    let assert_finds = |change, difference| {
+        let clock = AtomicUsize::new(0);
+        let result = MachineTester::check(|| Stamps(&clock, change), &COMMANDS, |_, _| Ok(()));
+        assert_refused(result, InvalidInput, difference);
+    };
+
+    assert_finds(
+        |time, context| context.put(FAMILY, "a", time.to_string()),
+        r#"after command 1, the row "a" of the column family "counters" is "5" instead of "0""#,
+    );
+    assert_finds(
+        |time, context| context.put(FAMILY, time.to_string(), "a"),
+        r#"is absent instead of "a""#,
+    );
+    assert_finds(
+        |time, context| context.put(FAMILY, (!time).to_string(), "a"),
+        r#"is "a" instead of absent"#,
+    );
+}

@@ -1,6 +1,6 @@
 //! Compares the ways in which replicas reach the same index.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::path::PathBuf;
 
@@ -23,8 +23,8 @@ impl<M: StateMachine<Output: PartialEq + Debug>> MachineTester<M> {
     ///
     /// `new_machine` returns a machine in its initial state, with a new database if its data is
     /// external. `view` returns everything that a client could read from it, in a form that can be
-    /// compared. The check applies `commands` in one run, and compares the outputs and views with
-    /// those of:
+    /// compared. The check applies `commands` in one run, and compares the outputs, the views and
+    /// all rows in the machine's column families with those of:
     /// - a second run, which finds an `apply` that is not deterministic;
     /// - a restart with data in the store, which finds a missing [`reload`](StateMachine::reload);
     /// - a restore over the initial state, which finds an incomplete snapshot;
@@ -72,6 +72,7 @@ impl<M: StateMachine<Output: PartialEq + Debug>> MachineTester<M> {
             storage: dir.create_store(families)?,
             outputs: Vec::new(),
             views: Vec::new(),
+            rows: Vec::new(),
         };
 
         check.record_first_run()?;
@@ -121,6 +122,30 @@ impl Drop for ScratchDir {
     }
 }
 
+/// The values of rows by their column family and key.
+type Rows = BTreeMap<(String, Vec<u8>), Vec<u8>>;
+
+/// Describes the first row that is different, missing or additional.
+fn row_difference(found: &Rows, expected: &Rows) -> Option<String> {
+    let all_rows = found.keys().chain(expected.keys());
+    let row = all_rows
+        .filter(|row| found.get(row) != expected.get(row))
+        .min()?;
+
+    let (family, key) = row;
+    let value_in = |rows: &Rows| rows.get(row).map_or("absent".into(), |value| quote(value));
+    Some(format!(
+        "the row {} of the column family {family:?} is {} instead of {}",
+        quote(key),
+        value_in(found),
+        value_in(expected)
+    ))
+}
+
+fn quote(bytes: &[u8]) -> String {
+    format!("\"{}\"", bytes.escape_ascii())
+}
+
 /// The results of the first run, with which all others are compared.
 ///
 /// Invariant: the runs share the store, so each ends before the next begins. The index of a run's
@@ -133,6 +158,8 @@ struct Check<'a, M: StateMachine, V> {
     outputs: Vec<M::Output>,
     /// The views before the first command and after each one.
     views: Vec<V>,
+    /// The rows at the time of each view.
+    rows: Vec<Rows>,
 }
 
 impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, M, V> {
@@ -168,12 +195,30 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         })
     }
 
+    fn read_rows(&self) -> Result<Rows> {
+        let mut rows = Rows::new();
+        let Some(storage) = &self.storage else {
+            return Ok(rows);
+        };
+
+        let reader = storage.store().database();
+        for family in &storage.store().options().column_families {
+            for row in reader.scan(family, ..)? {
+                let (key, value) = row?;
+                rows.insert((family.clone(), key.into()), value.into());
+            }
+        }
+        Ok(rows)
+    }
+
     fn record_first_run(&mut self) -> Result<()> {
         let mut tester = self.run_to(0)?;
         self.views.push(self.view_of(&mut tester)?);
+        self.rows.push(self.read_rows()?);
         for command in &self.commands {
             self.outputs.push(tester.apply(command)?);
             self.views.push(self.view_of(&mut tester)?);
+            self.rows.push(self.read_rows()?);
         }
         Ok(())
     }
@@ -190,6 +235,13 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
             let view = self.view_of(&mut tester)?;
             if view != *expected {
                 return differs(format!("the view after command {count}"), &view, expected);
+            }
+
+            if let Some(expected) = self.rows.get(count)
+                && let Some(difference) = row_difference(&self.read_rows()?, expected)
+            {
+                let reason = format!("in {run}, after command {count}, {difference}; {remedy}");
+                return Err(Error::invalid("machine", reason));
             }
 
             if let Some((command, expected)) = self.commands.get(count).zip(self.outputs.get(count))
