@@ -174,6 +174,10 @@ pub const NODE_METRICS: &[Metric] = &[
     NODE_OUTCOMES,
     NODE_REFUSALS,
     NODE_SNAPSHOTS,
+    NODE_COMPARED_INTERVALS,
+    NODE_DIFFERENCES,
+    NODE_DIFFERENCE_START,
+    NODE_DIFFERENCE_END,
 ];
 
 const NODE_ROLE: Metric = Metric {
@@ -230,6 +234,34 @@ const NODE_SNAPSHOTS: Metric = Metric {
     kind: Kind::Counter,
     unit: Unit::Count,
     description: "Snapshots, by kind: created, sent, restored.",
+};
+
+const NODE_COMPARED_INTERVALS: Metric = Metric {
+    name: "raft_rocks_node_compared_intervals_total",
+    kind: Kind::Counter,
+    unit: Unit::Count,
+    description: "Intervals of the log whose digests were compared with another member's.",
+};
+
+const NODE_DIFFERENCES: Metric = Metric {
+    name: "raft_rocks_node_differences_total",
+    kind: Kind::Counter,
+    unit: Unit::Count,
+    description: "Comparisons of digests that have failed, by member.",
+};
+
+const NODE_DIFFERENCE_START: Metric = Metric {
+    name: "raft_rocks_node_difference_start_index",
+    kind: Kind::Gauge,
+    unit: Unit::Count,
+    description: "The first index of the first failed comparison, by member.",
+};
+
+const NODE_DIFFERENCE_END: Metric = Metric {
+    name: "raft_rocks_node_difference_end_index",
+    kind: Kind::Gauge,
+    unit: Unit::Count,
+    description: "The last index of the first failed comparison, by member.",
 };
 
 /// Describes all metrics to the installed recorder.

@@ -10,7 +10,9 @@ pub(crate) mod applier;
 mod capacity;
 mod catch_up;
 mod changes;
+mod comparison;
 mod context;
+mod digests;
 mod envelope;
 mod events;
 mod flow;
@@ -51,6 +53,7 @@ use raft::eraftpb::{ConfChangeType, ConfState, Entry, Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
 
 use self::changes::Departure;
+use self::comparison::Comparison;
 use self::envelope::{SpaceFor, largest_command};
 use self::followers::Followers;
 use self::fuse::Fuse;
@@ -75,7 +78,7 @@ pub use self::machine::{DataLocation, FrozenState, MachineResult, StateMachine};
 pub use self::options::NodeConfig;
 pub use self::requests::{Outcome, RequestId};
 pub use self::rows::RowMachine;
-pub use self::status::{FollowerStatus, Role, Status};
+pub use self::status::{Difference, FollowerStatus, Role, Status};
 pub use self::tester::MachineTester;
 
 /// One member of a Raft group: a [`RawNode`], its storage and a [`StateMachine`].
@@ -117,6 +120,7 @@ pub struct DurableNode<M: StateMachine> {
     state: AppliedState<M>,
     requests: Requests<M::Output>,
     followers: Followers,
+    comparison: Comparison,
     early_appends: EarlyAppends,
     receiver: SnapshotReceiver,
     space: NodeSpace,
@@ -153,6 +157,8 @@ impl<M: StateMachine> DurableNode<M> {
             node.stall.tick(&node.raw.raft);
             node.departure.tick();
             node.writes.tick(&node.raw.raft);
+            node.comparison
+                .tick(&node.raw.raft, &node.state.applier.digests);
 
             if node.is_electable() {
                 node.tick_raft();
@@ -490,6 +496,8 @@ impl<M: StateMachine> DurableNode<M> {
             is_state_too_large: self.state.capacity.is_exceeded,
             is_stalled: self.stall.exists(raft),
             followers: self.followers.status(raft),
+            compared_intervals: self.comparison.compared_intervals,
+            differences: self.comparison.differences(),
         }
     }
 

@@ -1,12 +1,14 @@
 //! The metrics of one `DurableNode`.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
-use ::metrics::{Counter, Gauge, Key, Label, with_recorder};
+use ::metrics::{Counter, Gauge, Key, Label, counter, gauge, with_recorder};
 
 use super::{
-    METADATA, Metric, NODE_APPLIED_INDEX, NODE_COMMIT_INDEX, NODE_LEADER_CHANGES, NODE_OUTCOMES,
-    NODE_REFUSALS, NODE_ROLE, NODE_SNAPSHOTS, NODE_TERM, catch_recorder_panic,
+    METADATA, Metric, NODE_APPLIED_INDEX, NODE_COMMIT_INDEX, NODE_COMPARED_INTERVALS,
+    NODE_DIFFERENCE_END, NODE_DIFFERENCE_START, NODE_DIFFERENCES, NODE_LEADER_CHANGES,
+    NODE_OUTCOMES, NODE_REFUSALS, NODE_ROLE, NODE_SNAPSHOTS, NODE_TERM, catch_recorder_panic,
 };
 
 /// The recorder's handles, which are kept because a lookup has to hash the labels.
@@ -71,7 +73,27 @@ impl NodeMetrics {
         self.count(NODE_SNAPSHOTS, Some(kind));
     }
 
+    pub(crate) fn count_compared_intervals(&mut self, intervals: u64) {
+        self.add(NODE_COMPARED_INTERVALS, None, intervals);
+    }
+
+    /// Counts a failed comparison with `member`. `first` has the indexes of the first such failure.
+    pub(crate) fn count_difference(&self, member: u64, first: &RangeInclusive<u64>) {
+        let mut labels = self.labels.clone();
+        labels.push(Label::new("member", member.to_string()));
+
+        catch_recorder_panic(|| {
+            counter!(NODE_DIFFERENCES.name, labels.iter()).increment(1);
+            gauge!(NODE_DIFFERENCE_START.name, labels.iter()).set(*first.start() as f64);
+            gauge!(NODE_DIFFERENCE_END.name, labels.iter()).set(*first.end() as f64);
+        });
+    }
+
     fn count(&mut self, metric: Metric, kind: Option<&'static str>) {
+        self.add(metric, kind, 1);
+    }
+
+    fn add(&mut self, metric: Metric, kind: Option<&'static str>, amount: u64) {
         let register = || {
             let mut labels = self.labels.clone();
             labels.extend(kind.map(|kind| Label::new("kind", kind)));
@@ -83,7 +105,7 @@ impl NodeMetrics {
             self.counters
                 .entry((metric.name, kind))
                 .or_insert_with(register)
-                .increment(1);
+                .increment(amount);
         });
     }
 }

@@ -52,5 +52,16 @@ pub(crate) mod node {
 
         #[inline]
         pub(crate) fn count_snapshot(&mut self, _kind: &'static str) {}
+
+        #[inline]
+        pub(crate) fn count_compared_intervals(&mut self, _intervals: u64) {}
+
+        #[inline]
+        pub(crate) fn count_difference(
+            &self,
+            _member: u64,
+            _first: &std::ops::RangeInclusive<u64>,
+        ) {
+        }
     }
 }

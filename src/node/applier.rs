@@ -13,6 +13,7 @@
 use raft::eraftpb::{ConfState, Entry, EntryType, SnapshotMetadata};
 
 use super::context::{Context, WriteMode};
+use super::digests::Digests;
 use super::machine::{self, DataLocation, FrozenState, StateMachine};
 use super::retention::StateSize;
 use super::streams::{Attempt, read_snapshot, write_snapshot};
@@ -39,6 +40,8 @@ pub(super) struct Applier<M> {
     /// ahead of the applied index of raft-rs.
     pub index: u64,
     pub size: StateSize,
+    /// The digests of the applied entries. Only data in the store has any.
+    pub digests: Digests,
 }
 
 impl<M: StateMachine> Applier<M> {
@@ -74,6 +77,7 @@ impl<M: StateMachine> Applier<M> {
             families,
             index,
             size,
+            digests: Digests::default(),
         })
     }
 
@@ -186,6 +190,11 @@ impl<M: StateMachine> Applier<M> {
                 context.advance(entry.index)?;
                 let output = machine::apply(&mut self.machine, &entry.data, &mut context)?;
                 on_output(entry, output);
+            }
+
+            if self.is_in_store() && entry.index > self.index {
+                let digest = if is_command { context.digest() } else { 0 };
+                self.digests.add(entry.index, digest);
             }
         }
 

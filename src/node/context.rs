@@ -15,6 +15,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fmt;
 
+use super::digests::ChangeHasher;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Reason, Result};
@@ -228,6 +229,22 @@ impl<'a> Context<'a> {
     /// Returns the families that this call or an earlier one with this context has changed.
     pub(super) fn changed_families(&self) -> impl Iterator<Item = &str> {
         self.current_changes.families.keys().map(String::as_str)
+    }
+
+    /// Returns the digest of this call's changes as the machine has made them, however they are
+    /// written later.
+    pub(super) fn digest(&self) -> u64 {
+        let mut digest = 0_u64;
+        for (family, changes) in &self.current_changes.families {
+            let hasher = ChangeHasher::new(self.index, family);
+            for range in &changes.deleted_ranges {
+                digest = digest.wrapping_add(hasher.range(range));
+            }
+            for (key, value) in &changes.values {
+                digest = digest.wrapping_add(hasher.row(key, value.as_deref()));
+            }
+        }
+        digest
     }
 
     pub(super) fn without_store(index: u64) -> Self {

@@ -3,6 +3,7 @@
 //! ```text
 //! | version: 1 | is plain: 1 | free space: 1 | applied index: 8 |
 //! | cluster: 8 | origin: 4 | group: 8 |
+//! | only with checkpoints: tag: 1, count: 1, and for each: index: 8, sum: 8 |
 //! | step of a transfer, or 0: 1 | only in a transfer: reference: 28, offset: 8, length: 8 |
 //! | Raft message | CRC-32C of the rest: 4 |
 //! ```
@@ -15,6 +16,7 @@ use std::fmt;
 use raft::INVALID_ID;
 use raft::eraftpb::{Message, MessageType};
 
+use super::digests::Checkpoint;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
@@ -24,7 +26,9 @@ use crate::format::messages::{RaftMessage, append_message};
 use crate::log::batch::check_members;
 
 const VERSION: u8 = 2;
-/// The most bytes of an encoded envelope around its Raft message: the header and the checksum.
+/// Announces checkpoints. It differs from each [`TransferStep`], which would otherwise be next.
+const CHECKPOINTS_TAG: u8 = 0x80;
+/// The most bytes of the header and the checksum of an envelope without checkpoints.
 const FRAMING_LEN: usize = 80;
 /// The most data in a transfer: more than any disk has, but so little that no sum overflows.
 const TRANSFER_BYTES_MAX: u64 = 1 << 56;
@@ -207,6 +211,8 @@ pub struct Envelope {
     pub(super) cluster: ClusterId,
     pub(super) sender: Report,
     pub(super) transfer: Option<Box<TransferHeader>>,
+    /// The response to a request for digests; see [`super::comparison`].
+    pub(super) checkpoints: Vec<Checkpoint>,
     pub(super) message: Message,
 }
 
@@ -251,6 +257,7 @@ impl Envelope {
                 ..Report::default()
             },
             transfer: None,
+            checkpoints: Vec::new(),
             message,
         })
     }
@@ -270,6 +277,7 @@ impl Envelope {
         bytes.push(VERSION);
         self.sender.encode(&mut bytes);
         self.cluster.encode(&mut bytes);
+        encode_checkpoints(&self.checkpoints, &mut bytes);
         match &self.transfer {
             Some(header) => header.encode(&mut bytes),
             None => bytes.push(0),
@@ -300,6 +308,7 @@ impl Envelope {
 
         let sender = Report::decode(&mut body)?;
         let cluster = ClusterId::decode(&mut body)?;
+        let checkpoints = decode_checkpoints(&mut body)?;
         let transfer = TransferHeader::decode(&mut body)?.map(Box::new);
         let message = Message::from_bytes(body).map_err(|error| malformed(&error.to_string()))?;
 
@@ -311,9 +320,38 @@ impl Envelope {
             cluster,
             sender,
             transfer,
+            checkpoints,
             message,
         })
     }
+}
+
+fn encode_checkpoints(checkpoints: &[Checkpoint], out: &mut Vec<u8>) {
+    if checkpoints.is_empty() {
+        return;
+    }
+
+    out.extend([CHECKPOINTS_TAG, checkpoints.len() as u8]);
+    for checkpoint in checkpoints {
+        out.extend(checkpoint.index.to_be_bytes());
+        out.extend(checkpoint.sum.to_be_bytes());
+    }
+}
+
+fn decode_checkpoints(input: &mut &[u8]) -> Result<Vec<Checkpoint>> {
+    if input.first() != Some(&CHECKPOINTS_TAG) {
+        return Ok(Vec::new());
+    }
+
+    let [_tag, count] = take(input)?;
+    let mut checkpoints = Vec::with_capacity(count.into());
+    for _ in 0..count {
+        checkpoints.push(Checkpoint {
+            index: u64::from_be_bytes(take(input)?),
+            sum: u64::from_be_bytes(take(input)?),
+        });
+    }
+    Ok(checkpoints)
 }
 
 /// Removes the first `N` bytes from `input`, and returns them.

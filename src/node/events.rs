@@ -1,8 +1,10 @@
-//! The log messages about the starts, transfers and handovers of a node.
+//! The log messages about the starts, transfers, handovers and digests of a node.
 //!
 //! The tests in `tests/node` simulate a crash at each message of the modules `start`, `ready`,
 //! `rows` and `state`. The messages here mark no step between two writes, so they have a module of
 //! their own.
+
+use std::ops::RangeInclusive;
 
 use raft::Raft;
 use raft::eraftpb::Message;
@@ -78,5 +80,21 @@ pub(super) fn aborted_handover(raft: &Raft<RaftMachineStorage>) {
         raft.store().group_id(),
         raft.id,
         raft.term
+    );
+}
+
+pub(super) fn found_difference(
+    raft: &Raft<RaftMachineStorage>,
+    member: u64,
+    indexes: &RangeInclusive<u64>,
+) {
+    log::error!(
+        "group {}: node {member} differs from node {} in the changes of entries {} to {}; unless \
+         an upgrade explains this, make apply deterministic, and replace the node that differs \
+         from the majority",
+        raft.store().group_id(),
+        raft.id,
+        indexes.start(),
+        indexes.end()
     );
 }

@@ -17,6 +17,13 @@ use crate::rocks::space::rule::BulkWrite;
 impl<M: StateMachine> DurableNode<M> {
     /// Handles an envelope, and then the appends that have overtaken it.
     pub(super) fn receive(&mut self, envelope: Envelope) -> Result<()> {
+        let digests = &self.state.applier.digests;
+        self.comparison.respond(&envelope.message, digests);
+        if !envelope.checkpoints.is_empty() {
+            self.comparison
+                .compare(&self.raw.raft, &envelope, digests, &mut self.state.metrics);
+        }
+
         let sender = envelope.sender;
         match envelope.transfer {
             Some(header) => {

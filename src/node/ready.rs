@@ -64,13 +64,17 @@ impl<M: StateMachine> DurableNode<M> {
             space: self.space.free(),
             applied_index: self.state.index(),
         };
+        let mut outbox = std::mem::take(&mut self.comparison.outbox);
         let mut send = |message, transfer: Option<TransferHeader>| {
-            transport(Envelope {
+            let mut envelope = Envelope {
                 cluster,
                 sender,
                 transfer: transfer.map(Box::new),
+                checkpoints: Vec::new(),
                 message,
-            });
+            };
+            outbox.attach_to(&mut envelope);
+            transport(envelope);
         };
 
         let command_bytes_max = self.command_bytes_max;

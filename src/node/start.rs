@@ -18,6 +18,7 @@ use raft::eraftpb::{ConfState, Entry, HardState};
 use super::DurableNode;
 use super::applier::{Applier, is_conf_change, snapshot_metadata};
 use super::changes::Departure;
+use super::comparison::Comparison;
 use super::events;
 use super::followers::Followers;
 use super::fuse::Fuse;
@@ -258,6 +259,7 @@ impl<M: StateMachine> DurableNode<M> {
             state,
             requests: Requests::new(random_id()?, raft_config.election_tick),
             followers: Followers::new(window, config.chunk_bytes()),
+            comparison: Comparison::default(),
             early_appends: EarlyAppends::new(window),
             receiver: SnapshotReceiver::new(config.chunk_bytes(), window),
             space: NodeSpace::default(),

@@ -1,5 +1,7 @@
 //! The status of a node, for operators and for the routing of clients.
 
+use std::ops::RangeInclusive;
+
 /// The state of a node at one moment; see [`DurableNode::status`](super::DurableNode::status).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -31,6 +33,28 @@ pub struct Status {
     pub is_stalled: bool,
     /// The other members, by ascending id. Only a leader has them.
     pub followers: Vec<FollowerStatus>,
+    /// The intervals of 16 entries whose digests the node has compared as a leader since its start,
+    /// summed over the other members. Only machines with their data in the store have digests.
+    pub compared_intervals: u64,
+    /// The members whose digests have differed from this node's while it led, by ascending id. Each
+    /// stays listed until it is removed or this node restarts.
+    pub differences: Vec<Difference>,
+}
+
+/// The finding that the same commands have made different changes on a member and on this node.
+///
+/// Either of the two may be wrong, and both keep running. The chapter
+/// [Operating a cluster](crate::docs::node_operation) says what to do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Difference {
+    /// The id of the other member.
+    pub member: u64,
+    /// The log indexes of the first comparison that has failed. At least one of their commands has
+    /// made different changes.
+    pub first: RangeInclusive<u64>,
+    /// The log indexes of the latest comparison that has failed.
+    pub latest: RangeInclusive<u64>,
 }
 
 /// The role of a node in its group.

@@ -21,6 +21,7 @@ mod heap;
 mod calls;
 mod catch_ups;
 mod checks;
+mod digests;
 mod envelopes;
 mod flow;
 mod handovers;

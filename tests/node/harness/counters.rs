@@ -104,6 +104,8 @@ pub struct Machine {
     pub wrong_location: Option<DataLocation>,
     /// Runs before and after each change, with its index.
     pub on_change: Box<dyn Fn(u64)>,
+    /// Makes further changes at the end of each command.
+    pub extra_changes: Cell<fn(&mut Context)>,
 }
 
 impl Machine {
@@ -123,6 +125,7 @@ impl Machine {
             open_job: Cell::new(None),
             wrong_location: None,
             on_change: Box::new(drop),
+            extra_changes: Cell::new(|_| ()),
         }
     }
 
@@ -219,6 +222,7 @@ impl StateMachine for Machine {
             *self.counters.entry(name.into()).or_default() += 1;
             self.counters[name]
         };
+        self.extra_changes.get()(context);
         self.changed(context.index(), false);
         Ok((self.index, count))
     }
