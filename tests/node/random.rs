@@ -27,8 +27,9 @@ use raft_rocks_testkit::environment::var;
 use crate::harness::counters::{Place, RESET};
 use crate::harness::history::{History, is_change};
 use crate::harness::link::LINK_KINDS;
-use crate::harness::member::Member;
+use crate::harness::member::{Member, Shared};
 use crate::harness::network::{Links, is_chunk};
+use crate::harness::running::Running;
 use crate::harness::setup::{KIB, MIB, Setup, with_families};
 use crate::harness::{Cluster, TICK};
 
@@ -42,9 +43,12 @@ const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
 const SHORT_ROUND: [u64; 11] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
+/// The entries that one digest covers.
+const INTERVAL_LEN: usize = 16;
+const COMPARED_INTERVALS: &str = "compared intervals";
 /// The number of different names that `Shared::count` gets. A round of 30 or more seeds must
 /// produce them all.
-const KINDS_OF_EVENTS: usize = 21;
+const KINDS_OF_EVENTS: usize = 22;
 
 /// A cluster with its faults. Removed nodes keep running.
 struct Run {
@@ -95,6 +99,20 @@ fn slow_links(rng: &mut Rng) -> Links {
         queue_bytes: rng.choice([64 * KIB, 256 * KIB]),
         kind: rng.choice(LINK_KINDS).unwrap(),
         ..Links::default()
+    }
+}
+
+/// Passes messages to a node, and counts the intervals that it compares. The machines are
+/// deterministic, so any difference is a false alarm.
+fn step_and_check_digests(node: &mut Running, received: Vec<Envelope>, shared: &Shared) {
+    let before = node.status();
+    received.into_iter().for_each(|m| node.step(m));
+
+    if let Some((before, after)) = before.zip(node.status()) {
+        assert_eq!(after.differences, [], "false alarm on node {}", after.id);
+        for _ in before.compared_intervals..after.compared_intervals {
+            shared.count(COMPARED_INTERVALS);
+        }
     }
 }
 
@@ -313,7 +331,7 @@ impl Run {
 
         let before = member.configuration();
         if !received.is_empty() {
-            member.input(|node| received.into_iter().for_each(|m| node.step(m)));
+            member.input(|node| step_and_check_digests(node, received, &self.cluster.shared));
         }
         member.handle_readies(writes);
 
@@ -359,6 +377,15 @@ impl Run {
             payload.sent_bytes,
             payload.distinct_bytes
         );
+    }
+
+    /// Completes the interval of digests that the faults have interrupted, and a further one. Under
+    /// faults, two nodes rarely both apply a whole interval without a restart or a restore.
+    fn complete_intervals(&mut self) {
+        if let Some(leader) = self.any_leader() {
+            leader.input(|node| (0..2 * INTERVAL_LEN).for_each(|_| node.propose(vec![b'a'])));
+        }
+        (0..2 * ELECTION_TICKS).for_each(|_| self.tick());
     }
 
     /// Ends the faults, and waits until every member has applied a new command and ended its
@@ -426,6 +453,7 @@ fn run(seed: u64) -> (BTreeMap<&'static str, u64>, usize) {
     }
     let ticks = run.recover();
     run.check_traffic();
+    run.complete_intervals();
 
     let shared = &run.cluster.shared;
     for entry in shared.history().entries.values() {
@@ -469,6 +497,13 @@ fn nodes_survive_random_faults() {
         failed.len()
     );
     assert!(failed.is_empty(), "seeds {failed:?}");
+
+    // A few arbitrary seeds may have no two members with data in the store.
+    let is_known_round = first == 0 && count >= SHORT_ROUND.len();
+    assert!(
+        !is_known_round || totals.contains_key(COMPARED_INTERVALS),
+        "no digests were compared"
+    );
     assert!(
         count < 30 || totals.len() == KINDS_OF_EVENTS,
         "a kind of event is missing"

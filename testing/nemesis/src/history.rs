@@ -105,6 +105,7 @@ pub struct Counts {
     pub reads: usize,
     pub snapshots: u64,
     pub snapshot_messages: u64,
+    pub compared_intervals: u64,
     pub sent_snapshots: u64,
     pub shared_batches: u64,
     pub fetches: u64,

@@ -314,6 +314,7 @@ fn handle_output(id: u64, line: &str, pending: &Pending, history: &Mutex<History
             counts.snapshots += 1;
             counts.snapshot_messages += messages;
         }
+        Event::Compared { intervals } => history.lock().counts.compared_intervals += intervals,
         Event::SharedBatch => history.lock().counts.shared_batches += 1,
         Event::Fetched => history.lock().counts.fetches += 1,
         Event::SnapshotSent => history.lock().counts.sent_snapshots += 1,

@@ -144,6 +144,10 @@ pub enum Event {
     Installed {
         messages: u64,
     },
+    /// The node has found equal digests on another member for this many further intervals.
+    Compared {
+        intervals: u64,
+    },
     /// A `StoreBatch` with entries of several groups has become durable.
     SharedBatch,
     /// A plain `RawNode` has sent entries at the end of an asynchronous fetch.

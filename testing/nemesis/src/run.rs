@@ -9,7 +9,7 @@ use crate::clients::{self, CALL_INTERVAL, Clients};
 use crate::cluster::Cluster;
 use crate::faults::run_round;
 use crate::plan::Plan;
-use crate::protocol::Start;
+use crate::protocol::{Kind, Start};
 
 /// The longest time until the supervisor restarts a node.
 const SUPERVISOR_INTERVAL: Duration = Duration::from_millis(50);
@@ -45,5 +45,11 @@ fn run_plan(cluster: &Cluster, plan: &Plan) -> Result<()> {
 
     cluster.wait_for_all_responses()?;
     clients::read_all_keys(cluster)?;
+
+    if plan.setup.kind == Kind::DurableNode && plan.setup.has_data_in_store {
+        cluster.wait_for("a comparison of digests", || {
+            (cluster.history.lock().counts.compared_intervals > 0).then_some(())
+        })?;
+    }
     cluster.compare_replicas()
 }

@@ -35,6 +35,7 @@ impl Summary {
             Kind::DurableNode => {
                 self.print_total("their offers and chunks", |counts| counts.snapshot_messages);
                 self.print_total("stops on full disks", |counts| counts.stops_on_full_disks);
+                self.print_total("intervals compared", |counts| counts.compared_intervals);
             }
             Kind::RawNodes => {
                 self.print_total("snapshots sent", |counts| counts.sent_snapshots);

@@ -16,7 +16,7 @@ pub mod link;
 pub mod member;
 pub mod network;
 mod probe;
-mod running;
+pub mod running;
 pub mod setup;
 
 #[path = "../../../examples/embed_async.rs"]

@@ -5,7 +5,7 @@ use std::sync::mpsc::Receiver;
 
 use raft::RawNode;
 use raft::eraftpb::{ConfChange, ConfChangeType, MessageType};
-use raft_rocks::node::{DurableNode, Envelope, Outcome, RequestId};
+use raft_rocks::node::{DurableNode, Envelope, Outcome, RequestId, Status};
 use raft_rocks::{ErrorKind, RaftMachineStorage};
 use raft_rocks_testkit::DEADLINE;
 
@@ -33,6 +33,13 @@ impl Running {
         match self {
             Durable(node, _) => node.raw(),
             Plain(node, ..) => &node.raw,
+        }
+    }
+
+    pub fn status(&self) -> Option<Status> {
+        match self {
+            Durable(node, _) => Some(node.status()),
+            Plain(..) => None,
         }
     }
 

@@ -35,6 +35,8 @@ pub struct Server<M: Registers> {
     next_tick: Instant,
     /// The offers and chunks that have arrived since the last restore.
     snapshot_messages: u64,
+    /// The compared intervals that the nemesis knows of.
+    reported_intervals: u64,
 }
 
 impl<M: Registers> Server<M> {
@@ -76,6 +78,7 @@ impl<M: Registers> Server<M> {
             waiting: HashMap::new(),
             next_tick: Instant::now(),
             snapshot_messages: 0,
+            reported_intervals: 0,
         })
     }
 
@@ -103,6 +106,21 @@ impl<M: Registers> Server<M> {
         if Instant::now() >= self.next_tick {
             self.next_tick = Instant::now() + TICK;
             self.node.tick();
+        }
+        self.report_digests()
+    }
+
+    /// Reports new comparisons. The machines are deterministic, so any difference is a failure.
+    fn report_digests(&mut self) -> MachineResult<()> {
+        let status = self.node.status();
+        if !status.differences.is_empty() {
+            return Err(format!("the digests differ: {:?}", status.differences).into());
+        }
+
+        let intervals = status.compared_intervals - self.reported_intervals;
+        if intervals > 0 {
+            self.reported_intervals = status.compared_intervals;
+            emit(&Event::Compared { intervals });
         }
         Ok(())
     }
