@@ -19,6 +19,7 @@ use super::retention::StateSize;
 use super::streams::{Attempt, read_snapshot, write_snapshot};
 use crate::error::{Error, Result};
 use crate::log::batch::IncomingSnapshot;
+use crate::rocks::db::empty_ranges::EmptyRangeCache;
 use crate::storage::rows::OwnedFamilies;
 use crate::storage::{Batch, RaftMachineStorage};
 
@@ -36,6 +37,8 @@ pub(super) struct Applier<M> {
     pub location: DataLocation,
     /// The families of a `RowMachine`.
     pub families: Option<OwnedFamilies>,
+    /// The ranges of these families that are known to have no rows.
+    empty_ranges: EmptyRangeCache,
     /// The index of the last entry that the data contains. After a start, external data can be
     /// ahead of the applied index of raft-rs.
     pub index: u64,
@@ -67,6 +70,9 @@ impl<M: StateMachine> Applier<M> {
             Some(names) => Some(OwnedFamilies::claim(storage, &names)?),
             None => None,
         };
+        let owned_names = families.as_ref().map(OwnedFamilies::names);
+        let empty_ranges = EmptyRangeCache::new(owned_names.unwrap_or_default());
+
         let size = StateSize {
             bytes: storage.snapshot_bytes(),
             compaction_needs_snapshot: location == DataLocation::Memory,
@@ -75,6 +81,7 @@ impl<M: StateMachine> Applier<M> {
             machine,
             location,
             families,
+            empty_ranges,
             index,
             size,
             digests: Digests::default(),
@@ -136,6 +143,9 @@ impl<M: StateMachine> Applier<M> {
             }
         };
 
+        // A restore does not report its rows to the cache.
+        self.empty_ranges.clear();
+
         // Pin the reader, so that the machine's scans see the data from before the restore, and
         // none of the parts that the restore has already written. A `RowMachine` scans nothing, and
         // needs the disk space of its old rows.
@@ -180,7 +190,9 @@ impl<M: StateMachine> Applier<M> {
             return Ok(());
         }
 
-        let reader = storage.store().database();
+        let mut reader = storage.store().database();
+        reader.cache = Some(&self.empty_ranges);
+
         let mode = self.write_mode(WriteMode::ByCommand);
         let mut context = Context::new(storage, &reader, mode, self.index);
         for entry in entries {

@@ -32,6 +32,13 @@ const CHANGE_OVERHEAD_BYTES: usize = 64;
 /// The size with which a deleted range counts. Each read searches all ranges, so they must be few.
 const RANGE_BYTES: usize = 4 << 10;
 
+/// The number of rows from which a range gets one range tombstone instead of one for each key.
+/// A few hundred range tombstones cause a flush of all families, which a few rows are not worth.
+const LONG_RANGE_ROWS: usize = 256;
+
+/// The size of the keys and values from which a range is long too, because they have to be read.
+const LONG_RANGE_BYTES: usize = 256 << 10;
+
 /// The changes of one column family.
 ///
 /// Invariant: each value is newer than all ranges that contain its key.
@@ -40,6 +47,80 @@ struct FamilyChanges {
     deleted_ranges: Vec<KeyRange>,
     /// The new values by key; `None` is a deletion.
     values: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+}
+
+impl FamilyChanges {
+    /// Prepares the write to a family that has no other writer. Replaces short ranges by deletions
+    /// of their keys, and updates the empty ranges. Returns the size of the new deletions.
+    fn prepare(&mut self, reader: &DatabaseReader<'_>, family: &str) -> usize {
+        let Some(empty_ranges) = reader.empty_ranges(family) else {
+            return 0;
+        };
+
+        let ranges = without_overlaps(std::mem::take(&mut self.deleted_ranges));
+        let mut added_bytes = 0;
+        for range in &ranges {
+            if added_bytes < WRITE_BYTES
+                && let Some(keys) = keys_of_short_range(reader, family, range)
+            {
+                for key in keys {
+                    added_bytes += CHANGE_OVERHEAD_BYTES + key.len();
+                    self.values.entry(key).or_insert(None);
+                }
+            } else {
+                self.deleted_ranges.push(range.clone());
+            }
+        }
+
+        // The values are newer than the ranges.
+        let mut empty_ranges = empty_ranges.lock();
+        for range in ranges {
+            empty_ranges.insert(range);
+        }
+        for (key, value) in &self.values {
+            if value.is_some() {
+                empty_ranges.split_at(key);
+            }
+        }
+        added_bytes
+    }
+}
+
+/// Shortens ranges so that each of their keys is in only one of them.
+fn without_overlaps(mut ranges: Vec<KeyRange>) -> Vec<KeyRange> {
+    ranges.sort_by(|a, b| a.start.cmp(&b.start));
+
+    let mut disjoint = Vec::new();
+    for mut range in ranges {
+        if let Some(previous) = disjoint.last() {
+            range = range.above(previous);
+        }
+        if !range.is_empty() {
+            disjoint.push(range);
+        }
+    }
+    disjoint
+}
+
+/// Returns the stored keys of a range, or `None` if it is long or cannot be read. A range tombstone
+/// has the same effect, so the replicas need not agree on this.
+fn keys_of_short_range(
+    reader: &DatabaseReader<'_>,
+    family: &str,
+    range: &KeyRange,
+) -> Option<Vec<Vec<u8>>> {
+    let mut keys = Vec::new();
+    let mut bytes = 0;
+    for row in reader.scan(family, range.clone()).ok()? {
+        let (key, value) = row.ok()?;
+        bytes += key.len() + value.len();
+        keys.push(key.into_vec());
+
+        if keys.len() >= LONG_RANGE_ROWS || bytes >= LONG_RANGE_BYTES {
+            return None;
+        }
+    }
+    Some(keys)
 }
 
 /// Changes that are not written yet.
@@ -104,8 +185,11 @@ impl Changes {
 
     /// Writes the changes atomically with `batch`. The write needs no sync, because a node that
     /// loses it in a crash applies the commands, or restores the snapshot, again.
-    fn write(self, storage: &RaftMachineStorage, mut batch: Batch<'_>) -> Result<()> {
-        for (family, changes) in self.families {
+    fn write(self, store: StoreAccess<'_>, mut batch: Batch<'_>) -> Result<()> {
+        let mut bytes = self.bytes;
+        for (family, mut changes) in self.families {
+            bytes += changes.prepare(store.reader, &family);
+
             for range in changes.deleted_ranges {
                 batch = batch.delete_range(&family, range);
             }
@@ -117,9 +201,16 @@ impl Changes {
             }
         }
 
-        storage
-            .store()
-            .with_space(self.bytes as u64, || batch.write_unsynced())
+        let write = || batch.write_unsynced();
+        let result = store.storage.store().with_space(bytes as u64, write);
+
+        // The cache already has the ranges that the write has failed to delete.
+        if result.is_err()
+            && let Some(cache) = store.reader.cache
+        {
+            cache.clear();
+        }
+        result
     }
 }
 
@@ -189,16 +280,20 @@ impl<'a> Context<'a> {
     /// Returns a reader of the data from before this call, for scans. It first writes the changes
     /// of earlier commands, so prefer [`get`](Self::get) for single keys.
     ///
+    /// In the `apply` of a [`RowMachine`](super::RowMachine), scans skip the deleted keys that an
+    /// earlier scan has passed, so a queue needs no cursor.
+    ///
     /// # Errors
     /// - [`ErrorKind::Failed`]: a write has failed or was refused, and the node stops.
     /// - [`ErrorKind::InvalidInput`]: the caller is a test without a store, or the multi-group
     ///   driver.
     pub fn stored(&self) -> Result<&'a DatabaseReader<'a>> {
-        let storage = self.store()?.storage;
+        let store = self.store()?;
 
         let changes = self.earlier_changes.take();
         if changes.bytes > 0 {
-            let result = changes.write(storage, storage.batch().set_applied(self.index - 1));
+            let batch = store.storage.batch().set_applied(self.index - 1);
+            let result = changes.write(store, batch);
             self.failure.set(result.err());
         }
 
@@ -217,6 +312,9 @@ impl<'a> Context<'a> {
     }
 
     /// Deletes a range of keys as [`Batch::delete_range`] does, in order with the other changes.
+    ///
+    /// For a [`RowMachine`](super::RowMachine), a range with fewer than 256 rows and 256 KiB costs
+    /// a scan and the deletion of each row.
     pub fn delete_range(&mut self, family: &str, range: impl IterateBounds) {
         self.change(|changes| changes.delete_range(family, KeyRange::new(range)));
     }
@@ -303,14 +401,14 @@ impl<'a> Context<'a> {
             return Ok(());
         }
 
-        let storage = self.store()?.storage;
+        let store = self.store()?;
         let mut changes = self.earlier_changes.take();
         if changes.bytes == 0 {
-            return self.current_changes.write(storage, batch);
+            return self.current_changes.write(store, batch);
         }
 
         self.current_changes.move_to(&mut changes);
-        changes.write(storage, batch)
+        changes.write(store, batch)
     }
 
     /// Returns the access to the store, unless a write has failed or the context has no store.
@@ -335,7 +433,7 @@ impl<'a> Context<'a> {
     }
 
     fn try_change(&mut self, add: impl FnOnce(&mut Changes)) -> Result<()> {
-        let storage = self.store()?.storage;
+        let store = self.store()?;
         if self.write_mode == WriteMode::Refused {
             return Err(Error(Reason::Machine {
                 op: "change the store",
@@ -346,7 +444,7 @@ impl<'a> Context<'a> {
 
         add(&mut self.current_changes);
         if self.write_mode == WriteMode::InParts && self.current_changes.bytes >= WRITE_BYTES {
-            std::mem::take(&mut self.current_changes).write(storage, storage.batch())?;
+            std::mem::take(&mut self.current_changes).write(store, store.storage.batch())?;
         }
         Ok(())
     }

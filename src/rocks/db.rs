@@ -4,8 +4,10 @@ pub(crate) mod assemble;
 mod backup;
 mod close;
 mod coverage;
+pub(crate) mod empty_ranges;
 mod lost_ssts;
 pub(crate) mod reader;
+mod scan;
 
 use std::borrow::Borrow;
 use std::ops::{ControlFlow, Range};

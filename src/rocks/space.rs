@@ -40,6 +40,7 @@ pub(crate) mod reserve;
 pub(crate) mod rewrite;
 pub(crate) mod rule;
 pub(crate) mod steps;
+pub(crate) mod tombstones;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -55,6 +56,7 @@ use self::disk::{Disk, Promise};
 use self::reserve::Reserve;
 pub(crate) use self::rule::COMPACTION_BYTES_MAX;
 use self::rule::{BulkWrite, Purpose};
+use self::tombstones::TombstoneCosts;
 use crate::config::{
     GROUP_ZERO_COLUMN_FAMILY, RAFT_COLUMN_FAMILY, STATE_COLUMN_FAMILY, has_segments,
 };
@@ -78,6 +80,7 @@ const CREDIT_BYTES: u64 = 1 << 20;
 pub(crate) struct Space {
     families: Arc<Families>,
     pub compactions: Arc<Compactions>,
+    pub tombstone_costs: TombstoneCosts,
     budget: Arc<Budget>,
     /// The reserve next to the SST files, and then that of a separate WAL directory. A borrowed
     /// database has no reserves.
@@ -147,6 +150,7 @@ impl Space {
             for_application: ApplicationCopy::new(budget.sst_disk.empty_promise()).into(),
             budget: Arc::new(budget),
             reserves,
+            tombstone_costs: TombstoneCosts::default(),
             queued: AtomicU64::new(0),
             credit: AtomicU64::new(0),
             standing: standing.into(),
@@ -261,7 +265,6 @@ impl Space {
 
     /// Returns whether a write would be accepted. Unlike [`check`](Self::check), this method does
     /// not treat a lack of space as a shortage.
-    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn would_accept(&self, write: BulkWrite, bytes: u64) -> bool {
         self.promise_write(&self.measure(), write, bytes).is_ok()
     }

@@ -37,6 +37,7 @@ mod ranges;
 mod recovery;
 mod rows;
 mod services;
+mod tombstones;
 mod transfers;
 mod votes;
 mod wakers;

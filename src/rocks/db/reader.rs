@@ -2,17 +2,23 @@
 
 use std::path::Path;
 
-use rocksdb::{IterateBounds, IteratorMode, ReadOptions, Snapshot};
+use parking_lot::Mutex;
+use rocksdb::{Direction, IterateBounds, ReadOptions, Snapshot};
 
 use super::Db;
+use super::empty_ranges::{EmptyRangeCache, EmptyRanges};
+use super::scan::Scan;
 use crate::error::Result;
+use crate::rocks::records::application::KeyRange;
 
 /// Reads the application's column families; see
 /// [`RaftStore::database`](crate::RaftStore::database). Nothing can be written through it.
 pub struct DatabaseReader<'a> {
-    db: &'a Db,
+    pub(super) db: &'a Db,
     /// `None` if each read sees the newest state.
     snapshot: Option<Snapshot<'a>>,
+    /// Only the reader with which a node applies commands has a cache.
+    pub(crate) cache: Option<&'a EmptyRangeCache>,
 }
 
 /// A key and its value.
@@ -20,7 +26,11 @@ pub type Row = (Box<[u8]>, Box<[u8]>);
 
 impl<'a> DatabaseReader<'a> {
     pub(crate) fn new(db: &'a Db) -> Self {
-        DatabaseReader { db, snapshot: None }
+        DatabaseReader {
+            db,
+            snapshot: None,
+            cache: None,
+        }
     }
 
     /// Returns the directory of the RocksDB database.
@@ -34,6 +44,7 @@ impl<'a> DatabaseReader<'a> {
         DatabaseReader {
             db: self.db,
             snapshot: Some(self.db.families.rocks.snapshot()),
+            cache: None,
         }
     }
 
@@ -56,6 +67,8 @@ impl<'a> DatabaseReader<'a> {
     /// Returns the rows whose keys are in `range`, in the order of their keys: `..`, `low..high`,
     /// or [`PrefixRange`](rocksdb::PrefixRange).
     ///
+    /// If scans keep passing many deleted keys, the store compacts the family in the background.
+    ///
     /// # Errors
     /// As [`get`](Self::get), also for each row.
     pub fn scan(
@@ -63,7 +76,7 @@ impl<'a> DatabaseReader<'a> {
         family: &str,
         range: impl IterateBounds,
     ) -> Result<impl Iterator<Item = Result<Row>>> {
-        self.scan_from(family, range, IteratorMode::Start)
+        self.scan_from(family, range, Direction::Forward)
     }
 
     /// Returns the same rows as [`scan`](Self::scan), from the last key to the first.
@@ -75,29 +88,33 @@ impl<'a> DatabaseReader<'a> {
         family: &str,
         range: impl IterateBounds,
     ) -> Result<impl Iterator<Item = Result<Row>>> {
-        self.scan_from(family, range, IteratorMode::End)
+        self.scan_from(family, range, Direction::Reverse)
     }
 
     fn scan_from(
         &self,
         family: &str,
         range: impl IterateBounds,
-        mode: IteratorMode<'static>,
+        direction: Direction,
     ) -> Result<impl Iterator<Item = Result<Row>>> {
+        // Do not compare the ends, because a borrowed database can have another order.
+        let (start, end) = range.into_bounds();
+        let start = start.unwrap_or_default();
+        Scan::new(self, family, KeyRange { start, end }, direction)
+    }
+
+    /// Returns the cached ranges of a family, if the user of this reader is its only writer.
+    pub(crate) fn empty_ranges(&self, family: &str) -> Option<&'a Mutex<EmptyRanges>> {
+        self.cache?.of_family(family)
+    }
+
+    pub(super) fn scan_options(&self) -> ReadOptions {
         let mut options = self.options();
         options.set_total_order_seek(true);
-        options.set_iterate_range(range);
         // A pinned reader typically reads each block once, for a backup or a copy, so it does not
         // fill the block cache.
         options.fill_cache(self.snapshot.is_none());
-
-        let handle = self.db.records.application_family(family)?;
-        let rows = self
-            .db
-            .families
-            .rocks
-            .iterator_cf_opt(&handle, options, mode);
-        Ok(rows.map(move |row| row.map_err(|e| self.db.health.read_failed(family, e))))
+        options
     }
 
     /// Passes all rows of a family to `visit`, without copying or caching them.

@@ -21,7 +21,8 @@ const RANGE_WEIGHT: u32 = 4;
 
 /// The keys from `start` to before `end`.
 ///
-/// Invariant: the range is not reversed.
+/// Invariant: a range from [`new`](Self::new) is not reversed.
+#[derive(Clone)]
 pub(crate) struct KeyRange {
     pub start: Vec<u8>,
     pub end: Option<Vec<u8>>,
@@ -40,10 +41,35 @@ impl KeyRange {
         KeyRange { start, end }
     }
 
-    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.contains(&self.start)
+    }
+
+    pub(crate) fn overlaps(&self, other: &KeyRange) -> bool {
+        let start = std::cmp::max(&self.start, &other.start);
+        self.contains(start) && other.contains(start)
+    }
+
+    /// Returns the part of this range from the end of `other` on.
+    pub(crate) fn above(&self, other: &KeyRange) -> KeyRange {
+        let Some(other_end) = &other.end else {
+            return KeyRange::new(..Vec::new());
+        };
+
+        KeyRange::new(KeyRange {
+            start: other_end.max(&self.start).clone(),
+            end: self.end.clone(),
+        })
+    }
+
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.start.as_slice() <= key && self.end.as_deref().is_none_or(|end| key < end)
     }
+}
+
+/// Returns the lowest key above `key`.
+pub(crate) fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
 }
 
 impl IterateBounds for KeyRange {

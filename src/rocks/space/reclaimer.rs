@@ -3,9 +3,9 @@
 //! # Normal path
 //! The thread works in *rounds*. A round begins after a deletion or a flush, and at least once per
 //! [`TICK`]. It lists the *targets*, which are the SST files and families that may have dead bytes,
-//! and reclaims those that the [plan](plan::next_step) chooses. Then it merges small SST files and
-//! restores a missing reserve. The targets follow from the SST files and the segment map, so a
-//! restart loses no work.
+//! and reclaims those that the [plan](plan::next_step) chooses. Then it merges small SST files,
+//! purges the [tombstones](super::tombstones) that slow scans down, and restores a missing reserve.
+//! The targets follow from the SST files and the segment map, so a restart loses no work.
 //!
 //! If a write lacks space, the round also flushes the memtables, and waits until the file system
 //! reports the freed space. Waiting writes count these rounds to know when to give up.
@@ -30,7 +30,7 @@ use rocksdb::properties::LIVE_SST_FILES_SIZE;
 use super::COMPACTION_BYTES_MAX;
 use super::plan::{self, Candidate, Load, Method, Usage};
 use super::rewrite::Rewrite;
-use super::rule::{METADATA_BYTES, Purpose};
+use super::rule::{BulkWrite, METADATA_BYTES, Purpose};
 use super::steps::EntrySst;
 use crate::config::GROUP_ZERO_COLUMN_FAMILY;
 use crate::error::{Error, Reason, Result};
@@ -95,6 +95,7 @@ impl Reclaimer {
             application_usage: HashMap::new(),
             sealed_at_bytes: None,
             next_measurement: Instant::now(),
+            next_purge: Instant::now(),
             merges: Backoff::default(),
             seals: Backoff::default(),
             probes: Backoff::default(),
@@ -282,6 +283,8 @@ struct ReclaimWorker {
     /// The bytes that the store had written when [`Self::shrink_wals`] last sealed [`WALS_MAX`]
     /// segments in a row. Another series of seals is tried only after further writes.
     sealed_at_bytes: Option<u64>,
+    /// The earliest time for the next rewrite that scans have caused.
+    next_purge: Instant,
     /// Paces the merges of small SST files.
     merges: Backoff,
     /// Paces the seals that only serve to shrink recycled WALs.
@@ -326,6 +329,7 @@ impl ReclaimWorker {
             } else {
                 self.reclaim(load);
                 self.merge_small_ssts();
+                self.purge_tombstones();
             }
 
             // A drop may have deleted a corrupt SST file, so that its family is intact again.
@@ -786,6 +790,26 @@ impl ReclaimWorker {
             && let Some(_no_checkpoint) = db.space.compactions.checkpoint.try_lock()
         {
             self.merges.record(merge());
+        }
+    }
+
+    /// Rewrites a family whose tombstones slow its scans down. That delays all reclaiming, so it
+    /// starts only with the full margin of space, and is followed by a pause of its own length.
+    fn purge_tombstones(&mut self) {
+        let db = &self.db;
+        let costs = &db.space.tombstone_costs;
+        let start = Instant::now();
+
+        if start >= self.next_purge
+            && let Some(rewrite) = costs.due_rewrite(&db.families)
+            && db.space.would_accept(BulkWrite::Proposal, 0)
+            && let Some(_no_checkpoint) = db.space.compactions.checkpoint.try_lock()
+        {
+            if let Err(e) = self.cancellable(|| db.rewrite(&rewrite)) {
+                log::warn!("cannot remove the tombstones of {:?}: {e}", rewrite.family);
+            }
+            costs.reset(&rewrite.family);
+            self.next_purge = Instant::now() + start.elapsed().max(TICK);
         }
     }
 

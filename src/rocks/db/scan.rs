@@ -1,0 +1,231 @@
+//! The iterator over the rows of the application.
+//!
+//! Without cached [`EmptyRanges`], a scan is one iterator of RocksDB. With a cache, that iterator
+//! gives up after a few tombstones in a row. The scan then *searches* for the next row: it reads
+//! only the keys between the cached ranges, and adds all keys that it has passed to the cache.
+//! Dense rows thus cost no lookups in the cache.
+
+use parking_lot::Mutex;
+use rocksdb::{DBRawIterator, Direction, ErrorKind};
+
+use super::empty_ranges::EmptyRanges;
+use super::reader::{DatabaseReader, Row};
+use crate::error::Result;
+use crate::rocks::records::application::{KeyRange, successor};
+use crate::rocks::space::tombstones;
+
+/// The number of tombstones and replaced values at which a search is cheaper than more steps.
+const SKIPS_MAX: u64 = 32;
+
+/// The value with which RocksDB skips any number of keys.
+const UNLIMITED_SKIPS: u64 = 0;
+
+/// The rows of a range.
+///
+/// Invariants:
+/// 1. RocksDB moves only when a row is asked for, so it passes no tombstone behind the last one.
+/// 2. Only a scan with a cache opens several iterators. They see the same rows, because the owner
+///    of a cache does not write during a scan.
+pub(super) struct Scan<'a, 'f> {
+    reader: &'a DatabaseReader<'a>,
+    family: &'f str,
+    direction: Direction,
+    /// The keys behind the last returned row.
+    remaining: KeyRange,
+    position: Position<'a>,
+    returned_rows: u64,
+    passed_tombstones: u64,
+}
+
+enum Position<'a> {
+    /// The remaining keys begin with a cached range.
+    AtEmptyRange(&'a Mutex<EmptyRanges>),
+    /// A search has found the last row, so there is no iterator.
+    AfterSearch,
+    BeforeSeek(DBRawIterator<'a>),
+    AtRow(DBRawIterator<'a>),
+    /// There are no more rows, or a read has failed.
+    End,
+}
+
+impl<'a, 'f> Scan<'a, 'f> {
+    pub(super) fn new(
+        reader: &'a DatabaseReader<'a>,
+        family: &'f str,
+        keys: KeyRange,
+        direction: Direction,
+    ) -> Result<Self> {
+        let mut scan = Scan {
+            reader,
+            family,
+            direction,
+            remaining: keys,
+            position: Position::End,
+            returned_rows: 0,
+            passed_tombstones: 0,
+        };
+
+        let mut skips_max = UNLIMITED_SKIPS;
+        if let Some(ranges) = reader.empty_ranges(family) {
+            skips_max = SKIPS_MAX;
+            if let Some(empty) = ranges.lock().first_in(&scan.remaining, direction)
+                && scan.split(&scan.remaining, empty).0.is_empty()
+            {
+                scan.position = Position::AtEmptyRange(ranges);
+                return Ok(scan);
+            }
+        }
+
+        scan.position = Position::BeforeSeek(scan.open(&scan.remaining, skips_max)?);
+        Ok(scan)
+    }
+
+    fn next_row(&mut self) -> Result<Option<Row>> {
+        let iterator = match std::mem::replace(&mut self.position, Position::End) {
+            Position::AtEmptyRange(ranges) => return self.search(&mut ranges.lock()),
+            Position::AfterSearch => self.seek(self.open(&self.remaining, SKIPS_MAX)?),
+            Position::BeforeSeek(iterator) => self.seek(iterator),
+            Position::AtRow(iterator) => self.step(iterator),
+            Position::End => return Ok(None),
+        };
+
+        match current_row(&iterator) {
+            Ok(None) => Ok(None),
+            Ok(Some(row)) => {
+                self.move_behind(&row.0);
+                self.position = Position::AtRow(iterator);
+                Ok(Some(row))
+            }
+            Err(e) => match self.reader.empty_ranges(self.family) {
+                Some(ranges) if e.kind() == ErrorKind::Incomplete => {
+                    self.search(&mut ranges.lock())
+                }
+                _ => Err(self.reader.db.health.read_failed(self.family, e)),
+            },
+        }
+    }
+
+    /// Finds the next row with the help of the cache, and adds the keys before that row to it.
+    fn search(&mut self, ranges: &mut EmptyRanges) -> Result<Option<Row>> {
+        let row = self.first_row_outside(ranges)?;
+
+        let mut passed = self.remaining.clone();
+        if let Some((key, _)) = &row {
+            match self.direction {
+                Direction::Forward => passed.end = Some(key.to_vec()),
+                Direction::Reverse => passed.start = successor(key),
+            }
+            self.move_behind(key);
+            self.position = Position::AfterSearch;
+        }
+
+        debug_assert!(
+            !self.seek(self.open(&passed, SKIPS_MAX)?).valid(),
+            "a cached range has a row"
+        );
+        ranges.insert(passed);
+        Ok(row)
+    }
+
+    fn first_row_outside(&self, ranges: &EmptyRanges) -> Result<Option<Row>> {
+        let mut keys = self.remaining.clone();
+        while let Some(empty) = ranges.first_in(&keys, self.direction) {
+            let (before, behind) = self.split(&keys, empty);
+            if let Some(row) = self.first_row(&before)? {
+                return Ok(Some(row));
+            }
+            keys = behind;
+        }
+
+        self.first_row(&keys)
+    }
+
+    fn first_row(&self, keys: &KeyRange) -> Result<Option<Row>> {
+        if keys.is_empty() {
+            return Ok(None);
+        }
+
+        let iterator = self.seek(self.open(keys, UNLIMITED_SKIPS)?);
+        current_row(&iterator).map_err(|e| self.reader.db.health.read_failed(self.family, e))
+    }
+
+    /// Returns the parts of `keys` that the scan meets before and behind an overlapping range.
+    fn split(&self, keys: &KeyRange, middle: &KeyRange) -> (KeyRange, KeyRange) {
+        let lower = KeyRange::new(keys.start.as_slice()..middle.start.as_slice());
+        let upper = keys.above(middle);
+        match self.direction {
+            Direction::Forward => (lower, upper),
+            Direction::Reverse => (upper, lower),
+        }
+    }
+
+    /// Removes the keys up to `key` from the remaining ones, without an allocation for each row.
+    fn move_behind(&mut self, key: &[u8]) {
+        self.returned_rows += 1;
+        match self.direction {
+            Direction::Forward => {
+                key.clone_into(&mut self.remaining.start);
+                self.remaining.start.push(0);
+            }
+            Direction::Reverse => key.clone_into(self.remaining.end.get_or_insert_default()),
+        }
+    }
+
+    fn open(&self, keys: &KeyRange, skips_max: u64) -> Result<DBRawIterator<'a>> {
+        let mut options = self.reader.scan_options();
+        options.set_max_skippable_internal_keys(skips_max);
+        if !keys.start.is_empty() {
+            options.set_iterate_lower_bound(keys.start.as_slice());
+        }
+        if let Some(end) = &keys.end {
+            options.set_iterate_upper_bound(end.as_slice());
+        }
+
+        let db = self.reader.db;
+        let handle = db.records.application_family(self.family)?;
+        Ok(db.families.rocks.raw_iterator_cf_opt(&handle, options))
+    }
+
+    fn seek(&self, mut iterator: DBRawIterator<'a>) -> DBRawIterator<'a> {
+        match self.direction {
+            Direction::Forward => iterator.seek_to_first(),
+            Direction::Reverse => iterator.seek_to_last(),
+        }
+        iterator
+    }
+
+    fn step(&self, mut iterator: DBRawIterator<'a>) -> DBRawIterator<'a> {
+        match self.direction {
+            Direction::Forward => iterator.next(),
+            Direction::Reverse => iterator.prev(),
+        }
+        iterator
+    }
+}
+
+impl Iterator for Scan<'_, '_> {
+    type Item = Result<Row>;
+
+    fn next(&mut self) -> Option<Result<Row>> {
+        // Count each step by itself, because a scan can move between threads.
+        let before = tombstones::passed_on_this_thread();
+        let row = self.next_row();
+        self.passed_tombstones += tombstones::passed_on_this_thread().saturating_sub(before);
+
+        row.transpose()
+    }
+}
+
+impl Drop for Scan<'_, '_> {
+    fn drop(&mut self) {
+        let costs = &self.reader.db.space.tombstone_costs;
+        costs.add_scan(self.family, self.passed_tombstones, self.returned_rows);
+    }
+}
+
+fn current_row(iterator: &DBRawIterator<'_>) -> std::result::Result<Option<Row>, rocksdb::Error> {
+    match iterator.item() {
+        Some((key, value)) => Ok(Some((key.into(), value.into()))),
+        None => iterator.status().map(|()| None),
+    }
+}

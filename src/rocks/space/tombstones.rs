@@ -1,0 +1,76 @@
+//! Decides when scans have passed enough tombstones to pay for a compaction.
+//!
+//! RocksDB compacts by size, so a small family can keep its tombstones for ever. Scans therefore
+//! add up the tombstones that they pass. Once that work is about as much as a rewrite of the
+//! family, the reclaimer runs one. Rewrites thus cost no more than the scans did, even if a pinned
+//! reader keeps them from removing anything.
+
+use std::collections::BTreeMap;
+
+use parking_lot::Mutex;
+use rocksdb::{PerfContext, PerfMetric};
+
+use super::rewrite::Rewrite;
+use crate::rocks::families::Families;
+
+/// The tombstones that a scan may pass at no cost, in addition to one for each row.
+const FREE_TOMBSTONES: u64 = 128;
+
+/// The cost of the smallest rewrite, in tombstones.
+const REWRITE_COST_MIN: u64 = 100_000;
+
+/// The rewritten bytes for which one tombstone pays.
+const BYTES_PER_TOMBSTONE: u64 = 32;
+
+/// The number of flushes after which RocksDB compacts level 0 of a family.
+const FLUSHES_PER_COMPACTION: u64 = 4;
+
+/// The tombstones that scans have passed in each family since its last rewrite.
+#[derive(Default)]
+pub(crate) struct TombstoneCosts(Mutex<BTreeMap<String, u64>>);
+
+impl TombstoneCosts {
+    pub(crate) fn add_scan(&self, family: &str, tombstones: u64, rows: u64) {
+        let cost = tombstones.saturating_sub(FREE_TOMBSTONES + rows);
+        if cost > 0 {
+            *self.0.lock().entry(family.to_owned()).or_default() += cost;
+        }
+    }
+
+    /// Returns a rewrite that scans have paid for. A borrowed database is left to its owner.
+    pub(super) fn due_rewrite(&self, families: &Families) -> Option<Rewrite> {
+        let costs = self.0.lock().clone();
+        if costs.is_empty() || families.is_borrowed() {
+            return None;
+        }
+
+        // A rewrite flushes all families, which brings their compactions closer.
+        let (_, application_bytes) = families.sst_bytes();
+        let indirect_bytes = application_bytes / FLUSHES_PER_COMPACTION;
+
+        let due = families.of_application().filter_map(|family| {
+            let cost = *costs.get(family)?;
+            let bytes = families.family_bytes(family);
+            let rewrite_cost = REWRITE_COST_MIN + (bytes + indirect_bytes) / BYTES_PER_TOMBSTONE;
+            (cost >= rewrite_cost).then(|| (cost, Rewrite::of_family(family, bytes)))
+        });
+        let (_, rewrite) = due.max_by_key(|(cost, _)| *cost)?;
+        Some(rewrite)
+    }
+
+    pub(super) fn reset(&self, family: &str) {
+        self.0.lock().remove(family);
+    }
+}
+
+/// Returns RocksDB's count of the tombstones that iterators have passed on the calling thread. It
+/// stands still if the application has switched the performance counters of that thread off.
+pub(crate) fn passed_on_this_thread() -> u64 {
+    thread_local! {
+        static COUNTERS: PerfContext = PerfContext::default();
+    }
+
+    COUNTERS
+        .try_with(|counters| counters.metric(PerfMetric::InternalDeleteSkippedCount))
+        .unwrap_or(0)
+}
