@@ -469,7 +469,7 @@ pub(crate) enum Submission {
     /// The caller waits neither for capacity nor for disk space, because it limits its pending
     /// writes itself, and has already checked the space.
     Checked,
-    /// Like `Checked`, for a node that goes on to submit further writes of its group.
+    /// Like `Checked`, for a node that continues to submit further writes of its group.
     Pipelined { group: u64 },
     /// Like `Bounded`, but no thread is woken for the write. The caller must call
     /// [`GroupCommit::wait_written`], which writes on the calling thread.

@@ -30,7 +30,7 @@ pub(super) struct DeferredReady {
 }
 
 struct PendingWrite {
-    /// The work of this write's Ready, and of the later Readies that have no write of their own.
+    /// The work of this write's Ready, and of the later Readies that need no write.
     deferred: DeferredReady,
     last_index: u64,
     bytes: usize,

@@ -1,5 +1,5 @@
 //! The warnings of a store whose writes are slow. They come from another thread, so each test runs
-//! in a process of its own, with a logger for all threads.
+//! in a separate process, with a logger for all threads.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -172,8 +172,8 @@ fn restart_on_a_long_log_needs_little_memory() {
     // Ten seconds write 16,000 commands. They have 1,000 MiB, or 62 MiB if scaled.
     cluster.run(10, Load::writes(scaled(1600), 64 * KIB));
 
-    // A sole voter does not store its commit index, so the first start has to commit the entries
-    // again. The test then stores that index, so the second start finds them committed.
+    // Each start applies the whole log: the first with the commit index that the node has stored,
+    // and the second with the one that the test stores.
     for _ in 0..2 {
         cluster.stop(1);
         let peak = peak_bytes(|| {

@@ -75,7 +75,7 @@ impl Example {
     }
 }
 
-/// What the follower does with a snapshot.
+/// The follower's reaction to a snapshot.
 #[derive(Clone, Copy)]
 enum OnSnapshot {
     Drop,

@@ -135,7 +135,7 @@ impl Rows {
     }
 }
 
-/// What is known about the data of a group's state machine, apart from the snapshot.
+/// The known facts about the data of a group's state machine, apart from the snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineData {
     /// The data is corrupt or not examined, or the store has no sign of it.

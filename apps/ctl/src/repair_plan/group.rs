@@ -76,7 +76,7 @@ struct Planner<'a> {
 /// The reason why the group cannot be repaired.
 pub fn plan(scan: &GroupScan) -> Result<Vec<Step>, String> {
     let states = &scan.states;
-    // Only the recorded bounds tell which entries a corrupt block could hold.
+    // Only the recorded bounds show which entries a corrupt block could hold.
     if scan.log.scan_failure.is_some() && (states.first.is_err() || states.last.is_err()) {
         return Err("an SST file is corrupt, and the bounds of the log are lost".into());
     }
