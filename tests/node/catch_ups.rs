@@ -84,7 +84,9 @@ fn with_slow_voter() -> Cluster {
 /// Returns the seconds until the leader logs that it gives node 3 up.
 fn run_until_given_up(cluster: &mut Cluster) -> u64 {
     for seconds in 1..60 {
-        let lines = warnings(|| drop(cluster.run(1, mib_per_second(4))));
+        let lines = warnings(|| {
+            cluster.run(1, mib_per_second(4));
+        });
         if lines.iter().any(|line| line.contains("gives up node 3")) {
             return seconds;
         }
