@@ -470,6 +470,10 @@ pub(crate) enum Submission {
     /// writes itself, and has already checked the space.
     Checked,
     /// Like `Checked`, for a node that continues to submit further writes of its group.
+    #[cfg_attr(
+        any(feature = "fork-jopemachine", feature = "fork-rmqtt"),
+        allow(dead_code, reason = "only `DurableNode` pipelines writes")
+    )]
     Pipelined { group: u64 },
     /// Like `Bounded`, but no thread is woken for the write. The caller must call
     /// [`GroupCommit::wait_written`], which writes on the calling thread.

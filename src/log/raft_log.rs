@@ -427,6 +427,7 @@ impl RaftLog {
     }
 
     /// Waits until all earlier writes of the store are acknowledged, without a further sync.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn wait_for_earlier_writes(&self) -> Result<()> {
         self.commits.barrier(Sync::No)
     }

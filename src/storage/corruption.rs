@@ -102,6 +102,7 @@ impl RaftStore {
     ///
     /// # Errors
     /// A file is corrupt, or cannot be read.
+    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn scrub_application(&self) -> Result<()> {
         self.inner.db.health.scrub_application()
     }
