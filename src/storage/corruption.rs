@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::RaftStore;
 use crate::config::CorruptionReport;
-use crate::error::{Error, Result};
+use crate::error::Error;
 use crate::log::scrub::Scrubber;
 
 /// The failures and the corruption that an open store knows of; see [`RaftStore::health`].
@@ -103,7 +103,7 @@ impl RaftStore {
     /// # Errors
     /// A file is corrupt, or cannot be read.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
-    pub(crate) fn scrub_application(&self) -> Result<()> {
+    pub(crate) fn scrub_application(&self) -> crate::Result<()> {
         self.inner.db.health.scrub_application()
     }
 
