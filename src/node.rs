@@ -149,7 +149,7 @@ impl<M: StateMachine> DurableNode<M> {
     pub fn tick(&mut self) {
         // If the node has stopped, the next `handle_readies` reports that.
         let _ = self.guarded(|node| {
-            node.requests.tick();
+            node.requests.tick(node.raw.raft.raft_log.persisted);
             node.state
                 .tick(node.followers.needed_indexes(&node.raw.raft));
             node.space.tick(&node.raw.raft);
@@ -231,7 +231,8 @@ impl<M: StateMachine> DurableNode<M> {
     /// Nothing was proposed after these errors:
     /// - [`ErrorKind::NotLeader`]: send the command to the [`leader`](Self::leader).
     /// - [`ErrorKind::Busy`]: the leader is handing over, has reached `max_uncommitted_size`, or
-    ///   has a proposal that is older than half an election timeout; try again later.
+    ///   has a proposal that has waited for half an election timeout, apart from syncs; try again
+    ///   later.
     /// - [`ErrorKind::StorageFull`]: the leader or too many voters lack disk space. They have begun
     ///   to free some, so try again later.
     /// - [`ErrorKind::InvalidInput`]: the command is empty, like the first entry of each leader,

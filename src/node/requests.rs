@@ -61,6 +61,8 @@ struct PendingProposal {
     request: PendingRequest,
     term: u64,
     index: u64,
+    /// The ticks for which the entry has waited for this node's disk.
+    disk_ticks: u64,
 }
 
 struct PendingRead {
@@ -137,6 +139,7 @@ impl<T> Requests<T> {
             request,
             term,
             index,
+            disk_ticks: 0,
         });
         request.id
     }
@@ -157,20 +160,30 @@ impl<T> Requests<T> {
         request.id
     }
 
-    /// Returns whether the oldest proposal has waited for more than half an election timeout.
-    /// Unlike a limit of bytes, this sign of overload fits links and disks of any speed.
+    /// Returns whether the oldest proposal has waited for more than half an election timeout, apart
+    /// from syncs. Unlike a limit of bytes, this sign of overload fits links of any speed.
+    ///
+    /// All waiting proposals share a sync, so a refusal would not shorten it. A follower with an
+    /// equal disk can take twice as long as this node, because the entry may just miss a sync.
     pub(super) fn is_overloaded(&self) -> bool {
         let Some(oldest) = self.proposals.front() else {
             return false;
         };
 
         let waited_ticks = self.ticks - oldest.request.start_tick;
-        waited_ticks > self.election_ticks / 2
+        waited_ticks > self.election_ticks / 2 + 2 * oldest.disk_ticks
     }
 
-    pub(super) fn tick(&mut self) {
+    /// Counts a tick, at which this node's log is durable up to `persisted_index`.
+    pub(super) fn tick(&mut self, persisted_index: u64) {
         self.ticks += 1;
         self.expire_requests();
+
+        for proposal in &mut self.proposals {
+            if proposal.index > persisted_index {
+                proposal.disk_ticks += 1;
+            }
+        }
 
         // Repeat the `ReadIndex` request while the newest read is unconfirmed, because the
         // transport may have lost the request or its response.
@@ -242,6 +255,7 @@ impl<T> Requests<T> {
             request,
             term,
             index,
+            ..
         }) = self.proposals.front()
             && (term, index) <= (entry.term, entry.index)
         {

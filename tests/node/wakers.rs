@@ -297,3 +297,33 @@ fn requested_handover_prefers_the_voter_that_acknowledges_soonest() {
         assert_eq!(cluster.leader(), Some(fast));
     }
 }
+
+/// Regression: the wait for a sync counted as overload, and half of the writes were refused.
+#[test]
+fn equally_slow_disks_refuse_no_writes() {
+    for voters in [&ALL[..1], &ALL] {
+        for millis in [300, 700] {
+            let mut cluster = new_cluster(voters.len() as u64);
+            set_sync_time(&mut cluster, voters, Duration::from_millis(millis));
+
+            let tally = cluster.run(5, light_load());
+
+            assert_eq!(tally.busy, 0, "{voters:?}, {millis} ms");
+            assert_eq!(tally.unknown, 0);
+        }
+    }
+}
+
+/// The leader is always in a sync, and the load stays far below the limit of uncommitted bytes.
+#[test]
+fn slow_links_refuse_writes_during_slow_syncs() {
+    let mut cluster = new_cluster(3);
+    cluster.network().links = Links::of(256 * KIB);
+    set_sync_time(&mut cluster, &ALL, SLOW_SYNC);
+
+    let tally = cluster.run(6, Load::writes(50, 10 * KIB));
+
+    assert!(tally.busy > 0);
+    assert!(tally.applied > 0);
+    assert_eq!(tally.unknown, 0);
+}
