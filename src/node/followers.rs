@@ -504,6 +504,13 @@ impl Followers {
         followers.any(|follower| follower.snapshots.has_open_file())
     }
 
+    /// Frees the disk space that transfers without progress keep in use.
+    pub(super) fn close_stalled_snapshots<S: Storage>(&mut self, raft: &Raft<S>) {
+        for follower in self.by_id.values_mut() {
+            follower.snapshots.close_if_stalled(raft);
+        }
+    }
+
     pub(super) fn status<S: Storage>(&self, raft: &Raft<S>) -> Vec<FollowerStatus> {
         let followers = self.by_id.iter().filter_map(|(&id, follower)| {
             let progress = raft.prs().get(id)?;

@@ -109,6 +109,10 @@ impl<M: StateMachine> DurableNode<M> {
         self.state
             .snapshot_and_compact(|| self.followers.first_needed_index(&self.raw.raft))?;
         self.followers.notice_compaction(&mut self.raw.raft);
+
+        if self.state.is_waiting_for_transfer() {
+            self.followers.close_stalled_snapshots(&self.raw.raft);
+        }
         Ok(())
     }
 

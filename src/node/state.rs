@@ -291,6 +291,11 @@ impl<M: StateMachine> AppliedState<M> {
             let fits = space.would_accept(BulkWrite::Proposal, self.applier.size.bytes);
             self.lacks_space_for_second_snapshot = !fits;
         }
+        self.is_waiting_for_transfer()
+    }
+
+    /// Returns whether a transfer has held up a new snapshot since the last tick.
+    pub(super) fn is_waiting_for_transfer(&self) -> bool {
         self.has_open_snapshot && self.lacks_space_for_second_snapshot
     }
 

@@ -17,6 +17,10 @@ const PAUSE_MIN: usize = 2;
 /// The most election timeouts between two repetitions of a snapshot.
 const PAUSE_MAX: usize = 16;
 
+/// The election timeouts without progress after which a transfer is stalled. They exceed the
+/// longest pause before a follower repeats a request.
+const STALL_ELECTIONS: usize = 5;
+
 /// The snapshot that is on offer.
 struct Source {
     /// Keeps the file readable, even if a newer snapshot replaces it.
@@ -25,14 +29,19 @@ struct Source {
     is_offer_due: bool,
     /// The lengths of the unanswered requests, by offset.
     requests: BTreeMap<u64, u64>,
+    /// The highest offset that was requested. Only its growth is progress, because a follower can
+    /// repeat a request, or begin again, without end.
+    furthest_offset: u64,
+    ticks_without_progress: usize,
 }
 
 /// The snapshots for one follower in one term.
 ///
 /// Invariants:
 /// 1. Each chunk answers a request, and the sender keeps none in memory.
-/// 2. The file stays open until the follower acknowledges it, or the leader
-///    [gives the follower up](crate::node::catch_up).
+/// 2. The file stays open until the follower acknowledges it, the leader
+///    [gives the follower up](crate::node::catch_up), or the transfer stalls while a new snapshot
+///    waits for its disk space.
 /// 3. After a whole snapshot or an abandoned transfer, the next attempt follows a pause, which
 ///    doubles each time.
 pub(in crate::node) struct SnapshotSender {
@@ -81,6 +90,26 @@ impl SnapshotSender {
         self.has_sent_all = false;
     }
 
+    /// Closes the snapshot of a stalled transfer, and begins the pause before the next attempt. A
+    /// follower that is restoring the snapshot can still acknowledge it.
+    pub(in crate::node) fn close_if_stalled<S: Storage>(&mut self, raft: &Raft<S>) {
+        let Some(source) = &self.source else {
+            return;
+        };
+        if source.ticks_without_progress < STALL_ELECTIONS * raft.election_timeout() {
+            return;
+        }
+
+        log::info!(
+            "node {} closes the snapshot for node {}, which has requested no further data for \
+             {STALL_ELECTIONS} election timeouts, because a new snapshot needs the disk space",
+            raft.id,
+            self.to
+        );
+        self.source = None;
+        self.idle_ticks = 0;
+    }
+
     /// Closes the snapshot, and forgets all attempts.
     pub(in crate::node) fn reset(&mut self) {
         *self = SnapshotSender::new(self.to, self.chunk_bytes);
@@ -122,6 +151,8 @@ impl SnapshotSender {
             metadata,
             is_offer_due: true,
             requests: BTreeMap::new(),
+            furthest_offset: 0,
+            ticks_without_progress: 0,
         });
         Ok(None)
     }
@@ -149,6 +180,11 @@ impl SnapshotSender {
         {
             source.requests.insert(request.offset, request.len);
             self.idle_ticks = 0;
+
+            if request.offset > source.furthest_offset {
+                source.furthest_offset = request.offset;
+                source.ticks_without_progress = 0;
+            }
         }
     }
 
@@ -211,6 +247,7 @@ impl SnapshotSender {
         let has_space = follower.space > SpaceFor::Votes;
 
         if let Some(source) = &mut self.source {
+            source.ticks_without_progress += 1;
             if follower.is_plain {
                 self.source = None;
             } else if has_space && self.idle_ticks.is_multiple_of(election_ticks) {

@@ -2,14 +2,14 @@
 
 use raft::eraftpb::ConfChangeType::AddLearnerNode;
 use raft_rocks::BulkWrite;
-use raft_rocks::node::DurableNode;
+use raft_rocks::node::{DurableNode, Envelope};
 use raft_rocks_testkit::{settle, until_blocking};
 
 use super::{Map, ROW_BYTES, Service, command_for, mib, on_disks_of, on_service};
 use crate::common::logging::{lines, warnings};
 use crate::disk_full::leave_free;
 use crate::harness::ELECTION_TICKS;
-use crate::harness::network::Links;
+use crate::harness::network::{Links, is_chunk};
 use crate::harness::setup::{MBIT, MIB};
 
 const TICKS_PER_SECOND: u64 = ELECTION_TICKS as u64;
@@ -113,6 +113,37 @@ fn second_learner_waits_if_two_snapshots_do_not_fit() {
         let followers = service.group.node(1).status().followers;
         assert!(followers.iter().all(|follower| follower.is_caught_up));
     });
+}
+
+/// Node 2 responds to heartbeats. It either requests nothing, as with a full disk, or repeats its
+/// requests in vain.
+///
+/// Regression: its snapshot stayed open, and the second learner waited without limit.
+#[test]
+fn stalled_transfer_does_not_hold_up_another() {
+    for is_lost in [Envelope::is_snapshot, is_chunk] {
+        on_service(1, |service, _| {
+            service.write(mib(250));
+            settle(service.group.node(1).storage().store());
+            service.group.network.loses = Some(Box::new(move |envelope| {
+                envelope.to() == 2 && is_lost(envelope)
+            }));
+            let load = Load {
+                state_bytes: mib(250),
+                bytes_per_second: mib(1),
+            };
+
+            add_learner(service, 2, 1000);
+            load.run(service, 2);
+            add_learner(service, 3, 1000);
+            load.run(service, 15);
+            assert!(service.group.node(3).status().applied_index > 0);
+
+            service.group.network.loses = None;
+            service.group.wait_seconds(20);
+            service.wait_until_applied();
+        });
+    }
 }
 
 /// Node 3 responds to heartbeats, but lags. A full leader may give it up only while node 2 is live.
