@@ -186,10 +186,10 @@ impl PendingWrites {
         self.bytes -= write.bytes;
         self.has_send_turn = true;
 
-        // Judge each sync by its oldest write. The limit keeps a single stall from deciding.
+        // Judge each sync by its oldest write.
         let sync_ticks = std::mem::take(&mut self.waited_ticks);
         if write.is_outrun() {
-            self.slowness += POINTS_PER_OUTRUN_TICK * sync_ticks.min(election_ticks / 2);
+            self.slowness += POINTS_PER_OUTRUN_TICK * judged_ticks(sync_ticks, election_ticks);
         }
         Some(write.deferred)
     }
@@ -224,10 +224,20 @@ impl PendingWrites {
         std::mem::take(&mut self.has_send_turn) || self.writes.is_empty()
     }
 
-    /// Returns whether this leader's syncs keep holding up the group. That takes at least three
+    /// Returns whether this leader's syncs keep holding up the group. That takes at least two
     /// syncs, and more than an election timeout.
     pub(super) fn is_disk_slow(&self, raft: &Raft<RaftMachineStorage>) -> bool {
         self.slowness > slowness_max(raft)
+    }
+}
+
+/// Returns the ticks of a sync that count as slowness. The limits keep a single stall from deciding.
+/// A sync that has blocked the node counts in full, because no tick has measured the rest of it.
+fn judged_ticks(sync_ticks: usize, election_ticks: usize) -> usize {
+    if sync_ticks >= election_ticks {
+        election_ticks
+    } else {
+        sync_ticks.min(election_ticks / 2)
     }
 }
 

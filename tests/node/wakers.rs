@@ -254,6 +254,21 @@ fn leader_with_a_slow_disk_hands_over_and_says_why() {
     }
 }
 
+/// Regression: the longest syncs counted least, and the handover took nine election timeouts.
+#[test]
+fn leader_hands_over_after_two_syncs_that_block_it() {
+    let mut cluster = new_cluster(3);
+    set_sync_time(&mut cluster, &[1], Duration::MAX);
+
+    for _ in 0..2 {
+        assert_eq!(cluster.leader(), Some(1));
+        cluster.propose(1);
+        cluster.tick(&ALL, ELECTION_TICKS);
+    }
+
+    assert_ne!(cluster.leader(), Some(1));
+}
+
 #[test]
 fn lead_stays_if_all_disks_are_slow() {
     for millis in [40, 90, 300, 700] {
