@@ -172,9 +172,11 @@ fn restart_on_a_long_log_needs_little_memory() {
     // Ten seconds write 16,000 commands. They have 1,000 MiB, or 62 MiB if scaled.
     cluster.run(10, Load::writes(scaled(1600), 64 * KIB));
 
-    // Each start applies the whole log: the first with the commit index that the node has stored,
-    // and the second with the one that the test stores.
-    for _ in 0..2 {
+    // The first start finds the entries committed. The second one also has to commit their copies.
+    for copies in 1..=2 {
+        if copies == 2 {
+            append_copy_of_log(cluster.node(1).storage());
+        }
         cluster.stop(1);
         let peak = peak_bytes(|| {
             cluster.start(1, Node::restart).unwrap();
@@ -183,11 +185,24 @@ fn restart_on_a_long_log_needs_little_memory() {
 
         println!("{} MiB of heap", peak / MIB);
         assert!(peak < 24 * MIB);
-        assert_eq!(cluster.count(1), scaled(16_000));
-        let node = cluster.node(1);
-        node.storage()
-            .set_commit(node.status().commit_index)
-            .unwrap();
+        assert_eq!(cluster.count(1), copies * scaled(16_000));
+    }
+}
+
+fn append_copy_of_log(storage: &raft_rocks::RaftMachineStorage) {
+    use raft::{GetEntriesContext, Storage};
+
+    let log = storage.log_range();
+    let term = storage.term(log.end - 1).unwrap();
+    let context = GetEntriesContext::empty(false);
+    let mut entries = storage.entries(log.start, log.end, None, context).unwrap();
+    for (index, entry) in (log.end..).zip(&mut entries) {
+        entry.index = index;
+        entry.term = term;
+    }
+
+    for part in entries.chunks(100) {
+        storage.append(part).unwrap();
     }
 }
 
