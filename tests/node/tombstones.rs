@@ -58,11 +58,15 @@ fn run<T>(group: &mut Group<Script<T>>, numbers: Range<u64>) -> Vec<T> {
     requests.into_iter().map(output_of).collect()
 }
 
-fn count_tombstones<T>(work: impl FnOnce() -> T) -> u64 {
+fn count<T>(metric: PerfMetric, work: impl FnOnce() -> T) -> u64 {
     let mut counters = PerfContext::default();
     counters.reset();
     work();
-    counters.metric(PerfMetric::InternalDeleteSkippedCount)
+    counters.metric(metric)
+}
+
+fn count_tombstones<T>(work: impl FnOnce() -> T) -> u64 {
+    count(PerfMetric::InternalDeleteSkippedCount, work)
 }
 
 fn key(queue: u64, position: u64) -> Vec<u8> {
@@ -179,6 +183,23 @@ fn scans_outside_of_apply_cause_a_compaction_while_the_node_is_not_called() {
     assert_eq!(scan(), 5000);
 
     until_blocking("the tombstones are gone", || (scan() == 0).then_some(()));
+}
+
+#[test]
+fn scans_over_a_long_deleted_range_cause_a_compaction() {
+    let mut group = sole_voter(|number, context| match number {
+        0 => (0..5001).for_each(|row| context.put(ROWS, key(0, row), "row")),
+        _ => context.delete_range(ROWS, ..key(0, 5000)),
+    });
+    run(&mut group, 0..2);
+    let scan = || {
+        count(PerfMetric::NextOnMemtableCount, || {
+            assert_eq!(group.rows(1, ROWS).len(), 1)
+        })
+    };
+    assert!(scan() >= 5000);
+
+    until_blocking("the deleted rows are gone", || (scan() == 0).then_some(()));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use super::empty_ranges::EmptyRanges;
 use super::reader::{DatabaseReader, Row};
 use crate::error::Result;
 use crate::rocks::records::application::{KeyRange, successor};
-use crate::rocks::space::tombstones;
+use crate::rocks::space::tombstones::IteratorCounters;
 
 /// The number of tombstones and replaced values at which a search is cheaper than more steps.
 const SKIPS_MAX: u64 = 32;
@@ -208,9 +208,10 @@ impl Iterator for Scan<'_, '_> {
 
     fn next(&mut self) -> Option<Result<Row>> {
         // Count each step by itself, because a scan can move between threads.
-        let before = tombstones::passed_on_this_thread();
+        let before = IteratorCounters::read(self.direction);
         let row = self.next_row();
-        self.passed_tombstones += tombstones::passed_on_this_thread().saturating_sub(before);
+        let after = IteratorCounters::read(self.direction);
+        self.passed_tombstones += after.tombstones_since(&before);
 
         row.transpose()
     }

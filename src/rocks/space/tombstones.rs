@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use rocksdb::{PerfContext, PerfMetric};
+use rocksdb::{Direction, PerfContext, PerfMetric};
 
 use super::rewrite::Rewrite;
 use crate::rocks::families::Families;
@@ -63,14 +63,38 @@ impl TombstoneCosts {
     }
 }
 
-/// Returns RocksDB's count of the tombstones that iterators have passed on the calling thread. It
-/// stands still if the application has switched the performance counters of that thread off.
-pub(crate) fn passed_on_this_thread() -> u64 {
-    thread_local! {
-        static COUNTERS: PerfContext = PerfContext::default();
+/// RocksDB's counters of the work of iterators on the calling thread. They stand still if the
+/// application has switched the performance counters of that thread off.
+#[derive(Default)]
+pub(crate) struct IteratorCounters {
+    tombstones: u64,
+    memtable_steps: u64,
+}
+
+impl IteratorCounters {
+    pub(crate) fn read(direction: Direction) -> Self {
+        thread_local! {
+            static CONTEXT: PerfContext = PerfContext::default();
+        }
+
+        let steps = match direction {
+            Direction::Forward => PerfMetric::NextOnMemtableCount,
+            Direction::Reverse => PerfMetric::PrevOnMemtableCount,
+        };
+        let counters = CONTEXT.try_with(|context| IteratorCounters {
+            tombstones: context.metric(PerfMetric::InternalDeleteSkippedCount),
+            memtable_steps: context.metric(steps),
+        });
+        counters.unwrap_or_default()
     }
 
-    COUNTERS
-        .try_with(|counters| counters.metric(PerfMetric::InternalDeleteSkippedCount))
-        .unwrap_or(0)
+    /// Returns the deleted keys that an iterator has passed on its way to one row.
+    ///
+    /// RocksDB 11.8 also steps over each row of a memtable that a range tombstone in that memtable
+    /// covers, but does not count it as deleted. A few steps are normal, for replaced values.
+    pub(crate) fn tombstones_since(&self, before: &IteratorCounters) -> u64 {
+        let tombstones = self.tombstones.saturating_sub(before.tombstones);
+        let steps = self.memtable_steps.saturating_sub(before.memtable_steps);
+        tombstones.max(steps.saturating_sub(FREE_TOMBSTONES))
+    }
 }
