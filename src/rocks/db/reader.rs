@@ -7,6 +7,7 @@ use rocksdb::{Direction, IterateBounds, ReadOptions, Snapshot};
 
 use super::Db;
 use super::empty_ranges::{EmptyRangeCache, EmptyRanges};
+pub use super::scan::Row;
 use super::scan::Scan;
 use crate::error::Result;
 use crate::rocks::records::application::KeyRange;
@@ -14,15 +15,12 @@ use crate::rocks::records::application::KeyRange;
 /// Reads the application's column families; see
 /// [`RaftStore::database`](crate::RaftStore::database). Nothing can be written through it.
 pub struct DatabaseReader<'a> {
-    pub(super) db: &'a Db,
+    db: &'a Db,
     /// `None` if each read sees the newest state.
     snapshot: Option<Snapshot<'a>>,
     /// Only the reader with which a node applies commands has a cache.
     pub(crate) cache: Option<&'a EmptyRangeCache>,
 }
-
-/// A key and its value.
-pub type Row = (Box<[u8]>, Box<[u8]>);
 
 impl<'a> DatabaseReader<'a> {
     pub(crate) fn new(db: &'a Db) -> Self {
@@ -100,21 +98,16 @@ impl<'a> DatabaseReader<'a> {
         // Do not compare the ends, because a borrowed database can have another order.
         let (start, end) = range.into_bounds();
         let start = start.unwrap_or_default();
-        Scan::new(self, family, KeyRange { start, end }, direction)
+        let keys = KeyRange { start, end };
+
+        let snapshot = self.snapshot.as_ref();
+        let empty_ranges = self.empty_ranges(family);
+        Scan::new(self.db, snapshot, empty_ranges, family, keys, direction)
     }
 
     /// Returns the cached ranges of a family, if the user of this reader is its only writer.
     pub(crate) fn empty_ranges(&self, family: &str) -> Option<&'a Mutex<EmptyRanges>> {
         self.cache?.of_family(family)
-    }
-
-    pub(super) fn scan_options(&self) -> ReadOptions {
-        let mut options = self.options();
-        options.set_total_order_seek(true);
-        // A pinned reader typically reads each block once, for a backup or a copy, so it does not
-        // fill the block cache.
-        options.fill_cache(self.snapshot.is_none());
-        options
     }
 
     /// Passes all rows of a family to `visit`, without copying or caching them.

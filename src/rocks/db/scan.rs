@@ -6,10 +6,10 @@
 //! Dense rows thus cost no lookups in the cache.
 
 use parking_lot::Mutex;
-use rocksdb::{DBRawIterator, Direction, ErrorKind};
+use rocksdb::{DBRawIterator, Direction, ErrorKind, ReadOptions, Snapshot};
 
+use super::Db;
 use super::empty_ranges::EmptyRanges;
-use super::reader::{DatabaseReader, Row};
 use crate::error::Result;
 use crate::rocks::records::application::{KeyRange, successor};
 use crate::rocks::space::tombstones::IteratorCounters;
@@ -20,6 +20,9 @@ const SKIPS_MAX: u64 = 32;
 /// The value with which RocksDB skips any number of keys.
 const UNLIMITED_SKIPS: u64 = 0;
 
+/// A key and its value.
+pub type Row = (Box<[u8]>, Box<[u8]>);
+
 /// The rows of a range.
 ///
 /// Invariants:
@@ -27,7 +30,9 @@ const UNLIMITED_SKIPS: u64 = 0;
 /// 2. Only a scan with a cache opens several iterators. They see the same rows, because the owner
 ///    of a cache does not write during a scan.
 pub(super) struct Scan<'a, 'f> {
-    reader: &'a DatabaseReader<'a>,
+    db: &'a Db,
+    snapshot: Option<&'a Snapshot<'a>>,
+    empty_ranges: Option<&'a Mutex<EmptyRanges>>,
     family: &'f str,
     direction: Direction,
     /// The keys behind the last returned row.
@@ -50,13 +55,17 @@ enum Position<'a> {
 
 impl<'a, 'f> Scan<'a, 'f> {
     pub(super) fn new(
-        reader: &'a DatabaseReader<'a>,
+        db: &'a Db,
+        snapshot: Option<&'a Snapshot<'a>>,
+        empty_ranges: Option<&'a Mutex<EmptyRanges>>,
         family: &'f str,
         keys: KeyRange,
         direction: Direction,
     ) -> Result<Self> {
         let mut scan = Scan {
-            reader,
+            db,
+            snapshot,
+            empty_ranges,
             family,
             direction,
             remaining: keys,
@@ -66,7 +75,7 @@ impl<'a, 'f> Scan<'a, 'f> {
         };
 
         let mut skips_max = UNLIMITED_SKIPS;
-        if let Some(ranges) = reader.empty_ranges(family) {
+        if let Some(ranges) = empty_ranges {
             skips_max = SKIPS_MAX;
             if let Some(empty) = ranges.lock().first_in(&scan.remaining, direction)
                 && scan.split(&scan.remaining, empty).0.is_empty()
@@ -96,11 +105,11 @@ impl<'a, 'f> Scan<'a, 'f> {
                 self.position = Position::AtRow(iterator);
                 Ok(Some(row))
             }
-            Err(e) => match self.reader.empty_ranges(self.family) {
+            Err(e) => match self.empty_ranges {
                 Some(ranges) if e.kind() == ErrorKind::Incomplete => {
                     self.search(&mut ranges.lock())
                 }
-                _ => Err(self.reader.db.health.read_failed(self.family, e)),
+                _ => Err(self.db.health.read_failed(self.family, e)),
             },
         }
     }
@@ -146,7 +155,7 @@ impl<'a, 'f> Scan<'a, 'f> {
         }
 
         let iterator = self.seek(self.open(keys, UNLIMITED_SKIPS)?);
-        current_row(&iterator).map_err(|e| self.reader.db.health.read_failed(self.family, e))
+        current_row(&iterator).map_err(|e| self.db.health.read_failed(self.family, e))
     }
 
     /// Returns the parts of `keys` that the scan meets before and behind an overlapping range.
@@ -172,7 +181,8 @@ impl<'a, 'f> Scan<'a, 'f> {
     }
 
     fn open(&self, keys: &KeyRange, skips_max: u64) -> Result<DBRawIterator<'a>> {
-        let mut options = self.reader.scan_options();
+        let mut options = ReadOptions::default();
+        options.set_total_order_seek(true);
         options.set_max_skippable_internal_keys(skips_max);
         if !keys.start.is_empty() {
             options.set_iterate_lower_bound(keys.start.as_slice());
@@ -181,9 +191,15 @@ impl<'a, 'f> Scan<'a, 'f> {
             options.set_iterate_upper_bound(end.as_slice());
         }
 
-        let db = self.reader.db;
-        let handle = db.records.application_family(self.family)?;
-        Ok(db.families.rocks.raw_iterator_cf_opt(&handle, options))
+        // A pinned reader typically reads each block once, for a backup or a copy, so it does not
+        // fill the block cache.
+        if let Some(snapshot) = self.snapshot {
+            options.set_snapshot(snapshot);
+            options.fill_cache(false);
+        }
+
+        let handle = self.db.records.application_family(self.family)?;
+        Ok(self.db.families.rocks.raw_iterator_cf_opt(&handle, options))
     }
 
     fn seek(&self, mut iterator: DBRawIterator<'a>) -> DBRawIterator<'a> {
@@ -219,7 +235,7 @@ impl Iterator for Scan<'_, '_> {
 
 impl Drop for Scan<'_, '_> {
     fn drop(&mut self) {
-        let costs = &self.reader.db.space.tombstone_costs;
+        let costs = &self.db.space.tombstone_costs;
         costs.add_scan(self.family, self.passed_tombstones, self.returned_rows);
     }
 }

@@ -801,14 +801,16 @@ impl ReclaimWorker {
         let start = Instant::now();
 
         if start >= self.next_purge
-            && let Some(rewrite) = costs.due_rewrite(&db.families)
+            && let Some(family) = costs.due_family(&db.families)
             && db.space.would_accept(BulkWrite::Proposal, 0)
             && let Some(_no_checkpoint) = db.space.compactions.checkpoint.try_lock()
         {
+            let rewrite = Rewrite::of_family(family, db.families.family_bytes(family));
             if let Err(e) = self.cancellable(|| db.rewrite(&rewrite)) {
-                log::warn!("cannot remove the tombstones of {:?}: {e}", rewrite.family);
+                log::warn!("cannot remove the tombstones of {family:?}: {e}");
             }
-            costs.reset(&rewrite.family);
+
+            costs.reset(family);
             self.next_purge = Instant::now() + start.elapsed().max(TICK);
         }
     }

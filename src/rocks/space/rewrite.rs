@@ -31,7 +31,7 @@ const SMALL_SSTS_MIN: usize = 16;
 
 /// A range of SST files to rewrite.
 pub(crate) struct Rewrite {
-    pub family: String,
+    family: String,
     /// The first and the last key; `None` for all SST files.
     pub keys: Option<(Vec<u8>, Vec<u8>)>,
     /// The expected size of the output.

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use rocksdb::{Direction, PerfContext, PerfMetric};
 
-use super::rewrite::Rewrite;
 use crate::rocks::families::Families;
 
 /// The tombstones that a scan may pass at no cost, in addition to one for each row.
@@ -37,8 +36,8 @@ impl TombstoneCosts {
         }
     }
 
-    /// Returns a rewrite that scans have paid for. A borrowed database is left to its owner.
-    pub(super) fn due_rewrite(&self, families: &Families) -> Option<Rewrite> {
+    /// Returns a family whose rewrite scans have paid for, except in a borrowed database.
+    pub(super) fn due_family<'a>(&self, families: &'a Families) -> Option<&'a str> {
         let costs = self.0.lock().clone();
         if costs.is_empty() || families.is_borrowed() {
             return None;
@@ -52,10 +51,10 @@ impl TombstoneCosts {
             let cost = *costs.get(family)?;
             let bytes = families.family_bytes(family);
             let rewrite_cost = REWRITE_COST_MIN + (bytes + indirect_bytes) / BYTES_PER_TOMBSTONE;
-            (cost >= rewrite_cost).then(|| (cost, Rewrite::of_family(family, bytes)))
+            (cost >= rewrite_cost).then_some((cost, family))
         });
-        let (_, rewrite) = due.max_by_key(|(cost, _)| *cost)?;
-        Some(rewrite)
+        let (_, family) = due.max()?;
+        Some(family)
     }
 
     pub(super) fn reset(&self, family: &str) {
