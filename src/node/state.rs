@@ -261,6 +261,10 @@ impl<M: StateMachine> AppliedState<M> {
                 Step::All => essential_index.min(self.index + 1),
             };
             self.compact(first_index)?;
+
+            // A discarded snapshot no longer counts toward the margin, so until its space returns,
+            // even fewer writes fit than before.
+            self.storage.store().space().release_deleted_files();
         }
         space_check
     }

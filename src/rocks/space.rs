@@ -442,6 +442,11 @@ impl Space {
                 .is_err()
     }
 
+    /// Frees the space of deleted files at once, or as soon as their last reader closes them.
+    pub(crate) fn release_deleted_files(&self) {
+        self.budget.deleter.release();
+    }
+
     /// Accounts for the output of a rewrite of an application's family, or for its end with 0.
     fn set_application_rewrite(&self, bytes: u64) {
         let mut running = self.for_application.lock();

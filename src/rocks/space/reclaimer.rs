@@ -384,7 +384,7 @@ impl ReclaimWorker {
     fn measure_load(&mut self, lacks_space: bool) -> Load {
         let is_scarce = self.db.space.is_scarce() || lacks_space;
         if is_scarce {
-            self.db.space.budget.deleter.release();
+            self.db.space.release_deleted_files();
         }
 
         if self.last_tick.elapsed() >= TICK {
@@ -464,7 +464,7 @@ impl ReclaimWorker {
             let _ = self.db.families.rocks.wait_for_compact(&wait);
         }
 
-        self.db.space.budget.deleter.release();
+        self.db.space.release_deleted_files();
         if let Err(e) = sync_dir(self.db.families.path()) {
             log::warn!("{e}");
         }
@@ -554,7 +554,7 @@ impl ReclaimWorker {
         let space = &self.db.space;
         let start = Instant::now();
         if load == Load::Refused || space.is_scarce() {
-            space.budget.deleter.release();
+            space.release_deleted_files();
         }
 
         while space.budget.deleter.has_backlog() && !self.must_stop() && start.elapsed() < TICK {
