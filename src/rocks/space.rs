@@ -92,6 +92,10 @@ pub(crate) struct Space {
     standing: Mutex<StandingPromises>,
     /// The space for RocksDB's compactions of the application's families.
     for_application: Mutex<ApplicationCopy>,
+    /// Keeps decisions on writes apart from the start of a rewrite of an application's family.
+    /// During that start, its copy counts up to three times: in the margin, as a promise, and as
+    /// the probe of a quota. Take this lock before that of the WAL and the two above.
+    rewrite_start: Mutex<()>,
 }
 
 /// The promises that a store holds as long as it is open, and the last measurement, from which
@@ -147,6 +151,7 @@ impl Space {
         Space {
             families: Arc::clone(families),
             compactions: Arc::clone(&wal.compactions),
+            rewrite_start: Mutex::default(),
             for_application: ApplicationCopy::new(budget.sst_disk.empty_promise()).into(),
             budget: Arc::new(budget),
             reserves,
@@ -312,6 +317,7 @@ impl Space {
     /// count as queued: all of `bytes` for a real write, and 0 for a check.
     #[cold]
     fn decide(&self, write: BulkWrite, bytes: u64, bytes_to_queue: u64) -> Result<()> {
+        let _no_rewrite_starts = self.rewrite_start.lock();
         let mut standing = self.measure();
 
         // Any kind of write may use the credit, so new credit needs the largest margin, that of a

@@ -467,7 +467,7 @@ impl Wal {
     }
 
     /// Waits for the running flushes, but not for later ones.
-    fn wait_for_flush(&self) {
+    pub(super) fn wait_for_flush(&self) {
         let switches = self.switches();
         self.wait_while(|| self.families.sst_stats().is_flushing && self.switches() == switches);
     }

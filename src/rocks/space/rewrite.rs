@@ -192,19 +192,28 @@ impl Db {
         } else {
             bytes
         };
+
+        let is_reserved = self.families.is_reserved(&rewrite.family);
+        let starting = (!is_reserved).then(|| {
+            // The probe of a quota waits for a running flush, which should not hold up writes.
+            self.wal.wait_for_flush();
+            self.space.rewrite_start.lock()
+        });
         let promises = self
             .space
             .promise_copy(&self.wal, purpose, unpromised_bytes, 0)?;
 
         // While this guard lives, writes watch for the flush of the rewrite (precaution 1).
         let _running = self.space.compactions.start();
-        if self.families.is_reserved(&rewrite.family) {
+        if is_reserved {
             return self.verify_and_compact(rewrite);
         }
 
         // This is the copy for which the margin keeps space, so it must not count in addition.
         self.space.set_application_rewrite(bytes);
         drop(promises);
+        drop(starting);
+
         let result = self.verify_and_compact(rewrite);
         self.space.set_application_rewrite(0);
         result
