@@ -2,9 +2,7 @@
 //!
 //! Regression: the tool gave up on a store with any unreadable entry, even one that was not needed.
 
-use raft_rocks::node::DurableNode;
-
-use crate::machines::{COMMANDS, List, Machine, Rows, assert_restart, config, make_members};
+use crate::machines::{COMMANDS, List, Machine, Rows, assert_restart, make_members};
 use crate::store::Part::{self, Block, Footer, Format, Index, Properties};
 
 const LAST: u64 = COMMANDS - 1;
@@ -50,10 +48,9 @@ fn file_that_the_snapshot_covers_is_dropped() {
     assert_each_is_repaired(&List::IN_FILE, &[(Properties, &[250])]);
 }
 
-/// The snapshot has command 399, but not the next one in its block. The sole voter has not stored
-/// the commit of the later commands, so the operator may give them up.
+/// The snapshot has command 399, but not the next one in its block.
 #[test]
-fn corruption_that_reaches_past_the_snapshot_is_a_loss() {
+fn corruption_that_reaches_past_the_snapshot_has_no_repair() {
     let [sound] = make_members(0, &List::INLINE);
 
     for (part, number) in [(Block, 399), (Footer, 340)] {
@@ -61,10 +58,7 @@ fn corruption_that_reaches_past_the_snapshot_is_a_loss() {
         store.flip(Block, 0, 250);
         store.flip(part, 0, number);
 
-        store.assert_repairs_with_loss();
-
-        let node = DurableNode::restart(store.group(0), config(1), List::INLINE).unwrap();
-        assert!(List::numbers(&node).ends_with(b"00000399"));
+        store.assert_has_no_repair("is committed and lost");
     }
 }
 
