@@ -24,6 +24,7 @@ mod inbox;
 mod job;
 pub(crate) mod logger;
 pub(crate) mod machine;
+mod membership_data;
 mod meter;
 mod options;
 mod ownership;
@@ -58,6 +59,7 @@ use self::envelope::{SpaceFor, largest_command};
 use self::followers::Followers;
 use self::fuse::Fuse;
 use self::identity::Identity;
+use self::membership_data::MembershipRecord;
 use self::reorder::EarlyAppends;
 use self::requests::Requests;
 use self::space::NodeSpace;
@@ -73,8 +75,9 @@ use crate::storage::RaftMachineStorage;
 
 pub use self::context::Context;
 pub use self::envelope::Envelope;
-pub use self::identity::has_node;
+pub use self::identity::{StoredNode, has_node, stored_node};
 pub use self::machine::{DataLocation, FrozenState, MachineResult, StateMachine};
+pub use self::membership_data::MembershipData;
 pub use self::options::NodeConfig;
 pub use self::requests::{Outcome, RequestId};
 pub use self::rows::RowMachine;
@@ -116,6 +119,7 @@ pub struct DurableNode<M: StateMachine> {
     /// Its handle of the storage exchanges snapshots as references; see [`transfer`].
     raw: RawNode<RaftMachineStorage>,
     identity: Identity,
+    membership_data: MembershipRecord,
     first_catch_up: FirstCatchUp,
     state: AppliedState<M>,
     requests: Requests<M::Output>,
@@ -269,13 +273,42 @@ impl<M: StateMachine> DurableNode<M> {
     /// - [`ErrorKind::InvalidInput`]: there is no change, an id is 0, a promoted or removed node is
     ///   not a member, no voter would remain, or the changes do not fit in an envelope.
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) -> Result<RequestId> {
+        self.request(|node| node.propose_change(changes, Vec::new()))
+    }
+
+    /// Proposes a configuration change that also replaces the whole
+    /// [membership data](Self::membership_data), as [`change_members`](Self::change_members) does.
+    ///
+    /// A pair may repeat the role that its member has. To change only the data, pass `AddNode` with
+    /// the leader's id. In a joint change, the data takes effect with the joint configuration.
+    ///
+    /// # Errors
+    /// As `change_members`. [`ErrorKind::InvalidInput`]: `data` exceeds
+    /// [`NodeConfig::membership_data_bytes_max`]; nothing was proposed.
+    pub fn change_members_with_data(
+        &mut self,
+        changes: &[(ConfChangeType, u64)],
+        data: impl Into<Vec<u8>>,
+    ) -> Result<RequestId> {
+        let data = data.into();
         self.request(|node| {
-            node.check_is_leader()?;
-            let change =
-                changes::validate(&node.raw.raft, &node.followers, node.members(), changes)?;
-            node.check_size("changes", change.size())?;
-            node.append(|raw| guards::propose_change(raw, Vec::new(), change))
+            let context = node.membership_data.change_context(&data)?;
+            node.propose_change(changes, context)
         })
+    }
+
+    /// Proposes a change whose `context` has the new membership data, or is empty.
+    fn propose_change(
+        &mut self,
+        changes: &[(ConfChangeType, u64)],
+        context: Vec<u8>,
+    ) -> Result<RequestId> {
+        self.check_is_leader()?;
+
+        let raft = &self.raw.raft;
+        let change = changes::validate(raft, &self.followers, self.members(), changes, context)?;
+        self.check_size("changes", change.size())?;
+        self.append(|raw| guards::propose_change(raw, Vec::new(), change))
     }
 
     /// Starts a linearizable read on any member. The request ends as [`Outcome::Readable`] or
@@ -381,6 +414,16 @@ impl<M: StateMachine> DurableNode<M> {
         Ok(())
     }
 
+    /// Asks for a snapshot at the current applied index or a later one, unless the stored snapshot
+    /// is that recent. The following calls of [`handle_readies`](Self::handle_readies) create it,
+    /// once an earlier snapshot is complete and the disk has enough space.
+    ///
+    /// Check [`Status::snapshot_index`] after each of these calls. If the machine's data is durable
+    /// without the snapshot, a later call may discard it.
+    pub fn request_snapshot(&mut self) {
+        self.state.request_snapshot();
+    }
+
     /// Waits until a [frozen](StateMachine::freeze) state is written, and stores its snapshot.
     /// Returns at once if there is none.
     ///
@@ -481,6 +524,19 @@ impl<M: StateMachine> DurableNode<M> {
         &self.state.members
     }
 
+    /// Returns the newest membership data that this node has stored, without reading the disk.
+    ///
+    /// The value is committed. It stems from [`NodeConfig::initial_membership_data`] or
+    /// [`change_members_with_data`](Self::change_members_with_data). A snapshot brings the leader's
+    /// current value, which can be newer than [`members`](Self::members), so derive changes from
+    /// it only while there is a [`leading_term`](Self::leading_term).
+    ///
+    /// A plain `RawNode` neither stores the value nor sends it with its snapshots. Set one after
+    /// all members have become `DurableNode`s.
+    pub fn membership_data(&self) -> &MembershipData {
+        self.membership_data.stored()
+    }
+
     /// Returns the role, the indexes, and on a leader the lag of each follower.
     pub fn status(&self) -> Status {
         let raft = &self.raw.raft;
@@ -493,6 +549,8 @@ impl<M: StateMachine> DurableNode<M> {
             last_index: raft.raft_log.last_index(),
             commit_index: raft.raft_log.committed,
             applied_index: self.state.index(),
+            snapshot_index: self.state.snapshot_index(),
+            write_wait_ticks: self.writes.oldest_unsynced_ticks(),
             is_disk_full: self.space.free() < SpaceFor::Proposals,
             is_state_too_large: self.state.capacity.is_exceeded,
             is_stalled: self.stall.exists(raft),

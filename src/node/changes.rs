@@ -17,12 +17,14 @@ const DEPARTURE_ELECTIONS: usize = 2;
 
 /// Builds a configuration change from pairs of action and node id, or refuses the pairs.
 ///
-/// `DurableNode::change_members` lists the reasons for a refusal.
+/// `DurableNode::change_members` lists the reasons for a refusal. `context` is empty unless the
+/// change has membership data.
 pub(super) fn validate<S: Storage>(
     raft: &Raft<S>,
     followers: &Followers,
     members: &ConfState,
     changes: &[(ConfChangeType, u64)],
+    context: Vec<u8>,
 ) -> Result<ConfChangeV2> {
     let invalid = |reason: &str| Err(Error::invalid("changes", reason));
     if raft.has_pending_conf() || !members.voters_outgoing.is_empty() {
@@ -32,6 +34,7 @@ pub(super) fn validate<S: Storage>(
     }
 
     let mut change = ConfChangeV2::default();
+    change.context = context.into();
     for &(action, id) in changes {
         let is_learner = members.learners.contains(&id);
         let is_member = is_learner || members.voters.contains(&id);

@@ -3,6 +3,7 @@
 use prost::Message as _;
 
 use super::envelope::{ClusterId, Envelope};
+use super::membership_data::MembershipData;
 use crate::error::{Error, Reason, Result};
 use crate::storage::{Batch, RaftMachineStorage};
 
@@ -21,6 +22,36 @@ pub fn has_node(storage: &RaftMachineStorage) -> Result<bool> {
     Ok(Identity::load(storage)?.is_some())
 }
 
+/// The node to which a store belongs; see [`stored_node`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredNode {
+    /// The id of the node.
+    pub id: u64,
+    /// The [name of its cluster](super::NodeConfig::cluster).
+    pub cluster: String,
+    /// The stored membership data. A restart may apply a committed change with a newer value.
+    pub membership_data: MembershipData,
+}
+
+/// Returns the node of this storage without starting it, or `None` unless it [has one](has_node).
+///
+/// A restored backup names its original node, although it refuses to restart.
+///
+/// # Errors
+/// As [`RaftMachineStorage::metadata`].
+pub fn stored_node(storage: &RaftMachineStorage) -> Result<Option<StoredNode>> {
+    let Some(identity) = Identity::load(storage)? else {
+        return Ok(None);
+    };
+
+    Ok(Some(StoredNode {
+        id: identity.node,
+        cluster: identity.cluster,
+        membership_data: MembershipData::load(storage)?,
+    }))
+}
+
 /// The node and the cluster to which a store belongs.
 ///
 /// Invariant: the record is durable before the node sends a message or stores a received snapshot.
@@ -36,9 +67,9 @@ pub(crate) struct Identity {
     pub store_id: Vec<u8>,
     /// Distinguishes groups that have the same cluster name but different histories.
     ///
-    /// The value is a checksum of the initial voters and state, or a random number after a
-    /// recovery. It is 0 (unknown) in an adopted group, and on a joining node before its first
-    /// snapshot.
+    /// The value is a checksum of the initial voters, state and membership data, or a random number
+    /// after a recovery. It is 0 (unknown) in an adopted group, and on a joining node before its
+    /// first snapshot.
     #[prost(fixed32, tag = "4")]
     pub origin: u32,
     /// Whether the machine of the last start kept its data in the store.
@@ -185,10 +216,10 @@ impl Identity {
             )
         } else if origin != 0 && self.origin != 0 && origin != self.origin {
             Some(
-                "belongs to a group that began with other voters, another state or another \
-                 recovery; check that equal states give their snapshot's bytes in the same order, \
-                 which a HashMap does not, or else replace the node whose start was wrong by one \
-                 that joins under a new id",
+                "belongs to a group that began with other voters, other membership data, another \
+                 state or another recovery; check that equal states give their snapshot's bytes \
+                 in the same order, which a HashMap does not, or else replace the node whose start \
+                 was wrong by one that joins under a new id",
             )
         } else {
             None

@@ -193,6 +193,7 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     fn step_raft(&mut self, message: Message, sender: Report) {
+        self.membership_data.receive(&message);
         self.followers.step(&mut self.raw, message, sender);
         self.first_catch_up.update(&self.raw.raft);
     }

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use raft::{Config, ReadOnlyOption};
 
+use super::membership_data;
 use crate::config::{SnapshotPayload, StoreOptions};
 use crate::error::{Error, Result};
 
@@ -17,6 +18,9 @@ pub(super) const MESSAGE_BYTES: u64 = 256 << 10;
 
 /// The bytes that an envelope needs at most in addition to one command.
 const ENVELOPE_OVERHEAD_BYTES: u64 = 256;
+
+/// The size of the largest membership data, if envelopes are large enough.
+const MEMBERSHIP_DATA_BYTES_MAX: u64 = 64 << 10;
 
 /// The valid values of [`NodeConfig::envelope_bytes_max`].
 const ENVELOPE_LIMITS: RangeInclusive<u64> = 4 << 10..=1 << 30;
@@ -65,6 +69,12 @@ pub struct NodeConfig {
     /// A larger entry that is in the log already is still sent, with a warning. The limit does not
     /// apply to the snapshots of a [plain `RawNode`](super::Envelope::from_plain).
     pub envelope_bytes_max: u64,
+    /// The [membership data](super::DurableNode::membership_data) with which `bootstrap` and
+    /// `recover` begin a cluster; the default is empty. The other starts do not use it.
+    ///
+    /// All initial members pass the same value, of at most
+    /// [`membership_data_bytes_max`](Self::membership_data_bytes_max).
+    pub initial_membership_data: Vec<u8>,
 }
 
 /// Shows only the id of the options of raft-rs, whose `Config` is not `Debug`.
@@ -98,11 +108,16 @@ impl NodeConfig {
             kept_entries: None,
             in_flight_bytes: 8 << 20,
             envelope_bytes_max: (4 << 20) - (1 << 10),
+            initial_membership_data: Vec::new(),
         }
     }
 
     /// Refuses the options of raft-rs and of the store that are invalid or that a node cannot use.
-    pub(super) fn check(&self, store: &StoreOptions) -> Result<()> {
+    /// Each start makes this check too.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`](crate::ErrorKind::InvalidInput): the text names the option.
+    pub fn check(&self, store: &StoreOptions) -> Result<()> {
         if !ENVELOPE_LIMITS.contains(&self.envelope_bytes_max) {
             let reason = format!(
                 "it is {}; pass a size in {ENVELOPE_LIMITS:?}",
@@ -110,6 +125,12 @@ impl NodeConfig {
             );
             return Err(Error::invalid("envelope_bytes_max", reason));
         }
+
+        membership_data::check_size(
+            "initial_membership_data",
+            &self.initial_membership_data,
+            self.membership_data_bytes_max(),
+        )?;
 
         let raft = self.raft_config(0);
         raft.validate().map_err(invalid_config)?;
@@ -129,8 +150,17 @@ impl NodeConfig {
     }
 
     /// Returns the size of the largest command that fits in an envelope.
-    pub(super) fn command_bytes_max(&self) -> u64 {
-        self.envelope_bytes_max - ENVELOPE_OVERHEAD_BYTES
+    pub fn command_bytes_max(&self) -> u64 {
+        self.envelope_bytes_max
+            .saturating_sub(ENVELOPE_OVERHEAD_BYTES)
+    }
+
+    /// Returns the size of the largest [membership data](super::DurableNode::membership_data).
+    ///
+    /// It is 64 KiB, or a quarter of [`command_bytes_max`](Self::command_bytes_max) if that is
+    /// less, because the value shares an envelope with the members and a small snapshot.
+    pub fn membership_data_bytes_max(&self) -> u64 {
+        MEMBERSHIP_DATA_BYTES_MAX.min(self.command_bytes_max() / 4)
     }
 
     /// Returns the most bytes of entries that share an envelope. raft-rs does not count the tag and
@@ -140,7 +170,7 @@ impl NodeConfig {
     }
 
     /// Returns the most data of a snapshot in one envelope. The other half of an envelope is left
-    /// for the members, which accompany a whole snapshot.
+    /// for the members and their data, which accompany a whole snapshot.
     pub(super) fn chunk_bytes(&self) -> u64 {
         let bytes = match self.raft.max_size_per_msg {
             // To raft-rs, 0 means one entry of any size.

@@ -65,7 +65,7 @@ impl<M: StateMachine> DurableNode<M> {
             applied_index: self.state.index(),
         };
         let mut outbox = std::mem::take(&mut self.comparison.outbox);
-        let mut send = |message, transfer: Option<TransferHeader>| {
+        let mut wrap = |message, transfer: Option<TransferHeader>| {
             let mut envelope = Envelope {
                 cluster,
                 sender,
@@ -74,7 +74,7 @@ impl<M: StateMachine> DurableNode<M> {
                 message,
             };
             outbox.attach_to(&mut envelope);
-            transport(envelope);
+            envelope
         };
 
         let command_bytes_max = self.command_bytes_max;
@@ -89,12 +89,18 @@ impl<M: StateMachine> DurableNode<M> {
                 }
                 _ => {}
             }
-            send(message, None);
+            transport(wrap(message, None));
         })?;
 
         for _ in &snapshots {
             self.state.metrics.count_snapshot("sent");
         }
+
+        let mut send = |message, transfer| {
+            let mut envelope = wrap(message, transfer);
+            self.membership_data.attach_to(&mut envelope);
+            transport(envelope);
+        };
         self.receiver.send(&self.raw.raft, &mut send);
         if let Err(error) = self
             .followers
@@ -297,7 +303,7 @@ impl<M: StateMachine> DurableNode<M> {
             batch = self.identity.add_to(batch);
         }
 
-        batch.write_checked()
+        self.membership_data.write_ready(batch, ready)
     }
 
     /// Restores the snapshot that the last Ready has stored, and discards the work that it
@@ -362,11 +368,9 @@ impl<M: StateMachine> DurableNode<M> {
         // Sync the commit. Otherwise the node could restart with the former members, whose majority
         // may be gone.
         let raft = &mut self.raw.raft;
-        raft.store()
-            .batch()
-            .set_commit(entry.index)
-            .must_sync()
-            .write()?;
+        let commit = raft.store().batch().set_commit(entry.index).must_sync();
+        self.membership_data
+            .write_change(commit, entry.index, &change)?;
         log::debug!("node {} has the members {members:?}", raft.id);
 
         // The request ends when the group is not, or no longer, in a joint configuration.

@@ -25,6 +25,7 @@ use super::fuse::Fuse;
 use super::identity::Identity;
 use super::logger::raft_logger;
 use super::machine::{DataLocation, StateMachine};
+use super::membership_data::{MembershipData, MembershipRecord};
 use super::options::{APPLY_BYTES_MAX, NodeConfig, invalid_config};
 use super::ownership;
 use super::pacing::Window;
@@ -49,8 +50,8 @@ const BOOTSTRAP_TERM: u64 = 1;
 
 impl<M: StateMachine> DurableNode<M> {
     /// Starts an initial member of a new group on an empty store. All initial members pass the same
-    /// `voters`, and machines whose snapshots have the same bytes. Otherwise they refuse each
-    /// other's messages.
+    /// `voters` and [`NodeConfig::initial_membership_data`], and machines whose snapshots have the
+    /// same bytes. Otherwise they refuse each other's messages.
     ///
     /// Call it once per node, on a command of the operator. A node that has lost its store has
     /// also lost its votes, so its replacement has to [`join`](Self::join) under a new id. In case
@@ -84,15 +85,19 @@ impl<M: StateMachine> DurableNode<M> {
         let metadata = snapshot_metadata(BOOTSTRAP_INDEX, BOOTSTRAP_TERM, &members);
         let snapshot = applier.stage_snapshot(&storage, &metadata, &Attempt::default())?;
 
-        // Initial members get the same origin if their states and voters are the same. The origin
-        // must not be 0, which means "unknown".
+        // Initial members get the same origin if their states, voters and membership data are the
+        // same. The origin must not be 0, which means "unknown".
+        let data = &config.initial_membership_data;
         let mut checksum = reference_of(&snapshot.record).data_crc;
         for id in &members.voters {
             checksum = crc32c::crc32c_append(checksum, &id.to_be_bytes());
         }
-        identity.origin = checksum.max(1);
+        identity.origin = crc32c::crc32c_append(checksum, data).max(1);
 
-        identity.batch(&storage).bootstrap_from(snapshot).write()?;
+        let batch = identity.batch(&storage).bootstrap_from(snapshot);
+        MembershipData::default()
+            .replace_in(batch, BOOTSTRAP_INDEX, data)
+            .write()?;
         DurableNode::start(storage, config, applier, identity, "bootstrap")
     }
 
@@ -155,7 +160,9 @@ impl<M: StateMachine> DurableNode<M> {
 
     /// Forms a new cluster after the loss of a majority, with this node as its only member. The
     /// store is that of a surviving member, or a [restored](crate::RaftStore::restore) backup.
-    /// `config` needs a new name of the cluster, and may have any id.
+    /// `config` needs a new name of the cluster, and may have any id. Its
+    /// [`initial_membership_data`](NodeConfig::initial_membership_data), even if empty, replaces a
+    /// former value at a higher index.
     ///
     /// The machine gets every command of the log, also the uncommitted ones, whose clients may have
     /// seen any outcome. **Commands that this store lacks are lost.** External data is not a part
@@ -175,13 +182,16 @@ impl<M: StateMachine> DurableNode<M> {
     pub fn recover(storage: RaftMachineStorage, config: NodeConfig, machine: M) -> Result<Self> {
         let mut identity = new_identity(&storage, &config)?;
         let mut former_identity = check_recoverable(&storage, &config)?;
+        let former_data = MembershipData::load(&storage)?;
         let applier = Applier::new(machine, &storage)?;
         let mut state = resume_machine(&storage, &config, applier, &mut former_identity)?;
 
         // Commit the whole log. It then contradicts the log of the former cluster, so the same
         // write marks the store, which from now on refuses every start except `recover`.
         former_identity.is_recovering = true;
-        let end = commit_all(&storage, &former_identity)?;
+        commit_all(&storage, &former_identity)?;
+        extend_log_past(&storage, former_data.index)?;
+        let end = storage.log_range().end;
         log::debug!("node {} recovers the entries before {end}", identity.node);
 
         // Apply the commands with this node as the only member. The configuration changes in the
@@ -206,7 +216,10 @@ impl<M: StateMachine> DurableNode<M> {
         identity.has_data_in_store = former_identity.has_data_in_store;
         identity.has_data_in_memory = former_identity.has_data_in_memory;
         identity.row_families = former_identity.row_families;
-        identity.batch(&storage).compact(end).write()?;
+        let batch = identity.batch(&storage).compact(end);
+        former_data
+            .replace_in(batch, end - 1, &config.initial_membership_data)
+            .write()?;
 
         let state = AppliedState::new(&storage, &config, state.applier)?;
         DurableNode::start_raft(storage, &config, state, identity, "recover")
@@ -251,10 +264,12 @@ impl<M: StateMachine> DurableNode<M> {
             FirstCatchUp::Complete
         };
 
+        let membership_data = MembershipRecord::load(&storage, config.membership_data_bytes_max())?;
         let mut node = DurableNode {
             raw: RawNode::new(&raft_config, storage.with_snapshot_references(), &logger)
                 .map_err(invalid_config)?,
             identity,
+            membership_data,
             first_catch_up,
             state,
             requests: Requests::new(random_id()?, raft_config.election_tick),
@@ -312,16 +327,11 @@ fn resume_machine<M: StateMachine>(
 }
 
 /// Commits the whole log by appending an empty entry of a new term, atomically with `identity`.
-///
-/// Returns the end of the log, which is the index after the new entry. That entry is later than any
-/// stored snapshot.
-fn commit_all(storage: &RaftMachineStorage, identity: &Identity) -> Result<u64> {
+/// That entry is later than any stored snapshot.
+fn commit_all(storage: &RaftMachineStorage, identity: &Identity) -> Result<()> {
     let end = storage.log_range().end;
     let last_term = storage.term_at(end - 1)?;
-
-    let mut entry = Entry::default();
-    entry.index = end;
-    entry.term = last_term.max(storage.hard_state().term) + 1;
+    let entry = empty_entry(end, last_term.max(storage.hard_state().term) + 1);
 
     let mut hard_state = HardState::default();
     hard_state.term = entry.term;
@@ -332,8 +342,33 @@ fn commit_all(storage: &RaftMachineStorage, identity: &Identity) -> Result<u64> 
         .batch(storage)
         .append(&entries)
         .set_hard_state(&hard_state)
-        .write()?;
-    Ok(hard_state.commit + 1)
+        .write()
+}
+
+/// Appends and commits empty entries until the last one is after `index`.
+///
+/// A snapshot can bring membership data from beyond the end of the log. The values of a recovered
+/// cluster need higher indexes than that one.
+fn extend_log_past(storage: &RaftMachineStorage, index: u64) -> Result<()> {
+    const ENTRIES_PER_WRITE: u64 = 1 << 14;
+
+    let term = storage.hard_state().term;
+    let mut last = storage.log_range().end - 1;
+    while last <= index {
+        let first = last + 1;
+        last = index.min(last + ENTRIES_PER_WRITE) + 1;
+
+        let entries = Vec::from_iter((first..=last).map(|index| empty_entry(index, term)));
+        storage.batch().append(&entries).set_commit(last).write()?;
+    }
+    Ok(())
+}
+
+fn empty_entry(index: u64, term: u64) -> Entry {
+    let mut entry = Entry::default();
+    entry.index = index;
+    entry.term = term;
+    entry
 }
 
 /// Checks that the store can form the new cluster of `config`, and returns its former identity.

@@ -53,6 +53,10 @@ pub(super) struct AppliedState<M> {
     retention: LogRetention,
     /// Set by the store when a follower needs a newer snapshot, as each new node does.
     needs_snapshot: Arc<AtomicBool>,
+    /// The index that a snapshot has to reach to serve the pending requests of the application.
+    requested_index: Option<u64>,
+    /// Whether a job has ended during such a request, and the application has yet to see its result.
+    has_unseen_snapshot: bool,
     job: Option<SnapshotJob>,
     /// Whether a job has ended since the last call of `snapshot_and_compact`.
     has_job_ended: bool,
@@ -103,6 +107,8 @@ impl<M: StateMachine> AppliedState<M> {
             index: storage.applied_index(),
             retention: measure_log(storage, config)?,
             needs_snapshot,
+            requested_index: None,
+            has_unseen_snapshot: false,
             job: None,
             has_job_ended: false,
             election_ticks: config.raft.election_tick,
@@ -193,16 +199,38 @@ impl<M: StateMachine> AppliedState<M> {
         self.needs_snapshot.store(true, Ordering::Relaxed);
     }
 
-    /// Creates a snapshot if a follower needs one, and compacts the log if that is due.
+    /// Returns the index of the stored snapshot, or 0.
+    pub(super) fn snapshot_index(&self) -> u64 {
+        self.storage.log().state(|state| state.snapshot_index())
+    }
+
+    pub(super) fn request_snapshot(&mut self) {
+        self.requested_index = Some(self.index);
+    }
+
+    /// Creates a snapshot if a follower or the application needs one, and compacts the log if due.
     ///
     /// `first_needed` returns the index of the first entry that a follower still needs.
     pub(super) fn snapshot_and_compact(
         &mut self,
         first_needed: impl Fn() -> Option<u64>,
     ) -> Result<()> {
+        if self
+            .requested_index
+            .is_some_and(|index| index <= self.snapshot_index())
+        {
+            self.requested_index = None;
+        }
+
+        // A compaction or a further job could discard the snapshot before any status has shown it.
+        if std::mem::take(&mut self.has_unseen_snapshot) {
+            return Ok(());
+        }
+
         // The flag can be cleared even if no snapshot is possible now, because raft-rs repeats its
         // request for as long as a follower needs a snapshot.
-        if self.needs_snapshot.swap(false, Ordering::Relaxed)
+        let is_needed = self.needs_snapshot.swap(false, Ordering::Relaxed);
+        if (is_needed || self.requested_index.is_some())
             && self.may_snapshot()
             && !self.must_wait_for_transfer()
         {
@@ -390,6 +418,7 @@ impl<M: StateMachine> AppliedState<M> {
         };
 
         self.has_job_ended = true;
+        self.has_unseen_snapshot = self.requested_index.is_some();
         self.end_snapshot(staged, &job.attempt)
     }
 

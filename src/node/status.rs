@@ -22,6 +22,12 @@ pub struct Status {
     pub commit_index: u64,
     /// The last index that the node has applied.
     pub applied_index: u64,
+    /// The index of the stored snapshot, or 0 without one. It can return to 0 if the machine's data
+    /// is durable without a snapshot.
+    pub snapshot_index: u64,
+    /// The ticks for which the oldest unsynced write has waited, or 0 if there is none. Only a node
+    /// with a [waker](super::DurableNode::set_waker) has such writes between its calls.
+    pub write_wait_ticks: usize,
     /// Whether the node's disk was too full for proposals or for a snapshot at the last tick.
     pub is_disk_full: bool,
     /// Whether the state is close to the size that a member with an equal disk can no longer

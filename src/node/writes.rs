@@ -218,6 +218,16 @@ impl PendingWrites {
         }
     }
 
+    /// Returns the ticks since the submission of the oldest write that is not durable, or 0.
+    pub(super) fn oldest_unsynced_ticks(&self) -> usize {
+        let Some(completions) = &self.completions else {
+            return 0;
+        };
+
+        let completed = completions.lock().count;
+        self.writes.get(completed).map_or(0, |write| write.ticks)
+    }
+
     /// Returns whether a leader should send its new entries now. The proposals that arrive during a
     /// sync share the next one, so they also share their messages, but wait for at most a tick.
     pub(super) fn take_send_turn(&mut self) -> bool {
