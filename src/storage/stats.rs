@@ -13,7 +13,8 @@ pub struct Stats {
     pub queued_bytes: usize,
     /// The accepted writes.
     pub writes: u64,
-    /// The batches that were written to the WAL. Concurrent writes share a batch.
+    /// The batches that were written to the WAL. Concurrent writes share a batch, and a write
+    /// without changes needs none.
     pub batches: u64,
     /// The batches that a blocking caller has written on its own thread, because the queue was
     /// empty.

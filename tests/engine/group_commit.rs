@@ -56,6 +56,23 @@ fn single_caller_writes_and_syncs_inline() {
     assert_eq!(stats.syncs, 10);
 }
 
+/// Regression: empty writes counted as batches unless they happened to share one with changes, so
+/// the count depended on the speed of the committer.
+#[test]
+fn writes_without_changes_are_no_batches() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::open_or_create(dir.path(), StoreOptions::default()).unwrap();
+    storage.append(&[entry(1, 1, "x")]).unwrap();
+
+    storage.batch().must_sync().write().unwrap();
+    drop(hold_up(&storage));
+
+    let stats = storage.store().stats();
+    assert_eq!(stats.writes, 3);
+    assert_eq!(stats.batches, 1);
+    assert_eq!(stats.inline_batches, 1);
+}
+
 /// Sixteen threads append to a group each, in rounds of 20 entries, until there have been fewer
 /// batches and syncs than writes. Each entry must be durable when its append returns.
 #[test]
@@ -169,7 +186,7 @@ fn queued_writes_share_a_batch_and_a_sync() {
         assert_eq!(stats.writes, 1 + 100 * index);
 
         // One round is enough in practice; the scheduler decides which writes share a batch.
-        if stats.batches < stats.writes && stats.syncs < stats.writes {
+        if stats.batches < 100 * index && stats.syncs < stats.writes {
             break;
         }
 

@@ -781,7 +781,10 @@ impl<J: Journal> CommitQueue<J> {
         let ticket = self.next_ticket(&mut state);
         state.writing = true;
         state.inline = true;
-        state.stats.inline += 1;
+        if request.changes.is_some() {
+            state.stats.batches += 1;
+            state.stats.inline += 1;
+        }
         drop(state);
 
         let written = match request.changes {
@@ -828,10 +831,11 @@ impl<J: Journal> CommitQueue<J> {
             .iter_mut()
             .filter_map(|accepted| accepted.request.changes.take())
             .collect();
-        let written = if changes.is_empty() {
-            Ok(())
-        } else {
+        let has_changes = !changes.is_empty();
+        let written = if has_changes {
             self.journal.write(&changes)
+        } else {
+            Ok(())
         };
         // Free the buffers before taking the lock again, so that no other thread waits for that.
         drop(changes);
@@ -845,6 +849,7 @@ impl<J: Journal> CommitQueue<J> {
         let mut state = self.state.lock();
         state.writing = false;
         state.unsynced_bytes += bytes;
+        state.stats.batches += u64::from(has_changes);
         if let Err(cause) = self.end_write(&mut state, ticket, written) {
             if let Some(first) = batch.front_mut() {
                 first.cause = Some(Box::new(cause));
@@ -890,7 +895,6 @@ impl<J: Journal> CommitQueue<J> {
         ticket: u64,
         written: Result<(), J::Error>,
     ) -> Result<(), J::Error> {
-        state.stats.batches += 1;
         match written {
             Ok(()) => {
                 self.written.store(ticket, Ordering::Release);
