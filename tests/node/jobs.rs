@@ -202,3 +202,56 @@ fn first_entry_of_an_adopted_log_is_deleted_without_a_job() {
 
     assert_eq!(cluster.node(1).status().first_index, 2);
 }
+
+#[test]
+fn requested_snapshot_is_created_unless_the_stored_one_is_current() {
+    for place in PLACES {
+        let mut cluster = Cluster::new(1, place);
+        cluster.propose(1);
+        assert_eq!(cluster.node(1).status().snapshot_index, 1);
+
+        cluster.node(1).request_snapshot();
+        cluster.output(1);
+        let status = cluster.node(1).status();
+        assert_eq!(status.snapshot_index, status.applied_index);
+
+        cluster.node(1).request_snapshot();
+        cluster.propose(1);
+        assert_eq!(
+            cluster.node(1).status().snapshot_index,
+            status.snapshot_index
+        );
+    }
+}
+
+#[test]
+fn request_during_an_older_job_starts_another_one() {
+    let mut cluster = with_open_jobs(1);
+    cluster.propose(1);
+    cluster.node(1).request_snapshot();
+
+    for _ in 0..2 {
+        cluster.tick(&[1], 1);
+        assert!(cluster.finish_job(1));
+    }
+
+    let status = cluster.node(1).status();
+    assert_eq!(status.snapshot_index, status.applied_index);
+}
+
+/// The log outgrows its limit during the job, and data in the store needs no snapshot.
+#[test]
+fn status_shows_a_requested_snapshot_before_a_compaction_discards_it() {
+    let mut cluster = freezing_cluster(1, Place::Store);
+    let index = cluster.node(1).status().applied_index;
+    cluster.node(1).request_snapshot();
+    cluster.settle();
+    cluster.run(1, Load::writes(4 * KEPT_ENTRIES, 2));
+
+    assert!(cluster.finish_job(1));
+    assert_eq!(cluster.node(1).status().snapshot_index, index);
+
+    cluster.tick(&[1], 2);
+    assert_eq!(cluster.node(1).status().snapshot_index, 0);
+    assert_eq!(cluster.node(1).machine().freezes, 1);
+}

@@ -107,5 +107,10 @@ fn start_refuses_a_limit_out_of_range() {
     for limit in [0, SMALLEST_LIMIT - 1, u64::MAX] {
         cluster.setup.config.envelope_bytes_max = limit;
         assert_refused(cluster.start(1, Node::join), InvalidInput, OPTION);
+
+        let config = &cluster.setup.config;
+        assert_refused(config.check(&cluster.setup.options), InvalidInput, OPTION);
+        assert!(config.command_bytes_max() <= limit);
+        assert!(config.membership_data_bytes_max() <= limit);
     }
 }

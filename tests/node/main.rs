@@ -29,6 +29,7 @@ mod jobs;
 mod limits;
 mod loads;
 mod machines;
+mod membership_data;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod plain_loops;

@@ -9,6 +9,8 @@
 //! Two of three starts give the node a waker. Its syncs end late, and a power cut loses the writes
 //! that wait for them.
 //!
+//! Many configuration changes of `DurableNode`s have membership data.
+//!
 //! In each third run, all nodes have the snapshots of a `RowMachine`, and some commands delete a
 //! range.
 //!

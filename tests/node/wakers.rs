@@ -342,3 +342,18 @@ fn slow_links_refuse_writes_during_slow_syncs() {
     assert!(tally.applied > 0);
     assert_eq!(tally.unknown, 0);
 }
+
+#[test]
+fn status_shows_the_wait_of_the_oldest_unsynced_write() {
+    let mut cluster = new_cluster(1);
+    set_sync_time(&mut cluster, &[1], Duration::MAX);
+    for ticks in [0, 3, 6] {
+        cluster.tick(&[1], 3);
+        cluster.propose(1);
+        assert_eq!(cluster.node(1).status().write_wait_ticks, ticks);
+    }
+
+    cluster.node(1).storage().sync().unwrap();
+
+    assert_eq!(cluster.node(1).status().write_wait_ticks, 0);
+}

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raft::eraftpb::{ConfChange, ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType};
 use raft::storage::MemStorage;
 use raft::{Config, RawNode, StateRole};
-use raft_rocks::node::Outcome;
+use raft_rocks::node::{MembershipData, Outcome};
 use raft_rocks::{RaftMachineStorage, RaftMessage};
 
 use super::counters::{Counters, RESET, RESET_FROM};
@@ -34,7 +34,14 @@ pub enum Request {
 ///    majority need not overlap that of the others (`findings/raft-lost-commit.sh`). It also knows that of
 ///    each change that it has applied, because removed nodes may be gone.
 /// 6. An outcome is true, and a read sees all entries that were committed before it began.
+/// 7. The membership data of a node is committed, and never gets older. It is at least as new as the
+///    applied entries, unless a plain `RawNode` may have dropped it.
 pub struct History {
+    pub has_plain_nodes: bool,
+    /// The committed membership data, by index.
+    membership_values: BTreeMap<u64, Vec<u8>>,
+    /// The index of the last membership data of each node.
+    membership_indexes: BTreeMap<u64, u64>,
     pub entries: BTreeMap<u64, Entry>,
     /// The configurations, by the index from which they are in force.
     configurations: BTreeMap<u64, ConfState>,
@@ -61,12 +68,20 @@ pub fn is_change(entry: &Entry) -> bool {
     entry.get_entry_type() != EntryType::EntryNormal
 }
 
+/// Returns the membership data for the change with this index and term.
+pub fn membership_value(index: u64, term: u64) -> Vec<u8> {
+    format!("value {index} of term {term}").into()
+}
+
 impl History {
     pub fn new(initial_members: &[u64]) -> Self {
         let first = ConfState::from((initial_members.to_vec(), vec![]));
         let storage = MemStorage::new_with_conf_state(first.clone());
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         History {
+            has_plain_nodes: false,
+            membership_values: [(0, Vec::new())].into(),
+            membership_indexes: BTreeMap::new(),
             entries: BTreeMap::new(),
             configurations: [(0, first)].into(),
             changer: RawNode::new(&Config::new(u64::MAX), storage, &logger).unwrap(),
@@ -105,6 +120,12 @@ impl History {
                 changer.apply_conf_change(&ConfChangeV2::from_bytes(data).unwrap())
             }
         };
+
+        // The context is the last field of an encoded change.
+        let value = membership_value(entry.index, entry.term);
+        if changed.is_ok() && data.ends_with(&value) {
+            self.membership_values.insert(entry.index, value);
+        }
         self.configurations
             .extend(changed.map(|members| (entry.index, sorted(members))));
     }
@@ -211,6 +232,33 @@ impl History {
         assert!(
             counters == self.counters_at(index),
             "data of node {id} at {index}, with {applied} applied"
+        );
+    }
+
+    /// Checks invariant 7 on a node that has applied the entries up to `applied`.
+    pub fn check_membership_data(&mut self, id: u64, applied: u64, data: &MembershipData) {
+        let index = data.index;
+        let committed = self.membership_values.get(&index);
+        assert_eq!(
+            Some(&data.bytes),
+            committed,
+            "membership data of node {id} at {index}"
+        );
+
+        let previous = self.membership_indexes.insert(id, index).unwrap_or(0);
+        assert!(
+            index >= previous,
+            "membership data of node {id} goes from {previous} to {index}"
+        );
+
+        let (due, _) = self
+            .membership_values
+            .range(..=applied)
+            .next_back()
+            .unwrap();
+        assert!(
+            index >= *due || self.has_plain_nodes,
+            "node {id} lacks the membership data at {due}"
         );
     }
 

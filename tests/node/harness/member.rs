@@ -149,6 +149,9 @@ impl Member {
             .is_some();
         let has_rows = self.setup.place == Place::Rows;
         self.is_plain = rng.u8(..4) == 0 && !has_limit && !has_rows;
+        if let Some(history) = &self.shared.history {
+            history.borrow_mut().has_plain_nodes |= self.is_plain;
+        }
         if self.is_plain
             && let Some(voters) = initial_members
         {
@@ -327,6 +330,9 @@ impl Member {
                 let mut history = history.borrow_mut();
                 history.check_role(running.raw());
                 History::check_own_copy(running.raw());
+                if let Running::Durable(node, _) = running {
+                    history.check_membership_data(self.id, applied, node.membership_data());
+                }
                 if self.checked_index.replace(applied) != Some(applied) {
                     history.check_state(running.raw(), running.data());
                 }

@@ -11,7 +11,7 @@ use raft_rocks_testkit::DEADLINE;
 
 use super::counters::{Counters, Machine};
 use super::embed_async::{self, Result, Written};
-use super::history::Request;
+use super::history::{Request, membership_value};
 use super::probe::Probe;
 use super::setup::CLUSTER;
 use crate::common::deadline::LoopDeadline;
@@ -138,7 +138,7 @@ impl Running {
     pub fn change_members(&mut self, changes: &[(ConfChangeType, u64)]) {
         match self {
             Durable(node, requests) => {
-                requests.extend(proposal(node.change_members(changes), node))
+                requests.extend(proposal(change_with_some_data(node, changes), node))
             }
             Plain(node, ..) => {
                 let (action, id) = changes[0];
@@ -197,6 +197,21 @@ impl Running {
             }
         }
     }
+}
+
+/// Proposes a change. It has membership data at every second index, and if it is refused without.
+fn change_with_some_data(
+    node: &mut DurableNode<Machine>,
+    changes: &[(ConfChangeType, u64)],
+) -> raft_rocks::Result<RequestId> {
+    let status = node.status();
+    let index = status.last_index + 1;
+    if index.is_multiple_of(2)
+        && let Ok(request) = node.change_members(changes)
+    {
+        return Ok(request);
+    }
+    node.change_members_with_data(changes, membership_value(index, status.term))
 }
 
 /// Returns whether a member has an entry of the leader's term, without which a `DurableNode` may
