@@ -8,7 +8,7 @@ mod view;
 mod watch;
 
 use anyhow::Result;
-use raft_rocks_grpc::ClientError;
+use raft_rocks_driver_grpc::ClientError;
 use serde_json::{Value, json};
 
 use self::connection::{Connection, block_on};

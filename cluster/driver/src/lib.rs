@@ -4,7 +4,7 @@
 //! 1. Implement the engine's [`StateMachine`](raft_rocks::node::StateMachine), or [`BatchMachine`]
 //!    if the state is on disk.
 //! 2. Open a store with [`store_options`], and create one [`Host`] for it.
-//!    `raft_rocks_grpc::listen` returns a host that uses gRPC; [`Host::new`] takes your own
+//!    `raft_rocks_driver_grpc::listen` returns a host that uses gRPC; [`Host::new`] takes your own
 //!    [`Transport`].
 //! 3. Start a [`Node`] for each group with [`Builder::start`]. With [`Origin::Members`], the driver
 //!    finds out whether the node creates a cluster, joins one or restarts.

@@ -31,7 +31,7 @@ pub struct HostOptions {
     /// The time between two ticks. Default: 100 ms.
     pub tick: Duration,
     /// The runtime on which Raft runs. Default: `None`, which starts one dedicated thread;
-    /// `raft_rocks_grpc::listen` documents its own choice.
+    /// `raft_rocks_driver_grpc::listen` documents its own choice.
     ///
     /// Sharing the transport's runtime saves thread switches, but a task that blocks there also
     /// delays heartbeats. The runtime needs timers, and must run until all nodes have stopped.

@@ -33,7 +33,7 @@ use raft_rocks_driver::{
     Consistency, ErrorKind, GroupId, HostOptions, JoinOptions, Node, NodeId, NodeOptions, Origin,
     RequestError,
 };
-use raft_rocks_grpc::{Party, Tls};
+use raft_rocks_driver_grpc::{Party, Tls};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -228,7 +228,7 @@ pub async fn run(flags: Flags, store: StoreOptions, options: NodeOptions) -> Res
         Some(Party::Node(number)) => number.first_id(),
         _ => NodeId(1),
     };
-    let (host, _server) = raft_rocks_grpc::listen_on(peers, HostOptions::new(address), tls)?;
+    let (host, _server) = raft_rocks_driver_grpc::listen_on(peers, HostOptions::new(address), tls)?;
 
     let mut recovery = RecoveryOptions::default();
     recovery.store = store;

@@ -48,8 +48,8 @@ type VersionedCalls = Calls<InterceptedService<Channel, AddVersion>>;
 /// client retries requests that the cluster cannot serve yet, until its timeout.
 ///
 /// ```no_run
-/// # async fn run() -> Result<(), raft_rocks_grpc::ClientError> {
-/// let mut client = raft_rocks_grpc::ClusterClient::connect("127.0.0.1:7482", None).await?;
+/// # async fn run() -> Result<(), raft_rocks_driver_grpc::ClientError> {
+/// let mut client = raft_rocks_driver_grpc::ClusterClient::connect("127.0.0.1:7482", None).await?;
 /// let status = client.status().await?;
 /// println!("node {} of {}", status.id, status.members.len());
 /// # Ok(())

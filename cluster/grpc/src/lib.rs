@@ -21,7 +21,7 @@
 //! # use raft_rocks_driver::{HostOptions, NodeNumber, NodeOptions, Origin, BatchMachine, store_options};
 //! # use raft_rocks::{RaftStore, StoreOptions};
 //! # async fn start(machine: impl BatchMachine) -> Result<(), Box<dyn std::error::Error>> {
-//! let (host, _port) = raft_rocks_grpc::listen(HostOptions::new("10.0.0.1:7482"), None).await?;
+//! let (host, _port) = raft_rocks_driver_grpc::listen(HostOptions::new("10.0.0.1:7482"), None).await?;
 //! let store = RaftStore::open_or_create("data", store_options(StoreOptions::default()))?;
 //! let builder = host.builder(store.group(1)?, machine, NodeOptions::default())?;
 //! // Every host has the same list, at every start.

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use common::{Cluster, until};
 use raft_rocks_driver::{Consistency, HostOptions, MemberChange, NodeId, NodeNumber, Session};
-use raft_rocks_grpc::certs::{Authority, CertsError, Pem};
-use raft_rocks_grpc::{
+use raft_rocks_driver_grpc::certs::{Authority, CertsError, Pem};
+use raft_rocks_driver_grpc::{
     ClientError, ClusterClient, ListenError, PROTOCOL, PROTOCOL_KEY, Party, Server, Tls, TlsError,
     proto,
 };
@@ -260,7 +260,8 @@ async fn host_listens_once_its_certificates_and_address_are_corrected() {
     assert!(matches!(own.renew(&foreign), Err(TlsError::Untrusted(_))));
     assert!(own.renew(&tls(Party::Node(NodeNumber(1)))).unwrap());
 
-    let listen = |address: &str, tls| raft_rocks_grpc::listen(HostOptions::new(address), Some(tls));
+    let listen =
+        |address: &str, tls| raft_rocks_driver_grpc::listen(HostOptions::new(address), Some(tls));
     let address = common::free_address();
     let refused = listen(&address, tls(Party::Client)).await.err();
     assert!(

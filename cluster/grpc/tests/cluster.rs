@@ -15,12 +15,14 @@ use raft_rocks_driver::{
     HostOptions, NodeId, NodeInfo, NodeNumber, Packet, PacketError, ReceiveError, SendError,
     Transport,
 };
-use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::internal::client_config;
-use raft_rocks_grpc::proto::cluster_client::ClusterClient;
-use raft_rocks_grpc::proto::peer_client::PeerClient;
-use raft_rocks_grpc::proto::{Empty, Frame, ProposeRequest, ReadRequest};
-use raft_rocks_grpc::{GrpcTransport, LEADER_KEY, PROTOCOL_KEY, Party, Tls, TransportOptions};
+use raft_rocks_driver_grpc::certs::Authority;
+use raft_rocks_driver_grpc::internal::client_config;
+use raft_rocks_driver_grpc::proto::cluster_client::ClusterClient;
+use raft_rocks_driver_grpc::proto::peer_client::PeerClient;
+use raft_rocks_driver_grpc::proto::{Empty, Frame, ProposeRequest, ReadRequest};
+use raft_rocks_driver_grpc::{
+    GrpcTransport, LEADER_KEY, PROTOCOL_KEY, Party, Tls, TransportOptions,
+};
 use tokio::net::TcpSocket;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
@@ -554,7 +556,7 @@ async fn host_without_recovery_counts_the_packets_for_it() {
 async fn closed_port_can_be_bound_again_at_once() {
     let address = common::free_address();
     for _ in 0..2 {
-        let listening = raft_rocks_grpc::listen(HostOptions::new(&address), None);
+        let listening = raft_rocks_driver_grpc::listen(HostOptions::new(&address), None);
         let (_host, port) = listening.await.unwrap();
         // The yield lets the server begin to accept connections.
         tokio::task::yield_now().await;

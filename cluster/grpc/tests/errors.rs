@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use expect_test::expect_file;
 use raft_rocks_driver::{NodeId, RequestError};
-use raft_rocks_grpc::certs::CertsError;
-use raft_rocks_grpc::{AddError, ClientError, TlsError};
+use raft_rocks_driver_grpc::certs::CertsError;
+use raft_rocks_driver_grpc::{AddError, ClientError, TlsError};
 
 #[test]
 fn error_types() {

@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use common::{Cluster, DEADLINE, until};
 use raft_rocks_driver::{NodeId, NodeNumber};
-use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::{AddError, ClientError, ClusterClient, Newcomer, Party, Tls, add_member};
+use raft_rocks_driver_grpc::certs::Authority;
+use raft_rocks_driver_grpc::{
+    AddError, ClientError, ClusterClient, Newcomer, Party, Tls, add_member,
+};
 
 /// The values of `as_voter` in `ClusterClient::add`.
 const AS_VOTER: bool = true;
@@ -203,10 +205,10 @@ async fn dropped_server_ends_its_calls() {
     let mut cluster = Cluster::without_tls();
     cluster.bootstrap().await;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let invitations = raft_rocks_grpc::Invitations::default();
+    let invitations = raft_rocks_driver_grpc::Invitations::default();
     let node = &cluster.nodes[&1];
     let address = listener.local_addr().unwrap();
-    let server = raft_rocks_grpc::Server::new(node.host().transport_handle(), None);
+    let server = raft_rocks_driver_grpc::Server::new(node.host().transport_handle(), None);
     let served = server
         .with_invitations(&invitations)
         .serve(listener, std::future::pending());

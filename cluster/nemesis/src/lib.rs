@@ -8,7 +8,7 @@
 //! - [`fault`]: the faults of a cluster under load.
 //! - [`run`]: many runs with random faults. [`demo`]: one scripted run with commentary.
 //! - [`corruption`]: corruption of the files of one node, in many cases.
-//! - [`sharded`]: hosts of many groups under faults, with the sharded counter of `raft-rocks-grpc`.
+//! - [`sharded`]: hosts of many groups under faults, with the sharded counter of `raft-rocks-driver-grpc`.
 
 pub mod admin;
 pub mod checker;

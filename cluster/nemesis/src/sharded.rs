@@ -1,4 +1,4 @@
-//! Histories of the sharded counter, the example of `raft-rocks-grpc`, under faults.
+//! Histories of the sharded counter, the example of `raft-rocks-driver-grpc`, under faults.
 //!
 //! Each history has new hosts. The seed determines all random choices, but not the timing.
 

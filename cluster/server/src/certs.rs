@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, bail};
 use clap::Args;
 use raft_rocks_driver::NodeNumber;
-use raft_rocks_grpc::Party;
-use raft_rocks_grpc::certs::{Authority, Pem};
+use raft_rocks_driver_grpc::Party;
+use raft_rocks_driver_grpc::certs::{Authority, Pem};
 
 /// Create a certificate, and first the cluster's authority if it does not exist
 #[derive(Clone, Debug, Args)]

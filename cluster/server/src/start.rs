@@ -12,7 +12,7 @@ use raft_rocks_driver::{
     Identity, JoinOptions, Membership, Node, NodeId, NodeNumber, NodeOptions, Origin, RequestError,
     StartError,
 };
-use raft_rocks_grpc::{Invitation, Invitations};
+use raft_rocks_driver_grpc::{Invitation, Invitations};
 
 use crate::hex::to_hex;
 use crate::kv::Machine;

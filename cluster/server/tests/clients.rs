@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use common::Cluster;
-use raft_rocks_grpc::certs::Authority;
+use raft_rocks_driver_grpc::certs::Authority;
 use raft_rocks_server::settings::client_tls::ClientTls;
 use raft_rocks_testkit::environment::skip;
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use common::{Client, Cluster, Connect, until};
 use raft_rocks_driver::{NodeId, NodeNumber};
-use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::{Party, Tls};
+use raft_rocks_driver_grpc::certs::Authority;
+use raft_rocks_driver_grpc::{Party, Tls};
 use raft_rocks_server::instance::Instance;
 use raft_rocks_server::service::address::client_address;
 use raft_rocks_server::settings::config::{Backend, ReadConsistency, Redirect};

@@ -15,9 +15,9 @@ use common::{Cluster, Connect, FIRST_REPLACEMENT_OF_3, until, until_members_reco
 use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{VerifyOnOpen, keys};
 use raft_rocks_driver::{NodeId, NodeNumber};
-use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::internal::{SupplyError, fetch_entries};
-use raft_rocks_grpc::{Party, Tls};
+use raft_rocks_driver_grpc::certs::Authority;
+use raft_rocks_driver_grpc::internal::{SupplyError, fetch_entries};
+use raft_rocks_driver_grpc::{Party, Tls};
 use raft_rocks_server::instance::Instance;
 use raft_rocks_server::settings::config::Backend;
 

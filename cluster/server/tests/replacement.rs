@@ -19,8 +19,8 @@ use common::{
     until, until_members_recorded,
 };
 use raft_rocks_driver::{NodeId, NodeNumber, StartError};
-use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::{Party, Tls};
+use raft_rocks_driver_grpc::certs::Authority;
+use raft_rocks_driver_grpc::{Party, Tls};
 use raft_rocks_server::instance::Instance;
 use raft_rocks_server::settings::config::OnCorruption;
 use raft_rocks_server::testing::change_value;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use raft_rocks_driver::{MemberChange, NodeId};
-use raft_rocks_grpc::ClusterClient;
-use raft_rocks_grpc::proto::Member;
+use raft_rocks_driver_grpc::ClusterClient;
+use raft_rocks_driver_grpc::proto::Member;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 

@@ -1,7 +1,7 @@
 //! Connections to running nodes.
 
 use anyhow::{Context as _, Result, bail};
-use raft_rocks_grpc::{ClientError, ClusterClient, Tls};
+use raft_rocks_driver_grpc::{ClientError, ClusterClient, Tls};
 
 use super::view::View;
 use crate::args::online::{Target, TlsArgs};

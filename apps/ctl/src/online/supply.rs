@@ -3,8 +3,8 @@
 use anyhow::Result;
 use raft_rocks::tools::View;
 use raft_rocks_driver::Identity;
-use raft_rocks_grpc::Tls;
-use raft_rocks_grpc::internal::fetch_entries;
+use raft_rocks_driver_grpc::Tls;
+use raft_rocks_driver_grpc::internal::fetch_entries;
 
 use super::connection::block_on;
 use crate::args::SupplyArgs;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use raft_rocks_driver::NodeId;
-use raft_rocks_grpc::proto::{Member, Progress, Role, StatusResponse};
-use raft_rocks_grpc::{ClientError, ClusterClient, Tls};
+use raft_rocks_driver_grpc::proto::{Member, Progress, Role, StatusResponse};
+use raft_rocks_driver_grpc::{ClientError, ClusterClient, Tls};
 use serde_json::{Value, json};
 
 use crate::output::hex;

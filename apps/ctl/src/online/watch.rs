@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
-use raft_rocks_grpc::{ClientError, ClusterClient, Tls};
+use raft_rocks_driver_grpc::{ClientError, ClusterClient, Tls};
 use serde_json::{Value, json};
 use tokio::time::{MissedTickBehavior, interval};
 

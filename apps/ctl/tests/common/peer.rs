@@ -4,8 +4,8 @@ use std::path::Path;
 
 use raft_rocks::RaftStore;
 use raft_rocks::internal::EntrySupplier;
-use raft_rocks_grpc::proto::cluster_server::{Cluster, ClusterServer};
-use raft_rocks_grpc::proto::{
+use raft_rocks_driver_grpc::proto::cluster_server::{Cluster, ClusterServer};
+use raft_rocks_driver_grpc::proto::{
     AddRequest, AddResponse, ChangeMembershipRequest, Empty, EntriesRequest, EntriesResponse,
     Member, ProposeRequest, ProposeResponse, ReadRequest, ReadResponse, StatusResponse,
     TransferLeaderRequest,

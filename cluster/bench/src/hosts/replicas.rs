@@ -9,7 +9,7 @@ use raft_rocks::{RaftStore, StoreOptions};
 use raft_rocks_driver::{
     Host, HostOptions, MemberList, Node, NodeOptions, Origin, StartError, store_options,
 };
-use raft_rocks_grpc::Listening;
+use raft_rocks_driver_grpc::Listening;
 
 /// Arguments of `host`.
 #[derive(clap::Args)]
@@ -62,7 +62,7 @@ impl Replicas {
         let (_, address) = own.context("the host has no address")?;
         let mut options = HostOptions::new(address);
         options.tick = Duration::from_millis(args.tick_ms);
-        let (host, _server) = raft_rocks_grpc::listen(options, None).await?;
+        let (host, _server) = raft_rocks_driver_grpc::listen(options, None).await?;
         Ok(Replicas {
             store,
             host,

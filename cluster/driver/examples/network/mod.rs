@@ -1,4 +1,4 @@
-//! A transport between the hosts of one process. Use `raft-rocks-grpc` between processes.
+//! A transport between the hosts of one process. Use `raft-rocks-driver-grpc` between processes.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -18,8 +18,8 @@ use raft_rocks_driver::{
     Builder, Host, HostOptions, JoinOptions, Node, NodeId, NodeNumber, NodeOptions, Origin,
     store_options,
 };
-use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::{GrpcTransport, Invitations, Party, Server, Tls, TransportOptions};
+use raft_rocks_driver_grpc::certs::Authority;
+use raft_rocks_driver_grpc::{GrpcTransport, Invitations, Party, Server, Tls, TransportOptions};
 pub use raft_rocks_testkit::{DEADLINE, until};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;

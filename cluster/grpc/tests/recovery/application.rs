@@ -28,7 +28,7 @@ impl StateMachine for Counter {
 
 /// Counts forever. The first process has no `seed`; the others have the address of a member.
 pub async fn run(dir: &str, address: &str, seed: Option<&str>) -> Result<(), Box<dyn Error>> {
-    let (host, _port) = raft_rocks_grpc::listen(HostOptions::new(address), None).await?;
+    let (host, _port) = raft_rocks_driver_grpc::listen(HostOptions::new(address), None).await?;
     let join = |seed: &str| Origin::Join(vec![seed.to_owned()], JoinOptions::default());
     supervise(&host, dir, RecoveryOptions::default(), async |store| {
         let options = NodeOptions::default();

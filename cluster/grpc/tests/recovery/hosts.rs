@@ -72,7 +72,7 @@ pub struct TestHost {
     /// The groups that the application starts.
     pub groups: BTreeMap<u64, Origin>,
     pub host: Host,
-    _port: raft_rocks_grpc::Listening,
+    _port: raft_rocks_driver_grpc::Listening,
     pub address: String,
     run: Arc<Mutex<Run>>,
     supervisor: Option<(watch::Sender<()>, Supervisor)>,
@@ -87,7 +87,7 @@ impl TestHost {
         options.store.fsync = FsyncPolicy::Never;
         options.store.reserve_bytes = Some(0);
         options.store.scrub_bytes_per_second = Some(0);
-        let (host, _port) = raft_rocks_grpc::listen(host, None).await.unwrap();
+        let (host, _port) = raft_rocks_driver_grpc::listen(host, None).await.unwrap();
         TestHost {
             id,
             dir: tempfile::tempdir().unwrap(),

@@ -11,8 +11,8 @@ use raft_rocks_driver::{
     NodeId, NodeInfo, NodeNumber, NodeOptions, Origin, Packet, RequestError, SendError, StartError,
     Transport,
 };
-use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::{Party, Tls, listen};
+use raft_rocks_driver_grpc::certs::Authority;
+use raft_rocks_driver_grpc::{Party, Tls, listen};
 use raft_rocks_testkit::{scratch, until};
 
 use crate::groups::REPLACED;

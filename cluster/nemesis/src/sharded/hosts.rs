@@ -11,8 +11,8 @@ use raft_rocks::tools::{Change, Locked};
 use raft_rocks::{RaftStore, keys};
 use raft_rocks_cluster_testkit::{Process, command, free_address};
 use raft_rocks_driver::{NodeNumber, store_options};
-use raft_rocks_grpc::Party;
-use raft_rocks_grpc::certs::Authority;
+use raft_rocks_driver_grpc::Party;
+use raft_rocks_driver_grpc::certs::Authority;
 use raft_rocks_testkit::small_files;
 
 use super::client::Client;
@@ -126,7 +126,7 @@ impl Hosts {
     pub fn start(&mut self, at: usize) -> Result<()> {
         let host = self.all.get_mut(at).context("no such host")?;
         let mut command = command(&self.program, None);
-        command.env("RUST_LOG", "warn,raft_rocks_driver::recovery=info,raft_rocks_driver::host::streams=info,raft_rocks_grpc=info");
+        command.env("RUST_LOG", "warn,raft_rocks_driver::recovery=info,raft_rocks_driver::host::streams=info,raft_rocks_driver_grpc=info");
         command.arg("counter").arg(&host.dir).args([
             format!("--clients={}", host.clients),
             format!("--peers={}", host.peers),

@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
 use raft_rocks_driver::NodeId;
-use raft_rocks_grpc::Newcomer;
+use raft_rocks_driver_grpc::Newcomer;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

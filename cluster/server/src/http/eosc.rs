@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use bytes::Bytes;
-use raft_rocks_grpc::Newcomer;
+use raft_rocks_driver_grpc::Newcomer;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;

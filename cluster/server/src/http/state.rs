@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use raft_rocks::RaftMachineStorage;
-use raft_rocks_grpc::Invitations;
+use raft_rocks_driver_grpc::Invitations;
 use tokio::sync::Semaphore;
 
 use super::backup::Backups;

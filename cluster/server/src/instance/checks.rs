@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::Uid;
 use raft_rocks_driver::{NodeId, recovery};
-use raft_rocks_grpc::Party;
+use raft_rocks_driver_grpc::Party;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 

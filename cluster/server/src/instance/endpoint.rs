@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use raft_rocks_driver::{Host, HostOptions, Node, NodeId};
-use raft_rocks_grpc::{GrpcTransport, Invitations, Server, TransportOptions};
+use raft_rocks_driver_grpc::{GrpcTransport, Invitations, Server, TransportOptions};
 use tokio::runtime::{EnterGuard, Handle, Runtime};
 
 use super::checks::{

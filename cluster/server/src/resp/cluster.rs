@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft::StateRole;
 use raft_rocks_driver::{NodeId, NodeInfo, RaftStatus};
-use raft_rocks_grpc::Newcomer;
+use raft_rocks_driver_grpc::Newcomer;
 use tokio::time::timeout;
 
 use super::command::ClusterCommand;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_rocks_driver::{NodeId, NodeInfo, RaftStatus, RequestError};
-use raft_rocks_grpc::{AddError, Newcomer, add_member};
+use raft_rocks_driver_grpc::{AddError, Newcomer, add_member};
 
 use crate::service::address::client_address;
 use crate::service::frontend::{Frontend, FrontendError};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks_driver::{Node, NodeId, NodeInfo};
-use raft_rocks_grpc::{ClusterClient, Tls};
+use raft_rocks_driver_grpc::{ClusterClient, Tls};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 

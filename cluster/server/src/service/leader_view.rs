@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use raft_rocks_driver::{NodeId, NodeInfo, RaftStatus};
-use raft_rocks_grpc::proto::StatusResponse;
-use raft_rocks_grpc::{ClientError, ClusterClient, Tls};
+use raft_rocks_driver_grpc::proto::StatusResponse;
+use raft_rocks_driver_grpc::{ClientError, ClusterClient, Tls};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 

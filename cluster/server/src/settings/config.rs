@@ -15,7 +15,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use raft_rocks::{FsyncPolicy, StoreOptions};
 use raft_rocks_driver::{MemberList, NodeNumber};
-use raft_rocks_grpc::Tls;
+use raft_rocks_driver_grpc::Tls;
 use tracing::level_filters::LevelFilter;
 
 use crate::hex::from_hex;
