@@ -25,9 +25,7 @@ pub struct Server {
 }
 
 fn free_address() -> String {
-    crate::address::free_address()
-        .expect("a free port")
-        .to_string()
+    crate::free_address().expect("a free port").to_string()
 }
 
 impl Server {

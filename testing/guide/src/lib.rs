@@ -21,3 +21,7 @@ mod guide_recovery {}
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guide/sizing.md")]
 mod guide_sizing {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide/grpc.md")]
+mod guide_grpc {}

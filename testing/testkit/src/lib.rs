@@ -1,6 +1,7 @@
-//! Test utilities of the engine: directories, functions that wait for a condition, and kinds of
+//! Test utilities of the engine: directories, addresses, waits for a condition, and kinds of
 //! [`Corruption`] of a file. [`model`] checks the engine against a model with random operations.
 
+mod address;
 mod background;
 mod corruption;
 #[cfg(target_os = "linux")]
@@ -13,6 +14,7 @@ mod records;
 mod scratch;
 mod wait;
 
+pub use address::free_address;
 pub use background::settle;
 pub use corruption::Corruption;
 pub use foreign::assert_durable_node_refuses;

@@ -81,7 +81,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use super::*;
-    use raft_rocks_testkit::until_blocking;
+    use crate::wait::until_blocking;
 
     #[test]
     fn address_is_assigned_once() {

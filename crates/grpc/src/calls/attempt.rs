@@ -1,0 +1,213 @@
+//! Single attempts of a request.
+//!
+//! Invariants:
+//! 1. An attempt ends at its deadline and at the node's stop, whatever the thread or the leader does.
+//! 2. Once an attempt is queued or sent, only a response can prove that it has had no effect.
+//! 3. An attempt keeps its reservation while it takes memory, also after its caller has given up.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::transport::Channel;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::generated::peer::forward_request::Action;
+use crate::generated::peer::peer_client::PeerClient;
+use crate::generated::peer::{Contact, ForwardRequest, Header};
+use crate::mailbox::{Reply, Task};
+use crate::net::budget::Reservation;
+use crate::net::connector::channel;
+use crate::options::TIMEOUT_MAX;
+use crate::shared::{Shared, no_leader};
+
+/// A node, and the deadline of a request to it.
+#[derive(Clone)]
+pub(crate) struct Call {
+    pub shared: Arc<Shared>,
+    pub deadline: Instant,
+}
+
+impl Call {
+    pub(crate) fn new(shared: &Arc<Shared>, timeout: Duration) -> Call {
+        Call {
+            shared: Arc::clone(shared),
+            deadline: Instant::now() + timeout.min(TIMEOUT_MAX),
+        }
+    }
+
+    /// Waits for a step without an effect. `awaited` completes "timed out while waiting for".
+    pub(crate) async fn wait<T>(&self, awaited: &str, step: impl Future<Output = T>) -> Result<T> {
+        tokio::select! {
+            biased;
+            output = step => Ok(output),
+            () = self.shared.stopping.cancelled() => Err(self.shared.mailbox.stopped_error()),
+            () = sleep_until(self.deadline) => Err(Error::unavailable(format!("timed out while waiting for {awaited}"))),
+        }
+    }
+
+    /// Waits for a step that can have its effect even if the wait is cut short.
+    pub(crate) async fn wait_for_effect<T>(
+        &self,
+        awaited: &str,
+        step: impl Future<Output = T>,
+    ) -> Result<T> {
+        let result = self.wait(awaited, step).await;
+        result.map_err(|error| error.with_kind(ErrorKind::OutcomeUnknown))
+    }
+
+    /// Runs a task on this node's thread.
+    pub(crate) async fn on_thread(&self, task: Task) -> Result<Vec<u8>> {
+        let action = match &task {
+            Task::Lead { action, .. } => Some(action),
+            _ => None,
+        };
+        let _reservation = self.reserve(action).await?;
+
+        let (sender, response) = oneshot::channel();
+        self.shared.mailbox.push_task(
+            task,
+            Reply {
+                sender,
+                _reservation,
+            },
+        );
+
+        match self
+            .wait_for_effect("the disk or a majority", response)
+            .await?
+        {
+            Ok(result) => result,
+            Err(_) => Err(self
+                .shared
+                .mailbox
+                .stopped_error()
+                .with_kind(ErrorKind::OutcomeUnknown)),
+        }
+    }
+
+    /// Runs an action if this node leads, and otherwise names the leader.
+    pub(crate) async fn if_leading(&self, action: Action) -> Result<Vec<u8>> {
+        let sender = Arc::clone(&self.shared.identity()?.contact);
+        if *self.shared.leader.borrow() != Some(sender.id) {
+            return Err(self.shared.not_leading());
+        }
+        self.on_thread(Task::Lead { action, sender }).await
+    }
+
+    /// Runs an action on the leader, which may be this node.
+    pub(crate) async fn on_leader(&self, action: Action) -> Result<Vec<u8>> {
+        let identity = self.shared.identity()?;
+        if *self.shared.leader.borrow() == Some(identity.contact.id) {
+            let sender = Arc::clone(&identity.contact);
+            return self.on_thread(Task::Lead { action, sender }).await;
+        }
+
+        let reservation = self.reserve(Some(&action)).await?;
+        let leader = self.shared.leader_contact().ok_or_else(no_leader)?;
+        let header = identity.header_to(leader.id);
+
+        // The call has its own task, so that a dropped future does not reset its stream. After many
+        // resets, the server would close the connection, and with it all other calls.
+        let call = self.clone();
+        let forwarding = tokio::spawn(async move {
+            let _reservation = reservation;
+            tokio::select! {
+                result = call.forward(&leader, header, action) => result,
+                () = call.leader_is_gone(leader.id) => Err(Error::unknown(format!("node {} has lost the lead without a response", leader.number))),
+            }
+        });
+        forwarding
+            .await
+            .map_err(|error| Error::unknown(error.to_string()))?
+    }
+
+    /// Sends an action to another node, and collects its output.
+    pub(crate) async fn forward(
+        &self,
+        leader: &Contact,
+        header: Header,
+        action: Action,
+    ) -> Result<Vec<u8>> {
+        let mut client = PeerClient::new(self.channel_to(leader)?);
+        let request = ForwardRequest {
+            header: Some(header),
+            action: Some(action),
+        };
+        let response = async {
+            let mut chunks = client.forward(request).await?.into_inner();
+            let mut output = Vec::new();
+            while let Some(chunk) = chunks.message().await? {
+                output.extend_from_slice(&chunk.output);
+            }
+            Ok(output)
+        };
+
+        let status: tonic::Status = match self.wait_for_effect("the leader", response).await? {
+            Ok(output) => return Ok(output),
+            Err(status) => status,
+        };
+
+        // Only the status of a failed connection has a source. The next one may need renewed
+        // certificates.
+        if std::error::Error::source(&status).is_some() {
+            self.shared.leader_channel.lock().take();
+        }
+
+        let error = Error::of_call(&leader.address, &status);
+        match error.kind() {
+            ErrorKind::Stopped => Err(Error::unavailable(format!(
+                "the leader at {} has stopped",
+                leader.address
+            ))),
+            _ => Err(error),
+        }
+    }
+
+    /// Returns an election timeout after `id` has lost the lead, in which it can still respond.
+    async fn leader_is_gone(&self, id: u64) {
+        let mut leaders = self.shared.leader.subscribe();
+        loop {
+            let _ = leaders.wait_for(|leader| *leader != Some(id)).await;
+            sleep(self.shared.options.election_timeout()).await;
+            if *leaders.borrow() != Some(id) {
+                return;
+            }
+        }
+    }
+
+    fn channel_to(&self, leader: &Contact) -> Result<Channel> {
+        let mut cached = self.shared.leader_channel.lock();
+        if let Some((receiver, channel)) = &*cached
+            && receiver == leader
+        {
+            return Ok(channel.clone());
+        }
+
+        let options = &self.shared.options;
+        options.check_address(&leader.address)?;
+        let channel = channel(&leader.address, options.tls.as_ref(), Some(leader.number))?;
+        *cached = Some((leader.clone(), channel.clone()));
+        Ok(channel)
+    }
+
+    async fn reserve(&self, action: Option<&Action>) -> Result<Reservation> {
+        let budgets = &self.shared.budgets;
+        let reserving = match action {
+            Some(Action::Propose(command)) => budgets.commands.reserve(command.len()),
+            _ => budgets.other_requests.reserve(0),
+        };
+
+        let reservation = self.wait("earlier requests", reserving).await?;
+        if self.shared.stopping.is_cancelled() {
+            return Err(self.shared.mailbox.stopped_error());
+        }
+        if Instant::now() >= self.deadline {
+            return Err(Error::unavailable(
+                "timed out before the request could begin",
+            ));
+        }
+        Ok(reservation)
+    }
+}

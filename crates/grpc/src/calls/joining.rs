@@ -1,0 +1,221 @@
+//! The attempts of an empty node to create or to join a cluster.
+//!
+//! Invariants:
+//! 1. A node creates a cluster only if each other seed has just answered that it has none.
+//! 2. A node gives no such answer during an attempt of its own. Of two nodes that are each other's
+//!    seeds, at most one thus creates a cluster.
+//! 3. A node joins no cluster while its seeds name several.
+
+use std::sync::Arc;
+
+use tokio::sync::OwnedMutexGuard;
+
+use super::attempt::Call;
+use super::probe::{Probed, probe_all};
+use crate::error::{Error, ErrorKind, Result};
+use crate::generated::peer::edit::Kind as EditKind;
+use crate::generated::peer::forward_request::Action;
+use crate::generated::peer::{Contact, Edit, Header, Invitation, Join, LocalRecord, Table};
+use crate::mailbox::{Start, Task};
+use crate::shared::already_in_cluster;
+use crate::status::Phase;
+
+/// A cluster that the seeds have named.
+struct Found {
+    cluster: String,
+    leader: Contact,
+}
+
+pub(super) async fn try_init(call: &Call) -> Result<()> {
+    let shared = &call.shared;
+    let guard = lock_first_start(call).await?;
+    shared.check_is_empty()?;
+
+    let mut silent_seed = None;
+    for (address, response) in probe_seeds(call).await? {
+        match response {
+            Ok(response) if response.cluster.is_empty() => {}
+            Ok(_) => {
+                return Err(
+                    already_in_cluster(&address).with_advice("this node joins it by itself")
+                );
+            }
+            Err(error) => silent_seed = Some(error),
+        }
+    }
+    if let Some(error) = silent_seed {
+        return Err(Error::unavailable(format!(
+            "a seed may have a cluster: {error}; start all seeds before init"
+        )));
+    }
+
+    start(call, Start::Init, guard).await
+}
+
+pub(crate) async fn confirm_move(call: &Call) -> Result<()> {
+    let guard = lock_first_start(call).await?;
+    match call.shared.phase() {
+        Phase::Moved => start(call, Start::ConfirmMove, guard).await,
+        Phase::Stopped => Err(call.shared.mailbox.stopped_error()),
+        _ => Err(Error::invalid(
+            "this node waits for no confirmation; confirm the move on the node with the new address",
+        )),
+    }
+}
+
+/// Asks the seeds for a leader, and that leader for an id.
+pub(super) async fn try_join(call: &Call) -> Result<()> {
+    let shared = &call.shared;
+    let Found { cluster, leader } = find_cluster(probe_seeds(call).await?)?;
+
+    let guard = lock_first_start(call).await?;
+    shared.check_is_empty()?;
+
+    let invitation = shared.invitation.lock().clone();
+    let invited_number = invitation.as_ref().map(|invitation| invitation.number);
+    let sender = Contact {
+        number: shared.options.number.or(invited_number).unwrap_or(0),
+        address: shared.options.address.clone(),
+        ..Contact::default()
+    };
+    let join = Join {
+        store_id: shared.store_id.clone(),
+        stays_learner: invitation
+            .as_ref()
+            .map_or(shared.options.stays_learner, |invitation| {
+                invitation.stays_learner
+            }),
+        metadata: shared.metadata.lock().clone().unwrap_or_default(),
+        is_invited: invitation.is_some(),
+    };
+
+    let header = Header {
+        cluster: cluster.clone(),
+        sender: Some(sender),
+        receiver: leader.id,
+    };
+    let edit = Edit {
+        kind: Some(EditKind::Join(join)),
+    };
+    let table = Table::from_bytes(&call.forward(&leader, header, Action::Edit(edit)).await?)?;
+    let Some(row) = table.joined(&shared.store_id, &shared.options.address) else {
+        return Err(Error::unknown("the leader's response lacks this node"));
+    };
+
+    let record = LocalRecord {
+        contact: Some(row.contact()),
+        first_table: Some(table),
+    };
+    start(call, Start::Join { cluster, record }, guard).await
+}
+
+/// Joins the inviter's cluster, and returns this node's contact in it.
+///
+/// Unless the cluster refuses the node, the invitation stays a seed, so that a join whose response
+/// was lost is completed without the inviter.
+pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Result<Contact> {
+    let shared = &call.shared;
+    let check_number = |own: Option<u64>| match own {
+        Some(own) if ![0, own].contains(&invitation.number) => Err(Error::invalid(format!(
+            "the node at {} has the number {own}; invite it with that one",
+            shared.options.address
+        ))),
+        _ => Ok(()),
+    };
+    check_number(shared.options.number)?;
+    for seed in &invitation.seeds {
+        shared.options.check_address(seed)?;
+    }
+
+    if shared.identity.get().is_none() {
+        shared.check_is_empty()?;
+        *shared.invitation.lock() = Some(invitation.clone());
+        match try_join(call).await {
+            // The node's own attempt may have come first.
+            _ if shared.identity.get().is_some() => {}
+            Err(error) if error.is_retryable() || error.is_outcome_unknown() => {
+                return Err(error.with_kind(ErrorKind::OutcomeUnknown));
+            }
+            result => {
+                shared.invitation.lock().take();
+                result?;
+            }
+        }
+    }
+
+    let identity = shared.identity()?;
+    if identity.cluster != invitation.cluster {
+        return Err(already_in_cluster(&shared.options.address)
+            .with_advice("only an empty node can join another one"));
+    }
+    check_number(Some(identity.contact.number))?;
+    Ok(Contact::clone(&identity.contact))
+}
+
+async fn probe_seeds(call: &Call) -> Result<Vec<Probed>> {
+    let mut seeds = call.shared.options.seeds.clone();
+    if let Some(invitation) = &*call.shared.invitation.lock() {
+        seeds.extend_from_slice(&invitation.seeds);
+    }
+
+    let mut responses = call
+        .wait("the seeds", probe_all(&call.shared, &seeds, &[]).join_all())
+        .await?;
+    responses.sort_by(|a, b| a.0.cmp(&b.0));
+    Ok(responses)
+}
+
+/// Returns the one cluster of the seeds, or an error that says what the node waits for.
+fn find_cluster(responses: Vec<Probed>) -> Result<Found> {
+    let mut members = Vec::new();
+    let mut reasons = Vec::new();
+    for (address, response) in responses {
+        match response {
+            Ok(response) if response.cluster.is_empty() => {
+                reasons.push(format!("{address} has no cluster"))
+            }
+            Ok(response) => members.push((address, response)),
+            Err(error) => reasons.push(error.to_string()),
+        }
+    }
+
+    let Some((address, first)) = members.first() else {
+        reasons.push("run init once for a new cluster, or invite this node".to_owned());
+        return Err(Error::unavailable(reasons.join("; ")));
+    };
+    if let Some((other, _)) = members
+        .iter()
+        .find(|(_, other)| other.cluster != first.cluster)
+    {
+        return Err(Error::invalid(format!(
+            "the seeds {address} and {other} belong to different clusters; correct the seeds"
+        )));
+    }
+
+    match members
+        .iter()
+        .find_map(|(_, response)| response.leader.clone())
+    {
+        Some(leader) => Ok(Found {
+            cluster: first.cluster.clone(),
+            leader,
+        }),
+        None => Err(Error::unavailable(format!(
+            "the cluster of {address} has no leader; start a majority of its voters, or recover it"
+        ))),
+    }
+}
+
+async fn lock_first_start(call: &Call) -> Result<OwnedMutexGuard<()>> {
+    call.wait(
+        "an earlier start",
+        Arc::clone(&call.shared.first_start).lock_owned(),
+    )
+    .await
+}
+
+async fn start(call: &Call, start: Start, _guard: OwnedMutexGuard<()>) -> Result<()> {
+    call.on_thread(Task::Start { start, _guard })
+        .await
+        .map(drop)
+}

@@ -1,0 +1,55 @@
+//! The question to other nodes about their cluster and its leader.
+
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::error::{Error, Result};
+use crate::generated::peer::peer_client::PeerClient;
+use crate::generated::peer::{Contact, ProbeRequest, ProbeResponse};
+use crate::net::connector::{CONNECT_TIMEOUT, channel};
+use crate::shared::Shared;
+
+/// The address of a probed node, and its response.
+pub(super) type Probed = (String, Result<ProbeResponse>);
+
+/// Probes seeds and members at the same time. Only the members take note of this node's address,
+/// because the seeds of a copied directory may be those of its original.
+pub(super) fn probe_all(shared: &Shared, seeds: &[String], members: &[Contact]) -> JoinSet<Probed> {
+    let seeds = seeds.iter().map(|address| (address, None));
+    let members = members.iter().map(|member| (&member.address, Some(member)));
+
+    let mut probes = JoinSet::new();
+    for (address, member) in seeds.chain(members) {
+        if *address == shared.options.address {
+            continue;
+        }
+
+        let receiver = member.map_or(0, |member| member.id);
+        let request = ProbeRequest {
+            header: shared
+                .identity
+                .get()
+                .map(|identity| identity.header_to(receiver)),
+            instance: shared.instance.clone(),
+        };
+        let channel = channel(
+            address,
+            shared.options.tls.as_ref(),
+            member.map(|member| member.number),
+        );
+
+        let address = address.clone();
+        probes.spawn(async move {
+            let response = async {
+                match timeout(CONNECT_TIMEOUT, PeerClient::new(channel?).probe(request)).await {
+                    Ok(Ok(response)) => Ok(response.into_inner()),
+                    Ok(Err(status)) => Err(Error::of_call(&address, &status).without_effect()),
+                    Err(_) => Err(Error::unavailable(format!("{address} does not respond"))),
+                }
+            };
+            let response = response.await;
+            (address, response)
+        });
+    }
+    probes
+}

@@ -1,0 +1,330 @@
+//! Requests, which repeat their attempts until the deadline.
+//!
+//! Invariants:
+//! 1. A command is repeated only after an attempt without an effect, so it is applied at most once.
+//! 2. After an attempt with an unknown outcome, a request succeeds or its outcome stays unknown.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+use super::attempt::Call;
+use super::joining::try_init;
+use crate::error::{Error, ErrorKind, Result};
+use crate::generated::peer::edit::Kind as EditKind;
+use crate::generated::peer::forward_request::Action;
+use crate::generated::peer::peer_client::PeerClient;
+use crate::generated::peer::{Contact, Edit, Empty, Invitation, Table};
+use crate::mailbox::{Consistency, QueryFunction, Task};
+use crate::members::plan::{contains, is_joint};
+use crate::net::connector::channel;
+use crate::output::Output;
+use crate::shared::View;
+
+/// The pause before the first repetition. It doubles up to a tick.
+const FIRST_PAUSE: Duration = Duration::from_millis(2);
+
+/// An empty node that a member [invites](crate::Node::add).
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct NewMember {
+    pub(crate) address: String,
+    pub(crate) number: Option<u64>,
+    pub(crate) stays_learner: bool,
+}
+
+impl NewMember {
+    /// Describes the node at `address`, which becomes a voter once it has caught up.
+    pub fn voter(address: impl Into<String>) -> Self {
+        NewMember {
+            address: address.into(),
+            number: None,
+            stays_learner: false,
+        }
+    }
+
+    /// Describes the node at `address`, which stays a learner.
+    pub fn learner(address: impl Into<String>) -> Self {
+        NewMember {
+            stays_learner: true,
+            ..NewMember::voter(address)
+        }
+    }
+
+    /// Gives the node a number. By default, it keeps its own or gets an unused one.
+    pub fn number(mut self, number: u64) -> Self {
+        self.number = Some(number);
+        self
+    }
+}
+
+/// Says whether an attempt with an unknown outcome may be repeated.
+#[derive(Clone, Copy, PartialEq)]
+enum Effect {
+    AtMostOnce,
+    Idempotent,
+}
+
+impl Call {
+    pub(crate) async fn init(&self) -> Result<()> {
+        self.repeat(Effect::AtMostOnce, || try_init(self)).await
+    }
+
+    pub(crate) async fn propose(&self, command: Bytes) -> Result<Vec<u8>> {
+        let action = self.proposal(command)?;
+        self.repeat(Effect::AtMostOnce, || self.on_leader(action.clone()))
+            .await
+    }
+
+    pub(crate) async fn propose_or_redirect(&self, command: Bytes) -> Result<Vec<u8>> {
+        let action = self.proposal(command)?;
+        self.repeat(Effect::AtMostOnce, || self.if_leading(action.clone()))
+            .await
+    }
+
+    /// Checks the size here, because gRPC would refuse a large command without a clear outcome.
+    fn proposal(&self, command: Bytes) -> Result<Action> {
+        check_command_len(command.len(), self.shared.options.node.command_bytes_max())?;
+        Ok(Action::Propose(command))
+    }
+
+    pub(crate) async fn query(
+        &self,
+        consistency: Consistency,
+        function: QueryFunction,
+    ) -> Result<()> {
+        let query = Arc::new(Mutex::new(Some(function)));
+        let attempt = || async {
+            match self
+                .on_thread(Task::Query(consistency, Arc::clone(&query)))
+                .await
+            {
+                Ok(_) => Ok(()),
+                Err(_) if self.shared.stopping.is_cancelled() => {
+                    Err(self.shared.mailbox.stopped_error())
+                }
+                Err(error) => Err(error.without_effect()),
+            }
+        };
+        self.repeat(Effect::Idempotent, attempt).await
+    }
+
+    pub(crate) async fn snapshot(&self) -> Result<u64> {
+        decode(
+            self.repeat(Effect::AtMostOnce, || self.on_thread(Task::Snapshot))
+                .await?,
+        )
+    }
+
+    /// Passes the lead to the best successor, if this node has it.
+    pub(crate) async fn hand_over(&self) -> Result<()> {
+        let attempt = || async {
+            let own_id = self.shared.identity()?.contact.id;
+            if *self.shared.leader.borrow() != Some(own_id) {
+                return Ok(());
+            }
+            self.on_leader(Action::HandOver(0)).await.map(drop)
+        };
+        self.repeat(Effect::Idempotent, attempt).await
+    }
+
+    pub(crate) async fn hand_over_to(&self, number: u64) -> Result<()> {
+        check_number(number)?;
+
+        // The successor can lose its election to a third voter.
+        let attempt = || async {
+            self.on_leader(Action::HandOver(number)).await?;
+            match self.shared.leader_contact() {
+                Some(leader) if leader.number == number => Ok(()),
+                _ => Err(Error::unknown(format!(
+                    "node {number} has not taken the lead"
+                ))),
+            }
+        };
+        self.repeat(Effect::Idempotent, attempt).await
+    }
+
+    pub(crate) async fn add(&self, member: &NewMember) -> Result<u64> {
+        self.shared.options.check_address(&member.address)?;
+        if let Some(number) = member.number {
+            check_number(number)?;
+        }
+
+        let joined = self
+            .repeat(Effect::Idempotent, || self.invite(member))
+            .await?;
+        if member.stays_learner {
+            self.wait_for_view("the join", |view| contains(&view.configuration, joined.id))
+                .await?;
+        } else {
+            // The node may have been a learner before this request.
+            let promoted = self.promote(joined.number).await;
+            promoted.map_err(|error| error.with_kind(ErrorKind::OutcomeUnknown))?;
+        }
+        Ok(joined.number)
+    }
+
+    async fn invite(&self, member: &NewMember) -> Result<Contact> {
+        let members = self.shared.status().members;
+        let invitation = Invitation {
+            cluster: self.shared.identity()?.cluster.clone(),
+            seeds: Vec::from_iter(members.into_iter().map(|member| member.address)),
+            number: member.number.unwrap_or(0),
+            stays_learner: member.stays_learner,
+        };
+
+        let mut client = PeerClient::new(channel(
+            &member.address,
+            self.shared.options.tls.as_ref(),
+            None,
+        )?);
+        let error = match self
+            .wait_for_effect("the new member", client.invite(invitation))
+            .await?
+        {
+            Ok(contact) => return Ok(contact.into_inner()),
+            Err(status) => Error::of_call(&member.address, &status),
+        };
+        match error.kind() {
+            // These kinds would say that this node has ended, instead of the invited one.
+            ErrorKind::Removed | ErrorKind::Stopped => {
+                Err(error.with_kind(ErrorKind::InvalidInput))
+            }
+            _ => Err(error),
+        }
+    }
+
+    /// Waits until the newest store with this number votes.
+    pub(crate) async fn promote(&self, number: u64) -> Result<()> {
+        let table = self.edit(EditKind::Promote(number)).await?;
+        let newest_id = table.with_number(number).last().map_or(0, |row| row.id);
+
+        let is_voter = |view: &View| {
+            view.configuration.voters.contains(&newest_id) && !is_joint(&view.configuration)
+        };
+        self.wait_for_view("the learner to catch up", is_voter)
+            .await
+    }
+
+    pub(crate) async fn remove(&self, number: u64) -> Result<()> {
+        if self.shared.status().number == Some(number) {
+            return self.remove_self(EditKind::Remove(number)).await;
+        }
+
+        self.edit(EditKind::Remove(number)).await?;
+
+        // The removal is complete. This wait only lets the caller see it in this node's status.
+        let _ = self
+            .wait_for_view("the removal", |view| {
+                view.table.retired_numbers.contains(&number)
+            })
+            .await;
+        Ok(())
+    }
+
+    pub(crate) async fn leave(&self) -> Result<()> {
+        self.remove_self(EditKind::Leave(Empty {})).await
+    }
+
+    /// Removes this node, whose upkeep may learn of the removal before the response arrives.
+    async fn remove_self(&self, kind: EditKind) -> Result<()> {
+        let result = self.edit(kind).await;
+
+        // The leader refuses the repetition of an attempt whose response was lost.
+        if result.as_ref().is_err_and(Error::is_outcome_unknown) {
+            let _ = self
+                .wait("the removal", self.shared.stopping.cancelled())
+                .await;
+        }
+
+        match self.shared.mailbox.end() {
+            Some(Err(cause)) if cause.kind() == ErrorKind::Removed => return Ok(()),
+            _ => result?,
+        };
+
+        if let Some(identity) = self.shared.identity.get() {
+            self.shared
+                .stop(Err(Error::removed(identity.contact.number)));
+        }
+        Ok(())
+    }
+
+    async fn edit(&self, kind: EditKind) -> Result<Table> {
+        let action = Action::Edit(Edit { kind: Some(kind) });
+        let table = self
+            .repeat(Effect::Idempotent, || self.on_leader(action.clone()))
+            .await?;
+        Table::from_bytes(&table)
+    }
+
+    async fn wait_for_view(&self, awaited: &str, condition: impl Fn(&View) -> bool) -> Result<()> {
+        let mut views = self.shared.view.subscribe();
+        self.wait_for_effect(awaited, async { drop(views.wait_for(condition).await) })
+            .await
+    }
+
+    /// Makes attempts until one succeeds, cannot be repeated, or the deadline is near.
+    async fn repeat<T, F: Future<Output = Result<T>>>(
+        &self,
+        effect: Effect,
+        attempt: impl Fn() -> F,
+    ) -> Result<T> {
+        let mut pause = FIRST_PAUSE;
+        let mut may_have_effect = false;
+
+        loop {
+            let error = match attempt().await {
+                Ok(output) => return Ok(output),
+                Err(error) => error,
+            };
+            may_have_effect |= error.is_outcome_unknown();
+            let may_repeat = error.is_retryable()
+                || (error.is_outcome_unknown() && effect == Effect::Idempotent);
+
+            // An attempt right before the deadline would only turn a clear error into an unknown
+            // outcome.
+            let has_time = Instant::now() + 2 * pause < self.deadline;
+            if !may_repeat || !has_time {
+                return Err(if may_have_effect {
+                    error.with_kind(ErrorKind::OutcomeUnknown)
+                } else {
+                    error
+                });
+            }
+
+            // The jitter separates two nodes that get `init` at the same time.
+            sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
+            pause = self.shared.options.tick.min(2 * pause);
+        }
+    }
+}
+
+/// Decodes the output of a request that has had its effect.
+pub(crate) fn decode<T: Output>(output: Vec<u8>) -> Result<T> {
+    T::from_bytes(output).map_err(|error| {
+        Error::unknown(format!(
+            "the command was applied, but its output cannot be decoded: {error}"
+        ))
+    })
+}
+
+pub(crate) fn check_command_len(len: usize, len_max: u64) -> Result<()> {
+    if !(1..=len_max).contains(&(len as u64)) {
+        return Err(Error::invalid(format!(
+            "the command has {len} bytes; pass 1 to {len_max}"
+        )));
+    }
+    Ok(())
+}
+
+fn check_number(number: u64) -> Result<()> {
+    if number == 0 {
+        return Err(Error::invalid(
+            "no member has the number 0; numbers start at 1",
+        ));
+    }
+    Ok(())
+}

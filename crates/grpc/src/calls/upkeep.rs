@@ -1,0 +1,114 @@
+//! The background task of a node.
+//!
+//! An empty node tries to join. A member with a leader publishes its address and metadata. A member
+//! without one asks the others, because they may have moved, lack its address, or have removed it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::attempt::Call;
+use super::joining::try_join;
+use super::probe::probe_all;
+use crate::error::{Error, ErrorKind, Result};
+use crate::generated::peer::edit::Kind as EditKind;
+use crate::generated::peer::forward_request::Action;
+use crate::generated::peer::{Edit, Row};
+use crate::net::rate_limited_log::RateLimitedLog;
+use crate::options::DEFAULT_TIMEOUT;
+use crate::shared::{Identity, Shared};
+use crate::status::Phase;
+
+const TICKS_PER_ROUND: u32 = 3;
+/// The least time between two warnings, unless their kinds differ.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Runs until the node learns of its removal, and returns that error.
+pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
+    let waits = RateLimitedLog::new(WARNING_INTERVAL);
+    let refusals = RateLimitedLog::new(WARNING_INTERVAL);
+
+    loop {
+        let call = Call::new(shared, DEFAULT_TIMEOUT);
+        let result = match shared.identity.get() {
+            Some(identity) => keep_membership(&call, identity).await,
+            None if shared.phase() == Phase::Empty => try_join(&call).await,
+            None => Ok(()),
+        };
+
+        if let Err(error) = result.map_err(Error::without_effect) {
+            let warning = || format!("the node at {} waits: {error}", shared.options.address);
+            match error.kind() {
+                // The number of an empty node may also come from a mistaken invitation.
+                ErrorKind::Removed if shared.status().number.is_some() => return error,
+                ErrorKind::AlreadyExists | ErrorKind::Stopped => {}
+                ErrorKind::Unavailable => waits.warn(warning),
+                _ => refusals.warn(warning),
+            }
+        }
+        sleep(shared.options.tick * TICKS_PER_ROUND).await;
+    }
+}
+
+async fn keep_membership(call: &Call, identity: &Identity) -> Result<()> {
+    let table = call.shared.table();
+    let has_leader = call.shared.leader.borrow().is_some();
+
+    match table.row(identity.contact.id) {
+        Some(row) if has_leader && !row.is_removed() => {
+            // The next round repeats a failed attempt.
+            if let Err(error) = publish(call, identity, row).await {
+                log::info!("cannot publish the node's address and metadata: {error}");
+            }
+            Ok(())
+        }
+        _ => ask_others(&call.shared, identity).await,
+    }
+}
+
+/// Lets the leader store this node's address and metadata, unless its row has them.
+async fn publish(call: &Call, identity: &Identity, row: &Row) -> Result<()> {
+    let metadata = call
+        .shared
+        .metadata
+        .lock()
+        .clone()
+        .unwrap_or_else(|| row.metadata.clone());
+    if row.contact() == *identity.contact && row.metadata == metadata {
+        return Ok(());
+    }
+
+    let edit = Edit {
+        kind: Some(EditKind::Publish(metadata)),
+    };
+    call.on_leader(Action::Edit(edit)).await.map(drop)
+}
+
+/// Exchanges addresses with all known nodes. Fails if a leader reports this node's removal.
+async fn ask_others(shared: &Shared, identity: &Identity) -> Result<()> {
+    let members = shared.directory.lock().contacts();
+    let mut seeds = shared.options.seeds.clone();
+    seeds.retain(|seed| members.iter().all(|member| member.address != *seed));
+
+    let mut probes = probe_all(shared, &seeds, &members);
+    while let Some(probed) = probes.join_next().await {
+        // The links already log the nodes that cannot be reached.
+        let Ok((_, Ok(response))) = probed else {
+            continue;
+        };
+        if response.cluster != identity.cluster {
+            continue;
+        }
+        if response.is_removed {
+            return Err(Error::removed(identity.contact.number));
+        }
+
+        for contact in response.leader.iter().chain(&response.members) {
+            if shared.options.check_address(&contact.address).is_ok() {
+                shared.directory.lock().learn(contact);
+            }
+        }
+    }
+    Ok(())
+}

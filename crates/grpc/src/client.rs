@@ -1,0 +1,217 @@
+//! The client of the service for administration.
+
+use std::error::Error as StdError;
+use std::io;
+use std::time::Duration;
+
+use raft_rocks::node::NodeConfig;
+use tokio::time::timeout;
+use tokio_rustls::rustls;
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
+
+use crate::calls::request::{NewMember, check_command_len};
+use crate::error::{Error, ErrorKind, Result, causes};
+use crate::generated::admin::admin_client::AdminClient as Stub;
+use crate::generated::admin::{AddRequest, Empty, MemberNumber, ProposeRequest, StatusResponse};
+#[cfg(feature = "internal")]
+use crate::generated::admin::{EntriesRequest, EntriesResponse};
+use crate::net::connector::{CONNECT_TIMEOUT, channel};
+use crate::net::tls::Tls;
+use crate::options::{DEFAULT_TIMEOUT, TIMEOUT_MAX};
+use crate::service::TIMEOUT_KEY;
+
+/// The further time in which a node can report its own timeout, whose error says more than ours.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A connection to one node, for operators and scripts.
+///
+/// Each method has the effect and the errors of its namesake in [`Node`](crate::Node). If the
+/// connection breaks during a change, the error is [`ErrorKind::OutcomeUnknown`].
+///
+/// ```no_run
+/// # async fn run() -> raft_rocks_grpc::Result<()> {
+/// let client = raft_rocks_grpc::AdminClient::connect("127.0.0.1:7482", None).await?;
+/// client.init().await?;
+/// println!("{:?}", client.status().await?.members);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct AdminClient {
+    address: String,
+    channel: Channel,
+    timeout: Duration,
+}
+
+impl AdminClient {
+    /// Connects to the node at `HOST:PORT`, and checks that it accepts this client.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::InvalidInput`]: the address is malformed.
+    /// - [`ErrorKind::Unavailable`]: no node responds there, or it has closed the connection.
+    /// - [`ErrorKind::PermissionDenied`], [`ErrorKind::Removed`]: a certificate was refused.
+    pub async fn connect(address: &str, tls: Option<&Tls>) -> Result<Self> {
+        let client = AdminClient {
+            address: address.to_owned(),
+            channel: channel(address, tls, None)?,
+            timeout: DEFAULT_TIMEOUT,
+        };
+
+        let status = match timeout(2 * CONNECT_TIMEOUT, client.stub().status(Empty {})).await {
+            Ok(Ok(_)) => return Ok(client),
+            Ok(Err(status)) => status,
+            Err(_) => return Err(Error::unavailable(format!("{address} does not respond"))),
+        };
+
+        // In TLS 1.3, a server refuses a certificate after the client's handshake has ended. The
+        // client may then see only a closed connection.
+        let advice =
+            "check the address, and that both sides have certificates of one authority, or none";
+        let error = Error::of_call(address, &status);
+        if causes(&status).any(is_tls_error) {
+            Err(error
+                .with_kind(ErrorKind::PermissionDenied)
+                .with_advice(advice))
+        } else if error.is_outcome_unknown() {
+            Err(error.without_effect().with_advice(advice))
+        } else {
+            Err(error)
+        }
+    }
+
+    /// Returns a client whose requests have another timeout than 10 s.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        AdminClient {
+            timeout: timeout.min(TIMEOUT_MAX),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the address of the node.
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Returns the node's status and its time.
+    pub async fn status(&self) -> Result<StatusResponse> {
+        let status = self.wait(self.stub().status(Empty {})).await;
+        status.map_err(Error::without_effect)
+    }
+
+    /// Creates a cluster on the node.
+    pub async fn init(&self) -> Result<()> {
+        let request = self.request(Empty {});
+        self.wait(self.stub().init(request)).await.map(drop)
+    }
+
+    /// Confirms the node's new address.
+    pub async fn confirm_move(&self) -> Result<()> {
+        let request = self.request(Empty {});
+        self.wait(self.stub().confirm_move(request)).await.map(drop)
+    }
+
+    /// Replicates a command, and returns its [encoded output](crate::Output).
+    pub async fn propose(&self, command: impl Into<Vec<u8>>) -> Result<Vec<u8>> {
+        let command: Vec<u8> = command.into();
+        check_command_len(command.len(), NodeConfig::new("", 1).command_bytes_max())?;
+        let request = self.request(ProposeRequest {
+            command: command.into(),
+        });
+
+        let call = async {
+            let mut chunks = self.stub().propose(request).await?.into_inner();
+            let mut output = Vec::new();
+            while let Some(chunk) = chunks.message().await? {
+                output.extend_from_slice(&chunk.output);
+            }
+            Ok(Response::new(output))
+        };
+        self.wait(call).await
+    }
+
+    /// Invites an empty node, and returns its number.
+    pub async fn add(&self, member: NewMember) -> Result<u64> {
+        let request = self.request(AddRequest {
+            address: member.address,
+            number: member.number,
+            stays_learner: member.stays_learner,
+        });
+        Ok(self.wait(self.stub().add(request)).await?.number)
+    }
+
+    /// Makes a learner a voter.
+    pub async fn promote(&self, number: u64) -> Result<()> {
+        let request = self.request(MemberNumber { number });
+        self.wait(self.stub().promote(request)).await.map(drop)
+    }
+
+    /// Removes a member.
+    pub async fn remove(&self, number: u64) -> Result<()> {
+        let request = self.request(MemberNumber { number });
+        self.wait(self.stub().remove(request)).await.map(drop)
+    }
+
+    /// Removes the node from its cluster.
+    pub async fn leave(&self) -> Result<()> {
+        let request = self.request(Empty {});
+        self.wait(self.stub().leave(request)).await.map(drop)
+    }
+
+    /// Passes the lead to a voter.
+    pub async fn hand_over_to(&self, number: u64) -> Result<()> {
+        let request = self.request(MemberNumber { number });
+        self.wait(self.stub().hand_over(request)).await.map(drop)
+    }
+
+    /// Stores a snapshot on the node, and returns its index.
+    pub async fn snapshot(&self) -> Result<u64> {
+        let request = self.request(Empty {});
+        Ok(self.wait(self.stub().snapshot(request)).await?.index)
+    }
+
+    /// Makes the node read its whole store in the background. Its status then shows any corruption.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`]: the options of the node's store disable the scrub.
+    pub async fn scrub(&self) -> Result<()> {
+        self.wait(self.stub().scrub(Empty {})).await.map(drop)
+    }
+
+    #[cfg(feature = "internal")]
+    pub(crate) async fn entries(&self, request: EntriesRequest) -> Result<EntriesResponse> {
+        let entries = self.wait(self.stub().entries(self.request(request))).await;
+        entries.map_err(Error::without_effect)
+    }
+
+    fn stub(&self) -> Stub<Channel> {
+        Stub::new(self.channel.clone())
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        let millis = self.timeout.as_millis() as u64;
+        request.metadata_mut().insert(TIMEOUT_KEY, millis.into());
+        request
+    }
+
+    async fn wait<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T> {
+        match timeout(self.timeout + REPORT_TIMEOUT, call).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) => Err(Error::of_call(&self.address, &status)),
+            Err(_) => Err(Error::unknown(format!(
+                "no response from {} within {:?}",
+                self.address, self.timeout
+            ))),
+        }
+    }
+}
+
+/// An `io::Error` hides the error that it wraps from the chain of sources.
+fn is_tls_error(error: &(dyn StdError + 'static)) -> bool {
+    let wrapped = error
+        .downcast_ref::<io::Error>()
+        .and_then(io::Error::get_ref);
+    wrapped.is_some_and(|wrapped| wrapped.is::<rustls::Error>())
+}

@@ -1,0 +1,272 @@
+//! The error of all calls, and its way through gRPC.
+
+use std::error::Error as StdError;
+use std::fmt;
+use std::sync::Arc;
+
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Status};
+
+use crate::status::Member;
+
+/// The metadata that marks a gRPC status as the response of a node, and names its kind.
+const KIND_KEY: &str = "raft-rocks-error";
+/// The most characters of a text in a gRPC status, which has to fit in the headers of HTTP/2.
+const REMOTE_TEXT_LEN_MAX: usize = 600;
+
+/// The name and the code of each kind in a gRPC status.
+const REMOTE_KINDS: [(ErrorKind, &str, Code); 12] = [
+    (ErrorKind::OutcomeUnknown, "outcome-unknown", Code::Unknown),
+    (ErrorKind::Unavailable, "unavailable", Code::Unavailable),
+    (
+        ErrorKind::StorageFull,
+        "storage-full",
+        Code::ResourceExhausted,
+    ),
+    (ErrorKind::NotLeader, "not-leader", Code::FailedPrecondition),
+    (
+        ErrorKind::InvalidInput,
+        "invalid-input",
+        Code::InvalidArgument,
+    ),
+    (ErrorKind::Rejected, "rejected", Code::InvalidArgument),
+    (
+        ErrorKind::PermissionDenied,
+        "permission-denied",
+        Code::PermissionDenied,
+    ),
+    (
+        ErrorKind::AlreadyExists,
+        "already-exists",
+        Code::AlreadyExists,
+    ),
+    (ErrorKind::Removed, "removed", Code::PermissionDenied),
+    (ErrorKind::Stopped, "stopped", Code::Unavailable),
+    (ErrorKind::Corruption, "corruption", Code::DataLoss),
+    (ErrorKind::Failed, "failed", Code::Internal),
+];
+
+/// The result of the calls of this crate.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The kinds of errors. A request has had no effect unless its kind is `OutcomeUnknown`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// The request may have had its effect, or may have it later. Repeat a command only if the
+    /// machine recognises repeated ones.
+    OutcomeUnknown,
+    /// There was no cluster, leader, connection or capacity before the timeout. Try again later.
+    Unavailable,
+    /// The leader or too many voters lack disk space.
+    StorageFull,
+    /// The call needs the leader, which [`Error::leader`] names.
+    NotLeader,
+    /// An option or argument is invalid.
+    InvalidInput,
+    /// The leader's [preprocessor](crate::Options::preprocessor) has refused the command.
+    Rejected,
+    /// One side has refused the certificate or the identity of the other.
+    PermissionDenied,
+    /// The node or one of its seeds already has a cluster.
+    AlreadyExists,
+    /// The calling node has been removed from its cluster.
+    Removed,
+    /// The node has stopped. [`Node::stopped`](crate::Node::stopped) returns the cause.
+    Stopped,
+    /// The store is corrupt, or has lost acknowledged writes.
+    Corruption,
+    /// The store, the machine, a query or the operating system has failed.
+    Failed,
+}
+
+/// An error of this crate. Programs decide on its [kind](Self::kind), and people read its text.
+///
+/// It converts into a [`tonic::Status`], so the application's own services can use `?`.
+#[derive(Clone)]
+pub struct Error {
+    kind: ErrorKind,
+    text: String,
+    leader: Option<Box<Member>>,
+    store_error: Option<Arc<raft_rocks::Error>>,
+}
+
+impl Error {
+    /// Returns the kind of the error.
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    /// Returns whether the request may have had its effect, or may have it later.
+    pub fn is_outcome_unknown(&self) -> bool {
+        self.kind == ErrorKind::OutcomeUnknown
+    }
+
+    /// Returns whether the request has had no effect, and may succeed on this node later.
+    pub fn is_retryable(&self) -> bool {
+        matches!(self.kind, ErrorKind::Unavailable | ErrorKind::StorageFull)
+    }
+
+    /// Returns the member to ask instead, after [`ErrorKind::NotLeader`].
+    pub fn leader(&self) -> Option<&Member> {
+        self.leader.as_deref()
+    }
+
+    /// Returns the error of this node's store or machine that has caused this one.
+    pub fn store_error(&self) -> Option<&raft_rocks::Error> {
+        self.store_error.as_deref()
+    }
+
+    pub(crate) fn new(kind: ErrorKind, text: impl Into<String>) -> Self {
+        Error {
+            kind,
+            text: text.into(),
+            leader: None,
+            store_error: None,
+        }
+    }
+
+    pub(crate) fn invalid(text: impl Into<String>) -> Self {
+        Error::new(ErrorKind::InvalidInput, text)
+    }
+
+    pub(crate) fn unavailable(text: impl Into<String>) -> Self {
+        Error::new(ErrorKind::Unavailable, text)
+    }
+
+    pub(crate) fn denied(text: impl Into<String>) -> Self {
+        Error::new(ErrorKind::PermissionDenied, text)
+    }
+
+    pub(crate) fn failed(text: impl Into<String>) -> Self {
+        Error::new(ErrorKind::Failed, text)
+    }
+
+    pub(crate) fn unknown(text: impl Into<String>) -> Self {
+        Error::new(ErrorKind::OutcomeUnknown, text)
+    }
+
+    pub(crate) fn removed(number: u64) -> Self {
+        let text = format!(
+            "node {number} was removed from the cluster, or replaced; to return, start it with an \
+             empty directory and a new number"
+        );
+        Error::new(ErrorKind::Removed, text)
+    }
+
+    pub(crate) fn not_leader(leader: Member) -> Self {
+        let text = format!(
+            "this node does not lead; ask node {} at {}",
+            leader.number, leader.address
+        );
+        Error {
+            leader: Some(Box::new(leader)),
+            ..Error::new(ErrorKind::NotLeader, text)
+        }
+    }
+
+    pub(crate) fn with_kind(self, kind: ErrorKind) -> Self {
+        Error { kind, ..self }
+    }
+
+    pub(crate) fn with_advice(self, advice: &str) -> Self {
+        let text = format!("{}; {advice}", self.text);
+        Error { text, ..self }
+    }
+
+    /// Removes the doubt from the error of a call that changes nothing.
+    pub(crate) fn without_effect(self) -> Self {
+        if self.is_outcome_unknown() {
+            return self.with_kind(ErrorKind::Unavailable);
+        }
+        self
+    }
+
+    /// Classifies the failure of a call to `address`. The outcome is unknown unless the node itself
+    /// has responded, or the request cannot have reached it.
+    pub(crate) fn of_call(address: &str, status: &Status) -> Self {
+        let name = status.metadata().get(KIND_KEY);
+        let remote = REMOTE_KINDS
+            .iter()
+            .find(|(_, known, _)| name.is_some_and(|name| name == known));
+        if let Some(&(kind, ..)) = remote {
+            return Error::new(kind, status.message());
+        }
+
+        let cause = match causes(status).last() {
+            Some(cause) => cause.to_string(),
+            None => status.message().to_owned(),
+        };
+        if causes(status).any(|cause| cause.is::<tonic::ConnectError>()) {
+            Error::unavailable(format!("cannot connect to {address}: {cause}"))
+        } else if status.code() == Code::Unimplemented {
+            Error::unavailable(format!(
+                "the server at {address} is no node of this version"
+            ))
+        } else {
+            Error::unknown(format!("the call to {address} has failed: {cause}"))
+        }
+    }
+}
+
+/// Returns the errors of the connection behind a status, from the outermost to the innermost.
+pub(crate) fn causes(status: &Status) -> impl Iterator<Item = &(dyn StdError + 'static)> {
+    std::iter::successors(status.source(), |&cause| cause.source())
+}
+
+impl From<raft_rocks::Error> for Error {
+    fn from(error: raft_rocks::Error) -> Self {
+        use raft_rocks::ErrorKind as StoreKind;
+
+        let kind = match error.kind() {
+            StoreKind::Busy | StoreKind::NotLeader => ErrorKind::Unavailable,
+            StoreKind::StorageFull => ErrorKind::StorageFull,
+            StoreKind::InvalidInput | StoreKind::NotFound | StoreKind::OutOfDate => {
+                ErrorKind::InvalidInput
+            }
+            StoreKind::AlreadyExists => ErrorKind::AlreadyExists,
+            StoreKind::Corruption => ErrorKind::Corruption,
+            _ => ErrorKind::Failed,
+        };
+        let text = error.to_string();
+        Error {
+            store_error: Some(Arc::new(error)),
+            ..Error::new(kind, text)
+        }
+    }
+}
+
+impl From<Error> for Status {
+    fn from(error: Error) -> Self {
+        let text = String::from_iter(error.text.chars().take(REMOTE_TEXT_LEN_MAX));
+        let Some(&(_, name, code)) = REMOTE_KINDS.iter().find(|(kind, ..)| *kind == error.kind)
+        else {
+            return Status::unknown(text);
+        };
+
+        let mut status = Status::new(code, text);
+        status
+            .metadata_mut()
+            .insert(KIND_KEY, MetadataValue::from_static(name));
+        status
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)?;
+        if self.is_outcome_unknown() {
+            f.write_str("; the outcome is unknown")?;
+        }
+        Ok(())
+    }
+}
+
+/// Includes the text, because `unwrap` and a `main` that returns the error print only this.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {self}", self.kind)
+    }
+}
+
+impl StdError for Error {}

@@ -1,0 +1,136 @@
+//! The start and the end of a node's thread, port and background task.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::{JoinError, spawn_blocking};
+
+use crate::calls::upkeep;
+use crate::error::{Error, Result};
+use crate::net::address::Address;
+use crate::net::server::serve;
+use crate::options::Options;
+use crate::output::Machine;
+use crate::service::routes;
+use crate::shared::Shared;
+use crate::worker::{Mode, Worker};
+
+/// A started node.
+///
+/// Invariants:
+/// 1. The node stops when this value or the tokio runtime is dropped. The runtime then waits for
+///    the thread, so that no process exits while RocksDB is closing.
+/// 2. The end is announced after the store and the port are closed.
+pub(crate) struct Lifecycle {
+    node: StopOnDrop,
+    end: watch::Receiver<Option<Result<()>>>,
+}
+
+struct StopOnDrop(Arc<Shared>);
+
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.stop(Ok(()));
+    }
+}
+
+impl Lifecycle {
+    pub(crate) async fn start(
+        dir: PathBuf,
+        machine: impl Machine,
+        options: Options,
+        mode: Mode,
+    ) -> Result<Self> {
+        let mut options = options.checked()?;
+        let listener = bind(&mut options).await?;
+
+        let opening = spawn_blocking(move || Worker::open(&dir, machine, options, mode));
+        let worker = opening.await.unwrap_or_else(thread_failure)?;
+        let node = StopOnDrop(Arc::clone(&worker.shared));
+
+        let (announcer, end) = watch::channel(None);
+        tokio::spawn(async move { announcer.send(Some(run(worker, listener).await)) });
+        Ok(Lifecycle { node, end })
+    }
+
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.node.0
+    }
+
+    pub(crate) async fn ended(&self) -> Result<()> {
+        // The announcer is dropped without a value if the runtime shuts down.
+        let mut end = self.end.clone();
+        let _ = end.wait_for(Option::is_some).await;
+        self.end.borrow().clone().unwrap_or(Ok(()))
+    }
+}
+
+/// Runs all parts of a node until it has stopped, and returns the cause.
+async fn run(worker: Worker<impl Machine>, listener: Option<TcpListener>) -> Result<()> {
+    let shared = Arc::clone(&worker.shared);
+    let _stop = StopOnDrop(Arc::clone(&shared));
+
+    let thread = spawn_blocking(|| worker.run());
+    let background = async {
+        if let Some(removal) = shared
+            .stopping
+            .run_until_cancelled(upkeep::run(&shared))
+            .await
+        {
+            shared.stop(Err(removal));
+        }
+    };
+    let port = async {
+        if let Some(listener) = listener {
+            serve(
+                listener,
+                routes(&shared),
+                shared.options.tls.clone(),
+                shared.stopping.clone(),
+            )
+            .await;
+        }
+    };
+    let (closed, (), ()) = tokio::join!(thread, background, port);
+    shared.leader_channel.lock().take();
+
+    let end = shared
+        .mailbox
+        .end()
+        .unwrap_or(Ok(()))
+        .and(closed.unwrap_or_else(thread_failure));
+    end.inspect_err(|cause| {
+        log::error!(
+            "the node at {} has stopped: {cause}",
+            shared.options.address
+        )
+    })
+}
+
+/// Opens the node's port, and replaces port 0 in the announced address.
+async fn bind(options: &mut Options) -> Result<Option<TcpListener>> {
+    let Some(listen) = &options.listen else {
+        return Ok(None);
+    };
+    let failure = |error| {
+        Error::failed(format!(
+            "cannot listen on {listen}: {error}; pass a free port of this machine"
+        ))
+    };
+    let listener = TcpListener::bind(listen).await.map_err(failure)?;
+
+    let announced = Address::parse(&options.address)?;
+    if announced.port == 0 {
+        let port = listener.local_addr().map_err(failure)?.port();
+        options.address = format!("{}:{port}", announced.host);
+    }
+    Ok(Some(listener))
+}
+
+fn thread_failure<T>(error: JoinError) -> Result<T> {
+    Err(Error::failed(format!(
+        "the node's thread has failed: {error}"
+    )))
+}

@@ -1,0 +1,189 @@
+//! The inputs of the node's thread.
+
+use std::any::Any;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::Wake;
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
+use raft_rocks::RaftStore;
+use raft_rocks::node::Envelope;
+use tokio::sync::{OwnedMutexGuard, oneshot};
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::generated::peer::forward_request::Action;
+use crate::generated::peer::{Contact, LocalRecord};
+use crate::net::budget::Reservation;
+
+/// How recent the state is that a query sees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consistency {
+    /// The query sees every command that was acknowledged before it began. It runs on any member,
+    /// and costs a round of messages to a majority.
+    Linearizable,
+    /// The query runs only on the leader, and sends no message. A leader that is cut off can return
+    /// old data for two election timeouts, and so can one whose process was paused.
+    Leader,
+    /// The query sees the commands that this node has applied, and needs no leader. On a follower,
+    /// it can even miss a proposal that has just returned there.
+    Local,
+}
+
+/// A function of the machine and the store. The machine's type is erased, so that only the thread
+/// and the handle are generic.
+pub(crate) type QueryFunction = Box<dyn FnOnce(&dyn Any, &RaftStore) + Send>;
+
+/// A function that all attempts of a query share. The attempt that succeeds takes it.
+pub(crate) type Query = Arc<Mutex<Option<QueryFunction>>>;
+
+/// The events that a node can wait for before it runs.
+pub(crate) enum Start {
+    Init,
+    Join {
+        cluster: String,
+        record: LocalRecord,
+    },
+    ConfirmMove,
+}
+
+pub(crate) enum Task {
+    /// The guard is that of `Shared::first_start`, which must outlast a caller that gives up.
+    Start {
+        start: Start,
+        _guard: OwnedMutexGuard<()>,
+    },
+    Lead {
+        action: Action,
+        sender: Arc<Contact>,
+    },
+    Query(Consistency, Query),
+    Snapshot,
+}
+
+/// The way back to the caller of a task. A drop tells the caller that the outcome is unknown.
+pub(crate) struct Reply {
+    pub sender: oneshot::Sender<Result<Vec<u8>>>,
+    pub _reservation: Reservation,
+}
+
+impl Reply {
+    pub(crate) fn send(self, result: Result<Vec<u8>>) {
+        // The caller may have given up.
+        let _ = self.sender.send(result);
+    }
+}
+
+/// The queues of the node's thread.
+///
+/// Invariants:
+/// 1. Each item has a reservation, which bounds the queues even while the thread hangs.
+/// 2. A closed mailbox stays empty, and tells each task that it has had no effect.
+/// 3. No task is dropped under the lock, because a query may own the last handle of the node.
+#[derive(Default)]
+pub(crate) struct Mailbox {
+    state: Mutex<State>,
+    signal: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    messages: Vec<(Envelope, Reservation)>,
+    tasks: VecDeque<(Task, Reply)>,
+    is_woken: bool,
+    /// `Ok` after a requested stop, and otherwise the cause of the stop.
+    end: Option<Result<()>>,
+    /// The start of the thread's current step, unless it waits for an input.
+    busy_since: Option<Instant>,
+}
+
+impl Mailbox {
+    pub(crate) fn push_message(&self, envelope: Envelope, reservation: Reservation) {
+        let mut state = self.state.lock();
+        if state.end.is_none() {
+            state.messages.push((envelope, reservation));
+            self.signal.notify_one();
+        }
+    }
+
+    pub(crate) fn push_task(&self, task: Task, reply: Reply) {
+        let mut state = self.state.lock();
+        if state.end.is_some() {
+            drop(state);
+            return reply.send(Err(self.stopped_error()));
+        }
+
+        state.tasks.push_back((task, reply));
+        self.signal.notify_one();
+    }
+
+    /// Waits for any input or until `deadline`, and returns the messages. Returns `None` once the
+    /// mailbox is closed.
+    pub(crate) fn wait(&self, deadline: Instant) -> Option<Vec<(Envelope, Reservation)>> {
+        let is_idle = |state: &mut State| {
+            state.messages.is_empty()
+                && state.tasks.is_empty()
+                && !state.is_woken
+                && state.end.is_none()
+        };
+
+        let mut state = self.state.lock();
+        state.busy_since = None;
+        self.signal.wait_while_until(&mut state, is_idle, deadline);
+        if state.end.is_some() {
+            return None;
+        }
+
+        state.busy_since = Some(Instant::now());
+        state.is_woken = false;
+        Some(std::mem::take(&mut state.messages))
+    }
+
+    /// Returns the oldest task whose caller still waits.
+    pub(crate) fn pop_task(&self) -> Option<(Task, Reply)> {
+        loop {
+            let (task, reply) = self.state.lock().tasks.pop_front()?;
+            if !reply.sender.is_closed() {
+                return Some((task, reply));
+            }
+        }
+    }
+
+    pub(crate) fn busy_time(&self) -> Duration {
+        let since = self.state.lock().busy_since;
+        since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Ends the thread and the queued tasks. The first call decides the [`end`](Self::end).
+    pub(crate) fn close(&self, end: Result<()>) {
+        let mut state = self.state.lock();
+        state.end.get_or_insert(end);
+        state.messages.clear();
+        let tasks = std::mem::take(&mut state.tasks);
+        drop(state);
+
+        self.signal.notify_one();
+        for (_, reply) in tasks {
+            reply.send(Err(self.stopped_error()));
+        }
+    }
+
+    pub(crate) fn end(&self) -> Option<Result<()>> {
+        self.state.lock().end.clone()
+    }
+
+    pub(crate) fn stopped_error(&self) -> Error {
+        let text = match self.end() {
+            Some(Err(cause)) => format!("the node has stopped: {cause}"),
+            _ => "the node has stopped".to_owned(),
+        };
+        Error::new(ErrorKind::Stopped, text)
+    }
+}
+
+impl Wake for Mailbox {
+    fn wake(self: Arc<Self>) {
+        self.state.lock().is_woken = true;
+        self.signal.notify_one();
+    }
+}

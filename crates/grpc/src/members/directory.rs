@@ -1,0 +1,95 @@
+//! The addresses that a node knows, and the senders that it accepts.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::error::{Error, Result};
+use crate::generated::peer::{Contact, Row, Table};
+
+/// The table, and the contacts that are newer than it.
+///
+/// A node must respond to a leader whose join or move it has missed, and cannot wait for the table,
+/// which only that leader can send.
+///
+/// Invariants:
+/// 1. An id keeps its number, and its address changes only with more moves.
+/// 2. Each announced contact is newer than the table.
+#[derive(Default)]
+pub(crate) struct Directory {
+    table: Arc<Table>,
+    announced: BTreeMap<u64, Contact>,
+}
+
+impl Directory {
+    /// The most announced contacts, which bounds the memory that a faulty peer can take.
+    const ANNOUNCED_MAX: usize = 256;
+
+    pub(crate) fn table(&self) -> &Arc<Table> {
+        &self.table
+    }
+
+    pub(crate) fn set_table(&mut self, table: Arc<Table>) {
+        self.table = table;
+        for contact in std::mem::take(&mut self.announced).values() {
+            self.learn(contact);
+        }
+    }
+
+    pub(crate) fn contact(&self, id: u64) -> Option<Contact> {
+        let announced = self.announced.get(&id).cloned();
+        announced.or_else(|| self.table.row(id).map(Row::contact))
+    }
+
+    pub(crate) fn contacts(&self) -> Vec<Contact> {
+        let mut contacts = self.announced.clone();
+        for row in &self.table.rows {
+            contacts.entry(row.id).or_insert_with(|| row.contact());
+        }
+        Vec::from_iter(contacts.into_values())
+    }
+
+    /// Refuses a sender that is removed, has the id of another number, or has an outdated address.
+    pub(crate) fn check(&self, sender: &Contact) -> Result<()> {
+        let Contact { id, number, .. } = *sender;
+        let Some(known) = self.contact(id) else {
+            self.table.check_not_retired(number)?;
+            if id < self.table.next_id {
+                return Err(Error::removed(number));
+            }
+            return Ok(());
+        };
+
+        if known.number != number {
+            return Err(Error::denied(format!(
+                "node {number} uses the Raft id of node {}",
+                known.number
+            )));
+        }
+        if sender.moves <= known.moves && *sender != known {
+            return Err(Error::denied(format!(
+                "node {number} has moved to {}; stop its copy at {}",
+                known.address, sender.address
+            )));
+        }
+        Ok(())
+    }
+
+    /// [Checks](Self::check) a sender, and uses its address from now on.
+    pub(crate) fn accept(&mut self, sender: &Contact) -> Result<()> {
+        if self.contact(sender.id).as_ref() == Some(sender) {
+            return Ok(());
+        }
+        self.check(sender)?;
+
+        if self.announced.len() >= Self::ANNOUNCED_MAX {
+            self.announced.pop_last();
+        }
+        self.announced.insert(sender.id, sender.clone());
+        Ok(())
+    }
+
+    /// Uses a contact from now on, unless it is outdated.
+    pub(crate) fn learn(&mut self, contact: &Contact) {
+        let _ = self.accept(contact);
+    }
+}

@@ -1,0 +1,282 @@
+//! The table of members, which is the membership data of the `DurableNode`.
+//!
+//! Invariants:
+//! 1. No Raft id is assigned twice, so a store that has lost its votes never votes again.
+//! 2. A row stays until its id has left the configuration, also a joint one. The cluster may need
+//!    the member's vote until then.
+//! 3. Apart from removed rows, a number has at most two: a member, and its replacement.
+//! 4. A retired number gets no further row, because its certificate cannot be revoked.
+
+use std::collections::BTreeSet;
+
+use prost::Message as _;
+
+use crate::error::{Error, Result};
+use crate::generated::peer::edit::Kind as EditKind;
+use crate::generated::peer::{Contact, Join, Row, Table, WantedRole};
+
+const METADATA_BYTES_MAX: usize = 1 << 10;
+
+/// The members whose state the leader is sure of. The others may only be restarting.
+#[derive(Default)]
+pub(crate) struct Liveness {
+    /// The leader, and the ids that have responded within an election timeout.
+    pub live: BTreeSet<u64>,
+    /// The ids that may become voters.
+    pub caught_up: BTreeSet<u64>,
+    /// The ids that have been silent for so long that they may be replaced.
+    pub lost: BTreeSet<u64>,
+}
+
+impl Row {
+    pub(crate) fn contact(&self) -> Contact {
+        Contact {
+            id: self.id,
+            number: self.number,
+            address: self.address.clone(),
+            moves: self.moves,
+        }
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        self.wanted() == WantedRole::Removed
+    }
+}
+
+impl Table {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Table> {
+        Table::decode(bytes)
+            .map_err(|error| Error::failed(format!("cannot decode the table of members: {error}")))
+    }
+
+    pub(crate) fn row(&self, id: u64) -> Option<&Row> {
+        self.rows.iter().find(|row| row.id == id)
+    }
+
+    /// Returns the rows that are not removed.
+    pub(crate) fn members(&self) -> impl Iterator<Item = &Row> {
+        self.rows.iter().filter(|row| !row.is_removed())
+    }
+
+    /// Returns the member with this number, and then its replacement.
+    pub(crate) fn with_number(&self, number: u64) -> impl Iterator<Item = &Row> {
+        self.members().filter(move |row| row.number == number)
+    }
+
+    /// Returns the member with this number, for a request that names it.
+    pub(crate) fn member(&self, number: u64) -> Result<&Row> {
+        let member = self.with_number(number).next();
+        member
+            .ok_or_else(|| Error::invalid(format!("node {number} is no member; check the status")))
+    }
+
+    /// Returns the row that the join of this store at this address has added.
+    pub(crate) fn joined(&self, store_id: &[u8], address: &str) -> Option<&Row> {
+        self.members()
+            .find(|row| row.store_id == store_id && row.address == address)
+    }
+
+    pub(crate) fn check_not_retired(&self, number: u64) -> Result<()> {
+        if self.retired_numbers.contains(&number) {
+            return Err(Error::removed(number));
+        }
+        Ok(())
+    }
+
+    /// Returns the table after an edit that `sender` has requested.
+    pub(crate) fn edited(
+        &self,
+        edit: EditKind,
+        sender: &Contact,
+        voters: &[u64],
+        liveness: &Liveness,
+    ) -> Result<Table> {
+        let mut table = self.clone();
+        match edit {
+            EditKind::Join(join) => table.join(sender, join, voters, liveness)?,
+            EditKind::Promote(number) => {
+                self.member(number)?;
+                for row in self.with_number(number) {
+                    table.set_wanted(row.id, WantedRole::Voter);
+                }
+            }
+            EditKind::Remove(number) if self.retired_numbers.contains(&number) => {}
+            EditKind::Remove(number) => {
+                self.member(number)?;
+                for row in self.with_number(number) {
+                    table.remove(row.id);
+                }
+            }
+            EditKind::Leave(_) => table.remove(sender.id),
+            EditKind::Publish(metadata) => {
+                check_metadata(&metadata)?;
+                if let Some(row) = table.row_mut(sender.id)
+                    && row.moves <= sender.moves
+                {
+                    row.address.clone_from(&sender.address);
+                    row.moves = sender.moves;
+                    row.metadata = metadata;
+                }
+            }
+        }
+        Ok(table)
+    }
+
+    /// Marks a row as removed, and retires its number unless another store has it.
+    pub(crate) fn remove(&mut self, id: u64) {
+        let Some(number) = self
+            .members()
+            .find(|row| row.id == id)
+            .map(|row| row.number)
+        else {
+            return;
+        };
+
+        self.set_wanted(id, WantedRole::Removed);
+        if self.with_number(number).next().is_none() {
+            self.retired_numbers.push(number);
+        }
+    }
+
+    /// Adds a row under a new id.
+    pub(crate) fn push(
+        &mut self,
+        number: u64,
+        address: &str,
+        join: Join,
+        wanted: WantedRole,
+    ) -> Contact {
+        let row = Row {
+            id: self.next_id.max(1),
+            number,
+            address: address.to_owned(),
+            moves: 0,
+            store_id: join.store_id,
+            wanted: wanted.into(),
+            metadata: join.metadata,
+        };
+        let contact = row.contact();
+
+        self.next_id = row.id + 1;
+        self.rows.push(row);
+        contact
+    }
+
+    fn join(
+        &mut self,
+        joiner: &Contact,
+        join: Join,
+        voters: &[u64],
+        liveness: &Liveness,
+    ) -> Result<()> {
+        check_metadata(&join.metadata)?;
+        let number = self.number_for(joiner, &join);
+        self.check_not_retired(number)?;
+        self.check_address_is_free(&joiner.address, number)?;
+
+        if let Some(row) = self
+            .with_number(number)
+            .find(|row| row.store_id == join.store_id)
+            && voters.contains(&row.id)
+        {
+            return Err(Error::invalid(format!(
+                "the store is a copy from before node {number} joined; move the directory aside \
+                 and start again"
+            )));
+        }
+        if self.joined(&join.store_id, &joiner.address).is_some() {
+            return Ok(());
+        }
+
+        let predecessor = self.with_number(number).next().cloned();
+        let wanted = match predecessor {
+            Some(member) => {
+                let is_mistake = join.is_invited
+                    && member.address != joiner.address
+                    && liveness.live.contains(&member.id);
+                if is_mistake {
+                    return Err(Error::invalid(format!(
+                        "node {number} runs at {}; choose an unused number",
+                        member.address
+                    )));
+                }
+
+                self.remove_lost_replacement(number, liveness)?;
+                member.wanted()
+            }
+            None if join.stays_learner => WantedRole::Learner,
+            None => WantedRole::Voter,
+        };
+        self.push(number, &joiner.address, join, wanted);
+        Ok(())
+    }
+
+    /// Returns the joiner's own number, that of its earlier join, or the lowest unused one.
+    fn number_for(&self, joiner: &Contact, join: &Join) -> u64 {
+        if joiner.number != 0 {
+            return joiner.number;
+        }
+        if let Some(row) = self.members().find(|row| row.store_id == join.store_id) {
+            return row.number;
+        }
+
+        let mut used = BTreeSet::from_iter(self.rows.iter().map(|row| row.number));
+        used.extend(&self.retired_numbers);
+
+        let mut number = 1;
+        while used.contains(&number) {
+            number += 1;
+        }
+        number
+    }
+
+    fn check_address_is_free(&self, address: &str, number: u64) -> Result<()> {
+        match self
+            .members()
+            .find(|row| row.address == address && row.number != number)
+        {
+            None => Ok(()),
+            Some(member) => Err(Error::invalid(format!(
+                "{address} is the address of node {0}; start with the number {0} to replace that \
+                 node, or remove it first",
+                member.number
+            ))),
+        }
+    }
+
+    /// Makes way for a further replacement of a member (invariant 3).
+    fn remove_lost_replacement(&mut self, number: u64, liveness: &Liveness) -> Result<()> {
+        let Some(replacement) = self.with_number(number).nth(1) else {
+            return Ok(());
+        };
+        if !liveness.lost.contains(&replacement.id) {
+            return Err(Error::unavailable(format!(
+                "another store at {} is replacing node {number}, and has not been silent for long",
+                replacement.address
+            )));
+        }
+
+        self.remove(replacement.id);
+        Ok(())
+    }
+
+    fn set_wanted(&mut self, id: u64, wanted: WantedRole) {
+        if let Some(row) = self.row_mut(id) {
+            row.set_wanted(wanted);
+        }
+    }
+
+    fn row_mut(&mut self, id: u64) -> Option<&mut Row> {
+        self.rows.iter_mut().find(|row| row.id == id)
+    }
+}
+
+pub(crate) fn check_metadata(metadata: &[u8]) -> Result<()> {
+    if metadata.len() > METADATA_BYTES_MAX {
+        return Err(Error::invalid(format!(
+            "the metadata has {} bytes; pass at most {METADATA_BYTES_MAX}",
+            metadata.len()
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,10 @@
+//! Connections, certificates and streams. These modules move bytes, and know no rule of Raft.
+
+pub(crate) mod address;
+pub(crate) mod budget;
+pub(crate) mod connector;
+pub(crate) mod incoming;
+pub(crate) mod link;
+pub(crate) mod rate_limited_log;
+pub(crate) mod server;
+pub(crate) mod tls;

@@ -1,0 +1,47 @@
+//! The syntax of addresses.
+
+use std::net::IpAddr;
+
+use tonic::codegen::http::uri::Authority;
+
+use crate::error::{Error, Result};
+
+/// The longest DNS name, with a port.
+const LEN_MAX: usize = 260;
+
+/// A valid `HOST:PORT`.
+pub(crate) struct Address {
+    pub host: String,
+    pub port: u16,
+}
+
+impl Address {
+    pub(crate) fn parse(text: &str) -> Result<Address> {
+        if text.len() <= LEN_MAX
+            && !text.contains('@')
+            && let Ok(authority) = text.parse::<Authority>()
+            && !authority.host().is_empty()
+            && let Some(port) = authority.port_u16()
+        {
+            let host = authority.host().to_owned();
+            return Ok(Address { host, port });
+        }
+
+        Err(Error::invalid(format!(
+            "\"{text:.LEN_MAX$}\" is no address; pass HOST:PORT"
+        )))
+    }
+
+    /// Resolves no name, because its result could change after the check.
+    pub(crate) fn is_loopback(&self) -> bool {
+        self.host == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
+    }
+
+    pub(crate) fn is_unspecified(&self) -> bool {
+        self.ip().is_some_and(|ip| ip.is_unspecified())
+    }
+
+    fn ip(&self) -> Option<IpAddr> {
+        self.host.trim_matches(['[', ']']).parse().ok()
+    }
+}

@@ -1,0 +1,75 @@
+//! TCP connections that fail when the receiver's machine vanishes.
+//!
+//! The kernel detects a vanished machine with TCP keepalive. Frequent HTTP/2 pings would detect it
+//! too, but servers and proxies built on gRPC's C core end a connection after a few pings without
+//! data (`too_many_pings`). They tolerate one ping in 5 minutes. Such rare pings find the failures
+//! that a kernel cannot see: a process that hangs, or a dead machine behind a proxy.
+
+use std::time::Duration;
+
+use hyper_util::client::legacy::connect::HttpConnector;
+use tonic::transport::{Channel, Endpoint};
+
+use super::address::Address;
+use super::tls::Tls;
+use crate::error::{Error, Result};
+
+/// Limits a TCP connection, and then the TLS handshake, but not the resolution of names.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A connection fails once the receiver's kernel has been silent for this long.
+const KEEP_ALIVE: Duration = Duration::from_secs(4);
+/// The interval of HTTP/2 pings. It exceeds gRPC's minimum of 5 minutes, so that the delay of one
+/// ping does not make the next one seem early.
+const PING_INTERVAL: Duration = Duration::from_secs(330);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// The number of unanswered TCP probes after which an idle connection fails.
+const PROBES: u32 = 3;
+
+/// Returns a channel that connects at its first use. With TLS, the receiver needs the certificate
+/// of the node `number`, or without a number that of any node.
+pub(crate) fn channel(address: &str, tls: Option<&Tls>, number: Option<u64>) -> Result<Channel> {
+    Address::parse(address)?;
+    let invalid = |error| Error::invalid(format!("cannot connect to {address}: {error}"));
+
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(invalid)?;
+    if let Some(tls) = tls {
+        let config = tls.client_config_for(number).timeout(CONNECT_TIMEOUT);
+        endpoint = endpoint.tls_config(config).map_err(invalid)?;
+    }
+
+    Ok(with_pings(endpoint).connect_with_connector_lazy(connector()))
+}
+
+fn connector() -> HttpConnector {
+    let mut connector = HttpConnector::new();
+    // tonic adds TLS itself.
+    connector.enforce_http(false);
+    connector.set_nodelay(true);
+    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
+
+    // The idle time before the first probe and the wait after each probe add up to the limit. The
+    // kernel counts them in whole seconds.
+    let probe_interval = KEEP_ALIVE / (PROBES + 1);
+    connector.set_keepalive(Some(probe_interval));
+    connector.set_keepalive_interval(Some(probe_interval));
+    connector.set_keepalive_retries(Some(PROBES));
+
+    // Without this, data in transit would be sent again for 15 minutes.
+    #[cfg(target_os = "linux")]
+    connector.set_tcp_user_timeout(Some(KEEP_ALIVE));
+    connector
+}
+
+/// Adds pings while a call is in progress.
+fn with_pings(endpoint: Endpoint) -> Endpoint {
+    let (interval, timeout) = if cfg!(target_os = "linux") {
+        (PING_INTERVAL, PING_TIMEOUT)
+    } else {
+        // Without TCP's user timeout, the pings have to enforce the limit.
+        (KEEP_ALIVE / 2, KEEP_ALIVE / 2)
+    };
+    endpoint
+        .http2_keep_alive_interval(interval)
+        .keep_alive_timeout(timeout)
+}

@@ -1,0 +1,63 @@
+//! The port of a node that listens by itself.
+
+use std::time::Duration;
+
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tonic::transport::Server;
+
+use super::incoming::{BoundedIncoming, TlsIncoming};
+use super::tls::Tls;
+
+const CONNECTIONS_MAX: usize = 1024;
+/// The most concurrent calls on one connection.
+const CALLS_MAX: u32 = 1024;
+/// The time in which the last responses can leave after the stop.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The interval of the pings that detect vanished clients. Proxies tolerate this rate.
+const PING_INTERVAL: Duration = Duration::from_secs(20);
+
+/// Serves `routes` until `stop` is cancelled. The port is free when this function returns.
+pub(crate) async fn serve(
+    listener: TcpListener,
+    routes: Routes,
+    tls: Option<Tls>,
+    stop: CancellationToken,
+) {
+    // Connections have tasks of their own, which must not outlive this function.
+    let abort = CancellationToken::new();
+    let connections = BoundedIncoming::new(listener, CONNECTIONS_MAX, abort.clone());
+    let _abort_on_return = abort.drop_guard();
+
+    let router = Server::builder()
+        .max_concurrent_streams(CALLS_MAX)
+        .http2_keepalive_interval(Some(PING_INTERVAL))
+        .add_routes(routes);
+    let serving = async {
+        match tls {
+            None => {
+                router
+                    .serve_with_incoming_shutdown(connections, stop.cancelled())
+                    .await
+            }
+            Some(tls) => {
+                let connections = TlsIncoming::new(connections, tls);
+                router
+                    .serve_with_incoming_shutdown(connections, stop.cancelled())
+                    .await
+            }
+        }
+    };
+
+    let overdue = async {
+        stop.cancelled().await;
+        tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+    };
+    tokio::select! {
+        result = serving => if let Err(error) = result {
+            log::error!("the node's gRPC server has failed: {error}");
+        },
+        () = overdue => {}
+    }
+}

@@ -1,0 +1,348 @@
+//! Mutual TLS with certificates of a private authority that name the cluster and the node.
+//!
+//! Invariants:
+//! 1. Both sides need a certificate of their cluster's authority before any data is exchanged.
+//! 2. A client expects the receiver's node name in the certificate, so that rustls itself refuses
+//!    the certificate of another node.
+//! 3. The certificate alone decides the number of a sender.
+//! 4. A renewal changes neither the cluster nor the party.
+
+use std::fmt;
+use std::fs;
+use std::num::NonZeroU64;
+use std::path::Path;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use tokio_rustls::rustls::server::WebPkiClientVerifier;
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::{RootCertStore, ServerConfig, version};
+use tonic::transport::{Certificate, ClientTlsConfig, Identity, ServerTlsConfig};
+use x509_parser::extensions::GeneralName;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Result};
+
+/// The suffix of all names in certificates. They identify parties, and are never resolved.
+const DOMAIN: &str = "raft-rocks.internal";
+
+/// Protocol above TLS, for ALPN.
+const HTTP_2: &[u8] = b"h2";
+
+/// The party that a certificate names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Party {
+    /// The node with this number, from 1.
+    Node(u64),
+    /// An operator or application, which may use the service for administration alone.
+    Client,
+}
+
+/// The certificate and key of one party, with the certificate of its authority. Clones share
+/// [renewals](Tls::renew).
+#[derive(Clone)]
+pub struct Tls {
+    credentials: Arc<Mutex<Credentials>>,
+    cluster: String,
+    party: Party,
+}
+
+/// Omits the private key.
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tls")
+            .field("cluster", &self.cluster)
+            .field("party", &self.party)
+            .finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone)]
+struct Credentials {
+    /// The authority, the certificate and the key.
+    pem: [String; 3],
+    server: Arc<ServerConfig>,
+    verifier: Arc<dyn ClientCertVerifier>,
+    /// Whether the authority accepted the certificate when it was read.
+    verified: Result<(), String>,
+}
+
+impl Tls {
+    /// Reads the certificate of the authority, the certificate of this party and its key from PEM
+    /// files.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Failed`]: a file cannot be read. Otherwise as [`from_pem`](Tls::from_pem).
+    pub fn read(
+        authority: impl AsRef<Path>,
+        certificate: impl AsRef<Path>,
+        key: impl AsRef<Path>,
+    ) -> Result<Self> {
+        let read = |path: &Path| {
+            fs::read_to_string(path)
+                .map_err(|error| Error::failed(format!("cannot read {}: {error}", path.display())))
+        };
+        Tls::from_pem(
+            &read(authority.as_ref())?,
+            &read(certificate.as_ref())?,
+            &read(key.as_ref())?,
+        )
+    }
+
+    /// Loads the certificates and the key like [`read`](Tls::read), but from PEM texts.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`]: the texts are malformed or do not match, or the certificate
+    /// names no [`Party`].
+    pub fn from_pem(authority: &str, certificate: &str, key: &str) -> Result<Self> {
+        let unusable = |cause: &dyn fmt::Display| {
+            Error::invalid(format!(
+                "cannot use the certificates: {cause}; give PEM files with a matching certificate \
+                 and key"
+            ))
+        };
+        let leaf = CertificateDer::from_pem_slice(certificate.as_bytes())
+            .map_err(|error| unusable(&error))?;
+        let credentials =
+            load_credentials(authority, certificate, key).map_err(|error| unusable(&error))?;
+
+        let (cluster, party) = party_in_certificate(&leaf).map_err(|cause| {
+            Error::invalid(format!(
+                "the certificate names no node or client of a raft-rocks cluster ({cause}); give it \
+                 a DNS name such as node-1.CLUSTER.{DOMAIN}"
+            ))
+        })?;
+        Ok(Tls {
+            credentials: Arc::new(Mutex::new(credentials)),
+            cluster,
+            party,
+        })
+    }
+
+    /// Uses the certificates of `new` for all later connections, and returns whether they have
+    /// changed.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`]: the new certificate names another party, has expired, or is not
+    /// signed by its authority. The old certificates stay in use.
+    pub fn renew(&self, new: &Tls) -> Result<bool> {
+        if new.cluster != self.cluster || new.party != self.party {
+            return Err(Error::invalid(
+                "the new certificate belongs to another node or cluster; install that of this node",
+            ));
+        }
+
+        let new = new.credentials.lock().clone();
+        let mut credentials = self.credentials.lock();
+        if credentials.pem == new.pem {
+            return Ok(false);
+        }
+
+        if let Err(cause) = &new.verified {
+            return Err(Error::invalid(format!(
+                "other nodes would refuse the new certificate: {cause}; check its validity and its \
+                 authority"
+            )));
+        }
+
+        *credentials = new;
+        Ok(true)
+    }
+
+    /// Returns the name of the cluster.
+    pub fn cluster(&self) -> &str {
+        &self.cluster
+    }
+
+    /// Returns the party that this certificate names.
+    pub fn party(&self) -> Party {
+        self.party
+    }
+
+    /// Returns the configuration for the application's own tonic server, which then asks each
+    /// caller for a certificate. It is a copy, which later renewals do not change.
+    ///
+    /// The server may make these certificates optional, or trust further authorities. The node
+    /// verifies its own callers again.
+    pub fn server_config(&self) -> ServerTlsConfig {
+        let [authority, certificate, key] = self.credentials.lock().pem.clone();
+        ServerTlsConfig::new()
+            .identity(Identity::from_pem(certificate, key))
+            .client_ca_root(Certificate::from_pem(authority))
+    }
+
+    /// Returns the configuration for a tonic client of such a server, on any node of the cluster.
+    pub fn client_config(&self) -> ClientTlsConfig {
+        self.client_config_for(None)
+    }
+
+    /// Returns the acceptor of a server, which refuses clients without a certificate.
+    pub(crate) fn acceptor(&self) -> TlsAcceptor {
+        Arc::clone(&self.credentials.lock().server).into()
+    }
+
+    /// Returns the configuration of a client that expects the node `number`, or else any node.
+    pub(crate) fn client_config_for(&self, number: Option<u64>) -> ClientTlsConfig {
+        let [authority, certificate, key] = self.credentials.lock().pem.clone();
+        ClientTlsConfig::new()
+            .identity(Identity::from_pem(certificate, key))
+            .ca_certificate(Certificate::from_pem(authority))
+            .domain_name(match number {
+                Some(number) => node_name(&self.cluster, number),
+                None => member_name(&self.cluster),
+            })
+    }
+
+    /// Refuses a certificate that this cluster's authority has not signed.
+    pub(crate) fn verify(
+        &self,
+        leaf: &CertificateDer,
+        intermediates: &[CertificateDer],
+    ) -> Result<()> {
+        let verifier = Arc::clone(&self.credentials.lock().verifier);
+        match verifier.verify_client_cert(leaf, intermediates, UnixTime::now()) {
+            Ok(_) => Ok(()),
+            Err(error) => Err(Error::denied(error.to_string())),
+        }
+    }
+
+    /// Returns the party in a verified certificate, unless it belongs to another cluster.
+    pub(crate) fn identify(&self, leaf: &CertificateDer) -> Result<Party> {
+        let (cluster, party) = party_in_certificate(leaf)
+            .map_err(|cause| Error::denied(format!("the certificate is invalid: {cause}")))?;
+        if cluster != self.cluster {
+            return Err(Error::denied(format!(
+                "the certificate belongs to cluster {cluster}, not {}",
+                self.cluster
+            )));
+        }
+        Ok(party)
+    }
+}
+
+/// Parses the PEM texts, and builds the configuration of a server from them.
+fn load_credentials(
+    authority: &str,
+    certificate: &str,
+    key: &str,
+) -> Result<Credentials, Box<dyn std::error::Error>> {
+    let pem = [authority, certificate, key].map(str::to_owned);
+    let mut roots = RootCertStore::empty();
+    for root in CertificateDer::pem_slice_iter(authority.as_bytes()) {
+        roots.add(root?)?;
+    }
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes())?;
+
+    #[allow(
+        deprecated,
+        reason = "rustls 0.23.48 deprecates ring for its lack of post-quantum algorithms"
+    )]
+    let provider = Arc::new(ring::default_provider());
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build()?;
+
+    // Verify our own certificate as other nodes would. Only a renewal requires success.
+    let chain =
+        CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>()?;
+    let (leaf, intermediates) = chain.split_first().ok_or("no certificate")?;
+    let verified = verifier.verify_client_cert(leaf, intermediates, UnixTime::now());
+
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&version::TLS13])?
+        .with_client_cert_verifier(Arc::clone(&verifier))
+        .with_single_cert(chain, key)?;
+    config.alpn_protocols.push(HTTP_2.to_vec());
+
+    Ok(Credentials {
+        pem,
+        server: Arc::new(config),
+        verifier,
+        verified: verified.map(drop).map_err(|e| e.to_string()),
+    })
+}
+
+/// Returns the DNS name of a node.
+pub(crate) fn node_name(cluster: &str, number: u64) -> String {
+    format!("node-{number}.{cluster}.{DOMAIN}")
+}
+
+/// Returns the DNS name that all nodes of a cluster share.
+pub(crate) fn member_name(cluster: &str) -> String {
+    format!("member.{cluster}.{DOMAIN}")
+}
+
+/// Returns the DNS name of a client.
+#[cfg(feature = "certs")]
+pub(crate) fn client_name(cluster: &str) -> String {
+    format!("client.{cluster}.{DOMAIN}")
+}
+
+/// Returns the cluster and the party of a certificate in DER, which must name exactly one party.
+fn party_in_certificate(certificate: &[u8]) -> Result<(String, Party), String> {
+    let (_, certificate) = X509Certificate::from_der(certificate).map_err(|e| e.to_string())?;
+    let names = certificate.subject_alternative_name();
+    let names = names.map_err(|e| e.to_string())?.ok_or("no DNS names")?;
+    let names = names
+        .value
+        .general_names
+        .iter()
+        .filter_map(|name| match name {
+            GeneralName::DNSName(name) => Some(*name),
+            _ => None,
+        });
+
+    let mut parties = names.filter_map(party_in_name);
+    let first = parties.next().ok_or("no name of a node or client")?;
+    if parties.next().is_some() {
+        return Err("several names of nodes or clients".to_owned());
+    }
+    Ok(first)
+}
+
+/// Returns the cluster and the party of a DNS name, or `None` for a foreign name and for the one
+/// that all nodes share.
+fn party_in_name(name: &str) -> Option<(String, Party)> {
+    let rest = name.strip_suffix(DOMAIN)?.strip_suffix('.')?;
+    let (party, cluster) = rest.split_once('.')?;
+
+    let party = match party.strip_prefix("node-") {
+        Some(number) => Party::Node(number.parse::<NonZeroU64>().ok()?.get()),
+        None if party == "client" => Party::Client,
+        None => return None,
+    };
+    Some((cluster.to_owned(), party))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_maps_to_one_party_of_one_cluster() {
+        assert_eq!(
+            party_in_name(&node_name("blue", 7)),
+            Some(("blue".to_owned(), Party::Node(7)))
+        );
+        let client = party_in_name("client.blue.raft-rocks.internal");
+        assert_eq!(client, Some(("blue".to_owned(), Party::Client)));
+
+        for other in [
+            &member_name("blue")[..],
+            "node-0.blue.raft-rocks.internal",
+            "node-x.blue.raft-rocks.internal",
+            "node-1.raft-rocks.internal",
+            "node-1.blue.raft-rocks.internal.example.com",
+            "node-1.blue.evilraft-rocks.internal",
+            "",
+        ] {
+            assert_eq!(party_in_name(other), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,401 @@
+//! The handle of a node.
+
+use std::any::Any;
+use std::fmt;
+use std::marker::PhantomData;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_rocks::{DatabaseReader, PinnedReader, RaftStore};
+use tokio::sync::oneshot;
+use tonic::service::Routes;
+
+use crate::calls::attempt::Call;
+use crate::calls::joining::confirm_move;
+use crate::calls::request::{NewMember, decode};
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Result};
+use crate::lifecycle::Lifecycle;
+use crate::mailbox::Consistency;
+use crate::members::table::check_metadata;
+use crate::options::Options;
+use crate::output::Machine;
+use crate::shared::Shared;
+use crate::status::{Phase, Status};
+use crate::worker::Mode;
+
+/// The handle of a member of a cluster. Clones are cheap, and share the node.
+///
+/// Each request waits for a leader and repeats its attempts without an effect, until its
+/// [timeout](Self::with_timeout). Besides its own errors, it can end with these:
+/// - [`ErrorKind::Unavailable`], [`ErrorKind::Stopped`], [`ErrorKind::Removed`]: it has had no effect.
+/// - [`ErrorKind::OutcomeUnknown`]: it may have had its effect, or may have it later.
+///
+/// Any future may be dropped, which leaves the outcome of its request unknown. The drop of the last
+/// handle stops the node in the background, without a handover.
+pub struct Node<M> {
+    lifecycle: Arc<Lifecycle>,
+    timeout: Duration,
+    machine: PhantomData<fn() -> M>,
+}
+
+/// # Starts
+impl<M: Machine> Node<M> {
+    /// Starts the node in `dir`, which is created if it is missing. Pass a machine in its initial
+    /// state. The call waits for no other node.
+    ///
+    /// A directory with a node restarts it. An empty one joins the cluster of its
+    /// [seeds](Options::seeds) or of an [invitation](Self::add), or waits for [`init`](Self::init).
+    ///
+    /// # Errors
+    /// - [`ErrorKind::InvalidInput`]: an option is invalid, or the directory belongs to another
+    ///   number or program, or is a restored backup.
+    /// - [`ErrorKind::Corruption`]: if the other members have a leader, move the directory aside and
+    ///   start again. Otherwise keep it, and repair or [`recover`](Self::recover) it.
+    /// - [`ErrorKind::Failed`], [`ErrorKind::StorageFull`]: the port or the store cannot be opened,
+    ///   or the machine has failed.
+    pub async fn start(dir: impl AsRef<Path>, machine: M, options: Options) -> Result<Self> {
+        Lifecycle::start(dir.as_ref().into(), machine, options, Mode::Normal)
+            .await
+            .map(Node::new)
+    }
+
+    /// Starts a new cluster with the data in `dir`, and with this node as its only member. Call it
+    /// once, at an operator's command: after the loss of a majority, or on a copy or a backup.
+    ///
+    /// **Commands that this directory lacks are lost.** The new cluster has a new id, and refuses
+    /// the former members until they start with empty directories.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start); [`ErrorKind::InvalidInput`] if the directory has no data. After an
+    /// error or a crash, repeat the call.
+    pub async fn recover(dir: impl AsRef<Path>, machine: M, options: Options) -> Result<Self> {
+        Lifecycle::start(dir.as_ref().into(), machine, options, Mode::Recover)
+            .await
+            .map(Node::new)
+    }
+
+    fn new(lifecycle: Lifecycle) -> Self {
+        Node {
+            timeout: lifecycle.shared().options.timeout,
+            lifecycle: Arc::new(lifecycle),
+            machine: PhantomData,
+        }
+    }
+
+    /// Creates a cluster with this node as its only member, once every other seed has answered that
+    /// it has none. Those seeds then join by themselves.
+    ///
+    /// Call it at an operator's command. A program that calls it at every start would hide the loss
+    /// of all directories.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::AlreadyExists`]: this node or a seed has a cluster.
+    /// - [`ErrorKind::Unavailable`]: a seed has not answered.
+    pub async fn init(&self) -> Result<()> {
+        self.call().init().await
+    }
+
+    /// Lets a node [with a new address](Phase::Moved) run. It needs no majority.
+    ///
+    /// Call it at the command of an operator who knows that this is the node's latest directory,
+    /// and that no copy will run at the former address. Two copies of a node can vote twice.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`]: the node waits for no confirmation. The errors of
+    /// [`start`](Self::start) stop the node.
+    pub async fn confirm_move(&self) -> Result<()> {
+        confirm_move(&self.call()).await
+    }
+
+    /// Returns the node's services, for the application's tonic server; see
+    /// [`Options::without_listener`].
+    ///
+    /// Keep that server running until [`shutdown`](Self::shutdown) has returned. The handover needs
+    /// it, and the streams of the other nodes end only with the node.
+    pub fn routes(&self) -> Routes {
+        crate::service::routes(self.shared())
+    }
+}
+
+/// # Commands and queries
+impl<M: Machine> Node<M> {
+    /// Replicates a command, and returns the output of the leader's machine. A follower forwards
+    /// the command. The cluster applies it at most once.
+    ///
+    /// A node has up to 16 MiB of commands in progress, and further calls wait. Concurrent calls
+    /// can be applied in any order.
+    ///
+    /// # Errors
+    /// Besides the [common ones](Node), and without an effect:
+    /// - [`ErrorKind::InvalidInput`]: the command is empty, or above 4 MiB less 1,280 bytes.
+    /// - [`ErrorKind::Rejected`]: the [preprocessor](Options::preprocessor) has refused it.
+    /// - [`ErrorKind::StorageFull`]: the cluster has lacked disk space until the timeout.
+    pub async fn propose(&self, command: impl Into<Vec<u8>>) -> Result<M::Output> {
+        let command: Vec<u8> = command.into();
+        decode(self.call().propose(command.into()).await?)
+    }
+
+    /// Replicates a command as [`propose`](Self::propose) does, but never forwards it.
+    ///
+    /// # Errors
+    /// As `propose`. [`ErrorKind::NotLeader`]: send the client to [`Error::leader`].
+    pub async fn propose_or_redirect(&self, command: impl Into<Vec<u8>>) -> Result<M::Output> {
+        let command: Vec<u8> = command.into();
+        decode(self.call().propose_or_redirect(command.into()).await?)
+    }
+
+    /// Calls `query` with the machine and the rows of this node, between two commands.
+    ///
+    /// The function runs on the node's thread, which does nothing else meanwhile. Use
+    /// [`rows`](Self::rows) for a scan that takes more than a few milliseconds.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::Unavailable`], [`ErrorKind::Stopped`]: as in [all requests](Node).
+    /// - [`ErrorKind::NotLeader`]: only with [`Consistency::Leader`].
+    /// - [`ErrorKind::Failed`]: the function has panicked. The node keeps running.
+    pub async fn query<T: Send + 'static>(
+        &self,
+        consistency: Consistency,
+        query: impl FnOnce(&M, &DatabaseReader<'_>) -> T + Send + 'static,
+    ) -> Result<T> {
+        self.query_store(consistency, |machine, store| {
+            query(machine, &store.database())
+        })
+        .await
+    }
+
+    /// Returns a reader of the rows that later commands do not change, for use on any thread. Its
+    /// calls can block on the disk, and it keeps the store open.
+    ///
+    /// # Errors
+    /// As [`query`](Self::query).
+    pub async fn rows(&self, consistency: Consistency) -> Result<PinnedReader> {
+        self.query_store(consistency, |_, store| store.pinned_reader())
+            .await
+    }
+
+    async fn query_store<T: Send + 'static>(
+        &self,
+        consistency: Consistency,
+        query: impl FnOnce(&M, &RaftStore) -> T + Send + 'static,
+    ) -> Result<T> {
+        let (sender, result) = oneshot::channel();
+        let function = move |machine: &dyn Any, store: &RaftStore| {
+            if let Some(machine) = machine.downcast_ref() {
+                let _ = sender.send(query(machine, store));
+            }
+        };
+
+        self.call().query(consistency, Box::new(function)).await?;
+        result
+            .await
+            .map_err(|_| Error::failed("the query has not run"))
+    }
+}
+
+/// # Status and administration
+impl<M> Node<M> {
+    /// Returns a handle whose requests have another [timeout](Options::timeout).
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Node {
+            lifecycle: Arc::clone(&self.lifecycle),
+            timeout,
+            machine: PhantomData,
+        }
+    }
+
+    /// Returns the status, without waiting for the node's thread or its disk.
+    pub fn status(&self) -> Status {
+        self.shared().status()
+    }
+
+    /// Watches the status until it meets `condition`, without a timeout. A slow caller skips the
+    /// states in between.
+    ///
+    /// ```no_run
+    /// # async fn run<M>(node: raft_rocks_grpc::Node<M>) {
+    /// let mut term = None;
+    /// while let Ok(status) = node.wait_for(|status| status.leading_term != term).await {
+    ///     term = status.leading_term;
+    ///     println!("this node leads: {}", term.is_some());
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`ErrorKind::Stopped`]: the node has stopped, and its last status does not meet `condition`.
+    pub async fn wait_for(&self, mut condition: impl FnMut(&Status) -> bool) -> Result<Status> {
+        let shared = self.shared();
+        let mut views = shared.view.subscribe();
+
+        loop {
+            let status = shared.status();
+            if condition(&status) {
+                return Ok(status);
+            }
+            if status.phase == Phase::Stopped {
+                return Err(shared.mailbox.stopped_error());
+            }
+
+            // A hanging thread publishes nothing, but its wait grows.
+            let _ = tokio::time::timeout(shared.options.tick, views.changed()).await;
+        }
+    }
+
+    /// Returns the store, for backups, health checks and statistics. The directory stays locked
+    /// until the result is dropped.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Stopped`]: the node has closed its store.
+    pub fn store(&self) -> Result<RaftStore> {
+        Ok(self.shared().storage()?.store().clone())
+    }
+
+    /// Replaces this node's [metadata](Options::metadata). The node publishes it in the background.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidInput`]: it exceeds 1 KiB.
+    pub fn set_metadata(&self, metadata: impl Into<Vec<u8>>) -> Result<()> {
+        let metadata = metadata.into();
+        check_metadata(&metadata)?;
+        *self.shared().metadata.lock() = Some(metadata);
+        Ok(())
+    }
+
+    /// Invites an empty node, which then needs no seeds. Returns its number once it has its role.
+    /// If it is still catching up at the timeout, the outcome is unknown, and the join continues.
+    ///
+    /// # Errors
+    /// Besides the [common ones](Node), and without an effect:
+    /// - [`ErrorKind::AlreadyExists`]: the node belongs to another cluster.
+    /// - [`ErrorKind::InvalidInput`]: the address is malformed or another member's. Or the number
+    ///   is not the node's own, or belongs to a running or removed member.
+    pub async fn add(&self, member: NewMember) -> Result<u64> {
+        self.call().add(&member).await
+    }
+
+    /// Makes a learner a voter, and returns once it has caught up and votes. After an unknown
+    /// outcome, the leader may still promote it.
+    ///
+    /// # Errors
+    /// The [common ones](Node). [`ErrorKind::InvalidInput`]: no member has this number.
+    pub async fn promote(&self, number: u64) -> Result<()> {
+        self.call().promote(number).await
+    }
+
+    /// Removes a member, which then stops by itself. The cluster refuses its number and its
+    /// certificate from now on. To replace a lost disk, start an empty node with its number instead.
+    ///
+    /// # Errors
+    /// Besides the [common ones](Node), and without an effect:
+    /// - [`ErrorKind::InvalidInput`]: no member has had this number, or it is the last voter.
+    /// - [`ErrorKind::Unavailable`]: no majority of the remaining voters responds.
+    pub async fn remove(&self, number: u64) -> Result<()> {
+        self.call().remove(number).await
+    }
+
+    /// [Removes](Self::remove) this node, which then stops with [`ErrorKind::Removed`].
+    ///
+    /// # Errors
+    /// As `remove`.
+    pub async fn leave(&self) -> Result<()> {
+        self.call().leave().await
+    }
+
+    /// Passes the lead to the voter that acknowledges soonest. Does nothing unless this node leads.
+    ///
+    /// # Errors
+    /// The [common ones](Node). [`ErrorKind::InvalidInput`]: there is no other voter.
+    pub async fn hand_over(&self) -> Result<()> {
+        self.call().hand_over().await
+    }
+
+    /// Asks the leader to pass the lead to a voter, and returns once that voter leads.
+    ///
+    /// # Errors
+    /// The [common ones](Node). [`ErrorKind::InvalidInput`]: no voter has this number.
+    pub async fn hand_over_to(&self, number: u64) -> Result<()> {
+        self.call().hand_over_to(number).await
+    }
+
+    /// Stores a snapshot of this node's current state, and returns its index. The call is optional,
+    /// because the node creates the snapshots that it needs.
+    ///
+    /// # Errors
+    /// The [common ones](Node).
+    pub async fn snapshot(&self) -> Result<u64> {
+        self.call().snapshot().await
+    }
+
+    /// Hands over the lead, lets the commands in progress end, and [stops](Self::stop) the node.
+    /// Each of the first two steps gets at most an election timeout.
+    ///
+    /// # Errors
+    /// As `stop`.
+    pub async fn shutdown(&self) -> Result<()> {
+        let shared = self.shared();
+        let patience = shared.options.election_timeout();
+
+        // Without a handover, the others elect a leader after their timeout.
+        if let Err(error) = Call::new(shared, patience).hand_over().await {
+            log::debug!("the node stops without a handover: {error}");
+        }
+
+        let _drained = Call::new(shared, patience)
+            .wait("commands", shared.budgets.commands.reserve_all())
+            .await;
+        self.stop().await
+    }
+
+    /// Stops the node without a handover, and ends all its calls. After a success, the directory
+    /// and the port are free, unless the application still has a [reader](Self::rows) or the store.
+    ///
+    /// # Errors
+    /// As [`stopped`](Self::stopped). [`ErrorKind::OutcomeUnknown`]: the node serves no calls, but
+    /// its thread has not closed the store within the timeout.
+    pub async fn stop(&self) -> Result<()> {
+        self.shared().stop(Ok(()));
+        match tokio::time::timeout_at(self.call().deadline, self.stopped()).await {
+            Ok(end) => end,
+            Err(_) => Err(Error::unknown(
+                "the node has not closed its store in time; check its disk",
+            )),
+        }
+    }
+
+    /// Waits until the node has stopped and closed its store. Returns `Ok` after a requested stop.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::Removed`]: the node was removed or replaced. Do not restart it.
+    /// - [`ErrorKind::Failed`], [`ErrorKind::Corruption`]: its store or its machine has failed.
+    pub async fn stopped(&self) -> Result<()> {
+        self.lifecycle.ended().await
+    }
+
+    fn shared(&self) -> &Arc<Shared> {
+        self.lifecycle.shared()
+    }
+
+    fn call(&self) -> Call {
+        Call::new(self.shared(), self.timeout)
+    }
+}
+
+impl<M> Clone for Node<M> {
+    fn clone(&self) -> Self {
+        self.with_timeout(self.timeout)
+    }
+}
+
+impl<M> fmt::Debug for Node<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node")
+            .field("address", &self.shared().options.address)
+            .field("phase", &self.shared().phase())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,243 @@
+//! The options of a node.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_rocks::StoreOptions;
+use raft_rocks::node::NodeConfig;
+
+use crate::error::{Error, Result};
+use crate::members::table::check_metadata;
+use crate::net::address::Address;
+use crate::net::tls::{Party, Tls};
+
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer timeouts are shortened to a year, because their deadlines could overflow.
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+type Preprocessor = dyn Fn(Vec<u8>) -> Result<Vec<u8>, String> + Send + Sync;
+
+/// The options of a [`Node`](crate::Node). Pass the same ones at every start, which checks them.
+#[derive(Clone)]
+#[must_use]
+pub struct Options {
+    pub(crate) address: String,
+    /// The address to bind, or `None` if the application serves the routes.
+    pub(crate) listen: Option<String>,
+    pub(crate) number: Option<u64>,
+    pub(crate) seeds: Vec<String>,
+    pub(crate) tls: Option<Tls>,
+    pub(crate) is_insecure: bool,
+    pub(crate) stays_learner: bool,
+    pub(crate) metadata: Option<Vec<u8>>,
+    pub(crate) tick: Duration,
+    pub(crate) timeout: Duration,
+    pub(crate) preprocessor: Option<Arc<Preprocessor>>,
+    pub(crate) store: StoreOptions,
+    pub(crate) node: NodeConfig,
+}
+
+impl Options {
+    /// Returns the defaults for a node that the others reach at `address`, as `HOST:PORT`.
+    ///
+    /// Use a DNS name if the IP address can change, because a new `address` needs a
+    /// [confirmation](crate::Node::confirm_move). With port 0, the system chooses a port.
+    pub fn new(address: impl Into<String>) -> Self {
+        let address = address.into();
+        Options {
+            listen: Some(address.clone()),
+            address,
+            number: None,
+            seeds: Vec::new(),
+            tls: None,
+            is_insecure: false,
+            stays_learner: false,
+            metadata: None,
+            tick: Duration::from_millis(100),
+            timeout: DEFAULT_TIMEOUT,
+            preprocessor: None,
+            store: StoreOptions::default(),
+            node: NodeConfig::new("", 1),
+        }
+    }
+
+    /// Sets the number by which people know the node, from 1. An empty node with the number of a
+    /// member replaces that member. The default is the number in the certificate, or an unused one.
+    pub fn number(mut self, number: u64) -> Self {
+        self.number = Some(number);
+        self
+    }
+
+    /// Sets the addresses at which an empty node looks for its cluster. They may include its own.
+    /// Give them to the first node too, so that it finds the others after the loss of its disk.
+    pub fn seeds(mut self, seeds: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.seeds = seeds.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Authenticates and encrypts all connections. The certificate must be that of a node.
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.tls = Some(tls);
+        self
+    }
+
+    /// Allows addresses beyond loopback without TLS. Any host that reaches the port can then read
+    /// and change all data.
+    pub fn insecure(mut self) -> Self {
+        self.is_insecure = true;
+        self
+    }
+
+    /// Binds another address than the announced one, such as `0.0.0.0:7482`.
+    pub fn listen_on(mut self, address: impl Into<String>) -> Self {
+        self.listen = Some(address.into());
+        self
+    }
+
+    /// Opens no port, because the application's tonic server serves the
+    /// [routes](crate::Node::routes) at the node's address.
+    pub fn without_listener(mut self) -> Self {
+        self.listen = None;
+        self
+    }
+
+    /// Lets the node stay a learner after its join, until it is [promoted](crate::Node::promote). A
+    /// node that replaces a member gets that member's role instead.
+    pub fn learner(mut self) -> Self {
+        self.stays_learner = true;
+        self
+    }
+
+    /// Publishes up to 1 KiB in the status of all members, such as an address for clients. By
+    /// default, the node keeps the bytes that it has published before.
+    pub fn metadata(mut self, metadata: impl Into<Vec<u8>>) -> Self {
+        self.metadata = Some(metadata.into());
+        self
+    }
+
+    /// Sets the interval of ticks, from 1 ms to 1 min. The default of 100 ms gives heartbeats every
+    /// 200 ms and an election timeout of 2 s. Use the same value on all members.
+    pub fn tick(mut self, tick: Duration) -> Self {
+        self.tick = tick;
+        self
+    }
+
+    /// Sets the timeout of each request, including its repetitions; the default is 10 s.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Lets the leader change or reject each command before it is proposed, for example to add the
+    /// time. Set the same function on all members.
+    ///
+    /// The function runs on the node's thread, and must not block. It gets the original command
+    /// again if an attempt is repeated. An error or a panic ends only this proposal, as
+    /// [`ErrorKind::Rejected`](crate::ErrorKind::Rejected).
+    pub fn preprocessor(
+        mut self,
+        function: impl Fn(Vec<u8>) -> Result<Vec<u8>, String> + Send + Sync + 'static,
+    ) -> Self {
+        self.preprocessor = Some(Arc::new(function));
+        self
+    }
+
+    /// Sets the options of the store. The start adds the families of a `RowMachine`.
+    pub fn store(mut self, store: StoreOptions) -> Self {
+        self.store = store;
+        self
+    }
+
+    /// Changes the configuration of the `DurableNode`. The start sets its cluster, its id and its
+    /// membership data, and refuses a higher `envelope_bytes_max`, which gRPC would not carry.
+    pub fn node_config(mut self, change: impl FnOnce(&mut NodeConfig)) -> Self {
+        change(&mut self.node);
+        self
+    }
+
+    pub(crate) fn election_timeout(&self) -> Duration {
+        let ticks = u32::try_from(self.node.raft.election_tick).unwrap_or(u32::MAX);
+        self.tick.saturating_mul(ticks).min(TIMEOUT_MAX)
+    }
+
+    /// Refuses invalid options, and takes the number from the certificate.
+    pub(crate) fn checked(mut self) -> Result<Self> {
+        self.number = self.checked_number()?;
+
+        for address in self.seeds.iter().chain(&self.listen) {
+            self.check_address(address)?;
+        }
+        let own = self.check_address(&self.address)?;
+        if own.is_unspecified() || (own.port == 0 && self.listen.is_none()) {
+            return Err(Error::invalid(format!(
+                "no other node can connect to {}; pass the address that they reach, and choose the \
+                 interface with Options::listen_on",
+                self.address
+            )));
+        }
+
+        if !(Duration::from_millis(1)..=Duration::from_secs(60)).contains(&self.tick) {
+            return Err(Error::invalid(format!(
+                "the tick is {:?}; pass 1 ms to 1 min",
+                self.tick
+            )));
+        }
+        if self.node.envelope_bytes_max > NodeConfig::new("", 1).envelope_bytes_max {
+            return Err(Error::invalid(
+                "envelope_bytes_max exceeds the limit of gRPC; keep the default",
+            ));
+        }
+
+        check_metadata(self.metadata.as_deref().unwrap_or_default())?;
+        self.node.check(&self.store)?;
+        Ok(self)
+    }
+
+    fn checked_number(&self) -> Result<Option<u64>> {
+        let text = match (self.number, self.tls.as_ref().map(Tls::party)) {
+            (Some(0), _) => "the node's number is 0; numbers start at 1".to_owned(),
+            (_, Some(Party::Client)) => {
+                "the certificate belongs to a client; pass that of a node".to_owned()
+            }
+            (Some(number), Some(Party::Node(certified))) if number != certified => {
+                format!("the certificate belongs to node {certified}; pass that of node {number}")
+            }
+            (_, Some(Party::Node(certified))) => return Ok(Some(certified)),
+            (number, None) => return Ok(number),
+        };
+        Err(Error::invalid(text))
+    }
+
+    /// Returns whether the node refuses all addresses beyond loopback.
+    pub(crate) fn is_loopback_only(&self) -> bool {
+        self.tls.is_none() && !self.is_insecure
+    }
+
+    /// Refuses an address that is malformed, or to which the node must not send plain text.
+    pub(crate) fn check_address(&self, text: &str) -> Result<Address> {
+        let address = Address::parse(text)?;
+        if self.is_loopback_only() && !address.is_loopback() {
+            return Err(beyond_loopback(text));
+        }
+        Ok(address)
+    }
+}
+
+pub(crate) fn beyond_loopback(address: impl fmt::Display) -> Error {
+    Error::invalid(format!(
+        "{address} is beyond loopback; pass certificates to Options::tls, or set Options::insecure \
+         in a trusted network"
+    ))
+}
+
+impl fmt::Debug for Options {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Options")
+            .field("address", &self.address)
+            .field("number", &self.number)
+            .field("seeds", &self.seeds)
+            .field("tls", &self.tls)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,111 @@
+//! The checks of a caller.
+//!
+//! | certificate | rights |
+//! |---|---|
+//! | client | the service for administration |
+//! | node | the same; a join under its number; messages and requests under that number's ids |
+//! | removed node | a probe, which names only the cluster, the leader and the removal |
+
+use tonic::Request;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::generated::peer::{Contact, Header};
+use crate::net::budget::Reservation;
+use crate::net::tls::Party;
+use crate::options::beyond_loopback;
+use crate::shared::Shared;
+
+/// Returns the party in the caller's certificate, or `None` without TLS.
+fn authenticate<T>(shared: &Shared, request: &Request<T>) -> Result<Option<Party>> {
+    let options = &shared.options;
+    let Some(tls) = &options.tls else {
+        // The application's server may listen on more interfaces than the node's address says.
+        if let Some(remote) = request.remote_addr()
+            && options.is_loopback_only()
+            && !remote.ip().to_canonical().is_loopback()
+        {
+            return Err(beyond_loopback(remote).with_kind(ErrorKind::PermissionDenied));
+        }
+        return Ok(None);
+    };
+
+    let chain = request.peer_certs().unwrap_or_default();
+    let Some((leaf, intermediates)) = chain.split_first() else {
+        return Err(Error::denied(
+            "the call has no certificate; pass one, and let the server ask for it with \
+             Tls::server_config",
+        ));
+    };
+
+    // The application's server may trust further authorities.
+    if options.listen.is_none() {
+        tls.verify(leaf, intermediates)?;
+    }
+    tls.identify(leaf).map(Some)
+}
+
+pub(super) fn check_operator<T>(shared: &Shared, request: &Request<T>) -> Result<()> {
+    match authenticate(shared, request)? {
+        Some(Party::Node(number)) => shared.table().check_not_retired(number),
+        Some(Party::Client) | None => Ok(()),
+    }
+}
+
+/// Refuses a client, and returns the number in a node's certificate, or `None` without TLS.
+pub(super) fn certified_number<T>(shared: &Shared, request: &Request<T>) -> Result<Option<u64>> {
+    match authenticate(shared, request)? {
+        Some(Party::Client) => Err(Error::denied(
+            "the certificate belongs to a client, not to a node",
+        )),
+        Some(Party::Node(number)) => Ok(Some(number)),
+        None => Ok(None),
+    }
+}
+
+/// Returns the sender, if the header matches its certificate and names this node. The directory
+/// then decides whether the sender is a member.
+pub(super) fn check_header(
+    shared: &Shared,
+    header: Option<Header>,
+    certified: Option<u64>,
+) -> Result<Contact> {
+    let Some(Header {
+        cluster,
+        sender: Some(sender),
+        receiver,
+    }) = header
+    else {
+        return Err(Error::invalid("the call names no sender"));
+    };
+    shared.options.check_address(&sender.address)?;
+    if let Some(certified) = certified
+        && certified != sender.number
+    {
+        return Err(Error::denied(format!(
+            "node {} has the certificate of node {certified}",
+            sender.number
+        )));
+    }
+
+    // The sender may learn a better address, so these errors let it try again.
+    let identity = shared.identity()?;
+    let address = &shared.options.address;
+    if cluster != identity.cluster {
+        return Err(Error::unavailable(format!(
+            "the node at {address} belongs to another cluster"
+        )));
+    }
+    if receiver != 0 && receiver != identity.contact.id {
+        return Err(Error::unavailable(format!(
+            "the node at {address} has the Raft id {}, not {receiver}",
+            identity.contact.id
+        )));
+    }
+    Ok(sender)
+}
+
+/// Counts a call of `len` bytes, or refuses it. A call that waited would keep its bytes in memory.
+pub(super) fn admit(shared: &Shared, len: usize) -> Result<Reservation> {
+    let reservation = shared.budgets.remote_calls.try_reserve(len);
+    reservation.ok_or_else(|| Error::unavailable("the node has too many requests; try again later"))
+}

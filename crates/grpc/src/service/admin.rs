@@ -1,0 +1,180 @@
+//! The service for administration. `proto/admin.proto` describes its calls.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_rocks::RaftMachineStorage;
+use tonic::{Request, Response, Status};
+
+use super::access::{admit, check_operator};
+use super::convert::{Chunks, chunks, status_response};
+use crate::calls::attempt::Call;
+use crate::calls::joining::confirm_move;
+use crate::calls::request::NewMember;
+use crate::error::{Error, Result};
+use crate::generated::admin::admin_server::Admin;
+use crate::generated::admin::{
+    AddRequest, Empty, EntriesRequest, EntriesResponse, MemberNumber, OutputChunk, ProposeRequest,
+    SnapshotResponse, StatusResponse,
+};
+use crate::shared::Shared;
+
+/// The metadata with the timeout of a call. At gRPC's own deadline, tonic would end the call without
+/// the reason.
+pub(crate) const TIMEOUT_KEY: &str = "raft-rocks-timeout-ms";
+/// The bytes of the entries in a response. Only a single entry can exceed it.
+const ENTRIES_BYTES_MAX: u64 = 512 << 10;
+
+type Responded<T> = Result<Response<T>, Status>;
+
+pub(super) struct AdminService {
+    shared: Arc<Shared>,
+}
+
+#[tonic::async_trait]
+impl Admin for AdminService {
+    type ProposeStream = Chunks<OutputChunk>;
+
+    async fn status(&self, request: Request<Empty>) -> Responded<StatusResponse> {
+        check_operator(&self.shared, &request)?;
+        Ok(Response::new(status_response(self.shared.status())))
+    }
+
+    async fn init(&self, request: Request<Empty>) -> Responded<Empty> {
+        done(self.call(&request)?.init().await)
+    }
+
+    async fn confirm_move(&self, request: Request<Empty>) -> Responded<Empty> {
+        done(confirm_move(&self.call(&request)?).await)
+    }
+
+    async fn propose(&self, request: Request<ProposeRequest>) -> Responded<Self::ProposeStream> {
+        let call = self.call(&request)?;
+        let command = request.into_inner().command;
+        let _reservation = admit(&self.shared, command.len())?;
+
+        let output = call.propose(command).await?;
+        Ok(Response::new(chunks(output, |output| OutputChunk {
+            output,
+        })))
+    }
+
+    async fn add(&self, request: Request<AddRequest>) -> Responded<MemberNumber> {
+        let call = self.call(&request)?;
+        let AddRequest {
+            address,
+            number,
+            stays_learner,
+        } = request.into_inner();
+
+        let number = call
+            .add(&NewMember {
+                address,
+                number,
+                stays_learner,
+            })
+            .await?;
+        Ok(Response::new(MemberNumber { number }))
+    }
+
+    async fn promote(&self, request: Request<MemberNumber>) -> Responded<Empty> {
+        done(self.call(&request)?.promote(request.get_ref().number).await)
+    }
+
+    async fn remove(&self, request: Request<MemberNumber>) -> Responded<Empty> {
+        done(self.call(&request)?.remove(request.get_ref().number).await)
+    }
+
+    async fn leave(&self, request: Request<Empty>) -> Responded<Empty> {
+        done(self.call(&request)?.leave().await)
+    }
+
+    async fn hand_over(&self, request: Request<MemberNumber>) -> Responded<Empty> {
+        done(
+            self.call(&request)?
+                .hand_over_to(request.get_ref().number)
+                .await,
+        )
+    }
+
+    async fn snapshot(&self, request: Request<Empty>) -> Responded<SnapshotResponse> {
+        let index = self.call(&request)?.snapshot().await?;
+        Ok(Response::new(SnapshotResponse { index }))
+    }
+
+    async fn scrub(&self, request: Request<Empty>) -> Responded<Empty> {
+        check_operator(&self.shared, &request)?;
+        if !self.shared.storage()?.store().request_scrub() {
+            return done(Err(Error::invalid(
+                "the scrub is disabled; set StoreOptions::scrub_bytes_per_second",
+            )));
+        }
+        done(Ok(()))
+    }
+
+    async fn entries(&self, request: Request<EntriesRequest>) -> Responded<EntriesResponse> {
+        let call = self.call(&request)?;
+        let cluster = self.shared.identity()?.cluster.clone();
+        let storage = self.shared.storage()?;
+        let reservation = admit(&self.shared, ENTRIES_BYTES_MAX as usize)?;
+
+        let reading = tokio::task::spawn_blocking(move || {
+            let _reservation = reservation;
+            read_entries(&storage, cluster, request.into_inner())
+        });
+        match call.wait("the disk", reading).await? {
+            Ok(response) => Ok(Response::new(response?)),
+            Err(panic) => Err(Error::failed(panic.to_string()).into()),
+        }
+    }
+}
+
+impl AdminService {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+        AdminService {
+            shared: Arc::clone(shared),
+        }
+    }
+
+    /// Checks the caller, and reads its timeout.
+    fn call<T>(&self, request: &Request<T>) -> Result<Call> {
+        check_operator(&self.shared, request)?;
+        let Some(value) = request.metadata().get(TIMEOUT_KEY) else {
+            return Ok(Call::new(&self.shared, self.shared.options.timeout));
+        };
+
+        match value.to_str().unwrap_or_default().parse() {
+            Ok(millis) => Ok(Call::new(&self.shared, Duration::from_millis(millis))),
+            Err(_) => Err(Error::invalid(format!(
+                "{TIMEOUT_KEY} is {value:?}; pass a number"
+            ))),
+        }
+    }
+}
+
+fn read_entries(
+    storage: &RaftMachineStorage,
+    cluster: String,
+    request: EntriesRequest,
+) -> Result<EntriesResponse> {
+    let entries = storage.entry_supplier().read(
+        request.first..request.end,
+        request.anchor,
+        ENTRIES_BYTES_MAX,
+    )?;
+    let entries = entries.ok_or_else(|| Error::unavailable("the store is closed"))?;
+
+    Ok(EntriesResponse {
+        cluster,
+        first: entries.first,
+        records: entries.records,
+        anchor: entries.anchor.index,
+        anchor_term: entries.anchor.term,
+        commit: entries.commit,
+    })
+}
+
+fn done(result: Result<()>) -> Responded<Empty> {
+    result?;
+    Ok(Response::new(Empty {}))
+}

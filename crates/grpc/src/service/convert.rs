@@ -1,0 +1,96 @@
+//! The responses of the services, made from the node's own types.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use raft_rocks::node::{self, Role};
+
+use crate::generated::admin as proto;
+use crate::status::{Member, Phase, Status};
+
+const CHUNK_BYTES: usize = 1 << 20;
+
+pub(super) type Chunks<T> = tokio_stream::Iter<std::vec::IntoIter<Result<T, tonic::Status>>>;
+
+/// Splits an output of any size into messages, without copying it.
+pub(super) fn chunks<T>(output: Vec<u8>, message: impl Fn(Bytes) -> T) -> Chunks<T> {
+    let output = Bytes::from(output);
+    let messages = output
+        .chunks(CHUNK_BYTES)
+        .map(|chunk| Ok(message(output.slice_ref(chunk))));
+    tokio_stream::iter(Vec::from_iter(messages))
+}
+
+pub(super) fn status_response(status: Status) -> proto::StatusResponse {
+    let phase = match status.phase {
+        Phase::Empty => proto::Phase::Empty,
+        Phase::Moved => proto::Phase::Moved,
+        Phase::Joining => proto::Phase::Joining,
+        Phase::Running => proto::Phase::Running,
+        Phase::Stopped => proto::Phase::Stopped,
+    };
+    let raft = status.raft.as_ref();
+    let clock = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+
+    proto::StatusResponse {
+        phase: phase.into(),
+        cluster: status.cluster,
+        number: status.number,
+        address: status.address,
+        leader: status.leader.map(|leader| leader.number),
+        members: status
+            .members
+            .into_iter()
+            .map(|member| member_status(member, raft))
+            .collect(),
+        raft: raft.map(raft_status),
+        disk_wait_ms: status.disk_wait.as_millis() as u64,
+        is_corrupt: status.is_corrupt,
+        clock_ms: clock.as_millis() as u64,
+    }
+}
+
+fn member_status(member: Member, raft: Option<&node::Status>) -> proto::Member {
+    let mut differences = raft.iter().flat_map(|raft| &raft.differences);
+    let progress = member.progress.map(|progress| proto::Progress {
+        matched_index: progress.matched_index,
+        is_live: progress.is_live,
+        is_caught_up: progress.is_caught_up,
+        awaits_snapshot: progress.awaits_snapshot,
+        is_disk_full: progress.is_disk_full,
+    });
+
+    proto::Member {
+        number: member.number,
+        raft_id: member.raft_id,
+        address: member.address,
+        is_voter: member.is_voter,
+        metadata: member.metadata,
+        progress,
+        differs: differences.any(|difference| difference.member == member.raft_id),
+    }
+}
+
+fn raft_status(status: &node::Status) -> proto::RaftStatus {
+    let role = match status.role {
+        Role::Leader => proto::Role::Leader,
+        Role::Candidate => proto::Role::Candidate,
+        Role::Follower => proto::Role::Follower,
+        Role::Learner => proto::Role::Learner,
+        _ => proto::Role::NonMember,
+    };
+
+    proto::RaftStatus {
+        id: status.id,
+        role: role.into(),
+        term: status.term,
+        first_index: status.first_index,
+        last_index: status.last_index,
+        commit_index: status.commit_index,
+        applied_index: status.applied_index,
+        snapshot_index: status.snapshot_index,
+        is_disk_full: status.is_disk_full,
+    }
+}

@@ -1,0 +1,209 @@
+//! The service for the other nodes.
+
+use std::sync::Arc;
+
+use prost::Message as _;
+use raft_rocks::node::Envelope;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::access::{admit, certified_number, check_header};
+use super::convert::{Chunks, chunks};
+use crate::calls::attempt::Call;
+use crate::calls::joining::accept_invitation;
+use crate::error::{Error, Result};
+use crate::generated::peer::edit::Kind as EditKind;
+use crate::generated::peer::forward_request::Action;
+use crate::generated::peer::peer_server::Peer;
+use crate::generated::peer::{
+    Chunk, Contact, Edit, Empty, ForwardRequest, Frame, Header, Invitation, ProbeRequest,
+    ProbeResponse,
+};
+use crate::mailbox::Task;
+use crate::net::rate_limited_log::RateLimitedLog;
+use crate::options::{DEFAULT_TIMEOUT, TIMEOUT_MAX};
+use crate::shared::Shared;
+
+/// Invariants:
+/// 1. Only a message from the sender in the stream's header reaches the node.
+/// 2. A refused call changes no address.
+pub(super) struct PeerService {
+    shared: Arc<Shared>,
+    refusals: RateLimitedLog,
+}
+
+#[tonic::async_trait]
+impl Peer for PeerService {
+    type ForwardStream = Chunks<Chunk>;
+
+    async fn send(&self, request: Request<Streaming<Frame>>) -> Result<Response<Empty>, Status> {
+        // Senders keep their streams open, so the node ends them, or no server could shut down.
+        let receiving = self
+            .shared
+            .stopping
+            .run_until_cancelled(self.receive(request));
+        match receiving.await {
+            None => Err(self.shared.mailbox.stopped_error().into()),
+            Some(Ok(())) => Ok(Response::new(Empty {})),
+            Some(Err(error)) => {
+                if !error.is_retryable() {
+                    self.refusals.warn(|| format!("refused a stream: {error}"));
+                }
+                Err(error.into())
+            }
+        }
+    }
+
+    async fn probe(
+        &self,
+        request: Request<ProbeRequest>,
+    ) -> Result<Response<ProbeResponse>, Status> {
+        let shared = &self.shared;
+        let certified = certified_number(shared, &request)?;
+        let request = request.into_inner();
+
+        // Look at the lock first: a start releases it only after the node has its cluster.
+        let is_starting = shared.first_start.try_lock().is_err();
+        if request.instance == shared.instance || (!is_starting && shared.check_is_empty().is_ok())
+        {
+            return Ok(Response::new(ProbeResponse::default()));
+        }
+
+        let mut response = ProbeResponse {
+            cluster: shared.identity()?.cluster.clone(),
+            leader: shared.leader_contact(),
+            ..ProbeResponse::default()
+        };
+        if let Some(header) = request.header {
+            self.answer_member(header, certified, &mut response)?;
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn forward(
+        &self,
+        request: Request<ForwardRequest>,
+    ) -> Result<Response<Self::ForwardStream>, Status> {
+        let shared = &self.shared;
+        let certified = certified_number(shared, &request)?;
+        let request = request.into_inner();
+        let _reservation = admit(shared, request.encoded_len())?;
+
+        let sender = check_header(shared, request.header, certified)?;
+        let action = request
+            .action
+            .ok_or_else(|| Error::invalid("the leader does not know this request; upgrade it"))?;
+        self.check_may_request(&sender, &action)?;
+
+        // The sender cancels the call at its own deadline.
+        let task = Task::Lead {
+            action,
+            sender: Arc::new(sender),
+        };
+        let output = Call::new(shared, TIMEOUT_MAX).on_thread(task).await?;
+        Ok(Response::new(chunks(output, |output| Chunk { output })))
+    }
+
+    async fn invite(&self, request: Request<Invitation>) -> Result<Response<Contact>, Status> {
+        certified_number(&self.shared, &request)?;
+        let _reservation = admit(&self.shared, request.get_ref().encoded_len())?;
+
+        let call = Call::new(&self.shared, DEFAULT_TIMEOUT);
+        Ok(Response::new(
+            accept_invitation(&call, request.into_inner()).await?,
+        ))
+    }
+}
+
+impl PeerService {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+        PeerService {
+            shared: Arc::clone(shared),
+            refusals: RateLimitedLog::default(),
+        }
+    }
+
+    /// Passes the messages of a stream to the node. Stops reading while the mailbox is full.
+    async fn receive(&self, request: Request<Streaming<Frame>>) -> Result<()> {
+        let shared = &self.shared;
+        let certified = certified_number(shared, &request)?;
+        let mut frames = request.into_inner();
+
+        let header = next_frame(&mut frames)
+            .await?
+            .and_then(|frame| frame.header);
+        let sender = check_header(shared, header, certified)?;
+        let own_id = shared.identity()?.contact.id;
+
+        while let Some(frame) = next_frame(&mut frames).await? {
+            let reservation = shared.budgets.messages.reserve(frame.envelope.len()).await;
+            let envelope = Envelope::from_bytes(&frame.envelope)?;
+
+            let from = envelope.message().from;
+            if from != sender.id || envelope.to() != own_id {
+                return Err(Error::denied(format!(
+                    "a message from {from} to {} is on the stream from {} to {own_id}",
+                    envelope.to(),
+                    sender.id
+                )));
+            }
+
+            // A stream can outlast the membership or the address of its sender.
+            shared.directory.lock().accept(&sender)?;
+            shared.mailbox.push_message(envelope, reservation);
+        }
+        Ok(())
+    }
+
+    /// Adds the answers for a node that has, or once had, an id in this cluster.
+    fn answer_member(
+        &self,
+        header: Header,
+        certified: Option<u64>,
+        response: &mut ProbeResponse,
+    ) -> Result<()> {
+        let is_for_seed = header.receiver == 0;
+        let sender = check_header(&self.shared, Some(header), certified)?;
+        response.is_removed = self.shared.view.borrow().proves_removal(sender.id);
+
+        let mut directory = self.shared.directory.lock();
+        if !is_for_seed {
+            directory.learn(&sender);
+        }
+        if directory.check(&sender).is_ok() {
+            response.members = directory.contacts();
+        }
+        Ok(())
+    }
+
+    /// Allows a join to any node, and other requests only to members. A leader knows them all.
+    fn check_may_request(&self, sender: &Contact, action: &Action) -> Result<()> {
+        let table = self.shared.table();
+        match (action, table.row(sender.id)) {
+            (
+                Action::Edit(Edit {
+                    kind: Some(EditKind::Join(_)),
+                }),
+                _,
+            ) => Ok(()),
+            (_, Some(row)) if !row.is_removed() => self.shared.directory.lock().check(sender),
+            (_, None) if sender.id >= table.next_id => {
+                table.check_not_retired(sender.number)?;
+                Err(Error::unavailable(format!(
+                    "node {} is not known as a member",
+                    sender.number
+                )))
+            }
+            _ => Err(Error::removed(sender.number)),
+        }
+    }
+}
+
+async fn next_frame(frames: &mut Streaming<Frame>) -> Result<Option<Frame>> {
+    frames.message().await.map_err(|status| {
+        // A stream also breaks whenever its sender stops, and only that status has a source.
+        match std::error::Error::source(&status) {
+            Some(cause) => Error::unavailable(cause.to_string()),
+            None => Error::invalid(format!("malformed frame: {}", status.message())),
+        }
+    })
+}

@@ -1,0 +1,292 @@
+//! The state that the handles, the services, the background task and the thread of a node share.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use raft_rocks::RaftMachineStorage;
+use raft_rocks::raft::eraftpb::ConfState;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::generated::peer::{Contact, Header, Invitation, Table};
+use crate::mailbox::Mailbox;
+use crate::members::directory::Directory;
+use crate::members::plan::{contains, is_joint};
+use crate::net::budget::Budget;
+use crate::options::Options;
+use crate::status::{Member, Phase, Status};
+
+/// The size of each budget. It equals the default limit of a leader's uncommitted commands.
+const BUDGET_BYTES: u32 = 16 << 20;
+
+/// A node's place in its cluster.
+pub(crate) struct Identity {
+    pub cluster: String,
+    pub contact: Arc<Contact>,
+}
+
+impl Identity {
+    pub(crate) fn header_to(&self, receiver: u64) -> Header {
+        Header {
+            cluster: self.cluster.clone(),
+            sender: Some(Contact::clone(&self.contact)),
+            receiver,
+        }
+    }
+}
+
+/// The state that the thread publishes after each step, before it responds to a caller.
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct View {
+    pub phase: Phase,
+    pub raft: Option<raft_rocks::node::Status>,
+    pub leading_term: Option<u64>,
+    pub configuration: Arc<ConfState>,
+    pub table: Arc<Table>,
+    pub is_corrupt: bool,
+}
+
+impl View {
+    /// Returns whether this node leads, and knows that the cluster will never need `id` again. A
+    /// deposed leader is right too, because no id returns.
+    pub(crate) fn proves_removal(&self, id: u64) -> bool {
+        self.leading_term.is_some()
+            && !is_joint(&self.configuration)
+            && id < self.table.next_id
+            && !contains(&self.configuration, id)
+    }
+}
+
+/// The memory of each kind of input. They are separate, so that no kind can crowd out another.
+pub(crate) struct Budgets {
+    pub messages: Budget,
+    pub commands: Budget,
+    /// Queries and administration.
+    pub other_requests: Budget,
+    /// The calls of other processes, which are refused instead of waiting for this budget.
+    pub remote_calls: Budget,
+}
+
+/// Invariant: the thread holds none of these locks while it calls the store or the machine.
+pub(crate) struct Shared {
+    pub options: Options,
+    /// A random id of this start.
+    pub instance: String,
+    pub store_id: Vec<u8>,
+    /// Set once the node runs as a member.
+    pub identity: OnceLock<Identity>,
+    pub directory: Mutex<Directory>,
+    pub mailbox: Arc<Mailbox>,
+    pub budgets: Budgets,
+    pub view: watch::Sender<View>,
+    /// The Raft id of the leader. Unlike the view, it does not wake its watchers at each command.
+    pub leader: watch::Sender<Option<u64>>,
+    /// The connection for forwarded requests, and its receiver.
+    pub leader_channel: Mutex<Option<(Contact, Channel)>>,
+    /// Held during an attempt to create or to join a cluster.
+    pub first_start: Arc<tokio::sync::Mutex<()>>,
+    pub invitation: Mutex<Option<Invitation>>,
+    /// The bytes that the node should publish, or `None` to keep the published ones.
+    pub metadata: Mutex<Option<Vec<u8>>>,
+    /// The thread takes this handle before it closes the store.
+    pub storage: Mutex<Option<RaftMachineStorage>>,
+    pub stopping: CancellationToken,
+}
+
+impl Shared {
+    pub(crate) fn new(options: Options, storage: &RaftMachineStorage) -> Result<Shared> {
+        Ok(Shared {
+            instance: random_id()?,
+            store_id: storage.store().store_id()?.into(),
+            identity: OnceLock::new(),
+            directory: Mutex::default(),
+            mailbox: Arc::default(),
+            budgets: Budgets {
+                messages: Budget::new(BUDGET_BYTES),
+                commands: Budget::new(BUDGET_BYTES),
+                other_requests: Budget::new(BUDGET_BYTES),
+                remote_calls: Budget::new(2 * BUDGET_BYTES),
+            },
+            view: watch::Sender::default(),
+            leader: watch::Sender::default(),
+            leader_channel: Mutex::default(),
+            first_start: Arc::default(),
+            invitation: Mutex::default(),
+            metadata: Mutex::new(options.metadata.clone()),
+            storage: Mutex::new(Some(storage.clone())),
+            stopping: CancellationToken::new(),
+            options,
+        })
+    }
+
+    /// Stops the node without waiting for its thread. The first call decides the cause.
+    pub(crate) fn stop(&self, end: Result<()>) {
+        self.mailbox.close(end);
+        self.view.send_modify(|view| {
+            view.phase = Phase::Stopped;
+            view.leading_term = None;
+            if let Some(raft) = &mut view.raft {
+                raft.role = raft_rocks::node::Role::Stopped;
+                raft.leader = None;
+            }
+        });
+        self.stopping.cancel();
+    }
+
+    /// Replaces the view, unless the node has stopped.
+    pub(crate) fn publish(&self, new: View) {
+        let new_leader = new.raft.as_ref().and_then(|raft| raft.leader);
+        self.leader
+            .send_if_modified(|leader| std::mem::replace(leader, new_leader) != new_leader);
+
+        self.view.send_if_modified(|view| {
+            if view.phase == Phase::Stopped || *view == new {
+                return false;
+            }
+            *view = new;
+            true
+        });
+    }
+
+    pub(crate) fn phase(&self) -> Phase {
+        self.view.borrow().phase
+    }
+
+    /// Returns the identity, or an error that says what the node waits for.
+    pub(crate) fn identity(&self) -> Result<&Identity> {
+        match self.identity.get() {
+            Some(identity) if !self.stopping.is_cancelled() => Ok(identity),
+            _ => Err(self.not_running()),
+        }
+    }
+
+    pub(crate) fn not_running(&self) -> Error {
+        let reason = match self.phase() {
+            Phase::Stopped => return self.mailbox.stopped_error(),
+            Phase::Empty => {
+                "has no cluster yet; check its seeds, or run init once for a new cluster"
+            }
+            Phase::Moved => "has a new address; confirm the move there if the original is gone",
+            Phase::Joining | Phase::Running => "waits for its first snapshot",
+        };
+        Error::unavailable(format!("the node at {} {reason}", self.options.address))
+    }
+
+    pub(crate) fn check_is_empty(&self) -> Result<()> {
+        match self.phase() {
+            Phase::Empty if self.identity.get().is_none() => Ok(()),
+            Phase::Stopped => Err(self.mailbox.stopped_error()),
+            _ => Err(already_in_cluster(&self.options.address)),
+        }
+    }
+
+    pub(crate) fn storage(&self) -> Result<RaftMachineStorage> {
+        let storage = self.storage.lock().clone();
+        storage.ok_or_else(|| self.mailbox.stopped_error())
+    }
+
+    pub(crate) fn table(&self) -> Arc<Table> {
+        Arc::clone(self.directory.lock().table())
+    }
+
+    pub(crate) fn leader_contact(&self) -> Option<Contact> {
+        let id = (*self.leader.borrow())?;
+        self.directory.lock().contact(id)
+    }
+
+    /// Returns the error for a request that needs this node to lead.
+    pub(crate) fn not_leading(&self) -> Error {
+        let own_id = self.identity.get().map(|identity| identity.contact.id);
+        match self.status().leader {
+            Some(leader) if Some(leader.raft_id) != own_id => Error::not_leader(leader),
+            _ => no_leader(),
+        }
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        let view = self.view.borrow().clone();
+        let identity = self.identity.get();
+
+        let is_listed = |id| {
+            view.table.row(id).is_some_and(|row| !row.is_removed())
+                || view.configuration.voters_outgoing.contains(&id)
+        };
+        let ids = view
+            .table
+            .rows
+            .iter()
+            .map(|row| row.id)
+            .filter(|id| is_listed(*id));
+        let leader = view.raft.as_ref().and_then(|raft| raft.leader);
+
+        Status {
+            phase: view.phase,
+            cluster: identity.map(|identity| identity.cluster.clone()),
+            number: identity
+                .map(|identity| identity.contact.number)
+                .or(self.options.number),
+            address: self.options.address.clone(),
+            leader: leader.and_then(|id| self.member(&view, id)),
+            leading_term: view.leading_term,
+            members: Vec::from_iter(ids.filter_map(|id| self.member(&view, id))),
+            disk_wait: self.disk_wait(&view),
+            is_corrupt: view.is_corrupt,
+            raft: view.raft,
+        }
+    }
+
+    fn member(&self, view: &View, id: u64) -> Option<Member> {
+        let contact = self.directory.lock().contact(id)?;
+        let configuration = &view.configuration;
+        let mut followers = view.raft.iter().flat_map(|raft| &raft.followers);
+
+        Some(Member {
+            number: contact.number,
+            raft_id: id,
+            address: contact.address,
+            is_voter: configuration.voters.contains(&id)
+                || configuration.voters_outgoing.contains(&id),
+            metadata: view
+                .table
+                .row(id)
+                .map(|row| row.metadata.clone())
+                .unwrap_or_default(),
+            progress: followers.find(|follower| follower.id == id).cloned(),
+        })
+    }
+
+    fn disk_wait(&self, view: &View) -> Duration {
+        if view.phase == Phase::Stopped {
+            return Duration::ZERO;
+        }
+
+        // The first tick can come right after the write has begun.
+        let ticks = view
+            .raft
+            .as_ref()
+            .map_or(0, |raft| raft.write_wait_ticks.saturating_sub(1));
+        self.options.tick * ticks as u32 + self.mailbox.busy_time()
+    }
+}
+
+pub(crate) fn no_leader() -> Error {
+    Error::unavailable("the node knows no leader; check that it reaches a majority of the voters")
+}
+
+pub(crate) fn already_in_cluster(address: &str) -> Error {
+    Error::new(
+        ErrorKind::AlreadyExists,
+        format!("the node at {address} already belongs to a cluster"),
+    )
+}
+
+/// Returns 128 random bits as hexadecimal digits.
+pub(crate) fn random_id() -> Result<String> {
+    let mut bytes = [0; 16];
+    getrandom::getrandom(&mut bytes)
+        .map_err(|error| Error::failed(format!("cannot draw a random id: {error}")))?;
+    Ok(format!("{:032x}", u128::from_be_bytes(bytes)))
+}

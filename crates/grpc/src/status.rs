@@ -1,0 +1,82 @@
+//! The status of a node, as its application sees it.
+
+use std::time::Duration;
+
+use raft_rocks::node::FollowerStatus;
+
+/// The state of a node at one moment; see [`Node::status`](crate::Node::status).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Status {
+    /// How far the node has come since its start.
+    pub phase: Phase,
+    /// The random id of the cluster, once the node runs as a member.
+    pub cluster: Option<String>,
+    /// The number of this node, unless the leader has yet to choose one.
+    pub number: Option<u64>,
+    /// The address under which the other nodes reach this one.
+    pub address: String,
+    /// The leader, if this node knows one.
+    pub leader: Option<Member>,
+    /// The term in which this node leads, once it has applied all commands of earlier terms. Start
+    /// the leader's own work, such as timers, whenever this value changes.
+    pub leading_term: Option<u64>,
+    /// The members that this node knows, in the order of their joins.
+    pub members: Vec<Member>,
+    /// The role and the indexes, once the node runs as a member. Its ids are
+    /// [Raft ids](Member::raft_id), not numbers.
+    pub raft: Option<raft_rocks::node::Status>,
+    /// How long the node's oldest write has waited for the disk, or its thread has been in one step.
+    /// The other fields do not change during a step, which can also be a restore or a slow query.
+    pub disk_wait: Duration,
+    /// Whether the store knows of corruption, which its [health](raft_rocks::RaftStore::health)
+    /// describes. The node runs until it needs the corrupt data.
+    pub is_corrupt: bool,
+}
+
+impl Status {
+    /// Returns the numbers of the voters, in ascending order.
+    pub fn voters(&self) -> Vec<u64> {
+        let voters = self.members.iter().filter(|member| member.is_voter);
+        let mut numbers = Vec::from_iter(voters.map(|member| member.number));
+        numbers.sort_unstable();
+        numbers
+    }
+}
+
+/// The phases of a node's life.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Phase {
+    /// The node has no cluster. It waits for a seed that has one, for an invitation, or for
+    /// [`init`](crate::Node::init).
+    #[default]
+    Empty,
+    /// The node has a new address, and waits for [`confirm_move`](crate::Node::confirm_move).
+    Moved,
+    /// The node is a member, and waits for its first snapshot.
+    Joining,
+    /// The node is a member, and has a copy of the state.
+    Running,
+    /// The node has stopped; see [`Node::stopped`](crate::Node::stopped).
+    Stopped,
+}
+
+/// A member of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Member {
+    /// The number by which people and certificates know the member. Two members have the same one
+    /// while an empty store replaces a lost one.
+    pub number: u64,
+    /// The id in the log lines and metrics of the `DurableNode`. Each store gets a new one.
+    pub raft_id: u64,
+    /// The address under which the other nodes reach the member.
+    pub address: String,
+    /// Whether the member votes. Otherwise it is a learner.
+    pub is_voter: bool,
+    /// The bytes that the member has [published](crate::Options::metadata).
+    pub metadata: Vec<u8>,
+    /// The member's liveness and lag. Only a leader knows them, and only of the other members.
+    pub progress: Option<FollowerStatus>,
+}

@@ -1,0 +1,142 @@
+//! The thread that owns the `DurableNode`, and makes all its calls.
+//!
+//! The thread first waits until the node may [`start`], and then runs the [`event_loop`] until the
+//! mailbox is closed. After an error of the store or the machine, it stops the node: queued requests
+//! end without an effect, and started ones with an unknown outcome. Last, it closes the store.
+
+mod event_loop;
+mod membership;
+mod peers;
+mod requests;
+mod start;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use raft_rocks::RaftMachineStorage;
+
+use self::event_loop::EventLoop;
+use self::start::Opened;
+use crate::error::{Error, ErrorKind, Result};
+use crate::mailbox::Task;
+use crate::options::Options;
+use crate::output::Machine;
+use crate::shared::Shared;
+
+/// The two ways in which an application can start a node.
+#[derive(Clone, Copy)]
+pub(crate) enum Mode {
+    Normal,
+    Recover,
+}
+
+pub(crate) struct Worker<M: Machine> {
+    pub shared: Arc<Shared>,
+    opened: Opened<M>,
+}
+
+impl<M: Machine> Worker<M> {
+    /// Opens the store, and starts its node unless that has to wait. Blocks on the disk.
+    pub(crate) fn open(dir: &Path, machine: M, options: Options, mode: Mode) -> Result<Self> {
+        let mut store_options = options.store.clone();
+        for family in machine.row_families().unwrap_or_default() {
+            if !store_options
+                .column_families
+                .iter()
+                .any(|name| name == family)
+            {
+                store_options.column_families.push(family.to_owned());
+            }
+        }
+
+        // A missing store can be created safely, because it gets a new Raft id.
+        let storage = match mode {
+            Mode::Normal => RaftMachineStorage::open_or_create(dir, store_options),
+            Mode::Recover => RaftMachineStorage::open(dir, store_options),
+        };
+        let storage = storage.map_err(|error| with_remedy(error.into()))?;
+        let shared = Arc::new(Shared::new(options, &storage)?);
+
+        let opened = match mode {
+            Mode::Normal => start::resume(&shared, machine).map_err(with_remedy)?,
+            Mode::Recover => Opened::Running(start::recover(&shared, machine)?),
+        };
+        Ok(Worker { shared, opened })
+    }
+
+    /// Runs until the node stops, and returns the result of closing the store.
+    pub(crate) fn run(self) -> Result<()> {
+        let Worker { shared, opened } = self;
+        let end = catch_unwind(AssertUnwindSafe(|| match opened {
+            Opened::Running(event_loop) => event_loop.run(),
+            Opened::Waiting(machine) => match wait_for_start(&shared, machine)? {
+                Some(event_loop) => event_loop.run(),
+                None => Ok(()),
+            },
+        }));
+
+        let end = end.unwrap_or_else(|panic| {
+            let text = requests::panic_text(&*panic);
+            Err(Error::failed(format!(
+                "the node's thread has panicked: {text}"
+            )))
+        });
+        shared.stop(end.map_err(with_remedy));
+        close_store(&shared)
+    }
+}
+
+/// Refuses all tasks until one starts the node. Returns `None` if the node is stopped before.
+fn wait_for_start<M: Machine>(
+    shared: &Arc<Shared>,
+    machine: M,
+) -> Result<Option<Box<EventLoop<M>>>> {
+    while shared
+        .mailbox
+        .wait(Instant::now() + shared.options.election_timeout())
+        .is_some()
+    {
+        let Some((task, reply)) = shared.mailbox.pop_task() else {
+            continue;
+        };
+        let Task::Start { start, _guard } = task else {
+            reply.send(Err(shared.not_running()));
+            continue;
+        };
+
+        return match start::begin(shared, machine, start) {
+            Ok(event_loop) => {
+                reply.send(Ok(Vec::new()));
+                Ok(Some(event_loop))
+            }
+            Err(error) => {
+                reply.send(Err(error.clone()));
+                Err(error)
+            }
+        };
+    }
+    Ok(None)
+}
+
+fn close_store(shared: &Shared) -> Result<()> {
+    let Some(storage) = shared.storage.lock().take() else {
+        return Ok(());
+    };
+    let store = storage.store().clone();
+    drop(storage);
+
+    match store.close() {
+        // The writes are synced, and the application's last reader will close the store.
+        Err(error) if error.kind() == raft_rocks::ErrorKind::InvalidInput => Ok(()),
+        result => Ok(result?),
+    }
+}
+
+fn with_remedy(error: Error) -> Error {
+    if error.kind() != ErrorKind::Corruption {
+        return error;
+    }
+    error.with_advice(start::REMEDY)
+}

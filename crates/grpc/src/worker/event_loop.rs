@@ -1,0 +1,151 @@
+//! The loop around the `DurableNode`.
+
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use raft_rocks::node::{DurableNode, Envelope};
+
+use super::membership::Reconciler;
+use super::peers::Peers;
+use super::requests::Requests;
+use crate::error::Result;
+use crate::mailbox::Task;
+use crate::net::rate_limited_log::RateLimitedLog;
+use crate::output::Machine;
+use crate::shared::{Shared, View, already_in_cluster};
+use crate::status::Phase;
+
+/// The time after which a step starts no further request, and again runs no further query, so that
+/// a flood of them cannot delay the messages.
+const TIME_SLICE: Duration = Duration::from_millis(2);
+
+pub(super) struct EventLoop<M: Machine> {
+    shared: Arc<Shared>,
+    /// Precedes the node, whose drop can wait for the disk, so that the callers are told first.
+    requests: Requests,
+    reconciler: Reconciler,
+    peers: Peers,
+    node: DurableNode<M>,
+    /// Whether the store knew of corruption at the last tick.
+    is_corrupt: bool,
+    refused_messages: RateLimitedLog,
+}
+
+impl<M: Machine> EventLoop<M> {
+    pub(super) fn new(shared: &Arc<Shared>, mut node: DurableNode<M>) -> Result<Self> {
+        node.set_waker(Waker::from(Arc::clone(&shared.mailbox)));
+
+        let mut event_loop = EventLoop {
+            shared: Arc::clone(shared),
+            requests: Requests::new(shared),
+            reconciler: Reconciler::new(shared),
+            peers: Peers::new(shared),
+            node,
+            is_corrupt: false,
+            refused_messages: RateLimitedLog::default(),
+        };
+        event_loop.publish()?;
+        Ok(event_loop)
+    }
+
+    /// Runs until the mailbox is closed, or the node has failed.
+    pub(super) fn run(mut self) -> Result<()> {
+        let mut next_tick = Instant::now();
+        let mut next_step = next_tick;
+
+        while let Some(messages) = self.shared.mailbox.wait(next_step) {
+            for (envelope, _reservation) in messages {
+                self.receive(envelope)?;
+            }
+
+            // Delayed ticks are not made up for, or a long step would cause an election.
+            if Instant::now() >= next_tick {
+                next_tick = Instant::now() + self.shared.options.tick;
+                self.tick()?;
+            }
+
+            self.start_tasks()?;
+            let outcomes = self
+                .node
+                .handle_readies(|envelope| self.peers.send(&envelope))?;
+
+            self.publish()?;
+            self.requests.end(outcomes, &self.node);
+            self.requests
+                .run_queries(&self.node, Instant::now() + TIME_SLICE);
+
+            next_step = if self.requests.has_queries() {
+                Instant::now()
+            } else {
+                next_tick
+            };
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self, envelope: Envelope) -> Result<()> {
+        match self.node.step(envelope) {
+            Err(error) if error.is_fatal() => return Err(error.into()),
+            Err(error) => self
+                .refused_messages
+                .warn(|| format!("refused a message: {error}")),
+            Ok(()) => {}
+        }
+        Ok(())
+    }
+
+    fn tick(&mut self) -> Result<()> {
+        let health = self.node.storage().store().health();
+        self.is_corrupt = !health.corruption.is_empty() || health.confirmed_corruption.is_some();
+
+        self.node.tick();
+        self.peers.tick(|id| self.node.report_unreachable(id));
+        self.reconciler.tick(&mut self.node)
+    }
+
+    fn start_tasks(&mut self) -> Result<()> {
+        let deadline = Instant::now() + TIME_SLICE;
+
+        while let Some((task, reply)) = self.shared.mailbox.pop_task() {
+            let node = &mut self.node;
+            match task {
+                Task::Start { .. } => {
+                    reply.send(Err(already_in_cluster(&self.shared.options.address)))
+                }
+                Task::Lead { action, sender } => {
+                    self.requests
+                        .start_action(node, &self.reconciler, action, &sender, reply)?
+                }
+                Task::Query(consistency, query) => {
+                    self.requests.start_query(node, consistency, query, reply)
+                }
+                Task::Snapshot => self.requests.start_snapshot(node, reply),
+            }
+
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn publish(&mut self) -> Result<()> {
+        self.reconciler.refresh(&self.node)?;
+
+        let has_state = !self.node.members().voters.is_empty();
+        self.shared.publish(View {
+            phase: if has_state {
+                Phase::Running
+            } else {
+                Phase::Joining
+            },
+            raft: Some(self.node.status()),
+            leading_term: self.node.leading_term(),
+            configuration: Arc::clone(&self.reconciler.configuration),
+            table: Arc::clone(&self.reconciler.table),
+            is_corrupt: self.is_corrupt,
+        });
+        Ok(())
+    }
+}

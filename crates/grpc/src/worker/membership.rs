@@ -1,0 +1,160 @@
+//! The leader's changes of the members.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use prost::Message as _;
+use raft_rocks::node::{DurableNode, RequestId, StateMachine, Status};
+use raft_rocks::raft::eraftpb::{ConfChangeType, ConfState};
+
+use crate::error::{Error, Result};
+use crate::generated::peer::{Contact, Edit, Table};
+use crate::members::plan::{Change, is_joint, next_change};
+use crate::members::table::Liveness;
+use crate::shared::{Shared, no_leader};
+
+/// The election timeouts of silence after which a member may be replaced.
+const LOST_ELECTIONS: usize = 10;
+
+/// Brings the configuration into line with the table.
+///
+/// Invariants:
+/// 1. Only a leader that has applied all earlier terms derives a change, because the table of any
+///    other node can be newer than its configuration.
+/// 2. No change overwrites another: the node refuses one while an earlier one is not applied.
+/// 3. Silence counts only within the current term of this leader.
+pub(super) struct Reconciler {
+    shared: Arc<Shared>,
+    pub table: Arc<Table>,
+    table_index: u64,
+    pub configuration: Arc<ConfState>,
+    /// The term of `silent_ticks`.
+    term: u64,
+    /// The ticks since each silent member was last live.
+    silent_ticks: BTreeMap<u64, usize>,
+}
+
+impl Reconciler {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+        Reconciler {
+            shared: Arc::clone(shared),
+            table: shared.table(),
+            table_index: 0,
+            configuration: Arc::default(),
+            term: 0,
+            silent_ticks: BTreeMap::new(),
+        }
+    }
+
+    /// Copies the table and the configuration, if the node has applied a change.
+    pub(super) fn refresh(&mut self, node: &DurableNode<impl StateMachine>) -> Result<()> {
+        if *self.configuration != *node.members() {
+            self.configuration = Arc::new(node.members().clone());
+        }
+
+        let data = node.membership_data();
+        if data.index != self.table_index {
+            self.table = Arc::new(Table::from_bytes(&data.bytes)?);
+            self.table_index = data.index;
+            self.shared
+                .directory
+                .lock()
+                .set_table(Arc::clone(&self.table));
+        }
+        Ok(())
+    }
+
+    /// Counts the silence of the members, and proposes the change that is due.
+    pub(super) fn tick(&mut self, node: &mut DurableNode<impl StateMachine>) -> Result<()> {
+        let status = node.status();
+        let silent = status.followers.iter().filter(|follower| !follower.is_live);
+        self.silent_ticks = silent
+            .map(|follower| (follower.id, self.silence(&status, follower.id) + 1))
+            .collect();
+        self.term = status.term;
+
+        if node.leading_term().is_none() || is_joint(&self.configuration) {
+            return Ok(());
+        }
+        let Some(change) = next_change(&self.table, &self.configuration, &self.liveness(&status))
+        else {
+            return Ok(());
+        };
+
+        match propose(node, change) {
+            Err(error) if error.is_fatal() => Err(error.into()),
+            // The next tick derives a refused or lost change again.
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the table after an edit. It equals the committed one if the edit is complete.
+    pub(super) fn edited(
+        &self,
+        node: &DurableNode<impl StateMachine>,
+        edit: Edit,
+        sender: &Contact,
+    ) -> Result<Table> {
+        if node.leading_term().is_none() {
+            return Err(no_leader());
+        }
+        if is_joint(&self.configuration) {
+            return Err(Error::unavailable(
+                "an earlier change of the members is incomplete",
+            ));
+        }
+
+        let kind = edit
+            .kind
+            .ok_or_else(|| Error::invalid("the leader does not know this change; upgrade it"))?;
+        let liveness = self.liveness(&node.status());
+        self.table
+            .edited(kind, sender, &self.configuration.voters, &liveness)
+    }
+
+    fn silence(&self, status: &Status, id: u64) -> usize {
+        match self.silent_ticks.get(&id) {
+            Some(ticks) if self.term == status.term => *ticks,
+            _ => 0,
+        }
+    }
+
+    fn liveness(&self, status: &Status) -> Liveness {
+        let lost_ticks = self
+            .shared
+            .options
+            .node
+            .raft
+            .election_tick
+            .saturating_mul(LOST_ELECTIONS);
+        let mut liveness = Liveness::default();
+        liveness.live.insert(status.id);
+
+        for follower in &status.followers {
+            if follower.is_live {
+                liveness.live.insert(follower.id);
+            } else if self.silence(status, follower.id) >= lost_ticks {
+                liveness.lost.insert(follower.id);
+            }
+            if follower.is_caught_up {
+                liveness.caught_up.insert(follower.id);
+            }
+        }
+        liveness
+    }
+}
+
+pub(super) fn propose(
+    node: &mut DurableNode<impl StateMachine>,
+    change: Change,
+) -> raft_rocks::Result<RequestId> {
+    let Change { mut steps, table } = change;
+    let own_id = node.status().id;
+    if steps.is_empty() {
+        steps.push((ConfChangeType::AddNode, own_id));
+    }
+
+    let request = node.change_members_with_data(&steps, table.encode_to_vec())?;
+    log::info!("the leader with the Raft id {own_id} proposes {steps:?}");
+    Ok(request)
+}

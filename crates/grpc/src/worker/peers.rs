@@ -1,0 +1,69 @@
+//! The links of a node to the others.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::Arc;
+
+use raft_rocks::node::Envelope;
+
+use crate::net::link::{Link, LinkOptions};
+use crate::shared::Shared;
+
+/// Invariant: after each tick, each link leads to the address that the directory has for its id.
+pub(super) struct Peers {
+    shared: Arc<Shared>,
+    options: Arc<LinkOptions>,
+    links: BTreeMap<u64, Link>,
+}
+
+impl Peers {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+        // A queue holds a whole window, the message that exceeds it, and the small messages.
+        let config = &shared.options.node;
+        let queue_bytes = config
+            .in_flight_bytes
+            .saturating_add(config.envelope_bytes_max + (1 << 20));
+        let options = LinkOptions {
+            tls: shared.options.tls.clone(),
+            queue_bytes: queue_bytes.try_into().unwrap_or(u32::MAX),
+            pause: shared.options.tick,
+        };
+
+        Peers {
+            shared: Arc::clone(shared),
+            options: Arc::new(options),
+            links: BTreeMap::new(),
+        }
+    }
+
+    /// Queues an envelope, or drops it if the receiver's address is unknown.
+    pub(super) fn send(&mut self, envelope: &Envelope) {
+        let id = envelope.to();
+        match self.links.entry(id) {
+            Entry::Occupied(link) => link.into_mut().send(envelope),
+            Entry::Vacant(place) => {
+                let receiver = self.shared.directory.lock().contact(id);
+                if let Some(receiver) = receiver
+                    && let Ok(identity) = self.shared.identity()
+                {
+                    let link = Link::new(&self.options, identity.header_to(id), receiver);
+                    place.insert(link).send(envelope);
+                }
+            }
+        }
+    }
+
+    /// Closes the links to former addresses, and reports the ids whose streams have failed.
+    pub(super) fn tick(&mut self, mut on_failure: impl FnMut(u64)) {
+        let directory = self.shared.directory.lock();
+        self.links
+            .retain(|id, link| directory.contact(*id).as_ref() == Some(link.receiver()));
+        drop(directory);
+
+        for (id, link) in &mut self.links {
+            if link.take_failure() {
+                on_failure(*id);
+            }
+        }
+    }
+}

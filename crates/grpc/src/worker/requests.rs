@@ -1,0 +1,246 @@
+//! The requests that the node's thread has started.
+
+use std::any::Any;
+use std::collections::{HashMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Instant;
+
+use prost::Message as _;
+use raft_rocks::node::{DurableNode, Outcome, RequestId, Role};
+
+use super::membership::{self, Reconciler};
+use crate::error::{Error, ErrorKind, Result};
+use crate::generated::peer::Contact;
+use crate::generated::peer::forward_request::Action;
+use crate::mailbox::{Consistency, Query, Reply};
+use crate::members::plan::Change;
+use crate::output::{Machine, Output};
+use crate::shared::{Shared, no_leader};
+use crate::status::Phase;
+
+/// An action that the leader has accepted.
+#[derive(Default)]
+struct Accepted {
+    /// The request to wait for, or `None` if there was nothing to do.
+    request: Option<RequestId>,
+    /// The output after a success, unless the machine returns one.
+    output: Vec<u8>,
+}
+
+enum Pending {
+    Action { output: Vec<u8> },
+    Read(Query),
+}
+
+/// Invariant: a caller is told of no effect only if the node has refused or dropped its request.
+pub(super) struct Requests {
+    shared: Arc<Shared>,
+    pending: HashMap<RequestId, (Pending, Reply)>,
+    /// The queries that may run now.
+    queries: VecDeque<(Query, Reply)>,
+    /// The callers that wait for a snapshot, each with the least index that serves it.
+    snapshots: Vec<(u64, Reply)>,
+}
+
+impl Requests {
+    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+        Requests {
+            shared: Arc::clone(shared),
+            pending: HashMap::new(),
+            queries: VecDeque::new(),
+            snapshots: Vec::new(),
+        }
+    }
+
+    /// Starts an action on the leader. Returns only the errors that have stopped the node.
+    pub(super) fn start_action(
+        &mut self,
+        node: &mut DurableNode<impl Machine>,
+        reconciler: &Reconciler,
+        action: Action,
+        sender: &Contact,
+        reply: Reply,
+    ) -> Result<()> {
+        match self.accept(node, reconciler, action, sender) {
+            Ok(Accepted {
+                request: None,
+                output,
+            }) => reply.send(Ok(output)),
+            Ok(Accepted {
+                request: Some(request),
+                output,
+            }) => {
+                self.pending
+                    .insert(request, (Pending::Action { output }, reply));
+            }
+            Err(error) if error.store_error().is_some_and(raft_rocks::Error::is_fatal) => {
+                reply.send(Err(error.clone().with_kind(ErrorKind::Stopped)));
+                return Err(error);
+            }
+            Err(error) => reply.send(Err(error)),
+        }
+        Ok(())
+    }
+
+    fn accept(
+        &self,
+        node: &mut DurableNode<impl Machine>,
+        reconciler: &Reconciler,
+        action: Action,
+        sender: &Contact,
+    ) -> Result<Accepted> {
+        let own_id = self.shared.identity()?.contact.id;
+        if node.leader() != Some(own_id) {
+            return Err(Error::unavailable("the leader has changed"));
+        }
+
+        let mut accepted = Accepted::default();
+        match action {
+            Action::Propose(command) => {
+                let command = self.preprocess(command.into())?;
+                accepted.request = Some(node.propose(command)?);
+            }
+            Action::HandOver(0) => accepted.request = Some(node.hand_over()?),
+            Action::HandOver(number) => {
+                let successor = reconciler.table.member(number)?.id;
+                if successor != own_id {
+                    accepted.request = Some(node.hand_over_to(successor)?);
+                }
+            }
+            Action::Edit(edit) => {
+                let table = reconciler.edited(node, edit, sender)?;
+                accepted.output = table.encode_to_vec();
+                if table != *reconciler.table {
+                    let change = Change::to(table, &reconciler.configuration);
+                    accepted.request = Some(membership::propose(node, change)?);
+                }
+            }
+        }
+        Ok(accepted)
+    }
+
+    fn preprocess(&self, command: Vec<u8>) -> Result<Vec<u8>> {
+        let Some(preprocessor) = &self.shared.options.preprocessor else {
+            return Ok(command);
+        };
+
+        let reason = match catch_unwind(AssertUnwindSafe(|| preprocessor(command))) {
+            Ok(Ok(command)) => return Ok(command),
+            Ok(Err(reason)) => reason,
+            Err(panic) => format!("the preprocessor has panicked: {}", panic_text(&*panic)),
+        };
+        Err(Error::new(ErrorKind::Rejected, reason))
+    }
+
+    pub(super) fn start_query(
+        &mut self,
+        node: &mut DurableNode<impl Machine>,
+        consistency: Consistency,
+        query: Query,
+        reply: Reply,
+    ) {
+        if self.shared.phase() != Phase::Running {
+            return reply.send(Err(self.shared.not_running()));
+        }
+
+        match consistency {
+            Consistency::Linearizable if node.leader().is_none() => reply.send(Err(no_leader())),
+            Consistency::Linearizable => {
+                self.pending
+                    .insert(node.read(), (Pending::Read(query), reply));
+            }
+            Consistency::Leader if node.leading_term().is_none() => {
+                reply.send(Err(self.shared.not_leading()))
+            }
+            Consistency::Leader | Consistency::Local => self.queries.push_back((query, reply)),
+        }
+    }
+
+    pub(super) fn start_snapshot(&mut self, node: &mut DurableNode<impl Machine>, reply: Reply) {
+        let status = node.status();
+        if status.role == Role::NonMember {
+            return reply.send(Err(self.shared.not_running()));
+        }
+
+        node.request_snapshot();
+        self.snapshots.push((status.applied_index, reply));
+    }
+
+    /// Responds to the requests that have ended, and lets the confirmed reads run.
+    pub(super) fn end<M: Machine>(
+        &mut self,
+        outcomes: Vec<(RequestId, Outcome<M::Output>)>,
+        node: &DurableNode<M>,
+    ) {
+        for (request, outcome) in outcomes {
+            // No caller waits for the leader's own changes of the members.
+            let Some((pending, reply)) = self.pending.remove(&request) else {
+                continue;
+            };
+
+            match (outcome, pending) {
+                (Outcome::Applied(output), _) => reply.send(Ok(output.into_bytes())),
+                (Outcome::Readable, Pending::Read(query)) => self.queries.push_back((query, reply)),
+                (Outcome::MembersChanged | Outcome::HandedOver, Pending::Action { output }) => {
+                    reply.send(Ok(output))
+                }
+                (Outcome::Dropped, _) => reply.send(Err(Error::unavailable(
+                    "the request has reached no majority",
+                ))),
+                _ => reply.send(Err(Error::unknown("no majority has confirmed the request"))),
+            }
+        }
+
+        if !self.snapshots.is_empty() {
+            self.end_snapshots(node.status().snapshot_index);
+        }
+    }
+
+    fn end_snapshots(&mut self, stored_index: u64) {
+        self.snapshots
+            .retain(|(_, reply)| !reply.sender.is_closed());
+        for (_, reply) in self
+            .snapshots
+            .extract_if(.., |(index, _)| *index <= stored_index)
+        {
+            reply.send(Ok(stored_index.into_bytes()));
+        }
+    }
+
+    pub(super) fn has_queries(&self) -> bool {
+        !self.queries.is_empty()
+    }
+
+    /// Runs queries until `deadline`. A query only reads the machine, so its panic fails alone.
+    pub(super) fn run_queries(&mut self, node: &DurableNode<impl Machine>, deadline: Instant) {
+        while let Some((query, reply)) = self.queries.pop_front() {
+            let function = query.lock().take();
+            if let Some(function) = function
+                && !reply.sender.is_closed()
+            {
+                let result = catch_unwind(AssertUnwindSafe(|| {
+                    function(node.machine(), node.storage().store())
+                }));
+                reply.send(match result {
+                    Ok(()) => Ok(Vec::new()),
+                    Err(panic) => Err(Error::failed(format!(
+                        "the query has panicked: {}",
+                        panic_text(&*panic)
+                    ))),
+                });
+            }
+
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+    }
+}
+
+pub(super) fn panic_text(panic: &(dyn Any + Send)) -> &str {
+    match panic.downcast_ref::<String>() {
+        Some(text) => text,
+        None => panic.downcast_ref::<&str>().unwrap_or(&"no message"),
+    }
+}

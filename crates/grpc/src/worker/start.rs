@@ -1,0 +1,290 @@
+//! The starts of a node: a restart, a move, a new cluster, a join and a recovery.
+//!
+//! Invariants:
+//! 1. The node's [`LocalRecord`] is durable before its first start. The record's name contains the
+//!    cluster's id, so that of an interrupted start is never used.
+//! 2. A node runs only at the address in its record. A copy of its store at another address thus
+//!    sends nothing, not even while it would replay its log.
+
+use std::sync::Arc;
+
+use prost::Message as _;
+use raft_rocks::RaftMachineStorage;
+use raft_rocks::node::{DurableNode, NodeConfig, stored_node};
+
+use super::event_loop::EventLoop;
+use crate::error::{Error, Result};
+use crate::generated::peer::{Contact, Join, LocalRecord, Table, WantedRole};
+use crate::mailbox::Start;
+use crate::output::Machine;
+use crate::shared::{Identity, Shared, View, random_id};
+use crate::status::Phase;
+
+pub(super) const REMEDY: &str = "if the other members have a leader, move the directory aside and \
+    start again; otherwise keep it, and repair or recover it";
+
+/// The name of the metadata record is this prefix and the cluster's id.
+const RECORD_PREFIX: &str = "grpc/";
+
+pub(super) enum Opened<M: Machine> {
+    /// The store is empty or has moved.
+    Waiting(M),
+    Running(Box<EventLoop<M>>),
+}
+
+/// The facts with which a member starts.
+struct Membership {
+    cluster: String,
+    contact: Contact,
+    table: Table,
+}
+
+/// Restarts the node of the store, unless there is none or it may be a copy.
+pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Opened<M>> {
+    let storage = shared.storage()?;
+    let Some(membership) = Membership::load(&storage)? else {
+        check_is_unused(&storage)?;
+        return Ok(Opened::Waiting(machine));
+    };
+
+    let Contact {
+        id,
+        number,
+        address,
+        ..
+    } = &membership.contact;
+    if let Some(expected) = shared.options.number
+        && expected != *number
+    {
+        return Err(Error::invalid(format!(
+            "the directory belongs to node {number}, not to node {expected}; correct the path, the \
+             number or the certificate"
+        )));
+    }
+
+    let is_alone = membership.table.rows.iter().all(|row| row.id == *id);
+    if *address == shared.options.address || is_alone {
+        return membership.restart(shared, machine).map(Opened::Running);
+    }
+
+    log::warn!(
+        "node {number} last ran at {address}, so this directory may be a copy; if the original is \
+         gone, confirm the move at {}; to form a separate cluster, use recover",
+        shared.options.address
+    );
+    shared.publish(View {
+        phase: Phase::Moved,
+        ..View::default()
+    });
+    Ok(Opened::Waiting(machine))
+}
+
+/// Starts a node that has waited.
+pub(super) fn begin<M: Machine>(
+    shared: &Arc<Shared>,
+    machine: M,
+    start: Start,
+) -> Result<Box<EventLoop<M>>> {
+    let storage = shared.storage()?;
+    match start {
+        Start::Init => {
+            let number = shared.options.number.unwrap_or(1);
+            let membership = Membership::of_new_cluster(shared, number, Vec::new())?;
+            membership.store(&storage)?;
+
+            let voters = [membership.contact.id];
+            let node = DurableNode::bootstrap(
+                storage,
+                membership.initial_config(shared),
+                machine,
+                &voters,
+            )?;
+            membership.run(shared, node)
+        }
+        Start::Join { cluster, record } => {
+            let membership = Membership::from_record(cluster, record);
+            membership.store(&storage)?;
+
+            let node = DurableNode::join(storage, membership.config(shared), machine)?;
+            membership.run(shared, node)
+        }
+        Start::ConfirmMove => match Membership::load(&storage)? {
+            Some(membership) => membership.restart(shared, machine),
+            None => Err(shared.not_running()),
+        },
+    }
+}
+
+/// Forms a new cluster from the store. It keeps refusing the certificates of removed members.
+pub(super) fn recover<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Box<EventLoop<M>>> {
+    let storage = shared.storage()?;
+    let former = Membership::load(&storage)?;
+    let former_number = former.as_ref().map(|former| former.contact.number);
+    let number = shared.options.number.or(former_number).unwrap_or(1);
+
+    let mut retired_numbers = former
+        .map(|former| former.table.retired_numbers)
+        .unwrap_or_default();
+    retired_numbers.retain(|retired| *retired != number);
+    let membership = Membership::of_new_cluster(shared, number, retired_numbers)?;
+    membership.store(&storage)?;
+
+    let node = DurableNode::recover(storage, membership.initial_config(shared), machine)?;
+    membership.run(shared, node)
+}
+
+/// Refuses the store of another program at once, before a join adds a member that cannot start.
+fn check_is_unused(storage: &RaftMachineStorage) -> Result<()> {
+    let records = storage.metadata_with_prefix("")?;
+    let has_records = records
+        .iter()
+        .any(|(name, _)| !name.starts_with(RECORD_PREFIX.as_bytes()));
+    let has_log = storage.log_range().end > 1 || storage.hard_state().term > 0;
+    let has_groups = storage
+        .store()
+        .groups()?
+        .iter()
+        .any(|group| *group != storage.group_id());
+
+    if has_records || has_log || has_groups {
+        return Err(Error::invalid(
+            "the directory has a store that raft-rocks-grpc has not created; pass an empty \
+             directory, or form a cluster from the store of a DurableNode with Node::recover",
+        ));
+    }
+    Ok(())
+}
+
+impl Membership {
+    fn of_new_cluster(shared: &Shared, number: u64, retired_numbers: Vec<u64>) -> Result<Self> {
+        let join = Join {
+            store_id: shared.store_id.clone(),
+            metadata: shared.metadata.lock().clone().unwrap_or_default(),
+            ..Join::default()
+        };
+        let mut table = Table {
+            retired_numbers,
+            ..Table::default()
+        };
+        let contact = table.push(number, &shared.options.address, join, WantedRole::Voter);
+
+        Ok(Membership {
+            cluster: random_id()?,
+            contact,
+            table,
+        })
+    }
+
+    fn from_record(cluster: String, record: LocalRecord) -> Self {
+        Membership {
+            cluster,
+            contact: record.contact.unwrap_or_default(),
+            table: record.first_table.unwrap_or_default(),
+        }
+    }
+
+    /// Returns `None` unless this crate has completed a first start on the store.
+    fn load(storage: &RaftMachineStorage) -> Result<Option<Self>> {
+        let Some(node) = stored_node(storage)? else {
+            return Ok(None);
+        };
+        let Some(record) = storage.metadata(record_name(&node.cluster))? else {
+            return Ok(None);
+        };
+        let record = LocalRecord::decode(record.as_slice()).map_err(|error| {
+            Error::failed(format!(
+                "cannot decode the node's record: {error}; {REMEDY}"
+            ))
+        })?;
+
+        let mut membership = Membership::from_record(node.cluster, record);
+        if node.membership_data.index > 0 {
+            membership.table = Table::from_bytes(&node.membership_data.bytes)?;
+        }
+        Ok(Some(membership))
+    }
+
+    fn store(&self, storage: &RaftMachineStorage) -> Result<()> {
+        let record = LocalRecord {
+            contact: Some(self.contact.clone()),
+            first_table: Some(self.table.clone()),
+        };
+        let batch = storage
+            .batch()
+            .put_metadata(record_name(&self.cluster), record.encode_to_vec());
+        Ok(batch.must_sync().write()?)
+    }
+
+    fn config(&self, shared: &Shared) -> NodeConfig {
+        let mut config = shared.options.node.clone();
+        config.cluster.clone_from(&self.cluster);
+        config.raft.id = self.contact.id;
+        config
+    }
+
+    fn initial_config(&self, shared: &Shared) -> NodeConfig {
+        let mut config = self.config(shared);
+        config.initial_membership_data = self.table.encode_to_vec();
+        config
+    }
+
+    /// Restarts the node at the address in the options.
+    fn restart<M: Machine>(
+        mut self,
+        shared: &Arc<Shared>,
+        machine: M,
+    ) -> Result<Box<EventLoop<M>>> {
+        if self
+            .table
+            .row(self.contact.id)
+            .is_some_and(|row| row.store_id != shared.store_id)
+        {
+            return Err(Error::invalid(format!(
+                "the store is a restored backup, or was repaired with a loss, and can lack votes; \
+                 {REMEDY}"
+            )));
+        }
+
+        let node = DurableNode::restart(shared.storage()?, self.config(shared), machine)?;
+        if self.contact.address != shared.options.address {
+            self.contact.address.clone_from(&shared.options.address);
+            self.contact.moves += 1;
+            self.store(node.storage())?;
+        }
+        self.run(shared, node)
+    }
+
+    /// Makes the node known to its services, which from now on accept messages.
+    fn run<M: Machine>(
+        self,
+        shared: &Arc<Shared>,
+        node: DurableNode<M>,
+    ) -> Result<Box<EventLoop<M>>> {
+        let Membership {
+            cluster,
+            contact,
+            table,
+        } = self;
+        log::info!(
+            "node {} of cluster {cluster} runs at {} with the Raft id {}",
+            contact.number,
+            contact.address,
+            contact.id
+        );
+
+        let mut directory = shared.directory.lock();
+        directory.set_table(Arc::new(table));
+        directory.learn(&contact);
+        drop(directory);
+
+        let contact = Arc::new(contact);
+        shared
+            .identity
+            .get_or_init(|| Identity { cluster, contact });
+        EventLoop::new(shared, node).map(Box::new)
+    }
+}
+
+fn record_name(cluster: &str) -> String {
+    format!("{RECORD_PREFIX}{cluster}")
+}
