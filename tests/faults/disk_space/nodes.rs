@@ -66,14 +66,7 @@ fn write(cluster: &mut Cluster, count: usize) {
     for _ in 0..count {
         wait_until(cluster, "a proposal", |cluster| {
             let leader = cluster.leader().unwrap();
-            let leader = cluster.node(leader);
-            let is_accepted = fits(leader.propose(command(256 * KIB)));
-
-            // If the simulated clock outran the reclaimer, the leader would hand over.
-            if !is_accepted {
-                leader.storage().store().wait_for_reclaiming();
-            }
-            is_accepted
+            fits(cluster.node(leader).propose(command(256 * KIB)))
         });
     }
 }

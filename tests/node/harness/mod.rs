@@ -16,6 +16,7 @@ pub mod link;
 pub mod member;
 pub mod network;
 mod probe;
+mod reclaiming;
 pub mod running;
 pub mod setup;
 
@@ -38,6 +39,7 @@ use counters::{Machine, Place};
 use history::History;
 use member::{Member, Shared};
 use network::{Network, Traffic};
+use reclaiming::ReclaimerWait;
 use running::Running;
 use setup::Setup;
 
@@ -67,6 +69,7 @@ pub struct Cluster {
     /// The options of the next starts.
     pub setup: Setup,
     steps: u32,
+    reclaimer_waits: BTreeMap<u64, ReclaimerWait>,
     pub root: TempDir,
 }
 
@@ -120,6 +123,7 @@ impl Cluster {
             shared: Rc::new(shared),
             setup,
             steps: 0,
+            reclaimer_waits: BTreeMap::new(),
             root: scratch().unwrap(),
         }
     }
@@ -302,9 +306,20 @@ impl Cluster {
         }
     }
 
+    /// Lets the stores that lack disk space free what they can.
+    fn wait_for_reclaimers(&mut self) {
+        for (id, member) in &self.members {
+            if let Some(Running::Durable(node, _)) = &member.running {
+                let wait = self.reclaimer_waits.entry(*id).or_default();
+                wait.before_tick(node);
+            }
+        }
+    }
+
     /// Advances the clocks of some nodes, while the others are paused.
     pub fn tick(&mut self, ids: &[u64], ticks: usize) {
         for id in ids.repeat(ticks) {
+            self.wait_for_reclaimers();
             self.node(id).tick();
             self.settle();
         }
@@ -315,6 +330,7 @@ impl Cluster {
         self.steps += 1;
         self.network().now += TICK / STEPS_PER_TICK;
         if self.steps.is_multiple_of(STEPS_PER_TICK) {
+            self.wait_for_reclaimers();
             let nodes = self
                 .members
                 .values_mut()
