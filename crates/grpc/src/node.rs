@@ -5,6 +5,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft_rocks::{DatabaseReader, PinnedReader, RaftStore};
@@ -116,7 +117,9 @@ impl<M: Machine> Node<M> {
     /// Keep that server running until [`shutdown`](Self::shutdown) has returned. The handover needs
     /// it, and the streams of the other nodes end only with the node.
     pub fn routes(&self) -> Routes {
-        crate::service::routes(self.shared())
+        let shared = self.shared();
+        shared.has_shared_routes.store(true, Ordering::SeqCst);
+        crate::service::routes(shared)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The state that the handles, the services, the background task and the thread of a node share.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -93,6 +94,8 @@ pub(crate) struct Shared {
     pub metadata: Mutex<Option<Vec<u8>>>,
     /// The thread takes this handle before it closes the store.
     pub storage: Mutex<Option<RaftMachineStorage>>,
+    /// Whether calls can also arrive through a server of the application.
+    pub has_shared_routes: AtomicBool,
     pub stopping: CancellationToken,
 }
 
@@ -117,6 +120,7 @@ impl Shared {
             invitation: Mutex::default(),
             metadata: Mutex::new(options.metadata.clone()),
             storage: Mutex::new(Some(storage.clone())),
+            has_shared_routes: AtomicBool::new(false),
             stopping: CancellationToken::new(),
             options,
         })

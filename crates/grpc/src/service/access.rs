@@ -6,6 +6,8 @@
 //! | node | the same; a join under its number; messages and requests under that number's ids |
 //! | removed node | a probe, which names only the cluster, the leader and the removal |
 
+use std::sync::atomic::Ordering;
+
 use tonic::Request;
 
 use crate::error::{Error, ErrorKind, Result};
@@ -38,7 +40,7 @@ fn authenticate<T>(shared: &Shared, request: &Request<T>) -> Result<Option<Party
     };
 
     // The application's server may trust further authorities.
-    if options.listen.is_none() {
+    if shared.has_shared_routes.load(Ordering::SeqCst) {
         tls.verify(leaf, intermediates)?;
     }
     tls.identify(leaf).map(Some)

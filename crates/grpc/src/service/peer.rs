@@ -104,7 +104,9 @@ impl Peer for PeerService {
     }
 
     async fn invite(&self, request: Request<Invitation>) -> Result<Response<Contact>, Status> {
-        certified_number(&self.shared, &request)?;
+        if let Some(number) = certified_number(&self.shared, &request)? {
+            self.shared.table().check_not_retired(number)?;
+        }
         let _reservation = admit(&self.shared, request.get_ref().encoded_len())?;
 
         let call = Call::new(&self.shared, DEFAULT_TIMEOUT);
