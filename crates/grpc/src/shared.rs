@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use raft_rocks::RaftMachineStorage;
 use raft_rocks::raft::eraftpb::ConfState;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
@@ -74,6 +75,8 @@ pub(crate) struct Budgets {
 /// Invariant: the thread holds none of these locks while it calls the store or the machine.
 pub(crate) struct Shared {
     pub options: Options,
+    /// The runtime of the start. That of a caller may pause or end while the node runs.
+    pub runtime: Handle,
     /// A random id of this start.
     pub instance: String,
     pub store_id: Vec<u8>,
@@ -85,8 +88,8 @@ pub(crate) struct Shared {
     pub view: watch::Sender<View>,
     /// The Raft id of the leader. Unlike the view, it does not wake its watchers at each command.
     pub leader: watch::Sender<Option<u64>>,
-    /// The connection for forwarded requests, and its receiver.
-    pub leader_channel: Mutex<Option<(Contact, Channel)>>,
+    /// The connection for forwarded requests, after its receiver and the renewals before it.
+    pub leader_channel: Mutex<Option<(Contact, u64, Channel)>>,
     /// Held during an attempt to create or to join a cluster.
     pub first_start: Arc<tokio::sync::Mutex<()>>,
     pub invitation: Mutex<Option<Invitation>>,
@@ -102,6 +105,7 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn new(options: Options, storage: &RaftMachineStorage) -> Result<Shared> {
         Ok(Shared {
+            runtime: Handle::current(),
             instance: random_id()?,
             store_id: storage.store().store_id()?.into(),
             identity: OnceLock::new(),

@@ -19,6 +19,7 @@ use crate::generated::peer::{Contact, ForwardRequest, Header};
 use crate::mailbox::{Reply, Task};
 use crate::net::budget::Reservation;
 use crate::net::connector::channel;
+use crate::net::tls::Tls;
 use crate::options::TIMEOUT_MAX;
 use crate::shared::{Shared, no_leader};
 
@@ -111,7 +112,7 @@ impl Call {
         // The call has its own task, so that a dropped future does not reset its stream. After many
         // resets, the server would close the connection, and with it all other calls.
         let call = self.clone();
-        let forwarding = tokio::spawn(async move {
+        let forwarding = self.shared.runtime.spawn(async move {
             let _reservation = reservation;
             tokio::select! {
                 result = call.forward(&leader, header, action) => result,
@@ -149,8 +150,7 @@ impl Call {
             Err(status) => status,
         };
 
-        // Only the status of a failed connection has a source. The next one may need renewed
-        // certificates.
+        // Only the status of a failed connection has a source.
         if std::error::Error::source(&status).is_some() {
             self.shared.leader_channel.lock().take();
         }
@@ -178,17 +178,20 @@ impl Call {
     }
 
     fn channel_to(&self, leader: &Contact) -> Result<Channel> {
+        let options = &self.shared.options;
+        let renewals = options.tls.as_ref().map_or(0, Tls::renewals);
+
         let mut cached = self.shared.leader_channel.lock();
-        if let Some((receiver, channel)) = &*cached
+        if let Some((receiver, earlier_renewals, channel)) = &*cached
             && receiver == leader
+            && *earlier_renewals == renewals
         {
             return Ok(channel.clone());
         }
 
-        let options = &self.shared.options;
         options.check_address(&leader.address)?;
         let channel = channel(&leader.address, options.tls.as_ref(), Some(leader.number))?;
-        *cached = Some((leader.clone(), channel.clone()));
+        *cached = Some((leader.clone(), renewals, channel.clone()));
         Ok(channel)
     }
 

@@ -72,6 +72,7 @@ struct Credentials {
     verifier: Arc<dyn ClientCertVerifier>,
     /// Whether the authority accepted the certificate when it was read.
     verified: Result<(), String>,
+    renewals: u64,
 }
 
 impl Tls {
@@ -152,7 +153,8 @@ impl Tls {
             )));
         }
 
-        *credentials = new;
+        let renewals = credentials.renewals + 1;
+        *credentials = Credentials { renewals, ..new };
         Ok(true)
     }
 
@@ -181,6 +183,11 @@ impl Tls {
     /// Returns the configuration for a tonic client of such a server, on any node of the cluster.
     pub fn client_config(&self) -> ClientTlsConfig {
         self.client_config_for(None)
+    }
+
+    /// Returns how often the certificates have changed.
+    pub(crate) fn renewals(&self) -> u64 {
+        self.credentials.lock().renewals
     }
 
     /// Returns the acceptor of a server, which refuses clients without a certificate.
@@ -265,6 +272,7 @@ fn load_credentials(
         server: Arc::new(config),
         verifier,
         verified: verified.map(drop).map_err(|e| e.to_string()),
+        renewals: 0,
     })
 }
 
