@@ -50,8 +50,13 @@ impl Lifecycle {
         let worker = opening.await.unwrap_or_else(thread_failure)?;
         let node = StopOnDrop(Arc::clone(&worker.shared));
 
+        // The runtime can drop the task before its first poll.
+        let stop = StopOnDrop(Arc::clone(&worker.shared));
         let (announcer, end) = watch::channel(None);
-        tokio::spawn(async move { announcer.send(Some(run(worker, listener).await)) });
+        tokio::spawn(async move {
+            let _stop = stop;
+            announcer.send(Some(run(worker, listener).await))
+        });
         Ok(Lifecycle { node, end })
     }
 
@@ -70,7 +75,6 @@ impl Lifecycle {
 /// Runs all parts of a node until it has stopped, and returns the cause.
 async fn run(worker: Worker<impl Machine>, listener: Option<TcpListener>) -> Result<()> {
     let shared = Arc::clone(&worker.shared);
-    let _stop = StopOnDrop(Arc::clone(&shared));
 
     let thread = spawn_blocking(|| worker.run());
     let background = async {

@@ -122,6 +122,10 @@ impl Call {
     /// Passes the lead to the best successor, if this node has it.
     pub(crate) async fn hand_over(&self) -> Result<()> {
         let attempt = || async {
+            if self.shared.identity.get().is_none() {
+                return Ok(());
+            }
+
             let own_id = self.shared.identity()?.contact.id;
             if *self.shared.leader.borrow() != Some(own_id) {
                 return Ok(());
@@ -296,7 +300,8 @@ impl Call {
             }
 
             // The jitter separates two nodes that get `init` at the same time.
-            sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
+            let pausing = sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0));
+            self.shared.stopping.run_until_cancelled(pausing).await;
             pause = self.shared.options.tick.min(2 * pause);
         }
     }
