@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::Wake;
 use std::time::{Duration, Instant};
 
@@ -34,8 +34,9 @@ pub enum Consistency {
 /// and the handle are generic.
 pub(crate) type QueryFunction = Box<dyn FnOnce(&dyn Any, &RaftStore) + Send>;
 
-/// A function that all attempts of a query share. The attempt that succeeds takes it.
-pub(crate) type Query = Arc<Mutex<Option<QueryFunction>>>;
+/// A function that all attempts of a query share. The attempt that succeeds takes it. The caller
+/// owns it, because no budget can count the memory that it has captured.
+pub(crate) type Query = Weak<Mutex<Option<QueryFunction>>>;
 
 /// The events that a node can wait for before it runs.
 pub(crate) enum Start {
@@ -79,7 +80,6 @@ impl Reply {
 /// Invariants:
 /// 1. Each item has a reservation, which bounds the queues even while the thread hangs.
 /// 2. A closed mailbox stays empty, and tells each task that it has had no effect.
-/// 3. No task is dropped under the lock, because a query may own the last handle of the node.
 #[derive(Default)]
 pub(crate) struct Mailbox {
     state: Mutex<State>,

@@ -199,7 +199,9 @@ impl Call {
         let budgets = &self.shared.budgets;
         let reserving = match action {
             Some(Action::Propose(command)) => budgets.commands.reserve(command.len()),
-            _ => budgets.other_requests.reserve(0),
+            _ => budgets
+                .other_requests
+                .reserve(action.map_or(0, Action::encoded_len)),
         };
 
         let reservation = self.wait("earlier requests", reserving).await?;

@@ -99,7 +99,7 @@ impl Call {
         let query = Arc::new(Mutex::new(Some(function)));
         let attempt = || async {
             match self
-                .on_thread(Task::Query(consistency, Arc::clone(&query)))
+                .on_thread(Task::Query(consistency, Arc::downgrade(&query)))
                 .await
             {
                 Ok(_) => Ok(()),

@@ -215,7 +215,7 @@ impl Requests {
     /// Runs queries until `deadline`. A query only reads the machine, so its panic fails alone.
     pub(super) fn run_queries(&mut self, node: &DurableNode<impl Machine>, deadline: Instant) {
         while let Some((query, reply)) = self.queries.pop_front() {
-            let function = query.lock().take();
+            let function = query.upgrade().and_then(|query| query.lock().take());
             if let Some(function) = function
                 && !reply.sender.is_closed()
             {
