@@ -72,6 +72,14 @@ pub(crate) struct Budgets {
     pub remote_calls: Budget,
 }
 
+/// The connection for forwarded requests.
+pub(crate) struct LeaderChannel {
+    pub leader: Contact,
+    /// The renewals of the certificates before the channel was created.
+    pub renewals: u64,
+    pub channel: Channel,
+}
+
 /// Invariant: the thread holds none of these locks while it calls the store or the machine.
 pub(crate) struct Shared {
     pub options: Options,
@@ -88,8 +96,7 @@ pub(crate) struct Shared {
     pub view: watch::Sender<View>,
     /// The Raft id of the leader. Unlike the view, it does not wake its watchers at each command.
     pub leader: watch::Sender<Option<u64>>,
-    /// The connection for forwarded requests, after its receiver and the renewals before it.
-    pub leader_channel: Mutex<Option<(Contact, u64, Channel)>>,
+    pub leader_channel: Mutex<Option<LeaderChannel>>,
     /// Held during an attempt to create or to join a cluster.
     pub first_start: Arc<tokio::sync::Mutex<()>>,
     pub invitation: Mutex<Option<Invitation>>,

@@ -20,8 +20,12 @@ use crate::mailbox::{Reply, Task};
 use crate::net::budget::Reservation;
 use crate::net::connector::channel;
 use crate::net::tls::Tls;
-use crate::options::TIMEOUT_MAX;
-use crate::shared::{Shared, no_leader};
+use crate::options::{DEFAULT_TIMEOUT, TIMEOUT_MAX};
+use crate::shared::{LeaderChannel, Shared, no_leader};
+
+/// The memory of a gRPC call besides its request. It also keeps a node's forwarded commands below
+/// the leader's limit of calls, so that the others wait where a timeout still means "no effect".
+pub(crate) const REMOTE_CALL_BYTES: usize = 16 << 10;
 
 /// A node, and the deadline of a request to it.
 #[derive(Clone)]
@@ -64,7 +68,7 @@ impl Call {
             Task::Lead { action, .. } => Some(action),
             _ => None,
         };
-        let _reservation = self.reserve(action).await?;
+        let _reservation = self.reserve(action, 0).await?;
 
         let (sender, response) = oneshot::channel();
         self.shared.mailbox.push_task(
@@ -105,23 +109,26 @@ impl Call {
             return self.on_thread(Task::Lead { action, sender }).await;
         }
 
-        let reservation = self.reserve(Some(&action)).await?;
+        let reservation = self.reserve(Some(&action), REMOTE_CALL_BYTES).await?;
         let leader = self.shared.leader_contact().ok_or_else(no_leader)?;
         let header = identity.header_to(leader.id);
 
-        // The call has its own task, so that a dropped future does not reset its stream. After many
-        // resets, the server would close the connection, and with it all other calls.
-        let call = self.clone();
+        // The call outlasts a caller that gives up, because its end would reset its stream. After 20
+        // resets of unread streams, h2 0.4 closes the connection, and with it all other calls.
+        let call = Call {
+            deadline: self.deadline + DEFAULT_TIMEOUT,
+            ..self.clone()
+        };
         let forwarding = self.shared.runtime.spawn(async move {
             let _reservation = reservation;
             tokio::select! {
                 result = call.forward(&leader, header, action) => result,
-                () = call.leader_is_gone(leader.id) => Err(Error::unknown(format!("node {} has lost the lead without a response", leader.number))),
+                error = call.wait_for_loss_of(&leader) => Err(error),
             }
         });
-        forwarding
-            .await
-            .map_err(|error| Error::unknown(error.to_string()))?
+
+        let ended = self.wait_for_effect("the leader", forwarding).await?;
+        ended.map_err(|error| Error::unknown(error.to_string()))?
     }
 
     /// Sends an action to another node, and collects its output.
@@ -165,14 +172,18 @@ impl Call {
         }
     }
 
-    /// Returns an election timeout after `id` has lost the lead, in which it can still respond.
-    async fn leader_is_gone(&self, id: u64) {
-        let mut leaders = self.shared.leader.subscribe();
+    /// Returns an election timeout after a node has lost the lead. It can still respond until then.
+    async fn wait_for_loss_of(&self, leader: &Contact) -> Error {
+        let mut ids = self.shared.leader.subscribe();
         loop {
-            let _ = leaders.wait_for(|leader| *leader != Some(id)).await;
+            let _ = ids.wait_for(|id| *id != Some(leader.id)).await;
             sleep(self.shared.options.election_timeout()).await;
-            if *leaders.borrow() != Some(id) {
-                return;
+
+            if *ids.borrow() != Some(leader.id) {
+                return Error::unknown(format!(
+                    "node {} has lost the lead without a response",
+                    leader.number
+                ));
             }
         }
     }
@@ -182,27 +193,29 @@ impl Call {
         let renewals = options.tls.as_ref().map_or(0, Tls::renewals);
 
         let mut cached = self.shared.leader_channel.lock();
-        if let Some((receiver, earlier_renewals, channel)) = &*cached
-            && receiver == leader
-            && *earlier_renewals == renewals
+        if let Some(cached) = &*cached
+            && cached.leader == *leader
+            && cached.renewals == renewals
         {
-            return Ok(channel.clone());
+            return Ok(cached.channel.clone());
         }
 
         options.check_address(&leader.address)?;
         let channel = channel(&leader.address, options.tls.as_ref(), Some(leader.number))?;
-        *cached = Some((leader.clone(), renewals, channel.clone()));
+        *cached = Some(LeaderChannel {
+            leader: leader.clone(),
+            renewals,
+            channel: channel.clone(),
+        });
         Ok(channel)
     }
 
-    async fn reserve(&self, action: Option<&Action>) -> Result<Reservation> {
-        let budgets = &self.shared.budgets;
-        let reserving = match action {
-            Some(Action::Propose(command)) => budgets.commands.reserve(command.len()),
-            _ => budgets
-                .other_requests
-                .reserve(action.map_or(0, Action::encoded_len)),
+    async fn reserve(&self, action: Option<&Action>, overhead_bytes: usize) -> Result<Reservation> {
+        let budget = match action {
+            Some(Action::Propose(_)) => &self.shared.budgets.commands,
+            _ => &self.shared.budgets.other_requests,
         };
+        let reserving = budget.reserve(action.map_or(0, Action::encoded_len) + overhead_bytes);
 
         let reservation = self.wait("earlier requests", reserving).await?;
         if self.shared.stopping.is_cancelled() {

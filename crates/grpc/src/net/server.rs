@@ -32,6 +32,8 @@ pub(crate) async fn serve(
 
     let router = Server::builder()
         .max_concurrent_streams(CALLS_MAX)
+        // Otherwise a client that cancels some calls loses its connection, and all other calls.
+        .http2_max_pending_accept_reset_streams(Some(CALLS_MAX as usize))
         .http2_keepalive_interval(Some(PING_INTERVAL))
         .add_routes(routes);
     let serving = async {
