@@ -2,24 +2,28 @@
 
 use std::error::Error as StdError;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rocks::node::NodeConfig;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::rustls;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use crate::calls::attempt::REMOTE_CALL_BYTES;
 use crate::calls::request::{NewMember, check_command_len};
 use crate::error::{Error, ErrorKind, Result, causes};
 use crate::generated::admin::admin_client::AdminClient as Stub;
 use crate::generated::admin::{AddRequest, Empty, MemberNumber, ProposeRequest, StatusResponse};
 #[cfg(feature = "internal")]
 use crate::generated::admin::{EntriesRequest, EntriesResponse};
+use crate::net::budget::Budget;
 use crate::net::connector::{CONNECT_TIMEOUT, channel};
 use crate::net::tls::Tls;
 use crate::options::{DEFAULT_TIMEOUT, TIMEOUT_MAX};
 use crate::service::TIMEOUT_KEY;
+use crate::shared::BUDGET_BYTES;
 
 /// The further time in which a node can report its own timeout, whose error says more than ours.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,6 +46,8 @@ pub struct AdminClient {
     address: String,
     channel: Channel,
     timeout: Duration,
+    /// Lets a burst of commands wait here, because the node would refuse them.
+    commands: Arc<Budget>,
 }
 
 impl AdminClient {
@@ -56,6 +62,7 @@ impl AdminClient {
             address: address.to_owned(),
             channel: channel(address, tls, None)?,
             timeout: DEFAULT_TIMEOUT,
+            commands: Arc::new(Budget::new(BUDGET_BYTES)),
         };
 
         let status = match timeout(2 * CONNECT_TIMEOUT, client.stub().status(Empty {})).await {
@@ -116,7 +123,17 @@ impl AdminClient {
     pub async fn propose(&self, command: impl Into<Vec<u8>>) -> Result<Vec<u8>> {
         let command: Vec<u8> = command.into();
         check_command_len(command.len(), NodeConfig::new("", 1).command_bytes_max())?;
-        let request = self.request(ProposeRequest {
+
+        let start = Instant::now();
+        let reserving = self.commands.reserve(command.len() + REMOTE_CALL_BYTES);
+        let Ok(_reservation) = timeout(self.timeout, reserving).await else {
+            return Err(Error::unavailable(
+                "timed out while waiting for earlier requests",
+            ));
+        };
+
+        let client = self.with_timeout(self.timeout.saturating_sub(start.elapsed()));
+        let request = client.request(ProposeRequest {
             command: command.into(),
         });
 
@@ -128,7 +145,7 @@ impl AdminClient {
             }
             Ok(Response::new(output))
         };
-        self.wait(call).await
+        client.wait(call).await
     }
 
     /// Invites an empty node, and returns its number.

@@ -7,6 +7,7 @@ mod access;
 mod admin;
 mod convert;
 mod peer;
+mod uploads;
 
 use std::sync::Arc;
 
@@ -23,5 +24,5 @@ pub(crate) use self::admin::TIMEOUT_KEY;
 pub(crate) fn routes(shared: &Arc<Shared>) -> Routes {
     let peer = PeerServer::new(PeerService::new(shared));
     let admin = AdminServer::new(AdminService::new(shared));
-    Routes::new(peer).add_service(admin)
+    uploads::limit(Routes::new(admin)).add_service(peer)
 }

@@ -22,7 +22,7 @@ use crate::options::Options;
 use crate::status::{Member, Phase, Status};
 
 /// The size of each budget. It equals the default limit of a leader's uncommitted commands.
-const BUDGET_BYTES: u32 = 16 << 20;
+pub(crate) const BUDGET_BYTES: u32 = 16 << 20;
 
 /// A node's place in its cluster.
 pub(crate) struct Identity {

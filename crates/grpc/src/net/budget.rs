@@ -8,6 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const ITEM_OVERHEAD_BYTES: usize = 512;
 
 /// A number of bytes that items share. An item that exceeds the whole budget gets it alone.
+#[derive(Debug)]
 pub(crate) struct Budget {
     free: Arc<Semaphore>,
     bytes: u32,

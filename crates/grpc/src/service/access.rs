@@ -109,5 +109,9 @@ pub(super) fn check_header(
 /// Counts a call of `len` bytes, or refuses it. A call that waited would keep its bytes in memory.
 pub(super) fn admit(shared: &Shared, len: usize) -> Result<Reservation> {
     let reservation = shared.budgets.remote_calls.try_reserve(len);
-    reservation.ok_or_else(|| Error::unavailable("the node has too many requests; try again later"))
+    reservation.ok_or_else(overloaded)
+}
+
+pub(super) fn overloaded() -> Error {
+    Error::unavailable("the node has too many requests; try again later")
 }
