@@ -222,8 +222,13 @@ impl Shared {
     }
 
     pub(crate) fn status(&self) -> Status {
-        let view = self.view.borrow().clone();
+        let mut view = self.view.borrow().clone();
         let identity = self.identity.get();
+
+        // The others replace a leader whose thread hangs, and that thread cannot notice it.
+        if self.mailbox.busy_time() > self.options.election_timeout() {
+            view.leading_term = None;
+        }
 
         let is_listed = |id| {
             view.table.row(id).is_some_and(|row| !row.is_removed())

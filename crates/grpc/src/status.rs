@@ -19,7 +19,8 @@ pub struct Status {
     /// The leader, if this node knows one.
     pub leader: Option<Member>,
     /// The term in which this node leads, once it has applied all commands of earlier terms. Start
-    /// the leader's own work, such as timers, whenever this value changes.
+    /// the leader's own work, such as timers, whenever this value changes. It is also `None` while
+    /// the node's thread has hung for more than an election timeout.
     pub leading_term: Option<u64>,
     /// The members that this node knows, in the order of their joins.
     pub members: Vec<Member>,
@@ -27,7 +28,7 @@ pub struct Status {
     /// [Raft ids](Member::raft_id), not numbers.
     pub raft: Option<raft_rocks::node::Status>,
     /// How long the node's oldest write has waited for the disk, or its thread has been in one step.
-    /// The other fields do not change during a step, which can also be a restore or a slow query.
+    /// The role and the indexes do not change during a step, which can also be a restore or a query.
     pub disk_wait: Duration,
     /// Whether the store knows of corruption, which its [health](raft_rocks::RaftStore::health)
     /// describes. The node runs until it needs the corrupt data.
