@@ -1,5 +1,6 @@
 //! The client of the service for administration.
 
+use std::collections::BTreeSet;
 use std::error::Error as StdError;
 use std::io;
 use std::sync::Arc;
@@ -222,6 +223,14 @@ impl AdminClient {
                 self.address, self.timeout
             ))),
         }
+    }
+}
+
+impl StatusResponse {
+    /// Returns the numbers of the voters, in ascending order.
+    pub fn voters(&self) -> Vec<u64> {
+        let voters = self.members.iter().filter(|member| member.is_voter);
+        Vec::from_iter(BTreeSet::from_iter(voters.map(|member| member.number)))
     }
 }
 

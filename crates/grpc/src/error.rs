@@ -82,7 +82,8 @@ pub enum ErrorKind {
 
 /// An error of this crate. Programs decide on its [kind](Self::kind), and people read its text.
 ///
-/// It converts into a [`tonic::Status`], so the application's own services can use `?`.
+/// It converts into a [`tonic::Status`], so the application's own services can use `?`. An error
+/// of the store gets there with `map_err(Error::from)`.
 #[derive(Clone)]
 pub struct Error {
     kind: ErrorKind,

@@ -115,7 +115,8 @@ impl<M: Machine> Node<M> {
     /// [`Options::without_listener`].
     ///
     /// Keep that server running until [`shutdown`](Self::shutdown) has returned. The handover needs
-    /// it, and the streams of the other nodes end only with the node.
+    /// it, and the streams of the other nodes end only with the node. Set the server's
+    /// `http2_keepalive_interval`, or tonic's own shutdown waits forever for a frozen peer.
     pub fn routes(&self) -> Routes {
         let shared = self.shared();
         shared.has_shared_routes.store(true, Ordering::SeqCst);
@@ -296,7 +297,8 @@ impl<M> Node<M> {
     /// # Errors
     /// Besides the [common ones](Node), and without an effect:
     /// - [`ErrorKind::InvalidInput`]: no member has had this number, or it is the last voter.
-    /// - [`ErrorKind::Unavailable`]: no majority of the remaining voters responds.
+    /// - [`ErrorKind::Unavailable`]: no majority of the remaining voters has responded within the
+    ///   last election timeout.
     pub async fn remove(&self, number: u64) -> Result<()> {
         self.call().remove(number).await
     }

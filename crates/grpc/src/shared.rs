@@ -182,7 +182,7 @@ impl Shared {
         let reason = match self.phase() {
             Phase::Stopped => return self.mailbox.stopped_error(),
             Phase::Empty => {
-                "has no cluster yet; check its seeds, or run init once for a new cluster"
+                "has no cluster yet; it waits for a join or for init, and logs the details"
             }
             Phase::Moved => "has a new address; confirm the move there if the original is gone",
             Phase::Joining | Phase::Running => "waits for its first snapshot",

@@ -167,6 +167,8 @@ async fn probe_seeds(call: &Call) -> Result<Vec<Probed>> {
 
 /// Returns the one cluster of the seeds, or an error that says what the node waits for.
 fn find_cluster(responses: Vec<Probed>) -> Result<Found> {
+    let have_all_answered = responses.iter().all(|(_, response)| response.is_ok());
+
     let mut members = Vec::new();
     let mut reasons = Vec::new();
     for (address, response) in responses {
@@ -180,7 +182,9 @@ fn find_cluster(responses: Vec<Probed>) -> Result<Found> {
     }
 
     let Some((address, first)) = members.first() else {
-        reasons.push("run init once for a new cluster, or invite this node".to_owned());
+        if have_all_answered {
+            reasons.push("run init once for a new cluster, or invite this node".to_owned());
+        }
         return Err(Error::unavailable(reasons.join("; ")));
     };
     if let Some((other, _)) = members

@@ -173,7 +173,7 @@ impl Stream for TlsIncoming {
 
 fn refusal_message(from: Option<SocketAddr>, cause: &dyn Display) -> String {
     let from = from.map_or_else(|| "unknown address".to_owned(), |from| from.to_string());
-    format!("connection from {from} refused: no certificate of this cluster: {cause}")
+    format!("connection from {from} refused: the TLS handshake has failed: {cause}")
 }
 
 impl BoundedStream {
