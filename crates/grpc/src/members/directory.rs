@@ -67,7 +67,8 @@ impl Directory {
         }
         if sender.moves <= known.moves && *sender != known {
             return Err(Error::denied(format!(
-                "node {number} has moved to {}; stop its copy at {}",
+                "node {number} has moved to {}; stop its copy at {}, or start that with an empty \
+                 directory to replace the node",
                 known.address, sender.address
             )));
         }

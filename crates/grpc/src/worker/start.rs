@@ -5,6 +5,7 @@
 //!    cluster's id, so that of an interrupted start is never used.
 //! 2. A node runs only at the address in its record. A copy of its store at another address thus
 //!    sends nothing, not even while it would replay its log.
+//! 3. A node keeps its cluster's id at a new address only after a confirmation.
 
 use std::sync::Arc;
 
@@ -62,9 +63,25 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
         )));
     }
 
-    let is_alone = membership.table.rows.iter().all(|row| row.id == *id);
-    if *address == shared.options.address || is_alone {
+    if membership
+        .table
+        .row(*id)
+        .is_some_and(|row| row.store_id != shared.store_id)
+    {
+        return Err(Error::invalid(format!(
+            "the store is a restored backup, or was repaired with a loss, and can lack votes; \
+             {REMEDY}"
+        )));
+    }
+
+    if *address == shared.options.address {
         return membership.restart(shared, machine).map(Opened::Running);
+    }
+
+    // The only member has all commands, so a recovery loses none. It may still be a copy, whose
+    // original has gained members since. The new id of the cluster keeps the two apart.
+    if membership.table.rows.iter().all(|row| row.id == *id) {
+        return recover(shared, machine).map(Opened::Running);
     }
 
     log::warn!(
@@ -121,6 +138,12 @@ pub(super) fn recover<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Bo
     let former = Membership::load(&storage)?;
     let former_number = former.as_ref().map(|former| former.contact.number);
     let number = shared.options.number.or(former_number).unwrap_or(1);
+
+    if let Some(former) = &former
+        && let Some(row) = former.table.row(former.contact.id)
+    {
+        shared.metadata.lock().get_or_insert(row.metadata.clone());
+    }
 
     let mut retired_numbers = former
         .map(|former| former.table.retired_numbers)
@@ -234,17 +257,6 @@ impl Membership {
         shared: &Arc<Shared>,
         machine: M,
     ) -> Result<Box<EventLoop<M>>> {
-        if self
-            .table
-            .row(self.contact.id)
-            .is_some_and(|row| row.store_id != shared.store_id)
-        {
-            return Err(Error::invalid(format!(
-                "the store is a restored backup, or was repaired with a loss, and can lack votes; \
-                 {REMEDY}"
-            )));
-        }
-
         let node = DurableNode::restart(shared.storage()?, self.config(shared), machine)?;
         if self.contact.address != shared.options.address {
             self.contact.address.clone_from(&shared.options.address);
