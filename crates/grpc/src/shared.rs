@@ -153,14 +153,16 @@ impl Shared {
 
     /// Replaces the view, unless the node has stopped.
     pub(crate) fn publish(&self, new: View) {
-        let new_leader = new.raft.as_ref().and_then(|raft| raft.leader);
-        self.leader
-            .send_if_modified(|leader| std::mem::replace(leader, new_leader) != new_leader);
-
         self.view.send_if_modified(|view| {
             if view.phase == Phase::Stopped || *view == new {
                 return false;
             }
+
+            // Under the view's lock, so that a status is never older than a request's leader.
+            let new_leader = new.raft.as_ref().and_then(|raft| raft.leader);
+            self.leader
+                .send_if_modified(|leader| std::mem::replace(leader, new_leader) != new_leader);
+
             *view = new;
             true
         });
