@@ -246,3 +246,22 @@ impl AsyncWrite for BoundedStream {
         self.stream.is_write_vectored()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn connection_counts_toward_the_limit_until_it_is_dropped() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let incoming = BoundedIncoming::new(listener, 1, CancellationToken::new());
+        let admit = async || incoming.admit(TcpStream::connect(address).await.unwrap());
+
+        let first = admit().await.unwrap();
+        assert!(admit().await.is_none());
+
+        drop(first);
+        assert!(admit().await.is_some());
+    }
+}

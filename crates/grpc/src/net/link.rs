@@ -144,3 +144,84 @@ impl Route {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_rocks::raft::eraftpb::{Message, MessageType};
+    use raft_rocks_testkit::until;
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+    use crate::certs::Authority;
+    use crate::net::tls::Party;
+
+    const MESSAGE_BYTES: usize = 64 << 10;
+
+    /// Returns a link to node 2 that has got more messages than its queue holds, and the port of
+    /// that node, which does not read.
+    fn flooded_link(tls: Option<Tls>) -> (Link, TcpListener) {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_recv_buffer_size(1).unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = socket.listen(1).unwrap();
+
+        let address = listener.local_addr().unwrap().to_string();
+        let receiver = Contact {
+            number: 2,
+            address,
+            ..Contact::default()
+        };
+        let options = LinkOptions {
+            tls,
+            queue_bytes: 1 << 20,
+            pause: Duration::ZERO,
+        };
+        let mut link = Link::new(&Arc::new(options), Header::default(), receiver);
+
+        let mut message = Message {
+            from: 1,
+            term: 1,
+            context: std::iter::repeat_n(0, MESSAGE_BYTES).collect(),
+            ..Message::default()
+        };
+        message.set_msg_type(MessageType::MsgHeartbeat);
+        let envelope = Envelope::from_plain("blue", message).unwrap();
+        for _ in 0..100 {
+            link.send(&envelope);
+        }
+        (link, listener)
+    }
+
+    #[tokio::test]
+    async fn receiver_that_does_not_read_fills_the_queue_until_the_stream_fails() {
+        let (mut link, _listener) = flooded_link(None);
+        assert!(link.budget.try_reserve(MESSAGE_BYTES).is_none());
+
+        until("a failure", async || link.take_failure().then_some(())).await;
+        until("an empty queue", async || {
+            link.budget.try_reserve(usize::MAX)
+        })
+        .await;
+    }
+
+    /// Regression of an earlier driver: the handshake had no timeout.
+    #[tokio::test]
+    async fn stream_fails_without_a_tls_handshake() {
+        let tls = Authority::new("blue").unwrap().issue_tls(Party::Node(1));
+        let (mut link, _listener) = flooded_link(Some(tls.unwrap()));
+        until("a failure", async || link.take_failure().then_some(())).await;
+    }
+
+    #[tokio::test]
+    async fn receiver_needs_the_certificate_of_its_number() {
+        let authority = Authority::new("blue").unwrap();
+        let tls = |number| authority.issue_tls(Party::Node(number)).unwrap();
+
+        for number in [2, 3] {
+            let (_link, listener) = flooded_link(Some(tls(1)));
+            let (connection, _) = listener.accept().await.unwrap();
+            let handshake = tls(number).acceptor().accept(connection).await;
+            assert_eq!(handshake.is_ok(), number == 2);
+        }
+    }
+}

@@ -6,6 +6,17 @@
     reason = "a test stops at what it did not expect"
 )]
 
+mod admin;
+mod certificates;
 mod cluster;
+mod commands;
+mod echo;
 mod machine;
+mod options;
+mod overload;
+mod own_server;
+mod peers;
+mod queries;
 mod starts;
+mod steady;
+mod stops;

@@ -1,0 +1,253 @@
+//! The service for administration, its client, and the supply of entries for a repair.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use raft_rocks::tools::View;
+use raft_rocks_grpc::internal::{SupplyError, fetch_entries};
+use raft_rocks_grpc::proto::{Phase, Role};
+use raft_rocks_grpc::{AdminClient, ErrorKind, Machine, NewMember, Party};
+use raft_rocks_testkit::{DEADLINE, scratch, small_files, tamper, until};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
+use tonic::service::Routes;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
+
+use crate::cluster::{Cluster, new_address};
+use crate::steady::{assert_fails, in_time, single, steady};
+
+/// Connects as a client. A stall of the machine can exceed the fixed timeout of one attempt.
+pub async fn connect<M: Machine + Default>(cluster: &Cluster<M>, number: u64) -> AdminClient {
+    let tls = cluster.tls(Party::Client);
+    let attempt = async || {
+        AdminClient::connect(&cluster.addresses[&number], tls.as_ref())
+            .await
+            .ok()
+    };
+    until("a connection", attempt).await.with_timeout(DEADLINE)
+}
+
+fn clock_ms() -> u64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_millis() as u64
+}
+
+#[tokio::test]
+async fn client_forms_changes_and_shrinks_a_cluster() {
+    let mut cluster = steady(0).with_tls();
+    for number in 1..=3 {
+        cluster.start(number).await;
+    }
+    let first = connect(&cluster, 1).await;
+    let second = connect(&cluster, 2).await;
+
+    assert_eq!(first.status().await.unwrap().phase(), Phase::Empty);
+    first.init().await.unwrap();
+    assert_fails(first.init().await, ErrorKind::AlreadyExists, "already");
+
+    assert_eq!(
+        first.add(NewMember::voter(second.address())).await.unwrap(),
+        2
+    );
+    let third = NewMember::learner(&cluster.addresses[&3]);
+    assert_fails(
+        second.add(third.clone().number(4)).await,
+        ErrorKind::InvalidInput,
+        "number 3",
+    );
+    assert_eq!(second.add(third).await.unwrap(), 3);
+    assert_eq!(cluster.node(2).status().voters(), [1, 2]);
+    second.promote(3).await.unwrap();
+    assert_eq!(cluster.node(2).status().voters(), [1, 2, 3]);
+
+    assert_eq!(second.propose("x").await.unwrap(), 1_u64.to_be_bytes());
+    assert_fails(
+        second.propose(vec![0; 5 << 20]).await,
+        ErrorKind::InvalidInput,
+        "pass 1 to",
+    );
+    second.hand_over_to(2).await.unwrap();
+    assert_eq!(second.status().await.unwrap().leader, Some(2));
+
+    assert_fails(first.remove(7).await, ErrorKind::InvalidInput, "no member");
+    first.remove(3).await.unwrap();
+
+    // The node gives its last responses only a second to leave.
+    if let Err(error) = first.leave().await {
+        assert!(error.is_outcome_unknown(), "{error}");
+    }
+    assert_fails(
+        in_time(cluster.node(1).stopped()).await,
+        ErrorKind::Removed,
+        "removed",
+    );
+    cluster.wait_for_voters(&[2]).await;
+}
+
+#[tokio::test]
+async fn remote_status_has_the_members_the_indexes_and_the_clock() {
+    let cluster = steady(2).formed().await;
+    let client = connect(&cluster, 1).await;
+    let snapshot_index = client.snapshot().await.unwrap();
+
+    let before = clock_ms();
+    let status = client.status().await.unwrap();
+    assert!((before..=clock_ms()).contains(&status.clock_ms));
+    assert_eq!(status.phase(), Phase::Running);
+    assert_eq!(status.cluster, cluster.node(1).status().cluster);
+    assert_eq!(status.number, Some(1));
+
+    let raft = status.raft.unwrap();
+    assert_eq!(raft.role(), Role::Leader);
+    assert_eq!(raft.snapshot_index, snapshot_index);
+    assert_eq!(raft.applied_index, snapshot_index);
+
+    let follower = &status.members[1];
+    assert_eq!(follower.address, cluster.addresses[&2]);
+    assert!(follower.is_voter);
+    assert!(follower.progress.unwrap().is_live);
+}
+
+#[tokio::test]
+async fn client_confirms_a_move() {
+    let mut cluster = steady(2).formed().await;
+    cluster.stop(2).await;
+    cluster.addresses.insert(2, new_address());
+    cluster.start(2).await;
+
+    let client = connect(&cluster, 2).await;
+    assert_eq!(client.status().await.unwrap().phase(), Phase::Moved);
+    client.confirm_move().await.unwrap();
+    client.propose("x").await.unwrap();
+    assert_fails(
+        client.confirm_move().await,
+        ErrorKind::InvalidInput,
+        "no confirmation",
+    );
+}
+
+#[tokio::test]
+async fn node_reports_its_reason_at_the_timeout_of_the_client() {
+    let mut cluster = steady(1);
+    cluster.start(1).await;
+    let client = connect(&cluster, 1).await.with_timeout(Duration::ZERO);
+
+    // After a stall, the client gives up first.
+    let attempt = async || {
+        client
+            .propose("x")
+            .await
+            .err()
+            .filter(|error| !error.is_outcome_unknown())
+    };
+    let error = until("the node's error", attempt).await;
+    assert_fails::<()>(Err(error), ErrorKind::Unavailable, "run init");
+}
+
+#[tokio::test]
+async fn scrub_is_refused_only_if_it_is_disabled() {
+    let (mut cluster, _) = single().await;
+    let scrub = connect(&cluster, 1).await.scrub().await;
+    assert_fails(scrub, ErrorKind::InvalidInput, "disabled");
+
+    let mut store = small_files();
+    store.scrub_bytes_per_second = Some(0);
+    cluster.start_with(2, cluster.options(2).store(store)).await;
+    connect(&cluster, 2).await.scrub().await.unwrap();
+}
+
+#[tokio::test]
+async fn connect_reports_an_address_without_a_node() {
+    let connect = async |address: &str| AdminClient::connect(address, None).await;
+    for address in ["here", "127.0.0.1:", "127.0.0.1:99999", "a b:1"] {
+        assert_fails(connect(address).await, ErrorKind::InvalidInput, "HOST:PORT");
+    }
+    assert_fails(
+        connect(&new_address()).await,
+        ErrorKind::Unavailable,
+        "cannot connect",
+    );
+
+    let other_service = new_address();
+    let incoming = TcpIncoming::bind(other_service.parse().unwrap()).unwrap();
+    tokio::spawn(
+        Server::builder()
+            .add_routes(Routes::default())
+            .serve_with_incoming(incoming),
+    );
+    assert_fails(
+        connect(&other_service).await,
+        ErrorKind::Unavailable,
+        "is no node",
+    );
+
+    let other_protocol = new_address();
+    let listener = TcpListener::bind(&other_protocol).await.unwrap();
+    tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await?;
+        stream.write_all(b"-ERR unknown command 'PRI'\r\n").await
+    });
+    assert_fails(
+        connect(&other_protocol).await,
+        ErrorKind::Unavailable,
+        &other_protocol,
+    );
+}
+
+#[tokio::test]
+async fn connect_to_a_silent_receiver_times_out() {
+    let address = new_address();
+    let _silent = TcpListener::bind(&address).await.unwrap();
+
+    let result = in_time(AdminClient::connect(&address, None)).await;
+    assert_fails(result, ErrorKind::Unavailable, "does not respond");
+}
+
+#[tokio::test]
+async fn node_without_a_leader_supplies_entries_to_its_own_cluster() {
+    let mut cluster = steady(2).with_tls().formed().await;
+    let cluster_id = cluster.node(1).status().cluster;
+    let large = "x".repeat(400 << 10);
+    for command in [&large, &large, &large, "last"] {
+        cluster.node(1).propose(command).await.unwrap();
+    }
+    cluster.stop(1).await;
+
+    tamper(&cluster.dir(1), |records| {
+        for (key, _) in records.entries(0).unwrap().iter().rev().skip(1).take(3) {
+            records.put(key, "corrupt").unwrap();
+        }
+    });
+    let copies = scratch().unwrap();
+    let view = View::open(&cluster.dir(1), None, copies.path()).unwrap();
+    let corrupt = view.corrupt_entries(0).unwrap();
+
+    let tls = cluster.tls(Party::Client);
+    let fetch = async |cluster_id| {
+        let mut foreign_nodes = 0;
+        let on_error = |error: &SupplyError| {
+            foreign_nodes += u32::from(matches!(error, SupplyError::ForeignCluster(_)))
+        };
+        let fetched = fetch_entries(
+            &cluster.seeds,
+            tls.as_ref(),
+            cluster_id,
+            corrupt.clone(),
+            on_error,
+        )
+        .await;
+        (fetched, foreign_nodes)
+    };
+
+    let (fetched, foreign_nodes) = fetch(Some("another")).await;
+    assert_eq!(foreign_nodes, 1);
+    assert_eq!(fetched.missing, [corrupt[0].indexes.start]);
+
+    let (fetched, _) = fetch(cluster_id.as_deref()).await;
+    assert!(fetched.missing.is_empty());
+    assert!(fetched.entries.len() > 1, "a response is limited in size");
+    let records = fetched.entries.iter().flat_map(|entries| &entries.records);
+    assert_eq!(records.count(), 3);
+}

@@ -1,0 +1,190 @@
+//! Wrong and renewed certificates, at a node's own port and in the server of an application.
+
+use raft_rocks_grpc::certs::Authority;
+use raft_rocks_grpc::proto::{self, Empty};
+use raft_rocks_grpc::{AdminClient, ErrorKind, Party, Tls};
+use raft_rocks_testkit::until;
+use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
+use tonic::{Code, Status};
+
+use crate::admin::connect;
+use crate::cluster::new_address;
+use crate::own_server::serve;
+use crate::steady::{assert_fails, form, steady};
+
+fn bundle(authorities: &[&Authority]) -> String {
+    String::from_iter(
+        authorities
+            .iter()
+            .map(|authority| authority.pem().certificate.as_str()),
+    )
+}
+
+fn issue(issuer: &Authority, party: Party, trusted: &[&Authority]) -> Tls {
+    let pem = issuer.issue(party).unwrap();
+    Tls::from_pem(&bundle(trusted), &pem.certificate, &pem.key).unwrap()
+}
+
+/// Returns the error with which a node of the cluster "blue" refuses to tell its status.
+async fn refusal(address: &str, tls: ClientTlsConfig) -> Status {
+    let endpoint = Endpoint::from_shared(format!("https://{address}")).unwrap();
+    let tls = tls.domain_name("member.blue.raft-rocks.internal");
+    let channel = endpoint.tls_config(tls).unwrap().connect_lazy();
+
+    let status = proto::admin_client::AdminClient::new(channel)
+        .status(Empty {})
+        .await
+        .unwrap_err();
+    assert_eq!(status.code(), Code::PermissionDenied, "{status}");
+    status
+}
+
+#[tokio::test]
+async fn certificate_of_another_authority_or_cluster_is_refused() {
+    let cluster = steady(1).with_tls().formed().await;
+    let address = &cluster.addresses[&1];
+    let blue = cluster.authority.as_ref().unwrap();
+    let impostor = Authority::new("blue").unwrap();
+
+    let distrusting = issue(blue, Party::Client, &[&impostor]);
+    let result = AdminClient::connect(address, Some(&distrusting)).await;
+    assert_fails(result, ErrorKind::PermissionDenied, "one authority");
+
+    // The client may see only a closed connection, so the error varies.
+    for tls in [Some(issue(&impostor, Party::Node(2), &[blue])), None] {
+        until("an error with advice", async || {
+            let error = AdminClient::connect(address, tls.as_ref())
+                .await
+                .unwrap_err();
+            error.to_string().contains("one authority").then_some(())
+        })
+        .await;
+    }
+
+    let red = Authority::from_pem("red", blue.pem().clone()).unwrap();
+    let tls = issue(&red, Party::Node(2), &[blue]).client_config();
+    assert!(
+        refusal(address, tls)
+            .await
+            .message()
+            .contains("cluster red")
+    );
+
+    connect(&cluster, 1).await.propose("x").await.unwrap();
+}
+
+#[tokio::test]
+async fn node_verifies_callers_that_the_server_of_the_application_admits() {
+    for has_own_port in [false, true] {
+        let mut cluster = steady(1).with_tls();
+        let options = if has_own_port {
+            cluster.options(1).listen_on(new_address())
+        } else {
+            cluster.options(1).without_listener()
+        };
+        let node = cluster.start_with(1, options).await;
+
+        let address = &cluster.addresses[&1];
+        let blue = cluster.authority.as_ref().unwrap();
+        let further = Authority::new("blue").unwrap();
+        let tls = issue(blue, Party::Node(1), &[blue, &further]).server_config();
+        serve(&node, Some(tls.client_auth_optional(true)));
+
+        let anonymous =
+            ClientTlsConfig::new().ca_certificate(Certificate::from_pem(bundle(&[blue])));
+        assert!(
+            refusal(address, anonymous)
+                .await
+                .message()
+                .contains("no certificate")
+        );
+        let forged = issue(&further, Party::Client, &[blue]).client_config();
+        assert!(
+            refusal(address, forged)
+                .await
+                .message()
+                .contains("invalid peer certificate")
+        );
+
+        connect(&cluster, 1).await.init().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn renewal_applies_to_new_connections_unless_it_is_invalid() {
+    let mut cluster = steady(1).with_tls();
+    let tls = cluster.tls(Party::Node(1)).unwrap();
+    cluster
+        .start_with(1, cluster.options(1).tls(tls.clone()))
+        .await;
+    let old = cluster.authority.as_ref().unwrap();
+    let new = Authority::new("blue").unwrap();
+
+    assert!(!tls.renew(&tls).unwrap());
+    let of_another_node = tls.renew(&issue(old, Party::Node(2), &[old]));
+    assert_fails(of_another_node, ErrorKind::InvalidInput, "another node");
+    let unsigned = tls.renew(&issue(&new, Party::Node(1), &[old]));
+    assert_fails(unsigned, ErrorKind::InvalidInput, "would refuse");
+    let earlier = connect(&cluster, 1).await;
+
+    assert!(tls.renew(&issue(&new, Party::Node(1), &[&new])).unwrap());
+    earlier.status().await.unwrap();
+    let outdated = issue(old, Party::Client, &[&new]);
+    AdminClient::connect(earlier.address(), Some(&outdated))
+        .await
+        .unwrap_err();
+
+    cluster.authority = Some(new);
+    connect(&cluster, 1).await;
+}
+
+#[tokio::test]
+async fn follower_forwards_with_its_renewed_certificate() {
+    let mut cluster = steady(2);
+    let old = Authority::new("blue").unwrap();
+    let new = Authority::new("blue").unwrap();
+    let [first, second] = [1, 2].map(|number| issue(&old, Party::Node(number), &[&old, &new]));
+
+    let options = cluster.options(1).tls(first.clone()).without_listener();
+    serve(
+        &cluster.start_with(1, options).await,
+        Some(first.server_config()),
+    );
+    cluster
+        .start_with(2, cluster.options(2).tls(second.clone()))
+        .await;
+    form(&cluster).await;
+
+    second
+        .renew(&issue(&new, Party::Node(2), &[&old, &new]))
+        .unwrap();
+    first.renew(&issue(&new, Party::Node(1), &[&new])).unwrap();
+    cluster.node(2).propose("x").await.unwrap();
+}
+
+#[test]
+fn unusable_certificates_are_refused() {
+    let authority = Authority::new("blue").unwrap();
+    let root = bundle(&[&authority]);
+    let node = authority.issue(Party::Node(1)).unwrap();
+    let host = authority.issue_to_host(vec!["localhost".into()]).unwrap();
+
+    for (result, reason) in [
+        (Tls::from_pem("", &node.certificate, &node.key), "PEM"),
+        (
+            Tls::from_pem(&root, &node.certificate, &host.key),
+            "matching",
+        ),
+        (
+            Tls::from_pem(&root, &host.certificate, &host.key),
+            "names no node",
+        ),
+    ] {
+        assert_fails(result, ErrorKind::InvalidInput, reason);
+    }
+    assert_fails(
+        Tls::read("missing.pem", "", ""),
+        ErrorKind::Failed,
+        "missing.pem",
+    );
+}
