@@ -1,0 +1,87 @@
+//! The three terminals of the chapter "A cluster over gRPC".
+#![allow(
+    clippy::unwrap_used,
+    clippy::indexing_slicing,
+    reason = "a test may panic"
+)]
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use raft_rocks_testkit::{free_address, until_blocking};
+
+/// A running program, which a drop kills.
+struct Terminal {
+    process: Child,
+    output: BufReader<ChildStdout>,
+}
+
+impl Terminal {
+    fn open(command: &mut Command) -> Terminal {
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = command.spawn().unwrap();
+        let output = BufReader::new(process.stdout.take().unwrap());
+        Terminal { process, output }
+    }
+
+    fn ask(&mut self, request: &str) -> String {
+        writeln!(self.process.stdin.as_ref().unwrap(), "{request}").unwrap();
+
+        let mut response = String::new();
+        self.output.read_line(&mut response).unwrap();
+        print!("{request}: {response}");
+        response.trim().to_owned()
+    }
+
+    /// Repeats a request, because an election can make it fail.
+    fn ask_until(&mut self, request: &str, expected: &str) {
+        let expected = format!("Ok({expected:?})");
+        until_blocking(request, || (self.ask(request) == expected).then_some(()));
+    }
+
+    fn press_ctrl_d(mut self) {
+        self.process.stdin.take();
+        assert!(self.process.wait().unwrap().success());
+    }
+}
+
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+#[test]
+fn three_processes_form_a_cluster_that_survives_a_kill() {
+    let root = tempfile::tempdir().unwrap();
+    let seeds = [(); 3].map(|()| free_address().unwrap().to_string());
+    let start = |number: usize| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_key-value"));
+        command.current_dir(&root).arg(format!("data/{number}"));
+        command.arg(number.to_string()).arg(&seeds[number - 1]);
+        Terminal::open(command.args(&seeds))
+    };
+
+    let [mut first, mut second, mut third] = [1, 2, 3].map(start);
+    for terminal in [&mut first, &mut second, &mut third] {
+        terminal.ask_until("voters", "[]");
+    }
+    assert_eq!(second.ask("init"), r#"Ok("created")"#);
+    for terminal in [&mut first, &mut second, &mut third] {
+        terminal.ask_until("voters", "[1, 2, 3]");
+    }
+
+    first.ask_until("put colour=blue", "stored");
+    first.ask_until("put colour", "expected KEY=VALUE");
+
+    drop(second);
+    third.ask_until("get colour", "blue");
+    third.ask_until("put colour=red", "stored");
+    let mut second = start(2);
+    second.ask_until("get colour", "red");
+
+    for terminal in [first, second, third] {
+        terminal.press_ctrl_d();
+    }
+}
