@@ -24,6 +24,10 @@ const LEVELS: [&str; 12] = [
     "node", "tools",
 ];
 
+/// The modules of the gRPC runtime, from the lowest to the highest.
+const RUNTIME_LEVELS: &str = "generated status error output net certs members options mailbox shared \
+    calls worker service client missing_entries lifecycle node";
+
 /// The source folders of the driver and the server, each with its modules from the lowest to the
 /// highest.
 const CLUSTER_LEVELS: [(&str, &str); 2] = [
@@ -235,6 +239,36 @@ fn breaches(root: &Path, text_of: &dyn Fn(&Path) -> String) -> Vec<String> {
         }
     }
     found
+}
+
+/// Describes each breach of the runtime's rules: [`RUNTIME_LEVELS`], and the use of the node through
+/// its public interface alone.
+fn runtime_breaches(root: &Path, text_of: &dyn Fn(&Path) -> String) -> Vec<String> {
+    let modules = Modules::read(root, text_of);
+    let levels = Vec::from_iter(RUNTIME_LEVELS.split(' '));
+    let mut found = upward_imports(&modules, root, &levels);
+
+    for module in modules.iter() {
+        let file = module.file.strip_prefix(root.parent().unwrap()).unwrap();
+        for name in module.source.paths().chain(&module.source.methods) {
+            let path = Vec::from_iter(name.path.iter().map(String::as_str));
+            let rule = match path.as_slice() {
+                [.., "raw"] => "the runtime does not use the RawNode",
+                ["raft_rocks", "internal", ..] if file != Path::new("missing_entries.rs") => {
+                    "only missing_entries.rs names raft_rocks::internal"
+                }
+                _ => continue,
+            };
+            found.push(format!("{}:{}: {rule}", file.display(), name.line));
+        }
+    }
+    found
+}
+
+#[test]
+fn runtime_imports_downwards_and_uses_only_the_public_node() {
+    let found = runtime_breaches(&workspace().join("crates/grpc/src/lib.rs"), &text_of);
+    assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
 #[test]
@@ -474,4 +508,33 @@ fn hidden_item_without_a_gate_is_found() {
 
     let found = hidden::ungated(Path::new("lib.rs"), Path::new(""), &files);
     assert_eq!(found, ["open.rs:3"]);
+}
+
+/// Tests the checker itself, on a made-up runtime in which each line of net.rs breaks a rule.
+#[test]
+fn each_breach_of_the_runtime_is_found() {
+    let files = in_memory(&[
+        ("lib.rs", "mod missing_entries; mod net;"),
+        (
+            "missing_entries.rs",
+            "pub struct Fetched(raft_rocks::internal::EntryId);",
+        ),
+        (
+            "net.rs",
+            "use crate::missing_entries::Fetched;
+            use raft_rocks::internal;
+            fn in_macro() { dbg!(node.raw()); }
+            fn direct() { node.raw(); }",
+        ),
+    ]);
+
+    assert_eq!(
+        runtime_breaches(Path::new("lib.rs"), &files),
+        [
+            "net.rs:1: imports missing_entries.rs, which lies above it",
+            "net.rs:2: only missing_entries.rs names raft_rocks::internal",
+            "net.rs:3: the runtime does not use the RawNode",
+            "net.rs:4: the runtime does not use the RawNode",
+        ]
+    );
 }

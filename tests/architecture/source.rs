@@ -28,6 +28,8 @@ pub struct Source {
     pub imports: Vec<Import>,
     /// Paths in the code, also within macro calls.
     pub names: Vec<Name>,
+    /// The names of the called methods. Those within macro calls are among the `names`.
+    pub methods: Vec<Name>,
     /// Traits implemented here.
     pub traits: Vec<Name>,
     /// The types and variants of struct expressions.
@@ -153,6 +155,11 @@ impl Visit<'_> for Source {
     fn visit_expr_struct(&mut self, expression: &syn::ExprStruct) {
         self.constructed.push(name_of(&expression.path));
         visit::visit_expr_struct(self, expression);
+    }
+
+    fn visit_expr_method_call(&mut self, call: &syn::ExprMethodCall) {
+        self.methods.push(name_of(&call.method.clone().into()));
+        visit::visit_expr_method_call(self, call);
     }
 
     fn visit_path(&mut self, path: &syn::Path) {
