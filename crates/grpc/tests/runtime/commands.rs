@@ -331,6 +331,7 @@ async fn handover_needs_a_leader_and_another_voter() {
     }
 
     first.promote(2).await.unwrap();
+    cluster.wait_for_voters(&[1, 2]).await;
     let term = first.status().leading_term;
     second.hand_over().await.unwrap();
     second.hand_over_to(1).await.unwrap();
