@@ -31,8 +31,9 @@ pub(super) async fn try_init(call: &Call) -> Result<()> {
     let guard = lock_first_start(call).await?;
     shared.check_is_empty()?;
 
+    let invitation = shared.invitation.lock().clone();
     let mut silent_seed = None;
-    for (address, response) in probe_seeds(call).await? {
+    for (address, response) in probe_seeds(call, invitation.as_ref()).await? {
         match response {
             Ok(response) if response.cluster.is_empty() => {}
             Ok(_) => {
@@ -66,12 +67,14 @@ pub(crate) async fn confirm_move(call: &Call) -> Result<()> {
 /// Asks the seeds for a leader, and that leader for an id.
 pub(super) async fn try_join(call: &Call) -> Result<()> {
     let shared = &call.shared;
-    let Found { cluster, leader } = find_cluster(probe_seeds(call).await?)?;
+
+    // The seeds of an invitation serve only with its number and role, even if it ends meanwhile.
+    let invitation = shared.invitation.lock().clone();
+    let Found { cluster, leader } = find_cluster(probe_seeds(call, invitation.as_ref()).await?)?;
 
     let guard = lock_first_start(call).await?;
     shared.check_is_empty()?;
 
-    let invitation = shared.invitation.lock().clone();
     let invited_number = invitation.as_ref().map(|invitation| invitation.number);
     let sender = Contact {
         number: shared.options.number.or(invited_number).unwrap_or(0),
@@ -152,9 +155,9 @@ pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Re
     Ok(Contact::clone(&identity.contact))
 }
 
-async fn probe_seeds(call: &Call) -> Result<Vec<Probed>> {
+async fn probe_seeds(call: &Call, invitation: Option<&Invitation>) -> Result<Vec<Probed>> {
     let mut seeds = call.shared.options.seeds.clone();
-    if let Some(invitation) = &*call.shared.invitation.lock() {
+    if let Some(invitation) = invitation {
         seeds.extend_from_slice(&invitation.seeds);
     }
 
