@@ -88,10 +88,9 @@ async fn publish(call: &Call, identity: &Identity, row: &Row) -> Result<()> {
 /// Exchanges addresses with all known nodes. Fails if a leader reports this node's removal.
 async fn ask_others(shared: &Shared, identity: &Identity) -> Result<()> {
     let members = shared.directory.lock().contacts();
-    let mut seeds = shared.options.seeds.clone();
-    seeds.retain(|seed| members.iter().all(|member| member.address != *seed));
 
-    let mut probes = probe_all(shared, &seeds, &members);
+    // A seed at a member's address is asked twice, because another member may run there by now.
+    let mut probes = probe_all(shared, &shared.options.seeds, &members);
     while let Some(probed) = probes.join_next().await {
         // The links already log the nodes that cannot be reached.
         let Ok((_, Ok(response))) = probed else {
