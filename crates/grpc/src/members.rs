@@ -7,3 +7,5 @@
 pub(crate) mod directory;
 pub(crate) mod plan;
 pub(crate) mod table;
+#[cfg(test)]
+mod tests;

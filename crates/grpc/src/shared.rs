@@ -312,3 +312,28 @@ pub(crate) fn random_id() -> Result<String> {
         .map_err(|error| Error::failed(format!("cannot draw a random id: {error}")))?;
     Ok(format!("{:032x}", u128::from_be_bytes(bytes)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_leader_outside_a_joint_configuration_proves_the_removal_of_an_assigned_id() {
+        let removed = |view: &View| Vec::from_iter((1..=4).filter(|id| view.proves_removal(*id)));
+        let mut view = View {
+            configuration: Arc::new(ConfState::from(([1], [2]))),
+            table: Arc::new(Table {
+                next_id: 4,
+                ..Table::default()
+            }),
+            ..View::default()
+        };
+        assert!(removed(&view).is_empty());
+
+        view.leading_term = Some(1);
+        assert_eq!(removed(&view), [3]);
+
+        Arc::make_mut(&mut view.configuration).voters_outgoing = vec![1, 3];
+        assert!(removed(&view).is_empty());
+    }
+}
