@@ -28,7 +28,7 @@ pub struct Cluster<M = Counter> {
 impl<M: Machine + Default> Cluster<M> {
     /// Prepares a cluster whose seeds are the numbers up to `size`, but starts no node.
     pub fn new(size: usize) -> Self {
-        let _ = env_logger::builder().is_test(true).try_init();
+        crate::logging::install();
         let addresses = BTreeMap::from_iter((1..=NUMBER_MAX).map(|number| (number, new_address())));
 
         Cluster {

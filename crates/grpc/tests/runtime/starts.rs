@@ -1,24 +1,125 @@
-//! Restarts, empty directories, `init` and `recover`.
+//! Restarts, empty directories and `init`.
 
-use crate::cluster::Cluster;
-use crate::machine::count;
+use raft_rocks_grpc::{ErrorKind, Node, Phase};
+
+use crate::cluster::{Cluster, fast_options};
+use crate::logging::warning;
+use crate::machine::Counter;
+use crate::operator::{SHORT_TIMEOUT, assert_fails, has, quick_elections, raft_id, write};
 
 /// Regression of an earlier driver: the first node created a second cluster on its new volume, and
 /// the others joined that one when their volumes were replaced.
 #[tokio::test]
 async fn unchanged_options_keep_the_data_when_all_volumes_are_replaced() {
-    let mut cluster: Cluster = Cluster::new(3).with_tls().formed().await;
-    cluster
-        .node(cluster.leader().await)
-        .propose("x")
-        .await
-        .unwrap();
+    let mut cluster: Cluster = Cluster::new(3).with_tls();
+    cluster.customize = quick_elections;
+    let mut cluster = cluster.formed().await;
+    write(cluster.node(1), "x").await;
 
     for number in 1..=3 {
         cluster.wipe(number).await;
-        cluster.start(number).await;
+        let node = cluster.start(number).await;
         cluster.wait_for_voters(&[1, 2, 3]).await;
+        assert_eq!(raft_id(&node), 3 + number);
     }
 
-    assert_eq!(count(cluster.node(1), "x").await, 1);
+    assert!(has(cluster.node(1), "x").await);
+}
+
+#[tokio::test]
+async fn restart_needs_no_seeds_or_number_but_refuses_another_number() {
+    let mut cluster: Cluster = Cluster::new(2).formed().await;
+    write(cluster.node(1), "x").await;
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+
+    let mistaken = Node::start(cluster.dir(1), Counter, cluster.options(2)).await;
+    assert_fails(mistaken, ErrorKind::InvalidInput, "belongs to node 1");
+
+    for number in 1..=2 {
+        let node = cluster
+            .start_with(number, cluster.bare_options(number))
+            .await;
+        assert_eq!(node.status().number, Some(number));
+        assert_fails(
+            node.init().await,
+            ErrorKind::AlreadyExists,
+            "already belongs",
+        );
+    }
+    assert!(has(cluster.node(2), "x").await);
+}
+
+#[tokio::test]
+async fn empty_node_logs_its_wait_and_init_needs_every_seed() {
+    let mut cluster: Cluster = Cluster::new(3);
+    cluster.start(2).await;
+    let node = cluster.start(1).await;
+
+    let line = warning(&format!("{} waits", cluster.addresses[&1]), "run init").await;
+    assert!(line.contains(&cluster.addresses[&2]) && line.contains(&cluster.addresses[&3]));
+
+    let error = node.with_timeout(SHORT_TIMEOUT).init().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable);
+    assert_eq!(node.status().phase, Phase::Empty);
+
+    cluster.start(3).await;
+    node.init().await.unwrap();
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+}
+
+#[tokio::test]
+async fn empty_node_neither_joins_nor_creates_a_cluster_if_its_seeds_have_two() {
+    let mut cluster: Cluster = Cluster::new(3);
+    for number in 1..=2 {
+        let options = cluster.bare_options(number).number(number);
+        cluster
+            .start_with(number, options)
+            .await
+            .init()
+            .await
+            .unwrap();
+    }
+
+    let node = cluster.start(3).await;
+    warning(&cluster.addresses[&3], "different clusters").await;
+    assert_fails(
+        node.init().await,
+        ErrorKind::AlreadyExists,
+        "already belongs",
+    );
+    assert_eq!(node.status().phase, Phase::Empty);
+}
+
+#[tokio::test]
+async fn concurrent_inits_create_one_cluster() {
+    let mut cluster: Cluster = Cluster::new(3);
+    for number in 1..=3 {
+        cluster.start(number).await;
+    }
+
+    let init = |number| cluster.node(number).init();
+    let results: [_; 4] = tokio::join!(init(1), init(1), init(2), init(3)).into();
+    let errors = results.into_iter().filter_map(Result::err);
+    assert_eq!(
+        Vec::from_iter(errors.map(|error| error.kind())),
+        [ErrorKind::AlreadyExists; 3]
+    );
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+}
+
+#[tokio::test]
+async fn init_recognises_its_own_alias_among_the_seeds() {
+    let mut cluster: Cluster = Cluster::new(1);
+    cluster.seeds = vec![cluster.addresses[&1].replace("127.0.0.1", "localhost")];
+    cluster.start(1).await.init().await.unwrap();
+}
+
+#[tokio::test]
+async fn joiner_announces_the_port_that_the_system_has_chosen() {
+    let mut cluster: Cluster = Cluster::new(1).formed().await;
+    cluster
+        .start_with(2, fast_options("127.0.0.1:0").seeds(&cluster.seeds))
+        .await;
+    cluster.wait_for_voters(&[1, 2]).await;
 }

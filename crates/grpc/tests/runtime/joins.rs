@@ -1,0 +1,94 @@
+//! Numbers, Raft ids, learners and metadata.
+
+use raft_rocks_grpc::{ErrorKind, Phase};
+
+use crate::cluster::{Cluster, wait_for};
+use crate::logging::warning;
+use crate::operator::{
+    SHORT_TIMEOUT, assert_fails, assert_never, is_caught_up, member, raft_id, steady_cluster,
+    wait_until_running, write,
+};
+
+#[tokio::test]
+async fn joiner_at_a_members_address_waits_for_its_removal_and_gets_a_new_number_and_id() {
+    let mut cluster: Cluster = Cluster::new(1).formed().await;
+    cluster.join_as_learner(2).await;
+    cluster.wipe(2).await;
+
+    let node = cluster
+        .start_with(2, cluster.bare_options(2).seeds(&cluster.seeds))
+        .await;
+    warning(&cluster.addresses[&2], "start with the number 2").await;
+    assert_eq!(node.status().phase, Phase::Empty);
+
+    cluster.node(1).remove(2).await.unwrap();
+    assert_eq!(wait_until_running(&node).await.number, Some(3));
+    assert_eq!(raft_id(&node), 3);
+}
+
+#[tokio::test]
+async fn learner_votes_only_after_its_promotion() {
+    let mut cluster = steady_cluster(1).await;
+    let learner = cluster.join_as_learner(2).await;
+    wait_for(cluster.node(1), |status| is_caught_up(status, 2)).await;
+    assert_never(cluster.node(1), SHORT_TIMEOUT, |status| {
+        status.voters() != [1]
+    })
+    .await;
+
+    assert_fails(
+        learner.promote(3).await,
+        ErrorKind::InvalidInput,
+        "no member",
+    );
+    learner.promote(2).await.unwrap();
+    assert_eq!(learner.status().voters(), [1, 2]);
+}
+
+#[tokio::test]
+async fn metadata_is_published_updated_and_kept_across_a_restart() {
+    let mut cluster = steady_cluster(1).await;
+    let leader = cluster.node(1).clone();
+    let node = cluster
+        .start_with(2, cluster.options(2).metadata("old"))
+        .await;
+    cluster.wait_for_voters(&[1, 2]).await;
+    assert_eq!(member(&leader.status(), 2).unwrap().metadata, b"old");
+
+    assert_fails(
+        node.set_metadata([0; 1025]),
+        ErrorKind::InvalidInput,
+        "at most 1024",
+    );
+    node.set_metadata("new").unwrap();
+    leader.set_metadata("new").unwrap();
+    wait_for(&node, |status| {
+        status
+            .members
+            .iter()
+            .all(|member| member.metadata == b"new")
+    })
+    .await;
+
+    cluster.stop(2).await;
+    write(&cluster.start(2).await, "x").await;
+    assert_never(&leader, SHORT_TIMEOUT, |status| {
+        status.members[1].metadata != b"new"
+    })
+    .await;
+}
+
+/// Node 2 knows no running node, so only the leader's stream can tell it the address.
+#[tokio::test]
+async fn follower_responds_to_a_leader_whose_join_it_has_missed() {
+    let mut cluster: Cluster = Cluster::new(1).with_tls().formed().await;
+    cluster.join_as_learner(2).await;
+    cluster.stop(2).await;
+    cluster.start(3).await;
+    wait_for(cluster.node(3), |status| status.voters() == [1, 3]).await;
+    cluster.node(3).remove(1).await.unwrap();
+    cluster.wait_for_removal(1).await;
+
+    cluster.start(2).await.promote(2).await.unwrap();
+    cluster.wait_for_voters(&[2, 3]).await;
+}

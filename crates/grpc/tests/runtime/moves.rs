@@ -1,0 +1,124 @@
+//! Directories that start at another address.
+
+use std::net::TcpListener;
+
+use raft_rocks_grpc::{ErrorKind, Phase};
+
+use crate::cluster::{Cluster, TICK, wait_for};
+use crate::logging::warning;
+use crate::operator::{SHORT_TIMEOUT, assert_fails, assert_never, copy_dir, has, member, write};
+
+async fn move_node(cluster: &mut Cluster, number: u64) {
+    cluster.stop(number).await;
+    cluster
+        .start_elsewhere(number)
+        .await
+        .confirm_move()
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn all_members_move_in_turn_and_the_leader_stores_their_addresses() {
+    let mut cluster: Cluster = Cluster::new(3).with_tls().formed().await;
+    for number in [1, 2, 3, 1] {
+        move_node(&mut cluster, number).await;
+        write(cluster.node(number), "x").await;
+        cluster.wait_for_stored_address(number).await;
+    }
+
+    for number in 1..=3 {
+        cluster.stop(number).await;
+    }
+    for number in 1..=3 {
+        cluster.start(number).await;
+    }
+    assert!(has(cluster.node(3), "x").await);
+}
+
+#[tokio::test]
+async fn move_needs_no_majority_but_a_confirmation_on_that_node() {
+    let mut cluster: Cluster = Cluster::new(2).formed().await;
+    cluster.stop(2).await;
+    wait_for(cluster.node(1), |status| status.leader.is_none()).await;
+
+    let moved = cluster.start_elsewhere(2).await;
+    warning(&cluster.addresses[&2], "confirm the move").await;
+    assert_fails(
+        cluster.node(1).confirm_move().await,
+        ErrorKind::InvalidInput,
+        "new address",
+    );
+    assert_fails(
+        moved.init().await,
+        ErrorKind::AlreadyExists,
+        "already belongs",
+    );
+
+    moved.confirm_move().await.unwrap();
+    write(&moved, "x").await;
+}
+
+#[tokio::test]
+async fn sole_member_moves_without_a_confirmation() {
+    let mut cluster: Cluster = Cluster::new(1).formed().await;
+    cluster.stop(1).await;
+    assert_eq!(
+        cluster.start_elsewhere(1).await.status().phase,
+        Phase::Running
+    );
+
+    cluster.seeds = vec![cluster.addresses[&1].clone()];
+    cluster.start(2).await;
+    cluster.wait_for_voters(&[1, 2]).await;
+}
+
+#[tokio::test]
+async fn original_is_refused_after_the_move_of_its_copy() {
+    let mut cluster: Cluster = Cluster::new(2).formed().await;
+    let original_options = cluster.options(2);
+    cluster.stop(2).await;
+    copy_dir(&cluster.dir(2), &cluster.dir(9));
+    cluster
+        .start_elsewhere(2)
+        .await
+        .confirm_move()
+        .await
+        .unwrap();
+    write(cluster.node(2), "x").await;
+
+    let original = cluster.start_with(9, original_options).await;
+    warning(&original.status().address, "stop its copy").await;
+    assert_eq!(original.status().leader, None);
+    assert_eq!(
+        member(&cluster.node(1).status(), 2).unwrap().address,
+        cluster.addresses[&2]
+    );
+}
+
+/// Plain listeners stand in for the originals. One copy runs at a former address of its node.
+#[tokio::test]
+async fn copies_call_no_original_and_admit_no_joiner() {
+    let mut cluster: Cluster = Cluster::new(2).formed().await;
+    let former_options = cluster.options(2);
+    move_node(&mut cluster, 2).await;
+    write(cluster.node(2), "x").await;
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    let originals = [1, 2].map(|number| TcpListener::bind(&cluster.addresses[&number]).unwrap());
+
+    let copies = [
+        cluster.start_elsewhere(1).await,
+        cluster.start_with(2, former_options).await,
+    ];
+    cluster.seeds = Vec::from_iter(copies.iter().map(|copy| copy.status().address));
+    let joiner = cluster.start(3).await;
+    joiner.with_timeout(SHORT_TIMEOUT).init().await.unwrap_err();
+    assert_never(&joiner, 40 * TICK, |status| status.phase != Phase::Empty).await;
+
+    assert_eq!(copies.map(|copy| copy.status().phase), [Phase::Moved; 2]);
+    for original in originals {
+        original.set_nonblocking(true).unwrap();
+        original.accept().unwrap_err();
+    }
+}

@@ -1,0 +1,147 @@
+//! The steps and checks that the tests of starts and members share.
+
+use std::fmt::Debug;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use prost::Message as _;
+use raft_rocks::node::stored_node;
+use raft_rocks_grpc::internal::peer::Table;
+use raft_rocks_grpc::{ErrorKind, Machine, Member, Node, Options, Phase, Result, Status};
+use raft_rocks_testkit::{DEADLINE, until};
+
+use crate::cluster::{Cluster, fast_options, new_address, wait_for};
+use crate::machine::{Counter, count};
+
+/// The timeout of a request that cannot succeed. It spans several rounds of a node's upkeep.
+pub const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
+/// The advice for a directory that cannot restart.
+pub const REMEDY: &str = "if the other members have a leader, move the directory aside and start \
+    again; otherwise keep it, and repair or recover it";
+
+/// Forms a cluster in which node 1 keeps the lead, even on a machine that stalls.
+pub async fn steady_cluster(size: usize) -> Cluster {
+    let mut cluster = Cluster::new(size);
+    cluster.customize = |options| options.node_config(|config| config.raft.election_tick = 800);
+    cluster.formed().await
+}
+
+/// Halves the silence after which a member is replaced.
+pub fn quick_elections(options: Options) -> Options {
+    options.node_config(|config| config.raft.election_tick = 10)
+}
+
+impl<M: Machine + Default> Cluster<M> {
+    /// Returns the options of a node without a number, seeds or a certificate.
+    pub fn bare_options(&self, number: u64) -> Options {
+        (self.customize)(fast_options(&self.addresses[&number]))
+    }
+
+    /// Starts a node that stays a learner, and waits for its first snapshot.
+    pub async fn join_as_learner(&mut self, number: u64) -> Node<M> {
+        let node = self
+            .start_with(number, self.options(number).learner())
+            .await;
+        wait_until_running(&node).await;
+        node
+    }
+
+    /// Starts a stopped node at an address that no node has had.
+    pub async fn start_elsewhere(&mut self, number: u64) -> Node<M> {
+        self.addresses.insert(number, new_address());
+        self.start(number).await
+    }
+
+    /// Starts a node whose start may fail.
+    pub async fn attempt_start(&self, number: u64) -> Result<Node<M>> {
+        Node::start(self.dir(number), M::default(), self.options(number)).await
+    }
+
+    /// Waits until a node has stopped by itself, and returns the cause.
+    pub async fn end_of(&mut self, number: u64) -> Result<()> {
+        let node = self.nodes.remove(&number).unwrap();
+        let end = tokio::time::timeout(DEADLINE, node.stopped()).await;
+        end.unwrap_or_else(|_| panic!("the node still runs with {:#?}", node.status()))
+    }
+
+    /// Waits until the tables of all running nodes have a member's current address.
+    pub async fn wait_for_stored_address(&self, number: u64) {
+        for node in self.nodes.values() {
+            until("the stored address", async || {
+                let mut rows = stored_table(node).rows.into_iter();
+                rows.find(|row| row.address == self.addresses[&number])
+            })
+            .await;
+        }
+    }
+
+    pub async fn wait_for_removal(&mut self, number: u64) {
+        assert_fails(self.end_of(number).await, ErrorKind::Removed, "was removed");
+    }
+}
+
+pub async fn wait_until_running<M>(node: &Node<M>) -> Status {
+    wait_for(node, |status| status.phase == Phase::Running).await
+}
+
+/// Applies a command at least once, so that an unplanned election does not fail the test.
+pub async fn write<M: Machine>(node: &Node<M>, command: &str) {
+    until("an applied command", async || {
+        match node.propose(command).await {
+            Err(error) if error.is_outcome_unknown() => None,
+            result => Some(result.unwrap()),
+        }
+    })
+    .await;
+}
+
+pub async fn has(node: &Node<Counter>, command: &str) -> bool {
+    count(node, command).await > 0
+}
+
+pub fn stored_table<M>(node: &Node<M>) -> Table {
+    let storage = node.store().unwrap().group(0).unwrap();
+    let data = stored_node(&storage).unwrap().unwrap().membership_data;
+    Table::decode(data.bytes.as_slice()).unwrap()
+}
+
+pub fn raft_id<M>(node: &Node<M>) -> u64 {
+    node.status().raft.unwrap().id
+}
+
+pub fn raft_ids(status: &Status) -> Vec<u64> {
+    Vec::from_iter(status.members.iter().map(|member| member.raft_id))
+}
+
+/// Returns the newest member with this number.
+pub fn member(status: &Status, number: u64) -> Option<&Member> {
+    status
+        .members
+        .iter()
+        .rfind(|member| member.number == number)
+}
+
+/// Returns whether this is the status of a leader that could promote the Raft id.
+pub fn is_caught_up(status: &Status, id: u64) -> bool {
+    let mut followers = status.raft.iter().flat_map(|raft| &raft.followers);
+    followers.any(|follower| follower.id == id && follower.is_caught_up)
+}
+
+/// Checks that no status meets `condition` for a while. A slow machine cannot fail this check.
+pub async fn assert_never<M>(node: &Node<M>, time: Duration, condition: impl Fn(&Status) -> bool) {
+    let result = tokio::time::timeout(time, node.wait_for(condition)).await;
+    assert!(result.is_err(), "{result:#?}");
+}
+
+#[track_caller]
+pub fn assert_fails(result: Result<impl Debug>, kind: ErrorKind, text: &str) {
+    let error = result.unwrap_err();
+    assert_eq!(error.kind(), kind, "{error}");
+    assert!(error.to_string().contains(text), "{error}");
+}
+
+pub fn copy_dir(from: &Path, to: &Path) {
+    let status = Command::new("cp").arg("-R").args([from, to]).status();
+    assert!(status.unwrap().success());
+}

@@ -1,0 +1,75 @@
+//! Empty stores with the number of a member.
+
+use raft_rocks_grpc::Phase;
+
+use crate::cluster::{Cluster, TICK, wait_for};
+use crate::logging::warning;
+use crate::operator::{
+    assert_never, has, quick_elections, raft_id, raft_ids, steady_cluster, wait_until_running,
+    write,
+};
+
+/// Returns a sole voter, the learner 2, and its replacement under the key 3.
+async fn learner_with_replacement() -> Cluster {
+    let mut cluster: Cluster = Cluster::new(1);
+    cluster.customize = quick_elections;
+    let mut cluster = cluster.formed().await;
+    cluster.join_as_learner(2).await;
+
+    let replacement = cluster.start_with(3, cluster.options(3).number(2)).await;
+    wait_until_running(&replacement).await;
+    cluster
+}
+
+#[tokio::test]
+async fn member_is_replaced_only_after_its_silence_and_stops_at_its_return() {
+    let mut cluster = learner_with_replacement().await;
+    let leader = cluster.node(1).clone();
+    assert_never(&leader, 130 * TICK, |status| raft_ids(status) != [1, 2, 3]).await;
+
+    cluster.stop(2).await;
+    let status = wait_for(&leader, |status| raft_ids(status) == [1, 3]).await;
+    assert_eq!(status.voters(), [1]);
+
+    cluster.start(2).await;
+    cluster.wait_for_removal(2).await;
+}
+
+#[tokio::test]
+async fn silent_replacement_of_a_running_member_is_removed() {
+    let mut cluster = learner_with_replacement().await;
+    cluster.stop(3).await;
+    wait_for(cluster.node(1), |status| raft_ids(status) == [1, 2]).await;
+    write(cluster.node(2), "x").await;
+}
+
+#[tokio::test]
+async fn further_store_takes_over_from_a_silent_replacement() {
+    let mut cluster = learner_with_replacement().await;
+    let further = cluster.start_with(4, cluster.options(4).number(2)).await;
+    warning(&cluster.addresses[&4], "is replacing node 2").await;
+
+    cluster.stop(3).await;
+    cluster.stop(2).await;
+    wait_for(&further, |status| raft_ids(status) == [1, 4]).await;
+}
+
+/// Only nodes 1 and 2 have the command. A vote of the wiped node 2 would let node 3 erase it.
+#[tokio::test]
+async fn wiped_member_elects_no_lagging_one_and_returns_under_a_new_id() {
+    let mut cluster = steady_cluster(3).await;
+    cluster.stop(3).await;
+    write(cluster.node(1), "x").await;
+    cluster.stop(1).await;
+    cluster.wipe(2).await;
+
+    cluster.customize = quick_elections;
+    let lagging = cluster.start(3).await;
+    let wiped = cluster.start(2).await;
+    assert_never(&lagging, 40 * TICK, |status| status.leader.is_some()).await;
+    assert_eq!(wiped.status().phase, Phase::Empty);
+
+    cluster.start(1).await;
+    assert!(has(&wiped, "x").await);
+    assert_eq!(raft_id(&wiped), 4);
+}
