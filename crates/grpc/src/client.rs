@@ -190,9 +190,6 @@ impl AdminClient {
     }
 
     /// Makes the node read its whole store in the background. Its status then shows any corruption.
-    ///
-    /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the options of the node's store disable the scrub.
     pub async fn scrub(&self) -> Result<()> {
         self.wait(self.stub().scrub(Empty {})).await.map(drop)
     }

@@ -143,7 +143,8 @@ impl Options {
         self
     }
 
-    /// Sets the options of the store. The start adds the families of a `RowMachine`.
+    /// Sets the options of the store. The start adds the families of a `RowMachine`, and enables
+    /// the [scrub on request](crate::AdminClient::scrub).
     pub fn store(mut self, store: StoreOptions) -> Self {
         self.store = store;
         self

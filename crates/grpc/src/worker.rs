@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use raft_rocks::RaftMachineStorage;
+use raft_rocks::{CorruptionPolicy, RaftMachineStorage, StoreOptions};
 
 use self::event_loop::EventLoop;
 use self::start::Opened;
@@ -40,16 +40,7 @@ pub(crate) struct Worker<M: Machine> {
 impl<M: Machine> Worker<M> {
     /// Opens the store, and starts its node unless that has to wait. Blocks on the disk.
     pub(crate) fn open(dir: &Path, machine: M, options: Options, mode: Mode) -> Result<Self> {
-        let mut store_options = options.store.clone();
-        for family in machine.row_families().unwrap_or_default() {
-            if !store_options
-                .column_families
-                .iter()
-                .any(|name| name == family)
-            {
-                store_options.column_families.push(family.to_owned());
-            }
-        }
+        let store_options = store_options(&options, &machine);
 
         // A missing store can be created safely, because it gets a new Raft id.
         let storage = match mode {
@@ -86,6 +77,21 @@ impl<M: Machine> Worker<M> {
         shared.stop(end.map_err(with_remedy));
         close_store(&shared)
     }
+}
+
+/// Adds the machine's families, and a scrub that runs on request unless there is a regular one.
+fn store_options(options: &Options, machine: &impl Machine) -> StoreOptions {
+    let mut store = options.store.clone();
+    for family in machine.row_families().unwrap_or_default() {
+        if !store.column_families.iter().any(|name| name == family) {
+            store.column_families.push(family.to_owned());
+        }
+    }
+
+    if store.corruption_policy == CorruptionPolicy::Stop {
+        store.scrub_bytes_per_second.get_or_insert(0);
+    }
+    store
 }
 
 /// Refuses all tasks until one starts the node. Returns `None` if the node is stopped before.

@@ -104,11 +104,7 @@ impl Admin for AdminService {
 
     async fn scrub(&self, request: Request<Empty>) -> Responded<Empty> {
         check_operator(&self.shared, &request)?;
-        if !self.shared.storage()?.store().request_scrub() {
-            return done(Err(Error::invalid(
-                "the scrub is disabled; set StoreOptions::scrub_bytes_per_second",
-            )));
-        }
+        self.shared.storage()?.store().request_scrub();
         done(Ok(()))
     }
 

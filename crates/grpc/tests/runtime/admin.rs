@@ -1,19 +1,21 @@
 //! The service for administration, its client, and the supply of entries for a repair.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raft_rocks::tools::View;
 use raft_rocks_grpc::internal::{SupplyError, fetch_entries};
 use raft_rocks_grpc::proto::{Phase, Role};
 use raft_rocks_grpc::{AdminClient, ErrorKind, Machine, NewMember, Party};
-use raft_rocks_testkit::{DEADLINE, scratch, small_files, tamper, until};
+use raft_rocks_testkit::{DEADLINE, scratch, tamper, until};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
-use crate::cluster::{Cluster, new_address};
+use crate::cluster::{Cluster, new_address, wait_for};
 use crate::steady::{assert_fails, in_time, single, steady};
 
 /// Connects as a client. A stall of the machine can exceed the fixed timeout of one attempt.
@@ -143,19 +145,31 @@ async fn node_reports_its_reason_at_the_timeout_of_the_client() {
             .filter(|error| !error.is_outcome_unknown())
     };
     let error = until("the node's error", attempt).await;
-    assert_fails::<()>(Err(error), ErrorKind::Unavailable, "run init");
+    assert_fails::<()>(Err(error), ErrorKind::Unavailable, "no cluster");
 }
 
 #[tokio::test]
-async fn scrub_is_refused_only_if_it_is_disabled() {
-    let (mut cluster, _) = single().await;
-    let scrub = connect(&cluster, 1).await.scrub().await;
-    assert_fails(scrub, ErrorKind::InvalidInput, "disabled");
+async fn scrub_on_request_finds_a_corrupt_snapshot() {
+    let (cluster, node) = single().await;
+    let client = connect(&cluster, 1).await;
+    let mut incompressible = fastrand::Rng::with_seed(1);
+    let command = Vec::from_iter((0..1 << 20).map(|_| incompressible.u8(..)));
+    node.propose(command).await.unwrap();
+    node.snapshot().await.unwrap();
 
-    let mut store = small_files();
-    store.scrub_bytes_per_second = Some(0);
-    cluster.start_with(2, cluster.options(2).store(store)).await;
-    connect(&cluster, 2).await.scrub().await.unwrap();
+    for file in std::fs::read_dir(cluster.dir(1).join("snapshots")).unwrap() {
+        let file = File::options().write(true).open(file.unwrap().path());
+        if let Ok(file) = file
+            && file.metadata().unwrap().len() > 1 << 20
+        {
+            file.write_all_at(&[0; 64], 1 << 19).unwrap();
+        }
+    }
+    assert!(!client.status().await.unwrap().is_corrupt);
+
+    client.scrub().await.unwrap();
+    wait_for(&node, |status| status.is_corrupt).await;
+    assert!(client.status().await.unwrap().is_corrupt);
 }
 
 #[tokio::test]
