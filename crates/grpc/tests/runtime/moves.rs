@@ -122,3 +122,21 @@ async fn copies_call_no_original_and_admit_no_joiner() {
         original.accept().unwrap_err();
     }
 }
+
+/// Regression: the copy kept the cluster's id, found the later members through its seeds, and voted
+/// in place of its original.
+#[tokio::test]
+async fn copy_of_a_sole_member_keeps_its_data_in_another_cluster() {
+    let mut cluster: Cluster = Cluster::new(1).formed().await;
+    let original = cluster.node(1).clone();
+    original.propose("x").await.unwrap();
+    original.set_metadata("blue").unwrap();
+    let before = wait_for(&original, |status| status.members[0].metadata == b"blue").await;
+    cluster.stop(1).await;
+
+    let copy = cluster.start_elsewhere(1).await;
+
+    assert_ne!(copy.status().cluster, before.cluster);
+    assert_eq!(copy.status().members[0].metadata, b"blue");
+    assert_eq!(copy.propose("x").await.unwrap(), 2);
+}
