@@ -6,6 +6,7 @@
 
 pub(crate) mod directory;
 pub(crate) mod plan;
+pub(crate) mod silence;
 pub(crate) mod table;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,5 @@
 //! The leader's changes of the members.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message as _;
@@ -10,11 +9,9 @@ use raft_rocks::raft::eraftpb::{ConfChangeType, ConfState};
 use crate::error::{Error, Result};
 use crate::generated::peer::{Contact, Edit, Table};
 use crate::members::plan::{Change, is_joint, next_change};
+use crate::members::silence::Silence;
 use crate::members::table::Liveness;
 use crate::shared::{Shared, no_leader};
-
-/// The election timeouts of silence after which a member may be replaced.
-const LOST_ELECTIONS: usize = 10;
 
 /// Brings the configuration into line with the table.
 ///
@@ -22,16 +19,12 @@ const LOST_ELECTIONS: usize = 10;
 /// 1. Only a leader that has applied all earlier terms derives a change, because the table of any
 ///    other node can be newer than its configuration.
 /// 2. No change overwrites another: the node refuses one while an earlier one is not applied.
-/// 3. Silence counts only within the current term of this leader.
 pub(super) struct Reconciler {
     shared: Arc<Shared>,
     pub table: Arc<Table>,
     table_index: u64,
     pub configuration: Arc<ConfState>,
-    /// The term of `silent_ticks`.
-    term: u64,
-    /// The ticks since each silent member was last live.
-    silent_ticks: BTreeMap<u64, usize>,
+    silence: Silence,
 }
 
 impl Reconciler {
@@ -41,8 +34,7 @@ impl Reconciler {
             table: shared.table(),
             table_index: 0,
             configuration: Arc::default(),
-            term: 0,
-            silent_ticks: BTreeMap::new(),
+            silence: Silence::new(shared.options.node.raft.election_tick),
         }
     }
 
@@ -68,10 +60,8 @@ impl Reconciler {
     pub(super) fn tick(&mut self, node: &mut DurableNode<impl StateMachine>) -> Result<()> {
         let status = node.status();
         let silent = status.followers.iter().filter(|follower| !follower.is_live);
-        self.silent_ticks = silent
-            .map(|follower| (follower.id, self.silence(&status, follower.id) + 1))
-            .collect();
-        self.term = status.term;
+        self.silence
+            .tick(status.term, silent.map(|follower| follower.id));
 
         if node.leading_term().is_none() || is_joint(&self.configuration) {
             return Ok(());
@@ -112,28 +102,14 @@ impl Reconciler {
             .edited(kind, sender, &self.configuration.voters, &liveness)
     }
 
-    fn silence(&self, status: &Status, id: u64) -> usize {
-        match self.silent_ticks.get(&id) {
-            Some(ticks) if self.term == status.term => *ticks,
-            _ => 0,
-        }
-    }
-
     fn liveness(&self, status: &Status) -> Liveness {
-        let lost_ticks = self
-            .shared
-            .options
-            .node
-            .raft
-            .election_tick
-            .saturating_mul(LOST_ELECTIONS);
         let mut liveness = Liveness::default();
         liveness.live.insert(status.id);
 
         for follower in &status.followers {
             if follower.is_live {
                 liveness.live.insert(follower.id);
-            } else if self.silence(status, follower.id) >= lost_ticks {
+            } else if self.silence.is_lost(status.term, follower.id) {
                 liveness.lost.insert(follower.id);
             }
             if follower.is_caught_up {
