@@ -6,11 +6,12 @@ use raft_rocks_grpc::certs::Authority;
 use raft_rocks_grpc::{ErrorKind, NewMember, Party, Phase};
 
 use crate::cluster::{Cluster, wait_for};
-use crate::operator::{SHORT_TIMEOUT, assert_fails, assert_never, steady_cluster};
+use crate::operator::{SHORT_TIMEOUT, assert_never};
+use crate::steady::{assert_fails, steady};
 
 #[tokio::test]
 async fn follower_invites_and_promotes_a_node_with_the_longest_timeout() {
-    let mut cluster = steady_cluster(2).await;
+    let mut cluster = steady(2).formed().await;
     cluster.start_with(7, cluster.bare_options(7)).await;
     let inviter = cluster.node(2).with_timeout(Duration::MAX);
     let address = &cluster.addresses[&7];
@@ -35,7 +36,7 @@ async fn follower_invites_and_promotes_a_node_with_the_longest_timeout() {
 /// the refusal of that invitation. The short tick makes such attempts frequent.
 #[tokio::test]
 async fn invitations_with_a_taken_or_retired_number_have_no_effect() {
-    let mut cluster = steady_cluster(1).await;
+    let mut cluster = steady(1).formed().await;
     cluster.join_as_learner(2).await.leave().await.unwrap();
     let node = cluster
         .start_with(3, cluster.bare_options(3).tick(Duration::from_millis(1)))
@@ -85,7 +86,7 @@ async fn invitation_fails_for_another_cluster_or_authority() {
 
 #[tokio::test]
 async fn invitation_of_an_absent_or_silent_learner_does_not_promote_it() {
-    let mut cluster = steady_cluster(1).await;
+    let mut cluster = steady(1).formed().await;
     cluster.join_as_learner(2).await;
     cluster.stop(2).await;
     let inviter = cluster.node(1).with_timeout(SHORT_TIMEOUT);
@@ -107,7 +108,7 @@ async fn invitation_of_an_absent_or_silent_learner_does_not_promote_it() {
 /// The inviter gives up while the entry of the join lacks a majority.
 #[tokio::test]
 async fn dropped_invitation_stays_a_seed() {
-    let mut cluster = steady_cluster(2).await;
+    let mut cluster = steady(2).formed().await;
     cluster.stop(2).await;
     cluster.start_with(3, cluster.bare_options(3)).await;
 

@@ -5,9 +5,9 @@ use raft_rocks_grpc::{ErrorKind, Phase};
 use crate::cluster::{Cluster, wait_for};
 use crate::logging::warning;
 use crate::operator::{
-    SHORT_TIMEOUT, assert_fails, assert_never, is_caught_up, member, raft_id, steady_cluster,
-    wait_until_running, write,
+    SHORT_TIMEOUT, assert_never, is_caught_up, member, raft_id, wait_until_running, write,
 };
+use crate::steady::{assert_fails, steady};
 
 #[tokio::test]
 async fn joiner_at_a_members_address_waits_for_its_removal_and_gets_a_new_number_and_id() {
@@ -28,7 +28,7 @@ async fn joiner_at_a_members_address_waits_for_its_removal_and_gets_a_new_number
 
 #[tokio::test]
 async fn learner_votes_only_after_its_promotion() {
-    let mut cluster = steady_cluster(1).await;
+    let mut cluster = steady(1).formed().await;
     let learner = cluster.join_as_learner(2).await;
     wait_for(cluster.node(1), |status| is_caught_up(status, 2)).await;
     assert_never(cluster.node(1), SHORT_TIMEOUT, |status| {
@@ -47,7 +47,7 @@ async fn learner_votes_only_after_its_promotion() {
 
 #[tokio::test]
 async fn metadata_is_published_updated_and_kept_across_a_restart() {
-    let mut cluster = steady_cluster(1).await;
+    let mut cluster = steady(1).formed().await;
     let leader = cluster.node(1).clone();
     let node = cluster
         .start_with(2, cluster.options(2).metadata("old"))

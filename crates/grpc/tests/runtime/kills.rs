@@ -19,10 +19,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::cluster::{Cluster, TICK, new_address, wait_for};
 use crate::logging;
-use crate::operator::{
-    assert_fails, is_caught_up, quick_elections, raft_id, raft_ids, steady_cluster, stored_table,
-    write,
-};
+use crate::operator::{is_caught_up, quick_elections, raft_id, raft_ids, stored_table, write};
+use crate::steady::{assert_fails, steady};
 
 /// The joiner's Raft id, and its key among the nodes of the cluster.
 const JOINER: u64 = 4;
@@ -105,7 +103,7 @@ fn replacement_survives_a_kill_of_the_joiner_at_each_step() {
 /// test withholds the second vote.
 #[tokio::test]
 async fn join_survives_kills_while_its_entry_lacks_a_majority() {
-    let mut cluster = steady_cluster(2).await;
+    let mut cluster = steady(2).formed().await;
     cluster.stop(2).await;
     cluster.start(3).await;
     wait_for(cluster.node(1), |status| {

@@ -6,7 +6,8 @@ use raft_rocks_grpc::{ErrorKind, Phase};
 
 use crate::cluster::{Cluster, TICK, wait_for};
 use crate::logging::warning;
-use crate::operator::{SHORT_TIMEOUT, assert_fails, assert_never, copy_dir, has, member, write};
+use crate::operator::{SHORT_TIMEOUT, assert_never, copy_dir, has, member, write};
+use crate::steady::assert_fails;
 
 async fn move_node(cluster: &mut Cluster, number: u64) {
     cluster.stop(number).await;

@@ -1,6 +1,5 @@
 //! The steps and checks that the tests of starts and members share.
 
-use std::fmt::Debug;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -13,19 +12,13 @@ use raft_rocks_testkit::{DEADLINE, until};
 
 use crate::cluster::{Cluster, fast_options, new_address, wait_for};
 use crate::machine::{Counter, count};
+use crate::steady::assert_fails;
 
 /// The timeout of a request that cannot succeed. It spans several rounds of a node's upkeep.
 pub const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 /// The advice for a directory that cannot restart.
 pub const REMEDY: &str = "if the other members have a leader, move the directory aside and start \
     again; otherwise keep it, and repair or recover it";
-
-/// Forms a cluster in which node 1 keeps the lead, even on a machine that stalls.
-pub async fn steady_cluster(size: usize) -> Cluster {
-    let mut cluster = Cluster::new(size);
-    cluster.customize = |options| options.node_config(|config| config.raft.election_tick = 800);
-    cluster.formed().await
-}
 
 /// Halves the silence after which a member is replaced.
 pub fn quick_elections(options: Options) -> Options {
@@ -132,13 +125,6 @@ pub fn is_caught_up(status: &Status, id: u64) -> bool {
 pub async fn assert_never<M>(node: &Node<M>, time: Duration, condition: impl Fn(&Status) -> bool) {
     let result = tokio::time::timeout(time, node.wait_for(condition)).await;
     assert!(result.is_err(), "{result:#?}");
-}
-
-#[track_caller]
-pub fn assert_fails(result: Result<impl Debug>, kind: ErrorKind, text: &str) {
-    let error = result.unwrap_err();
-    assert_eq!(error.kind(), kind, "{error}");
-    assert!(error.to_string().contains(text), "{error}");
 }
 
 pub fn copy_dir(from: &Path, to: &Path) {

@@ -10,7 +10,8 @@ use raft_rocks_testkit::{small_files, until_blocking};
 use crate::cluster::{Cluster, new_address, wait_for};
 use crate::logging::warning;
 use crate::machine::{COUNTS, Counter, count};
-use crate::operator::{REMEDY, assert_fails, copy_dir, has, steady_cluster, write};
+use crate::operator::{REMEDY, copy_dir, has, write};
+use crate::steady::{assert_fails, steady};
 
 async fn recover(cluster: &mut Cluster, number: u64) -> Node<Counter> {
     let node = Node::recover(cluster.dir(number), Counter, cluster.options(number))
@@ -42,7 +43,7 @@ fn apply_and_close(mut node: DurableNode<Counter>, command: &str) {
 
 #[tokio::test]
 async fn recovered_cluster_admits_former_members_only_empty_and_not_if_removed() {
-    let mut cluster = steady_cluster(4).await;
+    let mut cluster = steady(4).formed().await;
     let former_id = cluster.node(1).status().cluster;
     cluster.wipe(4).await;
     cluster.node(2).remove(4).await.unwrap();
@@ -87,7 +88,7 @@ async fn replacement_of_a_sole_voter_is_told_to_recover_the_learner() {
 
 #[tokio::test]
 async fn backup_restarts_at_no_address_but_is_recovered() {
-    let mut cluster = steady_cluster(2).await;
+    let mut cluster = steady(2).formed().await;
     let backup = cluster.dir(9);
     write(cluster.node(1), "x").await;
     cluster.node(1).store().unwrap().backup(&backup).unwrap();
@@ -157,7 +158,7 @@ async fn store_passes_between_a_bare_node_and_the_runtime() {
 
 #[tokio::test]
 async fn advice_for_a_corrupt_directory_works() {
-    let mut cluster = steady_cluster(3).await;
+    let mut cluster = steady(3).formed().await;
     write(cluster.node(1), "x").await;
     cluster.stop(3).await;
     fs::write(cluster.dir(3).join("db/CURRENT"), "corrupt").unwrap();
@@ -173,7 +174,7 @@ async fn advice_for_a_corrupt_directory_works() {
 
 #[tokio::test]
 async fn older_copy_at_the_same_address_stops_with_the_advice() {
-    let mut cluster = steady_cluster(2).await;
+    let mut cluster = steady(2).formed().await;
     cluster.stop(2).await;
     copy_dir(&cluster.dir(2), &cluster.dir(9));
     write(&cluster.start(2).await, "x").await;

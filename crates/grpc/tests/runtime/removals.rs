@@ -3,12 +3,13 @@
 use raft_rocks_grpc::ErrorKind;
 
 use crate::cluster::{Cluster, wait_for};
-use crate::operator::{assert_fails, steady_cluster, write};
+use crate::operator::write;
+use crate::steady::{assert_fails, steady};
 
 /// Each node stops as soon as its call has returned, and the rest needs no election timeout.
 #[tokio::test]
 async fn learner_follower_and_leader_can_leave_but_not_the_last_voter() {
-    let mut cluster = steady_cluster(3).await;
+    let mut cluster = steady(3).formed().await;
     cluster.join_as_learner(4).await;
 
     for number in [4, 3, 1] {
@@ -51,7 +52,7 @@ async fn removed_learner_follower_and_leader_stop_and_cannot_return() {
 
 #[tokio::test]
 async fn voter_and_learner_that_were_down_learn_of_their_removal() {
-    let mut cluster = steady_cluster(3).await;
+    let mut cluster = steady(3).formed().await;
     cluster.join_as_learner(4).await;
 
     for number in [3, 4] {
@@ -67,7 +68,7 @@ async fn voter_and_learner_that_were_down_learn_of_their_removal() {
 /// Regression: the node asked that seed only under the Raft id of the former member.
 #[tokio::test]
 async fn node_learns_of_its_removal_from_a_new_member_at_a_known_address() {
-    let mut cluster = steady_cluster(3).await;
+    let mut cluster = steady(3).formed().await;
     cluster.stop(3).await;
     cluster.node(1).remove(3).await.unwrap();
     cluster.node(2).leave().await.unwrap();

@@ -5,9 +5,9 @@ use raft_rocks_grpc::Phase;
 use crate::cluster::{Cluster, TICK, wait_for};
 use crate::logging::warning;
 use crate::operator::{
-    assert_never, has, quick_elections, raft_id, raft_ids, steady_cluster, wait_until_running,
-    write,
+    assert_never, has, quick_elections, raft_id, raft_ids, wait_until_running, write,
 };
+use crate::steady::steady;
 
 /// Returns a sole voter, the learner 2, and its replacement under the key 3.
 async fn learner_with_replacement() -> Cluster {
@@ -57,7 +57,7 @@ async fn further_store_takes_over_from_a_silent_replacement() {
 /// Only nodes 1 and 2 have the command. A vote of the wiped node 2 would let node 3 erase it.
 #[tokio::test]
 async fn wiped_member_elects_no_lagging_one_and_returns_under_a_new_id() {
-    let mut cluster = steady_cluster(3).await;
+    let mut cluster = steady(3).formed().await;
     cluster.stop(3).await;
     write(cluster.node(1), "x").await;
     cluster.stop(1).await;

@@ -5,7 +5,8 @@ use raft_rocks_grpc::{ErrorKind, Node, Phase};
 use crate::cluster::{Cluster, fast_options};
 use crate::logging::warning;
 use crate::machine::Counter;
-use crate::operator::{SHORT_TIMEOUT, assert_fails, has, quick_elections, raft_id, write};
+use crate::operator::{SHORT_TIMEOUT, has, quick_elections, raft_id, write};
+use crate::steady::assert_fails;
 
 /// Regression of an earlier driver: the first node created a second cluster on its new volume, and
 /// the others joined that one when their volumes were replaced.
@@ -56,7 +57,12 @@ async fn empty_node_logs_its_wait_and_init_needs_every_seed() {
     cluster.start(2).await;
     let node = cluster.start(1).await;
 
-    let line = warning(&format!("{} waits", cluster.addresses[&1]), "run init").await;
+    let line = warning(
+        &format!("{} waits", cluster.addresses[&1]),
+        "cannot connect",
+    )
+    .await;
+    assert!(!line.contains("run init"), "{line}");
     assert!(line.contains(&cluster.addresses[&2]) && line.contains(&cluster.addresses[&3]));
 
     let error = node.with_timeout(SHORT_TIMEOUT).init().await.unwrap_err();
