@@ -2,6 +2,7 @@
 //!
 //! An empty node tries to join. A member with a leader publishes its address and metadata. A member
 //! without one asks the others, because they may have moved, lack its address, or have removed it.
+//! A sole member asks too, to report the seeds that will never join it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,16 +56,18 @@ async fn keep_membership(call: &Call, identity: &Identity) -> Result<()> {
     let table = call.shared.table();
     let has_leader = call.shared.leader.borrow().is_some();
 
-    match table.row(identity.contact.id) {
-        Some(row) if has_leader && !row.is_removed() => {
-            // The next round repeats a failed attempt.
-            if let Err(error) = publish(call, identity, row).await {
-                log::info!("cannot publish the node's address and metadata: {error}");
-            }
-            Ok(())
+    let own_row = table.members().find(|row| row.id == identity.contact.id);
+    if has_leader && let Some(row) = own_row {
+        // The next round repeats a failed attempt.
+        if let Err(error) = publish(call, identity, row).await {
+            log::info!("cannot publish the node's address and metadata: {error}");
         }
-        _ => ask_others(&call.shared, identity).await,
+        if table.rows.len() > 1 {
+            return Ok(());
+        }
     }
+
+    ask_others(&call.shared, identity).await
 }
 
 /// Lets the leader store this node's address and metadata, unless its row has them.
@@ -85,18 +88,28 @@ async fn publish(call: &Call, identity: &Identity, row: &Row) -> Result<()> {
     call.on_leader(Action::Edit(edit)).await.map(drop)
 }
 
-/// Exchanges addresses with all known nodes. Fails if a leader reports this node's removal.
+/// Exchanges addresses with all known nodes. Fails if a leader reports this node's removal, or if
+/// one of them has another cluster.
 async fn ask_others(shared: &Shared, identity: &Identity) -> Result<()> {
     let members = shared.directory.lock().contacts();
 
     // A seed at a member's address is asked twice, because another member may run there by now.
     let mut probes = probe_all(shared, &shared.options.seeds, &members);
+    let mut result = Ok(());
+
     while let Some(probed) = probes.join_next().await {
         // The links already log the nodes that cannot be reached.
-        let Ok((_, Ok(response))) = probed else {
+        let Ok((address, Ok(response))) = probed else {
             continue;
         };
+        if response.cluster.is_empty() {
+            continue;
+        }
         if response.cluster != identity.cluster {
+            result = Err(Error::invalid(format!(
+                "{address} belongs to another cluster; correct the seeds, or keep one cluster and \
+                 start the nodes of the other with empty directories"
+            )));
             continue;
         }
         if response.is_removed {
@@ -109,5 +122,5 @@ async fn ask_others(shared: &Shared, identity: &Identity) -> Result<()> {
             }
         }
     }
-    Ok(())
+    result
 }

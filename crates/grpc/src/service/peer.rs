@@ -73,7 +73,9 @@ impl Peer for PeerService {
             leader: shared.leader_contact(),
             ..ProbeResponse::default()
         };
-        if let Some(header) = request.header {
+        if let Some(header) = request.header
+            && header.cluster == response.cluster
+        {
             self.answer_member(header, certified, &mut response)?;
         }
         Ok(Response::new(response))

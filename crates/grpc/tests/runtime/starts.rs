@@ -129,3 +129,30 @@ async fn joiner_announces_the_port_that_the_system_has_chosen() {
         .await;
     cluster.wait_for_voters(&[1, 2]).await;
 }
+
+/// Regression of an earlier driver: nodes that were each tried alone ran as three clusters with a
+/// common list, and nothing said so. They cannot stop, because a recovered node looks the same.
+#[tokio::test]
+async fn clusters_of_one_with_common_seeds_report_each_other() {
+    let mut cluster: Cluster = Cluster::new(3);
+    for number in 1..=3 {
+        let alone = cluster.bare_options(number).number(number);
+        cluster
+            .start_with(number, alone)
+            .await
+            .init()
+            .await
+            .unwrap();
+        cluster.stop(number).await;
+        cluster.start(number).await;
+    }
+
+    for (number, node) in &cluster.nodes {
+        warning(
+            &format!("{} waits", cluster.addresses[number]),
+            "another cluster",
+        )
+        .await;
+        assert_eq!(node.status().voters(), [*number]);
+    }
+}
