@@ -1,7 +1,7 @@
 # The targets of the cluster stack. The Makefile in the root of the repository includes this file.
 
 .PHONY: clusternemesis-program clusterdemo clustersim clusternemesis clustersharded clustercorruption
-.PHONY: clusterlarge clusterprost clusterfuzz clusteropenapi clusterbench clustermanual clusterdeb
+.PHONY: clusterlarge clusterprost clusterfuzz clusteropenapi clusterbench clustermanual
 
 IMPORT_SEEDS ?= 300
 # With the prefix `raft-rocks-ctl/`, the features would apply only to the dev-dependency of the tool on itself.
@@ -56,8 +56,3 @@ clustermanual: setup ## Writes man pages and shell completions of both programs 
 	@$(STAGE) "man pages and completions" cargo run --release $(LOCKED) $(WHOLE_TOOL) \
 		--example manual -- $(CARGO_TARGET_DIR)/release/manual
 	@gzip --best --force --no-name $(CARGO_TARGET_DIR)/release/manual/*.1
-
-clusterdeb: clustermanual ## Builds a Debian package of both programs in target/debian
-	@scripts/setup deb
-	@$(STAGE) "programs" cargo build --release $(LOCKED) --package raft-rocks-server $(WHOLE_TOOL)
-	@$(STAGE) "Debian package" cargo deb --no-build $(LOCKED) --package raft-rocks-server
