@@ -311,7 +311,7 @@ impl Cluster {
         for (id, member) in &self.members {
             if let Some(Running::Durable(node, _)) = &member.running {
                 let wait = self.reclaimer_waits.entry(*id).or_default();
-                wait.before_tick(node);
+                wait.before_tick(node, ELECTION_TICKS);
             }
         }
     }

@@ -4,9 +4,9 @@
 //! election timeout can pass before the reclaimer has run once, and a leader then hands over.
 
 use raft_rocks::BulkWrite;
+use raft_rocks::node::{DurableNode, StateMachine};
 
 use super::setup::MIB;
-use super::{ELECTION_TICKS, Node};
 
 /// The size of the write by which a node judges whether it has the space to lead.
 const WRITE_BYTES: u64 = MIB;
@@ -20,14 +20,14 @@ pub struct ReclaimerWait {
 }
 
 impl ReclaimerWait {
-    pub fn before_tick(&mut self, node: &Node) {
+    pub fn before_tick(&mut self, node: &DurableNode<impl StateMachine>, election_ticks: usize) {
         let store = node.storage().store();
         let write = match node.leading_term() {
             Some(_) => BulkWrite::Proposal,
             None => BulkWrite::Entries,
         };
 
-        let space_check = if self.short_ticks < ELECTION_TICKS {
+        let space_check = if self.short_ticks < election_ticks {
             store.wait_for_space(write, WRITE_BYTES)
         } else {
             store.check_space(write, WRITE_BYTES)

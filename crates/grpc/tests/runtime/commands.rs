@@ -142,7 +142,8 @@ async fn commands_are_applied_once_during_handovers() {
     let mut proposals = JoinSet::new();
 
     for successor in [2, 3, 1] {
-        for node in cluster.nodes.values().cycle().take(30).cloned() {
+        for node in cluster.nodes.values().cycle().take(30) {
+            let node = node.clone();
             proposals.spawn(async move { node.propose("x").await.unwrap() });
         }
         cluster.node(1).hand_over_to(successor).await.unwrap();
