@@ -40,13 +40,6 @@ impl Cluster {
         sent.retain(|m| m.to() == to && m.message().get_msg_type() == MessageType::MsgHeartbeat);
         sent.remove(0)
     }
-
-    /// Lets the other two of three nodes elect a leader while node 1 is paused, and returns it.
-    fn replace_leader(&mut self) -> u64 {
-        self.cut_off(&[1]);
-        self.tick(&[2, 3], 5 * ELECTION_TICKS);
-        self.node(2).leader().unwrap()
-    }
 }
 
 /// Node 1 has run before, node 2 has an empty store, and node 3 has the store of a plain `RawNode`.

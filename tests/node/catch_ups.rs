@@ -135,3 +135,22 @@ fn paused_voter_catches_up_when_the_majority_needs_it() {
 
     assert_eq!(cluster.count(3), cluster.count(1));
 }
+
+/// The transport reports no loss, as when the port of a hanging node is still open.
+#[test]
+fn log_is_not_kept_for_a_silent_follower() {
+    let mut setup = Setup::new(Place::Memory);
+    setup.config.kept_entries = Some(1);
+    let mut cluster = Cluster::with(3, setup);
+    cluster.cut_off(&[3]);
+    cluster.wait_seconds(30);
+
+    for _ in 0..5 {
+        cluster.propose(1);
+    }
+    assert!(cluster.node(1).storage().log_range().count() <= 2);
+
+    cluster.cut_off(&[]);
+    cluster.wait_until(|cluster| cluster.count(3) == 5);
+    assert_eq!(cluster.take_traffic(3).snapshots, 1);
+}

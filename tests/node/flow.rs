@@ -293,3 +293,20 @@ fn distant_follower_stays_caught_up_under_load() {
         assert!(cluster.follower(2).is_caught_up);
     }
 }
+
+#[test]
+fn unreachable_follower_gets_no_entries_until_it_responds() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.cut_off(&[3]);
+    cluster.node(1).report_unreachable(3);
+    cluster.propose(1);
+    cluster.take_traffic(3);
+
+    // Only the first probe may have had an entry.
+    cluster.propose(1);
+    cluster.wait_seconds(1);
+    assert_eq!(cluster.take_traffic(3).with_entries, 0);
+
+    cluster.cut_off(&[]);
+    cluster.wait_until(|cluster| cluster.count(3) == 2);
+}

@@ -20,8 +20,10 @@ mod heap;
 
 mod calls;
 mod catch_ups;
+mod changes;
 mod checks;
 mod digests;
+mod elections;
 mod envelopes;
 mod flow;
 mod handovers;
@@ -33,8 +35,10 @@ mod membership_data;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod plain_loops;
+mod proposals;
 mod random;
 mod ranges;
+mod reads;
 mod recovery;
 mod rows;
 mod services;

@@ -29,7 +29,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use raft::eraftpb::ConfChangeType;
+use raft::eraftpb::{ConfChangeType, MessageType};
 use raft_rocks::node::{DurableNode, Envelope, FollowerStatus, NodeConfig, Outcome, RequestId};
 use raft_rocks::{ErrorKind, RaftMachineStorage, Result};
 use raft_rocks_testkit::scratch;
@@ -263,6 +263,11 @@ impl Cluster {
         self.network().loses = Some(Box::new(filter));
     }
 
+    /// Lets the network lose all messages of one kind. Replaces an earlier filter.
+    pub fn lose_kind(&self, kind: MessageType) {
+        self.lose(move |envelope| envelope.message().get_msg_type() == kind);
+    }
+
     /// Returns the traffic to a node since the last call.
     pub fn take_traffic(&self, to: u64) -> Traffic {
         self.network().traffic.remove(&to).unwrap_or_default()
@@ -356,6 +361,20 @@ impl Cluster {
             self.step();
         }
         panic!("the condition does not hold after two simulated minutes");
+    }
+
+    /// Lets simulated time pass until a request has ended, and returns its outcome.
+    #[track_caller]
+    pub fn wait_for_outcome(&mut self, request: RequestId) -> Outcome<(u64, u64)> {
+        self.wait_until(|cluster| cluster.outcome(request).is_some());
+        self.outcome(request).unwrap()
+    }
+
+    /// Lets the other two of three nodes elect a leader while node 1 is paused, and returns it.
+    pub fn replace_leader(&mut self) -> u64 {
+        self.cut_off(&[1]);
+        self.tick(&[2, 3], 5 * ELECTION_TICKS);
+        self.node(2).leader().unwrap()
     }
 
     /// Completes the open job of a node, and returns whether there was one.

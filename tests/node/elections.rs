@@ -1,0 +1,73 @@
+//! Elections after timeouts and partitions, and the durability of their votes.
+
+use raft::eraftpb::MessageType::{MsgRequestVote, MsgRequestVoteResponse};
+use raft_rocks::node::Role;
+
+use crate::harness::counters::Place;
+use crate::harness::{Cluster, ELECTION_TICKS, HEARTBEAT_TICKS};
+
+const ALL: [u64; 3] = [1, 2, 3];
+
+/// Asserts that all nodes know this leader and term.
+#[track_caller]
+fn assert_led_by(cluster: &mut Cluster, leader: u64, term: u64) {
+    for id in ALL {
+        let status = cluster.node(id).status();
+        assert_eq!((status.leader, status.term), (Some(leader), term));
+    }
+}
+
+#[test]
+fn isolated_leader_steps_down_and_later_follows_its_successor() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.tick(&ALL, 3 * ELECTION_TICKS);
+    assert_led_by(&mut cluster, 1, 2);
+
+    cluster.cut_off(&[1]);
+    cluster.tick(&ALL, 3 * ELECTION_TICKS);
+    assert_eq!(cluster.node(1).leader(), None);
+
+    cluster.cut_off(&[]);
+    cluster.tick(&ALL, HEARTBEAT_TICKS);
+    assert_led_by(&mut cluster, 2, 3);
+}
+
+/// Pre-votes keep the term of node 3, and the nodes that hear their leader ignore its campaign.
+#[test]
+fn isolated_follower_does_not_disturb_the_leader_at_its_return() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.cut_off(&[3]);
+    cluster.tick(&ALL, 4 * ELECTION_TICKS);
+    assert_eq!(cluster.node(3).status().role, Role::Candidate);
+
+    cluster.cut_off(&[]);
+    cluster.node(3).campaign();
+    cluster.settle();
+    cluster.tick(&ALL, HEARTBEAT_TICKS);
+
+    assert_led_by(&mut cluster, 1, 2);
+}
+
+#[test]
+fn votes_and_their_requests_leave_after_a_sync() {
+    let mut cluster = Cluster::new(2, Place::Memory);
+    cluster.node(1).hand_over_to(2).unwrap();
+    cluster.exchange();
+
+    for (id, kind) in [(2, MsgRequestVote), (1, MsgRequestVoteResponse)] {
+        let storage = cluster.node(id).storage().clone();
+        let syncs = storage.store().stats().syncs;
+        let mut sent = Vec::new();
+        let send = |envelope| {
+            assert!(storage.store().stats().syncs > syncs);
+            assert_eq!(storage.hard_state().vote, 2);
+            sent.push(envelope);
+        };
+        cluster.node(id).handle_readies(send).unwrap();
+
+        let envelope = sent.remove(0);
+        assert_eq!(envelope.message().get_msg_type(), kind);
+        cluster.node(envelope.to()).step(envelope).unwrap();
+    }
+    assert_eq!(cluster.leader(), Some(2));
+}
