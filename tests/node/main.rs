@@ -15,6 +15,8 @@ mod common;
     reason = "both examples have the module `catch_up`"
 )]
 mod embed_storage;
+#[path = "../../examples/five_nodes.rs"]
+mod five_nodes;
 mod harness;
 mod heap;
 
