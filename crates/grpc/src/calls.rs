@@ -1,8 +1,8 @@
 //! The work of a node on tokio: requests, joins, and the upkeep of its membership.
 //!
-//! A [`request`] consists of [attempts](attempt), each of which goes to this node's thread or to the
-//! leader. The handle and the service for administration make the same requests. [`joining`] gives
-//! an empty node its cluster, and [`upkeep`] runs in the background from start to stop.
+//! A [`request`] consists of [attempts](attempt), each of which goes to this node's thread or to
+//! the leader. The handle and the service for administration make the same requests. [`joining`]
+//! gives an empty node its cluster, and [`upkeep`] runs in the background from start to stop.
 
 pub(crate) mod attempt;
 pub(crate) mod joining;

@@ -31,7 +31,8 @@ use crate::worker::Mode;
 ///
 /// Each request waits for a leader and repeats its attempts without an effect, until its
 /// [timeout](Self::with_timeout). Besides its own errors, it can end with these:
-/// - [`ErrorKind::Unavailable`], [`ErrorKind::Stopped`], [`ErrorKind::Removed`]: it has had no effect.
+/// - [`ErrorKind::Unavailable`], [`ErrorKind::Stopped`], [`ErrorKind::Removed`]: it has had no
+///   effect.
 /// - [`ErrorKind::OutcomeUnknown`]: it may have had its effect, or may have it later.
 ///
 /// Any future may be dropped, which leaves the outcome of its request unknown. The drop of the last
@@ -53,8 +54,8 @@ impl<M: Machine> Node<M> {
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: an option is invalid, or the directory belongs to another
     ///   number or program, or is a restored backup.
-    /// - [`ErrorKind::Corruption`]: if the other members have a leader, move the directory aside and
-    ///   start again. Otherwise keep it, and repair or [`recover`](Self::recover) it.
+    /// - [`ErrorKind::Corruption`]: if the other members have a leader, move the directory aside
+    ///   and start again. Otherwise keep it, and repair or [`recover`](Self::recover) it.
     /// - [`ErrorKind::Failed`], [`ErrorKind::StorageFull`]: the port or the store cannot be opened,
     ///   or the machine has failed.
     pub async fn start(dir: impl AsRef<Path>, machine: M, options: Options) -> Result<Self> {
@@ -70,8 +71,8 @@ impl<M: Machine> Node<M> {
     /// the former members until they start with empty directories.
     ///
     /// # Errors
-    /// As [`start`](Self::start); [`ErrorKind::InvalidInput`] if the directory has no data. After an
-    /// error or a crash, repeat the call.
+    /// As [`start`](Self::start); [`ErrorKind::InvalidInput`] if the directory has no data. After
+    /// an error or a crash, repeat the call.
     pub async fn recover(dir: impl AsRef<Path>, machine: M, options: Options) -> Result<Self> {
         Lifecycle::start(dir.as_ref().into(), machine, options, Mode::Recover)
             .await
@@ -292,7 +293,8 @@ impl<M> Node<M> {
     }
 
     /// Removes a member, which then stops by itself. The cluster refuses its number and its
-    /// certificate from now on. To replace a lost disk, start an empty node with its number instead.
+    /// certificate from now on. To replace a lost disk, start an empty node with its number
+    /// instead.
     ///
     /// # Errors
     /// Besides the [common ones](Node), and without an effect:

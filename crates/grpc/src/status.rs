@@ -27,8 +27,9 @@ pub struct Status {
     /// The role and the indexes, once the node runs as a member. Its ids are
     /// [Raft ids](Member::raft_id), not numbers.
     pub raft: Option<raft_rocks::node::Status>,
-    /// How long the node's oldest write has waited for the disk, or its thread has been in one step.
-    /// The role and the indexes do not change during a step, which can also be a restore or a query.
+    /// How long the node's oldest write has waited for the disk, or its thread has been in one
+    /// step. The role and the indexes do not change during a step, which can also be a restore or a
+    /// query.
     pub disk_wait: Duration,
     /// Whether the store knows of corruption, which its [health](raft_rocks::RaftStore::health)
     /// describes. The node runs until it needs the corrupt data.

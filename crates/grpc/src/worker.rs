@@ -1,8 +1,9 @@
 //! The thread that owns the `DurableNode`, and makes all its calls.
 //!
 //! The thread first waits until the node may [`start`], and then runs the [`event_loop`] until the
-//! mailbox is closed. After an error of the store or the machine, it stops the node: queued requests
-//! end without an effect, and started ones with an unknown outcome. Last, it closes the store.
+//! mailbox is closed. After an error of the store or the machine, it stops the node: queued
+//! requests end without an effect, and started ones with an unknown outcome. Last, it closes the
+//! store.
 
 mod event_loop;
 mod membership;

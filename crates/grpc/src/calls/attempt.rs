@@ -1,7 +1,8 @@
 //! Single attempts of a request.
 //!
 //! Invariants:
-//! 1. An attempt ends at its deadline and at the node's stop, whatever the thread or the leader does.
+//! 1. An attempt ends at its deadline and at the node's stop, whatever the thread or the leader
+//!    does.
 //! 2. Once an attempt is queued or sent, only a response can prove that it has had no effect.
 //! 3. An attempt keeps its reservation while it takes memory, also after its caller has given up.
 
@@ -113,8 +114,8 @@ impl Call {
         let leader = self.shared.leader_contact().ok_or_else(no_leader)?;
         let header = identity.header_to(leader.id);
 
-        // The call outlasts a caller that gives up, because its end would reset its stream. After 20
-        // resets of unread streams, h2 0.4 closes the connection, and with it all other calls.
+        // The call outlasts a caller that gives up, because its end would reset its stream. After
+        // 20 resets of unread streams, h2 0.4 closes the connection, and with it all other calls.
         let call = Call {
             deadline: self.deadline + DEFAULT_TIMEOUT,
             ..self.clone()

@@ -19,8 +19,8 @@ use crate::generated::admin::{
 };
 use crate::shared::Shared;
 
-/// The metadata with the timeout of a call. At gRPC's own deadline, tonic would end the call without
-/// the reason.
+/// The metadata with the timeout of a call. At gRPC's own deadline, tonic would end the call
+/// without the reason.
 pub(crate) const TIMEOUT_KEY: &str = "raft-rocks-timeout-ms";
 /// The bytes of the entries in a response. Only a single entry can exceed it.
 const ENTRIES_BYTES_MAX: u64 = 512 << 10;

@@ -116,7 +116,8 @@ impl<M: Machine + Default> Cluster<M> {
         .await
     }
 
-    /// Waits until each running node among `voters` has these members, all with a vote, and no other.
+    /// Waits until each running node among `voters` has these members, all with a vote, and no
+    /// other.
     pub async fn wait_for_voters(&self, voters: &[u64]) {
         for node in voters.iter().filter_map(|number| self.nodes.get(number)) {
             wait_for(node, |status| {

@@ -154,8 +154,8 @@ async fn unfinished_requests_beyond_the_budget_are_refused() {
     connect(&cluster, 1).await.status().await.unwrap();
 }
 
-/// Regression: each timeout reset a stream, and 20 resets could close the connection of all callers.
-/// The leader skips a command whose stream is reset.
+/// Regression: each timeout reset a stream, and 20 resets could close the connection of all
+/// callers. The leader skips a command whose stream is reset.
 #[tokio::test]
 async fn forwarded_call_outlasts_the_timeout_of_its_caller() {
     let cluster = steady(2).formed().await;
