@@ -123,7 +123,11 @@ async fn bind(options: &mut Options) -> Result<Option<TcpListener>> {
             "cannot listen on {listen}: {error}; pass a free port of this machine"
         ))
     };
-    let listener = TcpListener::bind(listen).await.map_err(failure)?;
+    let listener = match options.listener.take() {
+        Some(bound) => adopt(&bound),
+        None => TcpListener::bind(listen).await,
+    };
+    let listener = listener.map_err(failure)?;
 
     let announced = Address::parse(&options.address)?;
     if announced.port == 0 {
@@ -131,6 +135,11 @@ async fn bind(options: &mut Options) -> Result<Option<TcpListener>> {
         options.address = format!("{}:{port}", announced.host);
     }
     Ok(Some(listener))
+}
+
+fn adopt(listener: &std::net::TcpListener) -> std::io::Result<TcpListener> {
+    listener.set_nonblocking(true)?;
+    TcpListener::from_std(listener.try_clone()?)
 }
 
 fn thread_failure<T>(error: JoinError) -> Result<T> {

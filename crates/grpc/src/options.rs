@@ -1,6 +1,7 @@
 //! The options of a node.
 
 use std::fmt;
+use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ pub struct Options {
     pub(crate) address: String,
     /// The address to bind, or `None` if the application serves the routes.
     pub(crate) listen: Option<String>,
+    /// The socket of `listen`, if the application has bound it.
+    pub(crate) listener: Option<Arc<TcpListener>>,
     pub(crate) number: Option<u64>,
     pub(crate) seeds: Vec<String>,
     pub(crate) tls: Option<Tls>,
@@ -48,6 +51,7 @@ impl Options {
         Options {
             listen: Some(address.clone()),
             address,
+            listener: None,
             number: None,
             seeds: Vec::new(),
             tls: None,
@@ -92,6 +96,14 @@ impl Options {
     /// Binds another address than the announced one, such as `0.0.0.0:7482`.
     pub fn listen_on(mut self, address: impl Into<String>) -> Self {
         self.listen = Some(address.into());
+        self
+    }
+
+    /// Serves a socket that the caller has bound to the address of [`listen_on`](Self::listen_on).
+    #[cfg(feature = "internal")]
+    #[doc(hidden)]
+    pub fn listener(mut self, listener: TcpListener) -> Self {
+        self.listener = Some(Arc::new(listener));
         self
     }
 

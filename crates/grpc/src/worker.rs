@@ -9,7 +9,7 @@ mod event_loop;
 mod membership;
 mod peers;
 mod requests;
-mod start;
+pub(crate) mod start;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;

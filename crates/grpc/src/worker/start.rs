@@ -40,6 +40,25 @@ struct Membership {
     table: Table,
 }
 
+/// The member to which a store belongs.
+#[cfg(feature = "internal")]
+#[derive(Debug)]
+pub struct StoredMember {
+    /// The id of its cluster.
+    pub cluster: String,
+    /// Its number.
+    pub number: u64,
+}
+
+/// Returns the member of a store without starting it. A restored backup names its original.
+#[cfg(feature = "internal")]
+pub fn stored_member(storage: &RaftMachineStorage) -> Result<Option<StoredMember>> {
+    Ok(Membership::load(storage)?.map(|membership| StoredMember {
+        cluster: membership.cluster,
+        number: membership.contact.number,
+    }))
+}
+
 /// Restarts the node of the store, unless there is none or it may be a copy.
 pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Opened<M>> {
     let storage = shared.storage()?;
