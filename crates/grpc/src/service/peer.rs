@@ -135,6 +135,14 @@ impl PeerService {
         let header = next_frame(&mut frames)
             .await?
             .and_then(|frame| frame.header);
+        if let Some(header) = &header
+            && header.cluster != shared.identity()?.cluster
+        {
+            // The refusal below lets the sender try again, so the caller does not log it.
+            self.refusals
+                .warn(|| "refused a stream from a node of another cluster".to_owned());
+        }
+
         let sender = check_header(shared, header, certified)?;
         let own_id = shared.identity()?.contact.id;
 
