@@ -13,7 +13,7 @@ groups:
           runbook: docs/reference/operations.md#cluster-backups
 
       - alert: RaftRocksNoLeader
-        expr: raft_rocks_driver_groups_without_leader > 0
+        expr: raft_rocks_server_without_leader > 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -57,13 +57,13 @@ groups:
           description: Read the kernel log and check the disk. The node continues when the disk does.
           runbook: docs/reference/operations.md#hanging-disks
 
-      - alert: RaftRocksSnapshotsFail
-        expr: raft_rocks_driver_snapshot_failures > 0
+      - alert: RaftRocksStateTooLarge
+        expr: raft_rocks_server_state_too_large > 0
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }}: {{ $value }} attempts to make or send a snapshot have failed"
-          description: Read the node's log. Sender and receiver each need free space for a copy of the data.
+          summary: "{{ $labels.instance }}: the data is almost too large for a snapshot"
+          description: Enlarge the disks or delete keys. Sender and receiver each need free space for a copy of the data.
           runbook: docs/reference/operations.md#administration
 
       - alert: RaftRocksDiskSlow
@@ -94,7 +94,7 @@ groups:
           runbook: docs/reference/operations.md#full-disks
 
       - alert: RaftRocksDiskFull
-        expr: raft_rocks_driver_groups_storage_full > 0
+        expr: raft_rocks_server_disk_full > 0
         for: 1m
         labels: { severity: critical }
         annotations:

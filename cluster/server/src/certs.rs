@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::Args;
-use raft_rocks_driver::NodeNumber;
-use raft_rocks_driver_grpc::Party;
-use raft_rocks_driver_grpc::certs::{Authority, Pem};
+use raft_rocks_grpc::Party;
+use raft_rocks_grpc::certs::{Authority, Pem};
 
 /// Create a certificate, and first the cluster's authority if it does not exist
 #[derive(Clone, Debug, Args)]
@@ -52,15 +51,12 @@ pub fn run(args: &CertsArgs) -> anyhow::Result<()> {
 
     let authority = open_authority(args)?;
     let (name, pem) = match (args.party.node, args.party.host.first()) {
-        (Some(id), _) => (
-            format!("node-{id}"),
-            authority.issue(&Party::Node(NodeNumber(id)))?,
-        ),
+        (Some(id), _) => (format!("node-{id}"), authority.issue(Party::Node(id))?),
         (None, Some(host)) => {
             let issued = authority.issue_to_host(args.party.host.clone());
             (format!("host-{host}"), issued?)
         }
-        (None, None) => ("client".to_owned(), authority.issue(&Party::Client)?),
+        (None, None) => ("client".to_owned(), authority.issue(Party::Client)?),
     };
     write(dir, &name, &pem)
 }

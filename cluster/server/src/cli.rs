@@ -2,24 +2,22 @@
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
+use std::pin::{Pin, pin};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use raft_rocks::tools::describe;
-use raft_rocks_driver::Error;
-use raft_rocks_driver::recovery::Store;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{Mutex, watch};
 
 use crate::certs::{self, CertsArgs};
-use crate::disk_stall;
-use crate::instance::{Endpoint, Instance};
+use crate::instance::{Instance, Stopped};
 use crate::settings::config::{self, Config, LogFormat, Settings};
 use crate::settings::reload;
-use crate::store::supervised;
+use crate::start::{Mode, has_left};
+use crate::{disk_stall, scrub};
 
 /// Node of a replicated key-value store for Redis clients. Without options it starts a single-node
 /// cluster.
@@ -155,8 +153,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
 
 /// Runs a node until `stop` completes or the node stops by itself.
 ///
-/// If the store is corrupt, this function repairs or replaces it and runs the node again. When it
-/// returns after `stop`, the store is closed, even if a repair was in progress.
+/// The store is closed when this function returns.
 ///
 /// # Errors
 /// Returns why the node cannot start or has stopped by itself, and a remedy.
@@ -165,95 +162,61 @@ pub async fn run_until(
     stop: impl Future<Output = Stop> + Send,
 ) -> anyhow::Result<()> {
     let settings = Arc::new(settings);
-    let endpoint = Endpoint::start(&settings).await?;
+    let mut stop = pin!(stop);
+    let mut mode = Mode::AsConfigured;
 
-    let stop_request = &watch::Sender::new(None);
-    // This mutex receives the result of a node that was stopped on request. It is locked while a
-    // node starts or runs.
-    let outcome = &Mutex::new(Ok(()));
-    let run = |store| {
-        let settings = &settings;
-        let endpoint = &endpoint;
-        async move {
-            let mut outcome = outcome.lock().await;
-            let result = run_once(settings, endpoint, &store, stop_request).await;
-            if stop_request.borrow().is_none() {
-                return result;
-            }
-
-            // Pass the result to `stopped` instead of the supervisor, which might begin a repair.
-            *outcome = result;
-            drop(outcome);
-            std::future::pending().await
+    while let Err(error) = run_once(&settings, mode, stop.as_mut()).await {
+        let stopped = error.downcast::<Stopped>()?;
+        if !stopped.is_removal() {
+            return Err(stopped.into());
         }
-    };
 
-    let stopped = async {
-        let how = stop.await;
-        tracing::info!("shutting down");
-        stop_request.send_replace(Some(how));
-        // The store must be closed before the process ends, so wait for a node that is starting or
-        // running. A repair does not hold the lock.
-        std::mem::replace(&mut *outcome.lock().await, Ok(()))
-    };
-
-    let result = supervised(&settings, endpoint.host(), run, stopped).await;
-    let how = stop_request.borrow().unwrap_or(Stop::Shutdown);
-    match how {
-        Stop::Shutdown => result.and(endpoint.stop().await),
-        Stop::Halt => {
-            endpoint.abort().await;
-            result
+        // A removal is no failure, or a service manager would keep restarting the node.
+        if !settings.config.alone_when_removed || !has_left(&settings, &stopped.status).await {
+            tracing::info!("shutting down");
+            break;
         }
+        tracing::warn!("this node was removed, and continues as a new single-node cluster");
+        mode = Mode::Alone;
     }
+    Ok(())
 }
 
-/// Runs a node until it stops, its store must close, or `stop_request` says how to end it.
+/// Runs a node in one cluster. Returns [`Stopped`] only if `stop` has not completed.
 async fn run_once(
     settings: &Arc<Settings>,
-    endpoint: &Endpoint,
-    store: &Store,
-    stop_request: &watch::Sender<Option<Stop>>,
+    mode: Mode,
+    mut stop: Pin<&mut impl Future<Output = Stop>>,
 ) -> anyhow::Result<()> {
-    let requested = || async {
-        let how = stop_request
-            .subscribe()
-            .wait_for(Option::is_some)
-            .await
-            .map(|how| *how);
-        how.ok().flatten().unwrap_or(Stop::Halt)
-    };
+    let mut is_cancelled = false;
     let cancelled = async {
-        requested().await;
+        stop.as_mut().await;
+        tracing::info!("shutting down");
+        is_cancelled = true;
     };
+    let started = Instance::start_as(settings, mode, cancelled).await;
+    if is_cancelled {
+        return Ok(());
+    }
 
-    let instance = match Instance::start_on(settings, endpoint, store, cancelled).await {
-        Err(_) if stop_request.borrow().is_some() => return Ok(()),
-        started => started?,
-    };
-
+    let instance = started?;
+    let node = instance.node();
     let stall_max = Duration::from_millis(settings.config.disk_stall_exit_ms);
-    let cause = tokio::select! {
-        how = requested() => return end(instance, how).await,
-        stall = disk_stall::reaches(stall_max, instance.node()) => disk_stall::end_process(stall),
-        corruption = store.closing() => corruption,
-        cause = instance.node().stopped() => {
-            // A removal is no failure, or a service manager would keep restarting a removed
-            // learner.
-            if matches!(*cause, Error::ShutDown | Error::Removed) {
-                tracing::info!("shutting down");
-                return instance.shutdown().await;
-            }
-            describe(&*cause)
-        }
+    let result = tokio::select! {
+        how = stop => return end(instance, how).await,
+        stall = disk_stall::reaches(stall_max, node) => disk_stall::end_process(stall),
+        corruption = scrub::corruption(node) => Err(anyhow!(
+            "the node has stopped: {corruption}; if the other members have a leader, move the \
+             directory aside and start again; otherwise keep it, and use `raft-rocks-ctl repair` or \
+             --force-new-cluster"
+        )),
+        end = node.stopped() => end.map_err(|cause| Stopped::new(node, cause).into()),
     };
-
-    tracing::error!("the node has stopped: {cause}");
-    instance.shutdown().await?;
-    bail!("the node has stopped: {cause}")
+    result.and(instance.shutdown().await)
 }
 
 async fn end(instance: Instance, how: Stop) -> anyhow::Result<()> {
+    tracing::info!("shutting down");
     match how {
         Stop::Shutdown => instance.shutdown().await,
         Stop::Halt => {

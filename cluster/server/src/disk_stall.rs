@@ -9,8 +9,8 @@ use nix::sys::signal::{Signal, raise};
 use nix::sys::socket::{
     AddressFamily, Shutdown, SockaddrLike as _, SockaddrStorage, getsockname, shutdown,
 };
-use raft_rocks_driver::Node;
-use tokio::time::{sleep, timeout};
+use raft_rocks_grpc::Node;
+use tokio::time::sleep;
 
 use crate::kv::Machine;
 
@@ -23,14 +23,11 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 /// stall. Never returns if `limit` is zero.
 pub async fn reaches(limit: Duration, node: &Node<Machine>) -> Duration {
     while !limit.is_zero() {
-        match timeout(limit, node.status()).await {
-            Ok(Ok(status)) if status.disk_stall >= limit => return status.disk_stall,
-            Ok(Ok(_)) => sleep(INTERVAL).await,
-            // The node has stopped.
-            Ok(Err(_)) => break,
-            // The status did not arrive, so the Raft task itself is waiting for the disk.
-            Err(_) => return limit,
+        let stall = node.status().disk_wait;
+        if stall >= limit {
+            return stall;
         }
+        sleep(INTERVAL).await;
     }
     pending().await
 }

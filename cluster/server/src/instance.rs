@@ -1,39 +1,40 @@
 //! A node with everything that serves it.
 
 mod checks;
-mod endpoint;
+mod raft_thread;
 mod server_task;
 
 use std::future::{Future, pending};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::Context as _;
-use raft_rocks::RaftMachineStorage;
-use raft_rocks_driver::recovery::Store;
-use raft_rocks_driver::{JoinFilter, MembershipError, Node, NodeOptions};
+use anyhow::anyhow;
+use raft_rocks::RaftStore;
+use raft_rocks_grpc::{Consistency, ErrorKind, Node, Options};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use self::checks::{advertised, bind, check_client_exposure, warn_if_exposed};
-pub(crate) use self::endpoint::Endpoint;
+use self::checks::{
+    advertised, bind, check_client_exposure, check_directory, check_peer_addresses,
+    check_peer_exposure, create_private, is_loopback, resolve_id, warn_if_exposed,
+};
+use self::raft_thread::RaftThread;
 use self::server_task::ServerTask;
-use crate::kv::{Machine, MemoryRows, NextPurge, RocksRows};
-use crate::scrub::{ScrubMonitor, publish_repairs};
+use crate::kv::{ClusterClock, Machine, NextPurge};
 use crate::service::address::PublishedAddresses;
 use crate::service::clock_comparison::ClockComparison;
 use crate::service::expiry;
 use crate::service::frontend::Frontend;
-use crate::settings::config::{Backend, Config, Redirect, Settings};
-use crate::start::{Starter, warn_if_outgrown};
-use crate::store::{GROUP, flatten_error, supervised};
-use crate::telemetry::disk_usage;
-use crate::telemetry::metrics::DriverMetrics;
-use crate::{http, resp};
+use crate::settings::config::{Backend, Config, Settings};
+use crate::start::{self, Mode, warn_if_outgrown};
+use crate::status::NodeStatus;
+use crate::telemetry::{disk_usage, metrics};
+use crate::{http, resp, scrub};
 
-/// Size of the largest request of a client with the encoding around it.
-const COMMAND_BYTES_MAX: usize = 3 << 20;
+/// How long a stop waits for the store to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running node.
 pub struct Instance {
@@ -42,54 +43,34 @@ pub struct Instance {
     served: Arc<http::ServedNode>,
     clients: ServerTask<()>,
     http: Option<ServerTask<()>>,
-    scrub: ScrubMonitor,
     /// Tasks that run until they are aborted.
     background: JoinSet<()>,
-    /// The port for other nodes; `None` if the caller keeps it for the next instance.
-    endpoint: Option<Endpoint>,
+    _raft_thread: RaftThread,
 }
 
 impl Instance {
-    /// Starts the node of the data directory, or a new one. Repairs or replaces a store that does
-    /// not open; corruption that is found later needs [`run_until`](crate::cli::run_until).
+    /// Starts the node of the data directory, or a new one, and waits until it is a member.
     ///
     /// # Errors
     /// Returns why the node cannot start, and a remedy.
     pub async fn start(settings: Settings) -> anyhow::Result<Self> {
-        let settings = Arc::new(settings);
-        let endpoint = Endpoint::start(&settings).await?;
-        let start = |store| {
-            let settings = &settings;
-            let endpoint = &endpoint;
-            async move { Instance::start_on(settings, endpoint, &store, pending()).await }
-        };
-        match supervised(&settings, endpoint.host(), start, pending()).await {
-            Ok(instance) => Ok(Instance {
-                endpoint: Some(endpoint),
-                ..instance
-            }),
-            Err(e) => {
-                // The cause of the failed start matters more.
-                let _ = endpoint.stop().await;
-                Err(e)
-            }
-        }
+        Instance::start_as(&Arc::new(settings), Mode::AsConfigured, pending()).await
     }
 
-    /// Starts the node on a store once. Stops waiting for other nodes when `cancelled` completes.
-    pub(crate) async fn start_on(
+    /// Starts the node. Stops waiting for other nodes or an operator when `cancelled` completes.
+    pub(crate) async fn start_as(
         settings: &Arc<Settings>,
-        endpoint: &Endpoint,
-        store: &Store,
+        mode: Mode,
         cancelled: impl Future<Output = ()>,
     ) -> anyhow::Result<Self> {
-        endpoint.set_current(None);
-        publish_repairs(store.repairs());
+        check_directory(&settings.config.dir)?;
+        let id = resolve_id(settings)?;
+        create_private(&settings.config.dir)?;
 
         let listeners = Listeners::bind(&settings.config).await?;
-        let addresses = listeners.addresses(endpoint.address)?;
+        let addresses = listeners.addresses()?;
         check_client_exposure(settings, addresses.clients, addresses.http)?;
-        let options = node_options(settings, &addresses)?;
+        let endpoint = Endpoint::new(settings, id, &addresses, listeners.peers)?;
 
         // Opening a store can take long, so the HTTP server starts first and answers probes.
         let slot = http::NodeSlot::default();
@@ -98,7 +79,7 @@ impl Instance {
             ServerTask::spawn(|shutdown| server.serve(listener, shutdown))
         });
 
-        match Member::start(settings, endpoint, store, options, &slot, cancelled).await {
+        match Member::start(settings, endpoint, mode, &slot, cancelled).await {
             Ok(member) => {
                 let settings = Arc::clone(settings);
                 let instance =
@@ -136,21 +117,16 @@ impl Instance {
         let wal_dir = settings.config.wal_dir.clone();
         let outgrown = warn_if_outgrown(node.clone(), settings.config.clone());
         let scheme = settings.http_scheme();
-        let frontend = Arc::new(Frontend::new(
-            node.clone(),
-            settings,
-            member.clocks.clock(),
-            member.metrics,
-        ));
+        let frontend = Arc::new(Frontend::new(node.clone(), settings, member.clocks.clock()));
 
         let server = resp::Server::new(Arc::clone(&frontend));
-        let served = http::ServedNode::new(frontend, server.context(), member.storage);
+        let served = http::ServedNode::new(frontend, server.context(), member.store);
         let served = Arc::new(served);
         slot.set_started(Arc::clone(&served));
         let clients = ServerTask::spawn(|shutdown| server.serve(listener, shutdown));
 
         tracing::info!(
-            id = node.id().0,
+            id = node.status().number,
             "serving clients at {}, nodes at {}",
             addresses.clients,
             addresses.peers
@@ -167,7 +143,7 @@ impl Instance {
         background.spawn(outgrown);
         background.spawn(member.clocks.repeat());
         background.spawn(Arc::clone(&served).sample());
-        background.spawn(member.scrub.publish());
+        background.spawn(scrub::publish(node.clone()));
 
         Instance {
             node,
@@ -175,9 +151,8 @@ impl Instance {
             served,
             clients,
             http,
-            scrub: member.scrub,
             background,
-            endpoint: None,
+            _raft_thread: member.raft_thread,
         }
     }
 
@@ -204,8 +179,8 @@ impl Instance {
     /// Shuts down gracefully: completes requests in progress and transfers leadership.
     ///
     /// # Errors
-    /// The server for other nodes has failed.
-    pub async fn shutdown(self) -> anyhow::Result<()> {
+    /// The node has failed, or cannot close its store.
+    pub async fn shutdown(mut self) -> anyhow::Result<()> {
         // Signal the HTTP server first, so that both servers complete their requests at the same
         // time.
         if let Some(http) = &self.http {
@@ -216,38 +191,31 @@ impl Instance {
             http.stop().await?;
         }
 
-        drop(self.background);
+        self.background.shutdown().await;
         self.served.close().await;
-        self.node.shutdown().await;
-        // The monitor outlives the node, so that the status reports corruption until the end.
-        drop(self.scrub);
-
-        if let Some(endpoint) = self.endpoint {
-            endpoint.stop().await?;
+        match self.node.with_timeout(CLOSE_TIMEOUT).shutdown().await {
+            Err(e) if e.kind() == ErrorKind::Removed => Ok(()),
+            result => Ok(result?),
         }
-        Ok(())
     }
 
     /// Stops like a crash would, without completing requests.
-    pub async fn halt(self) {
-        drop(self.background);
+    pub async fn halt(mut self) {
+        self.background.shutdown().await;
         self.clients.abort().await;
         if let Some(http) = self.http {
             http.abort().await;
         }
 
         self.served.close().await;
-        self.node.halt().await;
-        drop(self.scrub);
-
-        if let Some(endpoint) = self.endpoint {
-            endpoint.abort().await;
-        }
+        // The runtime logs any failure.
+        let _ = self.node.with_timeout(CLOSE_TIMEOUT).stop().await;
     }
 }
 
 struct Listeners {
     clients: TcpListener,
+    peers: TcpListener,
     http: Option<TcpListener>,
 }
 
@@ -262,6 +230,7 @@ struct Addresses {
 impl Listeners {
     async fn bind(config: &Config) -> anyhow::Result<Self> {
         Ok(Listeners {
+            peers: bind(&config.peer_listen, "--peer-listen").await?,
             clients: bind(&config.listen, "--listen").await?,
             http: match config.http_listen() {
                 Some(address) => Some(bind(address, "--http-listen").await?),
@@ -270,10 +239,10 @@ impl Listeners {
         })
     }
 
-    fn addresses(&self, peers: SocketAddr) -> io::Result<Addresses> {
+    fn addresses(&self) -> io::Result<Addresses> {
         Ok(Addresses {
             clients: self.clients.local_addr()?,
-            peers,
+            peers: self.peers.local_addr()?,
             http: self
                 .http
                 .as_ref()
@@ -283,128 +252,159 @@ impl Listeners {
     }
 }
 
-/// Translates the settings into the driver's options.
-fn node_options(settings: &Settings, addresses: &Addresses) -> anyhow::Result<NodeOptions> {
-    let config = &settings.config;
+/// The node as the other nodes reach it.
+struct Endpoint {
+    /// The id of `--id` or of the certificate.
+    id: Option<u64>,
+    options: Options,
+    /// Whether only this machine can reach the port. A proxy may forward to loopback.
+    is_local: bool,
+}
+
+impl Endpoint {
+    fn new(
+        settings: &Settings,
+        id: Option<u64>,
+        addresses: &Addresses,
+        listener: TcpListener,
+    ) -> anyhow::Result<Self> {
+        let config = &settings.config;
+        let bound = addresses.peers;
+        check_peer_exposure(settings, bound)?;
+
+        let address = advertised(config.advertise.as_deref(), bound, "--advertise")?;
+        check_peer_addresses(settings, &address)?;
+        let is_local = bound.ip().is_loopback() && is_loopback(&address);
+
+        let options = start::node_options(settings, address, id)
+            .listen_on(bound.to_string())
+            .listener(listener.into_std()?)
+            .metadata(published(config, addresses)?.to_metadata());
+        Ok(Endpoint {
+            id,
+            options,
+            is_local,
+        })
+    }
+}
+
+fn published(config: &Config, addresses: &Addresses) -> anyhow::Result<PublishedAddresses> {
     let client = config.client_advertise.as_deref();
     let client = advertised(client, addresses.clients, "--client-advertise")?;
     let http = config.http_advertise.as_deref();
     let http = addresses
         .http
         .map(|address| advertised(http, address, "--http-advertise"));
-    let published = PublishedAddresses {
+    Ok(PublishedAddresses {
         client,
         http: http.transpose()?,
-    };
-
-    let mut options = NodeOptions::default();
-    options.context = published.to_context();
-    options.peer.stall_ticks = config.disk_stall_ms.div_ceil(config.tick_ms);
-
-    // With short ticks, the driver would give up on a request while its client is still willing to
-    // wait.
-    let timeout_ms = u64::try_from(settings.limits.request_timeout.as_millis())?;
-    options.peer.request_ticks = options
-        .peer
-        .request_ticks
-        .max(timeout_ms.div_ceil(config.tick_ms));
-
-    options.log.snapshot_entries = config.snapshot_entries;
-    options.log.kept_entries = config.keep_entries;
-    options.log.kept_bytes = config.keep_mib << 20;
-    options.log.kept_entries_max = options.log.kept_entries_max.max(config.keep_entries);
-
-    options.digest_entries = config.digest_entries;
-    options.application_version = env!("STATE_VERSION").to_owned();
-    options.alone_when_removed = config.alone_when_removed;
-
-    // A certificate cannot be revoked, so the removal of its node has to lock it out.
-    options.join_filter = Some(JoinFilter::new(|node, members| {
-        if members.has_left(node.id) {
-            return Err(MembershipError::RetiredId(node.id.number().first_id()).to_string());
-        }
-        Ok(())
-    }));
-
-    options.command_bytes_max = COMMAND_BYTES_MAX;
-    options.forward_requests = config.redirect == Redirect::Forward;
-    Ok(options)
+    })
 }
 
 /// A member of a cluster that does not serve clients yet.
 struct Member {
     node: Node<Machine>,
-    storage: RaftMachineStorage,
-    scrub: ScrubMonitor,
+    store: RaftStore,
     next_purge: NextPurge,
     clocks: ClockComparison,
-    metrics: DriverMetrics,
+    raft_thread: RaftThread,
 }
 
 impl Member {
+    /// Starts a node, and waits until it is a member. After an error, its store is closed.
     async fn start(
         settings: &Arc<Settings>,
-        endpoint: &Endpoint,
-        store: &Store,
-        options: NodeOptions,
+        endpoint: Endpoint,
+        mode: Mode,
         slot: &http::NodeSlot,
         cancelled: impl Future<Output = ()>,
     ) -> anyhow::Result<Self> {
-        let config = &settings.config;
-        let storage = store.group(GROUP).await.map_err(flatten_error);
-        let storage =
-            storage.with_context(|| format!("opening {}", config.dir.join("store").display()))?;
+        // Install the recorder of metrics now, because the store looks for one only when it opens.
+        metrics::process();
 
-        let machine_storage = storage.clone();
-        let backend = config.backend;
-        let machine =
-            tokio::task::spawn_blocking(move || open_machine(machine_storage, backend)).await??;
+        let machine = match settings.config.backend {
+            Backend::Rocksdb => Machine::in_store(),
+            Backend::Memory => Machine::in_memory(),
+        };
         let next_purge = machine.next_purge();
 
-        let clock = Arc::clone(machine.clock());
+        let clock = Arc::new(ClusterClock::default());
         clock.set_error_ms(settings.clock_error_ms);
-        clock.set_last_command(machine.time());
+        let leader_clock = Arc::clone(&clock);
+        let options = endpoint
+            .options
+            .preprocessor(move |command| leader_clock.stamp(command));
 
-        // A node that has been a member accepts no invitation, so the steps below then get `None`.
-        let mut invitations = endpoint.invitations.clone();
-        if let Some(id) = store.member_id(GROUP).await.map_err(flatten_error)?
-            && let Some(invitations) = invitations.take()
-        {
-            invitations.close(id);
-        }
-        slot.set_opened(invitations.clone());
+        let raft_thread = RaftThread::start()?;
+        let opening = start::open(Arc::clone(settings), endpoint.id, machine, options, mode);
+        let node = raft_thread.handle().spawn(opening).await??;
 
-        let starter = Starter {
-            store,
-            machine,
-            options,
-            config,
-            id: endpoint.id,
-            is_local: endpoint.is_local(),
+        let joining = async {
+            start::become_member(&node, &settings.config, endpoint.is_local, slot).await?;
+            let clocks = compare_clocks(&node, clock, settings).await;
+            Ok((node.store()?, clocks))
         };
-        let node = starter.start(invitations.as_ref(), cancelled).await?;
+        let joined = tokio::select! {
+            joined = joining => joined,
+            () = cancelled => Err(anyhow!("shut down before the node had a cluster")),
+        };
 
-        let scrub = ScrubMonitor::new(storage.clone());
-        endpoint.set_current(Some((node.clone(), scrub.observer())));
-
-        // Compare the clocks before the first command of a client needs a time stamp.
-        let mut clocks = ClockComparison::new(clock, node.clone(), settings.tls.clone());
-        clocks.compare().await;
-
-        Ok(Member {
-            node,
-            storage,
-            scrub,
-            next_purge,
-            metrics: endpoint.metrics.clone(),
-            clocks,
-        })
+        match joined {
+            Ok((store, clocks)) => Ok(Member {
+                node,
+                store,
+                next_purge,
+                clocks,
+                raft_thread,
+            }),
+            Err(e) => {
+                // The cause of an earlier stop matters more than its consequence.
+                let end = node.with_timeout(CLOSE_TIMEOUT).stop().await;
+                Err(end
+                    .err()
+                    .map_or(e, |cause| Stopped::new(&node, cause).into()))
+            }
+        }
     }
 }
 
-fn open_machine(storage: RaftMachineStorage, backend: Backend) -> anyhow::Result<Machine> {
-    Ok(match backend {
-        Backend::Rocksdb => Machine::open(RocksRows::new(storage)?)?,
-        Backend::Memory => Machine::open(MemoryRows::default())?,
-    })
+/// The end of a node that has stopped by itself.
+#[derive(Debug, thiserror::Error)]
+#[error("the node has stopped: {cause}")]
+pub(crate) struct Stopped {
+    pub cause: raft_rocks_grpc::Error,
+    pub status: NodeStatus,
+}
+
+impl Stopped {
+    pub(crate) fn new(node: &Node<Machine>, cause: raft_rocks_grpc::Error) -> Self {
+        Stopped {
+            cause,
+            status: node.status().into(),
+        }
+    }
+
+    /// Returns whether the node was a member, and has been removed or replaced.
+    pub(crate) fn is_removal(&self) -> bool {
+        self.cause.kind() == ErrorKind::Removed && !self.status.members.is_empty()
+    }
+}
+
+/// Compares the clocks, before the first command of a client needs a time stamp.
+async fn compare_clocks(
+    node: &Node<Machine>,
+    clock: Arc<ClusterClock>,
+    settings: &Settings,
+) -> ClockComparison {
+    // The time of the last command only decides a tie, so the node can start without it.
+    if let Ok(time) = node
+        .query(Consistency::Local, |machine, _| machine.time())
+        .await
+    {
+        clock.set_last_command(time);
+    }
+
+    let mut clocks = ClockComparison::new(clock, node.clone(), settings.tls.clone());
+    clocks.compare().await;
+    clocks
 }

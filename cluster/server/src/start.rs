@@ -1,234 +1,241 @@
-//! Starts a node as a member: of the cluster in its store, of a new one, or of one that it joins.
+//! Starts a node: in the cluster of its store, in a new one, or in one that it joins.
+//!
+//! Invariants:
+//! 1. A node creates a cluster by itself only without seeds, and if no other machine can reach it.
+//! 2. `--force-new-cluster` takes effect once, because the new cluster has another id.
+//! 3. Only a removed member continues alone. A replaced store is out of date, and stays down.
 
-use std::collections::BTreeSet;
-use std::future::Future;
-use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail};
-use raft_rocks::tools::describe;
-use raft_rocks_driver::recovery::Store;
-use raft_rocks_driver::{
-    Identity, JoinOptions, Membership, Node, NodeId, NodeNumber, NodeOptions, Origin, RequestError,
-    StartError,
-};
-use raft_rocks_driver_grpc::{Invitation, Invitations};
+use anyhow::{Context as _, anyhow, ensure};
+use raft_rocks::internal::LOG_MEMTABLE_BYTES;
+use raft_rocks::{RaftMachineStorage, StoreOptions};
+use raft_rocks_grpc::internal::{StoredMember, stored_member};
+use raft_rocks_grpc::{AdminClient, Error, ErrorKind, Node, Options, Phase};
+use tokio::task::spawn_blocking;
 
 use crate::hex::to_hex;
-use crate::kv::Machine;
-use crate::settings::config::Config;
-use crate::store::{GROUP, flatten_error};
+use crate::http::NodeSlot;
+use crate::kv::{FAMILY, Machine};
+use crate::settings::config::{Backend, Config, Settings};
+use crate::status::NodeStatus;
 
-/// A node that is ready to start.
-pub struct Starter<'a> {
-    pub store: &'a Store,
-    pub machine: Machine,
-    pub options: NodeOptions,
-    pub config: &'a Config,
-    /// The id of `--id` or of the certificate.
-    pub id: Option<NodeId>,
-    /// Whether only this machine can reach the peer address.
-    pub is_local: bool,
+/// The least number of ticks without a leader before an election.
+const ELECTION_TICKS: usize = 10;
+
+/// The cluster in which a store runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// The directory and the flags decide.
+    AsConfigured,
+    /// The node was removed, and forms a new cluster with its data.
+    Alone,
 }
 
-/// Warns once when the members that the settings list are no majority of the cluster. If those
-/// members lost their directories, they would create a second cluster.
+/// Translates the settings into the options of a node that the others reach at `address`.
+pub fn node_options(settings: &Settings, address: String, id: Option<u64>) -> Options {
+    let config = &settings.config;
+    let mut options = Options::new(address)
+        .seeds(&config.join)
+        .tick(Duration::from_millis(config.tick_ms))
+        .timeout(settings.limits.request_timeout)
+        .store(store_options(settings))
+        .node_config(|node| {
+            node.raft.election_tick = ELECTION_TICKS;
+            node.raft.heartbeat_tick = 1;
+            node.kept_entries = config.keep_entries;
+            node.kept_bytes = config.keep_mib << 20;
+        });
+
+    if let Some(id) = id {
+        options = options.number(id);
+    }
+    if let Some(tls) = &settings.tls {
+        options = options.tls(tls.clone());
+    }
+    if config.insecure {
+        options = options.insecure();
+    }
+    options
+}
+
+fn store_options(settings: &Settings) -> StoreOptions {
+    let config = &settings.config;
+
+    let mut store = settings.store.clone();
+    store.fsync = config.fsync_policy();
+    store.wal_dir.clone_from(&config.wal_dir);
+    store.compress_bytes_min = Some(config.compress_bytes_min).filter(|min| *min > 0);
+    store.scrub_bytes_per_second = Some(config.scrub_kib.saturating_mul(1 << 10));
+    if let Some(mib) = config.reserve_mib {
+        store.reserve_bytes = Some(mib << 20);
+    }
+
+    store.column_families = vec![FAMILY.to_owned()];
+    if config.backend != Backend::Rocksdb {
+        // The keys are in memory, so only the log needs a memtable.
+        store.memtable_bytes.get_or_insert(LOG_MEMTABLE_BYTES);
+    }
+    store
+}
+
+/// Opens the store and starts its node, without waiting for other nodes.
+pub async fn open(
+    settings: Arc<Settings>,
+    id: Option<u64>,
+    machine: Machine,
+    options: Options,
+    mode: Mode,
+) -> anyhow::Result<Node<Machine>> {
+    let dir = settings.config.dir.join("store");
+    if mode == Mode::Alone || is_forced(&settings, id).await? {
+        return Ok(Node::recover(dir, machine, options).await?);
+    }
+
+    match Node::start(dir, machine, options).await {
+        Ok(node) => Ok(node),
+        Err(error) => Err(with_remedy(&settings, id, error).await),
+    }
+}
+
+/// Returns whether `--force-new-cluster` names the cluster of the store.
+async fn is_forced(settings: &Settings, id: Option<u64>) -> anyhow::Result<bool> {
+    let Some(former) = settings.config.force_new_cluster else {
+        return Ok(false);
+    };
+    let StoredMember { cluster, number } = read_member(settings).await?.context(
+        "--force-new-cluster: no node in the directory; restore the backup into it or correct --dir",
+    )?;
+    ensure!(
+        id.is_none_or(|id| id == number),
+        "the directory belongs to node {number}; correct --dir, --id or the certificate"
+    );
+
+    let is_forced = cluster == to_hex(&former);
+    if !is_forced {
+        tracing::info!("--force-new-cluster is ignored: the node belongs to cluster {cluster}");
+    }
+    Ok(is_forced)
+}
+
+/// Adds the flag for a recovery to the refusal of a store, such as a restored backup.
+async fn with_remedy(settings: &Settings, id: Option<u64>, error: Error) -> anyhow::Error {
+    if matches!(
+        error.kind(),
+        ErrorKind::InvalidInput | ErrorKind::Corruption
+    ) && let Ok(Some(StoredMember { cluster, number })) = read_member(settings).await
+        && id.is_none_or(|id| id == number)
+    {
+        return anyhow!(
+            "{error}; for a recovery, use --force-new-cluster {cluster} if no node of that cluster \
+             will ever run again"
+        );
+    }
+    error.into()
+}
+
+async fn read_member(settings: &Settings) -> anyhow::Result<Option<StoredMember>> {
+    let dir = settings.config.dir.join("store");
+    let options = store_options(settings);
+    let read = move || match RaftMachineStorage::open(dir, options) {
+        Err(e) if e.kind() == raft_rocks::ErrorKind::NotFound => Ok(None),
+        opened => Ok(stored_member(&opened?)?),
+    };
+    spawn_blocking(read).await?
+}
+
+/// Waits until the node is a member with a copy of the state, and shows its progress in `slot`.
+/// `is_local` says whether only this machine can reach the peer address.
+pub async fn become_member(
+    node: &Node<Machine>,
+    config: &Config,
+    is_local: bool,
+    slot: &NodeSlot,
+) -> anyhow::Result<()> {
+    let mut status = node.status();
+    if let (Some(id), Some(cluster)) = (status.number, &status.cluster) {
+        tracing::info!("node {id} is already a member of cluster {cluster}");
+    }
+
+    if status.phase == Phase::Empty && is_local && !expects_cluster(config) {
+        node.with_timeout(Duration::MAX).init().await?;
+        status = node.status();
+    }
+
+    loop {
+        let phase = status.phase;
+        let progress = match phase {
+            Phase::Running => return Ok(()),
+            Phase::Stopped => return Ok(node.stopped().await?),
+            Phase::Empty if config.await_invitation => {
+                "waiting for an invitation: add this node from a member"
+            }
+            Phase::Empty => {
+                "waiting for a cluster: start the nodes of --join, or run `raft-rocks-ctl init` once"
+            }
+            Phase::Moved => {
+                "moved: run `raft-rocks-ctl confirm-move` for this node if its original is gone"
+            }
+            _ => "starting: joining the cluster or restoring the state",
+        };
+        tracing::info!("{progress}");
+        slot.set_progress(progress);
+
+        status = node.wait_for(|status| status.phase != phase).await?;
+    }
+}
+
+fn expects_cluster(config: &Config) -> bool {
+    config.await_invitation || !config.join.is_empty()
+}
+
+/// Warns once when a node without seeds gains members, which it would not find after the loss of
+/// its directory.
 pub async fn warn_if_outgrown(node: Node<Machine>, config: Config) {
-    if config.await_invitation || !config.join.is_empty() {
+    if expects_cluster(&config) {
         return;
     }
 
-    let is_listed = |number: &&NodeNumber| match &config.members {
-        Some(members) => members.address(**number).is_some(),
-        None => **number == node.id().number(),
-    };
-    let is_outgrown = |membership: &Membership| {
-        let numbers = BTreeSet::from_iter(membership.nodes.iter().map(|node| node.id.number()));
-        let listed_count = numbers.iter().filter(is_listed).count();
-        numbers.len() > 1 && listed_count * 2 <= numbers.len()
-    };
-
-    while !is_outgrown(&node.membership()) {
+    // A watch of the status would wake this task for each command.
+    while node.status().members.len() <= 1 {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     tracing::warn!(
-        "the cluster has members that the settings of this node do not list, so a start with \
-             an empty directory could create a second cluster; list all nodes in --members"
+        "the cluster has members that the settings of this node do not list, so a start with an \
+         empty directory could create a second cluster; list all nodes in --join"
     );
 }
 
-impl Starter<'_> {
-    /// Starts the node as the flags say, or by one of the `invitations`. A node without data waits
-    /// for other nodes until `cancelled` completes.
-    ///
-    /// # Errors
-    /// Returns why the node cannot start, and a remedy.
-    pub async fn start(
-        self,
-        invitations: Option<&Invitations>,
-        cancelled: impl Future<Output = ()>,
-    ) -> anyhow::Result<Node<Machine>> {
-        if let Some(identity) = self.store.identity(GROUP).await.map_err(flatten_error)? {
-            return self.restart(&identity).await;
-        }
-        if let Some(invitations) = invitations {
-            return self.join_by_invitation(invitations, cancelled).await;
-        }
+/// Returns whether a former member confirms that this node's id has left the cluster. The runtime
+/// reports a removal also to a store that another one has replaced.
+pub async fn has_left(settings: &Settings, status: &NodeStatus) -> bool {
+    let mut has_left = false;
+    for member in status
+        .members
+        .iter()
+        .filter(|member| member.id != status.id)
+    {
+        let request = async {
+            let client = AdminClient::connect(&member.address, settings.tls.as_ref()).await?;
+            client.status().await
+        };
 
-        tokio::select! {
-            started = self.start_empty() => started,
-            () = cancelled => bail!("shut down before the node had a cluster"),
-        }
-    }
-
-    /// Translates the flags into an origin. The driver decides what it means for the directory.
-    fn origin(&self) -> Origin {
-        let config = self.config;
-        let id = self.id.unwrap_or(NodeId(1));
-
-        if let Some(members) = &config.members {
-            Origin::Members(id.number(), members.clone())
-        } else if !config.join.is_empty() {
-            let mut options = JoinOptions::default();
-            options.id = self.id;
-            options.replaces = if config.replace { self.id } else { None };
-            Origin::Join(config.join.clone(), options)
-        } else if self.is_local && !config.await_invitation {
-            Origin::Bootstrap(id)
-        } else {
-            Origin::Existing
-        }
-    }
-
-    async fn start_as(self, origin: Origin) -> anyhow::Result<Node<Machine>> {
-        let started = self.store.start(GROUP, self.machine, self.options, origin);
-        started.await.map_err(flatten_error)
-    }
-
-    /// Starts on a store without a node, and adds the remedies of the server to the errors.
-    async fn start_empty(self) -> anyhow::Result<Node<Machine>> {
-        let origin = self.origin();
-        let config = self.config;
-
-        // The directory still knows the id of a member that has lost its store.
-        if let Some(former) = self.store.member_id(GROUP).await.map_err(flatten_error)? {
-            return self.start_as(origin).await.with_context(|| {
-                format!(
-                    "returning as node {former}; to join another cluster, delete {}",
-                    config.dir.join("member.toml").display()
-                )
-            });
-        }
-
-        if config.force_new_cluster.is_some() {
-            bail!(
-                "--force-new-cluster: no node in the directory; restore the backup into it or correct \
-                 --dir"
-            );
-        }
-        if let Origin::Join(members, options) = origin {
-            return self.join(members, options).await;
-        }
-
-        self.start_as(origin)
-            .await
-            .map_err(|e| match e.downcast_ref() {
-                Some(StartError::NoIdentity) => anyhow!(
-                    "no node in the directory, and other machines may have its cluster; correct \
-                 --dir, or list all nodes in --members, even if this is the only one"
-                ),
-                _ => e,
-            })
-    }
-
-    /// Starts the node that the store already contains.
-    async fn restart(self, identity: &Identity) -> anyhow::Result<Node<Machine>> {
-        let stored = identity.node_id;
-        if let Some(requested) = self.id
-            && requested.number() != stored.number()
-        {
-            return Err(StartError::WrongId { stored, requested }.into());
-        }
-
-        let cluster = to_hex(&identity.cluster_id);
-        let mut origin = self.origin();
-        match self.config.force_new_cluster.map(Vec::from) {
-            // The new cluster has another id, so the flag has no effect at the next start.
-            Some(old_cluster_id) if old_cluster_id == identity.cluster_id => {
-                origin = Origin::ForceNewCluster { old_cluster_id };
-            }
-            Some(_) => {
-                tracing::info!(
-                    "--force-new-cluster is ignored: the node belongs to cluster {cluster}"
-                );
-            }
-            None => tracing::info!("node {stored} is already a member of cluster {cluster}"),
-        }
-
-        self.start_as(origin).await.map_err(|e| match e.downcast_ref() {
-            Some(StartError::RestoredCopy(_)) => anyhow!(
-                "{e}: use --force-new-cluster {cluster} if no node of that cluster will ever run again"
-            ),
-            _ => e,
-        })
-    }
-
-    async fn join(
-        self,
-        members: Vec<String>,
-        options: JoinOptions,
-    ) -> anyhow::Result<Node<Machine>> {
-        let names = members.join(", ");
-        let joined = self.start_as(Origin::Join(members, options)).await;
-        joined.with_context(|| format!("joining the cluster of {names}"))
-    }
-
-    /// Accepts the first invitation that does not contradict the node's own id.
-    async fn join_by_invitation(
-        self,
-        invitations: &Invitations,
-        cancelled: impl Future<Output = ()>,
-    ) -> anyhow::Result<Node<Machine>> {
-        tracing::info!("waiting for an invitation; add this node from a member");
-        let mut cancelled = pin!(cancelled);
-        loop {
-            let invitation = tokio::select! {
-                invitation = invitations.next() => invitation,
-                () = &mut cancelled => bail!("shut down before an invitation"),
-            };
-
-            match (self.id, invitation.id) {
-                (Some(own), Some(asked)) if own != asked => {
-                    let cause = format!("the node has id {own}, by its --id or certificate");
-                    tracing::warn!("declined an invitation as node {asked}: {cause}");
-                    invitation.declined(cause);
+        match request.await {
+            Ok(remote) if remote.cluster() == status.cluster => {
+                match remote
+                    .members
+                    .iter()
+                    .rfind(|listed| listed.number == status.id)
+                {
+                    Some(listed) if listed.raft_id != status.raft_id => return false,
+                    Some(_) => {}
+                    None => has_left = true,
                 }
-                _ => return self.accept(invitation).await,
             }
+            Ok(_) => {}
+            Err(e) => has_left |= e.kind() == ErrorKind::Removed,
         }
     }
-
-    /// Joins the cluster of an invitation, and reports the result to the inviting member.
-    async fn accept(self, invitation: Invitation) -> anyhow::Result<Node<Machine>> {
-        let mut options = JoinOptions::default();
-        options.id = self.id.or(invitation.id);
-        options.promote = invitation.promote;
-
-        match self.join(invitation.members.clone(), options).await {
-            Ok(node) => {
-                invitation.joined(node.id());
-                Ok(node)
-            }
-            Err(e) => {
-                let cause = describe(e.as_ref());
-                match e.downcast_ref() {
-                    Some(StartError::Join(RequestError::OutcomeUnknown)) => {
-                        invitation.outcome_unknown(cause)
-                    }
-                    _ => invitation.failed(cause),
-                }
-                Err(e)
-            }
-        }
-    }
+    has_left
 }

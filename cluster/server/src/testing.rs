@@ -1,30 +1,29 @@
-//! Clusters in one process, for tests of this crate and of its clients.
+//! Clusters in one process and in several, for tests of this crate and of its clients.
+
+mod nodes;
+mod process;
+mod servers;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use raft_rocks::{RaftMachineStorage, StoreOptions};
-use raft_rocks_cluster_testkit::{Member, Nodes, free_address};
-use raft_rocks_driver::{Node, store_options};
+pub use raft_rocks_testkit::free_address;
 use raft_rocks_testkit::{small_files, until};
 use tracing_subscriber::filter::LevelFilter;
 
+pub use self::nodes::Nodes;
+pub use self::process::{Process, Signal, command};
+pub use self::servers::{Server, Servers};
 use crate::instance::Instance;
-use crate::kv::{FAMILY, Machine};
+use crate::kv::FAMILY;
 use crate::settings::config::{Config, Durability, Settings};
-
-impl Member for Instance {
-    type Machine = Machine;
-
-    fn node(&self) -> &Node<Machine> {
-        Instance::node(self)
-    }
-}
+use crate::status::NodeStatus;
 
 /// Nodes with their own directories, by id. Every method panics when a node fails.
 pub struct Cluster {
     /// The running nodes.
-    pub nodes: Nodes<Instance>,
+    pub nodes: Nodes,
     /// Addresses for clients and for nodes, which a restarted node keeps.
     addresses: BTreeMap<u64, (String, String)>,
     /// Changes the settings of each node before it starts.
@@ -140,10 +139,7 @@ impl Cluster {
 
     /// Returns whether a node knows that it is a voter.
     pub async fn is_voter(&self, id: u64) -> bool {
-        let status = self.nodes[&id].node().status().await.expect("a status");
-        // The node's current id differs from `id` if it has lost its store.
-        let voters = status.raft.conf_state.get_voters();
-        voters.contains(&status.raft.id.0)
+        NodeStatus::from(self.nodes[&id].node().status()).is_voter()
     }
 
     /// Waits until a node is a voter.
@@ -181,8 +177,7 @@ impl Cluster {
 pub fn change_value(dir: &Path, key: &str) {
     let mut options = StoreOptions::default();
     options.column_families = vec![FAMILY.to_owned()];
-    let store =
-        RaftMachineStorage::open_or_create(dir.join("store"), store_options(options)).unwrap();
+    let store = RaftMachineStorage::open_or_create(dir.join("store"), options).unwrap();
 
     let database = store.store().database();
     // The rows of all values begin with `k`.

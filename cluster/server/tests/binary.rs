@@ -14,10 +14,9 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use expect_test::expect_file;
-use raft_rocks_cluster_testkit::{Server, Signal, command, free_address};
-use raft_rocks_driver::NodeNumber;
-use raft_rocks_driver_grpc::Party;
-use raft_rocks_driver_grpc::certs::Authority;
+use raft_rocks_grpc::Party;
+use raft_rocks_grpc::certs::Authority;
+use raft_rocks_server::testing::{Server, Signal, command, free_address};
 use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::until_blocking;
 use tempfile::TempDir;
@@ -127,10 +126,10 @@ fn unchanged_command_lines_keep_the_data_when_all_volumes_are_replaced() {
     let clients = addresses();
     let peers = addresses();
     let http = addresses();
-    let members = format!("1={},2={},3={}", peers[0], peers[1], peers[2]);
+    let members = peers.join(",");
 
     let start = |at: usize| {
-        let own = authority.issue(&Party::Node(NodeNumber(at as u64 + 1)));
+        let own = authority.issue(Party::Node(at as u64 + 1));
         let own = own.unwrap();
         let ca = &authority.pem().certificate;
         let mut command = program();
@@ -139,7 +138,7 @@ fn unchanged_command_lines_keep_the_data_when_all_volumes_are_replaced() {
             fs::write(&file, pem).unwrap();
             command.arg(format!("--tls-{name}")).arg(file);
         }
-        command.args(["--members", &members, "--tick-ms", "20"]);
+        command.args(["--join", &members, "--tick-ms", "20"]);
         command.args(["--http-listen", &http[at]]);
         let data = dir.path().join(at.to_string());
         Server::start_at(&mut command, &data, &clients[at], &peers[at])
@@ -157,9 +156,10 @@ fn unchanged_command_lines_keep_the_data_when_all_volumes_are_replaced() {
 
     let first = start(0);
     let second = start(1);
-    first.wait_for_line(&format!("node 3 at {} (no answer)", peers[2]), 1);
+    first.wait_for_line(&format!("cannot connect to {}", peers[2]), 1);
     assert_eq!(end(first, Signal::SIGTERM).0, Some(0));
     let mut servers = [start(0), second, start(2)];
+    servers[0].init(Some(&authority.issue_tls(Party::Client).unwrap()));
     (0..3).for_each(until_ready);
 
     for (at, server) in servers.iter_mut().enumerate() {
@@ -182,9 +182,9 @@ fn node_warns_of_a_listed_host_with_another_cluster() {
     let [mut first, second] = ["1", "2"].map(|id| start(&dir.path().join(id), &["--id", id]));
     first.until_reply("SET a b", "+OK\r\n");
     first.kill();
-    let members = format!("1={},2={}", first.peers, second.peers);
-    let first = start(&first.dir, &["--id", "1", "--members", &members]);
-    first.wait_for_line("has another cluster", 1);
+    let members = format!("{},{}", first.peers, second.peers);
+    let first = start(&first.dir, &["--id", "1", "--join", &members]);
+    first.wait_for_line("belongs to another cluster", 1);
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn grown_node_without_a_list_warns() {
     let dir = scratch();
     let first = start(&dir.path().join("1"), &[]);
     let _second = start(&dir.path().join("2"), &["--join", &first.peers]);
-    first.wait_for_line("list all nodes in --members", 1);
+    first.wait_for_line("list all nodes in --join", 1);
 }
 
 /// The limit of clients is derived from that of the file descriptors.
@@ -216,7 +216,7 @@ fn clients_learn_how_many_may_connect() {
 fn client_without_tls_is_logged() {
     let dir = scratch();
     let pem = Authority::new("blue").unwrap();
-    let pem = pem.issue(&Party::Node(NodeNumber(1))).unwrap();
+    let pem = pem.issue(Party::Node(1)).unwrap();
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);
         fs::write(&path, text).unwrap();
@@ -417,7 +417,10 @@ fn invalid_options_exit_with_2() {
         &["--durability", "extreme"],
         &["--id", "x"],
         &["--id", "0"],
-        &["--snapshot-entries", "0"],
+        &["--snapshot-entries", "1"],
+        &["--digest-entries", "1"],
+        &["--on-corruption", "heal"],
+        &["--replace"],
         &["--force-new-cluster", "xy"],
         &["--config", nothing],
         &["--config", &unknown],
@@ -429,10 +432,7 @@ fn invalid_options_exit_with_2() {
         &["--tls-ca", nothing],
         &tls,
         &["--await-invitation", "--join", "127.0.0.1:1"],
-        &["--members", "1=a"],
         &["--members", "1=a:1"],
-        &["--members", "1=a:1", "--id", "2"],
-        &["--members", "1=a:1", "--join", "a:1"],
         &["certs", "--cluster", "x", "--dir", nothing],
     ] {
         let (code, text) = run(arguments);
@@ -686,7 +686,6 @@ fn unusable_directory_is_refused_with_its_cause() {
     }
 }
 
-/// Regression: the server created its cluster again, and the counter began at 0.
 #[test]
 fn only_node_returns_from_a_backup_after_the_loss_of_its_store() {
     let root = scratch();
@@ -708,16 +707,58 @@ fn only_node_returns_from_a_backup_after_the_loss_of_its_store() {
 
     count(&[], ":1\r\n");
     fs::rename(&store, &backup).unwrap();
-    let text = refusal();
-    assert!(text.contains("restore a backup"), "{text}");
-
     raft_rocks::RaftStore::restore(&backup, &store).unwrap();
     let text = refusal();
     let (_, cluster) = text.split_once("--force-new-cluster ").unwrap();
     count(&["--force-new-cluster", &cluster[..32]], ":2\r\n");
 
     fs::remove_dir_all(&store).unwrap();
-    refusal();
-    fs::remove_file(dir.join("member.toml")).unwrap();
     count(&[], ":1\r\n");
+}
+
+#[test]
+fn directory_of_the_former_server_is_refused_unchanged() {
+    // A restored backup lacks the record.
+    for has_record in [true, false] {
+        let dir = scratch();
+        let mut options = raft_rocks_testkit::small_files();
+        if has_record {
+            fs::write(dir.path().join("member.toml"), "").unwrap();
+        } else {
+            options.column_families = vec!["raft-driver".to_owned()];
+        }
+        raft_rocks::RaftStore::open_or_create(dir.path().join("store"), options).unwrap();
+
+        let contents = || {
+            let mut archive = tar::Builder::new(Vec::new());
+            archive.append_dir_all("node", dir.path()).unwrap();
+            archive.into_inner().unwrap()
+        };
+        let before = contents();
+
+        let (code, text) = run(&["--dir", dir.path().to_str().unwrap()]);
+        assert_eq!(code, Some(1), "{text}");
+        assert!(text.contains("an earlier version of the server"), "{text}");
+        assert!(contents() == before);
+    }
+}
+
+#[test]
+fn variable_of_a_removed_option_is_refused() {
+    let mut command = program();
+    command
+        .arg("--dir=/dev/null/x")
+        .env("RAFT_ROCKS_MEMBERS", "1=a:1");
+    assert_eq!(command.output().unwrap().status.code(), Some(2));
+}
+
+#[test]
+fn empty_node_that_other_machines_reach_waits_for_init() {
+    let dir = scratch();
+    let flags = ["--advertise", "node.invalid:7482", "--insecure"];
+    let server = Server::start(program().args(flags), &dir.path().join("node"));
+    server.wait_for_line("waiting for a cluster", 1);
+
+    server.init(None);
+    server.until_reply("SET a 1", "+OK\r\n");
 }

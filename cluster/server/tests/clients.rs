@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use common::Cluster;
-use raft_rocks_driver_grpc::certs::Authority;
+use raft_rocks_grpc::certs::Authority;
 use raft_rocks_server::settings::client_tls::ClientTls;
 use raft_rocks_testkit::environment::skip;
 
@@ -241,7 +241,7 @@ async fn curl_works() {
             (&["-fsS", &format!("{url}/cluster")], "\"from_leader\":true"),
             (
                 &["-fsS", &format!("{url}/metrics")],
-                "raft_rocks_driver_groups_without_leader 0",
+                "raft_rocks_server_without_leader 0",
             ),
             (
                 &[
@@ -351,19 +351,29 @@ async fn local_cluster_of_the_documents_starts_as_one_block() {
         .filter_map(|block| Some(block.split_once("```")?.0))
         .collect();
 
-    let build = "cargo build --release -p raft-rocks-server\n";
+    let build = "cargo build --release -p raft-rocks-server -p raft-rocks-ctl --features raft-rocks-ctl/cluster\n";
     assert!(commands.contains(build), "{commands}");
     let commands = commands.replace(build, "").replace(
         "target/release/raft-rocks-server",
         env!("CARGO_BIN_EXE_raft-rocks-server"),
     );
 
+    // This package cannot build the tool, so the test makes the tool's call.
+    let init = "target/release/raft-rocks-ctl init --node 127.0.0.1:7182";
+    assert!(commands.contains(init), "{commands}");
+    let commands = commands.replace(init, "true");
+    let init = common::until("the new cluster", async || {
+        let client = raft_rocks_grpc::AdminClient::connect("127.0.0.1:7182", None).await;
+        client.ok()?.init().await.ok()
+    });
+
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().display();
     let script = format!(
         "set -e; cd '{dir}'; trap 'kill $(jobs -p); wait' EXIT; exec 2>server.log\n{commands}"
     );
-    let text = run("timeout", &["60", "bash", "-c", &script]).await;
+    let arguments = ["60", "bash", "-c", &script];
+    let (text, ()) = tokio::join!(run("timeout", &arguments), init);
     let text = text.unwrap();
     let expected = "OK\nblue\nblue{\"cluster_id\":";
     assert!(text.contains(expected), "{text}");

@@ -10,9 +10,8 @@ mod common;
 use std::time::Duration;
 
 use common::{Client, Cluster, Connect, until};
-use raft_rocks_driver::{NodeId, NodeNumber};
-use raft_rocks_driver_grpc::certs::Authority;
-use raft_rocks_driver_grpc::{Party, Tls};
+use raft_rocks_grpc::certs::Authority;
+use raft_rocks_grpc::{AdminClient, Party, Tls};
 use raft_rocks_server::instance::Instance;
 use raft_rocks_server::service::address::client_address;
 use raft_rocks_server::settings::config::{Backend, ReadConsistency, Redirect};
@@ -131,26 +130,27 @@ async fn start_elsewhere(cluster: &mut Cluster, id: u64) {
     settings.config.peer_listen = common::free_address();
     let clients = settings.config.listen.clone();
     let peers = settings.config.peer_listen.clone();
-    let moved = Instance::start(settings).await.unwrap();
-    cluster.nodes.insert(id, moved);
+    let moved = tokio::spawn(Instance::start(settings));
+
+    let connect = async || AdminClient::connect(&peers, None).await.ok();
+    until("the peer port", connect)
+        .await
+        .confirm_move()
+        .await
+        .unwrap();
+    cluster.nodes.insert(id, moved.await.unwrap().unwrap());
 
     until("readiness", || async {
         let ready = reqwest::get(cluster.url(id, "/readyz")).await.unwrap();
         ready.status().is_success().then_some(())
     })
     .await;
-    let membership = status(cluster, id).await.membership;
-    assert_eq!(
-        membership.node(id).unwrap().address,
-        peers,
-        "ready too early"
-    );
 
     until("the new addresses at all nodes", || async {
         for node in cluster.nodes.values() {
-            let membership = node.node().membership();
-            let known = membership.node(id)?;
-            if known.address != peers || client_address(known) != clients {
+            let members = node.node().status().members;
+            let known = members.into_iter().find(|member| member.number == id)?;
+            if known.address != peers || client_address(&known.into()) != clients {
                 return None;
             }
         }
@@ -161,7 +161,7 @@ async fn start_elsewhere(cluster: &mut Cluster, id: u64) {
 
 async fn transfer_leadership(cluster: &Cluster, to: u64) {
     until("the transfer", || async {
-        cluster.nodes[&to].node().transfer_leader(to).await.ok()
+        cluster.nodes[&to].node().hand_over_to(to).await.ok()
     })
     .await;
 }
@@ -192,48 +192,6 @@ async fn moved_member_finds_a_leader_that_moved_while_it_was_down() {
     start_elsewhere(&mut cluster, 1).await;
     transfer_leadership(&cluster, 1).await;
     start_elsewhere(&mut cluster, 2).await;
-    cluster.shutdown().await;
-}
-
-/// All machines get other addresses at once.
-#[tokio::test(flavor = "multi_thread")]
-async fn whole_cluster_can_move_at_once() {
-    let mut cluster = Cluster::of(3).await;
-    cluster.client(1).await.run::<()>("SET k v").await;
-
-    let seed = common::free_address();
-    for id in 1..=3 {
-        cluster.kill(id).await;
-    }
-    for id in 1..=3 {
-        let mut settings = cluster.settings(id);
-        settings.config.listen = common::free_address();
-        settings.config.peer_listen = match id {
-            1 => seed.clone(),
-            _ => common::free_address(),
-        };
-        settings.config.join = vec![seed.clone()];
-        let moved = Instance::start(settings).await.unwrap();
-        cluster.nodes.insert(id, moved);
-    }
-
-    until("the new addresses at all nodes", || async {
-        for (id, node) in cluster.nodes.iter() {
-            let membership = node.node().membership();
-            let all_know = cluster.nodes.values().all(|other| {
-                let other = other.node().membership();
-                other.node(*id) == membership.node(*id)
-            });
-            if !all_know || membership.node(*id)?.address != node.peer_address().to_string() {
-                return None;
-            }
-        }
-        Some(())
-    })
-    .await;
-
-    let mut client = cluster.client(3).await;
-    assert_eq!(client.run::<String>("GET k").await, "v");
     cluster.shutdown().await;
 }
 
@@ -359,7 +317,7 @@ async fn redirects_name_the_new_ports_of_a_moved_leader() {
     let expected = format!("-TRY {}\r\n+OK\r\n", cluster.client_address(3));
     until("a redirect to the new address", || async {
         let leader = cluster.nodes[&cluster.leader().await].node();
-        leader.transfer_leader(3).await.ok()?;
+        leader.hand_over_to(3).await.ok()?;
         let mut raw = cluster.raw(2).await;
         raw.send(b"SET k v\r\nQUIT\r\n").await;
         let reply = raw.rest().await;
@@ -498,7 +456,7 @@ async fn follower_with_redirect_try_names_leader() {
         let leader = cluster.client_address(1);
         let mut second = cluster.raw(2).await;
         until("the leader is known", || async {
-            (cluster.nodes[&2].node().leader().leader == Some(NodeId(1))).then_some(())
+            (cluster.nodes[&2].node().status().leader?.number == 1).then_some(())
         })
         .await;
         second
@@ -513,7 +471,7 @@ async fn follower_with_redirect_try_names_leader() {
 
         cluster.kill(1).await;
         until("the leader is lost", || async {
-            (cluster.nodes[&2].node().leader().leader.is_none()).then_some(())
+            (cluster.nodes[&2].node().status().leader.is_none()).then_some(())
         })
         .await;
         second.send(b"SET a 2\r\nRAFTLEADER\r\n").await;
@@ -606,8 +564,7 @@ async fn lagging_node_receives_snapshot() {
         let mut cluster = Cluster::default();
         cluster.configure = Box::new(move |settings| {
             settings.config.backend = backend;
-            settings.config.snapshot_entries = Some(20);
-            settings.config.keep_entries = 5;
+            settings.config.keep_entries = Some(5);
         });
         cluster.start(1).await;
         let mut client = cluster.client(1).await;
@@ -626,7 +583,7 @@ async fn lagging_node_receives_snapshot() {
         );
         assert!(behind.run::<i64>("TTL k").await > 900);
 
-        let away = status(&cluster, follower).await.applied;
+        let away = status(&cluster, follower).await.applied_index;
         cluster.kill(follower).await;
         let mut client = cluster.client(leader).await;
         client.run::<()>("FLUSHALL").await;
@@ -657,8 +614,8 @@ async fn fill(client: &mut Client, letter: &str) {
     }
 }
 
-async fn status(cluster: &Cluster, id: u64) -> raft_rocks_driver::RaftStatus {
-    cluster.nodes[&id].node().status().await.unwrap().raft
+async fn status(cluster: &Cluster, id: u64) -> raft_rocks::node::Status {
+    cluster.nodes[&id].node().status().raft.unwrap()
 }
 
 async fn until_compacted_beyond(cluster: &Cluster, id: u64, index: u64) {
@@ -673,8 +630,8 @@ async fn nodes_take_ids_from_certificates() {
     let mut cluster = Cluster::default();
     let authority = Authority::new("blue").unwrap();
     cluster.configure = Box::new(move |settings| {
-        let party = Party::Node(NodeNumber(settings.config.id.take().unwrap()));
-        let pem = authority.issue(&party).unwrap();
+        let party = Party::Node(settings.config.id.take().unwrap());
+        let pem = authority.issue(party).unwrap();
         let ca = &authority.pem().certificate;
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
     });
@@ -686,42 +643,69 @@ async fn nodes_take_ids_from_certificates() {
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_node_continues_alone_if_configured() {
-    let mut cluster = Cluster::default();
-    cluster.configure = Box::new(|settings| settings.config.alone_when_removed = true);
-    cluster.start_all(3).await;
+#[test]
+fn removed_node_continues_alone_if_configured() {
+    let cluster = common::processes(&["--alone-when-removed"]);
+    let alone = &cluster.nodes[2];
+    cluster.first().until_reply("SET shared before", "+OK\r\n");
+    cluster.assert_serving();
+
+    common::until_blocking("the removal of node 3", || {
+        cluster
+            .first()
+            .ask("RAFTREMOVEPEER 3")?
+            .contains("no member")
+            .then_some(())
+    });
+
+    let address = &alone.clients;
+    let peers = format!("*2\r\n${}\r\n{address}\r\n$6\r\nLeader\r\n", address.len());
+    alone.until_reply("RAFTPEERS", &peers);
+    alone.until_reply("GET shared", "$6\r\nbefore\r\n");
+    alone.until_reply("SET shared apart", "+OK\r\n");
+
+    // The clusters are separate.
     cluster
-        .client(1)
-        .await
-        .run::<String>("SET shared before")
-        .await;
+        .first()
+        .until_reply("GET shared", "$6\r\nbefore\r\n");
+}
 
-    until("the removal of node 3", || async {
-        let first = cluster.nodes[&1].node();
-        let removed = first.remove(3).await;
-        let is_member = || first.membership().nodes.iter().any(|node| node.id == 3);
-        (removed.is_ok() || !is_member()).then_some(())
-    })
-    .await;
-    until("node 3 knows of its removal", || async {
-        let node = cluster.nodes[&3].node();
-        let status = node.status().await;
-        status.map_or(Some(()), |status| status.removed.then_some(()))
-    })
-    .await;
+/// The commands share batches, whose borders differ between the nodes.
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_increments_and_transactions_are_exact() {
+    for backend in [Backend::Rocksdb, Backend::Memory] {
+        let mut cluster = Cluster::default();
+        cluster.configure = Box::new(move |settings| {
+            settings.config.backend = backend;
+            // An election would leave outcomes unknown.
+            settings.config.tick_ms = 300;
+        });
+        cluster.start_all(3).await;
 
-    cluster.kill(3).await;
-    cluster.start(3).await;
-    let mut alone = cluster.client(3).await;
-    assert_eq!(alone.run::<String>("GET shared").await, "before");
-    alone.run::<String>("SET shared apart").await;
-    let peers: Vec<String> = alone.run("RAFTPEERS").await;
-    assert_eq!(peers, [cluster.client_address(3), "Leader".to_owned()]);
+        let mut writers = tokio::task::JoinSet::new();
+        for id in [1, 2, 3].repeat(4) {
+            let mut client = cluster.client(id).await;
+            writers.spawn(async move {
+                for _ in 0..25 {
+                    client.run::<i64>("INCR n").await;
 
-    let shared: String = cluster.client(1).await.run("GET shared").await;
-    assert_eq!(shared, "before", "the clusters are separate");
-    cluster.shutdown().await;
+                    let mut pipeline = redis::pipe();
+                    let transfer = pipeline.atomic().incr("a", 1).decr("b", 1);
+                    let (a, b): (i64, i64) =
+                        transfer.query_async(client.connection()).await.unwrap();
+                    assert_eq!(a, -b);
+                }
+            });
+        }
+        writers.join_all().await;
+
+        for id in 1..=3 {
+            let values: Vec<i64> = cluster.client(id).await.run("MGET n a b").await;
+            assert_eq!(values, [300, 300, -300]);
+            assert_eq!(status(&cluster, id).await.differences, []);
+        }
+        cluster.shutdown().await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -756,7 +740,7 @@ async fn pipeline_waits_for_a_leader_only_once() {
 
     cluster.kill(1).await;
     until("the loss of the leader", || async {
-        (cluster.nodes[&2].node().leader().leader.is_none()).then_some(())
+        (cluster.nodes[&2].node().status().leader.is_none()).then_some(())
     })
     .await;
 

@@ -8,7 +8,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use raft_rocks_cluster_testkit::{Server, command, free_address};
+use raft_rocks_server::testing::{Server, command, free_address};
 use raft_rocks_testkit::scratch;
 
 /// The directories and peer addresses of three servers.
@@ -23,11 +23,10 @@ impl Site {
         Site { dir, peers }
     }
 
-    fn start(&self, id: usize) -> Server {
-        let [first, second, third] = &self.peers;
+    fn start(&self, id: usize, flags: &[&str]) -> Server {
         let mut server = command(env!("CARGO_BIN_EXE_raft-rocks-server"), None);
         server.args(["--id", &id.to_string()]);
-        server.args(["--members", &format!("1={first},2={second},3={third}")]);
+        server.args(["--join", &self.peers.join(",")]).args(flags);
 
         let clients = free_address().unwrap().to_string();
         let dir = self.dir.join(id.to_string());
@@ -51,15 +50,15 @@ fn assert_only_keys(servers: &[Server], prefixes: &[&str]) {
     }
 }
 
-/// At the end, copy 3 has no store, and a record with the addresses of the originals. Its own
-/// original is down, so they would accept it as a replacement.
+/// The copies wait for an operator, who forms a cluster from one of them.
 #[test]
 fn copies_and_originals_keep_their_own_writes() {
     let dir = scratch().unwrap();
     let production = Site::new(dir.path().join("production"));
     let staging = Site::new(dir.path().join("staging"));
     std::fs::create_dir(&production.dir).unwrap();
-    let mut originals = [1, 2, 3].map(|id| production.start(id));
+    let mut originals = [1, 2, 3].map(|id| production.start(id, &[]));
+    originals[0].init(None);
     write_keys(&originals[0], "common");
     assert_only_keys(&originals, &["common"]);
 
@@ -69,22 +68,26 @@ fn copies_and_originals_keep_their_own_writes() {
         .args([&production.dir, &staging.dir])
         .status();
     assert!(copied.unwrap().success());
-    let mut originals = Vec::from([1, 2, 3].map(|id| production.start(id)));
+    let originals = Vec::from([1, 2, 3].map(|id| production.start(id, &[])));
 
     let mut copies = Vec::new();
     for (id, prefix) in [(2, "a"), (3, "b"), (1, "c")] {
-        copies.push(staging.start(id));
+        let copy = staging.start(id, &[]);
+        copy.wait_for_line("confirm-move", 1);
+        copies.push(copy);
         write_keys(&originals[0], prefix);
     }
+    drop(copies);
+
+    let line = originals[0].wait_for_line("is already a member of cluster", 1);
+    let cluster = line.rsplit(' ').next().unwrap();
+    let mut copies = vec![staging.start(1, &["--force-new-cluster", cluster])];
+    for id in [2, 3] {
+        std::fs::remove_dir_all(staging.dir.join(id.to_string())).unwrap();
+        copies.push(staging.start(id, &[]));
+    }
+
     write_keys(&copies[0], "staging");
     assert_only_keys(&originals, &["common", "a", "b", "c"]);
-    assert_only_keys(&copies, &["common", "staging"]);
-
-    originals[2].kill();
-    copies[1].kill();
-    std::fs::remove_dir_all(copies[1].dir.join("store")).unwrap();
-    let [record, copy] = [&originals[2], &copies[1]].map(|server| server.dir.join("member.toml"));
-    std::fs::copy(record, copy).unwrap();
-    copies[1] = staging.start(3);
     assert_only_keys(&copies, &["common", "staging"]);
 }

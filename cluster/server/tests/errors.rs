@@ -7,37 +7,41 @@
 
 mod common;
 
-use std::io;
-
 use common::{Cluster, Connect};
 use expect_test::expect_file;
-use raft_rocks_driver::{NodeId, NodeInfo, RequestError};
-use raft_rocks_server::kv::{CommandError, Machine, MemoryRows};
+use raft_rocks::node::MachineTester;
+use raft_rocks_server::kv::{CommandError, Machine};
 use raft_rocks_server::resp::FramingError;
 use raft_rocks_server::service::admin::AdminError;
 use raft_rocks_server::service::frontend::FrontendError;
+use raft_rocks_server::status::NodeInfo;
 use reqwest::{Client, Method};
 
 #[test]
 fn error_types() {
-    let node = || Some(Box::new(NodeInfo::new(2, "")));
+    let node = || {
+        Some(Box::new(NodeInfo {
+            id: 2,
+            ..NodeInfo::default()
+        }))
+    };
     let errors: [&dyn std::error::Error; 18] = [
         &FrontendError::NotLeader(node()),
         &FrontendError::NotLeader(None),
-        &FrontendError::Request(RequestError::Busy),
+        &FrontendError::OutcomeUnknown,
         &FrontendError::ResultLost(None),
         &FrontendError::ResultLost(Some("malformed".to_owned())),
         &AdminError::UnknownMember("a:1".to_owned()),
         &AdminError::AmbiguousAddress {
             address: "a:1".to_owned(),
-            ids: vec![NodeId(1), NodeId(2)],
+            ids: vec![1, 2],
         },
         &AdminError::OtherId {
             address: "a:1".to_owned(),
-            found: NodeId(2),
-            expected: NodeId(3),
+            found: 2,
+            expected: 3,
         },
-        &AdminError::IsVoter(NodeId(2)),
+        &AdminError::IsVoter(2),
         &CommandError::Version(9),
         &CommandError::Malformed("too short".to_owned()),
         &FramingError::Inline(10),
@@ -52,10 +56,10 @@ fn error_types() {
     expect_file!["golden/error_types.txt"].assert_eq(&report);
 }
 
-fn restore_error() -> io::Error {
-    use raft_rocks_driver::BatchMachine as _;
-    let mut machine = Machine::open(MemoryRows::default()).unwrap();
-    machine.restore_from(1, &mut &b"nonsense"[..]).unwrap_err()
+fn restore_error() -> raft_rocks::Error {
+    MachineTester::new(Machine::in_memory())
+        .restore(b"nonsense")
+        .unwrap_err()
 }
 
 /// The texts of Redis itself are in the unit tests of `resp/table.rs`.

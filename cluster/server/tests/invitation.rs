@@ -41,16 +41,15 @@ impl Waiting {
     /// Waits until the node has joined and returns its id.
     async fn joined(self, cluster: &mut Cluster) -> u64 {
         let instance = self.starting.await.unwrap().unwrap();
-        let id = instance.node().id();
-        cluster.nodes.insert(id.0, instance);
-        id.0
+        let id = instance.node().status().number.unwrap();
+        cluster.nodes.insert(id, instance);
+        id
     }
 }
 
 /// Returns whether node 1 knows a node as a voter.
 async fn is_voter(cluster: &Cluster, id: u64) -> bool {
-    let status = cluster.nodes[&1].node().status().await.unwrap().raft;
-    status.conf_state.get_voters().contains(&id)
+    cluster.nodes[&1].node().status().voters().contains(&id)
 }
 
 async fn post(url: String, body: Value) -> (u16, Value) {
@@ -124,7 +123,7 @@ async fn member_ignores_await_invitation_after_restart() {
 
     cluster.kill(2).await;
     let back = Instance::start(settings).await.unwrap();
-    assert_eq!(back.node().id(), 2);
+    assert_eq!(back.node().status().number.unwrap(), 2);
     drop(client);
     cluster.nodes.insert(2, back);
     cluster.shutdown().await;

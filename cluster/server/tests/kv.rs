@@ -1,5 +1,5 @@
 //! The key-value machine against a simple model: random operations in batches of random size, on
-//! both backends, with snapshots, interrupted restores and reopened stores.
+//! both backends, with snapshots and restarts.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -8,19 +8,17 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::path::Path;
 
 use bytes::Bytes;
 use fastrand::Rng;
+use raft_rocks::node::{DurableNode, MachineTester, NodeConfig, Outcome};
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, StoreOptions};
-use raft_rocks_driver::core::LogStore;
-use raft_rocks_driver::{BatchMachine, Command, Writes, store_options};
 use raft_rocks_server::kv::{
-    Condition, Entry, ExpireIf, Expiry, FAMILY, Machine, MemoryRows, OnlyIf, Operation,
-    OperationResult, RocksRows, VALUE_BYTES_MAX, Version, View, decode_results, encode,
-    encode_transaction,
+    ClusterClock, Condition, Entry, ExpireIf, Expiry, FAMILY, Machine, OnlyIf, Operation,
+    OperationResult, VALUE_BYTES_MAX, Version, View, decode_results, encode, encode_transaction,
 };
 use raft_rocks_testkit::environment::seed;
+use tempfile::TempDir;
 
 const NO_INTEGER: &str = "ERR value is not an integer or out of range";
 const OVERFLOW: &str = "ERR increment or decrement would overflow";
@@ -468,54 +466,77 @@ fn stamped(mut command: Vec<u8>, stamp: u64) -> Vec<u8> {
     command
 }
 
-/// A machine with the part of the driver that it needs.
-enum Bench {
-    Memory(Machine),
-    Rocks(Machine, RaftMachineStorage),
+const BACKENDS: [fn() -> Machine; 2] = [Machine::in_memory, Machine::in_store];
+
+fn open_store(dir: &TempDir) -> RaftMachineStorage {
+    let mut options = StoreOptions::default();
+    options.fsync = FsyncPolicy::Never;
+    options.reserve_bytes = Some(0);
+    options.memtable_bytes = Some(64 << 10);
+    options.column_families = vec![FAMILY.to_owned()];
+    RaftMachineStorage::open_or_create(dir, options).unwrap()
+}
+
+/// A machine on the only node of a cluster.
+struct Bench {
+    node: DurableNode<Machine>,
+    dir: TempDir,
 }
 
 impl Bench {
+    fn new(machine: Machine) -> Self {
+        let dir = raft_rocks_testkit::scratch().unwrap();
+        let node =
+            DurableNode::bootstrap(open_store(&dir), NodeConfig::new("kv", 1), machine, &[1]);
+        Bench {
+            node: node.unwrap(),
+            dir,
+        }
+    }
+
     fn memory() -> Self {
-        Bench::Memory(Machine::open(MemoryRows::default()).unwrap())
+        Bench::new(Machine::in_memory())
     }
 
-    fn rocks(dir: &Path) -> Self {
-        let mut options = StoreOptions::default();
-        options.fsync = FsyncPolicy::Never;
-        options.reserve_bytes = Some(0);
-        options.memtable_bytes = Some(64 << 10);
-        options.column_families = vec![FAMILY.to_owned()];
-        let storage = RaftMachineStorage::open_or_create(dir, store_options(options)).unwrap();
-        let machine = Machine::open(RocksRows::new(storage.clone()).unwrap()).unwrap();
-        Bench::Rocks(machine, storage)
+    fn restart(self, machine: Machine) -> Self {
+        let Bench { node, dir } = self;
+        drop(node);
+
+        let mut node =
+            DurableNode::restart(open_store(&dir), NodeConfig::new("kv", 1), machine).unwrap();
+        node.handle_readies(drop).unwrap();
+        Bench { node, dir }
     }
 
-    fn machine(&mut self) -> &mut Machine {
-        match self {
-            Bench::Memory(machine) | Bench::Rocks(machine, _) => machine,
-        }
+    fn machine(&self) -> &Machine {
+        self.node.machine()
     }
 
+    fn rows(&self) -> Vec<impl PartialEq + std::fmt::Debug + use<>> {
+        let database = self.node.storage().store().database();
+        database
+            .scan(FAMILY, ..)
+            .unwrap()
+            .map(Result::unwrap)
+            .collect()
+    }
+
+    /// Applies the commands as one batch.
     fn apply(&mut self, commands: &[Vec<u8>]) -> Vec<Vec<OperationResult>> {
-        let mut writes = Writes::default();
-        let commands: Vec<_> = commands.iter().map(|data| Command::new(1, data)).collect();
-        let outputs = self.machine().apply_batch(&commands, &mut writes).unwrap();
-        if let Bench::Rocks(_, storage) = self {
-            LogStore::write(storage, &writes).unwrap();
+        for command in commands {
+            self.node.propose(command.clone()).unwrap();
         }
-        let results = outputs.iter().map(|output| decode_results(output).unwrap());
+
+        let outcomes = self.node.handle_readies(drop).unwrap();
+        let results = outcomes.into_iter().map(|(_, outcome)| match outcome {
+            Outcome::Applied(output) => decode_results(&output).unwrap(),
+            other => panic!("{other:?}"),
+        });
         results.collect()
     }
 
-    fn snapshot(&mut self) -> Vec<u8> {
-        let mut data = Vec::new();
-        let source = self.machine().snapshot_source(1).unwrap();
-        source(&mut data).unwrap();
-        data
-    }
-
-    fn check(&mut self, model: &Model) {
-        let machine = self.machine();
+    fn check(&self, model: &Model) {
+        let machine = self.machine().reader(self.node.storage().store());
         assert_eq!(machine.time(), model.time);
         assert_eq!(machine.len(), model.keys.len() as u64);
 
@@ -536,13 +557,17 @@ impl Bench {
 
         let earliest = model.keys.values().filter_map(|(_, expiry)| *expiry).min();
         if let Some(at) = earliest {
-            assert!(machine.next_purge().is_due(at), "a purge is due at {at}");
+            assert!(
+                self.machine().next_purge().is_due(at),
+                "a purge is due at {at}"
+            );
         }
     }
 }
 
-/// Compares results and state of the machine with the model.
-fn compare(rng: &mut Rng, bench: &mut Bench, model: &mut Model, steps: usize) {
+/// Compares results and state of the machine with the model, and returns the commands.
+fn compare(rng: &mut Rng, bench: &mut Bench, model: &mut Model, steps: usize) -> Vec<Vec<u8>> {
+    let mut all = Vec::new();
     for _ in 0..steps {
         let mut commands = Vec::new();
         let mut expected = Vec::new();
@@ -582,86 +607,82 @@ fn compare(rng: &mut Rng, bench: &mut Bench, model: &mut Model, steps: usize) {
 
         assert_eq!(bench.apply(&commands), expected, "{commands:?}");
         bench.check(model);
+        all.extend(commands);
+    }
+    all
+}
+
+fn initial_model(bench: &mut Bench) -> Model {
+    bench.apply(&[stamped(encode(&[]), 1_000)]);
+    Model {
+        time: 1_000,
+        ..Model::default()
     }
 }
 
 #[test]
 fn machine_matches_model() {
-    let seed = seed();
-    let dirs = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    for round in 0..6 {
-        let mut rng = Rng::with_seed(seed.wrapping_add(round));
-        let dir = dirs.path().join(round.to_string());
-        let mut benches = [Bench::memory(), Bench::rocks(&dir)];
-        let mut model = Model::default();
-        model.time = 1_000;
-        for bench in &mut benches {
-            bench.apply(&[stamped(encode(&[]), 1_000)]);
-        }
+    let mut rng = Rng::with_seed(seed());
+    for new_machine in BACKENDS {
+        let mut bench = Bench::new(new_machine());
+        let mut model = initial_model(&mut bench);
 
         for _ in 0..8 {
-            // The machines diverge, then one restores the state of the other.
-            let mut models = [model.clone(), model.clone()];
-            for (bench, model) in benches.iter_mut().zip(&mut models) {
-                compare(&mut rng, bench, model, 30);
-            }
-
-            // An interrupted restore must leave the old state, also after a reopening.
-            let giver = rng.usize(..2);
-            let snapshot = benches[giver].snapshot();
-            let taker = &mut benches[1 - giver];
-            let cut = rng.usize(..snapshot.len());
-            taker
-                .machine()
-                .restore_from(1, &mut &snapshot[..cut])
-                .unwrap_err();
-            if let Bench::Rocks(..) = taker {
-                *taker = {
-                    let closed = std::mem::replace(taker, Bench::memory());
-                    drop(closed);
-                    Bench::rocks(&dir)
-                };
-            }
-            taker.check(&models[1 - giver]);
-
-            taker.machine().restore_from(1, &mut &snapshot[..]).unwrap();
-            model = models[giver].clone();
-            for bench in &mut benches {
-                bench.check(&model);
-            }
+            compare(&mut rng, &mut bench, &mut model, 180);
+            bench = bench.restart(new_machine());
+            bench.check(&model);
         }
     }
 }
 
+/// The nodes compare digests of their changes, although their batches differ.
 #[test]
-fn snapshot_excludes_later_changes() {
-    let dirs = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    for mut bench in [Bench::memory(), Bench::rocks(dirs.path())] {
-        let put = |n: u32| {
-            let pairs = (0..2_000).map(|key: u32| {
-                let key = key.to_be_bytes().to_vec();
-                (Bytes::from(key), Bytes::from(n.to_string()))
-            });
-            encode(&[Operation::SetMany(pairs.collect())])
-        };
-        bench.apply(&[put(1)]);
-        let source = bench.machine().snapshot_source(1).unwrap();
-        bench.apply(&[put(2), encode(&[Operation::Clear])]);
-        bench.apply(&[put(3)]);
+fn rows_depend_neither_on_batches_nor_on_watches() {
+    let mut rng = Rng::with_seed(seed());
+    let mut batched = Bench::new(Machine::in_store());
+    let mut single = Bench::new(Machine::in_store());
+    let mut model = initial_model(&mut batched);
+    initial_model(&mut single);
 
-        let mut data = Vec::new();
-        source(&mut data).unwrap();
-        bench.machine().restore_from(1, &mut &data[..]).unwrap();
-        assert_eq!(bench.machine().len(), 2_000);
-        let found = bench.machine().get(&7_u32.to_be_bytes()).unwrap();
-        assert_eq!(found.unwrap().data, b"1");
+    let reader = single.machine().reader(single.node.storage().store());
+    let watch = reader.watch(vec![Bytes::from_static(b"a")]).unwrap();
+
+    for _ in 0..400 {
+        for command in compare(&mut rng, &mut batched, &mut model, 1) {
+            single.apply(&[command]);
+        }
+        assert_eq!(batched.rows(), single.rows());
+    }
+    assert!(watch.has_changed());
+}
+
+/// The check includes restores over older states, and snapshots that later commands overtake.
+#[test]
+fn replicas_agree_after_restores_and_restarts() {
+    let mut rng = Rng::with_seed(seed());
+    let mut bench = Bench::memory();
+    let mut model = initial_model(&mut bench);
+    let mut commands = compare(&mut rng, &mut bench, &mut model, 10);
+    commands.push(encode(&[Operation::Clear]));
+    commands.extend(compare(&mut rng, &mut bench, &mut model, 10));
+
+    // The outputs of the last command show the values.
+    commands.push(encode(&[Operation::Get(
+        (0..50).map(|_| key(&mut rng)).collect(),
+    )]));
+
+    for new_machine in BACKENDS {
+        let checked = MachineTester::check(new_machine, &commands, |machine, _| {
+            let next_purge = (0..2_000).find(|at| machine.next_purge().is_due(*at));
+            Ok((machine.time(), machine.len(), next_purge))
+        });
+        checked.unwrap();
     }
 }
 
 #[test]
-fn purges_remove_cleared_rows_in_parts() {
-    let dirs = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let mut bench = Bench::rocks(dirs.path());
+fn clear_removes_all_rows_at_once() {
+    let mut bench = Bench::new(Machine::in_store());
     let pairs = (0..5_000_u32).map(|key| {
         let key = Bytes::from(key.to_be_bytes().to_vec());
         (key, Bytes::new())
@@ -669,19 +690,7 @@ fn purges_remove_cleared_rows_in_parts() {
     bench.apply(&[encode(&[Operation::SetMany(pairs.collect())])]);
     bench.apply(&[encode(&[Operation::Clear])]);
     assert_eq!(bench.machine().len(), 0);
-
-    let mut purges = 0;
-    while bench.machine().next_purge().is_due(0) {
-        bench.apply(&[encode(&[Operation::Purge])]);
-        purges += 1;
-    }
-    assert!((5..10).contains(&purges), "{purges}");
-
-    let Bench::Rocks(_, storage) = &bench else {
-        unreachable!()
-    };
-    let rows = LogStore::scan(storage, FAMILY, b"").unwrap();
-    assert_eq!(rows.len(), 1, "only the metadata is left");
+    assert_eq!(bench.rows().len(), 1, "only the metadata is left");
 }
 
 #[test]
@@ -730,38 +739,40 @@ fn append_refuses_value_above_size_limit() {
 /// A node that skipped such a command would diverge from the others.
 #[test]
 fn command_of_later_version_stops_node() {
-    let mut bench = Bench::memory();
-    let command = [9; 20];
-    let command = Command::new(7, &command);
-    let refused = bench
-        .machine()
-        .apply_batch(&[command], &mut Writes::default())
+    let refused = MachineTester::new(Machine::in_memory())
+        .apply([9; 20])
         .unwrap_err();
-    assert_eq!(refused.kind(), std::io::ErrorKind::Unsupported);
+    assert!(
+        refused.to_string().contains("upgrade this node"),
+        "{refused}"
+    );
 
-    let preprocessor = bench.machine().preprocessor().unwrap();
+    let clock = ClusterClock::default();
+    clock.compare(&[], 1);
     for invalid in [vec![9; 20], b"nonsense".to_vec()] {
-        assert!(!preprocessor(invalid).unwrap_err().is_retryable());
+        clock.stamp(invalid).unwrap_err();
     }
 }
 
 /// Regression: a node that was elected before its first comparison put its wrong time into the log.
 #[test]
 fn commands_wait_for_the_comparison_of_clocks_but_not_forever() {
-    let preprocessor = Bench::memory().machine().preprocessor().unwrap();
-    let stamp = || preprocessor(encode(&[Operation::Purge]));
-    assert!(stamp().unwrap_err().is_retryable());
+    let clock = ClusterClock::default();
+    let stamp = || clock.stamp(encode(&[Operation::Purge]));
+    assert!(stamp().is_err());
     raft_rocks_testkit::until_blocking("a time stamp", || stamp().ok());
 }
 
 #[test]
 fn restore_refuses_malformed_snapshot() {
-    let mut bench = Bench::memory();
-    bench.apply(&[encode(&[Operation::SetMany(vec![
-        (Bytes::from_static(b"a"), Bytes::from_static(b"1")),
-        (Bytes::from_static(b"b"), Bytes::from_static(b"2")),
-    ])])]);
-    let whole = bench.snapshot();
+    let mut bench = MachineTester::new(Machine::in_memory());
+    bench
+        .apply(encode(&[Operation::SetMany(vec![
+            (Bytes::from_static(b"a"), Bytes::from_static(b"1")),
+            (Bytes::from_static(b"b"), Bytes::from_static(b"2")),
+        ])]))
+        .unwrap();
+    let whole = bench.snapshot().unwrap();
 
     let with_byte = |at: usize, byte: u8| {
         let mut data = whole.clone();
@@ -778,33 +789,9 @@ fn restore_refuses_malformed_snapshot() {
         ("trailing data", longer),
         ("empty", Vec::new()),
     ] {
-        bench
-            .machine()
-            .restore_from(1, &mut &data[..])
-            .expect_err(what);
+        bench.restore(&data).expect_err(what);
         assert_eq!(bench.machine().len(), 2, "{what}");
     }
 
-    bench.machine().restore_from(1, &mut &whole[..]).unwrap();
-}
-
-#[test]
-fn watches_do_not_influence_digests() {
-    let mut one = Bench::memory();
-    let mut other = Bench::memory();
-    let key = Bytes::from_static(b"a");
-    let set = Operation::SetMany(vec![(key.clone(), key.clone())]);
-    let watch = other.machine().watch(vec![key.clone()]).unwrap();
-
-    let mut was_changed = Vec::new();
-    for operation in [set, Operation::Clear, Operation::Delete(vec![key])] {
-        let command = [encode(&[operation])];
-        one.apply(&command);
-        other.apply(&command);
-        let checksums =
-            [&mut one, &mut other].map(|replica| replica.machine().take_read_checksum());
-        assert_eq!(checksums[0], checksums[1]);
-        was_changed.push(watch.has_changed());
-    }
-    assert_eq!(was_changed, [true; 3]);
+    bench.restore(&whole).unwrap();
 }

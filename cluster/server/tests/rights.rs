@@ -53,7 +53,7 @@ async fn commands_need_rights() {
                 ("RAFTSNAPSHOT", "+OK\r\n"),
                 ("RAFTTRANSFER 1", "+OK\r\n"),
                 ("RAFTREMOVEPEER 9", "-ERR no member"),
-                ("RAFTADDPEER x", "-ERR invalid address"),
+                ("RAFTADDPEER x", "-ERR \"x\" is no address"),
                 ("CONFIG GET databases", "*2\r\n"),
                 ("CLIENT KILL ID 99", ":0\r\n"),
                 ("CLIENT LIST", "$"),

@@ -4,8 +4,6 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::response::{IntoResponse, Response};
-use raft_rocks_driver::NodeId;
-use raft_rocks_driver_grpc::Newcomer;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -13,7 +11,7 @@ use super::backup::ARCHIVE_NAME;
 use super::error::{ApiError, Failures};
 use super::extract::{Binary, Body, Id, WholeNumber};
 use super::state::Started;
-use crate::service::admin;
+use crate::service::admin::{self, Newcomer};
 
 /// A node to be added.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -63,10 +61,10 @@ pub async fn add(
     Body(member): Body<NewMember>,
 ) -> Result<Json<AddedMember>, ApiError> {
     let mut newcomer = Newcomer::new(member.address);
-    newcomer.id = member.id.map(|WholeNumber(id)| NodeId(id));
+    newcomer.id = member.id.map(|WholeNumber(id)| id);
     newcomer.as_voter = member.voter.unwrap_or(true);
     let id = admin::add(&served.frontend, newcomer).await?;
-    Ok(Json(AddedMember { id: id.0 }))
+    Ok(Json(AddedMember { id }))
 }
 
 /// Remove a member, whose id is never used again
@@ -108,13 +106,12 @@ pub async fn transfer(
 pub async fn snapshot(
     Started(served): Started,
 ) -> Result<(StatusCode, Json<RequestedSnapshot>), ApiError> {
-    let node = served.frontend.node();
-    let status = node.status().await?;
-    node.snapshot_now();
+    let status = served.frontend.status();
+    admin::start_snapshot(&served.frontend);
 
     let requested = RequestedSnapshot {
         requested: true,
-        snapshot_index: status.raft.snapshot_index,
+        snapshot_index: status.snapshot_index,
     };
     Ok((StatusCode::ACCEPTED, Json(requested)))
 }
@@ -130,7 +127,7 @@ pub async fn snapshot(
     )
 )]
 pub async fn backup(Started(served): Started) -> Result<Response, ApiError> {
-    let id = served.frontend.node().id();
+    let id = served.frontend.status().id;
     let body = served.backups.create().await?;
     let name = format!("attachment; filename=\"{ARCHIVE_NAME}-of-node-{id}.tar\"");
     let headers = [

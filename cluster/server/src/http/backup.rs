@@ -13,7 +13,7 @@ use axum::body::Body;
 use axum::http::StatusCode;
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
-use raft_rocks::RaftMachineStorage;
+use raft_rocks::RaftStore;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -28,19 +28,19 @@ pub const ARCHIVE_NAME: &str = "raft-rocks-backup";
 
 /// Creates backups of a store, one at a time.
 pub struct Backups {
-    storage: Mutex<Option<RaftMachineStorage>>,
+    store: Mutex<Option<RaftStore>>,
     scratch: PathBuf,
     permit: Arc<Semaphore>,
 }
 
 impl Backups {
     /// Creates the copies below `dir`.
-    pub fn new(storage: RaftMachineStorage, dir: &Path) -> Self {
+    pub fn new(store: RaftStore, dir: &Path) -> Self {
         let scratch = dir.join(".backup-under-way");
         // A crash may have left a copy. If it cannot be removed, the next backup reports the error.
         let _ = remove(&scratch);
         Backups {
-            storage: Mutex::new(Some(storage)),
+            store: Mutex::new(Some(store)),
             scratch,
             permit: Arc::new(Semaphore::new(1)),
         }
@@ -48,12 +48,12 @@ impl Backups {
 
     /// Returns the error that has poisoned the store.
     pub fn store_failure(&self) -> Option<raft_rocks::Error> {
-        self.storage.lock().as_ref()?.store().health().failure
+        self.store.lock().as_ref()?.health().failure
     }
 
     /// Releases the store, after a backup in progress.
     pub async fn close(&self) {
-        self.storage.lock().take();
+        self.store.lock().take();
         let _ = self.permit.acquire().await;
     }
 
@@ -83,8 +83,8 @@ impl Backups {
             let message = "another backup is in progress; retry when it has ended";
             ApiError::new(StatusCode::CONFLICT, message)
         })?;
-        let storage = self.storage.lock().clone();
-        let storage = storage.ok_or_else(|| ApiError::unavailable("the node is shutting down"))?;
+        let store = self.store.lock().clone();
+        let store = store.ok_or_else(|| ApiError::unavailable("the node is shutting down"))?;
 
         let copy = StoreCopy {
             dir: self.scratch.clone(),
@@ -92,7 +92,6 @@ impl Backups {
         };
         let copied = tokio::task::spawn_blocking(move || {
             create_empty(&copy.dir)?;
-            let store = storage.store();
             store.backup(copy.store()).map_err(io::Error::other)?;
             Ok(copy)
         });

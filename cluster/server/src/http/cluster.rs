@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::http::StatusCode;
-use raft::StateRole;
-use raft_rocks_driver::{Consistency, NodeId, NodeInfo, NodeStatus, RaftStatus};
+use raft_rocks_grpc::Consistency;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use utoipa::{IntoParams, ToSchema};
@@ -14,9 +13,9 @@ use super::error::{ApiError, Failures};
 use super::extract::QueryParams;
 use super::history::{INTERVAL, Sample};
 use super::state::{ServedNode, Started};
-use crate::hex::to_hex;
 use crate::service::address::{PublishedAddresses, client_address};
 use crate::service::leader_view::LeaderView;
+use crate::status::{NodeInfo, NodeStatus};
 
 /// Role of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
@@ -133,16 +132,15 @@ const SINCE_MAX: u64 = i64::MAX as u64;
 )]
 pub async fn get(Started(served): Started) -> Result<Json<Cluster>, ApiError> {
     let node = served.frontend.node();
-    let status = node.status().await?;
-    let keys = node.query(Consistency::Stale, |machine| machine.len());
+    let status = served.frontend.status();
+    let keys = node.query(Consistency::Local, |machine, _| machine.len());
     let keys = timeout(KEYS_TIMEOUT, keys).await.ok().transpose()?;
-    let leader = served.frontend.leader_view(&status.raft).await;
+    let leader = served.frontend.leader_view(&status).await;
 
-    let raft = &status.raft;
-    let members = raft.membership.nodes.iter();
-    let members = members.map(|node| member(node, raft, leader.as_ref()));
+    let members = status.members.iter();
+    let members = members.map(|node| member(node, &status, leader.as_ref()));
     Ok(Json(Cluster {
-        cluster_id: to_hex(&node.cluster_id()),
+        cluster_id: status.cluster.clone(),
         version: env!("CARGO_PKG_VERSION"),
         members: members.collect(),
         from_leader: leader.is_some(),
@@ -174,39 +172,38 @@ pub async fn history(
 }
 
 fn this_node(served: &ServedNode, status: &NodeStatus, keys: Option<u64>) -> ThisNode {
-    let raft = &status.raft;
     ThisNode {
-        id: raft.id.0,
-        role: own_role(raft),
-        term: raft.term,
-        leader: raft.leader.map(u64::from),
-        commit: raft.commit,
-        applied: raft.applied,
-        first_index: raft.first_index,
-        last_index: raft.last_index,
-        snapshot_index: raft.snapshot_index,
+        id: status.id,
+        role: own_role(status),
+        term: status.term,
+        leader: status.leader_id(),
+        commit: status.commit,
+        applied: status.applied,
+        first_index: status.first_index,
+        last_index: status.last_index,
+        snapshot_index: status.snapshot_index,
         uptime_s: served.frontend.uptime().as_secs_f64(),
-        removed: status.removed,
+        removed: status.own().is_none(),
         disk_stall_s: status.disk_stall.as_secs_f64(),
         clock_ahead_s: served.frontend.clock().ahead_ms() as f64 / 1_000.0,
         clocks_disagree: served.frontend.clock().is_disputed(),
-        differing_members: status.differing_members.iter().map(|id| id.0).collect(),
-        requests: status.requests,
+        differing_members: status.differing_members(),
+        requests: served.frontend.proposals().pending.count() + served.frontend.pending_reads(),
         connections: served.clients.connections(),
         keys,
     }
 }
 
-fn member(node: &NodeInfo, status: &RaftStatus, leader: Option<&LeaderView>) -> Member {
-    let progress = leader.and_then(|leader| leader.node(node.id));
+fn member(node: &NodeInfo, status: &NodeStatus, leader: Option<&LeaderView>) -> Member {
+    let progress = leader.and_then(|leader| leader.node(node.raft_id));
     let last_index = leader.map_or(0, |leader| leader.last_index);
     Member {
-        id: node.id.0,
+        id: node.id,
         address: node.address.clone(),
         client_address: client_address(node),
         http_address: PublishedAddresses::of(node).http,
-        role: role_of(status, node.id),
-        voter: is_voter(status, node.id),
+        role: role_of(status, node),
+        voter: node.is_voter,
         matched: progress.map(|node| node.matched),
         lag: progress.map(|node| last_index.saturating_sub(node.matched)),
         active: progress.map(|node| node.active),
@@ -214,25 +211,22 @@ fn member(node: &NodeInfo, status: &RaftStatus, leader: Option<&LeaderView>) -> 
     }
 }
 
-fn own_role(status: &RaftStatus) -> Role {
-    match status.role {
-        StateRole::Leader => Role::Leader,
-        StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
-        StateRole::Follower => role_of(status, status.id),
+fn own_role(status: &NodeStatus) -> Role {
+    if status.is_candidate {
+        return Role::Candidate;
     }
+    status
+        .own()
+        .map_or(Role::Learner, |own| role_of(status, own))
 }
 
 /// Returns the role of a member as other nodes see it. Only a candidate knows that it is one.
-fn role_of(status: &RaftStatus, id: NodeId) -> Role {
-    if Some(id) == status.leader {
+fn role_of(status: &NodeStatus, node: &NodeInfo) -> Role {
+    if status.is_led_by(node) {
         Role::Leader
-    } else if is_voter(status, id) {
+    } else if node.is_voter {
         Role::Follower
     } else {
         Role::Learner
     }
-}
-
-fn is_voter(status: &RaftStatus, id: NodeId) -> bool {
-    status.conf_state.get_voters().contains(&id.0)
 }

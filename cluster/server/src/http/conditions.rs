@@ -8,11 +8,11 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use headers::{ETag, Header, HeaderMapExt as _, IfMatch, IfNoneMatch};
-use raft_rocks_driver::Consistency;
+use raft_rocks_grpc::Consistency;
 
 use super::error::ApiError;
 use super::state::ServedNode;
-use crate::kv::{Condition, Machine, Operation, OperationResult, Version};
+use crate::kv::{Condition, Operation, OperationResult, Reader, Version};
 
 /// The conditions of a request.
 pub struct Conditions {
@@ -114,7 +114,7 @@ impl Conditions {
             // The read is linearizable, because a stale version would fail in every attempt.
             let read = || {
                 let key = key.clone();
-                move |machine: &Machine| machine.get(&key)
+                move |reader: &Reader| reader.get(&key)
             };
             let found = frontend
                 .query_with(Consistency::Linearizable, deadline, read)

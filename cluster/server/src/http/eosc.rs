@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use bytes::Bytes;
-use raft_rocks_driver_grpc::Newcomer;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -15,7 +14,7 @@ use super::extract::{Body, WholeNumber};
 use super::state::Started;
 use crate::kv::{Expiry, OnlyIf, Operation, OperationResult};
 use crate::service::address::client_address;
-use crate::service::admin;
+use crate::service::admin::{self, Newcomer};
 
 const SUCCESS: &str = "000000";
 /// The request is invalid.
@@ -161,7 +160,7 @@ pub async fn add_node(Started(served): Started, node: BodyResult<NodeAndHost>) -
     let result = async {
         let NodeAndHost { id, host } = parsed(node)?;
         let mut newcomer = Newcomer::new(host);
-        newcomer.id = Some(id.number()?.into());
+        newcomer.id = Some(id.number()?);
         let added = admin::add(&served.frontend, newcomer).await;
         added.map_err(|e| ApiError::from(e).into())
     };
@@ -201,8 +200,8 @@ pub async fn delete_node(Started(served): Started, node: BodyResult<NodeAlone>) 
     )
 )]
 pub async fn peer_list(Started(served): Started) -> Json<Envelope> {
-    let membership = served.frontend.node().membership();
-    let peers = membership.nodes.iter();
+    let status = served.frontend.status();
+    let peers = status.members.iter();
     let peers: BTreeMap<String, String> = peers
         .map(|node| (node.id.to_string(), client_address(node)))
         .collect();

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use raft_rocks_driver::RequestError;
+use raft_rocks_grpc::{Error, ErrorKind};
 use serde::Serialize;
 use utoipa::{IntoResponses, ToSchema};
 
@@ -121,21 +121,16 @@ impl IntoResponse for ApiError {
     }
 }
 
-impl From<RequestError> for ApiError {
-    fn from(error: RequestError) -> Self {
-        let status = match &error {
-            RequestError::NotLeader { .. }
-            | RequestError::Dropped
-            | RequestError::Busy
-            | RequestError::Stopped { .. }
-            | RequestError::Removed => StatusCode::SERVICE_UNAVAILABLE,
-            RequestError::StorageFull => StatusCode::INSUFFICIENT_STORAGE,
-            RequestError::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
-            RequestError::ChangeInProgress
-            | RequestError::InvalidChange(_)
-            | RequestError::StaleSequence => StatusCode::CONFLICT,
-            RequestError::Rejected(_) => StatusCode::BAD_REQUEST,
-            RequestError::TooLarge { .. } => StatusCode::PAYLOAD_TOO_LARGE,
+impl From<Error> for ApiError {
+    fn from(error: Error) -> Self {
+        let status = match error.kind() {
+            ErrorKind::NotLeader
+            | ErrorKind::Unavailable
+            | ErrorKind::Stopped
+            | ErrorKind::Removed => StatusCode::SERVICE_UNAVAILABLE,
+            ErrorKind::StorageFull => StatusCode::INSUFFICIENT_STORAGE,
+            ErrorKind::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
+            ErrorKind::InvalidInput | ErrorKind::AlreadyExists => StatusCode::CONFLICT,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
         ApiError::new(status, error)
@@ -148,7 +143,11 @@ impl From<FrontendError> for ApiError {
             FrontendError::Request(error) => error.into(),
             FrontendError::ResultLost(_) => ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error),
             FrontendError::TooLarge(_) => ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, error),
-            FrontendError::NotLeader(None) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error),
+            FrontendError::StorageFull => ApiError::new(StatusCode::INSUFFICIENT_STORAGE, error),
+            FrontendError::OutcomeUnknown => ApiError::new(StatusCode::GATEWAY_TIMEOUT, error),
+            FrontendError::NotLeader(None) | FrontendError::Unavailable(_) => {
+                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error)
+            }
             FrontendError::NotLeader(Some(ref node)) => {
                 let leader = PublishedAddresses::of(node).http;
                 let message = match &leader {

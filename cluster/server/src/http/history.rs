@@ -61,9 +61,8 @@ impl History {
         samples.push_back(sample);
     }
 
-    /// Adds a sample every second, until the node stops.
+    /// Adds a sample every second, until the future is dropped.
     pub async fn sample(&self, frontend: &Frontend) {
-        let node = frontend.node();
         let mut commits = IntervalReader::new(&frontend.proposals().latencies);
         let mut syncs = IntervalReader::new(metrics::process().syncs());
 
@@ -75,12 +74,9 @@ impl History {
         loop {
             period.tick().await;
             metrics::process().upkeep();
-            frontend.driver_metrics().upkeep();
+            frontend.proposals().upkeep();
 
-            let Ok(status) = node.status().await else {
-                return;
-            };
-
+            let status = frontend.status();
             let commits = commits.take();
             let syncs = syncs.take();
             self.push(Sample {
@@ -91,10 +87,10 @@ impl History {
                 syncs: syncs.count,
                 sync_p50_ms: syncs.p50_ms,
                 sync_p99_ms: syncs.p99_ms,
-                first_index: status.raft.first_index,
-                last_index: status.raft.last_index,
-                commit: status.raft.commit,
-                applied: status.raft.applied,
+                first_index: status.first_index,
+                last_index: status.last_index,
+                commit: status.commit,
+                applied: status.applied,
             });
         }
     }

@@ -18,7 +18,7 @@ use super::conditions::{Conditions, etag};
 use super::error::{ApiError, Failures, Problem};
 use super::extract::{Binary, Key, QueryParams};
 use super::state::{AppState, Started};
-use crate::kv::{Entry, Expiry, Machine, OnlyIf, Operation, OperationResult};
+use crate::kv::{Entry, Expiry, OnlyIf, Operation, OperationResult, Reader};
 
 /// The longest time to live: 100 years.
 const TTL_MS_MAX: i64 = 3_153_600_000_000;
@@ -83,7 +83,7 @@ pub async fn get(
 ) -> Result<Response, ApiError> {
     let query = || {
         let key = key.clone();
-        move |machine: &Machine| machine.get(&key)
+        move |reader: &Reader| reader.get(&key)
     };
     let found = served.frontend.query(query).await?;
     let found: Option<Entry> = found.map_err(|e| ApiError::unreadable_state(&e))?;

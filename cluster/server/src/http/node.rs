@@ -6,18 +6,25 @@ use axum::extract;
 use axum::http::header::{ACCEPT, CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{Html, IntoResponse, Response};
-use raft_rocks_driver::RaftStatus;
+use raft_rocks_grpc::{ErrorKind, Phase};
 use serde::Deserialize;
+use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use super::error::{ApiError, Failures, Problem};
 use super::extract::QueryParams;
 use super::state::{AppState, ServedNode, Started};
 use crate::service::leader_view::LeaderView;
+use crate::status::NodeStatus;
 use crate::telemetry::metrics::{NodeMetrics, render};
 
 /// Entries that a ready node may lag behind.
 const LAG_MAX: u64 = 1_000;
+
+/// How long a probe waits for the cause of a stop, which is known once the store is closed.
+const CAUSE_TIMEOUT: Duration = Duration::from_millis(100);
+
+const REMOVED: &str = "removed: the node is no longer a member of its cluster";
 
 /// Status page
 #[utoipa::path(
@@ -92,11 +99,10 @@ pub async fn readyz(
     )
 )]
 pub async fn metrics(Started(node): Started) -> Result<impl IntoResponse, ApiError> {
-    let status = node.frontend.node().status().await?;
+    let status = node.frontend.status();
     let text = render(&NodeMetrics {
         status: &status,
         proposals: node.frontend.proposals(),
-        driver: node.frontend.driver_metrics(),
         commands: node.clients.commands(),
         connections: node.clients.connections(),
         clock_ahead_ms: node.frontend.clock().ahead_ms(),
@@ -108,9 +114,13 @@ pub async fn metrics(Started(node): Started) -> Result<impl IntoResponse, ApiErr
 
 /// Returns why clients should not be sent to the node.
 async fn why_not_ready(served: &ServedNode, accepts_learner: bool) -> Option<String> {
-    let node = served.frontend.node();
-    if let Some(cause) = node.stop_cause() {
-        return Some(format!("stopped: {cause}"));
+    let status = served.frontend.node().status();
+    if status.phase == Phase::Stopped {
+        let cause = match timeout(CAUSE_TIMEOUT, served.frontend.node().stopped()).await {
+            Ok(Err(e)) if e.kind() == ErrorKind::Removed => REMOVED,
+            _ => "stopped: the log names the cause",
+        };
+        return Some(cause.to_owned());
     }
 
     // The node notices a failed store only at its next write. The response omits the cause, which
@@ -119,15 +129,12 @@ async fn why_not_ready(served: &ServedNode, accepts_learner: bool) -> Option<Str
         return Some("the store has failed; the log names the cause".to_owned());
     }
 
-    let status = match node.status().await {
-        Ok(status) => status,
-        Err(e) => return Some(e.to_string()),
-    };
-    if status.removed {
-        return Some("removed: the node is no longer a member of its cluster".to_owned());
+    let status = NodeStatus::from(status);
+    if status.own().is_none() {
+        return Some(REMOVED.to_owned());
     }
 
-    if status.raft.storage_full {
+    if status.is_disk_full {
         return Some(
             "disk full: the node stores no changes; free space or enlarge the disk".to_owned(),
         );
@@ -140,34 +147,32 @@ async fn why_not_ready(served: &ServedNode, accepts_learner: bool) -> Option<Str
         ));
     }
 
-    let raft = &status.raft;
-    let is_voter = raft.conf_state.get_voters().contains(&raft.id.0);
-    if !accepts_learner && !is_voter {
+    if !accepts_learner && !status.is_voter() {
         return Some(
             "learner: the node does not count for a majority; see /readyz?learner".to_owned(),
         );
     }
 
-    // A rolling move of all nodes must wait here. Otherwise it could go on until no member is at
-    // the address that the log records.
-    let known = raft.membership.node(node.id());
-    if known.is_some_and(|known| known.address != node.host().options().address) {
-        return Some("moved: the cluster has not stored the new address yet".to_owned());
-    }
-
-    // While the replaced node is a member, the majority of the former voters cannot spare another
+    // While the replaced store is a member, the majority of the former voters cannot spare another
     // node.
-    let replaced = known.and_then(|known| raft.membership.node(known.replaces?));
-    if !accepts_learner && let Some(replaced) = replaced {
-        return Some(format!("replacing: node {} is still a member", replaced.id));
+    let mut others = status
+        .members
+        .iter()
+        .filter(|member| !status.is_own(member));
+    if !accepts_learner && others.any(|other| other.id == status.id && other.is_voter) {
+        return Some("replacing: the node's former store is still a member".to_owned());
     }
 
-    let leader = served.frontend.leader_view(raft).await.unwrap_or_default();
-    why_lagging(raft, &leader)
+    let leader = served
+        .frontend
+        .leader_view(&status)
+        .await
+        .unwrap_or_default();
+    why_lagging(&status, &leader)
 }
 
 /// Returns why the node's state is too old to serve clients, or `None` if it is recent enough.
-fn why_lagging(raft: &RaftStatus, leader: &LeaderView) -> Option<String> {
+fn why_lagging(raft: &NodeStatus, leader: &LeaderView) -> Option<String> {
     if raft.leader.is_none() {
         return Some("no leader known".to_owned());
     }
@@ -177,7 +182,9 @@ fn why_lagging(raft: &RaftStatus, leader: &LeaderView) -> Option<String> {
     if raft.applied < stored {
         return Some(format!("restoring a snapshot, at index {stored}"));
     }
-    let pending = leader.node(raft.id).map_or(0, |own| own.pending_snapshot);
+    let pending = leader
+        .node(raft.raft_id)
+        .map_or(0, |own| own.pending_snapshot);
     if pending > raft.applied {
         return Some(format!("restoring a snapshot, at index {pending}"));
     }
@@ -190,32 +197,26 @@ fn why_lagging(raft: &RaftStatus, leader: &LeaderView) -> Option<String> {
 mod tests {
     #![allow(clippy::unwrap_used, reason = "a failed test may panic")]
 
-    use raft::StateRole;
-    use raft::eraftpb::ConfState;
-    use raft_rocks_driver::NodeId;
-
     use super::*;
     use crate::service::leader_view::NodeProgress;
 
     /// A follower that has applied its whole log.
-    fn follower(applied: u64) -> RaftStatus {
-        let mut status = RaftStatus::default();
-        status.id = NodeId(2);
-        status.role = StateRole::Follower;
+    fn follower(applied: u64) -> NodeStatus {
+        let mut status = NodeStatus::default();
+        status.raft_id = 2;
         status.term = 1;
-        status.leader = Some(NodeId(1));
+        status.leader = Some(Default::default());
         status.commit = applied;
         status.applied = applied;
         status.first_index = 1;
         status.last_index = applied;
-        status.conf_state = ConfState::from((vec![1, 2], vec![]));
         status
     }
 
     /// Returns the view of a leader on the follower. `pending_snapshot` is an index, or 0.
     fn leader(commit: u64, pending_snapshot: u64) -> LeaderView {
         let progress = NodeProgress {
-            id: NodeId(2),
+            raft_id: 2,
             matched: 0,
             active: true,
             pending_snapshot,

@@ -4,8 +4,8 @@ use std::sync::{Arc, OnceLock};
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use raft_rocks::RaftMachineStorage;
-use raft_rocks_driver_grpc::Invitations;
+use parking_lot::Mutex;
+use raft_rocks::RaftStore;
 use tokio::sync::Semaphore;
 
 use super::backup::Backups;
@@ -28,21 +28,17 @@ pub struct ServedNode {
 
 impl ServedNode {
     /// Creates the state of a node with this store.
-    pub fn new(
-        frontend: Arc<Frontend>,
-        clients: Arc<ClientContext>,
-        storage: RaftMachineStorage,
-    ) -> Self {
+    pub fn new(frontend: Arc<Frontend>, clients: Arc<ClientContext>, store: RaftStore) -> Self {
         let settings = frontend.settings();
         ServedNode {
             history: History::default(),
-            backups: Backups::new(storage, &settings.config.dir),
+            backups: Backups::new(store, &settings.config.dir),
             frontend,
             clients,
         }
     }
 
-    /// Samples the node's metrics every second, until the node stops.
+    /// Samples the node's metrics every second, until the future is dropped.
     pub async fn sample(self: Arc<Self>) {
         self.history.sample(&self.frontend).await;
     }
@@ -59,15 +55,15 @@ pub struct NodeSlot(Arc<Stages>);
 
 #[derive(Default)]
 struct Stages {
-    /// Set once the store is open, with the invitations of a node that waits for one.
-    invitations: OnceLock<Option<Invitations>>,
+    /// Why the node has not started although its store is open.
+    progress: Mutex<Option<&'static str>>,
     node: OnceLock<Arc<ServedNode>>,
 }
 
 impl NodeSlot {
-    /// Records that the store is open. Only the first call has an effect.
-    pub fn set_opened(&self, invitations: Option<Invitations>) {
-        let _ = self.0.invitations.set(invitations);
+    /// Records what the node waits for, once its store is open.
+    pub fn set_progress(&self, progress: &'static str) {
+        *self.0.progress.lock() = Some(progress);
     }
 
     /// Records that the node has started. Only the first call has an effect.
@@ -81,13 +77,10 @@ impl NodeSlot {
 
     /// Returns why the node has not started yet.
     pub(super) fn progress(&self) -> &'static str {
-        match self.0.invitations.get() {
-            None => "starting: opening the store",
-            Some(Some(invitations)) if invitations.is_waiting() => {
-                "waiting for an invitation: add this node from a member"
-            }
-            Some(_) => "starting: joining the cluster or restoring the state",
-        }
+        self.0
+            .progress
+            .lock()
+            .unwrap_or("starting: opening the store")
     }
 }
 

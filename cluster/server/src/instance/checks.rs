@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use nix::unistd::Uid;
-use raft_rocks_driver::{NodeId, recovery};
-use raft_rocks_driver_grpc::Party;
+use raft_rocks::internal::ForeignKind;
+use raft_rocks::rocksdb::{DB, Options};
+use raft_rocks::tools::{Contents, classify};
+use raft_rocks_grpc::Party;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
 use crate::settings::config::Settings;
-use crate::store::flatten_error;
 
 /// How long a start waits for a port that is in use.
 const BIND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -63,6 +64,28 @@ pub(super) fn check_peer_exposure(settings: &Settings, peers: SocketAddr) -> any
     Ok(())
 }
 
+/// Refuses to send plain text to other machines, unless an option allows it.
+pub(super) fn check_peer_addresses(settings: &Settings, own: &str) -> anyhow::Result<()> {
+    let seeds = settings
+        .config
+        .join
+        .iter()
+        .map(|seed| ("--join", seed.as_str()));
+    for (flag, address) in seeds.chain([("--advertise", own)]) {
+        ensure!(
+            settings.tls.is_some() || settings.config.insecure || is_loopback(address),
+            "{flag} {address} is no HOST:PORT on loopback; give --tls-ca, --tls-cert and --tls-key \
+             (see `raft-rocks-server certs`), or --insecure in a trusted network"
+        );
+    }
+    Ok(())
+}
+
+pub(super) fn is_loopback(address: &str) -> bool {
+    let socket = address.parse::<SocketAddr>();
+    address.starts_with("localhost:") || socket.is_ok_and(|socket| socket.ip().is_loopback())
+}
+
 /// Refuses addresses for clients that other machines reach without TLS, unless an option allows it.
 pub(super) fn check_client_exposure(
     settings: &Settings,
@@ -86,21 +109,21 @@ pub(super) fn check_client_exposure(
 }
 
 /// Returns the id on which `--id` and the certificate agree.
-pub(super) fn resolve_id(settings: &Settings) -> anyhow::Result<Option<NodeId>> {
-    let id = settings.config.id.map(NodeId);
+pub(super) fn resolve_id(settings: &Settings) -> anyhow::Result<Option<u64>> {
+    let id = settings.config.id;
     let Some(tls) = &settings.tls else {
         return Ok(id);
     };
 
-    let Party::Node(certified) = *tls.party() else {
+    let Party::Node(certified) = tls.party() else {
         bail!("--tls-cert belongs to a client; create one for the node");
     };
     if let Some(id) = id
-        && id != certified.first_id()
+        && id != certified
     {
         bail!("--tls-cert belongs to node {certified}, not to --id {id}; correct one of them");
     }
-    Ok(Some(certified.first_id()))
+    Ok(Some(certified))
 }
 
 /// Returns the address that the node publishes: the `given` value of `flag`, or else the `bound`
@@ -129,9 +152,7 @@ pub(super) fn advertised(
 /// on the store of another user.
 pub(super) fn check_directory(dir: &Path) -> anyhow::Result<()> {
     let name = dir.display();
-    recovery::check_directory(dir)
-        .map_err(flatten_error)
-        .with_context(|| format!("--dir {name}"))?;
+    check_contents(dir).with_context(|| format!("--dir {name}"))?;
 
     let database = dir.join("store").join("db");
     let metadata = database.metadata().or_else(|_| dir.metadata());
@@ -142,6 +163,46 @@ pub(super) fn check_directory(dir: &Path) -> anyhow::Result<()> {
          the server with `sudo -u '#{owner}'`, or change the store's owner"
     );
     Ok(())
+}
+
+/// Refuses a directory with other data, without changing it. A new store would hide that data.
+fn check_contents(dir: &Path) -> anyhow::Result<()> {
+    let store = dir.join("store");
+    let has_store = classify(&store)?.has_store(&store)?;
+    ensure!(
+        !is_of_former_server(dir),
+        "it belongs to an earlier version of the server, whose format this one cannot read; start \
+         a new cluster in empty directories, and copy the keys with a client"
+    );
+    if has_store {
+        return Ok(());
+    }
+
+    match classify(dir)? {
+        Contents::Store => bail!(
+            "it is a store itself; move its contents to {}",
+            store.display()
+        ),
+        // An inner store is a copy or was moved aside. A taken name matters only in the store's own
+        // directory.
+        Contents::Foreign {
+            kind: ForeignKind::InnerStore | ForeignKind::TakenName,
+            ..
+        } => Ok(()),
+        other => Ok(other.has_store(dir).map(drop)?),
+    }
+}
+
+/// Recognises the server on the multi-group driver by its record, or in a backup by its family.
+fn is_of_former_server(dir: &Path) -> bool {
+    if dir.join("member.toml").exists() {
+        return true;
+    }
+
+    // The open reports a database that cannot be read.
+    let database = dir.join("store/db");
+    let families = || DB::list_cf(&Options::default(), &database).unwrap_or_default();
+    database.join("CURRENT").is_file() && families().iter().any(|family| family == "raft-driver")
 }
 
 /// Creates a directory that only this user can read. New parents follow the umask.
@@ -163,9 +224,7 @@ mod tests {
     /// Regression: a restart failed if another thread was starting a program at that moment.
     #[tokio::test]
     async fn bind_waits_for_a_port_that_is_released_soon() {
-        let address = raft_rocks_cluster_testkit::free_address()
-            .unwrap()
-            .to_string();
+        let address = raft_rocks_testkit::free_address().unwrap().to_string();
         let inherited = TcpListener::bind(&address).await.unwrap();
 
         let release = async { drop(inherited) };

@@ -5,6 +5,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use super::command::stamp;
+
 /// Smaller differences are ignored, in milliseconds: the network can cause them.
 const TOLERANCE_MS: i64 = 500;
 /// How long a leader waits for its first comparison: two rounds with a member that does not
@@ -67,6 +69,19 @@ impl ClusterClock {
     pub fn now(&self) -> u64 {
         let now = self.origin_ms.load(Ordering::Relaxed) + self.elapsed_ms();
         u64::try_from(now).unwrap_or(0)
+    }
+
+    /// Stamps a command with the time of the cluster, as the leader does before it proposes one.
+    ///
+    /// # Errors
+    /// The command is malformed, or the clocks have yet to be compared.
+    pub fn stamp(&self, command: Vec<u8>) -> Result<Vec<u8>, String> {
+        let is_usable = self.is_usable();
+        let command = stamp(command, self.now()).map_err(|e| e.to_string())?;
+        if !is_usable {
+            return Err("the leader has not compared the clocks yet; retry later".to_owned());
+        }
+        Ok(command)
     }
 
     /// Returns this node's clock in milliseconds since the epoch.

@@ -1,25 +1,76 @@
 //! Rows in memory.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Read, Write};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft_rocks_driver::{DataLocation, Writes};
+use raft_rocks::node::{Context, FrozenState, MachineResult, StateMachine};
 
-use super::rows::{RowChanges, Rows, RowsView, Visit};
+use super::reader::CurrentRows;
+use super::rows::{RowChanges, Rows, Visit};
+use super::snapshot;
+use super::state::State;
 
 type Map = BTreeMap<Bytes, Bytes>;
 
+/// A machine with its own rows and snapshots.
+#[derive(Default)]
+pub(super) struct MemoryMachine {
+    pub state: State,
+    pub rows: MemoryRows,
+}
+
+impl StateMachine for MemoryMachine {
+    type Output = Vec<u8>;
+
+    fn apply(&mut self, command: &[u8], _: &mut Context<'_>) -> MachineResult<Vec<u8>> {
+        let effects = self.state.apply(command, &self.rows)?;
+
+        self.rows.change(effects.rows);
+        for (low, high) in effects.obsolete_ranges {
+            self.rows.delete_range(&low, &high);
+        }
+        Ok(effects.output)
+    }
+
+    fn snapshot(&self, out: &mut dyn Write, _: &Context<'_>) -> MachineResult<()> {
+        Ok(snapshot::write(self.state.meta, &self.rows, out)?)
+    }
+
+    fn freeze(&mut self, _: &Context<'_>) -> MachineResult<Option<FrozenState>> {
+        let meta = self.state.meta;
+        let rows = self.rows.clone();
+        Ok(Some(Box::new(move |out| {
+            Ok(snapshot::write(meta, &rows, out)?)
+        })))
+    }
+
+    fn restore(&mut self, source: &mut dyn Read, _: &mut Context<'_>) -> MachineResult<()> {
+        let rows = snapshot::read(source)?;
+        self.rows = MemoryRows::default();
+        self.rows.change(rows);
+        Ok(())
+    }
+
+    fn reload(&mut self, _: &Context<'_>) -> MachineResult<()> {
+        Ok(self.state.load(&self.rows)?)
+    }
+}
+
 /// Rows that are lost at shutdown: the node restores its last snapshot and replays the log.
 #[derive(Clone, Debug, Default)]
-pub struct MemoryRows {
-    /// The first change after a call of `view` copies the map, but not the bytes.
+pub(super) struct MemoryRows {
+    /// The first change after a call of `pinned` copies the map, but not the bytes.
     map: Arc<Map>,
 }
 
 impl MemoryRows {
+    fn delete_range(&mut self, low: &[u8], high: &[u8]) {
+        Arc::make_mut(&mut self.map).retain(|row, _| !(low..high).contains(&row.as_ref()));
+    }
+
     fn change(&mut self, changes: RowChanges) {
         let map = Arc::make_mut(&mut self.map);
         for (row, value) in changes {
@@ -31,7 +82,11 @@ impl MemoryRows {
     }
 }
 
-impl RowsView for MemoryRows {
+impl Rows for MemoryRows {
+    fn get(&self, row: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        Ok(self.map.get(row).map(|value| value.to_vec()))
+    }
+
     fn scan(&self, low: &[u8], high: &[u8], visit: Visit<'_>) -> io::Result<()> {
         if low >= high {
             return Ok(());
@@ -47,25 +102,8 @@ impl RowsView for MemoryRows {
     }
 }
 
-impl Rows for MemoryRows {
-    fn get(&self, row: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.map.get(row).map(|value| value.to_vec()))
-    }
-
-    fn view(&self) -> Box<dyn RowsView> {
+impl CurrentRows for MemoryRows {
+    fn pinned(&self) -> Box<dyn Rows + Send> {
         Box::new(self.clone())
-    }
-
-    fn stage(&mut self, changes: RowChanges, _writes: &mut Writes) {
-        self.change(changes);
-    }
-
-    fn write(&mut self, changes: RowChanges) -> io::Result<()> {
-        self.change(changes);
-        Ok(())
-    }
-
-    fn location(&self) -> DataLocation {
-        DataLocation::Memory
     }
 }

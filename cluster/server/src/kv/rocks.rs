@@ -1,97 +1,105 @@
 //! Rows in a column family of the store that has the node's log.
 
+use std::error::Error;
 use std::io;
 
-use raft_rocks::{DatabaseReader, RaftMachineStorage};
-use raft_rocks_driver::{DataLocation, Writes};
-use self_cell::self_cell;
+use raft_rocks::node::{Context, MachineResult, RowMachine};
+use raft_rocks::{PinnedReader, RaftStore};
 
-use super::rows::{FAMILY, RowChanges, Rows, RowsView, Visit};
+use super::reader::CurrentRows;
+use super::rows::{FAMILY, Rows, Visit};
+use super::state::State;
 
-/// Rows that are written in one batch with the applied index.
-pub struct RocksRows {
-    storage: RaftMachineStorage,
+/// A machine whose rows the node writes, together with the applied index.
+///
+/// Invariant: a command reads only through its [`Context`]. The database lacks the changes of the
+/// earlier commands in the same batch.
+#[derive(Default)]
+pub(super) struct RocksMachine {
+    pub state: State,
 }
 
-impl RocksRows {
-    /// Uses the column family [`FAMILY`] of this store.
-    ///
-    /// # Errors
-    /// The store has no such column family.
-    pub fn new(storage: RaftMachineStorage) -> io::Result<Self> {
-        let probe = storage.store().database().get(FAMILY, b"");
-        probe.map_err(io::Error::other)?;
-        Ok(RocksRows { storage })
-    }
-}
+impl RowMachine for RocksMachine {
+    type Output = Vec<u8>;
 
-self_cell!(
-    struct SnapshotView {
-        owner: RaftMachineStorage,
-        #[covariant]
-        dependent: DatabaseReader,
-    }
-);
-
-impl RowsView for RocksRows {
-    fn scan(&self, low: &[u8], high: &[u8], visit: Visit<'_>) -> io::Result<()> {
-        scan(&self.storage.store().database(), low, high, visit)
-    }
-}
-
-impl Rows for RocksRows {
-    fn get(&self, row: &[u8]) -> io::Result<Option<Vec<u8>>> {
-        let value = self.storage.store().database().get(FAMILY, row);
-        value.map_err(io::Error::other)
+    fn families(&self) -> Vec<&str> {
+        vec![FAMILY]
     }
 
-    fn view(&self) -> Box<dyn RowsView> {
-        Box::new(SnapshotView::new(self.storage.clone(), |storage| {
-            storage.store().database().pinned()
-        }))
-    }
+    fn apply(&mut self, command: &[u8], context: &mut Context<'_>) -> MachineResult<Vec<u8>> {
+        let effects = self
+            .state
+            .apply(command, context)
+            .map_err(unwrap_store_error)?;
 
-    fn stage(&mut self, changes: RowChanges, writes: &mut Writes) {
-        for (row, value) in changes {
+        for (row, value) in effects.rows {
             match value {
-                Some(value) => writes.put(FAMILY, row, value),
-                None => writes.delete(FAMILY, row),
+                Some(value) => context.put(FAMILY, row, value),
+                None => context.delete(FAMILY, row),
             }
         }
-    }
-
-    fn write(&mut self, changes: RowChanges) -> io::Result<()> {
-        let mut batch = self.storage.batch();
-        for (row, value) in changes {
-            batch = match value {
-                Some(value) => batch.put(FAMILY, row, value),
-                None => batch.delete(FAMILY, row),
-            };
+        for (low, high) in effects.obsolete_ranges {
+            context.delete_range(FAMILY, low..high);
         }
-        batch.write().map_err(io::Error::other)
+        Ok(effects.output)
     }
 
-    fn location(&self) -> DataLocation {
-        DataLocation::Store
+    fn reload(&mut self, context: &Context<'_>) -> MachineResult<()> {
+        self.state.load(context).map_err(unwrap_store_error)
     }
 }
 
-impl RowsView for SnapshotView {
+/// Lets the node see the kind of an error of the store, such as corruption.
+fn unwrap_store_error(error: io::Error) -> Box<dyn Error + Send + Sync> {
+    match error.downcast::<raft_rocks::Error>() {
+        Ok(error) => error.into(),
+        Err(error) => error.into(),
+    }
+}
+
+impl Rows for Context<'_> {
+    fn get(&self, row: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        Context::get(self, FAMILY, row).map_err(io::Error::other)
+    }
+
     fn scan(&self, low: &[u8], high: &[u8], visit: Visit<'_>) -> io::Result<()> {
-        scan(self.borrow_dependent(), low, high, visit)
+        let stored = self.stored().map_err(io::Error::other)?;
+        visit_all(stored.scan(FAMILY, low..high), visit)
     }
 }
 
-fn scan(
-    database: &DatabaseReader<'_>,
-    low: &[u8],
-    high: &[u8],
+impl Rows for PinnedReader {
+    fn get(&self, row: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        PinnedReader::get(self, FAMILY, row).map_err(io::Error::other)
+    }
+
+    fn scan(&self, low: &[u8], high: &[u8], visit: Visit<'_>) -> io::Result<()> {
+        visit_all(PinnedReader::scan(self, FAMILY, low..high), visit)
+    }
+}
+
+impl Rows for RaftStore {
+    fn get(&self, row: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        self.database().get(FAMILY, row).map_err(io::Error::other)
+    }
+
+    fn scan(&self, low: &[u8], high: &[u8], visit: Visit<'_>) -> io::Result<()> {
+        visit_all(self.database().scan(FAMILY, low..high), visit)
+    }
+}
+
+impl CurrentRows for RaftStore {
+    fn pinned(&self) -> Box<dyn Rows + Send> {
+        Box::new(self.pinned_reader())
+    }
+}
+
+type Row = (Box<[u8]>, Box<[u8]>);
+
+fn visit_all(
+    rows: raft_rocks::Result<impl Iterator<Item = raft_rocks::Result<Row>>>,
     visit: Visit<'_>,
 ) -> io::Result<()> {
-    if low >= high {
-        return Ok(());
-    }
-    let rows = database.scan(FAMILY, low..high);
     for row in rows.map_err(io::Error::other)? {
         let (row, value) = row.map_err(io::Error::other)?;
         if visit(&row, &value)?.is_break() {

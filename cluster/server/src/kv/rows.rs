@@ -6,13 +6,11 @@
 //! d | generation: u64 | expiry: u64 | key   empty: index of expiries
 //! ```
 //! Numbers are big-endian, so that rows sort by them. Only rows of the generation in `m` belong to
-//! the state: clearing or replacing the state changes one row, and obsolete rows are removed later.
+//! the state: a command that clears it starts a new generation, and deletes the older ones.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::ControlFlow;
-
-use raft_rocks_driver::{DataLocation, Writes};
 
 /// Name of the column family.
 pub const FAMILY: &str = "kv";
@@ -37,37 +35,16 @@ pub type RowChanges = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 /// Callback for one row; decides whether to continue.
 pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> io::Result<ControlFlow<()>>;
 
-/// A consistent view of rows.
-pub trait RowsView: Send {
+/// Read access to the rows of a machine.
+pub(crate) trait Rows {
+    /// Returns the value of a row.
+    fn get(&self, row: &[u8]) -> io::Result<Option<Vec<u8>>>;
+
     /// Visits the rows with keys in `[low, high)` in order.
     ///
     /// # Errors
     /// The rows cannot be read, or `visit` failed.
     fn scan(&self, low: &[u8], high: &[u8], visit: Visit<'_>) -> io::Result<()>;
-}
-
-/// Storage of a machine's rows.
-pub trait Rows: RowsView + 'static {
-    /// Returns the value of a row.
-    ///
-    /// # Errors
-    /// The row cannot be read.
-    fn get(&self, row: &[u8]) -> io::Result<Option<Vec<u8>>>;
-
-    /// Returns a consistent view that later changes do not affect.
-    fn view(&self) -> Box<dyn RowsView>;
-
-    /// Adds changes to the driver's next write.
-    fn stage(&mut self, changes: RowChanges, writes: &mut Writes);
-
-    /// Writes all changes atomically.
-    ///
-    /// # Errors
-    /// Nothing was changed, or the store has failed permanently.
-    fn write(&mut self, changes: RowChanges) -> io::Result<()>;
-
-    /// Returns where the rows are durable.
-    fn location(&self) -> DataLocation;
 }
 
 /// Metadata of the state.
@@ -177,14 +154,6 @@ pub(crate) fn rows_before(generation: u64) -> [(Vec<u8>, Vec<u8>); 2] {
     [VALUES, DUE].map(|kind| {
         let high = [&[kind][..], &generation.to_be_bytes()].concat();
         (vec![kind], high)
-    })
-}
-
-/// Returns the ranges of newer generations.
-pub(crate) fn rows_after(generation: u64) -> [(Vec<u8>, Vec<u8>); 2] {
-    [VALUES, DUE].map(|kind| {
-        let low = [&[kind][..], &(generation + 1).to_be_bytes()].concat();
-        (low, vec![kind + 1])
     })
 }
 

@@ -1,4 +1,4 @@
-//! Encoding of the state as a snapshot.
+//! Encoding of the state in memory as a snapshot.
 //!
 //! ```text
 //! "rrkv" | format: u8 = 1 | time: u64 | count: u64 | count x row
@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 
 use super::entry::VALUE_BYTES_MAX;
 use super::rows::{
-    META, Meta, NO_EXPIRY, RowChanges, Rows, RowsView, Value, due_row, key_of_value_row, value_row,
+    META, Meta, NO_EXPIRY, RowChanges, Rows, Value, due_row, key_of_value_row, value_row,
     value_rows,
 };
 
@@ -20,15 +20,8 @@ const MAGIC: [u8; 5] = *b"rrkv\x01";
 /// Length limit of a key. No command is this large, so no valid key exceeds it.
 const KEY_BYTES_MAX: usize = 4 << 20;
 
-/// Size of one write while restoring.
-const BATCH_BYTES: usize = 1 << 20;
-
-/// Size of the buffer in front of a snapshot's stream.
-const BUFFER_BYTES: usize = 64 << 10;
-
 /// Encodes the state as a snapshot.
-pub(crate) fn write(meta: Meta, rows: &dyn RowsView, out: &mut dyn Write) -> io::Result<()> {
-    let mut out = io::BufWriter::with_capacity(BUFFER_BYTES, out);
+pub(crate) fn write(meta: Meta, rows: &dyn Rows, out: &mut dyn Write) -> io::Result<()> {
     out.write_all(&MAGIC)?;
     out.write_all(&meta.time.to_be_bytes())?;
     out.write_all(&meta.count.to_be_bytes())?;
@@ -51,7 +44,7 @@ pub(crate) fn write(meta: Meta, rows: &dyn RowsView, out: &mut dyn Write) -> io:
         let problem = format!("{written} values, expected {}", meta.count);
         return Err(invalid(&problem));
     }
-    out.flush()
+    Ok(())
 }
 
 fn encode_length(bytes: &[u8]) -> io::Result<[u8; 4]> {
@@ -59,20 +52,19 @@ fn encode_length(bytes: &[u8]) -> io::Result<[u8; 4]> {
     Ok(length.to_be_bytes())
 }
 
-/// Writes a snapshot as rows of `generation`, and finally makes it the state.
-pub(crate) fn read(source: &mut dyn Read, generation: u64, rows: &mut dyn Rows) -> io::Result<()> {
-    let mut source = io::BufReader::with_capacity(BUFFER_BYTES, source);
+/// Decodes a snapshot into rows.
+pub(crate) fn read(mut source: &mut dyn Read) -> io::Result<RowChanges> {
     let magic: [u8; MAGIC.len()] = read_array(&mut source)?;
     if magic != MAGIC {
-        return Err(invalid("unknown format"));
+        return Err(invalid("unknown format; give all nodes the same --backend"));
     }
     let meta = Meta {
         time: u64::from_be_bytes(read_array(&mut source)?),
-        generation,
+        generation: 0,
         count: u64::from_be_bytes(read_array(&mut source)?),
     };
 
-    let mut pending = Pending::default();
+    let mut rows = RowChanges::from([(META.to_vec(), Some(meta.to_row()))]);
     let mut previous_key: Option<Vec<u8>> = None;
     for _ in 0..meta.count {
         let (key, value) = read_row(&mut source)?;
@@ -83,9 +75,13 @@ pub(crate) fn read(source: &mut dyn Read, generation: u64, rows: &mut dyn Rows) 
             return Err(invalid("keys out of order"));
         }
 
-        pending.add(generation, &key, &value);
-        if pending.bytes >= BATCH_BYTES {
-            rows.write(std::mem::take(&mut pending).changes)?;
+        let row = Value::to_row(value.expiry, &value.data);
+        rows.insert(value_row(meta.generation, &key), Some(row));
+        if value.expiry != NO_EXPIRY {
+            rows.insert(
+                due_row(meta.generation, value.expiry, &key),
+                Some(Vec::new()),
+            );
         }
         previous_key = Some(key);
     }
@@ -93,30 +89,7 @@ pub(crate) fn read(source: &mut dyn Read, generation: u64, rows: &mut dyn Rows) 
     if source.read(&mut [0])? != 0 {
         return Err(invalid("data after its end"));
     }
-
-    // The new metadata switches the state to this generation.
-    let mut changes = pending.changes;
-    changes.insert(META.to_vec(), Some(meta.to_row()));
-    rows.write(changes)
-}
-
-/// Restored rows that are not written yet.
-#[derive(Default)]
-struct Pending {
-    changes: RowChanges,
-    bytes: usize,
-}
-
-impl Pending {
-    fn add(&mut self, generation: u64, key: &[u8], value: &Value) {
-        let row = Value::to_row(value.expiry, &value.data);
-        self.bytes += key.len() + row.len();
-        self.changes.insert(value_row(generation, key), Some(row));
-        if value.expiry != NO_EXPIRY {
-            let due = due_row(generation, value.expiry, key);
-            self.changes.insert(due, Some(Vec::new()));
-        }
-    }
+    Ok(rows)
 }
 
 fn read_row(source: &mut impl Read) -> io::Result<(Vec<u8>, Value)> {

@@ -1,4 +1,4 @@
-//! The operations of one batch of commands, each of which sees the changes of the earlier ones.
+//! The operations of one command, each of which sees the changes of the earlier ones.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ use super::rows::{
 use super::view::View;
 use super::watch::Watches;
 
-/// Keys that one purge removes; bounds the size of its batch.
+/// Keys that one purge removes; bounds the size of its changes.
 const PURGED_MAX: usize = 1_000;
 
 const BAD_EXPIRY: &str = "ERR invalid expire time";
@@ -29,15 +29,6 @@ const LONG_WRITES: &str = "the transaction writes more than 4194304 bytes";
 
 /// Size of all values that a transaction returns, so that its results fit a packet.
 pub(crate) const RESULT_BYTES_MAX: usize = 4 << 20;
-
-/// Whether a command has limits.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum CommandKind {
-    /// The command has no conditions and no limits.
-    Plain,
-    /// The command is a client's transaction. It is undone if it reads, writes or returns too much.
-    Transaction,
-}
 
 /// Bytes that a command may still read, write and return. All nodes spend the time and the memory.
 #[derive(Clone, Copy, Debug)]
@@ -67,36 +58,23 @@ impl Limits {
 /// The new value of a row; `None` deletes it.
 type RowChange = Option<Vec<u8>>;
 
-/// The state before a command, to which the batch returns if the command exceeds a limit.
-struct Undo {
-    meta: Meta,
-    next_due: u64,
-    is_next_due_stale: bool,
-    /// Rows that the command has changed, with their earlier changes in the batch; the newest last.
-    replaced: Vec<(Vec<u8>, Option<RowChange>)>,
-}
-
-/// The changes of a batch.
+/// The changes of a command.
 pub(crate) struct Transaction<'a> {
     rows: &'a dyn Rows,
     changes: RowChanges,
     /// The last row that was read from `rows`: most operations read a key, and read it again to
     /// replace it.
     last_read: Cell<Option<(Vec<u8>, RowChange)>>,
-    pub meta: Meta,
+    meta: Meta,
     /// Lower bound of all expiries.
     next_due: u64,
     /// Whether the key that expires at `next_due` may have been removed.
     is_next_due_stale: bool,
-    /// Checksum of the values that the operations have read.
-    pub read_checksum: Cell<u32>,
     limits: Cell<Limits>,
-    /// The state before the current command, if that command has limits.
-    undo: Option<Undo>,
     watches: &'a Watches,
 }
 
-/// The result of a batch.
+/// The result of a command.
 pub(crate) struct Changed {
     pub rows: RowChanges,
     pub meta: Meta,
@@ -112,49 +90,19 @@ impl<'a> Transaction<'a> {
             meta,
             next_due,
             is_next_due_stale: false,
-            read_checksum: Cell::new(0),
             limits: Cell::new(Limits::NONE),
-            undo: None,
             watches,
         }
     }
 
-    /// Starts a command with this time stamp.
-    pub(crate) fn start_command(&mut self, stamp: u64, kind: CommandKind) {
-        self.advance_time(stamp);
-
-        match kind {
-            CommandKind::Plain => {
-                self.limits.set(Limits::NONE);
-                self.undo = None;
-            }
-            CommandKind::Transaction => {
-                self.limits.set(Limits::TRANSACTION);
-                self.undo = Some(Undo {
-                    meta: self.meta,
-                    next_due: self.next_due,
-                    is_next_due_stale: self.is_next_due_stale,
-                    replaced: Vec::new(),
-                });
-            }
-        }
+    /// Limits the bytes that the command reads, writes and returns, as for a client's transaction.
+    pub(crate) fn set_limits(&mut self) {
+        self.limits.set(Limits::TRANSACTION);
     }
 
-    /// Undoes the command if it has exceeded a limit, and returns which.
-    pub(crate) fn undo_if_exceeded(&mut self) -> Option<&'static str> {
-        let exceeded = self.limits.get().exceeded?;
-        if let Some(undo) = self.undo.take() {
-            for (row, replaced) in undo.replaced.into_iter().rev() {
-                match replaced {
-                    Some(change) => self.changes.insert(row, change),
-                    None => self.changes.remove(&row),
-                };
-            }
-            self.meta = undo.meta;
-            self.next_due = undo.next_due;
-            self.is_next_due_stale = undo.is_next_due_stale;
-        }
-        Some(exceeded)
+    /// Returns the limit that the command has exceeded. Its changes must then be discarded.
+    pub(crate) fn exceeded_limit(&self) -> Option<&'static str> {
+        self.limits.get().exceeded
     }
 
     /// Returns whether the current command has exceeded a limit.
@@ -178,12 +126,7 @@ impl<'a> Transaction<'a> {
         Ok(true)
     }
 
-    /// Advances the machine's time. It never goes back, even if the clock of a new leader lags.
-    fn advance_time(&mut self, stamp: u64) {
-        self.meta.time = self.meta.time.max(stamp);
-    }
-
-    /// Returns the changes of the batch.
+    /// Returns the changes of the command.
     pub(crate) fn finish(mut self) -> io::Result<Changed> {
         if self.is_next_due_stale {
             let (low, high) = due_rows(self.meta.generation, self.next_due, u64::MAX);
@@ -202,11 +145,6 @@ impl<'a> Transaction<'a> {
             meta: self.meta,
             next_due: self.next_due,
         })
-    }
-
-    /// Deletes an obsolete row.
-    pub(crate) fn sweep(&mut self, row: Vec<u8>) {
-        self.changes.insert(row, None);
     }
 
     /// Applies one operation of the current command.
@@ -491,7 +429,7 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Deletes all keys by starting a new generation. Later batches remove the old rows.
+    /// Deletes all keys by starting a new generation. The machine deletes the old rows.
     fn clear(&mut self) {
         self.watches.report_clear();
         self.meta.generation += 1;
@@ -513,7 +451,7 @@ impl<'a> Transaction<'a> {
         Ok(integer(due.len()))
     }
 
-    /// Returns the first rows in `[low, high)`, including the changes of this batch.
+    /// Returns the first rows in `[low, high)`, including the changes of this command.
     fn first_rows(&self, low: &[u8], high: &[u8], max: usize) -> io::Result<BTreeSet<Vec<u8>>> {
         let mut found = BTreeSet::new();
         if low >= high {
@@ -542,7 +480,7 @@ impl<'a> Transaction<'a> {
         Ok(found.into_iter().take(max).collect())
     }
 
-    /// Returns the contents of a row, including the changes of this batch.
+    /// Returns the contents of a row, including the changes of this command.
     fn get(&self, row: Vec<u8>) -> io::Result<Option<Vec<u8>>> {
         if let Some(value) = self.changes.get(&row) {
             return Ok(value.clone());
@@ -558,13 +496,9 @@ impl<'a> Transaction<'a> {
         Ok(value)
     }
 
-    /// Returns the value of a key even if it has expired, and adds it to the checksum of reads.
+    /// Returns the value of a key even if it has expired.
     fn stored_value(&self, key: &[u8]) -> io::Result<Option<Value>> {
         let row = self.get(value_row(self.meta.generation, key))?;
-        // One zero byte stands for a missing row. A stored row is longer, because it has an expiry.
-        let read = row.as_deref().unwrap_or(&[0]);
-        self.read_checksum
-            .set(crc32c::crc32c_append(self.read_checksum.get(), read));
         row.map(Value::from_row).transpose()
     }
 
@@ -588,16 +522,6 @@ impl<'a> Transaction<'a> {
         Some(u64::try_from(at).unwrap_or(0).max(1))
     }
 
-    /// Sets or deletes a row, and records how to undo that if the command has limits.
-    fn change(&mut self, row: Vec<u8>, value: Option<Vec<u8>>) {
-        let Some(undo) = &mut self.undo else {
-            self.changes.insert(row, value);
-            return;
-        };
-        let replaced = self.changes.insert(row.clone(), value);
-        undo.replaced.push((row, replaced));
-    }
-
     /// Sets a value, or deletes the key if the expiry has passed.
     fn put(&mut self, key: &[u8], data: &[u8], expiry: u64) -> io::Result<()> {
         self.spend(|limits| &mut limits.written, data.len(), LONG_WRITES);
@@ -614,12 +538,12 @@ impl<'a> Transaction<'a> {
         let generation = self.meta.generation;
         if expiry != NO_EXPIRY {
             let row = due_row(generation, expiry, key);
-            self.change(row, Some(Vec::new()));
+            self.changes.insert(row, Some(Vec::new()));
             self.next_due = self.next_due.min(expiry);
         }
 
         let row = value_row(generation, key);
-        self.change(row, Some(Value::to_row(expiry, data)));
+        self.changes.insert(row, Some(Value::to_row(expiry, data)));
         self.meta.count += 1;
         Ok(())
     }
@@ -632,10 +556,11 @@ impl<'a> Transaction<'a> {
 
         let generation = self.meta.generation;
         if old.expiry != NO_EXPIRY {
-            self.change(due_row(generation, old.expiry, key), None);
+            self.changes
+                .insert(due_row(generation, old.expiry, key), None);
             self.is_next_due_stale |= old.expiry <= self.next_due;
         }
-        self.change(value_row(generation, key), None);
+        self.changes.insert(value_row(generation, key), None);
         self.meta.count = self.meta.count.saturating_sub(1);
         Ok(())
     }

@@ -3,19 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft::StateRole;
-use raft_rocks_driver::{NodeId, NodeInfo, RaftStatus};
-use raft_rocks_driver_grpc::Newcomer;
 use tokio::time::timeout;
 
 use super::command::ClusterCommand;
-use super::data::{frontend_error, request_error};
+use super::data::frontend_error;
 use super::reply::Reply;
 use super::session::ClientContext;
 use crate::service::address::client_address;
-use crate::service::admin::{self, AdminError};
-use crate::service::frontend::Frontend;
+use crate::service::admin::{self, AdminError, Newcomer};
+use crate::service::frontend::{Frontend, FrontendError};
 use crate::service::leader_view::LeaderView;
+use crate::status::{NodeInfo, NodeStatus};
 
 /// Clients of a Redis cluster map keys to slots; here every node serves all of them.
 const SLOT_LAST: i64 = 16_383;
@@ -25,10 +23,7 @@ const VIEW_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub async fn execute(context: &ClientContext, command: ClusterCommand) -> Reply {
     let frontend = &context.frontend;
-    let status = match frontend.node().status().await {
-        Ok(status) => status.raft,
-        Err(e) => return request_error(e),
-    };
+    let status = frontend.status();
 
     match command {
         ClusterCommand::Slots => slots(&status, &members(frontend, &status).await),
@@ -37,14 +32,14 @@ pub async fn execute(context: &ClientContext, command: ClusterCommand) -> Reply 
         ClusterCommand::Info => cluster_info(&status),
         ClusterCommand::MyId => Reply::text(redis_id(status.id)),
         ClusterCommand::Peers => peers(&status),
-        ClusterCommand::Leader => match leader(&status) {
+        ClusterCommand::Leader => match status.leader.as_ref() {
             Some(leader) => Reply::text(client_address(leader)),
             None => Reply::Null,
         },
         ClusterCommand::State => Reply::text(own_state(&status)),
-        ClusterCommand::Stats => stats(&status),
+        ClusterCommand::Stats => stats(frontend, &status),
         ClusterCommand::Snapshot => {
-            frontend.node().snapshot_now();
+            admin::start_snapshot(frontend);
             Reply::OK
         }
         ClusterCommand::Add(address) => {
@@ -54,7 +49,7 @@ pub async fn execute(context: &ClientContext, command: ClusterCommand) -> Reply 
         ClusterCommand::Remove(name) => admin_reply(admin::remove(frontend, &text(&name)).await),
         ClusterCommand::Role => role(&status),
         // An acknowledged write is on a majority of the voters. WAIT does not count the leader.
-        ClusterCommand::Wait => Reply::count(status.conf_state.get_voters().len() / 2),
+        ClusterCommand::Wait => Reply::count(status.voter_count() / 2),
         ClusterCommand::Transfer(to) => admin_reply(admin::transfer(frontend, &text(&to)).await),
     }
 }
@@ -67,6 +62,8 @@ fn text(name: &[u8]) -> String {
 fn admin_reply(result: Result<(), AdminError>) -> Reply {
     match result {
         Ok(()) => Reply::OK,
+        // The text says more than that of a data command, such as which voters are silent.
+        Err(AdminError::Frontend(e @ FrontendError::Unavailable(_))) => Reply::error(e),
         Err(AdminError::Frontend(error)) => frontend_error(error),
         Err(e @ AdminError::UnknownMember(_)) => {
             Reply::error(format!("{e}; RAFTPEERS lists the members"))
@@ -75,22 +72,20 @@ fn admin_reply(result: Result<(), AdminError>) -> Reply {
     }
 }
 
-fn leader(status: &RaftStatus) -> Option<&NodeInfo> {
-    status.membership.node(status.leader?)
-}
-
-fn own_state(status: &RaftStatus) -> &'static str {
-    match status.role {
-        StateRole::Leader => "Leader",
-        StateRole::Candidate | StateRole::PreCandidate => "Candidate",
-        StateRole::Follower => "Follower",
+fn own_state(status: &NodeStatus) -> &'static str {
+    if status.is_leader() {
+        "Leader"
+    } else if status.is_candidate {
+        "Candidate"
+    } else {
+        "Follower"
     }
 }
 
-fn state_of(status: &RaftStatus, id: NodeId) -> &'static str {
-    if Some(id) == status.leader {
+fn state_of(status: &NodeStatus, node: &NodeInfo) -> &'static str {
+    if status.is_led_by(node) {
         "Leader"
-    } else if status.conf_state.get_voters().contains(&id.0) {
+    } else if node.is_voter {
         "Follower"
     } else {
         "Learner"
@@ -98,10 +93,10 @@ fn state_of(status: &RaftStatus, id: NodeId) -> &'static str {
 }
 
 /// Returns address and state of each member, in a flat array.
-fn peers(status: &RaftStatus) -> Reply {
-    let nodes = status.membership.nodes.iter();
+fn peers(status: &NodeStatus) -> Reply {
+    let nodes = status.members.iter();
     let pairs = nodes.flat_map(|node| {
-        let state = state_of(status, node.id);
+        let state = state_of(status, node);
         [Reply::text(client_address(node)), Reply::text(state)]
     });
     Reply::Array(pairs.collect())
@@ -109,19 +104,18 @@ fn peers(status: &RaftStatus) -> Reply {
 
 /// Returns the other members from which this leader has recently received a message, each with its
 /// matched index.
-pub fn connected_replicas(status: &RaftStatus) -> impl Iterator<Item = (&NodeInfo, u64)> {
-    let others = status
-        .progress
-        .iter()
-        .filter(|member| member.id != status.id && member.recent_active);
-    others.filter_map(|member| Some((status.membership.node(member.id)?, member.matched)))
+pub fn connected_replicas(status: &NodeStatus) -> impl Iterator<Item = (&NodeInfo, u64)> {
+    status.members.iter().filter_map(|member| {
+        let progress = member.progress.as_ref()?;
+        progress.is_live.then_some((member, progress.matched_index))
+    })
 }
 
 /// Returns the reply to ROLE: a leader lists its replicas, and a replica names its leader.
-fn role(status: &RaftStatus) -> Reply {
+fn role(status: &NodeStatus) -> Reply {
     let offset = Reply::count(status.applied);
-    let leader = leader(status).map(host_and_port);
-    if status.role == StateRole::Leader {
+    let leader = status.leader.as_ref().map(host_and_port);
+    if status.is_leader() {
         let replicas = connected_replicas(status).map(|(node, matched)| {
             let (host, port) = host_and_port(node);
             let port = Reply::text(port.to_string());
@@ -151,26 +145,30 @@ fn role(status: &RaftStatus) -> Reply {
 }
 
 /// Returns names and values in a flat array.
-fn stats(status: &RaftStatus) -> Reply {
-    let voters = status.conf_state.get_voters().len();
-    let learners = status.conf_state.get_learners().len();
+fn stats(frontend: &Frontend, status: &NodeStatus) -> Reply {
+    let voters = status.voter_count();
+    let learners = status.members.len() - voters;
     let pairs = [
         ("state", own_state(status).to_owned()),
         ("id", status.id.to_string()),
+        ("raft_id", status.raft_id.to_string()),
         ("term", status.term.to_string()),
-        ("leader", status.leader.unwrap_or_default().to_string()),
+        ("leader", status.leader_id().unwrap_or_default().to_string()),
         ("commit_index", status.commit.to_string()),
         ("applied_index", status.applied.to_string()),
         ("first_log_index", status.first_index.to_string()),
         ("last_log_index", status.last_index.to_string()),
         (
             "num_peers",
-            status.membership.nodes.len().saturating_sub(1).to_string(),
+            status.members.len().saturating_sub(1).to_string(),
         ),
         ("voters", voters.to_string()),
         ("learners", learners.to_string()),
-        ("proposals_waiting", status.proposals.to_string()),
-        ("reads_waiting", status.reads.to_string()),
+        (
+            "proposals_waiting",
+            frontend.proposals().pending.count().to_string(),
+        ),
+        ("reads_waiting", frontend.pending_reads().to_string()),
     ];
     let pairs = pairs.into_iter();
     let flat = pairs.flat_map(|(name, value)| [Reply::text(name), Reply::text(value)]);
@@ -178,8 +176,8 @@ fn stats(status: &RaftStatus) -> Reply {
 }
 
 /// Returns a node's id as clients of a Redis cluster expect it, with 40 digits.
-fn redis_id(id: NodeId) -> String {
-    format!("{:040x}", id.0)
+fn redis_id(id: u64) -> String {
+    format!("{id:040x}")
 }
 
 /// A member, and whether it can be reached as far as the leader knows.
@@ -189,7 +187,7 @@ struct Member<'a> {
 }
 
 /// Returns the members, the leader first.
-async fn members<'a>(frontend: &Arc<Frontend>, status: &'a RaftStatus) -> Vec<Member<'a>> {
+async fn members<'a>(frontend: &Arc<Frontend>, status: &'a NodeStatus) -> Vec<Member<'a>> {
     let frontend = Arc::clone(frontend);
     let own_status = status.clone();
     // The timeout ends only the wait, so that the next client gets the response.
@@ -199,14 +197,14 @@ async fn members<'a>(frontend: &Arc<Frontend>, status: &'a RaftStatus) -> Vec<Me
         _ => LeaderView::default(),
     };
 
-    let others = status.membership.nodes.iter();
-    let others = others.filter(|node| Some(node.id) != status.leader);
-    let members = leader(status).into_iter().chain(others);
+    let others = status.members.iter();
+    let others = others.filter(|node| !status.is_led_by(node));
+    let members = status.leader.iter().chain(others);
     let members = members.map(|node| Member {
         node,
-        is_active: node.id == status.id
-            || Some(node.id) == status.leader
-            || view.node(node.id).is_none_or(|member| member.active),
+        is_active: status.is_own(node)
+            || status.is_led_by(node)
+            || view.node(node.raft_id).is_none_or(|member| member.active),
     });
     members.collect()
 }
@@ -221,8 +219,8 @@ pub fn host_and_port(node: &NodeInfo) -> (String, i64) {
 
 /// Returns the reply to CLUSTER SLOTS. As in Redis, it omits unreachable replicas, because clients
 /// would read from them.
-fn slots(status: &RaftStatus, members: &[Member]) -> Reply {
-    if leader(status).is_none() {
+fn slots(status: &NodeStatus, members: &[Member]) -> Reply {
+    if status.leader.is_none() {
         return Reply::Array(Vec::new());
     }
 
@@ -237,17 +235,17 @@ fn slots(status: &RaftStatus, members: &[Member]) -> Reply {
 }
 
 /// Returns the reply to CLUSTER NODES, with one line per member.
-fn nodes(status: &RaftStatus, members: &[Member]) -> Reply {
+fn nodes(status: &NodeStatus, members: &[Member]) -> Reply {
     let mut lines = String::new();
     for Member { node, is_active } in members {
         let address = client_address(node);
-        let myself = if node.id == status.id { "myself," } else { "" };
-        let (role, leader, slots) = if Some(node.id) == status.leader {
+        let myself = if status.is_own(node) { "myself," } else { "" };
+        let (role, leader, slots) = if status.is_led_by(node) {
             ("master", "-".to_owned(), format!(" 0-{SLOT_LAST}"))
         } else {
             (
                 "slave",
-                redis_id(status.leader.unwrap_or_default()),
+                redis_id(status.leader_id().unwrap_or_default()),
                 String::new(),
             )
         };
@@ -266,10 +264,10 @@ fn nodes(status: &RaftStatus, members: &[Member]) -> Reply {
 }
 
 /// Returns the reply to CLUSTER SHARDS: one shard has all slots and all members.
-fn shards(status: &RaftStatus, members: &[Member]) -> Reply {
+fn shards(status: &NodeStatus, members: &[Member]) -> Reply {
     let nodes = members.iter().map(|Member { node, is_active }| {
         let (host, port) = host_and_port(node);
-        let is_leader = Some(node.id) == status.leader;
+        let is_leader = status.is_led_by(node);
         let role = if is_leader { "master" } else { "replica" };
         let health = if *is_active { "online" } else { "failed" };
         let text = Reply::text;
@@ -291,12 +289,12 @@ fn shards(status: &RaftStatus, members: &[Member]) -> Reply {
     ])])
 }
 
-fn cluster_info(status: &RaftStatus) -> Reply {
-    let (state, slots) = match leader(status) {
+fn cluster_info(status: &NodeStatus) -> Reply {
+    let (state, slots) = match status.leader.as_ref() {
         Some(_) => ("ok", SLOT_LAST + 1),
         None => ("fail", 0),
     };
-    let known = status.membership.nodes.len();
+    let known = status.members.len();
     let term = status.term;
     Reply::text(format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_slots_ok:{slots}\r\n\

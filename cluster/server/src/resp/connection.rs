@@ -474,13 +474,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(())
     }
 
-    /// Records whether a failed request has used up its timeout.
+    /// Records whether a failed request has used up most of its timeout.
     ///
     /// The other commands of the pipeline then do not wait for a leader again. The client gets no
     /// reply while they wait, and may have a timeout of its own.
     fn notice_timeout(&mut self, started: Instant) {
         let timeout = self.limits().request_timeout;
-        self.has_timed_out |= started.elapsed() >= timeout;
+        // The runtime gives up before the deadline if no further attempt fits.
+        self.has_timed_out |= started.elapsed() >= timeout / 2;
     }
 
     /// Replies to the waiting requests first, so that all replies keep their order.

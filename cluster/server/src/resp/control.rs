@@ -5,8 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft::StateRole;
-use raft_rocks_driver::{Consistency, RaftStatus};
+use raft_rocks_grpc::Consistency;
 use tokio::time::sleep;
 
 use super::clients::{Client, Silence};
@@ -19,6 +18,7 @@ use super::session::{ClientContext, NAME_BYTES_MAX, Session};
 use super::table::{Spec, TABLE, find, keys_of};
 use crate::service::accept::affordable_connections;
 use crate::settings::tokens::DEFAULT_NAME;
+use crate::status::NodeStatus;
 
 /// Reported version; clients derive the supported features from it.
 const REDIS_VERSION: &str = "7.2.0";
@@ -234,8 +234,7 @@ async fn hello(
     session.set_protocol(protocol);
 
     let text = Reply::text;
-    let node = context.frontend.node();
-    let is_leader = node.leader().leader == Some(node.id());
+    let is_leader = context.frontend.status().is_leader();
     Reply::Map(vec![
         (text("server"), text("redis")),
         (text("version"), text(REDIS_VERSION)),
@@ -290,17 +289,14 @@ fn describe(clients: &[Arc<Client>]) -> Reply {
 /// Returns the requested sections of INFO, with the fields that clients use.
 async fn info(context: &ClientContext, sections: &[Bytes]) -> Reply {
     let node = context.frontend.node();
-    let status = match node.status().await {
-        Ok(status) => status.raft,
-        Err(e) => return super::data::request_error(e),
-    };
+    let status = context.frontend.status();
     let keys = node
-        .query(Consistency::Stale, |machine| machine.len())
+        .query(Consistency::Local, |machine, _| machine.len())
         .await;
 
-    let is_leader = status.role == StateRole::Leader;
+    let is_leader = status.is_leader();
     let role = if is_leader { "master" } else { "slave" };
-    let master = match status.leader.and_then(|id| status.membership.node(id)) {
+    let master = match &status.leader {
         _ if is_leader => String::new(),
         Some(leader) => {
             let (host, port) = host_and_port(leader);
@@ -351,7 +347,7 @@ async fn info(context: &ClientContext, sections: &[Bytes]) -> Reply {
                 "raft_id:{}\r\nraft_leader:{}\r\nraft_term:{}\r\nraft_commit:{}\r\n\
                  raft_applied:{}\r\n",
                 status.id,
-                status.leader.unwrap_or_default(),
+                status.leader_id().unwrap_or_default(),
                 status.term,
                 status.commit,
                 status.applied
@@ -370,7 +366,7 @@ async fn info(context: &ClientContext, sections: &[Bytes]) -> Reply {
 }
 
 /// Returns the lines of INFO about the replicas of a leader.
-fn replicas(status: &RaftStatus) -> String {
+fn replicas(status: &NodeStatus) -> String {
     let mut lines = format!(
         "connected_slaves:{}\r\n",
         connected_replicas(status).count()

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raft_rocks_driver::{NodeInfo, RequestError};
+use raft_rocks_grpc::ErrorKind;
 
 use super::budget::Share;
 use super::command::{Conversion, ReadCommand, TimeUnit};
@@ -14,9 +14,10 @@ use super::cursors::{Cursors, cursor_of};
 use super::glob;
 use super::reply::Reply;
 use super::session::ClientContext;
-use crate::kv::{Machine, Operation, OperationResult, VALUE_BYTES_MAX};
+use crate::kv::{Operation, OperationResult, Reader, VALUE_BYTES_MAX};
 use crate::service::address::PublishedAddresses;
 use crate::service::frontend::FrontendError;
+use crate::status::NodeInfo;
 
 /// The error of a node that knows no leader; the command was not executed.
 pub const LEADER_UNKNOWN: &str = "leader not known";
@@ -165,9 +166,9 @@ async fn try_read(
         let reads = Arc::clone(reads);
         let share = Arc::clone(share);
         let cursors = Arc::clone(&context.cursors);
-        move |machine: &Machine| {
+        move |reader: &Reader| {
             let reads = reads.get(start..).unwrap_or_default();
-            read_within_budget(machine, reads, &cursors, &mut share.lock())
+            read_within_budget(reader, reads, &cursors, &mut share.lock())
         }
     });
     replies.await?.map_err(read_error)
@@ -176,7 +177,7 @@ async fn try_read(
 /// Executes reads until they reach the size of a batch, or the budget is exhausted. Returns `None`
 /// if the budget cannot cover the first reply.
 fn read_within_budget(
-    machine: &Machine,
+    reader: &Reader,
     reads: &[ReadCommand],
     cursors: &Cursors,
     share: &mut Share,
@@ -185,7 +186,7 @@ fn read_within_budget(
     let mut reply_bytes = 0;
     let mut read_bytes = 0;
     for read in reads {
-        let reply = run(machine, read, cursors, &mut read_bytes)?;
+        let reply = run(reader, read, cursors, &mut read_bytes)?;
         reply_bytes += reply.bytes();
         // Encoding holds a second copy.
         if !share.try_hold(2 * reply_bytes) {
@@ -202,13 +203,13 @@ fn read_within_budget(
 
 /// Executes one read and adds the size of the values to `read_bytes`.
 fn run(
-    machine: &Machine,
+    reader: &Reader,
     read: &ReadCommand,
     cursors: &Cursors,
     read_bytes: &mut usize,
 ) -> io::Result<Reply> {
     let get = |key: &[u8], read_bytes: &mut usize| {
-        let entry = machine.get(key)?;
+        let entry = reader.get(key)?;
         *read_bytes += entry.as_ref().map_or(0, |entry| entry.data.len());
         io::Result::Ok(entry)
     };
@@ -216,10 +217,10 @@ fn run(
     Ok(match read {
         ReadCommand::View(key, view, conversion) => {
             // The remaining time depends on this node's clock, the existence of the key does not.
-            let time = machine.clock().now().max(machine.time());
+            let time = reader.now().max(reader.time());
             conversion.convert(view.of(get(key, read_bytes)?, time))
         }
-        ReadCommand::GetMany(keys) => get_many(machine, keys)?,
+        ReadCommand::GetMany(keys) => get_many(reader, keys)?,
         ReadCommand::Exists(keys) => {
             let mut found = 0;
             for key in keys {
@@ -231,8 +232,8 @@ fn run(
             }
             Reply::Integer(found)
         }
-        ReadCommand::Count => Reply::count(machine.len()),
-        ReadCommand::RandomKey => random_key(machine)?,
+        ReadCommand::Count => Reply::count(reader.len()),
+        ReadCommand::RandomKey => random_key(reader)?,
         ReadCommand::Scan {
             cursor,
             pattern,
@@ -246,16 +247,16 @@ fn run(
             // If the cursor's key is unknown, the iteration starts again. SCAN may return a key
             // twice.
             let last = cursors.get(*cursor);
-            scan(machine, last.as_deref(), &is_wanted, *count, cursors)?
+            scan(reader, last.as_deref(), &is_wanted, *count, cursors)?
         }
     })
 }
 
-fn get_many(machine: &Machine, keys: &[Bytes]) -> io::Result<Reply> {
+fn get_many(reader: &Reader, keys: &[Bytes]) -> io::Result<Reply> {
     let mut values = Vec::new();
     let mut bytes = 0;
     for key in keys {
-        let reply = match machine.get(key)? {
+        let reply = match reader.get(key)? {
             Some(entry) => Reply::Bulk(entry.data.into()),
             None => Reply::Null,
         };
@@ -269,8 +270,8 @@ fn get_many(machine: &Machine, keys: &[Bytes]) -> io::Result<Reply> {
 }
 
 /// Returns one of the first keys after a random prefix.
-fn random_key(machine: &Machine) -> io::Result<Reply> {
-    let keys = machine.keys();
+fn random_key(reader: &Reader) -> io::Result<Reply> {
+    let keys = reader.keys();
     let start = fastrand::u16(..).to_be_bytes();
     let mut found = Vec::new();
     // If too few keys follow the prefix, continue with the first key.
@@ -302,7 +303,7 @@ fn round_time(ms: i64, unit: TimeUnit) -> i64 {
 
 /// Visits up to `count` keys after `last`, and replies with the next cursor and the wanted keys.
 fn scan(
-    machine: &Machine,
+    reader: &Reader,
     last: Option<&[u8]>,
     is_wanted: &dyn Fn(&[u8]) -> bool,
     count: usize,
@@ -312,7 +313,7 @@ fn scan(
     let mut visited = 0;
     let mut bytes = 0;
     let mut stopped_at = None;
-    machine.keys().scan(last, &mut |key| {
+    reader.keys().scan(last, &mut |key| {
         visited += 1;
         if is_wanted(key) {
             bytes += key.len();
@@ -338,7 +339,7 @@ fn scan(
 /// # Errors
 /// The error reply.
 pub async fn find_cursor(context: &ClientContext, cursor: u64) -> Result<(), Reply> {
-    let keys = query(context, || Machine::keys).await?;
+    let keys = query(context, || |reader: &Reader| reader.keys()).await?;
     let cursors = Arc::clone(&context.cursors);
     let found = tokio::task::spawn_blocking(move || {
         keys.scan(None, &mut |key| {
@@ -361,7 +362,7 @@ pub async fn keys(context: &ClientContext, pattern: Bytes, share: &Mutex<Share>)
     if let Err(error) = reserve_reply_memory(context, share, REPLY_BYTES_MAX).await {
         return error;
     }
-    let keys = match query(context, || Machine::keys).await {
+    let keys = match query(context, || |reader: &Reader| reader.keys()).await {
         Ok(keys) => keys,
         Err(error) => return error,
     };
@@ -398,7 +399,7 @@ pub async fn keys(context: &ClientContext, pattern: Bytes, share: &Mutex<Share>)
 pub async fn query<R, Q>(context: &ClientContext, query: impl Fn() -> Q) -> Result<R, Reply>
 where
     R: Send + 'static,
-    Q: FnOnce(&Machine) -> R + Send + 'static,
+    Q: FnOnce(&Reader) -> R + Send + 'static,
 {
     context.frontend.query(query).await.map_err(frontend_error)
 }
@@ -406,7 +407,12 @@ where
 pub fn frontend_error(error: FrontendError) -> Reply {
     match error {
         FrontendError::NotLeader(leader) => redirect_to(leader.as_deref()),
-        FrontendError::Request(e) => request_error(e),
+        FrontendError::Unavailable(_) => Reply::error(LEADER_UNKNOWN),
+        FrontendError::Request(e)
+            if matches!(e.kind(), ErrorKind::Removed | ErrorKind::Stopped) =>
+        {
+            Reply::error("this node is no longer a member, or has stopped; use another node")
+        }
         error => Reply::error(error),
     }
 }
@@ -417,16 +423,6 @@ fn redirect_to(leader: Option<&NodeInfo>) -> Reply {
         // A leader that has just moved is known by its address for nodes alone.
         None | Some("") => Reply::error(LEADER_UNKNOWN),
         Some(address) => Reply::Error(format!("TRY {address}")),
-    }
-}
-
-pub fn request_error(error: RequestError) -> Reply {
-    match error {
-        RequestError::NotLeader { .. } | RequestError::Dropped => Reply::error(LEADER_UNKNOWN),
-        RequestError::Removed | RequestError::Stopped { .. } => {
-            Reply::error("this node is no longer a member, or has stopped; use another node")
-        }
-        error => Reply::error(error),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use raft_rocks_driver_grpc::internal::RateLimitedLog;
+use raft_rocks_grpc::internal::RateLimitedLog;
 
 use super::budget::Budget;
 use super::clients::{Client, Clients, Silence};

@@ -21,7 +21,7 @@ use super::command::{
 use super::data;
 use super::reply::Reply;
 use super::session::ClientContext;
-use crate::kv::{Condition, Machine, Operation, RESULT_BYTES_MAX, Watch, WatchedKey};
+use crate::kv::{Condition, Operation, RESULT_BYTES_MAX, Reader, Watch, WatchedKey};
 
 /// Size of all commands of a transaction, which become one entry of the log.
 const QUEUE_BYTES_MAX: usize = 2 << 20;
@@ -294,7 +294,7 @@ async fn watch(
     let keys: Vec<_> = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
     let watch = data::query(context, || {
         let keys = keys.clone();
-        move |machine: &Machine| machine.watch(keys)
+        move |reader: &Reader| reader.watch(keys)
     });
     let watch = watch.await?.map_err(data::read_error)?;
 
@@ -315,7 +315,7 @@ async fn conditions(
     let keys: BTreeSet<_> = watches.iter().flat_map(Watch::keys).cloned().collect();
     let values = data::query(context, || {
         let keys = keys.clone();
-        move |machine: &Machine| read_watched_values(machine, keys)
+        move |reader: &Reader| read_watched_values(reader, keys)
     });
     match values.await?.map_err(data::read_error)? {
         WatchedValues::TooLarge => {
@@ -339,11 +339,11 @@ enum WatchedValues {
     TooLarge,
 }
 
-fn read_watched_values(machine: &Machine, keys: BTreeSet<WatchedKey>) -> io::Result<WatchedValues> {
+fn read_watched_values(reader: &Reader, keys: BTreeSet<WatchedKey>) -> io::Result<WatchedValues> {
     let mut conditions = Vec::new();
     let mut bytes = 0;
     for WatchedKey { key, has_existed } in keys {
-        let entry = machine.get(&key)?;
+        let entry = reader.get(&key)?;
         if entry.is_some() != has_existed {
             return Ok(WatchedValues::Changed);
         }

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks_driver_grpc::internal::RateLimitedLog;
+use raft_rocks_grpc::internal::RateLimitedLog;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;

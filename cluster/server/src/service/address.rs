@@ -1,9 +1,10 @@
 //! Client and HTTP addresses that a node publishes to its cluster.
 
-use raft_rocks_driver::NodeInfo;
 use serde::{Deserialize, Serialize};
 
-/// The context of a [`NodeInfo`], in JSON so that later versions can add fields.
+use crate::status::NodeInfo;
+
+/// The metadata of a [`NodeInfo`], in JSON so that later versions can add fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishedAddresses {
     /// Address for Redis clients, `host:port`.
@@ -15,13 +16,13 @@ pub struct PublishedAddresses {
 
 impl PublishedAddresses {
     /// Encodes the addresses.
-    pub fn to_context(&self) -> Vec<u8> {
+    pub fn to_metadata(&self) -> Vec<u8> {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
     /// Decodes the addresses of a node; those that are missing or malformed are empty.
     pub fn of(node: &NodeInfo) -> Self {
-        serde_json::from_slice(&node.context).unwrap_or_default()
+        serde_json::from_slice(&node.metadata).unwrap_or_default()
     }
 }
 
@@ -43,10 +44,10 @@ mod tests {
 
     #[test]
     fn missing_and_unknown_fields_are_tolerated() {
-        let node = |context: &[u8]| {
+        let node = |metadata: &[u8]| {
             let mut info = NodeInfo::default();
             info.address = "10.0.0.1:7482".to_owned();
-            info.context = context.to_vec();
+            info.metadata = metadata.to_vec();
             info
         };
 

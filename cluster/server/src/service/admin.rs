@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use raft_rocks_driver::{NodeId, NodeInfo, RaftStatus, RequestError};
-use raft_rocks_driver_grpc::{AddError, Newcomer, add_member};
+use raft_rocks_grpc::{AdminClient, Error, NewMember};
 
 use crate::service::address::client_address;
 use crate::service::frontend::{Frontend, FrontendError};
+use crate::status::{NodeInfo, NodeStatus};
 
 /// Time for a new node to join and catch up. Shorter than the timeout of an HTTP request.
 const ADD_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// An error of a change of membership or leadership. Nothing was changed, unless
-/// [`FrontendError`] or [`AddError::is_outcome_unknown`] says otherwise.
+/// [`FrontendError`] or [`Error::is_outcome_unknown`] says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum AdminError {
     /// No member has this address or id.
@@ -27,11 +27,11 @@ pub enum AdminError {
         /// The address.
         address: String,
         /// Ids of the members.
-        ids: Vec<NodeId>,
+        ids: Vec<u64>,
     },
     /// The node could not be added, or has not joined in time.
     #[error(transparent)]
-    Add(AddError),
+    Add(Error),
     /// The member at this address has another id.
     #[error("the node at '{}' is node {found}, not {expected}; omit the id or correct it",
         address.escape_debug())]
@@ -39,50 +39,62 @@ pub enum AdminError {
         /// Address of the node.
         address: String,
         /// Its id.
-        found: NodeId,
+        found: u64,
         /// The requested id.
-        expected: NodeId,
+        expected: u64,
     },
     /// A voter cannot become a learner.
     #[error("node {0} is a voter; remove it and add it again without a vote")]
-    IsVoter(NodeId),
+    IsVoter(u64),
     /// The cluster failed to serve the request, or refused it.
     #[error(transparent)]
     Frontend(#[from] FrontendError),
 }
 
-impl From<RequestError> for AdminError {
-    fn from(error: RequestError) -> Self {
+impl From<Error> for AdminError {
+    fn from(error: Error) -> Self {
         AdminError::Frontend(error.into())
     }
 }
 
-/// Returns the id of the member with this id or number, or with this address for clients or for
-/// nodes.
-///
-/// # Errors
-/// [`AdminError::AmbiguousAddress`].
-pub fn find_member(status: &RaftStatus, name: &str) -> Result<Option<NodeId>, AdminError> {
+/// A node to be added.
+#[derive(Debug)]
+pub struct Newcomer {
+    /// Its address for other nodes. A member can also be named by its address for clients.
+    pub address: String,
+    /// Its id; `None`: its own, or an unused one.
+    pub id: Option<u64>,
+    /// Whether it gets a vote.
+    pub as_voter: bool,
+}
+
+impl Newcomer {
+    /// Describes a future voter.
+    pub fn new(address: String) -> Self {
+        Newcomer {
+            address,
+            id: None,
+            as_voter: true,
+        }
+    }
+}
+
+/// Returns the member with this id, or with this address for clients or for nodes.
+fn find_member<'a>(status: &'a NodeStatus, name: &str) -> Result<Option<&'a NodeInfo>, AdminError> {
     let has_name = |node: &&NodeInfo| {
         node.address == name || client_address(node) == name || node.id.to_string() == name
     };
-    let has_number = |node: &&NodeInfo| node.id.number().to_string() == name;
-    let nodes = status.membership.nodes.iter();
-    let mut ids: Vec<NodeId> = nodes.clone().filter(has_name).map(|node| node.id).collect();
-    if ids.is_empty() {
-        ids.extend(nodes.filter(has_number).map(|node| node.id));
-    }
+    let mut found = Vec::from_iter(status.members.iter().filter(has_name));
+    // A node is listed twice while it replaces its store.
+    found.dedup_by_key(|node| node.id);
 
-    match ids.as_slice() {
-        [] => Ok(None),
-        [id] => Ok(Some(*id)),
-        // A node has several ids with one number while it replaces its store.
-        [first, .., last] if first.number() == last.number() => Ok(Some(*first)),
-        _ => Err(AdminError::AmbiguousAddress {
+    if found.len() > 1 {
+        return Err(AdminError::AmbiguousAddress {
             address: name.to_owned(),
-            ids,
-        }),
+            ids: found.iter().map(|node| node.id).collect(),
+        });
     }
+    Ok(found.pop())
 }
 
 /// Makes a node a member and returns its id. Promotes a learner if it shall be a voter; invites a
@@ -90,36 +102,46 @@ pub fn find_member(status: &RaftStatus, name: &str) -> Result<Option<NodeId>, Ad
 ///
 /// # Errors
 /// [`AdminError`].
-pub async fn add(frontend: &Frontend, newcomer: Newcomer) -> Result<NodeId, AdminError> {
-    let status = raft_status(frontend).await?;
+pub async fn add(frontend: &Frontend, newcomer: Newcomer) -> Result<u64, AdminError> {
+    let status = frontend.status();
     let Some(found) = find_member(&status, &newcomer.address)? else {
-        let tls = frontend.settings().tls.as_ref();
-        let added = add_member(frontend.node(), tls, newcomer, ADD_TIMEOUT).await;
-        return added.map_err(|error| match error {
-            AddError::Request(error) => error.into(),
-            error => AdminError::Add(error),
-        });
+        return invite(frontend, newcomer).await.map_err(AdminError::Add);
     };
 
     // The node is already a member, so at most its vote changes.
     if let Some(expected) = newcomer.id
-        && expected != found
+        && expected != found.id
     {
         return Err(AdminError::OtherId {
             address: newcomer.address,
-            found,
+            found: found.id,
             expected,
         });
     }
 
-    let is_voter = status.conf_state.get_voters().contains(&found.0);
-    if is_voter && !newcomer.as_voter {
-        return Err(AdminError::IsVoter(found));
+    if found.is_voter && !newcomer.as_voter {
+        return Err(AdminError::IsVoter(found.id));
     }
-    if newcomer.as_voter && !is_voter {
-        frontend.retry(|| frontend.node().promote(found)).await?;
+    if newcomer.as_voter && !found.is_voter {
+        frontend.check_redirect()?;
+        frontend.node().promote(found.id).await?;
     }
-    Ok(found)
+    Ok(found.id)
+}
+
+async fn invite(frontend: &Frontend, newcomer: Newcomer) -> Result<u64, Error> {
+    // The runtime would keep trying a wrong address until the timeout.
+    AdminClient::connect(&newcomer.address, frontend.settings().tls.as_ref()).await?;
+
+    let mut member = if newcomer.as_voter {
+        NewMember::voter(newcomer.address)
+    } else {
+        NewMember::learner(newcomer.address)
+    };
+    if let Some(id) = newcomer.id {
+        member = member.number(id);
+    }
+    frontend.node().with_timeout(ADD_TIMEOUT).add(member).await
 }
 
 /// Removes the member with this address or id.
@@ -127,19 +149,9 @@ pub async fn add(frontend: &Frontend, newcomer: Newcomer) -> Result<NodeId, Admi
 /// # Errors
 /// [`AdminError`].
 pub async fn remove(frontend: &Frontend, name: &str) -> Result<(), AdminError> {
-    let status = raft_status(frontend).await?;
-    let id = require_member(&status, name)?;
-    let node = frontend.node();
-    if id == node.id() {
-        return Ok(frontend.retry(|| node.leave()).await?);
-    }
-
-    let is_voter = status.conf_state.get_voters().contains(&node.id().0);
-    if Some(id) == status.leader && is_voter {
-        // A leader that removes itself leaves the cluster without one until an election.
-        frontend.retry(|| node.transfer_leader(node.id())).await?;
-    }
-    Ok(frontend.retry(|| node.remove(id)).await?)
+    let id = require_member(&frontend.status(), name)?;
+    frontend.check_redirect()?;
+    Ok(frontend.node().remove(id).await?)
 }
 
 /// Transfers leadership to the member with this address or id.
@@ -147,15 +159,27 @@ pub async fn remove(frontend: &Frontend, name: &str) -> Result<(), AdminError> {
 /// # Errors
 /// [`AdminError`].
 pub async fn transfer(frontend: &Frontend, to: &str) -> Result<(), AdminError> {
-    let to = require_member(&raft_status(frontend).await?, to)?;
-    let node = frontend.node();
-    Ok(frontend.retry(|| node.transfer_leader(to)).await?)
+    let to = require_member(&frontend.status(), to)?;
+    frontend.check_redirect()?;
+    Ok(frontend.node().hand_over_to(to).await?)
 }
 
-async fn raft_status(frontend: &Frontend) -> Result<RaftStatus, AdminError> {
-    Ok(frontend.node().status().await?.raft)
+/// Starts a snapshot of this node's state in the background.
+pub fn start_snapshot(frontend: &Frontend) {
+    let node = frontend.node().clone();
+    tokio::spawn(async move {
+        // A large snapshot continues after the timeout of the request.
+        if let Err(e) = node.snapshot().await
+            && !e.is_outcome_unknown()
+        {
+            tracing::warn!("the requested snapshot has failed: {e}");
+        }
+    });
 }
 
-fn require_member(status: &RaftStatus, name: &str) -> Result<NodeId, AdminError> {
-    find_member(status, name)?.ok_or_else(|| AdminError::UnknownMember(name.to_owned()))
+fn require_member(status: &NodeStatus, name: &str) -> Result<u64, AdminError> {
+    match find_member(status, name)? {
+        Some(member) => Ok(member.id),
+        None => Err(AdminError::UnknownMember(name.to_owned())),
+    }
 }

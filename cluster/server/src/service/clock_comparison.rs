@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks_driver::{Node, NodeId, NodeInfo};
-use raft_rocks_driver_grpc::{ClusterClient, Tls};
+use raft_rocks_grpc::{AdminClient, Node, Tls};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::kv::{ClusterClock, Machine};
+use crate::status::{NodeInfo, NodeStatus};
 
 /// Time between two comparisons.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -31,7 +31,7 @@ pub struct ClockComparison {
     node: Node<Machine>,
     tls: Option<Tls>,
     /// The connections to the members that answered the last comparison.
-    clients: HashMap<NodeId, ClusterClient>,
+    clients: HashMap<u64, AdminClient>,
 }
 
 impl ClockComparison {
@@ -66,38 +66,37 @@ impl ClockComparison {
 
     /// Transfers this node's leadership to one of these members. Without a voter that has caught
     /// up, the node continues to lead with the cluster's time.
-    async fn hand_over(&self, members: &[NodeId]) {
-        let Ok(raft) = self.node.status().await.map(|status| status.raft) else {
-            return;
-        };
-        if raft.leader != Some(raft.id) {
-            return;
-        }
-
-        let successor = raft.progress.iter().find(|member| {
-            let is_voter = raft.conf_state.get_voters().contains(&member.id.0);
-            is_voter && members.contains(&member.id) && member.matched >= raft.commit
+    async fn hand_over(&self, members: &[u64]) {
+        let status = NodeStatus::from(self.node.status());
+        let successor = status.members.iter().find(|member| {
+            // Only a leader knows the progress.
+            let is_caught_up = member
+                .progress
+                .as_ref()
+                .is_some_and(|progress| progress.is_caught_up);
+            member.is_voter && is_caught_up && members.contains(&member.id)
         });
         let Some(to) = successor.map(|member| member.id) else {
             return;
         };
 
-        match self.node.transfer_leader(to).await {
+        match self.node.hand_over_to(to).await {
             Ok(()) => tracing::warn!("this node's clock is wrong, so node {to} leads now"),
             Err(e) => tracing::warn!("this node's clock is wrong, but node {to} cannot lead: {e}"),
         }
     }
 
     /// Compares the clocks once, and returns the other members whose clocks are right.
-    pub async fn compare(&mut self) -> Vec<NodeId> {
-        let Ok(status) = self.node.status().await else {
-            return Vec::new();
-        };
+    pub async fn compare(&mut self) -> Vec<u64> {
+        let status = NodeStatus::from(self.node.status());
 
-        let members = status.raft.membership.nodes;
+        // A node that replaces its store is listed twice, but has one clock.
+        let mut members = status.members.clone();
+        members.dedup_by_key(|member| member.id);
+
         let mut clients = std::mem::take(&mut self.clients);
         let mut answers = JoinSet::new();
-        for member in members.iter().filter(|member| member.id != self.node.id()) {
+        for member in members.iter().filter(|member| member.id != status.id) {
             let client = clients.remove(&member.id);
             let clock = Arc::clone(&self.clock);
             let member = member.clone();
@@ -118,7 +117,7 @@ impl ClockComparison {
         }
 
         // Only voters count for the size of a majority, because learners may be down for long.
-        let voters = status.raft.conf_state.get_voters().len();
+        let voters = status.voter_count();
         self.clock.compare(&ahead_of, voters);
 
         ids.into_iter()
@@ -134,12 +133,14 @@ impl ClockComparison {
 async fn ahead_of(
     clock: &ClusterClock,
     member: &NodeInfo,
-    client: Option<ClusterClient>,
+    client: Option<AdminClient>,
     tls: Option<Tls>,
-) -> Option<(i64, ClusterClient)> {
-    let mut client = match client.filter(|client| client.address() == member.address) {
+) -> Option<(i64, AdminClient)> {
+    let client = match client.filter(|client| client.address() == member.address) {
         Some(client) => client,
-        None => ClusterClient::connect(&member.address, tls).await.ok()?,
+        None => AdminClient::connect(&member.address, tls.as_ref())
+            .await
+            .ok()?,
     };
 
     // Assume that the member reads its clock in the middle of the round trip.

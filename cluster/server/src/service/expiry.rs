@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks_driver::Node;
+use raft_rocks_grpc::Node;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::kv::{ClusterClock, Machine, NextPurge, Operation, encode};
@@ -23,12 +23,12 @@ pub async fn purge_periodically(
     loop {
         next_purge.wait_until_scheduled().await;
         period.tick().await;
-        let may_purge = node.leader().leader == Some(node.id()) && clock.is_compared();
-        if !may_purge || !next_purge.is_due(clock.now()) {
+        let is_due = clock.is_compared() && next_purge.is_due(clock.now());
+        if !is_due || node.status().leading_term.is_none() {
             continue;
         }
         // After an error the purge stays due, so this leader or the next proposes it again.
-        if let Err(e) = node.propose(purge.clone()).await {
+        if let Err(e) = node.propose_or_redirect(purge.clone()).await {
             tracing::debug!("purge failed: {e}");
         }
     }

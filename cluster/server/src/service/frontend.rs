@@ -1,22 +1,20 @@
-//! Requests to the cluster with retries, for the Redis protocol and HTTP alike.
+//! Requests to the cluster, for the Redis protocol and HTTP alike.
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raft_rocks_driver::{Consistency, Node, NodeInfo, RaftStatus, RequestError};
-use tokio::time::timeout_at;
+use raft_rocks_grpc::{Consistency, Error, ErrorKind, Node};
+use tokio::time::{sleep, timeout_at};
 
 use crate::kv::{
-    ClusterClock, Condition, DueKeys, Machine, Operation, OperationResult, decode_results, encode,
-    encode_transaction,
+    ClusterClock, Condition, DueKeys, Machine, Operation, OperationResult, Reader, decode_results,
+    encode, encode_transaction,
 };
 use crate::service::leader_view::{LeaderClient, LeaderView};
 use crate::settings::config::{ReadConsistency, Redirect, Settings};
-use crate::telemetry::metrics::{DriverMetrics, Proposals};
+use crate::status::{NodeInfo, NodeStatus};
+use crate::telemetry::metrics::{Pending, Proposals};
 
-/// Time for the last attempt after the timeout of a request. A refusal takes much less.
-const GRACE: Duration = Duration::from_millis(250);
 /// Pause before a retry.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
@@ -29,9 +27,20 @@ pub enum FrontendError {
         None => "no leader is known, retry after an election".to_owned(),
     })]
     NotLeader(Option<Box<NodeInfo>>),
-    /// The driver's error.
+    /// There was no leader or no capacity before the deadline. Nothing was changed.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The request may have had its effect, or may have it later.
+    #[error("outcome unknown: the request may still take effect; repeat it only if that is safe")]
+    OutcomeUnknown,
+    /// The leader or too many voters lack disk space. Nothing was changed.
+    #[error(
+        "disk full on the leader or on too many voters; free space or enlarge the disks, then retry"
+    )]
+    StorageFull,
+    /// Any other error of the runtime. Nothing was changed.
     #[error(transparent)]
-    Request(#[from] RequestError),
+    Request(Error),
     /// The operations were applied, but their results cannot be read.
     #[error("the change was applied, but its result is lost{}",
         .0.as_ref().map(|cause| format!(": {cause}")).unwrap_or_default())]
@@ -39,6 +48,28 @@ pub enum FrontendError {
     /// The transaction exceeds a limit.
     #[error("{0}; nothing was changed")]
     TooLarge(String),
+}
+
+impl From<Error> for FrontendError {
+    fn from(error: Error) -> Self {
+        match error.kind() {
+            ErrorKind::OutcomeUnknown => FrontendError::OutcomeUnknown,
+            ErrorKind::Unavailable => FrontendError::Unavailable(error.to_string()),
+            ErrorKind::StorageFull => FrontendError::StorageFull,
+            ErrorKind::NotLeader => {
+                let leader = error.leader().cloned().map(NodeInfo::from);
+                FrontendError::NotLeader(leader.map(Box::new))
+            }
+            _ => FrontendError::Request(error),
+        }
+    }
+}
+
+/// The result of a query.
+struct Queried<R> {
+    result: R,
+    /// See [`Reader::has_met_due_key`].
+    has_met_due_key: bool,
 }
 
 /// The part of a transaction that was applied.
@@ -56,7 +87,7 @@ pub struct Frontend {
     settings: Arc<Settings>,
     started: Instant,
     proposals: Proposals,
-    driver_metrics: DriverMetrics,
+    reads: Pending,
     clock: Arc<ClusterClock>,
     leader: LeaderClient,
     /// The start of the last successful purge for a read; locked during a purge.
@@ -65,19 +96,14 @@ pub struct Frontend {
 
 impl Frontend {
     /// Creates the frontend of a node.
-    pub fn new(
-        node: Node<Machine>,
-        settings: Arc<Settings>,
-        clock: Arc<ClusterClock>,
-        driver_metrics: DriverMetrics,
-    ) -> Self {
+    pub fn new(node: Node<Machine>, settings: Arc<Settings>, clock: Arc<ClusterClock>) -> Self {
         Frontend {
             node,
             leader: LeaderClient::new(settings.tls.clone()),
             settings,
             started: Instant::now(),
             proposals: Proposals::default(),
-            driver_metrics,
+            reads: Pending::default(),
             clock,
             last_purge: tokio::sync::Mutex::default(),
         }
@@ -99,7 +125,7 @@ impl Frontend {
     }
 
     /// Returns the leader's view of the members; `None` without a leader or a response.
-    pub async fn leader_view(&self, status: &RaftStatus) -> Option<LeaderView> {
+    pub(crate) async fn leader_view(&self, status: &NodeStatus) -> Option<LeaderView> {
         self.leader.view(status).await
     }
 
@@ -108,9 +134,14 @@ impl Frontend {
         self.started.elapsed()
     }
 
-    /// Returns the metrics of the node's driver.
-    pub fn driver_metrics(&self) -> &DriverMetrics {
-        &self.driver_metrics
+    /// Returns the node's status, even while its disk hangs.
+    pub(crate) fn status(&self) -> NodeStatus {
+        self.node.status().into()
+    }
+
+    /// Returns the number of the clients' reads in progress.
+    pub fn pending_reads(&self) -> usize {
+        self.reads.count()
     }
 
     /// Returns the metrics of the clients' changes.
@@ -121,7 +152,7 @@ impl Frontend {
     /// Applies operations as one command and returns one result each.
     ///
     /// # Errors
-    /// [`FrontendError`]; after [`RequestError::OutcomeUnknown`] they may have been applied.
+    /// [`FrontendError`]; after [`FrontendError::OutcomeUnknown`] they may have been applied.
     pub async fn execute(
         &self,
         operations: &[Operation],
@@ -169,16 +200,36 @@ impl Frontend {
         deadline: Instant,
     ) -> Result<Vec<OperationResult>, FrontendError> {
         let start = Instant::now();
-        let propose = || self.node.propose(command.clone());
-        let applied = self.retry_until(deadline, propose).await;
+        let _pending = self.proposals.pending.enter();
+        let applied = self.replicate(&command, deadline).await;
         match &applied {
             Ok(_) => self.proposals.latencies.observe(start.elapsed()),
             Err(_) => self.proposals.count_failure(),
         }
 
-        let output = applied?.output.ok_or(FrontendError::ResultLost(None))?;
-        let results = decode_results(&output);
+        let results = decode_results(&applied?);
         results.map_err(|e| FrontendError::ResultLost(Some(e.to_string())))
+    }
+
+    /// Replicates a command at most once, and returns its output.
+    async fn replicate(&self, command: &[u8], deadline: Instant) -> Result<Vec<u8>, FrontendError> {
+        self.check_redirect()?;
+        loop {
+            let node = self.node_until(deadline)?;
+            let result = match self.settings.config.redirect {
+                Redirect::Forward => node.propose(command).await,
+                Redirect::Try => node.propose_or_redirect(command).await,
+            };
+
+            match result {
+                // A leader rejects a well-formed command only until it has compared the clocks.
+                Err(e) if e.kind() == ErrorKind::Rejected => sleep(RETRY_PAUSE).await,
+                Err(e) if e.kind() == ErrorKind::InvalidInput => {
+                    return Err(FrontendError::TooLarge(e.to_string()));
+                }
+                result => return Ok(result?),
+            }
+        }
     }
 
     /// Reads this node's state machine with the configured consistency.
@@ -188,12 +239,25 @@ impl Frontend {
     pub async fn query<R, Q>(&self, query: impl Fn() -> Q) -> Result<R, FrontendError>
     where
         R: Send + 'static,
-        Q: FnOnce(&Machine) -> R + Send + 'static,
+        Q: FnOnce(&Reader) -> R + Send + 'static,
     {
-        match self.consistency() {
-            Some(consistency) => self.query_with(consistency, self.deadline(), query).await,
-            None => Err(self.not_leader().await),
+        let deadline = self.deadline();
+        let consistency = self.settings.config.consistency;
+        if consistency == ReadConsistency::Low {
+            return self.query_with(Consistency::Local, deadline, query).await;
         }
+
+        if consistency == ReadConsistency::Medium && self.status().is_leader() {
+            match self.query_with(Consistency::Leader, deadline, &query).await {
+                Err(FrontendError::NotLeader(_)) => {}
+                result => return result,
+            }
+        }
+
+        // A follower has the leader's state only after a linearizable read.
+        self.check_redirect()?;
+        self.query_with(Consistency::Linearizable, deadline, query)
+            .await
     }
 
     /// Reads this node's state machine.
@@ -208,21 +272,30 @@ impl Frontend {
     ) -> Result<R, FrontendError>
     where
         R: Send + 'static,
-        Q: FnOnce(&Machine) -> R + Send + 'static,
+        Q: FnOnce(&Reader) -> R + Send + 'static,
     {
         let due_keys = match consistency {
-            Consistency::Stale => DueKeys::Hidden,
+            Consistency::Local => DueKeys::Hidden,
             _ => DueKeys::Shown,
         };
         let now = self.clock.now();
         let started = Instant::now();
-        let run = async || {
-            let result = self.retry_until(deadline, || {
-                let query = query();
-                let query = move |machine: &Machine| machine.query_at(now, due_keys, query);
-                self.node.query(consistency, query)
-            });
-            result.await.map_err(without_effect)
+        let _pending = self.reads.enter();
+        let run = async || -> Result<Queried<R>, FrontendError> {
+            let query = query();
+            let node = self.node.clone();
+            let read = move |machine: &Machine| {
+                // A query that owned the store during its wait would keep that from closing.
+                let store = node.store()?;
+                let reader = machine.reader(&store).at(now, due_keys);
+                Ok(Queried {
+                    result: query(&reader),
+                    has_met_due_key: reader.has_met_due_key(),
+                })
+            };
+
+            let node = self.node_until(deadline)?;
+            node.query(consistency, |machine, _| read(machine)).await?
         };
 
         let first = run().await?;
@@ -239,49 +312,24 @@ impl Frontend {
     /// Advances the state's time, unless another request has done so after `started`.
     async fn purge_after(&self, started: Instant, deadline: Instant) -> Result<(), FrontendError> {
         let last_purge = timeout_at(deadline.into(), self.last_purge.lock()).await;
-        let mut last_purge = last_purge.map_err(|_| RequestError::Dropped)?;
+        let mut last_purge = last_purge.map_err(|_| timed_out())?;
         if last_purge.is_some_and(|purged_at| purged_at >= started) {
             return Ok(());
         }
 
         let now = Instant::now();
         let purge = encode(&[Operation::Purge]);
-        let propose = || async {
-            match self.node.propose(purge.clone()).await {
-                // A second purge is harmless, so make the error retryable.
-                Err(RequestError::OutcomeUnknown) => Err(RequestError::Dropped),
-                result => result,
+        loop {
+            match self.replicate(&purge, deadline).await {
+                Ok(_) => break,
+                // A second purge is harmless.
+                Err(FrontendError::OutcomeUnknown) => sleep(RETRY_PAUSE).await,
+                Err(e) => return Err(e),
             }
-        };
+        }
 
-        let purged = self.retry_until(deadline, propose).await;
-        purged.map_err(without_effect)?;
         *last_purge = Some(now);
         Ok(())
-    }
-
-    /// Returns the consistency of this node's reads, `None` if the leader must execute them.
-    fn consistency(&self) -> Option<Consistency> {
-        let is_leader = self.node.leader().leader == Some(self.node.id());
-        let config = &self.settings.config;
-        Some(match (config.consistency, config.redirect) {
-            (ReadConsistency::Low, _) => Consistency::Stale,
-            (_, Redirect::Try) if !is_leader => return None,
-            (ReadConsistency::Medium, _) if is_leader => Consistency::Leader,
-            // A follower has the leader's state only after a linearizable read.
-            _ => Consistency::Linearizable,
-        })
-    }
-
-    /// Repeats a request while it fails without an effect, up to the request timeout.
-    ///
-    /// # Errors
-    /// [`FrontendError`] of the last attempt.
-    pub async fn retry<T, F>(&self, request: impl FnMut() -> F) -> Result<T, FrontendError>
-    where
-        F: Future<Output = Result<T, RequestError>>,
-    {
-        self.retry_until(self.deadline(), request).await
     }
 
     /// Returns the deadline of a request that starts now. All steps of a request share it.
@@ -289,60 +337,28 @@ impl Frontend {
         Instant::now() + self.settings.limits.request_timeout
     }
 
-    /// Repeats a request while it fails without an effect. No attempt begins after `deadline`.
-    async fn retry_until<T, F>(
-        &self,
-        deadline: Instant,
-        mut request: impl FnMut() -> F,
-    ) -> Result<T, FrontendError>
-    where
-        F: Future<Output = Result<T, RequestError>>,
-    {
-        let mut last_error = RequestError::Dropped;
-        while Instant::now() < deadline {
-            // Limit the attempt, because a client that waits too long may repeat its command.
-            let response = timeout_at((deadline + GRACE).into(), request()).await;
-            let error = match response.unwrap_or(Err(RequestError::OutcomeUnknown)) {
-                Ok(response) => return Ok(response),
-                Err(error) => error,
-            };
-
-            match error {
-                RequestError::NotLeader { leader }
-                    if self.settings.config.redirect == Redirect::Try =>
-                {
-                    return Err(FrontendError::NotLeader(leader));
-                }
-                // The leader has already waited for disk space.
-                error if !error.is_retryable() || error == RequestError::StorageFull => {
-                    return Err(error.into());
-                }
-                error => last_error = error,
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
-        Err(last_error.into())
+    /// Returns a handle whose requests end at `deadline`. No request begins after it.
+    fn node_until(&self, deadline: Instant) -> Result<Node<Machine>, FrontendError> {
+        let left = deadline.checked_duration_since(Instant::now());
+        Ok(self.node.with_timeout(left.ok_or_else(timed_out)?))
     }
 
-    /// Returns the error that redirects a client to the leader.
-    async fn not_leader(&self) -> FrontendError {
-        match self.node.status().await {
-            Ok(status) => {
-                let raft = &status.raft;
-                let leader = raft.leader.and_then(|id| raft.membership.node(id));
-                FrontendError::NotLeader(leader.cloned().map(Box::new))
-            }
-            Err(e) => e.into(),
+    /// Sends the client to the leader, unless this node leads or forwards requests.
+    pub(crate) fn check_redirect(&self) -> Result<(), FrontendError> {
+        if self.settings.config.redirect == Redirect::Forward {
+            return Ok(());
         }
+
+        let status = self.status();
+        if status.is_leader() {
+            return Ok(());
+        }
+        Err(FrontendError::NotLeader(status.leader.map(Box::new)))
     }
 }
 
-/// Converts an error of a read, which has no outcome that could be unknown.
-fn without_effect(error: FrontendError) -> FrontendError {
-    match error {
-        FrontendError::Request(RequestError::OutcomeUnknown) => RequestError::Dropped.into(),
-        error => error,
-    }
+fn timed_out() -> FrontendError {
+    FrontendError::Unavailable("timed out without an effect; retry later".to_owned())
 }
 
 #[cfg(test)]
@@ -354,7 +370,7 @@ mod tests {
     /// twice.
     #[test]
     fn clients_learn_in_time_that_an_outcome_is_unknown() {
-        let latest = ClientLimits::default().request_timeout + GRACE;
+        let latest = ClientLimits::default().request_timeout;
         assert!(latest < Duration::from_secs(5));
     }
 }

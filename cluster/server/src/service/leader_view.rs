@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use raft_rocks_driver::{NodeId, NodeInfo, RaftStatus};
-use raft_rocks_driver_grpc::proto::StatusResponse;
-use raft_rocks_driver_grpc::{ClientError, ClusterClient, Tls};
+use raft_rocks_grpc::proto::{Role, StatusResponse};
+use raft_rocks_grpc::{AdminClient, Error, Tls};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
+
+use crate::status::{NodeInfo, NodeStatus};
 
 /// Timeout for the leader's response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -24,15 +25,32 @@ pub struct LeaderView {
 /// Progress of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeProgress {
-    pub id: NodeId,
+    pub raft_id: u64,
     pub matched: u64,
     pub active: bool,
     pub pending_snapshot: u64,
 }
 
 impl LeaderView {
-    pub fn node(&self, id: NodeId) -> Option<&NodeProgress> {
-        self.progress.iter().find(|progress| progress.id == id)
+    /// Returns a view with only the leader's own progress.
+    fn of_leader(raft_id: u64, commit: u64, last_index: u64) -> Self {
+        let own = NodeProgress {
+            raft_id,
+            matched: last_index,
+            active: true,
+            pending_snapshot: 0,
+        };
+        LeaderView {
+            commit,
+            last_index,
+            progress: vec![own],
+        }
+    }
+
+    pub fn node(&self, raft_id: u64) -> Option<&NodeProgress> {
+        self.progress
+            .iter()
+            .find(|progress| progress.raft_id == raft_id)
     }
 }
 
@@ -44,9 +62,9 @@ pub struct LeaderClient {
 
 #[derive(Default)]
 struct Cache {
-    client: Option<(NodeInfo, ClusterClient)>,
+    client: Option<(NodeInfo, AdminClient)>,
     /// Time, leader and response of the last request.
-    view: Option<(Instant, NodeId, Option<LeaderView>)>,
+    view: Option<(Instant, u64, Option<LeaderView>)>,
 }
 
 impl LeaderClient {
@@ -58,16 +76,16 @@ impl LeaderClient {
     }
 
     /// Returns the leader's view; `None` without a leader or a response.
-    pub async fn view(&self, status: &RaftStatus) -> Option<LeaderView> {
-        if status.leader == Some(status.id) {
+    pub async fn view(&self, status: &NodeStatus) -> Option<LeaderView> {
+        if status.is_leader() {
             return Some(local_view(status));
         }
         self.request(status).await
     }
 
     /// Asks the leader, unless its last response is recent. Concurrent callers share one response.
-    async fn request(&self, status: &RaftStatus) -> Option<LeaderView> {
-        let leader = status.membership.node(status.leader?)?;
+    async fn request(&self, status: &NodeStatus) -> Option<LeaderView> {
+        let leader = status.leader.as_ref()?;
         let mut cache = self.cache.lock().await;
         if let Some((cached_at, id, view)) = &cache.view
             && *id == leader.id
@@ -80,8 +98,7 @@ impl LeaderClient {
         let view = match timeout(REQUEST_TIMEOUT, self.call(leader, client)).await {
             Ok(Ok((response, client))) => {
                 cache.client = Some((leader.clone(), client));
-                // The node may have lost its leadership.
-                (response.leader == response.id).then(|| remote_view(&response))
+                remote_view(&response)
             }
             Ok(Err(e)) => {
                 tracing::debug!("no status of the leader, node {}: {e}", leader.id);
@@ -98,40 +115,51 @@ impl LeaderClient {
     async fn call(
         &self,
         leader: &NodeInfo,
-        client: Option<(NodeInfo, ClusterClient)>,
-    ) -> Result<(StatusResponse, ClusterClient), ClientError> {
-        let mut client = match client {
+        client: Option<(NodeInfo, AdminClient)>,
+    ) -> Result<(StatusResponse, AdminClient), Error> {
+        let client = match client {
             Some((_, client)) => client,
-            None => ClusterClient::connect(&leader.address, self.tls.clone()).await?,
+            None => AdminClient::connect(&leader.address, self.tls.as_ref()).await?,
         };
         Ok((client.status().await?, client))
     }
 }
 
-fn local_view(status: &RaftStatus) -> LeaderView {
-    let progress = status.progress.iter().map(|node| NodeProgress {
-        id: node.id,
-        matched: node.matched,
-        active: node.recent_active,
-        pending_snapshot: node.pending_snapshot,
-    });
-    LeaderView {
-        commit: status.commit,
-        last_index: status.last_index,
-        progress: progress.collect(),
+fn local_view(status: &NodeStatus) -> LeaderView {
+    let mut view = LeaderView::of_leader(status.raft_id, status.commit, status.last_index);
+    for member in &status.members {
+        view.progress
+            .extend(member.progress.as_ref().map(|progress| NodeProgress {
+                raft_id: member.raft_id,
+                matched: progress.matched_index,
+                active: progress.is_live,
+                pending_snapshot: if progress.awaits_snapshot {
+                    status.snapshot_index
+                } else {
+                    0
+                },
+            }));
     }
+    view
 }
 
-fn remote_view(response: &StatusResponse) -> LeaderView {
-    let progress = response.progress.iter().map(|node| NodeProgress {
-        id: NodeId(node.id),
-        matched: node.matched,
-        active: node.active,
-        pending_snapshot: node.pending_snapshot,
-    });
-    LeaderView {
-        commit: response.commit,
-        last_index: response.last_index,
-        progress: progress.collect(),
+/// Returns `None` if the node has lost its leadership.
+fn remote_view(response: &StatusResponse) -> Option<LeaderView> {
+    let raft = response.raft.filter(|raft| raft.role() == Role::Leader)?;
+
+    let mut view = LeaderView::of_leader(raft.id, raft.commit_index, raft.last_index);
+    for member in &response.members {
+        view.progress
+            .extend(member.progress.map(|progress| NodeProgress {
+                raft_id: member.raft_id,
+                matched: progress.matched_index,
+                active: progress.is_live,
+                pending_snapshot: if progress.awaits_snapshot {
+                    raft.snapshot_index
+                } else {
+                    0
+                },
+            }));
     }
+    Some(view)
 }

@@ -14,13 +14,21 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use raft_rocks::{FsyncPolicy, StoreOptions};
-use raft_rocks_driver::{MemberList, NodeNumber};
-use raft_rocks_driver_grpc::Tls;
+use raft_rocks_grpc::Tls;
 use tracing::level_filters::LevelFilter;
 
 use crate::hex::from_hex;
 use crate::settings::client_tls::ClientTls;
 use crate::settings::tokens::Tokens;
+
+/// The variables of removed options. A node that ignored them could create a cluster of its own.
+const REMOVED_VARIABLES: [&str; 5] = [
+    "RAFT_ROCKS_DIGEST_ENTRIES",
+    "RAFT_ROCKS_MEMBERS",
+    "RAFT_ROCKS_ON_CORRUPTION",
+    "RAFT_ROCKS_REPLACE",
+    "RAFT_ROCKS_SNAPSHOT_ENTRIES",
+];
 
 /// When an acknowledged write survives a power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -72,15 +80,6 @@ pub enum Redirect {
     Forward,
 }
 
-/// What a node does whose store is corrupt or lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum OnCorruption {
-    /// Copy the data from the other members, under a new id
-    Heal,
-    /// Stop and keep the store as it is
-    Refuse,
-}
-
 /// Format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
@@ -111,7 +110,7 @@ pub struct Config {
     /// Peer address, for other nodes and raft-rocks-ctl
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7482")]
     pub peer_listen: String,
-    /// Address under which other nodes reach this one [default: --peer-listen, or from --members if that is a wildcard]
+    /// Address under which other nodes reach this one [default: --peer-listen]
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
     /// Address under which Redis clients reach this node [default: --listen]
@@ -126,12 +125,8 @@ pub struct Config {
     /// Further host names that HTTP clients use, separated by commas; without a token others are refused
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub http_host: Vec<String>,
-    /// Ids and peer addresses of all nodes, separated by commas; the same on every node and at every start. The
-    /// nodes create their cluster once, and a node with an empty directory takes its former place
-    #[arg(long, value_name = "ID=HOST:PORT", value_parser = parse_members)]
-    pub members: Option<MemberList>,
-    /// Peer addresses of members of the cluster to join. A member that moves uses them to find others that have
-    /// moved too
+    /// Peer addresses of the nodes, separated by commas; give them to all nodes, also the first. An empty node joins
+    /// their cluster, in place of any member with its id, or waits for `raft-rocks-ctl init`
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub join: Vec<String>,
     /// Wait until a member adds this node (RAFTADDPEER, raft-rocks-ctl add); ignored once joined
@@ -150,7 +145,7 @@ pub struct Config {
     /// The state that a read returns
     #[arg(long, default_value = "high")]
     pub consistency: ReadConsistency,
-    /// Storage of keys and values
+    /// Storage of keys and values; the same on all nodes
     #[arg(long, default_value = "rocksdb")]
     pub backend: Backend,
     /// What a follower does with a request for the leader
@@ -191,42 +186,27 @@ pub struct Config {
     #[arg(long, value_name = "MS", default_value_t = 100,
         value_parser = clap::value_parser!(u64).range(10..=10_000))]
     pub tick_ms: u64,
-    /// Milliseconds that a write may wait for the disk before another node becomes the leader and this
-    /// one is not ready; 0: no limit
+    /// Milliseconds that a write may wait for the disk before the node is not ready; 0: no limit
     #[arg(long, value_name = "MS", default_value_t = 1_000)]
     pub disk_stall_ms: u64,
     /// Milliseconds after which a write that waits for the disk ends the process; 0: never
     #[arg(long, value_name = "MS", default_value_t = 0)]
     pub disk_stall_exit_ms: u64,
-    /// Take the place of the member with this node's id, which has lost its disk. Give it once, with
-    /// --join and an empty directory; ignored once joined
-    #[arg(long)]
-    pub replace: bool,
-    /// What the node does if its store is corrupt, and the other members have a leader
-    #[arg(long, value_name = "POLICY", default_value = "heal")]
-    pub on_corruption: OnCorruption,
     /// Kibibytes of the store to check for corruption per second; 0: only on request
     #[arg(long, value_name = "KIB", default_value_t = 1_024,
         value_parser = clap::value_parser!(u64).range(..=1 << 30))]
     pub scrub_kib: u64,
-    /// Log entries after which the nodes compare checksums of their results, to find a wrong state; 0:
-    /// never. The same on all nodes
-    #[arg(long, value_name = "N", default_value_t = 1_000)]
-    pub digest_entries: u64,
     /// Length of a log entry in bytes from which it is compressed; 0: never
     #[arg(long, value_name = "BYTES", default_value_t = 0)]
     pub compress_bytes_min: usize,
     /// Mebibytes of disk space set aside for a start on a full disk; 0 frees them, so that keys can be deleted [default: 136, or 34 for data in memory]
     #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u64).range(..=1 << 20))]
     pub reserve_mib: Option<u64>,
-    /// Log entries between two compactions of the log [default: 10000, or more for a large state in memory]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    pub snapshot_entries: Option<u64>,
-    /// Log entries kept for followers that lag
-    #[arg(long, value_name = "N", default_value_t = 10_000)]
-    pub keep_entries: u64,
-    /// Mebibytes of later entries after which a log entry is not kept for any follower
-    #[arg(long, value_name = "MIB", default_value_t = 1_024,
+    /// Most log entries kept for followers that lag; the log is compacted at twice as many [default: no limit]
+    #[arg(long, value_name = "N")]
+    pub keep_entries: Option<u64>,
+    /// Mebibytes of log entries kept for followers that lag; the log is compacted at twice as many
+    #[arg(long, value_name = "MIB", default_value_t = 16,
         value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
     pub keep_mib: u64,
 }
@@ -269,22 +249,6 @@ impl Config {
                 "--await-invitation and --force-new-cluster cannot be combined; give one of them",
             );
         }
-        if self.replace && self.join.is_empty() {
-            return error("--replace requires --join; give the peer addresses of other members");
-        }
-        if self.members.is_some() && (self.await_invitation || !self.join.is_empty()) {
-            return error("--members replaces --join and --await-invitation; give one of them");
-        }
-
-        let has_id = self.id.is_some() || self.tls_cert.is_some();
-        if (self.members.is_some() || self.replace) && !has_id {
-            return error("--members and --replace need the id of this node; give --id");
-        }
-        if let (Some(members), Some(id)) = (&self.members, self.id)
-            && members.address(NodeNumber(id)).is_none()
-        {
-            return error(&format!("--members lacks this node; add {id}=HOST:PORT"));
-        }
         Ok(())
     }
 }
@@ -297,6 +261,13 @@ impl Config {
 pub fn parse(command: Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
     let mut command = command.mut_args(with_variable);
     let matches = command.try_get_matches_from_mut(&arguments)?;
+    for name in REMOVED_VARIABLES {
+        if std::env::var_os(name).is_some() {
+            let message = format!("the option of {name} was removed; unset it, and see --help\n");
+            return Err(clap::Error::raw(ErrorKind::UnknownArgument, message));
+        }
+    }
+
     let path = match matches.get_one::<PathBuf>("config") {
         Some(path) if matches.subcommand().is_none() => path,
         _ => return Ok(matches),
@@ -429,8 +400,6 @@ pub struct Settings {
     pub store: StoreOptions,
     /// Milliseconds that are added to the node's clock, for tests. Default: 0.
     pub clock_error_ms: i64,
-    /// Replacements of a corrupt store per day; more mean that the disk is failing. Default: 2.
-    pub replacements_max: usize,
 }
 
 /// An option or a file that it names cannot be used.
@@ -478,7 +447,6 @@ impl Settings {
             limits: ClientLimits::default(),
             store: StoreOptions::default(),
             clock_error_ms: 0,
-            replacements_max: 2,
         })
     }
 
@@ -489,17 +457,6 @@ impl Settings {
             None => "http",
         }
     }
-}
-
-fn parse_members(text: &str) -> Result<MemberList, String> {
-    let members = text.parse::<MemberList>().map_err(|e| e.to_string())?;
-    for (_, address) in members.iter() {
-        let (host, port) = address.rsplit_once(':').unwrap_or_default();
-        if host.is_empty() || !matches!(port.parse::<u16>(), Ok(1..)) {
-            return Err(format!("invalid address {address}; give HOST:PORT"));
-        }
-    }
-    Ok(members)
 }
 
 fn parse_cluster_id(text: &str) -> Result<[u8; 16], &'static str> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_rocks_driver_grpc::Tls;
+use raft_rocks_grpc::Tls;
 use tokio::signal::unix::Signal;
 use tokio::time::timeout;
 

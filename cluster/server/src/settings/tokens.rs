@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft_rocks_driver_grpc::internal::RateLimitedLog;
+use raft_rocks_grpc::internal::RateLimitedLog;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 use tokio::sync::watch;

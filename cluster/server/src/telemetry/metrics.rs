@@ -1,9 +1,9 @@
 //! Metrics for Prometheus.
 //!
-//! The stores of all nodes in a process share one recorder. The host of each node has a recorder of
-//! its own for the metrics of the driver. The other metrics of a node are computed on request.
+//! The stores of all nodes in a process share one recorder. Each node has a recorder of its own
+//! for the latencies of its clients. The other metrics of a node are computed on request.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -16,14 +16,17 @@ use metrics_exporter_prometheus::{
     Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
 };
 use raft_rocks::metrics::METRICS;
-use raft_rocks_driver::NodeStatus;
 
+use crate::status::NodeStatus;
 use crate::telemetry::latency::Latencies;
 
 /// The store's metric of sync latencies.
 const STORE_SYNC: &str = "raft_rocks_sync_seconds";
 /// The server's name for the same latencies.
 const SYNC: &str = "raft_rocks_server_wal_fsync_duration_seconds";
+
+/// The latencies of the changes of clients.
+const COMMIT: &str = "raft_rocks_server_commit_seconds";
 
 /// Bounds of the latency buckets, from the time of a memory access to a client's timeout.
 const BUCKET_SECONDS: [f64; 14] = [
@@ -161,6 +164,10 @@ impl<T> Default for StoreHandles<T> {
 impl<T: Clone> StoreHandles<T> {
     /// Returns the result of `register`, which runs only once for a metric of the stores.
     fn get(&self, key: &Key, register: impl FnOnce() -> T) -> T {
+        if key.labels().next().is_some() {
+            return register();
+        }
+
         let name = key.name();
         let mut handles = METRICS.iter().zip(&self.0);
         match handles.find(|(metric, _)| metric.name == name) {
@@ -188,10 +195,18 @@ impl HistogramFn for SyncHistogram {
 pub struct Proposals {
     /// Latencies from the proposal to its successful result, with retries, for the status page.
     pub latencies: Latencies,
+    /// The proposals in progress.
+    pub pending: Pending,
     failed: AtomicU64,
+    exporter: PrometheusHandle,
 }
 
 impl Proposals {
+    /// Aggregates recorded values, like [`ProcessMetrics::upkeep`].
+    pub fn upkeep(&self) {
+        self.exporter.run_upkeep();
+    }
+
     /// Counts a proposal that failed, or whose outcome is unknown.
     pub fn count_failure(&self) {
         self.failed.fetch_add(1, Ordering::Relaxed);
@@ -200,40 +215,52 @@ impl Proposals {
 
 impl Default for Proposals {
     fn default() -> Self {
+        let recorder = builder().build_recorder();
+        let exported = with_local_recorder(&recorder, || {
+            describe_histogram!(COMMIT, Unit::Seconds, "Time from a proposal to its result.");
+            histogram!(COMMIT)
+        });
+
         Proposals {
-            latencies: Latencies::new(Histogram::noop()),
+            latencies: Latencies::new(exported),
+            pending: Pending::default(),
             failed: AtomicU64::new(0),
+            exporter: recorder.handle(),
         }
     }
 }
 
-/// The metrics that the driver reports for one host.
-#[derive(Clone)]
-pub struct DriverMetrics(PrometheusHandle);
+/// A count of requests in progress.
+#[derive(Default)]
+pub struct Pending(AtomicUsize);
 
-impl DriverMetrics {
-    /// Runs `create_host` with a new recorder, and returns its result with the metrics of that
-    /// host.
-    pub fn of<T>(create_host: impl FnOnce() -> T) -> (T, Self) {
-        let recorder = builder().build_recorder();
-        let host = with_local_recorder(&recorder, create_host);
-        (host, DriverMetrics(recorder.handle()))
+impl Pending {
+    /// Counts a request until the result is dropped.
+    pub(crate) fn enter(&self) -> PendingGuard<'_> {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        PendingGuard(&self.0)
     }
 
-    /// Aggregates recorded values, like [`ProcessMetrics::upkeep`].
-    pub fn upkeep(&self) {
-        self.0.run_upkeep();
+    /// Returns the number of requests.
+    pub fn count(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+pub(crate) struct PendingGuard<'a>(&'a AtomicUsize);
+
+impl Drop for PendingGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Source of a node's metrics.
-pub struct NodeMetrics<'a> {
+pub(crate) struct NodeMetrics<'a> {
     /// Status of the node.
     pub status: &'a NodeStatus,
     /// Its clients' changes.
     pub proposals: &'a Proposals,
-    /// The metrics of its driver.
-    pub driver: &'a DriverMetrics,
     /// Number of completed commands of Redis clients.
     pub commands: u64,
     /// Open connections of Redis clients.
@@ -245,7 +272,7 @@ pub struct NodeMetrics<'a> {
 }
 
 /// Renders all metrics in Prometheus' text format.
-pub fn render(node: &NodeMetrics<'_>) -> String {
+pub(crate) fn render(node: &NodeMetrics<'_>) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     with_local_recorder(&recorder, || {
         record_counters(node);
@@ -253,15 +280,15 @@ pub fn render(node: &NodeMetrics<'_>) -> String {
         record_peer_lag(node.status);
     });
 
-    node.driver.upkeep();
+    node.proposals.upkeep();
     let mut text = process().render();
-    text.push_str(&node.driver.0.render());
+    text.push_str(&node.proposals.exporter.render());
     text.push_str(&recorder.handle().render());
     text
 }
 
 fn record_counters(node: &NodeMetrics<'_>) {
-    let raft = &node.status.raft;
+    let raft = node.status;
     let failed = node.proposals.failed.load(Ordering::Relaxed);
     for (name, value, help) in [
         (
@@ -291,7 +318,7 @@ fn record_counters(node: &NodeMetrics<'_>) {
 }
 
 fn record_gauges(node: &NodeMetrics<'_>) {
-    let raft = &node.status.raft;
+    let raft = node.status;
 
     let stall = "raft_rocks_server_disk_stall_seconds";
     describe_gauge!(
@@ -313,8 +340,33 @@ fn record_gauges(node: &NodeMetrics<'_>) {
         ),
         (
             "raft_rocks_server_proposals_pending",
-            raft.proposals as u64,
+            node.proposals.pending.count() as u64,
             "Proposals in progress.",
+        ),
+        (
+            "raft_rocks_server_without_leader",
+            u64::from(raft.leader.is_none()),
+            "1 if the node knows no leader, otherwise 0.",
+        ),
+        (
+            "raft_rocks_server_is_leader",
+            u64::from(raft.is_leader()),
+            "1 if the node leads, otherwise 0.",
+        ),
+        (
+            "raft_rocks_server_disk_full",
+            u64::from(raft.is_disk_full),
+            "1 if the disk is too full for changes or for a snapshot, otherwise 0.",
+        ),
+        (
+            "raft_rocks_server_apply_lag_entries",
+            raft.commit.saturating_sub(raft.applied),
+            "Committed entries that the node has not applied yet.",
+        ),
+        (
+            "raft_rocks_server_state_too_large",
+            u64::from(raft.is_state_too_large),
+            "1 if a member with an equal disk could soon not restore the data, otherwise 0.",
         ),
         ("raft_rocks_server_term", raft.term, "Raft term."),
         (
@@ -334,7 +386,7 @@ fn record_gauges(node: &NodeMetrics<'_>) {
         ),
         (
             "raft_rocks_server_differing_members",
-            node.status.differing_members.len() as u64,
+            node.status.differing_members().len() as u64,
             "Members whose state has differed from that of this node since its start.",
         ),
         (
@@ -352,9 +404,9 @@ fn record_gauges(node: &NodeMetrics<'_>) {
 fn record_peer_lag(status: &NodeStatus) {
     let name = "raft_rocks_server_peer_lag_entries";
     describe_gauge!(name, "Entries by which a node lags behind this leader.");
-    let raft = &status.raft;
-    for peer in raft.progress.iter().filter(|peer| peer.id != raft.id) {
-        let lag = raft.last_index.saturating_sub(peer.matched);
-        gauge!(name, "peer" => peer.id.to_string()).set(lag as f64);
+    for peer in &status.members {
+        if let Some(progress) = &peer.progress {
+            gauge!(name, "peer" => peer.id.to_string()).set(progress.lag as f64);
+        }
     }
 }

@@ -9,14 +9,14 @@
 )]
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub use raft_rocks_cluster_testkit::{Server, Servers};
 use raft_rocks_server::settings::config::Settings;
 use raft_rocks_server::settings::tokens::Tokens;
 pub use raft_rocks_server::testing::Cluster;
+pub use raft_rocks_server::testing::{Server, Servers};
 pub use raft_rocks_testkit::{DEADLINE, until, until_blocking};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, FromRedisValue, RedisResult};
@@ -26,15 +26,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 pub fn free_address() -> String {
-    raft_rocks_cluster_testkit::free_address()
-        .unwrap()
-        .to_string()
+    raft_rocks_testkit::free_address().unwrap().to_string()
 }
-
-/// The id under which node 3 returns after the first replacement of its store.
-pub const FIRST_REPLACEMENT_OF_3: u64 = 1_000_000_003;
-/// The id under which node 3 returns after the second replacement of its store.
-pub const SECOND_REPLACEMENT_OF_3: u64 = 2_000_000_003;
 
 /// The content of an SST file.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,20 +36,6 @@ pub enum Table {
     Log,
     /// The data of the state machine.
     Data,
-}
-
-/// Returns whether the node in `dir` has recorded the addresses of both other members.
-pub fn has_recorded_members(dir: &Path) -> bool {
-    let record = fs::read_to_string(dir.join("member.toml"));
-    record.is_ok_and(|record| record.matches("127.0.0.1:").count() == 2)
-}
-
-/// Waits until the node in `dir` has recorded the addresses of both other members.
-pub async fn until_members_recorded(dir: &Path) {
-    until("a record of the members", || async {
-        has_recorded_members(dir).then_some(())
-    })
-    .await;
 }
 
 /// Checks a time to live that was set after `start`. It shrinks while the test runs, and `TTL`

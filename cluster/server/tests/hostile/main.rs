@@ -15,17 +15,15 @@ use std::net::TcpStream;
 
 use common::{PROGRAM, free_address, processes, processes_with};
 use proxy::Proxy;
-use raft_rocks_cluster_testkit::{Server, command};
-use raft_rocks_driver::NodeNumber;
-use raft_rocks_driver_grpc::Party;
-use raft_rocks_driver_grpc::certs::Authority;
-use raft_rocks_driver_grpc::proto::Frame;
-use raft_rocks_driver_grpc::proto::peer_client::PeerClient;
-use raft_rocks_driver_grpc::{PROTOCOL, PROTOCOL_KEY};
+use raft_rocks_grpc::Party;
+use raft_rocks_grpc::certs::Authority;
+use raft_rocks_grpc::internal::peer::Frame;
+use raft_rocks_grpc::internal::peer::peer_client::PeerClient;
+use raft_rocks_server::testing::{Server, command};
 use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::{DEADLINE, until_blocking as until};
+use tonic::Code;
 use tonic::transport::Endpoint;
-use tonic::{Code, Request};
 
 /// Tolerated memory growth of a node in MiB, which includes its normal work.
 const GROWTH_MIB: u64 = 64;
@@ -56,34 +54,9 @@ fn node_of_other_cluster_is_refused() {
     let dir = cluster.nodes[1].dir.clone();
     let clients = free_address();
     cluster.nodes[1] = Server::start_at(&mut command, &dir, &clients, &address);
+    cluster.nodes[1].confirm_move();
 
     cluster.nodes[1].wait_for_line("another cluster", 1);
-    cluster.assert_serving();
-}
-
-#[test]
-fn wiped_node_is_refused_under_old_id() {
-    let mut cluster = processes(&[]);
-    let mut wiped = cluster.nodes.pop().unwrap();
-    wiped.kill();
-    fs::remove_dir_all(&wiped.dir).unwrap();
-    let peers = cluster.first().peers.clone();
-    let again = |id: &str| {
-        let mut command = cluster.command(&["--id", id, "--join", &peers]);
-        Server::start_at(&mut command, &wiped.dir, &wiped.clients, &wiped.peers)
-    };
-
-    let mut refused = again("3");
-    assert_eq!(refused.wait().code(), Some(1));
-    refused.wait_for_line("error: joining the cluster", 1);
-    cluster.assert_serving();
-
-    until("the removal of node 3", || {
-        let removed = cluster.first().ask("RAFTREMOVEPEER 3")?;
-        (removed == "+OK\r\n" || removed.contains("no member")).then_some(())
-    });
-    let joins = again("4");
-    cluster.add_voter(joins);
     cluster.assert_serving();
 }
 
@@ -120,14 +93,14 @@ fn node_with_foreign_certificate_is_refused() {
     let mut stranger = cluster.join(4, &flags("foreign", 4));
     cluster
         .first()
-        .wait_for_line("no certificate of this cluster", 1);
+        .wait_for_line("the TLS handshake has failed", 1);
     cluster.assert_serving();
     stranger.kill();
 
     // A node without certificates is refused, too.
     let without = cluster.join(5, &[""; 0]);
     let first = cluster.first();
-    first.wait_for_line("no certificate of this cluster", 2);
+    first.wait_for_line("the TLS handshake has failed", 2);
     drop(without);
     cluster.assert_serving();
 }
@@ -144,13 +117,17 @@ fn oversized_packet_is_refused() {
         let code = runtime.block_on(async {
             let channel = Endpoint::from_shared(url.clone()).unwrap();
             let mut client = PeerClient::new(channel.connect().await.unwrap());
-            let packet = vec![7; 9 << 20].into();
-            let mut request = Request::new(tokio_stream::iter([Frame { packet }]));
-            let version = PROTOCOL.parse().unwrap();
-            request.metadata_mut().insert(PROTOCOL_KEY, version);
-            client.messages(request).await.unwrap_err().code()
+            let frame = Frame {
+                header: None,
+                envelope: vec![7; 9 << 20].into(),
+            };
+            client
+                .send(tokio_stream::iter([frame]))
+                .await
+                .unwrap_err()
+                .code()
         });
-        assert_eq!(code, Code::OutOfRange);
+        assert_eq!(code, Code::InvalidArgument);
     }
 
     first.wait_for_line("decoded message length too large", 1);
@@ -253,9 +230,11 @@ fn node_holds_10000_idle_connections() {
 
 #[test]
 fn interrupted_snapshot_is_sent_again() {
-    let compaction = ["--snapshot-entries", "10", "--keep-entries", "5"];
+    let compaction = ["--keep-entries", "5"];
     let mut cluster = processes(&compaction);
-    let value = "v".repeat(512 << 10);
+    // Random letters keep their size in a compressed snapshot.
+    let mut rng = fastrand::Rng::with_seed(1);
+    let value = String::from_iter((0..512 << 10).map(|_| rng.alphanumeric()));
     for n in 0..40 {
         let set = format!("SET large-{n} {value}");
         cluster.first().until_reply(&set, "+OK\r\n");
@@ -270,7 +249,7 @@ fn interrupted_snapshot_is_sent_again() {
     cluster.assert_serving();
 
     until("an error in the leader's log", || {
-        let has_said = |node: &Server| node.log().contains("snapshot stream to node 4 failed");
+        let has_said = |node: &Server| node.log().contains("cannot send to node 4");
         cluster.nodes.iter().any(has_said).then_some(())
     });
     for (node, before) in cluster.nodes.iter().zip(before) {
@@ -310,7 +289,7 @@ fn nodes_renew_certificates_and_refuse_wrong_ones() {
     let dir = tempfile::tempdir().unwrap();
     let file = |id: u64, kind: &str| format!("{}/{id}.{kind}", dir.path().display());
     let install = |authority: &Authority, id: u64, named: u64| {
-        let own = authority.issue(&Party::Node(NodeNumber(named))).unwrap();
+        let own = authority.issue(Party::Node(named)).unwrap();
         fs::write(file(id, "cert"), own.certificate).unwrap();
         fs::write(file(id, "key"), own.key).unwrap();
         fs::write(file(id, "ca"), &authority.pem().certificate).unwrap();

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use raft::Storage;
+use raft_rocks::node::MachineTester;
 use raft_rocks::{RaftMachineStorage, StoreOptions};
-use raft_rocks_driver::store_options;
-use raft_rocks_server::kv::{FAMILY, Machine, RocksRows};
+use raft_rocks_server::kv::{FAMILY, Machine};
 use raft_rocks_server::settings::config::Backend;
 use reqwest::StatusCode;
 use tokio_stream::StreamExt;
@@ -23,7 +23,7 @@ fn restored(archive: &[u8], scratch: &Path) -> RaftMachineStorage {
     raft_rocks::RaftStore::restore(unpacked.join("raft-rocks-backup"), &store).unwrap();
     let mut options = StoreOptions::default();
     options.column_families = vec![FAMILY.to_owned()];
-    RaftMachineStorage::open_or_create(&store, store_options(options)).unwrap()
+    RaftMachineStorage::open_or_create(&store, options).unwrap()
 }
 
 /// The backup has every write that was acknowledged before the request, and of concurrent writes a
@@ -68,7 +68,10 @@ async fn backup_under_load_is_consistent() {
 
     let scratch = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let storage = restored(&archive, scratch.path());
-    let machine = Machine::open(RocksRows::new(storage.clone()).unwrap()).unwrap();
+    let mut tester = MachineTester::with_storage(Machine::in_store(), storage.clone());
+    // The first call loads the state.
+    tester.snapshot().unwrap();
+    let machine = tester.machine().reader(storage.store());
     let get = |key: &str| machine.get(key.as_bytes()).unwrap().map(|entry| entry.data);
     assert_eq!(get("first").as_deref(), Some(&b"1"[..]));
     let last = String::from_utf8(get("n").unwrap().to_vec()).unwrap();

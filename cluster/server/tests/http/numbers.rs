@@ -41,22 +41,22 @@ async fn metrics_cover_store_and_server() {
 
     let of_follower = metrics(&cluster, follower).await;
     let get = |name: &str| of_follower[&format!("raft_rocks_server_{name}")];
-    let driver = |name: &str| of_follower[&format!("raft_rocks_driver_{name}")];
-    assert_eq!(driver("groups"), 1.0);
-    assert_eq!(driver("groups_without_leader"), 0.0);
-    assert_eq!(driver("leaders"), 0.0);
+    assert_eq!(get("without_leader"), 0.0);
+    assert_eq!(get("is_leader"), 0.0);
     assert!(get("term") >= 1.0);
-    assert!(driver("leader_changes_total") >= 1.0);
+    let mut all = of_follower.iter();
+    let changes = all.find(|(name, _)| name.starts_with("raft_rocks_node_leader_changes_total"));
+    assert!(*changes.unwrap().1 >= 1.0);
     assert!(get("proposals_committed_total") >= 20.0);
     assert!(get("proposals_applied_total") >= 1.0);
     assert_eq!(get("proposals_failed_total"), 0.0);
     assert_eq!(get("proposals_pending"), 0.0);
 
-    assert_eq!(driver("commit_seconds_count"), 20.0);
-    assert!(driver("commit_seconds_bucket{le=\"5\"}") >= 1.0);
+    assert_eq!(get("commit_seconds_count"), 20.0);
+    assert!(get("commit_seconds_bucket{le=\"5\"}") >= 1.0);
     assert!(get("wal_fsync_duration_seconds_count") >= 20.0);
-    let status = cluster.nodes[&follower].node().status().await.unwrap();
-    assert_eq!(get("log_first_index"), status.raft.first_index as f64);
+    let status = cluster.nodes[&follower].node().status().raft.unwrap();
+    assert_eq!(get("log_first_index"), status.first_index as f64);
     assert!(get("log_last_index") >= 20.0);
     assert_eq!(get("connections"), 1.0);
     assert!(get("commands_total") >= 20.0);
@@ -72,10 +72,10 @@ async fn metrics_cover_store_and_server() {
     assert_eq!(lag(&of_follower), 0);
 
     let of_leader = metrics(&cluster, leader).await;
-    assert_eq!(of_leader["raft_rocks_driver_leaders"], 1.0);
+    assert_eq!(of_leader["raft_rocks_server_is_leader"], 1.0);
     assert_eq!(lag(&of_leader), 2);
     // Only the follower has received proposals of clients.
-    assert_eq!(of_leader["raft_rocks_driver_commit_seconds_count"], 0.0);
+    assert_eq!(of_leader["raft_rocks_server_commit_seconds_count"], 0.0);
     drop(client);
     cluster.shutdown().await;
 }
@@ -181,7 +181,7 @@ async fn history_has_sample_per_second() {
     assert!(busy["sync_p50_ms"].is_f64(), "{busy}");
 
     let last = samples.last().unwrap();
-    let status = cluster.nodes[&1].node().status().await.unwrap().raft;
+    let status = cluster.nodes[&1].node().status().raft.unwrap();
     assert_eq!(last["first_index"], status.first_index);
     assert!(last["last_index"].as_u64().unwrap() >= 30);
 

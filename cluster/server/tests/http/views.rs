@@ -110,7 +110,7 @@ async fn http_can_be_off() {
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_node_is_not_ready() {
     let mut cluster = Cluster::of(2).await;
-    cluster.nodes[&1].node().transfer_leader(1).await.unwrap();
+    cluster.nodes[&1].node().hand_over_to(1).await.unwrap();
     let url = cluster.url(2, "/readyz");
     cluster.nodes[&1].node().remove(2).await.unwrap();
     until("an unready node", || async {
@@ -171,7 +171,7 @@ async fn learner_is_ready_only_for_those_who_ask() {
     })
     .await;
 
-    assert_eq!(cluster.nodes[&2].node().leader().leader, None);
+    assert_eq!(cluster.nodes[&2].node().status().leader, None);
     let metrics = reqwest::get(cluster.url(2, "/metrics")).await.unwrap();
     assert!(metrics.text().await.unwrap().contains("_without_leader 1"));
     let leader: Option<String> = cluster.client(2).await.run("RAFTLEADER").await;
@@ -184,7 +184,7 @@ async fn stopped_node_is_not_ready() {
     let mut cluster = Cluster::of(1).await;
     let node = cluster.nodes[&1].node().clone();
     let url = cluster.url(1, "/readyz");
-    node.halt().await;
+    node.stop().await.unwrap();
     let response = reqwest::get(&url).await.unwrap();
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     let reason = response.text().await.unwrap();
@@ -257,7 +257,7 @@ async fn node_is_alive_while_joining() {
             .ok()?;
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
         let reason = response.text().await.ok()?;
-        reason.contains("joining").then_some(())
+        reason.contains("waiting for a cluster").then_some(())
     })
     .await;
 
@@ -269,8 +269,8 @@ async fn node_is_alive_while_joining() {
     crate::refused(view, StatusCode::SERVICE_UNAVAILABLE).await;
 
     drop(silent);
-    // The join times out.
-    assert!(starting.await.unwrap().is_err());
+    // An empty node waits for its seeds indefinitely.
+    starting.abort();
 }
 
 #[tokio::test(flavor = "multi_thread")]
