@@ -110,9 +110,9 @@ impl Failure {
         Failure::with_exit(Exit::InUse, message.into())
     }
 
-    /// Returns the error of a command whose outcome is unknown.
-    pub fn timed_out(message: impl Into<String>) -> anyhow::Error {
-        Failure::with_exit(Exit::OutcomeUnknown, message.into())
+    /// Returns the error of a command that has reached no node.
+    pub fn unreachable(message: impl Into<String>) -> anyhow::Error {
+        Failure::with_exit(Exit::Unreachable, message.into())
     }
 }
 

@@ -8,7 +8,7 @@ mod view;
 mod watch;
 
 use anyhow::Result;
-use raft_rocks_driver_grpc::ClientError;
+use raft_rocks_grpc::Error;
 use serde_json::{Value, json};
 
 use self::connection::{Connection, block_on};
@@ -24,6 +24,8 @@ pub fn run(common: &Common, command: &OnlineCommand) -> Result<Exit> {
         match command {
             OnlineCommand::Status(target) => status(common, target).await,
             OnlineCommand::Members(target) => members(common, target).await,
+            OnlineCommand::Init(target) => change::init(common, target).await,
+            OnlineCommand::ConfirmMove(target) => change::confirm_move(common, target).await,
             OnlineCommand::Add(args) => change::add(common, args).await,
             OnlineCommand::Remove(args) => change::remove(common, args).await,
             OnlineCommand::Transfer(args) => change::transfer(common, args).await,
@@ -37,14 +39,11 @@ pub fn run(common: &Common, command: &OnlineCommand) -> Result<Exit> {
 
 /// Returns the exit code for a failed request to a node, or `None` for any other error.
 pub fn exit_code(error: &anyhow::Error) -> Option<Exit> {
-    Some(match error.downcast_ref::<ClientError>()? {
-        ClientError::Address(_) => Exit::Failed,
-        ClientError::Unreachable { .. }
-        | ClientError::Certificate { .. }
-        | ClientError::NotANode { .. } => Exit::Unreachable,
-        ClientError::Unavailable { .. } | ClientError::Refused { .. } => Exit::Refused,
-        // This is also the safe answer for variants that are added later.
-        _ => Exit::OutcomeUnknown,
+    let is_unknown = error.downcast_ref::<Error>()?.is_outcome_unknown();
+    Some(if is_unknown {
+        Exit::OutcomeUnknown
+    } else {
+        Exit::Refused
     })
 }
 

@@ -16,11 +16,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use raft_rocks::keys;
 use raft_rocks::tools::{Change, Locked};
-use raft_rocks_driver::NodeNumber;
-use raft_rocks_driver_grpc::certs::Authority;
-use raft_rocks_driver_grpc::{Party, Tls};
+use raft_rocks_grpc::certs::Authority;
+use raft_rocks_grpc::{Consistency, Party, Tls};
 use raft_rocks_server::instance::Instance;
-use raft_rocks_server::kv::{Expiry, OnlyIf, Operation, encode};
+use raft_rocks_server::kv::{Operation, encode};
+use raft_rocks_server::settings::config::{Backend, Settings};
 use raft_rocks_server::testing::{Cluster, change_value};
 use raft_rocks_testkit::{DEADLINE, until};
 use serde_json::Value;
@@ -105,54 +105,111 @@ async fn status_of_any_node_covers_cluster() {
     cluster.shutdown().await;
 }
 
-/// A value of node 2 is changed while it is down. Later each node reports that the other differs.
+/// A value of node 2 is changed while it is down. Later the leader reports that the other differs.
 #[tokio::test(flavor = "multi_thread")]
 async fn status_names_members_with_another_state() {
-    let mut cluster = Cluster::default();
-    cluster.configure = Box::new(|settings| settings.config.digest_entries = 10);
-    cluster.start_all(2).await;
-    let set = |key: &'static str, value: &'static str| {
-        encode(&[Operation::Set {
-            key: key.into(),
-            value: value.into(),
-            expiry: Expiry::Never,
-            only_if: OnlyIf::Always,
-            return_old: false,
-        }])
-    };
+    let mut cluster = Cluster::of(2).await;
+    let append = encode(&[Operation::Append {
+        key: "colour".into(),
+        value: "blue".into(),
+    }]);
 
-    let node = cluster.nodes[&1].node().clone();
-    let index = node.propose(set("colour", "blue")).await.unwrap().index;
-    until("the value on node 2", || async {
-        let status = cluster.nodes[&2].node().status().await.ok()?;
-        (status.raft.applied >= index).then_some(())
-    })
-    .await;
+    let second = cluster.nodes[&2].node();
+    second.propose(append.clone()).await.unwrap();
+    second
+        .query(Consistency::Linearizable, |_, _| ())
+        .await
+        .unwrap();
 
     let dir = cluster.settings(2).config.dir;
     cluster.kill(2).await;
     change_value(&dir, "colour");
     cluster.start(2).await;
 
-    // The interval of the restart is not compared.
-    for n in 0..40 {
-        let key = if n == 20 { "colour" } else { "other" };
-        until("a write", || async {
-            node.propose(set(key, "green")).await.ok()
-        })
-        .await;
+    until("the difference", || async {
+        let leader = cluster.leader().await;
+        cluster.nodes[&leader]
+            .node()
+            .propose(append.clone())
+            .await
+            .ok()?;
+
+        let output = ask(&cluster, leader, &["status", "--json"]).await;
+        let differing = &output.json()["node"]["differing_members"];
+        (*differing == serde_json::json!([3 - leader])).then_some(())
+    })
+    .await;
+    cluster.shutdown().await;
+}
+
+/// Starts a node that waits for the operator's `command`, which succeeds only once.
+async fn start_by_command(settings: Settings, command: &str) -> Instance {
+    let address = settings.config.peer_listen.clone();
+    let starting = tokio::spawn(Instance::start(settings));
+
+    let status = until("the waiting node listens", || async {
+        let output = ask_at(&address, &["status"]).await;
+        (output.code != UNREACHABLE).then_some(output)
+    })
+    .await;
+    assert_eq!(status.code, REFUSED, "{status}");
+    assert!(status.stderr.contains(command), "{status}");
+
+    assert_success(&ask_at(&address, &[command]).await);
+    let again = ask_at(&address, &[command]).await;
+    assert_eq!(again.code, REFUSED, "{again}");
+    starting.await.unwrap().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_creates_cluster_once() {
+    let mut cluster = Cluster::default();
+    let mut settings = cluster.settings(1);
+    settings.config.join = vec![settings.config.peer_listen.clone()];
+
+    cluster
+        .nodes
+        .insert(1, start_by_command(settings, "init").await);
+    assert_eq!(cluster.leader().await, 1);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn confirm_move_lets_node_run_at_new_address() {
+    let mut cluster = Cluster::of(2).await;
+    cluster.kill(2).await;
+    let mut settings = cluster.settings(2);
+    settings.config.peer_listen = raft_rocks_testkit::free_address().unwrap().to_string();
+
+    cluster
+        .nodes
+        .insert(2, start_by_command(settings, "confirm-move").await);
+    assert_success(&ask(&cluster, 1, &["transfer", "2"]).await);
+    cluster.shutdown().await;
+}
+
+/// Logs of different clusters can have the same indexes and terms.
+#[tokio::test(flavor = "multi_thread")]
+async fn repair_refuses_entries_of_other_cluster() {
+    let other = Cluster::of(1).await;
+    let mut cluster = Cluster::of(1).await;
+    for instance in [&other.nodes[&1], &cluster.nodes[&1]] {
+        instance.node().propose(encode(&[])).await.unwrap();
     }
 
-    // Two voters have no majority against one of them.
-    for (id, other) in [(1, 2), (2, 1)] {
-        until("the difference", || async {
-            let output = ask(&cluster, id, &["status", "--json"]).await;
-            let differing = &output.json()["node"]["differing_members"];
-            (*differing == serde_json::json!([other])).then_some(())
-        })
-        .await;
-    }
-    cluster.shutdown().await;
+    let last = cluster.nodes[&1].node().status().raft.unwrap().last_index;
+    cluster.kill(1).await;
+    let store = cluster.nodes.dir(1).join("store");
+    raft_rocks_testkit::tamper(&store, |db| db.delete(keys::entry(0, last)).unwrap());
+
+    let output = ctl_once([
+        "repair",
+        store.to_str().unwrap(),
+        "--from",
+        &other.peer_address(1),
+    ]);
+    assert!(output.stderr.contains("another cluster"), "{output}");
+    other.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,7 +279,7 @@ async fn snapshot_waits_for_creation() {
     for _ in 0..20 {
         node.propose(encode(&[])).await.unwrap();
     }
-    let applied = node.status().await.unwrap().raft.applied;
+    let applied = node.status().raft.unwrap().applied_index;
     let output = ask(&cluster, 1, &["snapshot", "--json"]).await;
     let json = assert_success(&output).json();
     assert!(
@@ -240,9 +297,7 @@ async fn snapshot_waits_for_creation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_refuse_wrong_address_or_options() {
     let cluster = Cluster::of(1).await;
-    let free = raft_rocks_cluster_testkit::free_address()
-        .unwrap()
-        .to_string();
+    let free = raft_rocks_testkit::free_address().unwrap().to_string();
     let output = ask_at(&free, &["status"]).await;
     assert_eq!(output.code, UNREACHABLE, "{output}");
     assert_eq!(output.stdout, "");
@@ -261,7 +316,7 @@ async fn commands_refuse_wrong_address_or_options() {
     }
     let output = ask_at("nonsense", &["status"]).await;
     assert_eq!(output.code, FAILED, "{output}");
-    let output = ask(&cluster, 1, &["add", &free]).await;
+    let output = ask(&cluster, 1, &["add", &free, "--timeout", "3"]).await;
     assert_eq!(output.code, REFUSED, "{output}");
     cluster.shutdown().await;
 }
@@ -271,7 +326,7 @@ struct Files(TempDir);
 
 impl Files {
     /// Writes a certificate that `authority` issues to `party`, which trusts `ca`.
-    fn of(authority: &Authority, ca: &Authority, party: &Party) -> Self {
+    fn of(authority: &Authority, ca: &Authority, party: Party) -> Self {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let pem = authority.issue(party).unwrap();
         let ca = &ca.pem().certificate;
@@ -295,16 +350,16 @@ impl Files {
 async fn commands_require_certificate_of_cluster() {
     let authority = Authority::new("blue").unwrap();
     let impostor = Authority::new("blue").unwrap();
-    let client = Files::of(&authority, &authority, &Party::Client);
+    let client = Files::of(&authority, &authority, Party::Client);
     let strangers = [
-        Files::of(&impostor, &authority, &Party::Client),
-        Files::of(&impostor, &impostor, &Party::Client),
+        Files::of(&impostor, &authority, Party::Client),
+        Files::of(&impostor, &impostor, Party::Client),
     ];
 
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
-        let party = Party::Node(NodeNumber(settings.config.id.take().unwrap()));
-        let pem = authority.issue(&party).unwrap();
+        let party = Party::Node(settings.config.id.take().unwrap());
+        let pem = authority.issue(party).unwrap();
         let ca = &authority.pem().certificate;
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
     });
@@ -339,13 +394,15 @@ async fn commands_require_certificate_of_cluster() {
 async fn repair_copies_entries_from_node_without_leader() {
     let authority = Authority::new("blue").unwrap();
     let impostor = Authority::new("blue").unwrap();
-    let client = Files::of(&authority, &authority, &Party::Client);
-    let stranger = Files::of(&impostor, &authority, &Party::Client);
+    let client = Files::of(&authority, &authority, Party::Client);
+    let stranger = Files::of(&impostor, &authority, Party::Client);
 
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
-        let party = Party::Node(NodeNumber(settings.config.id.unwrap()));
-        let pem = authority.issue(&party).unwrap();
+        // With its data in the store, the node would not need an applied entry.
+        settings.config.backend = Backend::Memory;
+        let party = Party::Node(settings.config.id.unwrap());
+        let pem = authority.issue(party).unwrap();
         let ca = &authority.pem().certificate;
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
     });
@@ -353,8 +410,8 @@ async fn repair_copies_entries_from_node_without_leader() {
 
     let node = cluster.peer_address(2);
     let store = cluster.settings(1).config.dir.join("store");
-    let status = cluster.nodes[&1].node().status().await.unwrap();
-    let last = status.raft.last_index;
+    let status = cluster.nodes[&1].node().status().raft.unwrap();
+    let last = status.last_index;
     cluster.kill(1).await;
     let editor = Locked::take(&store).unwrap().edit(None).unwrap();
     editor
@@ -467,12 +524,12 @@ async fn watch_prints_changes_until_interrupted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn add_invites_waiting_node() {
     let authority = Authority::new("blue").unwrap();
-    let client = Files::of(&authority, &authority, &Party::Client);
+    let client = Files::of(&authority, &authority, Party::Client);
 
     let mut cluster = Cluster::default();
     cluster.configure = Box::new(move |settings| {
-        let party = Party::Node(NodeNumber(settings.config.id.take().unwrap()));
-        let pem = authority.issue(&party).unwrap();
+        let party = Party::Node(settings.config.id.take().unwrap());
+        let pem = authority.issue(party).unwrap();
         let ca = &authority.pem().certificate;
         settings.tls = Some(Tls::from_pem(ca, &pem.certificate, &pem.key).unwrap());
     });

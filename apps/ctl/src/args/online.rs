@@ -12,6 +12,10 @@ pub enum OnlineCommand {
     Status(Target),
     /// Online: prints the members, their roles and how far each lags behind the leader
     Members(Target),
+    /// Online: creates a cluster on an empty node, once all nodes of its --join have answered that they have none
+    Init(Target),
+    /// Online: lets a node run at its new address; its original must never run again
+    ConfirmMove(Target),
     /// Online: adds a node that was started with --await-invitation, or promotes a learner
     Add(AddArgs),
     /// Online: removes a member; its id cannot be used again

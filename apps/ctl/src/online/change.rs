@@ -1,13 +1,9 @@
 //! The commands that change the cluster; each waits until its change has taken effect.
 
-use std::time::Duration;
-
 use anyhow::Result;
-use raft_rocks_driver::{MemberChange, NodeId};
-use raft_rocks_driver_grpc::ClusterClient;
-use raft_rocks_driver_grpc::proto::Member;
+use raft_rocks_grpc::NewMember;
+use raft_rocks_grpc::proto::Member;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
 
 use super::connection::Connection;
 use super::view::View;
@@ -15,10 +11,6 @@ use crate::args::Common;
 use crate::args::online::{AddArgs, MemberArgs, Target};
 use crate::exit::Failure;
 use crate::output;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A node that cannot create a snapshot now drops the request, so it is repeated.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Prints `document` with `--json`, and otherwise `line`.
 fn report(common: &Common, document: &Value, line: &str) -> Result<()> {
@@ -29,19 +21,53 @@ fn report(common: &Common, document: &Value, line: &str) -> Result<()> {
     Ok(())
 }
 
+pub async fn init(common: &Common, target: &Target) -> Result<()> {
+    let node = Connection::open(target).await?;
+    node.client.init().await?;
+
+    let status = node.client.status().await?;
+    let id = status.number();
+    let cluster = status.cluster();
+    let line = format!("node {id} has created cluster {cluster}");
+    report(common, &json!({ "id": id, "cluster_id": cluster }), &line)
+}
+
+pub async fn confirm_move(common: &Common, target: &Target) -> Result<()> {
+    let node = Connection::open(target).await?;
+    node.client.confirm_move().await?;
+
+    let status = node.client.status().await?;
+    let id = status.number();
+    let address = &status.address;
+    let line = format!("node {id} runs at {address}");
+    report(common, &json!({ "id": id, "address": address }), &line)
+}
+
 pub async fn add(common: &Common, args: &AddArgs) -> Result<()> {
-    let mut node = Connection::open(&args.target).await?;
+    let node = Connection::open(&args.target).await?;
     let view = node.view().await?;
     let address = match view.find(&args.address) {
-        Some(member) => member.address.clone(),
-        None => args.address.clone(),
+        Some(member) if member.is_voter && args.learner => {
+            let id = member.number;
+            return Err(Failure::refused(format!(
+                "node {id} is a voter; remove it and add it again without a vote"
+            )));
+        }
+        Some(member) => &member.address,
+        None => &args.address,
     };
 
+    let mut member = if args.learner {
+        NewMember::learner(address)
+    } else {
+        NewMember::voter(address)
+    };
+    if let Some(id) = args.id {
+        member = member.number(id);
+    }
+
     eprintln!("adding {address}; waiting until it has caught up");
-    let id = node
-        .client
-        .add(&address, args.id.map(NodeId), !args.learner)
-        .await?;
+    let id = node.client.add(member).await?;
 
     let role = if args.learner { "learner" } else { "voter" };
     let document = json!({ "id": id, "address": address, "voter": !args.learner });
@@ -60,30 +86,14 @@ fn find_member<'a>(view: &'a View, name: &str) -> Result<&'a Member> {
 }
 
 pub async fn remove(common: &Common, args: &MemberArgs) -> Result<()> {
-    let mut node = Connection::open(&args.target).await?;
+    let node = Connection::open(&args.target).await?;
     let view = node.view().await?;
-    let Member { id, address, .. } = find_member(&view, &args.member)?;
-    let id = *id;
-    let status = &view.status;
-
-    if id == status.id {
-        node.client.leave().await?;
-    } else {
-        let leader = if id == status.leader {
-            let tls = node.tls.clone();
-            ClusterClient::connect(address, tls).await.ok()
-        } else {
-            None
-        };
-        match leader {
-            // A leader that removes itself first transfers its leadership.
-            Some(leader) => leader.with_timeout(args.target.timeout()).leave().await?,
-            None => {
-                let change = vec![MemberChange::Remove(NodeId(id))];
-                node.client.change_membership(change).await?;
-            }
-        }
-    }
+    let Member {
+        number: id,
+        address,
+        ..
+    } = find_member(&view, &args.member)?;
+    node.client.remove(*id).await?;
 
     let document = json!({ "id": id, "address": address, "removed": true });
     report(
@@ -94,74 +104,49 @@ pub async fn remove(common: &Common, args: &MemberArgs) -> Result<()> {
 }
 
 pub async fn transfer(common: &Common, args: &MemberArgs) -> Result<()> {
-    let mut node = Connection::open(&args.target).await?;
+    let node = Connection::open(&args.target).await?;
     let view = node.view().await?;
-    let Member { id, address, .. } = find_member(&view, &args.member)?;
-    if !view.is_voter(*id) {
+    let Member {
+        number: id,
+        address,
+        ..
+    } = find_member(&view, &args.member)?;
+    if !view.status.voters().contains(id) {
         let message = format!("node {id} is a learner; promote it with `raft-rocks-ctl add {id}`");
         return Err(Failure::refused(message));
     }
 
-    if *id != view.status.leader {
-        node.client.transfer_leader(*id).await?;
-    }
+    node.client.hand_over_to(*id).await?;
 
-    let deadline = Instant::now() + args.target.timeout();
-    loop {
-        let status = node.client.status().await?;
-        if status.leader == *id {
-            let term = status.term;
-            let document = json!({ "leader": id, "address": address, "term": term });
-            let line = format!("node {id} at {address} is the leader in term {term}");
-            return report(common, &document, &line);
-        }
-
-        if Instant::now() >= deadline {
-            let message =
-                format!("timed out transferring leadership to node {id}; the outcome is unknown");
-            return Err(Failure::timed_out(message));
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+    let term = node.client.status().await?.raft.unwrap_or_default().term;
+    let document = json!({ "leader": id, "address": address, "term": term });
+    let line = format!("node {id} at {address} is the leader in term {term}");
+    report(common, &document, &line)
 }
 
 pub async fn snapshot(common: &Common, target: &Target) -> Result<()> {
-    let mut node = Connection::open(target).await?;
+    let node = Connection::open(target).await?;
     let before = node.client.status().await?;
-    let id = before.id;
-    let applied = before.applied;
-    let previous = before.snapshot_index;
-    eprintln!("node {id}: last snapshot at {previous}, applied index {applied}");
+    let id = before.number();
+    let raft = before.raft.unwrap_or_default();
+    let previous = raft.snapshot_index;
+    eprintln!(
+        "node {id}: last snapshot at {previous}, applied index {}",
+        raft.applied_index
+    );
 
-    let deadline = Instant::now() + target.timeout();
-    let mut next_request = Instant::now();
-    loop {
-        let latest = node.client.status().await?.snapshot_index;
-        if latest >= applied {
-            let document = json!({ "id": id, "snapshot_index": latest, "was": previous });
-            let line = format!("node {id} has a snapshot at {latest}");
-            return report(common, &document, &line);
-        }
-
-        if Instant::now() >= deadline {
-            let waited = target.timeout();
-            return Err(Failure::timed_out(format!(
-                "timed out after {waited:?}: the last snapshot of node {id} is still at {latest}; see \
-                 `raft-rocks-ctl status` and the node's log"
-            )));
-        }
-
-        if Instant::now() >= next_request {
-            node.client.snapshot().await?;
-            next_request = Instant::now() + RETRY_INTERVAL;
-        }
-        sleep(POLL_INTERVAL).await;
-    }
+    let latest = node.client.snapshot().await?;
+    let document = json!({ "id": id, "snapshot_index": latest, "was": previous });
+    report(
+        common,
+        &document,
+        &format!("node {id} has a snapshot at {latest}"),
+    )
 }
 
 pub async fn scrub(common: &Common, target: &Target) -> Result<()> {
-    let mut node = Connection::open(target).await?;
-    let id = node.client.status().await?.id;
+    let node = Connection::open(target).await?;
+    let id = node.client.status().await?.number();
     node.client.scrub().await?;
     let line = format!("node {id} reads its store; its log and its metrics report corruption");
     report(common, &json!({ "id": id }), &line)

@@ -1,10 +1,11 @@
 //! Connections to running nodes.
 
-use anyhow::{Context as _, Result, bail};
-use raft_rocks_driver_grpc::{ClientError, ClusterClient, Tls};
+use anyhow::{Context as _, Result, anyhow, bail};
+use raft_rocks_grpc::{AdminClient, ErrorKind, Tls};
 
 use super::view::View;
 use crate::args::online::{Target, TlsArgs};
+use crate::exit::Failure;
 
 /// Runs a command that connects to nodes.
 pub fn block_on<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
@@ -17,7 +18,7 @@ pub fn block_on<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
 
 /// A connection to the node that handles a command.
 pub struct Connection {
-    pub client: ClusterClient,
+    pub client: AdminClient,
     pub tls: Option<Tls>,
 }
 
@@ -28,8 +29,8 @@ impl Connection {
         Ok(Connection { client, tls })
     }
 
-    pub async fn view(&mut self) -> Result<View> {
-        Ok(View::fetch(&mut self.client, self.tls.as_ref()).await?)
+    pub async fn view(&self) -> Result<View> {
+        View::fetch(&self.client, self.tls.as_ref()).await
     }
 }
 
@@ -37,15 +38,23 @@ impl TlsArgs {
     pub fn read(&self) -> Result<Option<Tls>> {
         match (&self.tls_ca, &self.tls_cert, &self.tls_key) {
             (None, None, None) => Ok(None),
-            (Some(ca), Some(cert), Some(key)) => Ok(Some(Tls::read(ca, cert, key)?)),
+            (Some(ca), Some(cert), Some(key)) => {
+                // An error of the runtime's type would count as a refusal by the cluster.
+                Tls::read(ca, cert, key)
+                    .map(Some)
+                    .map_err(|e| anyhow!("{e}"))
+            }
             _ => bail!("--tls-ca, --tls-cert and --tls-key must be given together"),
         }
     }
 }
 
 impl Target {
-    pub async fn connect(&self, tls: Option<&Tls>) -> Result<ClusterClient, ClientError> {
-        let client = ClusterClient::connect(&self.node, tls.cloned()).await?;
-        Ok(client.with_timeout(self.timeout()))
+    pub async fn connect(&self, tls: Option<&Tls>) -> Result<AdminClient> {
+        match AdminClient::connect(&self.node, tls).await {
+            Ok(client) => Ok(client.with_timeout(self.timeout())),
+            Err(e) if e.kind() == ErrorKind::InvalidInput => bail!("--node: {e}"),
+            Err(e) => Err(Failure::unreachable(e.to_string())),
+        }
     }
 }

@@ -1,15 +1,25 @@
 //! `repair --from`: fetches copies of corrupt entries from running nodes.
 
 use anyhow::Result;
+use prost::Message;
 use raft_rocks::tools::View;
-use raft_rocks_driver::Identity;
-use raft_rocks_driver_grpc::Tls;
-use raft_rocks_driver_grpc::internal::fetch_entries;
+use raft_rocks_grpc::Tls;
+use raft_rocks_grpc::internal::fetch_entries;
 
 use super::connection::block_on;
 use crate::args::SupplyArgs;
 use crate::scan::GroupScan;
 use crate::supply::{Supplies, Supply};
+
+/// The name of the metadata record of a `DurableNode`.
+const IDENTITY_RECORD: &str = "durable-node";
+
+/// The part of that record that names the cluster.
+#[derive(Message)]
+struct Identity {
+    #[prost(string, tag = "2")]
+    cluster: String,
+}
 
 /// Fetches the corrupt entries of each group in which nothing else is corrupt. Reports to stderr
 /// why a node did not supply them.
@@ -69,9 +79,10 @@ fn fetch_group(
     }))
 }
 
-/// Returns the cluster of a group, `None` if the application does not use the driver.
-fn cluster_id(view: &View, group: u64) -> Result<Option<Vec<u8>>> {
-    let metadata = |name: &[u8]| view.metadata(group, name);
-    let identity = Identity::read(metadata);
-    Ok(identity?.map(|identity| identity.cluster_id))
+/// Returns the cluster of a group, `None` if the application does not use a `DurableNode`.
+fn cluster_id(view: &View, group: u64) -> Result<Option<String>> {
+    let Some(record) = view.metadata(group, IDENTITY_RECORD.as_ref())? else {
+        return Ok(None);
+    };
+    Ok(Some(Identity::decode(record.as_slice())?.cluster))
 }

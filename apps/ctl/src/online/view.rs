@@ -2,118 +2,153 @@
 
 use std::time::Duration;
 
-use raft_rocks_driver::NodeId;
-use raft_rocks_driver_grpc::proto::{Member, Progress, Role, StatusResponse};
-use raft_rocks_driver_grpc::{ClientError, ClusterClient, Tls};
+use anyhow::Result;
+use raft_rocks_grpc::proto::{Member, Phase, Progress, RaftStatus, Role, StatusResponse};
+use raft_rocks_grpc::{AdminClient, Tls};
 use serde_json::{Value, json};
 
-use crate::output::hex;
+use crate::exit::Failure;
 
 /// The time to wait for the leader. Without its response, a view lacks only the members' progress.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct View {
     pub status: StatusResponse,
+    pub raft: RaftStatus,
     /// The leader's status; `None` when the leader is unknown or does not respond.
     leader: Option<StatusResponse>,
 }
 
 impl View {
-    pub async fn fetch(client: &mut ClusterClient, tls: Option<&Tls>) -> Result<View, ClientError> {
+    pub async fn fetch(client: &AdminClient, tls: Option<&Tls>) -> Result<View> {
         let status = client.status().await?;
-        let leader = if status.leader == status.id {
+        let Some(raft) = status.raft else {
+            return Err(Failure::refused(match status.phase() {
+                Phase::Moved => {
+                    "the node has a new address; run `confirm-move` if its original is gone"
+                }
+                _ => "the node has no cluster yet; run `init` for a new one, or `add` on a member",
+            }));
+        };
+
+        let leader = if raft.role() == Role::Leader {
             Some(status.clone())
         } else {
             fetch_from_leader(&status, tls).await
         };
-        Ok(View { status, leader })
+        Ok(View {
+            status,
+            raft,
+            leader,
+        })
     }
 
     pub fn is_from_leader(&self) -> bool {
         self.leader.is_some()
     }
 
-    /// Finds a member by its id, its number, or its address for nodes or clients.
+    /// Finds a member by its id, or by its address for nodes or clients.
     pub fn find(&self, name: &str) -> Option<&Member> {
         let mut members = self.status.members.iter();
         let is_named = |member: &&Member| {
             member.address == name
-                || member.id.to_string() == name
+                || member.number.to_string() == name
                 || published_address(member, "client").as_str() == Some(name)
         };
-        let has_number = |member: &&Member| NodeId(member.id).number().to_string() == name;
-
-        let found = members.clone().find(is_named);
-        found.or_else(|| members.find(has_number))
+        members.find(is_named)
     }
 
     /// Returns the ids and addresses of all members, separated by commas.
     pub fn member_list(&self) -> String {
         let members = self.status.members.iter();
         let named: Vec<_> = members
-            .map(|member| format!("{} ({})", member.id, member.address))
+            .map(|member| format!("{} ({})", member.number, member.address))
             .collect();
         named.join(", ")
     }
 
-    pub fn is_voter(&self, id: u64) -> bool {
-        self.status.voters.contains(&id)
+    pub fn is_removed(&self) -> bool {
+        let mut members = self.status.members.iter();
+        !members.any(|member| member.raft_id == self.raft.id)
     }
 
-    pub fn role_of(&self, id: u64) -> &'static str {
-        if id == self.status.leader {
-            "leader"
-        } else if self.is_voter(id) {
-            "follower"
-        } else {
+    fn role_of(&self, member: &Member) -> &'static str {
+        if !member.is_voter {
             "learner"
+        } else if Some(member.number) == self.status.leader {
+            "leader"
+        } else {
+            "follower"
         }
     }
 
     /// Returns the leader's status, and the member's progress in it.
-    fn progress(&self, id: u64) -> Option<(&StatusResponse, &Progress)> {
+    fn progress(&self, member: &Member) -> Option<(RaftStatus, Progress)> {
         let leader = self.leader.as_ref()?;
-        let progress = leader.progress.iter().find(|progress| progress.id == id)?;
-        Some((leader, progress))
+        let raft = leader.raft?;
+        if member.raft_id == raft.id {
+            let own = Progress {
+                matched_index: raft.last_index,
+                is_live: true,
+                ..Progress::default()
+            };
+            return Some((raft, own));
+        }
+
+        let mut members = leader.members.iter();
+        let listed = members.find(|listed| listed.raft_id == member.raft_id)?;
+        Some((raft, listed.progress?))
     }
 
     /// Returns the number of entries in the leader's log that the member has not acknowledged.
-    pub fn lag(&self, id: u64) -> Option<u64> {
-        let (leader, progress) = self.progress(id)?;
-        Some(leader.last_index.saturating_sub(progress.matched))
+    pub fn lag(&self, member: &Member) -> Option<u64> {
+        let (leader, progress) = self.progress(member)?;
+        Some(leader.last_index.saturating_sub(progress.matched_index))
+    }
+
+    /// Returns the index of the snapshot that the member is being sent, or 0.
+    fn pending_snapshot(&self, member: &Member) -> Option<u64> {
+        let (leader, progress) = self.progress(member)?;
+        Some(if progress.awaits_snapshot {
+            leader.snapshot_index
+        } else {
+            0
+        })
     }
 
     pub fn node_json(&self) -> Value {
-        let status = &self.status;
+        let View { status, raft, .. } = self;
+        let differing = status.members.iter().filter(|member| member.differs);
         json!({
-            "id": status.id,
-            "role": role(status),
-            "term": status.term,
-            "leader": Some(status.leader).filter(|leader| *leader != 0),
-            "commit": status.commit,
-            "applied": status.applied,
-            "first_index": status.first_index,
-            "last_index": status.last_index,
-            "snapshot_index": status.snapshot_index,
-            "disk_stall_ms": status.disk_stall_ms,
-            "differing_members": status.differing_members,
-            "removed": status.removed,
+            "id": status.number,
+            "role": role(raft),
+            "term": raft.term,
+            "leader": status.leader,
+            "commit": raft.commit_index,
+            "applied": raft.applied_index,
+            "first_index": raft.first_index,
+            "last_index": raft.last_index,
+            "snapshot_index": raft.snapshot_index,
+            "disk_stall_ms": status.disk_wait_ms,
+            "differing_members": Vec::from_iter(differing.map(|member| member.number)),
+            "removed": self.is_removed(),
         })
     }
 
     pub fn member_json(&self, member: &Member) -> Value {
-        let progress = self.progress(member.id).map(|(_, progress)| progress);
+        let progress = self.progress(member).map(|(_, progress)| progress);
         json!({
-            "id": member.id,
+            "id": member.number,
+            "raft_id": member.raft_id,
             "address": member.address,
             "client_address": published_address(member, "client"),
             "http_address": published_address(member, "http"),
-            "role": self.role_of(member.id),
-            "voter": self.is_voter(member.id),
-            "matched": progress.map(|progress| progress.matched),
-            "lag": self.lag(member.id),
-            "active": progress.map(|progress| progress.active),
-            "pending_snapshot": progress.map(|progress| progress.pending_snapshot),
+            "role": self.role_of(member),
+            "voter": member.is_voter,
+            "matched": progress.map(|progress| progress.matched_index),
+            "lag": self.lag(member),
+            "active": progress.map(|progress| progress.is_live),
+            "pending_snapshot": self.pending_snapshot(member),
         })
     }
 
@@ -124,7 +159,7 @@ impl View {
 
     pub fn json(&self) -> Value {
         json!({
-            "cluster_id": hex(&self.status.cluster_id),
+            "cluster_id": self.status.cluster,
             "node": self.node_json(),
             "members": self.members_json(),
             "from_leader": self.is_from_leader(),
@@ -136,35 +171,34 @@ async fn fetch_from_leader(status: &StatusResponse, tls: Option<&Tls>) -> Option
     let leader = status
         .members
         .iter()
-        .find(|member| member.id == status.leader)?;
+        .find(|member| member.is_voter && Some(member.number) == status.leader)?;
 
     let response = async {
-        let mut client = ClusterClient::connect(&leader.address, tls.cloned()).await?;
+        let client = AdminClient::connect(&leader.address, tls).await?;
         client.status().await
     };
     let response = tokio::time::timeout(LEADER_TIMEOUT, response);
     let response = response.await.ok()?.ok()?;
 
     // The node may have lost its leadership meanwhile.
-    (response.leader == response.id).then_some(response)
+    (response.raft?.role() == Role::Leader).then_some(response)
 }
 
 /// Returns an additional address that the member has published, or null.
 fn published_address(member: &Member, name: &str) -> Value {
-    let context: Value = serde_json::from_slice(&member.context).unwrap_or_default();
-    match context.get(name) {
+    let metadata: Value = serde_json::from_slice(&member.metadata).unwrap_or_default();
+    match metadata.get(name) {
         Some(Value::String(address)) if !address.is_empty() => address.as_str().into(),
         _ => Value::Null,
     }
 }
 
 /// Returns the role that a node reports for itself.
-fn role(status: &StatusResponse) -> &'static str {
-    let is_voter = status.voters.contains(&status.id);
-    match Role::try_from(status.role) {
-        Ok(Role::LeaderRole) => "leader",
-        Ok(Role::Candidate | Role::PreCandidate) => "candidate",
-        _ if is_voter => "follower",
+fn role(raft: &RaftStatus) -> &'static str {
+    match raft.role() {
+        Role::Leader => "leader",
+        Role::Candidate => "candidate",
+        Role::Follower => "follower",
         _ => "learner",
     }
 }

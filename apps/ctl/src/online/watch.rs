@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
-use raft_rocks_driver_grpc::{ClientError, ClusterClient, Tls};
+use raft_rocks_grpc::{AdminClient, Tls};
 use serde_json::{Value, json};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -70,7 +70,7 @@ struct MemberState {
 }
 
 struct Watcher {
-    client: ClusterClient,
+    client: AdminClient,
     tls: Option<Tls>,
     /// The nodes to try when the current one does not respond.
     addresses: Vec<String>,
@@ -96,7 +96,7 @@ impl Watcher {
     }
 
     async fn poll(&mut self) -> Vec<Change> {
-        let viewed = match View::fetch(&mut self.client, self.tls.as_ref()).await {
+        let viewed = match View::fetch(&self.client, self.tls.as_ref()).await {
             Ok(view) => Ok(view),
             Err(e) => self.poll_other_members().await.ok_or(e),
         };
@@ -109,12 +109,12 @@ impl Watcher {
     /// Switches to the first member that responds, and returns its view.
     async fn poll_other_members(&mut self) -> Option<View> {
         for address in &self.addresses {
-            let connected = ClusterClient::connect(address, self.tls.clone()).await;
+            let connected = AdminClient::connect(address, self.tls.as_ref()).await;
             let Ok(client) = connected else { continue };
-            let mut client = client.with_timeout(POLL_TIMEOUT);
+            let client = client.with_timeout(POLL_TIMEOUT);
             // A removed node may still run, but receives no changes.
-            if let Ok(view) = View::fetch(&mut client, self.tls.as_ref()).await
-                && !view.status.removed
+            if let Ok(view) = View::fetch(&client, self.tls.as_ref()).await
+                && !view.is_removed()
             {
                 self.client = client;
                 return Some(view);
@@ -124,7 +124,7 @@ impl Watcher {
     }
 
     /// Notes that no member responds. Only the first failure in a row is a change.
-    fn record_failure(&mut self, error: &ClientError) -> Vec<Change> {
+    fn record_failure(&mut self, error: &anyhow::Error) -> Vec<Change> {
         if self.is_unreachable {
             return Vec::new();
         }
@@ -141,14 +141,14 @@ impl Watcher {
         let mut changes = Vec::new();
         if self.is_unreachable {
             self.is_unreachable = false;
-            let node = view.status.id;
+            let node = view.status.number();
             changes.push(Change {
                 document: json!({ "event": "reachable", "node": node }),
                 line: format!("node {node} responds"),
             });
         }
 
-        let leader = (view.status.leader, view.status.term);
+        let leader = (view.status.leader(), view.raft.term);
         if self.leader != Some(leader) {
             self.leader = Some(leader);
             changes.push(leader_change(leader));
@@ -159,10 +159,10 @@ impl Watcher {
             .map(|member| {
                 let state = MemberState {
                     address: member.address.clone(),
-                    is_voter: view.is_voter(member.id),
-                    lag: view.lag(member.id),
+                    is_voter: member.is_voter,
+                    lag: view.lag(member),
                 };
-                (member.id, state)
+                (member.number, state)
             })
             .collect();
 
@@ -175,7 +175,7 @@ impl Watcher {
             line: format!("node {id} has left"),
         }));
 
-        if !view.status.removed {
+        if !view.is_removed() {
             self.addresses = current
                 .values()
                 .map(|state| state.address.clone())

@@ -4,11 +4,10 @@ use std::path::Path;
 
 use raft_rocks::RaftStore;
 use raft_rocks::internal::EntrySupplier;
-use raft_rocks_driver_grpc::proto::cluster_server::{Cluster, ClusterServer};
-use raft_rocks_driver_grpc::proto::{
-    AddRequest, AddResponse, ChangeMembershipRequest, Empty, EntriesRequest, EntriesResponse,
-    Member, ProposeRequest, ProposeResponse, ReadRequest, ReadResponse, StatusResponse,
-    TransferLeaderRequest,
+use raft_rocks_grpc::proto::admin_server::{Admin, AdminServer};
+use raft_rocks_grpc::proto::{
+    AddRequest, Empty, EntriesRequest, EntriesResponse, MemberNumber, OutputChunk, ProposeRequest,
+    SnapshotResponse, StatusResponse,
 };
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
@@ -36,7 +35,7 @@ impl Peer {
         let runtime = Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let server = tonic::transport::Server::builder().add_service(ClusterServer::new(service));
+        let server = tonic::transport::Server::builder().add_service(AdminServer::new(service));
         runtime.spawn(server.serve_with_incoming(TcpIncoming::from(listener)));
         Peer {
             address,
@@ -58,7 +57,9 @@ fn unused<T>() -> Reply<T> {
 }
 
 #[tonic::async_trait]
-impl Cluster for Service {
+impl Admin for Service {
+    type ProposeStream = tonic::Streaming<OutputChunk>;
+
     async fn status(&self, _: Request<Empty>) -> Reply<StatusResponse> {
         Ok(Response::new(StatusResponse::default()))
     }
@@ -69,12 +70,12 @@ impl Cluster for Service {
         let read = self
             .entries
             .read(request.first..request.end, request.anchor, 1);
-        let read = read.map_err(|e| Status::failed_precondition(e.to_string()))?;
+        let read = read.map_err(raft_rocks_grpc::Error::from)?;
         let read = read.unwrap();
         let mut response = EntriesResponse {
-            cluster_id: Vec::new().into(),
+            cluster: String::new(),
             first: read.first,
-            records: read.records.into_iter().map(Into::into).collect(),
+            records: read.records,
             anchor: read.anchor.index,
             anchor_term: read.anchor.term,
             commit: read.commit,
@@ -83,27 +84,27 @@ impl Cluster for Service {
         Ok(Response::new(response))
     }
 
-    async fn propose(&self, _: Request<ProposeRequest>) -> Reply<ProposeResponse> {
+    async fn init(&self, _: Request<Empty>) -> Reply<Empty> {
         unused()
     }
 
-    async fn read(&self, _: Request<ReadRequest>) -> Reply<ReadResponse> {
+    async fn confirm_move(&self, _: Request<Empty>) -> Reply<Empty> {
         unused()
     }
 
-    async fn join(&self, _: Request<Member>) -> Reply<Empty> {
+    async fn propose(&self, _: Request<ProposeRequest>) -> Reply<Self::ProposeStream> {
         unused()
     }
 
-    async fn add(&self, _: Request<AddRequest>) -> Reply<AddResponse> {
+    async fn add(&self, _: Request<AddRequest>) -> Reply<MemberNumber> {
         unused()
     }
 
-    async fn change_membership(&self, _: Request<ChangeMembershipRequest>) -> Reply<Empty> {
+    async fn promote(&self, _: Request<MemberNumber>) -> Reply<Empty> {
         unused()
     }
 
-    async fn transfer_leader(&self, _: Request<TransferLeaderRequest>) -> Reply<Empty> {
+    async fn remove(&self, _: Request<MemberNumber>) -> Reply<Empty> {
         unused()
     }
 
@@ -111,7 +112,11 @@ impl Cluster for Service {
         unused()
     }
 
-    async fn snapshot(&self, _: Request<Empty>) -> Reply<Empty> {
+    async fn hand_over(&self, _: Request<MemberNumber>) -> Reply<Empty> {
+        unused()
+    }
+
+    async fn snapshot(&self, _: Request<Empty>) -> Reply<SnapshotResponse> {
         unused()
     }
 
