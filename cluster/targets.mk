@@ -1,6 +1,6 @@
 # The targets of the cluster stack. The Makefile in the root of the repository includes this file.
 
-.PHONY: clusternemesis-program clusterdemo clustersim clusternemesis clustersharded clustercorruption
+.PHONY: clusternemesis-program clusterdemo clustersim clusternemesis clustercorruption
 .PHONY: clusterlarge clusterprost clusterfuzz clusteropenapi clusterbench clustermanual
 
 IMPORT_SEEDS ?= 300
@@ -25,9 +25,6 @@ clustersim: setup ## Simulates clusters with faults: 10,000 seeds in memory (SIM
 
 clusternemesis: clusternemesis-program ## Checks 200 histories of real clusters under faults (NEMESIS="--histories 20 --seed 7 --fault kill")
 	@$(STAGE) "nemesis: clusters under faults" $(CLUSTER_NEMESIS_PROGRAM) run $(NEMESIS)
-
-clustersharded: clusternemesis-program ## Checks 50 histories of the sharded counter: 64 groups under faults and moves (SHARDED="--histories 5")
-	@$(STAGE) "nemesis: hosts of many groups under faults" $(CLUSTER_NEMESIS_PROGRAM) sharded $(SHARDED)
 
 clustercorruption: clusternemesis-program ## Corrupts files of one node of three, 10,000 times (CORRUPTION="--cases 300 --processes"), then checks IMPORT_SEEDS imports per source
 	@$(STAGE) "corruption of one node of three" $(CLUSTER_NEMESIS_PROGRAM) corruption $(or $(CORRUPTION),--cases 10000)

@@ -26,7 +26,6 @@ jobs:
           - make clusterprost
           - make clustercorruption
           - make clusternemesis
-          - make clustersharded
           - make powercuts
           - make soak
           - make soak SOAK=--only-logs

@@ -26,6 +26,8 @@ pub struct Stats {
     pub is_leader: bool,
     /// The node's id.
     pub id: u64,
+    /// The id of the node's store in Raft, which a replacement changes.
+    pub raft_id: u64,
     /// The current term.
     pub term: u64,
     /// The leader's id, 0 if unknown.
@@ -114,6 +116,7 @@ fn parse(response: &[String]) -> Stats {
     Stats {
         is_leader: fields.get("state") == Some(&"Leader"),
         id: number("id"),
+        raft_id: number("raft_id"),
         term: number("term"),
         leader: number("leader"),
         commit: number("commit_index"),

@@ -1,7 +1,8 @@
 //! The nodes of a cluster on this machine, and the network between them.
 //!
 //! Invariants:
-//! 1. A node exits only on request; any other exit is a finding, except on a full disk.
+//! 1. A node exits only on request; any other exit is a finding, except after a full disk,
+//!    corruption or its removal.
 //! 2. A cluster is [healthy](Cluster::wait_until_healthy) before and after each history: all nodes
 //!    run, are voters of one configuration, and have applied all committed entries.
 
@@ -9,6 +10,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use raft_rocks_grpc::AdminClient;
 use tempfile::TempDir;
 
 use crate::admin::{Stats, StatsClient};
@@ -17,7 +19,7 @@ use crate::node::{Addresses, Flags, Node};
 use crate::process::{Process, Program};
 use crate::proxy::Network;
 use crate::shim::Shim;
-use crate::until;
+use crate::{TIMEOUT, until};
 
 /// The number of entries by which the commit index of a healthy node may be behind the leader's.
 const COMMIT_LAG_MAX: u64 = 50;
@@ -83,7 +85,10 @@ impl Cluster {
         };
 
         for _ in 0..count {
-            cluster.add(flags).await?;
+            let at = cluster.add(flags).await?;
+            if at == 0 {
+                cluster.admin_client(at).await?.init().await?;
+            }
             cluster.wait_until_healthy().await?;
         }
         Ok(cluster)
@@ -134,13 +139,55 @@ impl Cluster {
     /// # Errors
     /// The node cannot be started.
     pub fn restart_with(&mut self, at: usize, files_max: Option<u64>) -> Result<()> {
-        let others = self.nodes.iter().filter(|node| node.is_up());
-        let join: Vec<SocketAddr> = others.map(|node| node.addresses.advertised).collect();
+        let seeds = self.nodes.iter();
+        let join: Vec<SocketAddr> = seeds.map(|node| node.addresses.advertised).collect();
         let node = self.nodes.get_mut(at).context("unknown node")?;
         if let Some(pid) = node.start(&self.program, &join, files_max)? {
             self.dialers.set(at, pid);
         }
         Ok(())
+    }
+
+    /// Starts a stopped node with an empty directory, as an operator does after corruption.
+    ///
+    /// # Errors
+    /// The node cannot be wiped or started.
+    pub fn replace_store(&mut self, at: usize) -> Result<()> {
+        self.node(at)?.wipe()?;
+        self.restart(at)
+    }
+
+    /// Connects to the peer port of a node, as an operator does.
+    ///
+    /// # Errors
+    /// The node did not respond in time.
+    pub async fn admin_client(&self, at: usize) -> Result<AdminClient> {
+        let address = self.node(at)?.addresses.peer.to_string();
+        let connect = || async { AdminClient::connect(&address, None).await.ok() };
+        Ok(until("the node listens", connect)
+            .await?
+            .with_timeout(TIMEOUT))
+    }
+
+    /// Waits until a node has exited by itself, and returns its last line.
+    ///
+    /// # Errors
+    /// The node did not exit in time.
+    pub async fn wait_for_exit(&mut self, at: usize) -> Result<String> {
+        Ok(until("the node exits", || {
+            std::future::ready(self.take_exited(at))
+        })
+        .await?)
+    }
+
+    /// Returns the lines in which leaders have reported replicas with other changes than theirs.
+    /// Unlike the status, the logs outlast a restart.
+    pub fn differences(&self) -> Vec<String> {
+        let logs = String::from_iter(self.nodes.iter().map(Node::log));
+        let lines = logs
+            .lines()
+            .filter(|line| line.contains("differs from node"));
+        lines.map(str::to_owned).collect()
     }
 
     /// Starts all stopped nodes.

@@ -1,7 +1,8 @@
 //! Corruption of the files of one node of three, in many cases.
 //!
 //! The other two nodes are always healthy, so in each case the node must return as a voter with all
-//! data, without an operator. Each cluster serves `CASES_PER_CLUSTER` cases. The seed determines
+//! data, if need be from an empty directory.
+//! Each cluster serves `CASES_PER_CLUSTER` cases. The seed determines
 //! all random choices, but not the timing of the nodes, which decides what files exist.
 
 mod case;
@@ -25,16 +26,13 @@ pub use table::Table;
 
 use case::{Case, End, Subject};
 
-use crate::node::{Compaction, Flags};
+use crate::node::Flags;
 use crate::process::Program;
 
 const CASES_PER_CLUSTER: u64 = 50;
 /// An election takes 10 to 20 ticks.
 const TICK_MS: u64 = 40;
-const COMPACTION: Compaction = Compaction {
-    snapshot_entries: 200,
-    keep_entries: 50,
-};
+const KEEP_ENTRIES: u64 = 50;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Arguments of `corruption`.
@@ -117,7 +115,7 @@ pub async fn finds_rollback(seed: u64) -> Result<bool> {
 /// Returns the flags of a cluster. In every second one, the state is in memory and in snapshot
 /// files.
 fn flags(cluster: u64) -> Flags {
-    let mut flags = Flags::new(TICK_MS, COMPACTION);
+    let mut flags = Flags::new(TICK_MS, KEEP_ENTRIES);
     flags.has_small_files = true;
     if cluster % 2 == 1 {
         flags.backend = "memory";

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::checker::{Findings, check};
 use crate::cluster::{Cluster, Preload};
 use crate::load::{Load, Plan};
-use crate::node::{Compaction, Flags};
+use crate::node::Flags;
 use crate::process::Program;
 use crate::proxy::{Rule, between};
 use crate::{admin, until};
@@ -21,10 +21,7 @@ use crate::{admin, until};
 /// An election takes 10 to 20 ticks.
 const TICK_MS: u64 = 50;
 /// The logs are short, so that the fourth node needs a snapshot.
-const COMPACTION: Compaction = Compaction {
-    snapshot_entries: 2_000,
-    keep_entries: 200,
-};
+const KEEP_ENTRIES: u64 = 200;
 const CLIENTS: usize = 8;
 const PREFIX: &str = "demo";
 /// Operations to acknowledge between two faults.
@@ -107,7 +104,7 @@ impl Demo {
 
         let program = std::env::current_exe().context("finding this program")?;
         let program = Program::File(program);
-        let flags = Flags::new(TICK_MS, COMPACTION);
+        let flags = Flags::new(TICK_MS, KEEP_ENTRIES);
         let cluster = Cluster::start(&program, &arguments.out, 3, &flags, Preload::Nothing).await?;
 
         let plan = Plan {
@@ -240,7 +237,7 @@ impl Demo {
     async fn add_node(&mut self) -> Result<()> {
         let first = self.compact_logs().await?;
         self.announce("a fourth node joins");
-        let flags = Flags::new(TICK_MS, COMPACTION);
+        let flags = Flags::new(TICK_MS, KEEP_ENTRIES);
         let joined = self.cluster.add(&flags).await?;
         self.load()?.set_addresses(self.cluster.clients());
         self.cluster.wait_until_healthy().await?;
@@ -269,7 +266,7 @@ impl Demo {
         let compacted = || async {
             let stats = self.cluster.stats().await;
             let first = stats.iter().map(|(_, stats)| stats.first).min()?;
-            (first > COMPACTION.keep_entries).then_some(first)
+            (first > KEEP_ENTRIES).then_some(first)
         };
         Ok(until("all logs are compacted", compacted).await?)
     }

@@ -62,7 +62,7 @@ pub enum Kind {
     Clock,
     /// A node is removed, wiped, and joins as a new one.
     Members,
-    /// One node or all get other addresses.
+    /// One node gets other addresses, and the operator confirms that.
     Move,
     /// Leadership is transferred.
     Transfer,

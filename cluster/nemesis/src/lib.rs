@@ -8,7 +8,6 @@
 //! - [`fault`]: the faults of a cluster under load.
 //! - [`run`]: many runs with random faults. [`demo`]: one scripted run with commentary.
 //! - [`corruption`]: corruption of the files of one node, in many cases.
-//! - [`sharded`]: hosts of many groups under faults, with the sharded counter of `raft-rocks-driver-grpc`.
 
 pub mod admin;
 pub mod checker;
@@ -25,7 +24,6 @@ pub mod process;
 pub mod proxy;
 pub mod report;
 pub mod run;
-pub mod sharded;
 pub mod shim;
 
 pub use raft_rocks_testkit::{DEADLINE as TIMEOUT, try_until as until};

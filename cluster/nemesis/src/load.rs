@@ -13,8 +13,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use fastrand::Rng;
 use parking_lot::RwLock;
-use raft_rocks_driver::RequestError;
 use raft_rocks_server::resp::LEADER_UNKNOWN;
+use raft_rocks_server::service::frontend::FrontendError;
 use redis::aio::MultiplexedConnection;
 use redis::{ErrorKind, RedisError, Value};
 use tokio::task::JoinSet;
@@ -354,16 +354,10 @@ fn describe(error: &RedisError) -> String {
 /// Returns whether the server guarantees that the command was not and will not be executed. Other
 /// errors may have that meaning too; treating them as unknown only weakens the check.
 fn was_not_executed(error: &RedisError) -> bool {
-    let refusals = [
-        RequestError::Busy,
-        RequestError::Removed,
-        RequestError::StorageFull,
-    ]
-    .map(|e| e.to_string());
     let detail = error.detail().unwrap_or_default();
     admin::redirect(error).is_some()
         || detail == LEADER_UNKNOWN
-        || refusals.iter().any(|refusal| refusal == detail)
+        || detail == FrontendError::StorageFull.to_string()
 }
 
 /// Returns the action with the response in it, or `None` if the command has no such response.

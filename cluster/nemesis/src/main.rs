@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 use raft_rocks_nemesis::node::configure;
-use raft_rocks_nemesis::{corruption, demo, process, run, sharded};
+use raft_rocks_nemesis::{corruption, demo, process, run};
 
 /// Runs clusters of raft-rocks-server on this machine under faults, and checks that no acknowledged
 /// write is lost and no read is stale.
@@ -22,12 +22,8 @@ enum Command {
     Demo(demo::Arguments),
     /// Runs many histories under random faults
     Run(run::Arguments),
-    /// Corrupts files of one node at a time, and checks that it recovers without an operator
+    /// Corrupts files of one node at a time, and checks that it returns with all data
     Corruption(corruption::Arguments),
-    /// Runs hosts of the sharded counter under faults, and moves replicas to a new host
-    Sharded(sharded::Arguments),
-    #[command(hide = true)]
-    Counter(sharded::Flags),
     #[command(hide = true)]
     Server(Server),
 }
@@ -46,8 +42,6 @@ fn main() -> ExitCode {
         Command::Demo(arguments) => demo::demo(&arguments),
         Command::Run(arguments) => run::run(&arguments),
         Command::Corruption(arguments) => corruption::run(&arguments),
-        Command::Sharded(arguments) => sharded::run(&arguments).map(|()| true),
-        Command::Counter(flags) => sharded::serve(flags).map(|()| true),
         Command::Server(server) => return serve(server),
     };
     match result {

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args as _, FromArgMatches as _};
-use raft_rocks_cluster_testkit::{command, free_address};
 use raft_rocks_server::settings::config::{self, Config, Settings};
+use raft_rocks_server::testing::{command, free_address};
 
 use crate::process::{Process, Program};
 use crate::shim::{Control, Shim};
@@ -16,17 +16,6 @@ use crate::shim::{Control, Shim};
 const SCRUB_KIB: u64 = 10 << 10;
 /// The same for a store with small files.
 const SMALL_SCRUB_KIB: u64 = 1 << 10;
-/// Digests are frequent, so that the nodes compare their states in each history.
-const DIGEST_ENTRIES: u64 = 50;
-
-/// The flags that limit the log of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Compaction {
-    /// `--snapshot-entries`.
-    pub snapshot_entries: u64,
-    /// `--keep-entries`.
-    pub keep_entries: u64,
-}
 
 /// Flags of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,8 +26,8 @@ pub struct Flags {
     pub redirect: &'static str,
     /// `--tick-ms`.
     pub tick_ms: u64,
-    /// The limits of the log.
-    pub compaction: Compaction,
+    /// `--keep-entries`.
+    pub keep_entries: u64,
     /// `--backend`.
     pub backend: &'static str,
     /// Whether the store needs little space, so that it can be copied often.
@@ -47,12 +36,12 @@ pub struct Flags {
 
 impl Flags {
     /// Creates flags under which acknowledged writes survive a power cut.
-    pub fn new(tick_ms: u64, compaction: Compaction) -> Self {
+    pub fn new(tick_ms: u64, keep_entries: u64) -> Self {
         Flags {
             durability: "high",
             redirect: "forward",
             tick_ms,
-            compaction,
+            keep_entries,
             backend: "rocksdb",
             has_small_files: false,
         }
@@ -89,9 +78,10 @@ impl Addresses {
 
 /// A node.
 pub struct Node {
-    /// Its number in this program, from 1. Its id comes from the cluster and changes when it
-    /// rejoins.
+    /// Its number in this program, from 1.
     pub number: usize,
+    /// Its `--id`, which changes when it joins again after a removal.
+    pub id: u64,
     /// Its addresses.
     pub addresses: Addresses,
     /// Its flags for the next start.
@@ -125,6 +115,7 @@ impl Node {
         };
         Ok(Node {
             number,
+            id: number as u64,
             addresses,
             flags,
             dir: home.join(format!("node-{number}")),
@@ -148,9 +139,8 @@ impl Node {
     ) -> Result<Option<i32>> {
         ensure!(!self.is_up(), "node {} is running", self.number);
         let is_upgraded = self.starts >= self.number;
-        let mut arguments = self.arguments(join);
+        let arguments = self.arguments(join);
         let has_small_files = self.flags.has_small_files;
-        arguments.push(format!("--digest-entries={DIGEST_ENTRIES}").into());
         self.starts += 1;
 
         let Some(program) = program.file(is_upgraded) else {
@@ -182,6 +172,7 @@ impl Node {
         };
 
         add("--dir", &self.dir.display());
+        add("--id", &self.id);
         add("--listen", &addresses.client);
         add("--peer-listen", &addresses.peer);
         add("--advertise", &addresses.advertised);
@@ -189,8 +180,7 @@ impl Node {
         add("--consistency", &"high");
         add("--redirect", &flags.redirect);
         add("--tick-ms", &flags.tick_ms);
-        add("--snapshot-entries", &flags.compaction.snapshot_entries);
-        add("--keep-entries", &flags.compaction.keep_entries);
+        add("--keep-entries", &flags.keep_entries);
         let scrub_kib = if flags.has_small_files {
             SMALL_SCRUB_KIB
         } else {
@@ -257,13 +247,6 @@ impl Node {
         &self.dir
     }
 
-    /// Returns whether the node knows its members without its store.
-    pub fn has_record(&self) -> bool {
-        let record = std::fs::read_to_string(self.dir.join("member.toml"));
-        // The first node is alone at first.
-        record.is_ok_and(|record| !record.contains("peers = []"))
-    }
-
     /// Returns the output of the node since its first start.
     pub fn log(&self) -> String {
         let bytes = std::fs::read(&self.log).unwrap_or_default();
@@ -271,10 +254,9 @@ impl Node {
     }
 }
 
-/// Changes settings for which the server has no flags: a node may replace its store at any time,
-/// and with `has_small_files` its store needs little space.
+/// Changes settings for which the server has no flags: with `has_small_files`, the store
+/// needs little space.
 pub fn configure(settings: &mut Settings, has_small_files: bool) {
-    settings.replacements_max = usize::MAX;
     if has_small_files {
         settings.store.memtable_bytes = Some(64 << 10);
         settings.store.reserve_bytes = Some(0);

@@ -16,9 +16,9 @@ use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use raft_rocks_cluster_testkit::Signal;
 use raft_rocks_server::cli::{Stop, run_until};
 use raft_rocks_server::settings::config::Settings;
+use raft_rocks_server::testing::Signal;
 use tokio::sync::{oneshot, watch};
 
 use crate::{TIMEOUT, until};
@@ -61,7 +61,7 @@ impl Program {
 pub struct Process(Kind);
 
 enum Kind {
-    Child(raft_rocks_cluster_testkit::Process),
+    Child(raft_rocks_server::testing::Process),
     Task {
         stop: Option<oneshot::Sender<Stop>>,
         ended: watch::Receiver<Option<ExitStatus>>,
@@ -74,7 +74,7 @@ impl Process {
     /// # Errors
     /// The process cannot be started, or the log not be opened.
     pub fn start(mut command: Command, log: &Path) -> Result<Self> {
-        let child = raft_rocks_cluster_testkit::Process::start(&mut command, log)?;
+        let child = raft_rocks_server::testing::Process::start(&mut command, log)?;
         Ok(Process(Kind::Child(child)))
     }
 

@@ -22,17 +22,14 @@ use crate::cluster::{Cluster, Preload};
 use crate::fault::{ForeignCluster, Injector, Kind};
 use crate::history::{Action, Recorder};
 use crate::load::{Load, Plan};
-use crate::node::{Compaction, Flags};
+use crate::node::Flags;
 use crate::process::Program;
 use crate::report::Report;
 
 /// An election takes 10 to 20 ticks.
 const TICK_MS: u64 = 25;
 /// The logs are short, so that restarted nodes sometimes need snapshots.
-const COMPACTION: Compaction = Compaction {
-    snapshot_entries: 500,
-    keep_entries: 100,
-};
+const KEEP_ENTRIES: u64 = 100;
 const HISTORIES_PER_CLUSTER: u64 = 10;
 /// Faults per history.
 const FAULTS_MAX: usize = 3;
@@ -272,7 +269,7 @@ impl Run {
         let cluster = match self.cluster.take() {
             Some(cluster) => Ok(cluster),
             None => {
-                let flags = Flags::new(TICK_MS, COMPACTION);
+                let flags = Flags::new(TICK_MS, KEEP_ENTRIES);
                 Cluster::start(
                     &self.program,
                     &self.arguments.out,
@@ -377,7 +374,7 @@ impl Run {
         self.report.undecided += findings.undecided.len();
         let expiry = recorder.expiring.findings(cluster.clocks_are_right);
         self.report.expiry += expiry.len();
-        Ok([findings.lines(), expiry].concat())
+        Ok([findings.lines(), expiry, cluster.differences()].concat())
     }
 }
 

@@ -5,9 +5,9 @@ use std::net::TcpStream;
 use std::os::unix::process::ExitStatusExt as _;
 use std::time::Duration;
 
-use raft_rocks_cluster_testkit::{Server, Signal, command};
 use raft_rocks_nemesis::admin;
 use raft_rocks_nemesis::shim::{Control, Shim};
+use raft_rocks_server::testing::{Server, Signal, command};
 use raft_rocks_testkit::DEADLINE;
 use tempfile::TempDir;
 

@@ -4,10 +4,9 @@
 //! 1. Only one node has corrupt files at a time. If it keeps its store, corruption may remain in
 //!    it, so the next case has the same node.
 //! 2. All nodes are voters and up to date before a case.
-//! 3. A node that exits is started again, as a service manager does.
+//! 3. If that node exits, it starts again with an empty directory. No other node may exit.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -116,13 +115,14 @@ impl Subject {
     /// Corrupts one node at the moment of `case`, restarts it, and compares its data.
     async fn corrupt(&mut self, rng: &mut Rng, case: &mut Case) -> Result<End> {
         let at = self.suspect.unwrap_or(rng.usize(..NODES));
-        self.wait_for_record(at).await?;
+        self.suspect = Some(at);
         self.write(at + 1, rng).await?;
         let older = match rng.u8(..OLDER_COPY_ONE_IN) {
             0 => Some(self.older_copy(at, rng).await?),
             _ => None,
         };
 
+        let before = self.raft_id(at).await?;
         if case.moment != Moment::Running {
             self.stop(at, case.moment).await?;
             if rng.bool() {
@@ -132,7 +132,6 @@ impl Subject {
         let dir = self.cluster.node(at)?.dir().to_owned();
         let struck = strike(&dir, older.as_deref(), rng).context("corrupting a file")?;
         case.strike = Some(struck);
-        let before = store_inode(&dir);
 
         if case.moment == Moment::Running {
             self.write(rng.usize(..NODES), rng).await?;
@@ -150,7 +149,7 @@ impl Subject {
         self.write(at, rng).await?;
         self.compare(at + 1).await?;
 
-        let is_replaced = store_inode(&dir) != before;
+        let is_replaced = self.raft_id(at).await? != before;
         if is_replaced {
             // The node may have found the corruption only now.
             self.wait_until_healthy().await?;
@@ -216,21 +215,15 @@ impl Subject {
         }
     }
 
-    /// Waits until the node has recorded its id and its members: two corruptions at
-    /// once, of the store and of the record, can need an operator.
-    async fn wait_for_record(&mut self, at: usize) -> Result<()> {
-        let path = self.cluster.node(at)?.dir().join("member.toml");
+    /// Returns the Raft id of a node, which identifies its store.
+    async fn raft_id(&mut self, at: usize) -> Result<u64> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            let record = std::fs::read_to_string(&path).unwrap_or_default();
             let stats = self.cluster.stats().await;
-            let mut stats = stats.iter().filter(|(node, _)| *node == at);
-            let has_id = stats.any(|(_, stats)| record.contains(&format!("\nid = {}\n", stats.id)));
-            let peers = record.matches("127.0.0.1:").count();
-            if has_id && peers == NODES - 1 {
-                return Ok(());
+            if let Some((_, stats)) = stats.iter().find(|(node, _)| *node == at) {
+                return Ok(stats.raft_id);
             }
-            self.pause(deadline, "the node records its members").await?;
+            self.pause(deadline, "the node responds").await?;
         }
     }
 
@@ -244,7 +237,6 @@ impl Subject {
             self.cluster.restart(at)?;
             self.wait_until_healthy().await?;
             self.write(at, rng).await?;
-            self.wait_for_record(at).await?;
         }
         Ok(copy)
     }
@@ -336,13 +328,14 @@ impl Subject {
         Ok(())
     }
 
-    /// Starts nodes that have exited, and pauses unless the time is over.
+    /// Replaces the store of a corrupt node that has exited, and pauses unless the time is over.
     async fn pause(&mut self, deadline: Instant, condition: &str) -> Result<()> {
         anyhow::ensure!(Instant::now() < deadline, "timed out: {condition}");
         for at in 0..NODES {
             if let Some(exit) = self.cluster.take_exited(at) {
                 self.exits.push(exit);
-                self.cluster.restart(at)?;
+                anyhow::ensure!(self.suspect == Some(at), "an intact node has exited");
+                self.cluster.replace_store(at)?;
             }
         }
         tokio::time::sleep(PAUSE).await;
@@ -361,11 +354,3 @@ impl std::fmt::Display for Violation {
 }
 
 impl std::error::Error for Violation {}
-
-/// Identifies the store of a node by the inode of its directory, which a replacement changes.
-fn store_inode(dir: &Path) -> Option<u64> {
-    dir.join("store")
-        .metadata()
-        .ok()
-        .map(|metadata| metadata.ino())
-}

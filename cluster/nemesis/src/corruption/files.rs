@@ -19,9 +19,6 @@ const DIRECTORIES: [&str; 2] = ["store", "store/db"];
 /// The kinds of files that hold data, unlike locks or RocksDB's info log.
 const DATA_KINDS: [&str; 5] = ["*.sst", "*.log", "*.snap", "MANIFEST", "CURRENT"];
 
-/// A copy that the node itself has set aside.
-const SET_ASIDE: &str = "store.corrupt";
-
 /// What was corrupted, and how.
 #[derive(Clone, Debug)]
 pub struct Strike {
@@ -144,7 +141,7 @@ fn files(node: &Path, dir: &Path) -> io::Result<Vec<PathBuf>> {
         let path = dir.join(entry.file_name());
         if !entry.file_type()?.is_dir() {
             found.push(path);
-        } else if path != Path::new(SET_ASIDE) {
+        } else {
             found.extend(files(node, &path)?);
         }
     }
@@ -185,9 +182,6 @@ pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
         let entry = entry?;
         let from = entry.path();
         let to = to.join(entry.file_name());
-        if entry.file_name() == SET_ASIDE {
-            continue;
-        }
 
         let copied = if entry.file_type()?.is_dir() {
             copy(&from, &to)
@@ -214,7 +208,7 @@ mod tests {
             ("store/db/MANIFEST-000005", "MANIFEST"),
             ("store/db/LOG.old.1766478000", "LOG.old"),
             ("store/snapshots/0-12-1.snap", "*.snap"),
-            ("member.toml", "member.toml"),
+            ("store/reserve", "reserve"),
         ];
         for (path, expected) in kinds {
             assert_eq!(kind(Path::new(path)), expected);

@@ -82,7 +82,7 @@ impl fmt::Display for Table {
     }
 }
 
-/// The last column is the share of nodes that returned as voters with all data, by themselves.
+/// The last column is the share of nodes that returned as voters with all data.
 fn write_row(to: &mut fmt::Formatter, name: &str, counts: &[u64; 4]) -> fmt::Result {
     let cases = counts.iter().sum::<u64>();
     let [harmless, healed, ..] = *counts;

@@ -1,4 +1,4 @@
-//! Corrupt and lost files. The node copies the data from the others, without an operator.
+//! Corrupt and lost files. The node exits, and the operator starts it with an empty directory.
 
 use anyhow::{Context as _, Result};
 
@@ -8,46 +8,45 @@ use crate::corruption::strike_data;
 use crate::until;
 
 impl Injector<'_> {
-    /// Corrupts the files of a node after `kill -9`. Returns whether the node repaired or replaced
+    /// Corrupts the files of a node after `kill -9`. Returns whether the node has replaced
     /// its store: some parts of files contain nothing that it needs.
     pub(super) async fn corrupt_store(&mut self) -> Result<bool> {
         let at = self.leader_or_any().await?;
-        let before = self.id_of(at).await?;
-        let node = self.cluster.node(at)?;
-        until("the node has recorded its members", || async {
-            node.has_record().then_some(())
-        })
-        .await?;
+        let before = self.raft_id_of(at).await?;
 
         self.cluster.kill(at).await?;
         let strike = strike_data(self.cluster.node(at)?.dir(), self.rng)?;
         self.wait_for_progress().await?;
 
         self.cluster.restart(at)?;
-        let is_repaired = self.wait_for_scrub(at).await;
-        let is_repaired = is_repaired.with_context(|| strike.to_string())?;
+        let scrubbed = self.wait_for_scrub(at).await;
+        scrubbed.with_context(|| strike.to_string())?;
         let healthy = self.cluster.wait_until_healthy().await;
         healthy.with_context(|| strike.to_string())?;
-        Ok(is_repaired || self.id_of(at).await? != before)
+        Ok(self.raft_id_of(at).await? != before)
     }
 
     /// Waits until a restarted node has read its whole store and knows of no corruption, which
-    /// would otherwise appear during a later fault. Returns whether it has repaired the store.
-    async fn wait_for_scrub(&self, at: usize) -> Result<bool> {
+    /// would otherwise appear during a later fault. Replaces the store if the node exits instead.
+    async fn wait_for_scrub(&mut self, at: usize) -> Result<()> {
         let address = self.cluster.node(at)?.addresses.http;
-        let scrubbed = until("the node has checked its store", || async {
+        let scrubbed = until("the node has checked its store", async || {
+            if self.cluster.take_exited(at).is_some() {
+                return Some(self.cluster.replace_store(at));
+            }
+
             let metrics = admin::metrics(address).await?;
             let value = |name: &str| metrics.get(&format!("raft_rocks_server_{name}")).copied();
             // The first pass may begin in the middle.
             let is_intact = value("scrubs_total")? >= 2 && value("store_corrupt")? == 0;
-            is_intact.then(|| value("store_repairs_total").unwrap_or(0) > 0)
+            is_intact.then_some(Ok(()))
         });
-        Ok(scrubbed.await?)
+        scrubbed.await?
     }
 
-    async fn id_of(&self, at: usize) -> Result<u64> {
+    async fn raft_id_of(&self, at: usize) -> Result<u64> {
         let stats = self.cluster.stats().await;
         let found = stats.iter().find(|(position, _)| *position == at);
-        Ok(found.context("the node does not respond")?.1.id)
+        Ok(found.context("the node does not respond")?.1.raft_id)
     }
 }

@@ -9,17 +9,14 @@ use anyhow::{Context as _, Result};
 
 use crate::admin::{self, Stats};
 use crate::cluster::Cluster;
-use crate::node::{Compaction, Flags};
+use crate::node::Flags;
 use crate::proxy::Rule;
 use crate::until;
 
 /// How far the foreign term is ahead. Elections in this cluster do not catch up during the fault.
 const TERM_LEAD: u64 = 20;
 const TICK_MS: u64 = 30;
-const COMPACTION: Compaction = Compaction {
-    snapshot_entries: 1_000,
-    keep_entries: 200,
-};
+const KEEP_ENTRIES: u64 = 200;
 
 /// The other cluster.
 pub struct ForeignCluster {
@@ -29,7 +26,7 @@ pub struct ForeignCluster {
 impl ForeignCluster {
     /// Starts a cluster of the same size as `home`.
     pub(super) async fn start(home: &Cluster) -> Result<Self> {
-        let flags = Flags::new(TICK_MS, COMPACTION);
+        let flags = Flags::new(TICK_MS, KEEP_ENTRIES);
         let cluster = home.start_another(&flags).await;
         let cluster = cluster.context("starting the foreign cluster")?;
         Ok(ForeignCluster { cluster })

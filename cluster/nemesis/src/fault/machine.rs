@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use nix::errno::Errno;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
@@ -44,7 +44,7 @@ impl Injector<'_> {
         Ok(true)
     }
 
-    pub(super) async fn one_or_all(&mut self) -> Result<Vec<usize>> {
+    async fn one_or_all(&mut self) -> Result<Vec<usize>> {
         let node = self.leader_or_any().await?;
         if self.rng.bool() {
             return Ok(vec![node]);
@@ -81,7 +81,7 @@ impl Injector<'_> {
         Ok(self.count_on(&[leader], Counter::DelayedSyncs)? > before)
     }
 
-    /// The node must name the reason in its log, and continue by itself when there is space again.
+    /// The node must exit with the reason. The operator starts it again when there is space.
     pub(super) async fn fill_disk(&mut self, error: Errno) -> Result<bool> {
         let logged = match error {
             Errno::EDQUOT => "Disk quota exceeded",
@@ -89,20 +89,18 @@ impl Injector<'_> {
         };
         let at = self.leader_or_any().await?;
         let control = self.cluster.node(at)?.control()?;
-        let node = self.cluster.node(at)?;
-        let before = node.log().len();
 
         control.refuse_writes(Some(error))?;
-        until("the node logs the full disk", || async {
-            let log = node.log();
-            let log = log.get(before..)?;
-            (log.contains(logged) && log.contains("opens again when it has space")).then_some(())
-        })
-        .await?;
+        let last_line = self.cluster.wait_for_exit(at).await?;
+        ensure!(
+            last_line.contains(logged),
+            "the node has exited for another reason: {last_line}"
+        );
         self.wait_for_progress().await?;
         let refused = self.count_on(&[at], Counter::RefusedWrites)?;
 
         self.cluster.node(at)?.control()?.refuse_writes(None)?;
+        self.cluster.restart(at)?;
         let client = admin::StatsClient::default();
         let address = self.cluster.node(at)?.addresses.client;
         until("the node serves again", || client.stats(address)).await?;

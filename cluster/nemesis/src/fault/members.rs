@@ -26,25 +26,26 @@ impl Injector<'_> {
         until("the member is removed", is_removed).await?;
         self.wait_for_progress().await?;
 
-        self.cluster.kill(removed).await?;
-        self.cluster.node(removed)?.wipe()?;
-        self.cluster.restart(removed)?;
+        self.cluster.wait_for_exit(removed).await?;
+        let highest_id = self.cluster.nodes.iter().map(|node| node.id).max();
+        let node = self.cluster.nodes.get_mut(removed);
+        node.context("unknown node")?.id = highest_id.unwrap_or(0) + 1;
+
+        self.cluster.replace_store(removed)?;
         self.cluster.wait_until_healthy().await?;
         Ok(true)
     }
 
-    /// Restarts one node or all with other addresses, as when machines move.
+    /// Restarts a node with other addresses, as when its machine moves.
     pub(super) async fn move_nodes(&mut self) -> Result<bool> {
-        let nodes = self.one_or_all().await?;
-        for at in &nodes {
-            self.cluster.kill(*at).await?;
-        }
-        for at in &nodes {
-            let addresses = self.cluster.free_addresses(*at).await?;
-            let node = self.cluster.nodes.get_mut(*at);
-            node.context("unknown node")?.addresses = addresses;
-            self.cluster.restart(*at)?;
-        }
+        let at = self.leader_or_any().await?;
+        self.cluster.kill(at).await?;
+
+        let addresses = self.cluster.free_addresses(at).await?;
+        let node = self.cluster.nodes.get_mut(at);
+        node.context("unknown node")?.addresses = addresses;
+        self.cluster.restart(at)?;
+        self.cluster.admin_client(at).await?.confirm_move().await?;
 
         self.load.set_addresses(self.cluster.clients());
         self.cluster.wait_until_healthy().await?;

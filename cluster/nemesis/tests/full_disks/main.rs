@@ -7,7 +7,6 @@
     reason = "tests may panic"
 )]
 
-mod hosts;
 mod servers;
 
 use raft_rocks_testkit::disk::Disk;

@@ -4,10 +4,11 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 
-use raft_rocks_cluster_testkit::{Server, command, free_address};
-use raft_rocks_driver::RequestError;
+use raft_rocks_grpc::AdminClient;
 use raft_rocks_nemesis::admin;
 use raft_rocks_nemesis::history::{Action, Outcome, Recorder};
+use raft_rocks_server::service::frontend::FrontendError;
+use raft_rocks_server::testing::{Server, command, free_address};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::{seed, var};
 use raft_rocks_testkit::{DEADLINE, until_blocking};
@@ -26,7 +27,7 @@ const KEYS: u64 = 4;
 fn start(disks: &[Disk]) -> Vec<(Server, SocketAddr)> {
     let address = || free_address().unwrap();
     let peers = [address(), address(), address()];
-    let members = format!("1={},2={},3={}", peers[0], peers[1], peers[2]);
+    let members = format!("{},{},{}", peers[0], peers[1], peers[2]);
     let mut servers = Vec::new();
     for (at, disk) in disks.iter().enumerate() {
         let mut command = command(env!("CARGO_BIN_EXE_raft-rocks-nemesis"), None);
@@ -36,7 +37,7 @@ fn start(disks: &[Disk]) -> Vec<(Server, SocketAddr)> {
             "--",
             "--id",
             &(at + 1).to_string(),
-            "--members",
+            "--join",
             &members,
         ]);
         command.args(["--http-listen", &http.to_string()]);
@@ -56,7 +57,14 @@ fn start(disks: &[Disk]) -> Vec<(Server, SocketAddr)> {
         ));
     }
 
+    servers[0].0.init(None);
     for (server, _) in &servers {
+        until_blocking("three voters", || {
+            server
+                .ask("RAFTSTATS")?
+                .contains("voters\r\n$1\r\n3")
+                .then_some(())
+        });
         server.until_reply("SET first 1", "+OK\r\n");
     }
     servers
@@ -95,7 +103,7 @@ async fn overwrite(recorder: Arc<Recorder>, node: SocketAddr, seed: u64, mut wri
             Ok(()) => Outcome::Done(action),
             Err(error) => {
                 recorder.record_error(error.to_string());
-                if error.detail() == Some(&RequestError::StorageFull.to_string()) {
+                if error.detail() == Some(&FrontendError::StorageFull.to_string()) {
                     // A busy machine can take longer for a compaction than a command waits.
                     let probe =
                         || async move { admin::execute(node, &["SET", "first", "1"]).await.ok() };
@@ -116,7 +124,7 @@ async fn servers_overwrite_keys_with_more_than_the_disk_holds() {
     let Some(disks) = three_disks(DISK_MIB) else {
         return;
     };
-    let mut servers = start(&disks);
+    let mut servers = tokio::task::block_in_place(|| start(&disks));
     let seed = seed();
     let mib = var("RAFT_ROCKS_OVERWRITE_MIB").unwrap_or(1200);
 
@@ -176,12 +184,12 @@ fn servers_report_full_disks_and_continue_when_space_returns() {
             *http,
             "GET /metrics",
             "200",
-            "raft_rocks_driver_groups_storage_full 1",
+            "raft_rocks_server_disk_full 1",
         );
         until_response(*http, "PUT /kv/key", "507", "disk full");
         server.until_reply(
             "SET key 1",
-            &format!("-ERR {}\r\n", RequestError::StorageFull),
+            &format!("-ERR {}\r\n", FrontendError::StorageFull),
         );
         server.until_reply("GET first", "$1\r\n1\r\n");
     }
@@ -200,7 +208,8 @@ fn server_deletes_its_spare_snapshot_and_restarts_without_it() {
     let Some(disks) = three_disks(256) else {
         return;
     };
-    let (mut server, _) = start(&disks).remove(0);
+    let mut others = start(&disks);
+    let (mut server, _) = others.remove(0);
     let snapshots = || {
         let files = std::fs::read_dir(disks[0].store().join("store/snapshots")).unwrap();
         files
@@ -208,7 +217,10 @@ fn server_deletes_its_spare_snapshot_and_restarts_without_it() {
             .filter(|file| file.path().extension() == Some("snap".as_ref()))
             .count()
     };
-    assert_eq!(snapshots(), 1);
+    server.until_reply("SET second 2", "+OK\r\n");
+    drop(others);
+    server.until_reply("RAFTSNAPSHOT", "+OK\r\n");
+    until_blocking("the snapshot", || (snapshots() == 1).then_some(()));
 
     leave_free(&disks[0], 4 * MIB);
     until_blocking("the deletion", || (snapshots() == 0).then_some(()));
@@ -240,11 +252,17 @@ fn set_large_value(server: &Server, key: u64) -> String {
 /// Sets distinct keys until a write is refused and most nodes report a full disk. Returns the
 /// number of keys.
 fn fill_with_keys(servers: &[Server]) -> u64 {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let is_full = |server: &Server| {
-        let log = server.log();
-        log.rfind("the disk is too full") > log.rfind("the disk has space")
+        let status = async {
+            AdminClient::connect(&server.peers, None)
+                .await?
+                .status()
+                .await
+        };
+        runtime.block_on(status).unwrap().raft.unwrap().is_disk_full
     };
-    let refusal = format!("-ERR {}\r\n", RequestError::StorageFull);
+    let refusal = format!("-ERR {}\r\n", FrontendError::StorageFull);
     let mut keys = 0;
     loop {
         let is_written = until_blocking("a write, or full disks", || {
@@ -289,7 +307,6 @@ fn check_recovery_by_deletion(delete: impl Fn(&Server, u64)) {
     restart_all(&mut servers, &["--reserve-mib", "0"]);
     assert!(!disks.iter().any(has_reserve));
     delete(&servers[0], keys);
-    // Each write also removes some rows of a flushed database.
     for (round, server) in servers.iter().cycle().take(30).enumerate() {
         server.until_reply(&format!("SET round {round}"), "+OK\r\n");
         server.until_reply("EXISTS round", ":1\r\n");
