@@ -8,45 +8,67 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 
 /// The process ids of the nodes, by node number.
 #[derive(Clone, Default)]
-pub struct Dialers(Arc<Mutex<BTreeMap<usize, i32>>>);
+pub struct Dialers {
+    processes: Arc<Mutex<BTreeMap<usize, i32>>>,
+    table: Arc<Mutex<SocketTable>>,
+}
+
+/// The latest copy of `/proc/net/tcp`. A read is slow, and nodes without a leader open hundreds of
+/// connections per second, so concurrent searches share one.
+#[derive(Default)]
+struct SocketTable {
+    read_at: Option<Instant>,
+    text: Arc<str>,
+}
 
 impl Dialers {
     /// Sets the process id of a node.
     pub fn set(&self, node: usize, pid: i32) {
-        self.0.lock().insert(node, pid);
+        self.processes.lock().insert(node, pid);
     }
 
     /// Removes a node whose process has ended.
     pub fn remove(&self, node: usize) {
-        self.0.lock().remove(&node);
+        self.processes.lock().remove(&node);
     }
 
     /// Returns the node that has connected from `from` to `to`; `None` if no node has, or
     /// if it has closed the connection already.
     pub fn find(&self, from: SocketAddr, to: SocketAddr) -> Option<usize> {
-        let table = fs::read_to_string("/proc/net/tcp").ok()?;
+        let table = self.current_table()?;
         let socket = format!("socket:[{}]", inode(&table, from, to)?);
-        let processes = self.0.lock().clone();
+        let processes = self.processes.lock().clone();
         let mut processes = processes.into_iter();
         let (node, _) = processes.find(|(_, pid)| has_open(*pid, &socket))?;
         Some(node)
+    }
+
+    /// Returns a table whose read has begun after this call.
+    fn current_table(&self) -> Option<Arc<str>> {
+        let called_at = Instant::now();
+        let mut table = self.table.lock();
+        if table.read_at.is_none_or(|read_at| read_at <= called_at) {
+            *table = SocketTable {
+                read_at: Some(Instant::now()),
+                text: fs::read_to_string("/proc/net/tcp").ok()?.into(),
+            };
+        }
+        Some(Arc::clone(&table.text))
     }
 }
 
 /// Returns the inode of a connected socket. Connections to different addresses can share their
 /// source port.
 fn inode(table: &str, from: SocketAddr, to: SocketAddr) -> Option<&str> {
-    let ends = [in_table(from)?, in_table(to)?];
-    table.lines().find_map(|line| {
-        let mut fields = line.split_whitespace().skip(1);
-        if !fields.by_ref().take(2).eq(&ends) {
-            return None;
-        }
+    let ends = format!("{} {}", in_table(from)?, in_table(to)?);
+    table.split(&ends).skip(1).find_map(|rest| {
+        let mut fields = rest.split_whitespace();
         fields.nth(6).filter(|inode| *inode != "0")
     })
 }
