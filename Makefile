@@ -23,7 +23,7 @@ REST := --workspace $(LOCKED) $(addprefix --exclude ,raft-rocks raft-rocks-crash
 # That build also covers `multi-threaded-cf`, with which an application changes the types of `rocksdb`.
 ENGINE_PROST := --package raft-rocks --package raft-storage-conformance --package raft-rocks-memstorage \
 	--no-default-features --features raft-rocks/prost-codec,rocksdb/multi-threaded-cf,tools,metrics $(LOCKED)
-ALL_PROST := $(ENGINE_PROST) --package raft-rocks-driver --package raft-rocks-driver-grpc --package raft-rocks-grpc --package raft-rocks-sim
+ALL_PROST := $(ENGINE_PROST) --package raft-rocks-grpc
 
 FUZZ_SECONDS ?= 60
 FUZZ_TARGETS ?= entry_codec keys storage_ops wal manifest sst_end envelope
@@ -107,7 +107,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "format of the fuzz targets" cargo fmt --manifest-path fuzz/Cargo.toml --check
 	@$(STAGE) "lints" cargo clippy --workspace --all-targets --features tools,metrics $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, default features" cargo clippy --package raft-rocks --package raft-rocks-memstorage $(LOCKED) -- -D warnings
-	@$(STAGE) "lints, default features of the driver and gRPC" cargo clippy --package raft-rocks-driver-grpc --package raft-rocks-grpc --package raft-rocks-memstorage $(LOCKED) -- -D warnings
+	@$(STAGE) "lints, default features of gRPC" cargo clippy --package raft-rocks-grpc --package raft-rocks-memstorage $(LOCKED) -- -D warnings
 	@$(STAGE) "lints, prost codec" cargo clippy --all-targets $(ALL_PROST) -- -D warnings
 	@$(STAGE) "types of the engine's fuzz targets" cargo check --manifest-path fuzz/Cargo.toml --features storage_ops $(LOCKED)
 	@$(STAGE) "dependencies of the targets for users" scripts/check-builds "$(ENGINE)" "$(REST)"

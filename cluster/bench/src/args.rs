@@ -53,39 +53,3 @@ pub struct ClusterArgs {
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
 }
-
-/// Arguments of `hosts`.
-#[derive(Args)]
-pub struct HostsArgs {
-    /// Directory for the stores; all files are removed afterwards
-    #[arg(long, value_name = "DIR", default_value = "target/bench/data")]
-    pub dir: PathBuf,
-
-    /// Number of hosts, each with a replica of every group
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
-    pub hosts: u64,
-
-    /// Number of groups
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
-    pub groups: u64,
-
-    /// Time between two ticks of Raft
-    #[arg(long, value_name = "MS", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=5000))]
-    pub tick_ms: u64,
-
-    /// Duration of the measurement without writes
-    #[arg(long, value_name = "MS", default_value_t = 5000)]
-    pub idle_ms: u64,
-
-    /// Writes of 256 bytes in flight, in all groups together [default: one per group]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
-    pub in_flight: Option<u64>,
-
-    /// Number of bursts of writes; the rate is their median
-    #[arg(long, value_name = "N", default_value_t = 5)]
-    pub bursts: u32,
-
-    /// Duration of a burst; shared disks sustain syncs only for a few seconds
-    #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
-    pub burst_ms: u64,
-}

@@ -19,7 +19,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use nix::time::ClockId;
 use raft_rocks_bench::disk::Pace;
 use raft_rocks_bench::harness::{Samples, median, take_turns};
-use raft_rocks_cluster_testkit::Process;
+use raft_rocks_server::testing::Process;
 use tokio::runtime::Runtime;
 
 use self::etcd::Etcd;

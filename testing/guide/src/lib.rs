@@ -3,20 +3,12 @@
 //! The published crates cannot include these pages, which lie outside their packages.
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/guide/driver.md")]
-mod guide_driver {}
-
-#[cfg(doctest)]
 #[doc = include_str!("../../../docs/guide/node-operation.md")]
 mod guide_node_operation {}
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guide/openraft.md")]
 mod guide_openraft {}
-
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/guide/recovery.md")]
-mod guide_recovery {}
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guide/sizing.md")]

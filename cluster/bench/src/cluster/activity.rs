@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::Result;
 use serde::Serialize;
 
-use raft_rocks_cluster_testkit::Process;
+use raft_rocks_server::testing::Process;
 
 const SWITCHES: &str = "context-switches";
 const CALLS: &str = "raw_syscalls:sys_enter";

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
-use raft_rocks_cluster_testkit::{Process, free_address};
+use raft_rocks_server::testing::{Process, free_address};
 use raft_rocks_testkit::try_until;
 use tonic::transport::{Channel, Endpoint};
 

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
-use raft_rocks_cluster_testkit::Servers;
+use raft_rocks_server::testing::Servers;
 use raft_rocks_testkit::DEADLINE;
 use redis::aio::MultiplexedConnection;
 

@@ -1,3 +1,0 @@
-//! One `RawNode` and the order of its Readies.
-
-pub(crate) mod peer;
