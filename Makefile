@@ -119,7 +119,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "tests, prost codec" scripts/test $(ENGINE_PROST) --lib --test conformance
 	@$(STAGE) "clusters and envelopes, prost codec" scripts/test $(ENGINE_PROST) --test node -- nodes_survive limits::
 	@$(STAGE) "benches run once" cargo bench --profile dev --bench '*' $(ENGINE) -- --test
-	@cluster/scripts/test-alerts
+	@apps/server/scripts/test-alerts
 	@$(STAGE) "names in documents" scripts/doc-tests
 	@$(STAGE) "documents" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --features tools,metrics,openraft-0-10,raft-rocks/docs $(LOCKED)
 	@$(STAGE) "contents of packages" scripts/check-packages
@@ -164,4 +164,4 @@ setup: ## Installs missing packages (Debian, Ubuntu), or names them
 	@scripts/setup
 	@$(if $(PREBUILT),,scripts/rocksdb-progress $$PPID >/dev/null &)
 
-include cluster/targets.mk
+include apps/server/targets.mk

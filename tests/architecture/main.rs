@@ -36,7 +36,7 @@ const CLUSTER_LEVELS: [(&str, &str); 2] = [
         "model metrics consensus options apply protocol replica host node recovery",
     ),
     (
-        "cluster/server/src",
+        "apps/server/src",
         "hex kv settings telemetry service resp http store scrub start instance disk_stall certs cli testing",
     ),
 ];
@@ -107,7 +107,7 @@ const SHIPPED: [&str; 5] = [
     "crates",
     "cluster/driver",
     "cluster/grpc",
-    "cluster/server",
+    "apps/server",
 ];
 
 /// The only packages outside `cluster/` that may depend on it.
