@@ -45,6 +45,8 @@ impl Identity {
 pub(crate) struct View {
     pub phase: Phase,
     pub raft: Option<raft_rocks::node::Status>,
+    /// The Raft id of the leader. It can be newer than that in `raft` while the thread hangs.
+    pub leader: Option<u64>,
     pub leading_term: Option<u64>,
     pub configuration: Arc<ConfState>,
     pub table: Arc<Table>,
@@ -142,6 +144,7 @@ impl Shared {
         self.mailbox.close(end);
         self.view.send_modify(|view| {
             view.phase = Phase::Stopped;
+            view.leader = None;
             view.leading_term = None;
             if let Some(raft) = &mut view.raft {
                 raft.role = raft_rocks::node::Role::Stopped;
@@ -158,14 +161,37 @@ impl Shared {
                 return false;
             }
 
-            // Under the view's lock, so that a status is never older than a request's leader.
-            let new_leader = new.raft.as_ref().and_then(|raft| raft.leader);
-            self.leader
-                .send_if_modified(|leader| std::mem::replace(leader, new_leader) != new_leader);
-
+            self.announce_leader(new.leader);
             *view = new;
             true
         });
+    }
+
+    /// Directs requests to a leader whose election the hanging thread has missed.
+    pub(crate) fn learn_leader(&self, id: u64, term: u64) {
+        self.view.send_if_modified(|view| {
+            let is_newer = view.raft.as_ref().is_some_and(|raft| raft.term < term);
+            if view.phase == Phase::Stopped || !is_newer || view.leader == Some(id) {
+                return false;
+            }
+
+            self.announce_leader(Some(id));
+            view.leader = Some(id);
+            view.leading_term = None;
+            true
+        });
+    }
+
+    /// The caller holds the view's lock, so that a status is never older than a request's leader.
+    fn announce_leader(&self, id: Option<u64>) {
+        self.leader
+            .send_if_modified(|leader| std::mem::replace(leader, id) != id);
+    }
+
+    /// Returns whether the thread has been in one step for so long that it may have missed an
+    /// election.
+    pub(crate) fn is_thread_hanging(&self) -> bool {
+        self.mailbox.busy_time() > self.options.election_timeout()
     }
 
     pub(crate) fn phase(&self) -> Phase {
@@ -228,7 +254,7 @@ impl Shared {
         let identity = self.identity.get();
 
         // The others replace a leader whose thread hangs, and that thread cannot notice it.
-        if self.mailbox.busy_time() > self.options.election_timeout() {
+        if self.is_thread_hanging() {
             view.leading_term = None;
         }
 
@@ -242,7 +268,6 @@ impl Shared {
             .iter()
             .map(|row| row.id)
             .filter(|id| is_listed(*id));
-        let leader = view.raft.as_ref().and_then(|raft| raft.leader);
 
         Status {
             phase: view.phase,
@@ -251,7 +276,7 @@ impl Shared {
                 .map(|identity| identity.contact.number)
                 .or(self.options.number),
             address: self.options.address.clone(),
-            leader: leader.and_then(|id| self.member(&view, id)),
+            leader: view.leader.and_then(|id| self.member(&view, id)),
             leading_term: view.leading_term,
             members: Vec::from_iter(ids.filter_map(|id| self.member(&view, id))),
             disk_wait: self.disk_wait(&view),

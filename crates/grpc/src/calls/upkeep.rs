@@ -2,7 +2,8 @@
 //!
 //! An empty node tries to join. A member with a leader publishes its address and metadata. A member
 //! without one asks the others, because they may have moved, lack its address, or have removed it.
-//! A sole member asks too, to report the seeds that will never join it.
+//! A sole member asks too, to report the seeds that will never join it. So does a member whose
+//! thread hangs, so that it can forward commands to a leader that was elected meanwhile.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +58,10 @@ async fn keep_membership(call: &Call, identity: &Identity) -> Result<()> {
     let has_leader = call.shared.leader.borrow().is_some();
 
     let own_row = table.members().find(|row| row.id == identity.contact.id);
-    if has_leader && let Some(row) = own_row {
+    if has_leader
+        && !call.shared.is_thread_hanging()
+        && let Some(row) = own_row
+    {
         // The next round repeats a failed attempt.
         if let Err(error) = publish(call, identity, row).await {
             log::info!("cannot publish the node's address and metadata: {error}");
@@ -120,6 +124,12 @@ async fn ask_others(shared: &Shared, identity: &Identity) -> Result<()> {
             if shared.options.check_address(&contact.address).is_ok() {
                 shared.directory.lock().learn(contact);
             }
+        }
+
+        if shared.is_thread_hanging()
+            && let Some(leader) = &response.leader
+        {
+            shared.learn_leader(leader.id, response.leading_term);
         }
     }
     result

@@ -175,7 +175,10 @@ impl PeerService {
     ) -> Result<()> {
         let is_for_seed = header.receiver == 0;
         let sender = check_header(&self.shared, Some(header), certified)?;
-        response.is_removed = self.shared.view.borrow().proves_removal(sender.id);
+
+        let view = self.shared.view.borrow().clone();
+        response.is_removed = view.proves_removal(sender.id);
+        response.leading_term = view.leading_term.unwrap_or(0);
 
         let mut directory = self.shared.directory.lock();
         if !is_for_seed {

@@ -141,6 +141,7 @@ impl<M: Machine> EventLoop<M> {
                 Phase::Joining
             },
             raft: Some(self.node.status()),
+            leader: self.node.leader(),
             leading_term: self.node.leading_term(),
             configuration: Arc::clone(&self.reconciler.configuration),
             table: Arc::clone(&self.reconciler.table),

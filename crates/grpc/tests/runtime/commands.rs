@@ -136,6 +136,25 @@ async fn forwarded_command_ends_without_a_deadline_if_the_leader_hangs() {
     }
 }
 
+/// Regression: the node kept naming itself as the leader, and each command through it timed out.
+#[tokio::test]
+async fn hanging_leader_forwards_commands_to_its_successor() {
+    let cluster: Cluster = Cluster::new(3).formed().await;
+    let number = cluster.leader().await;
+    let node = cluster.node(number);
+
+    let _gate = hang(node).await;
+
+    wait_for(node, |status| {
+        let leader = status.leader.as_ref();
+        leader.is_some_and(|leader| leader.number != number)
+    })
+    .await;
+
+    // On a busy machine, a further election can interrupt a command.
+    until("an applied command", async || node.propose("x").await.ok()).await;
+}
+
 #[tokio::test]
 async fn commands_are_applied_once_during_handovers() {
     let cluster = steady(3).formed().await;
