@@ -16,7 +16,7 @@ use crate::certs::{self, CertsArgs};
 use crate::instance::{Instance, Stopped};
 use crate::settings::config::{self, Config, LogFormat, Settings};
 use crate::settings::reload;
-use crate::start::{Mode, has_left};
+use crate::start::Mode;
 use crate::{disk_stall, scrub};
 
 /// Node of a replicated key-value store for Redis clients. Without options it starts a single-node
@@ -172,7 +172,9 @@ pub async fn run_until(
         }
 
         // A removal is no failure, or a service manager would keep restarting the node.
-        if !settings.config.alone_when_removed || !has_left(&settings, &stopped.status).await {
+        if !settings.config.alone_when_removed
+            || stopped.cause.kind() == raft_rocks_grpc::ErrorKind::Replaced
+        {
             tracing::info!("shutting down");
             break;
         }

@@ -194,7 +194,7 @@ impl Instance {
         self.background.shutdown().await;
         self.served.close().await;
         match self.node.with_timeout(CLOSE_TIMEOUT).shutdown().await {
-            Err(e) if e.kind() == ErrorKind::Removed => Ok(()),
+            Err(e) if matches!(e.kind(), ErrorKind::Removed | ErrorKind::Replaced) => Ok(()),
             result => Ok(result?),
         }
     }
@@ -386,7 +386,8 @@ impl Stopped {
 
     /// Returns whether the node was a member, and has been removed or replaced.
     pub(crate) fn is_removal(&self) -> bool {
-        self.cause.kind() == ErrorKind::Removed && !self.status.members.is_empty()
+        matches!(self.cause.kind(), ErrorKind::Removed | ErrorKind::Replaced)
+            && !self.status.members.is_empty()
     }
 }
 

@@ -12,14 +12,13 @@ use anyhow::{Context as _, anyhow, ensure};
 use raft_rocks::internal::LOG_MEMTABLE_BYTES;
 use raft_rocks::{RaftMachineStorage, StoreOptions};
 use raft_rocks_grpc::internal::{StoredMember, stored_member};
-use raft_rocks_grpc::{AdminClient, Error, ErrorKind, Node, Options, Phase};
+use raft_rocks_grpc::{Error, ErrorKind, Node, Options, Phase};
 use tokio::task::spawn_blocking;
 
 use crate::hex::to_hex;
 use crate::http::NodeSlot;
 use crate::kv::{FAMILY, Machine};
 use crate::settings::config::{Backend, Config, Settings};
-use crate::status::NodeStatus;
 
 /// The least number of ticks without a leader before an election.
 const ELECTION_TICKS: usize = 10;
@@ -205,37 +204,4 @@ pub async fn warn_if_outgrown(node: Node<Machine>, config: Config) {
         "the cluster has members that the settings of this node do not list, so a start with an \
          empty directory could create a second cluster; list all nodes in --join"
     );
-}
-
-/// Returns whether a former member confirms that this node's id has left the cluster. The runtime
-/// reports a removal also to a store that another one has replaced.
-pub async fn has_left(settings: &Settings, status: &NodeStatus) -> bool {
-    let mut has_left = false;
-    for member in status
-        .members
-        .iter()
-        .filter(|member| member.id != status.id)
-    {
-        let request = async {
-            let client = AdminClient::connect(&member.address, settings.tls.as_ref()).await?;
-            client.status().await
-        };
-
-        match request.await {
-            Ok(remote) if remote.cluster() == status.cluster => {
-                match remote
-                    .members
-                    .iter()
-                    .rfind(|listed| listed.number == status.id)
-                {
-                    Some(listed) if listed.raft_id != status.raft_id => return false,
-                    Some(_) => {}
-                    None => has_left = true,
-                }
-            }
-            Ok(_) => {}
-            Err(e) => has_left |= e.kind() == ErrorKind::Removed,
-        }
-    }
-    has_left
 }

@@ -121,7 +121,7 @@ fn older_copy_of_a_replaced_store_does_not_continue_alone() {
     fs::rename(&copy, &dir).unwrap();
     cluster.restart(2);
     cluster.nodes[2].wait();
-    assert!(cluster.nodes[2].log().contains("or replaced"));
+    assert!(cluster.nodes[2].log().contains("has replaced"));
 }
 
 /// A removal is the only way to lock a certificate out.

@@ -15,7 +15,7 @@ const KIND_KEY: &str = "raft-rocks-error";
 const REMOTE_TEXT_LEN_MAX: usize = 600;
 
 /// The name and the code of each kind in a gRPC status.
-const REMOTE_KINDS: [(ErrorKind, &str, Code); 12] = [
+const REMOTE_KINDS: [(ErrorKind, &str, Code); 13] = [
     (ErrorKind::OutcomeUnknown, "outcome-unknown", Code::Unknown),
     (ErrorKind::Unavailable, "unavailable", Code::Unavailable),
     (
@@ -41,6 +41,7 @@ const REMOTE_KINDS: [(ErrorKind, &str, Code); 12] = [
         Code::AlreadyExists,
     ),
     (ErrorKind::Removed, "removed", Code::PermissionDenied),
+    (ErrorKind::Replaced, "replaced", Code::PermissionDenied),
     (ErrorKind::Stopped, "stopped", Code::Unavailable),
     (ErrorKind::Corruption, "corruption", Code::DataLoss),
     (ErrorKind::Failed, "failed", Code::Internal),
@@ -72,6 +73,8 @@ pub enum ErrorKind {
     AlreadyExists,
     /// The calling node has been removed from its cluster.
     Removed,
+    /// The node has [stopped](crate::Node::stopped), because another store has taken its number.
+    Replaced,
     /// The node has stopped. [`Node::stopped`](crate::Node::stopped) returns the cause.
     Stopped,
     /// The store is corrupt, or has lost acknowledged writes.
@@ -153,6 +156,14 @@ impl Error {
              empty directory and a new number"
         );
         Error::new(ErrorKind::Removed, text)
+    }
+
+    pub(crate) fn replaced(number: u64) -> Self {
+        let text = format!(
+            "another store has replaced this one as node {number}; start that store, and move this \
+             outdated directory aside"
+        );
+        Error::new(ErrorKind::Replaced, text)
     }
 
     pub(crate) fn not_leader(leader: Member) -> Self {

@@ -377,7 +377,7 @@ impl<M> Node<M> {
     /// Waits until the node has stopped and closed its store. Returns `Ok` after a requested stop.
     ///
     /// # Errors
-    /// - [`ErrorKind::Removed`]: the node was removed or replaced. Do not restart it.
+    /// - [`ErrorKind::Removed`], [`ErrorKind::Replaced`]: it is no member anymore. Do not restart it.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Corruption`]: its store or its machine has failed.
     pub async fn stopped(&self) -> Result<()> {
         self.lifecycle.ended().await

@@ -117,7 +117,7 @@ async fn why_not_ready(served: &ServedNode, accepts_learner: bool) -> Option<Str
     let status = served.frontend.node().status();
     if status.phase == Phase::Stopped {
         let cause = match timeout(CAUSE_TIMEOUT, served.frontend.node().stopped()).await {
-            Ok(Err(e)) if e.kind() == ErrorKind::Removed => REMOVED,
+            Ok(Err(e)) if matches!(e.kind(), ErrorKind::Removed | ErrorKind::Replaced) => REMOVED,
             _ => "stopped: the log names the cause",
         };
         return Some(cause.to_owned());

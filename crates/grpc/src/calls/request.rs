@@ -245,7 +245,11 @@ impl Call {
         }
 
         match self.shared.mailbox.end() {
-            Some(Err(cause)) if cause.kind() == ErrorKind::Removed => return Ok(()),
+            Some(Err(cause))
+                if matches!(cause.kind(), ErrorKind::Removed | ErrorKind::Replaced) =>
+            {
+                return Ok(());
+            }
             _ => result?,
         };
 

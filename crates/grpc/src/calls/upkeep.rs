@@ -44,6 +44,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
             match error.kind() {
                 // The number of an empty node may also come from a mistaken invitation.
                 ErrorKind::Removed if shared.status().number.is_some() => return error,
+                ErrorKind::Replaced => return error,
                 ErrorKind::AlreadyExists | ErrorKind::Stopped => {}
                 ErrorKind::Unavailable => waits.warn(warning),
                 _ => refusals.warn(warning),
@@ -115,6 +116,9 @@ async fn ask_others(shared: &Shared, identity: &Identity) -> Result<()> {
                  start the nodes of the other with empty directories"
             )));
             continue;
+        }
+        if response.is_replaced {
+            return Err(Error::replaced(identity.contact.number));
         }
         if response.is_removed {
             return Err(Error::removed(identity.contact.number));

@@ -178,6 +178,7 @@ impl PeerService {
 
         let view = self.shared.view.borrow().clone();
         response.is_removed = view.proves_removal(sender.id);
+        response.is_replaced = response.is_removed && view.table.member(sender.number).is_ok();
         response.leading_term = view.leading_term.unwrap_or(0);
 
         let mut directory = self.shared.directory.lock();

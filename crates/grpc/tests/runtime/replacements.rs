@@ -1,13 +1,13 @@
 //! Empty stores with the number of a member.
 
-use raft_rocks_grpc::Phase;
+use raft_rocks_grpc::{ErrorKind, Phase};
 
 use crate::cluster::{Cluster, TICK, wait_for};
 use crate::logging::warning;
 use crate::operator::{
     assert_never, has, quick_elections, raft_id, raft_ids, wait_until_running, write,
 };
-use crate::steady::steady;
+use crate::steady::{assert_fails, steady};
 
 /// Returns a sole voter, the learner 2, and its replacement under the key 3.
 async fn learner_with_replacement() -> Cluster {
@@ -32,7 +32,7 @@ async fn member_is_replaced_only_after_its_silence_and_stops_at_its_return() {
     assert_eq!(status.voters(), [1]);
 
     cluster.start(2).await;
-    cluster.wait_for_removal(2).await;
+    assert_fails(cluster.end_of(2).await, ErrorKind::Replaced, "has replaced");
 }
 
 #[tokio::test]
