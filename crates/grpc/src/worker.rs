@@ -75,7 +75,7 @@ impl<M: Machine> Worker<M> {
                 "the node's thread has panicked: {text}"
             )))
         });
-        shared.stop(end.map_err(with_remedy));
+        shared.stop(end.map_err(with_restart_advice));
         close_store(&shared)
     }
 }
@@ -146,4 +146,12 @@ fn with_remedy(error: Error) -> Error {
         return error;
     }
     error.with_advice(start::REMEDY)
+}
+
+/// Says how a node that has stopped by itself can run again.
+fn with_restart_advice(error: Error) -> Error {
+    if error.kind() == ErrorKind::Corruption {
+        return with_remedy(error);
+    }
+    error.with_advice("remove the cause, and start the node again with the same directory")
 }

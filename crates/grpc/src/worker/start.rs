@@ -104,8 +104,9 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
     }
 
     log::warn!(
-        "node {number} last ran at {address}, so this directory may be a copy; if the original is \
-         gone, confirm the move at {}; to form a separate cluster, use recover",
+        "node {number} of cluster {} last ran at {address}, so this directory may be a copy; if \
+         the original is gone, confirm the move at {}; to form a separate cluster, use recover",
+        membership.cluster,
         shared.options.address
     );
     shared.publish(View {
