@@ -157,7 +157,16 @@ impl<M: StateMachine> DurableNode<M> {
     /// Starts a requested campaign, once the node has written and applied its log. A node that is
     /// not a voter by then discards the request.
     fn start_pending_campaign(&mut self) {
-        if self.pending_campaign.is_none() || !guards::may_campaign(&self.raw.raft) {
+        let raft = &self.raw.raft;
+        let Some(request) = &self.pending_campaign else {
+            return;
+        };
+
+        // A leader hands over only to a voter, but the commit of a promotion can arrive later.
+        let awaits_promotion = request.get_msg_type() == MessageType::MsgTimeoutNow
+            && !raft.promotable()
+            && raft.raft_log.committed < raft.raft_log.last_index();
+        if awaits_promotion || !guards::may_campaign(raft) {
             return;
         }
 

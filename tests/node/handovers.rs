@@ -1,6 +1,6 @@
 //! Shutdowns of the leader, and configuration changes after which nodes are stopped.
 
-use raft::eraftpb::ConfChangeType::{self, AddLearnerNode, RemoveNode};
+use raft::eraftpb::ConfChangeType::{self, AddLearnerNode, AddNode, RemoveNode};
 use raft::eraftpb::MessageType;
 use raft_rocks::ErrorKind::{Busy, InvalidInput, NotLeader};
 use raft_rocks::node::{Outcome, RequestId, Role};
@@ -238,4 +238,25 @@ fn status_shows_roles_indexes_and_lags() {
 
     // Only a leader reports followers.
     assert_eq!(cluster.node(2).status().followers, []);
+}
+
+/// Regression: node 2 was still a learner when it was told to campaign. It discarded the request,
+/// and the group refused proposals for an election timeout.
+#[test]
+fn handover_succeeds_if_it_overtakes_the_commit_of_a_promotion() {
+    let mut cluster = Cluster::new(3, Place::Memory);
+    cluster.change(AddLearnerNode, 2);
+
+    let promotion_index = cluster.node(1).status().last_index + 1;
+    cluster.lose(move |sent| sent.to() == 2 && sent.message().commit >= promotion_index);
+    cluster.node(1).change_members(&[(AddNode, 2)]).unwrap();
+    cluster.settle();
+
+    cluster.node(1).hand_over_to(2).unwrap();
+    cluster.settle();
+    assert_eq!(cluster.node(2).status().role, Role::Learner);
+
+    cluster.lose(|sent| sent.message().get_msg_type() == MessageType::MsgTimeoutNow);
+    cluster.tick(&[1], HEARTBEAT_TICKS);
+    assert_eq!(cluster.leader(), Some(2));
 }
