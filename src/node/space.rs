@@ -109,6 +109,10 @@ impl NodeSpace {
         // This check refuses nothing, so only its other errors matter.
         fits(state.make_space_ahead())?;
 
+        if self.has_lasting_shortage(raft) && !may_have_to_send_snapshot(raft) {
+            state.discard_unrequested_snapshot()?;
+        }
+
         let can_lead = self.has_space_to_lead(raft, state)?;
         if self.shortage.is_paused() {
             // The node has dropped a snapshot. This report keeps the leader from sending it again.
@@ -224,6 +228,14 @@ impl NodeSpace {
 
         fits(admission)
     }
+}
+
+/// Returns whether this node leads, and a member may lack entries that are compacted.
+fn may_have_to_send_snapshot(raft: &Raft<RaftMachineStorage>) -> bool {
+    let first_index = raft.raft_log.first_index();
+    let mut members = raft.prs().iter();
+    raft.state == StateRole::Leader
+        && members.any(|(_, progress)| progress.matched + 1 < first_index)
 }
 
 /// Converts the result of a check for space to whether the write fits. Other errors stay errors.

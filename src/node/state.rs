@@ -192,6 +192,14 @@ impl<M: StateMachine> AppliedState<M> {
         }
     }
 
+    /// Frees the disk space of a redundant snapshot, unless the application still waits for it.
+    pub(super) fn discard_unrequested_snapshot(&self) -> Result<()> {
+        if self.requested_index.is_some() {
+            return Ok(());
+        }
+        self.discard_redundant_snapshot()
+    }
+
     /// Asks for a new snapshot, because the stored one cannot be sent. The machine still has the
     /// state, so the node need not stop.
     pub(super) fn replace_unreadable_snapshot(&self, error: &Error) {

@@ -204,7 +204,6 @@ fn servers_report_full_disks_and_continue_when_space_returns() {
 /// Regression: the snapshot for a returning follower stayed on the disk, and with it the margin for
 /// another one.
 #[test]
-#[ignore = "DurableNode keeps a redundant snapshot when its disk fills"]
 fn server_deletes_its_spare_snapshot_and_restarts_without_it() {
     let Some(disks) = three_disks(256) else {
         return;
