@@ -1,12 +1,13 @@
-//! The arguments of the commands.
+//! The arguments of the program.
 
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::Parser;
 
-/// Arguments of `cluster`.
-#[derive(Args)]
-pub struct ClusterArgs {
+/// Compares three nodes of raft-rocks-server with three of etcd; writes cluster.json and a plot
+#[derive(Parser)]
+#[command(version)]
+pub struct Args {
     /// Directories on the disks to measure, one after the other; all files are removed afterwards
     #[arg(
         long = "dir",
@@ -24,6 +25,10 @@ pub struct ClusterArgs {
     #[arg(long, value_name = "PROGRAM")]
     pub server: Option<PathBuf>,
 
+    /// Path of another build of raft-rocks-server to compare with
+    #[arg(long, value_name = "PROGRAM")]
+    pub baseline: Option<PathBuf>,
+
     /// Path of etcd; skipped if it does not run
     #[arg(long, value_name = "PROGRAM", default_value = "etcd")]
     pub etcd: PathBuf,
@@ -36,6 +41,10 @@ pub struct ClusterArgs {
         default_value = "1,16,64,256"
     )]
     pub clients: Vec<usize>,
+
+    /// Number of clients that put while a further one makes linearizable reads
+    #[arg(long, value_name = "N", default_value_t = 16)]
+    pub writers: usize,
 
     /// Number of runs; results are their medians
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]

@@ -1,24 +1,15 @@
-//! `raft-rocks-cluster-bench`: compares clusters of raft-rocks-server with etcd.
+//! Compares three nodes of raft-rocks-server with three of etcd, and with another build of itself.
 
+mod activity;
 mod args;
-mod cluster;
+mod comparison;
+mod etcd;
+mod load;
+mod report;
+mod server;
 
-use anyhow::Result;
-use clap::Parser;
+use clap::Parser as _;
 
-use crate::args::ClusterArgs;
-
-/// Measures the cluster stack of raft-rocks on this machine.
-#[derive(Parser)]
-#[command(version)]
-enum Command {
-    /// Compares three nodes of raft-rocks-server with three of etcd, if installed; writes
-    /// cluster.json and an SVG plot
-    Cluster(ClusterArgs),
-}
-
-fn main() -> Result<()> {
-    match Command::parse() {
-        Command::Cluster(args) => cluster::run(&args),
-    }
+fn main() -> anyhow::Result<()> {
+    comparison::run(&args::Args::parse())
 }

@@ -30,25 +30,19 @@ fn main() -> ExitCode {
 
 fn check_reports() {
     let has_etcd = Command::new("etcd").arg("--version").output().is_ok();
-    check_report("no-etcd-here", &["raft-rocks-server"]);
+    check_report("no-etcd-here", &["raft-rocks-server", "baseline"]);
     if has_etcd {
-        check_report("etcd", &["raft-rocks-server", "etcd"]);
+        check_report("etcd", &["raft-rocks-server", "baseline", "etcd"]);
     }
 }
 
 fn check_report(etcd: &str, systems: &[&str]) {
     let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let output = Command::new(env!("CARGO_BIN_EXE_raft-rocks-cluster-bench"))
-        .args([
-            "cluster",
-            "--clients",
-            "1,4",
-            "--runs",
-            "1",
-            "--rounds",
-            "2",
-        ])
+        .args(["--clients", "1,4", "--runs", "1", "--rounds", "2"])
         .args(["--burst-ms", "50", "--etcd", etcd, "--server"])
+        .arg(std::env::current_exe().unwrap())
+        .arg("--baseline")
         .arg(std::env::current_exe().unwrap())
         .arg("--dir")
         .arg(dir.path().join("data"))
@@ -78,7 +72,13 @@ fn check_report(etcd: &str, systems: &[&str]) {
     });
     assert_eq!(found, expected.collect::<Vec<_>>());
 
-    for row in rows {
+    let gets = disk["gets"].as_array().unwrap();
+    assert_eq!(
+        Vec::from_iter(gets.iter().map(|row| row["system"].as_str().unwrap())),
+        systems
+    );
+
+    for row in rows.iter().chain(gets) {
         let number = |name: &str| row[name].as_f64().unwrap();
         assert!(number("per_s") > 0.0 && number("cpu_us") > 0.0, "{row}");
         assert!(

@@ -1,14 +1,7 @@
-//! `cluster`: compares three nodes of raft-rocks-server with three of etcd, if installed, under the
-//! same load of puts, each over its own protocol.
+//! Measures the systems in turns under the same loads, each over its own protocol.
 //!
-//! The clients run in this process and share the processors with the nodes, equally for both
+//! The clients run in this process and share the processors with the nodes, equally for all
 //! systems.
-
-mod activity;
-mod etcd;
-mod load;
-mod report;
-mod server;
 
 use std::path::Path;
 use std::process::Command;
@@ -22,11 +15,12 @@ use raft_rocks_bench::harness::{Samples, median, take_turns};
 use raft_rocks_server::testing::Process;
 use tokio::runtime::Runtime;
 
-use self::etcd::Etcd;
-use self::load::{Burst, Client};
-use self::report::{Disk, Report, Row};
-use self::server::Server;
-use crate::args::ClusterArgs;
+use crate::args::Args;
+use crate::etcd::Etcd;
+use crate::load::{Burst, Client, Workload};
+use crate::report::{Disk, Report, Row, SERVER};
+use crate::server::Server;
+use crate::{activity, etcd, load, server};
 
 const WARM_UP_CLIENTS: usize = 64;
 /// Idle time of the disk between two turns.
@@ -37,20 +31,24 @@ const RECOVERY: Duration = Duration::from_secs(60);
 /// A running cluster.
 enum System {
     Server(Server),
+    Baseline(Server),
     Etcd(Etcd),
 }
 
 impl System {
     fn name(&self) -> &'static str {
         match self {
-            System::Server(_) => "raft-rocks-server",
+            System::Server(_) => SERVER,
+            System::Baseline(_) => "baseline",
             System::Etcd(_) => "etcd",
         }
     }
 
     fn nodes(&self) -> Vec<&Process> {
         match self {
-            System::Server(server) => server.0.nodes.iter().map(|node| &**node).collect(),
+            System::Server(server) | System::Baseline(server) => {
+                server.0.nodes.iter().map(|node| &**node).collect()
+            }
             System::Etcd(etcd) => etcd.nodes.iter().collect(),
         }
     }
@@ -68,7 +66,7 @@ impl System {
     async fn clients(&self, count: usize) -> Result<Vec<Client>> {
         let mut clients = Vec::with_capacity(count);
         match self {
-            System::Server(server) => {
+            System::Server(server) | System::Baseline(server) => {
                 let leader = server.leader().await?;
                 for _ in 0..count {
                     clients.push(Client::Redis(server::connect(&leader).await?));
@@ -86,7 +84,7 @@ impl System {
 }
 
 /// Runs the benchmark.
-pub fn run(args: &ClusterArgs) -> Result<()> {
+pub fn run(args: &Args) -> Result<()> {
     let runtime = Runtime::new().context("starting the runtime")?;
     std::fs::create_dir_all(&args.out)?;
     let etcd = version_of(&args.etcd);
@@ -113,14 +111,14 @@ pub fn run(args: &ClusterArgs) -> Result<()> {
 
 /// Measures all systems with their data in `dir`.
 fn measure(
-    args: &ClusterArgs,
+    args: &Args,
     runtime: &Runtime,
     dir: &Path,
     has_etcd: bool,
     disk: &mut Disk,
 ) -> Result<()> {
     let data = tempfile::tempdir_in(dir)?;
-    let mut systems = runtime.block_on(start(args, data.path(), has_etcd))?;
+    let systems = runtime.block_on(start(args, data.path(), has_etcd))?;
     let mut load = Load {
         runtime,
         dir,
@@ -128,31 +126,47 @@ fn measure(
         bursts: 0,
     };
     for system in &systems {
-        load.turn(system, WARM_UP_CLIENTS)?;
+        load.turn(
+            system,
+            Workload::Puts {
+                clients: WARM_UP_CLIENTS,
+            },
+        )?;
     }
 
-    let names: Vec<_> = systems.iter().map(System::name).collect();
     let bar = progress(args)?;
     for clients in args.clients.iter().copied() {
-        let mut runs: Vec<Vec<Row>> = Vec::new();
-        for run in 0..args.runs {
-            runs.push(load.run(args, &mut systems, clients, run, &bar)?);
-        }
-        for (system, mut row) in systems.iter().zip(medians(clients, &names, &runs)) {
+        let workload = Workload::Puts { clients };
+        let rows = load.all_runs(args, &systems, workload, &bar)?;
+        for (system, mut row) in systems.iter().zip(rows) {
             // The counts come from a turn of their own, because counting slows the nodes down.
-            let puts = || Ok(load.turn(system, clients)?.0.latencies.len());
+            let puts = || Ok(load.turn(system, workload)?.0.latencies.len());
             row.activity = activity::count(&system.nodes(), puts)?;
             bar.suspend(|| println!("{}", row.line()));
             disk.add(row);
         }
     }
+
+    let workload = Workload::Gets {
+        writers: args.writers,
+    };
+    for row in load.all_runs(args, &systems, workload, &bar)? {
+        bar.suspend(|| println!("{}", row.line_of_gets()));
+        disk.add_gets(row);
+    }
     bar.finish_and_clear();
     Ok(())
 }
 
-async fn start(args: &ClusterArgs, dir: &Path, has_etcd: bool) -> Result<Vec<System>> {
-    let server = Server::start(args, &dir.join("server"))?;
+async fn start(args: &Args, dir: &Path, has_etcd: bool) -> Result<Vec<System>> {
+    let server = Server::start(&server::program(args)?, &dir.join("server"))?;
     let mut systems = vec![System::Server(server)];
+    if let Some(program) = &args.baseline {
+        systems.push(System::Baseline(Server::start(
+            program,
+            &dir.join("baseline"),
+        )?));
+    }
     if has_etcd {
         let etcd = Etcd::start(&args.etcd, &dir.join("etcd")).await?;
         systems.push(System::Etcd(etcd));
@@ -168,9 +182,10 @@ fn version_of(program: &Path) -> Option<String> {
     output.status.success().then(|| line.to_owned())
 }
 
-fn progress(args: &ClusterArgs) -> Result<ProgressBar> {
+fn progress(args: &Args) -> Result<ProgressBar> {
     let style = ProgressStyle::with_template("{bar:40} {pos}/{len} runs, {msg}")?;
-    let runs = args.clients.len() as u64 * u64::from(args.runs);
+    let workloads = args.clients.len() as u64 + 1;
+    let runs = workloads * u64::from(args.runs);
     Ok(ProgressBar::new(runs).with_style(style))
 }
 
@@ -185,29 +200,47 @@ struct Load<'a> {
 
 impl Load<'_> {
     /// Returns the burst and the CPU time of the nodes during it.
-    fn turn(&mut self, system: &System, clients: usize) -> Result<(Burst, Duration)> {
+    fn turn(&mut self, system: &System, workload: Workload) -> Result<(Burst, Duration)> {
         self.bursts += 1;
         let number = self.bursts;
         let length = self.burst;
         self.runtime
             .block_on(async {
-                let clients = system.clients(clients).await?;
+                let clients = system.clients(workload.clients()).await?;
                 let before = system.cpu_time()?;
-                let burst = load::burst(clients, number, length).await?;
+                let burst = load::burst(clients, workload, number, length).await?;
                 anyhow::Ok((burst, system.cpu_time()?.saturating_sub(before)))
             })
-            .with_context(|| format!("{} clients of {}", clients, system.name()))
+            .with_context(|| format!("{workload:?} on {}", system.name()))
     }
 
-    /// Measures all systems in turns with one number of clients.
+    /// Returns the medians of all runs of a workload, in the order of `systems`.
+    fn all_runs(
+        &mut self,
+        args: &Args,
+        systems: &[System],
+        workload: Workload,
+        bar: &ProgressBar,
+    ) -> Result<Vec<Row>> {
+        let mut runs = Vec::new();
+        for run in 0..args.runs {
+            runs.push(self.run(args, systems, workload, run, bar)?);
+        }
+
+        let names = Vec::from_iter(systems.iter().map(System::name));
+        Ok(medians(workload.clients(), &names, &runs))
+    }
+
+    /// Measures all systems in turns with one workload.
     fn run(
         &mut self,
-        args: &ClusterArgs,
-        systems: &mut [System],
-        clients: usize,
+        args: &Args,
+        systems: &[System],
+        workload: Workload,
         run: u32,
         bar: &ProgressBar,
     ) -> Result<Vec<Row>> {
+        let clients = workload.clients();
         bar.set_message(format!("{clients} clients"));
         let mut pace = Pace::new(self.dir, PAUSE, RECOVERY)?;
         let mut measured: Vec<_> = systems
@@ -222,7 +255,7 @@ impl Load<'_> {
             seed,
             |(system, (samples, cpu_us))| {
                 pace.wait()?;
-                let (burst, used) = self.turn(system, clients)?;
+                let (burst, used) = self.turn(system, workload)?;
                 cpu_us.push(used.as_secs_f64() * 1e6 / burst.latencies.len() as f64);
                 let per_s = burst.latencies.len() as f64 / burst.elapsed.as_secs_f64();
                 let nanos = burst.latencies.iter().map(|nanos| *nanos as f64);

@@ -1,4 +1,4 @@
-//! The report of `cluster`: JSON and a plot.
+//! The report: JSON and a plot.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,8 +9,11 @@ use raft_rocks_bench::machine::{Machine, file_system};
 use raft_rocks_bench::plot::{self, Chart, Line};
 use serde::Serialize;
 
-use super::activity::Activity;
-use crate::args::ClusterArgs;
+use crate::activity::Activity;
+use crate::args::Args;
+
+/// The name of the system with which the others are compared.
+pub const SERVER: &str = "raft-rocks-server";
 
 /// The result of a system with one number of clients.
 #[derive(Clone, Debug, Serialize)]
@@ -20,7 +23,7 @@ pub struct Row {
     pub per_s: f64,
     pub p50_us: f64,
     pub p99_us: f64,
-    /// CPU time of all nodes per put.
+    /// CPU time of all nodes per measured request.
     pub cpu_us: f64,
     /// `None` without perf.
     pub activity: Option<Activity>,
@@ -49,6 +52,14 @@ impl Row {
         }
         line
     }
+
+    pub fn line_of_gets(&self) -> String {
+        let writers = self.clients - 1;
+        format!(
+            "{writers:>4} writers  {:18} {:>8.0} gets/s  p50 {:>8.0} us  p99 {:>8.0} us",
+            self.system, self.per_s, self.p50_us, self.p99_us
+        )
+    }
 }
 
 /// The results on one disk.
@@ -59,6 +70,8 @@ pub struct Disk {
     /// The latency of a sync of one file, and of three files at the same time.
     sync: [SyncLatency; 2],
     results: Vec<Row>,
+    /// The reads of one client while the others put.
+    gets: Vec<Row>,
 }
 
 impl Disk {
@@ -69,11 +82,16 @@ impl Disk {
             file_system: file_system(dir),
             sync: [SyncLatency::measure(dir, 1)?, SyncLatency::measure(dir, 3)?],
             results: Vec::new(),
+            gets: Vec::new(),
         })
     }
 
     pub fn add(&mut self, row: Row) {
         self.results.push(row);
+    }
+
+    pub fn add_gets(&mut self, row: Row) {
+        self.gets.push(row);
     }
 
     pub fn line(&self) -> String {
@@ -172,7 +190,7 @@ impl Target {
             return None;
         }
 
-        let mut value = (self.value)(disk.row(self.clients, "raft-rocks-server")?);
+        let mut value = (self.value)(disk.row(self.clients, SERVER)?);
         let mut unit = "";
         if self.is_ratio {
             value /= (self.value)(disk.row(self.clients, "etcd")?);
@@ -212,14 +230,14 @@ pub struct Report {
 }
 
 impl Report {
-    pub fn new(args: &ClusterArgs, etcd: Option<String>) -> Self {
+    pub fn new(args: &Args, etcd: Option<String>) -> Self {
         let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
         let first = args.dirs.first().cloned().unwrap_or_default();
         Report {
             machine: Machine::current(&first, &PathBuf::from("/dev/shm")),
             load_average: load.trim().to_owned(),
             etcd,
-            value_bytes: super::load::VALUE_BYTES,
+            value_bytes: crate::load::VALUE_BYTES,
             runs: args.runs,
             rounds: args.rounds,
             burst_ms: args.burst_ms,

@@ -7,21 +7,21 @@ use raft_rocks_server::testing::Servers;
 use raft_rocks_testkit::DEADLINE;
 use redis::aio::MultiplexedConnection;
 
-use crate::args::ClusterArgs;
+use crate::args::Args;
 
 /// A running cluster.
 pub struct Server(pub Servers);
 
 impl Server {
     /// Starts a new cluster.
-    pub fn start(args: &ClusterArgs, dir: &Path) -> Result<Server> {
+    pub fn start(program: &Path, dir: &Path) -> Result<Server> {
         let flags = [
             "--durability=high",
             "--consistency=high",
             "--log-level=warn",
         ];
         std::fs::create_dir_all(dir)?;
-        let servers = Servers::start(&program(args)?, dir, &flags, |_| Vec::new());
+        let servers = Servers::start(program, dir, &flags, |_| Vec::new());
         Ok(Server(servers))
     }
 
@@ -35,7 +35,7 @@ impl Server {
 }
 
 /// Returns the path of the server. By default it is next to this program, where cargo puts both.
-fn program(args: &ClusterArgs) -> Result<PathBuf> {
+pub fn program(args: &Args) -> Result<PathBuf> {
     let program = match &args.server {
         Some(program) => program.clone(),
         None => std::env::current_exe()?.with_file_name("raft-rocks-server"),
