@@ -14,7 +14,7 @@ CARGO_TARGET_DIR ?= target
 # CI fails if Cargo.lock is outdated; on other machines cargo updates it.
 LOCKED := $(if $(CI),--locked)
 
-# The `default-members` of Cargo.toml, which need nothing of the cluster stack.
+# The `default-members` of Cargo.toml, which need neither gRPC nor the server.
 ENGINE := --features tools,metrics $(LOCKED)
 # All other packages.
 REST := --workspace $(LOCKED) $(addprefix --exclude ,raft-rocks raft-rocks-crash raft-rocks-demo \
@@ -45,7 +45,7 @@ WITH_VOLUME := $(if $(VOLUME),scripts/emulated-volume $(VOLUME_DIR))
 
 # Tests link a prebuilt RocksDB unless ROCKSDB_COMPILE=1. Benchmarks and packages never do, because that
 # of conda-forge computes checksums in software.
-ifneq ($(filter bench clusterbench microbench package clustermanual,$(MAKECMDGOALS)),)
+ifneq ($(filter bench server-bench microbench package server-manual,$(MAKECMDGOALS)),)
 export ROCKSDB_COMPILE := 1
 else ifneq ($(filter-out help setup book,$(MAKECMDGOALS)),)
 PREBUILT := $(if $(filter 1 true,$(ROCKSDB_COMPILE)),,$(or $(ROCKSDB_LIB_DIR),$(shell scripts/prebuilt-rocksdb)))
@@ -68,7 +68,7 @@ test: setup ## Tests the store, DurableNode, the conformance suite, the MemStora
 	@scripts/setup test
 	@scripts/test --doc $(ENGINE)
 
-test-rest: setup ## Tests all other crates: the openraft adapter, the tool, the benchmarks and the cluster stack
+test-rest: setup ## Tests all other crates: the gRPC runtime, the openraft adapter, the tool, the server and the benchmarks
 	@scripts/setup test-rest
 	@scripts/test --doc $(REST)
 

@@ -22,15 +22,13 @@ jobs:
           - make openraftcrash CRASH_ROUNDS=1000
           - make models
           - make nemesis NEMESIS="--minutes 45"
-          - make clustersim
-          - make clusterprost
-          - make clustercorruption
-          - make clusternemesis
+          - make server-corruption
+          - make server-nemesis
           - make powercuts
           - make soak
           - make soak SOAK=--only-logs
           - make fuzz FUZZ_SECONDS=600
-          - make clusterfuzz FUZZ_SECONDS=600
+          - make server-fuzz FUZZ_SECONDS=600
           - scripts/check-targets
           - scripts/newest-dependencies
           - scripts/rocksdb-version 0.23.0

@@ -1,4 +1,4 @@
-//! The means of measurement that the storage benchmark shares with that of the cluster stack.
+//! The means of measurement that the storage benchmark shares with that of the server.
 
 pub mod disk;
 pub mod harness;

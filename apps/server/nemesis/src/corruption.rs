@@ -245,7 +245,7 @@ impl Run {
                 ""
             };
             println!(
-                "{name} in case {number}: {:?}, {strike}: {text}\nrepeat: make clustercorruption \
+                "{name} in case {number}: {:?}, {strike}: {text}\nrepeat: make server-corruption \
                  CORRUPTION=\"--seed {}{processes} --only {number}\"",
                 case.moment, self.seed
             );

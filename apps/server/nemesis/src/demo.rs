@@ -1,4 +1,4 @@
-//! `make clusterdemo`: a scripted run with commentary. Three nodes under load are killed,
+//! `make server-demo`: a scripted run with commentary. Three nodes under load are killed,
 //! partitioned and joined by a fourth; the history is checked at the end.
 
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! `raft-rocks-nemesis`: runs clusters under faults (`make clusternemesis`, `make clusterdemo`).
+//! `raft-rocks-nemesis`: runs clusters under faults (`make server-nemesis`, `make server-demo`).
 
 use std::ffi::OsString;
 use std::process::ExitCode;

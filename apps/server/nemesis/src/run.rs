@@ -241,7 +241,7 @@ impl Run {
             .map(|name| format!(" --fault {name}"));
         let faults: String = faults.collect();
         text.push_str(&format!(
-            "repeat: make clusternemesis NEMESIS=\"--seed {seed} --histories {histories}{faults} --only \
+            "repeat: make server-nemesis NEMESIS=\"--seed {seed} --histories {histories}{faults} --only \
              {number}\", or without --only from the first history on"
         ));
         self.report.violations.push(text.clone());
