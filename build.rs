@@ -8,9 +8,6 @@ use std::{env, fs, io};
 /// reports it (docs/guide/dependencies.md).
 const FORK: &str = "DEP_RUST_ROCKSDB_CARGO_MANIFEST_DIR";
 
-/// The modules of the pages that the package lacks (`include` in Cargo.toml).
-const SERVER_MANUALS: [&str; 4] = ["commands", "feature_parity", "operations", "redis"];
-
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rustc-check-cfg=cfg(rocksdb_10, rust_rocksdb)");
@@ -74,12 +71,6 @@ fn write_docs_module() -> io::Result<()> {
 
 /// Returns the text of a page in which the links to other files of the book work in rustdoc.
 fn with_rustdoc_links(page: &str) -> io::Result<String> {
-    if is_server_manual(page) {
-        return Ok(format!(
-            "This page about the server is `docs/{page}` in the repository."
-        ));
-    }
-
     let page = Path::new("docs").join(page);
     let text = fs::read_to_string(&page)?;
     let mut converted = String::new();
@@ -106,7 +97,6 @@ fn rustdoc_target(page: &Path, target: &str) -> io::Result<String> {
     let path = page.with_file_name(file);
     Ok(match file.rsplit('.').next() {
         Some("md") if file.ends_with("README.md") => format!("crate::docs{anchor}"),
-        Some("md") if is_server_manual(file) => format!("crate::docs::{}", module_name(file)),
         Some("md") => format!("crate::docs::{}{anchor}", module_name(file)),
         Some("svg") => data_url("image/svg+xml", &path)?,
         _ => {
@@ -114,10 +104,6 @@ fn rustdoc_target(page: &Path, target: &str) -> io::Result<String> {
             return Err(io::Error::other(reason));
         }
     })
-}
-
-fn is_server_manual(page: &str) -> bool {
-    SERVER_MANUALS.contains(&module_name(page).as_str())
 }
 
 /// Returns `raw_node` for `guide/raw-node.md`.
