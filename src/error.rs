@@ -955,7 +955,7 @@ pub enum Reason {
     /// The application's column family does not exist or holds the raft records.
     #[error(
         "column family {family:?} does not belong to the application; use a name other than those of the \
-         store's families, and list it in StoreOptions::column_families or create it in the database of open_with_db; for the driver, open the store with its store_options"
+         store's families, and list it in StoreOptions::column_families or create it in the database of open_with_db"
     )]
     ColumnFamily {
         /// The column family.

@@ -270,23 +270,14 @@ pub mod entry_codec {
 #[cfg(feature = "internal")]
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::config::{LOG_MEMTABLE_BYTES, STATE_COLUMN_FAMILY, has_segments};
+    pub use crate::config::{LOG_MEMTABLE_BYTES, STATE_COLUMN_FAMILY};
     pub use crate::error::{CorruptionKind, ForeignKind, PoisonCause, Reason, RocksOp};
     #[cfg(feature = "tools")]
     pub use crate::format::record;
-    #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
-    pub use crate::node::{
-        guards::{
-            accepts_empty_probe, propose_change, proves_lost_entries, step_down, tag_read_request,
-            untag_read_response,
-        },
-        logger::raft_logger,
-        machine::call_without_store,
-    };
     pub use crate::rocks::health::scrub::ScrubPosition;
     #[cfg(feature = "tools")]
     pub use crate::rocks::open::fuzzing::{fuzz_manifest, fuzz_sst_end, fuzz_wal};
-    pub use crate::storage::supply::{EntryId, EntrySupplier, SuppliedEntries, WeakStore};
+    pub use crate::storage::supply::{EntryId, EntrySupplier, SuppliedEntries};
 }
 
 // The module `docs`, which build.rs makes from the book. Its examples are compiled by `Pages`

@@ -18,12 +18,12 @@ mod events;
 mod flow;
 mod followers;
 mod fuse;
-pub(crate) mod guards;
+mod guards;
 pub(crate) mod identity;
 mod inbox;
 mod job;
-pub(crate) mod logger;
-pub(crate) mod machine;
+mod logger;
+mod machine;
 mod membership_data;
 mod meter;
 mod options;
@@ -308,7 +308,7 @@ impl<M: StateMachine> DurableNode<M> {
         let raft = &self.raw.raft;
         let change = changes::validate(raft, &self.followers, self.members(), changes, context)?;
         self.check_size("changes", change.size())?;
-        self.append(|raw| guards::propose_change(raw, Vec::new(), change))
+        self.append(|raw| guards::propose_change(raw, change))
     }
 
     /// Starts a linearizable read on any member. The request ends as [`Outcome::Readable`] or

@@ -11,7 +11,7 @@ mod healing;
 mod nodes;
 
 use std::fmt;
-use std::ops::{ControlFlow, Range};
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use self::healing::EntryFiles;
@@ -20,9 +20,8 @@ use crate::error::ErrorKind;
 use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::files::copy;
 use crate::files::fs::{
-    BACKUP_FILE, CORRUPTION_FILE, DATABASE_DIR, LOCK_FILE, Lock, RESERVE_FILE, canonical,
-    check_vacant, check_whole, create_empty, create_whole, default_snapshot_dir,
-    evict_from_page_cache, list, remove_dir, remove_file,
+    BACKUP_FILE, DATABASE_DIR, LOCK_FILE, Lock, RESERVE_FILE, canonical, check_vacant,
+    create_empty, create_whole, default_snapshot_dir,
 };
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader::{self, SnapshotReader};
@@ -495,14 +494,6 @@ impl Editor {
         })
     }
 
-    /// Returns the value of a metadata record of a group.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Failed`], [`ErrorKind::Corruption`]: it cannot be read.
-    pub fn metadata(&self, group: u64, name: &[u8]) -> Result<Option<Vec<u8>>> {
-        metadata::get(&self.db, group, name)
-    }
-
     /// Returns the corrupt and missing entries of a group in ascending order, none if the group is
     /// sound. Another node of the group can supply them.
     ///
@@ -512,42 +503,6 @@ impl Editor {
     /// failed.
     pub fn corrupt_entries(&self, group: u64) -> Result<Vec<CorruptEntries>> {
         healing::corrupt_entries(&self.db, &self.snapshots, group)
-    }
-
-    /// Returns the groups that have a record, in ascending order.
-    ///
-    /// # Errors
-    /// As [`View::groups`].
-    pub fn groups(&self) -> Result<Vec<u64>> {
-        self.db.records.groups_with_any_record()
-    }
-
-    /// Returns whether a group has ever had an entry or a snapshot.
-    ///
-    /// # Errors
-    /// As [`Editor::supply`].
-    pub fn has_log(&self, group: u64) -> Result<bool> {
-        let (_, last, _) = recovery::bounds(&self.db, group)?;
-        Ok(last.last_index > 0)
-    }
-
-    /// Returns entries for the repair of another node, as `EntrySupplier::read` does for an open
-    /// store.
-    ///
-    /// The result ends before the first entry that is corrupt or missing here, so it may be empty.
-    /// It also has this log's term at the index `anchor` (see [`CorruptEntries::anchor`]), or 0 if
-    /// that term cannot be read.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corruption`], [`ErrorKind::Failed`]: the group has no readable state.
-    pub fn supply(
-        &self,
-        group: u64,
-        indexes: Range<u64>,
-        anchor: u64,
-        bytes_max: u64,
-    ) -> Result<SuppliedEntries> {
-        healing::supply(&self.db, group, indexes, anchor, bytes_max)
     }
 
     /// Replaces the corrupt entries of a group in one atomic and synced write. The group then
@@ -576,21 +531,6 @@ impl Editor {
     /// record is lost.
     pub fn replace_corrupt_sst_files(self) -> Result<bool> {
         healing::replace_corrupt_sst_files(&self.dir, self.db, self.entry_files)
-    }
-
-    /// Deletes the corrupt entries of a group if its state machine has applied them durably, and a
-    /// corrupt snapshot that is older than the machine's data. Returns whether there were any.
-    /// Needs no other node.
-    ///
-    /// `is_machine_in_store` says that each write of the applied index contains the machine's data,
-    /// and that the application makes a new snapshot when a follower needs one. Otherwise only
-    /// entries that the snapshot covers are deleted.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Corruption`]: corrupt data is needed, or something else is corrupt; nothing was
-    /// written. Otherwise as [`Editor::write`].
-    pub fn discard_unneeded(&self, group: u64, is_machine_in_store: bool) -> Result<bool> {
-        healing::discard_unneeded(&self.db, &self.snapshots, group, is_machine_in_store)
     }
 
     /// Applies `changes` in order, in one atomic and synced write.
@@ -646,62 +586,6 @@ pub fn options(dir: &Path) -> Result<crate::StoreOptions> {
 /// to its original. [`ErrorKind::Corruption`], [`ErrorKind::Io`].
 pub fn wal_dir(dir: &Path) -> Result<PathBuf> {
     wal_dir::find(dir)
-}
-
-/// Returns whether a closed store had a [corrupt SST file](crate::RaftStore::health) when it was
-/// last open.
-pub fn had_corruption(dir: &Path) -> bool {
-    dir.join(CORRUPTION_FILE).exists()
-}
-
-/// Removes the files of a store from the page cache as far as the system allows, so that the next
-/// open reads the disk.
-///
-/// This process must not have the store open. The function opens and closes each file, and closing
-/// RocksDB's lock file would release the lock of the process.
-pub fn forget_cached_pages(dir: &Path) {
-    let store_dirs = [
-        dir.to_path_buf(),
-        dir.join(DATABASE_DIR),
-        default_snapshot_dir(dir),
-    ];
-    for directory in store_dirs.into_iter().chain(wal_dir::find(dir).ok()) {
-        for file in list(&directory).unwrap_or_default() {
-            evict_from_page_cache(file);
-        }
-    }
-}
-
-/// Deletes the directory of a closed store, with all files in it. Its WALs may be outside of `dir`
-/// ([`StoreOptions::wal_dir`](crate::StoreOptions::wal_dir)).
-///
-/// # Errors
-/// [`ErrorKind::NotFound`], [`ErrorKind::InvalidInput`]: there is no store. [`ErrorKind::Locked`]:
-/// the store is open. In these cases nothing was deleted. [`ErrorKind::Io`]: some files may be
-/// deleted.
-pub fn delete(dir: &Path) -> Result<()> {
-    let lock = Lock::shared(&dir.join(LOCK_FILE))?;
-    let has_lock_file = lock.is_some();
-    let is_unfinished_copy = || check_whole(dir).is_err();
-
-    match classify(dir) {
-        Ok(Contents::Store | Contents::InterruptedCreation) => {}
-        // A store with unreadable files cannot be classified, and neither can an unfinished copy.
-        // Both may be deleted.
-        Err(_) if has_lock_file || is_unfinished_copy() => {}
-        // This returns the error that describes the directory's contents.
-        _ => require_store(dir)?,
-    }
-
-    // The sync marker is deleted last, with the directory itself, so that the remains after a crash
-    // are still recognised as a store.
-    wal_dir::delete(dir)?;
-    remove_dir(&dir.join(DATABASE_DIR))?;
-    remove_dir(&default_snapshot_dir(dir))?;
-    remove_file(&dir.join(RESERVE_FILE))?;
-    remove_file(&dir.join(CORRUPTION_FILE))?;
-    remove_file(&dir.join(BACKUP_FILE))?;
-    remove_dir(dir)
 }
 
 /// Creates a store in `dir`, which must be missing or empty and can be a mount point.

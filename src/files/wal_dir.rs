@@ -223,37 +223,6 @@ fn create_subdirectory(dir: &Path, parent: &Path) -> Result<PathBuf> {
     Ok(wal_dir)
 }
 
-/// Deletes the WALs outside of the store's directory, if they are known to belong to this store.
-/// The store is corrupt afterwards, so this is only a step in the deletion of a whole store.
-#[cfg(feature = "tools")]
-pub(crate) fn delete(dir: &Path) -> Result<()> {
-    let wal_dir = match outside(dir) {
-        Err(e) if e.is_corruption() => {
-            log::warn!("the WALs of {} are not deleted: {e}", dir.display());
-            None
-        }
-        result => result?,
-    };
-
-    let is_own = |wal_dir: &PathBuf| {
-        Owner::of(dir)
-            .and_then(|owner| owner.check(wal_dir))
-            .is_ok()
-    };
-    // If the WALs are locked, this store is a copy and the original is using them.
-    let wal_dir = wal_dir.filter(|wal_dir| is_own(wal_dir) && Lock::directory(wal_dir).is_ok());
-
-    // Delete the file before the directory that it names. In the other order, a crash could leave a
-    // store that reports a missing WAL device.
-    remove_file(&dir.join(FILE))?;
-    sync_dir(dir)?;
-
-    if let Some(wal_dir) = wal_dir {
-        remove_dir(&wal_dir)?;
-    }
-    Ok(())
-}
-
 /// The identity of a store. A store keeps its identity when it is renamed, but a copy has another.
 struct Owner {
     /// The inode of the database directory and, if the file system records it, its creation time.

@@ -249,11 +249,6 @@ impl GroupCommit {
         self.queue.backlog()
     }
 
-    /// Returns the bytes of the backlog at which submitters wait.
-    pub(crate) fn bytes_max(&self) -> usize {
-        self.queue.bytes_max()
-    }
-
     /// Returns the counters since the store was opened.
     pub(crate) fn stats(&self) -> CommitStats {
         self.queue.stats()

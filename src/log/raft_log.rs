@@ -77,7 +77,7 @@ pub(crate) struct RaftLog {
     writer: Mutex<ExtensionKeys>,
     shared: Arc<SharedLog>,
     destroyed: AtomicBool,
-    /// Whether the driver is known to pass correct configurations, which turns
+    /// Whether the caller is known to pass correct configurations, which turns
     /// [`RaftLog::warn_of_unchanged_members`] off.
     pub trusts_conf_states: AtomicBool,
     /// A thread that changes this value also creates or deletes the group's corruption mark. It
@@ -93,8 +93,6 @@ struct KnownCorruption {
     cause: Option<String>,
     /// The number of reads that have failed for corruption.
     findings: u64,
-    /// How often the group has turned from intact to corrupt.
-    episodes: u64,
 }
 
 /// The fields of a [`RaftLog`] that the acknowledgements of submitted writes use as well.

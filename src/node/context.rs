@@ -285,8 +285,7 @@ impl<'a> Context<'a> {
     ///
     /// # Errors
     /// - [`ErrorKind::Failed`]: a write has failed or was refused, and the node stops.
-    /// - [`ErrorKind::InvalidInput`]: the caller is a test without a store, or the multi-group
-    ///   driver.
+    /// - [`ErrorKind::InvalidInput`]: the caller is a test without a store.
     pub fn stored(&self) -> Result<&'a DatabaseReader<'a>> {
         let store = self.store()?;
 
@@ -419,8 +418,7 @@ impl<'a> Context<'a> {
             return Err(Error(Reason::NodeStopped { cause }));
         }
 
-        let reason = "it has no store; use MachineTester::with_storage in a test, or implement \
-                      BatchMachine for the multi-group driver";
+        let reason = "it has no store; use MachineTester::with_storage in a test";
         self.store.ok_or_else(|| Error::invalid("context", reason))
     }
 

@@ -1,7 +1,9 @@
-//! Guards against the panics and omissions of raft-rs 0.7, for both drivers of this project.
+//! Guards against the panics and omissions of raft-rs 0.7.
 
 use raft::eraftpb::{ConfChangeV2, Message, MessageType};
-use raft::{INVALID_ID, Progress, ProgressState, Raft, RawNode, StateRole, Storage};
+use raft::{INVALID_ID, Progress, ProgressState, Raft, RawNode, StateRole};
+
+use crate::storage::RaftMachineStorage;
 
 /// Proposes a configuration change.
 ///
@@ -10,13 +12,12 @@ use raft::{INVALID_ID, Progress, ProgressState, Raft, RawNode, StateRole, Storag
 ///
 /// # Errors
 /// raft-rs has refused the change, and the node is unchanged.
-pub fn propose_change<S: Storage>(
-    raw: &mut RawNode<S>,
-    context: Vec<u8>,
+pub(super) fn propose_change(
+    raw: &mut RawNode<RaftMachineStorage>,
     change: ConfChangeV2,
 ) -> raft::Result<()> {
     let previous_index = raw.raft.pending_conf_index;
-    let result = raw.propose_conf_change(context, change);
+    let result = raw.propose_conf_change(Vec::new(), change);
     if result.is_err() {
         raw.raft.pending_conf_index = previous_index;
     }
@@ -28,7 +29,7 @@ pub fn propose_change<S: Storage>(
 /// raft-rs would let such a node continue. A removed leader then panics at the next commit, because
 /// `Raft::maybe_commit` needs the leader's own progress. A leader that has become a learner next to
 /// a single voter would confirm reads without asking that voter.
-pub fn step_down<S: Storage>(raft: &mut Raft<S>) {
+pub(super) fn step_down(raft: &mut Raft<RaftMachineStorage>) {
     if raft.state != StateRole::Follower {
         // A leader sends a last round of heartbeats, which carry the commit of its removal.
         raft.ping();
@@ -41,7 +42,7 @@ pub fn step_down<S: Storage>(raft: &mut Raft<S>) {
 /// A leader limits the commit index in a heartbeat to the entries that the receiver has
 /// acknowledged. If that index is beyond the receiver's log, acknowledged entries are missing, and
 /// raft-rs would panic at the message.
-pub fn proves_lost_entries<S: Storage>(raft: &Raft<S>, message: &Message) -> bool {
+pub(super) fn proves_lost_entries(raft: &Raft<RaftMachineStorage>, message: &Message) -> bool {
     message.get_msg_type() == MessageType::MsgHeartbeat
         && message.to == raft.id
         && message.term >= raft.term
@@ -50,7 +51,7 @@ pub fn proves_lost_entries<S: Storage>(raft: &Raft<S>, message: &Message) -> boo
 
 /// Returns whether a follower accepts a probe at an index that it has acknowledged before. raft-rs
 /// ignores such a response, and would probe forever.
-pub fn accepts_empty_probe(progress: &Progress, response: &Message) -> bool {
+pub(super) fn accepts_empty_probe(progress: &Progress, response: &Message) -> bool {
     response.get_msg_type() == MessageType::MsgAppendResponse
         && !response.reject
         && progress.state == ProgressState::Probe
@@ -63,14 +64,14 @@ pub fn accepts_empty_probe(progress: &Progress, response: &Message) -> bool {
 /// The transport can deliver a request twice, and raft-rs identifies a request by its context.
 /// Without a tag, it would take late heartbeat responses for the first copy as a confirmation of
 /// the second copy, and of all reads that arrived between the two.
-pub fn tag_read_request(request: &mut Message, tag: u64) {
+pub(super) fn tag_read_request(request: &mut Message, tag: u64) {
     if let Some(context) = request.entries.first_mut() {
         context.data = [&context.data[..], &tag.to_be_bytes()].concat().into();
     }
 }
 
 /// Removes the tag of [`tag_read_request`], which a plain `RawNode` would not recognise.
-pub fn untag_read_response(response: &mut Message) {
+pub(super) fn untag_read_response(response: &mut Message) {
     if let Some(context) = response.entries.first_mut() {
         let len = context.data.len().saturating_sub(size_of::<u64>());
         context.data.truncate(len);
@@ -83,7 +84,7 @@ pub fn untag_read_response(response: &mut Message) {
 ///   wins in the call that starts its campaign.
 /// - All committed entries must be applied. Otherwise raft-rs reads them all into memory, and gives
 ///   up the campaign if one changes the configuration.
-pub(super) fn may_campaign<S: Storage>(raft: &Raft<S>) -> bool {
+pub(super) fn may_campaign(raft: &Raft<RaftMachineStorage>) -> bool {
     let log = &raft.raft_log;
     log.persisted >= log.last_index() && log.applied >= log.committed
 }

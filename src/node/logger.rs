@@ -6,7 +6,7 @@ use slog::{Drain, KV as _, Key, Level, Logger, Never, OwnedKVList, Record, Seria
 
 /// Returns the logger of a group. raft-rs reports each step of an election, also as a warning, so
 /// only its errors keep their level; the rest is `debug` or `trace`.
-pub fn raft_logger(group: u64) -> Logger {
+pub(super) fn raft_logger(group: u64) -> Logger {
     Logger::root(ForwardingDrain, slog::o!("group" => group))
 }
 

@@ -103,21 +103,6 @@ pub enum DataLocation {
     },
 }
 
-/// Runs `call` with a context that has no store, so that another driver can run a machine in
-/// memory.
-///
-/// # Errors
-/// The call has failed, or has tried to change the store.
-pub fn call_without_store<T>(
-    index: u64,
-    call: impl FnOnce(&mut Context<'_>) -> MachineResult<T>,
-) -> MachineResult<T> {
-    let mut context = Context::without_store(index);
-    let result = call(&mut context);
-    context.check()?;
-    result
-}
-
 /// Applies a command. A failed write of the context takes precedence over the machine's result.
 pub(super) fn apply<M: StateMachine>(
     machine: &mut M,

@@ -144,7 +144,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// The errors of the store and of the machine. Nothing was written after these errors:
     /// - [`ErrorKind::NotFound`]: the store has no node. The text names the right call.
     /// - [`ErrorKind::InvalidInput`]: `config` is invalid. Or the store belongs to another node or
-    ///   cluster, to the multi-group driver or to openraft, is a restored copy, does not match the
+    ///   cluster, to an earlier server or to openraft, is a restored copy, does not match the
     ///   machine's data, or uses [`SnapshotPayload::Reference`].
     /// - [`ErrorKind::Corruption`]: a leader has [found](Self::step) that the store lacks
     ///   acknowledged entries. An older copy of the store that has met no such leader still starts.
@@ -478,9 +478,9 @@ fn check_start(
 /// Refuses the group of another crate of this project. Its entries and snapshots have an encoding
 /// of their own, which the machine would take for commands and state.
 fn refuse_other_drivers(storage: &RaftMachineStorage) -> Result<()> {
-    // The tests of these crates check that their metadata records have these prefixes.
+    // The tests of the adapter check that its metadata records have this prefix.
     let owners = [
-        ("driver/", "raft-rocks-driver"),
+        ("driver/", "the former raft-rocks-driver"),
         ("openraft/", "raft-rocks-openraft"),
     ];
     for (prefix, owner) in owners {

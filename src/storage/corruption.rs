@@ -108,7 +108,7 @@ impl RaftStore {
     }
 
     /// Returns the reports of [`Health::corruption`] that concern column families.
-    pub(super) fn corrupt_families(&self) -> Vec<CorruptionReport> {
+    fn corrupt_families(&self) -> Vec<CorruptionReport> {
         let corrupt_families = self.inner.db.health.corruption().into_iter();
         corrupt_families
             .map(|corruption| CorruptionReport {

@@ -98,8 +98,7 @@ impl RaftStore {
     }
 
     /// Opens the store in `dir`, or creates it if there is none. This is for tests and caches. A
-    /// `RawNode` that starts this way after the loss of its directory forgets its vote. The
-    /// multi-group driver can use it with `Origin::Members`, which gives an empty store a new id.
+    /// `RawNode` that starts this way after the loss of its directory forgets its vote.
     ///
     /// # Errors
     /// As [`open`](Self::open), except for a missing store.

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use super::{RaftMachineStorage, RaftStore, StoreInner};
+use super::RaftMachineStorage;
 use crate::error::Result;
 use crate::format::record;
 use crate::log::raft_log::RaftLog;
@@ -38,25 +38,6 @@ pub struct SuppliedEntries {
 pub struct EntrySupplier {
     log: Weak<RaftLog>,
     group: u64,
-}
-
-/// A handle that does not keep its store open.
-#[derive(Clone, Default)]
-pub struct WeakStore(Weak<StoreInner>);
-
-impl WeakStore {
-    /// Returns the store, unless it is closed.
-    pub fn upgrade(&self) -> Option<RaftStore> {
-        self.0.upgrade().map(|inner| RaftStore { inner })
-    }
-}
-
-impl RaftStore {
-    /// Returns a handle for an observer, which does not keep the store open.
-    #[doc(hidden)]
-    pub fn downgrade(&self) -> WeakStore {
-        WeakStore(Arc::downgrade(&self.inner))
-    }
 }
 
 impl RaftMachineStorage {

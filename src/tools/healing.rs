@@ -6,8 +6,8 @@
 //! If the last entry is corrupt, the record of the last index provides the anchor, because each
 //! write that changes the last index or its term changes this record.
 //!
-//! [`corrupt_entries`] finds the corrupt ranges and their anchors, [`supply`] reads the entries on
-//! the other node, and [`heal`] checks and writes them.
+//! [`corrupt_entries`] finds the corrupt ranges and their anchors, an `EntrySupplier` reads the
+//! entries on the other node, and [`heal`] checks and writes them.
 //!
 //! Invariants:
 //! 1. Entries are accepted only if the other log contained the anchor at the moment when they were
@@ -34,11 +34,11 @@ use std::ops::{ControlFlow, Range};
 use std::path::Path;
 
 use crate::config::{COLUMN_FAMILIES, has_segments};
-use crate::error::{CorruptionKind, Error, Result};
+use crate::error::{Error, Result};
 use crate::files::snapshot::SnapshotDir;
 use crate::files::snapshot::reader;
 use crate::format::keys::{self, Meta};
-use crate::format::record::{self, FirstIndex};
+use crate::format::record;
 use crate::format::write_batch::BatchEncoder;
 use crate::log::group_state::GroupState;
 use crate::log::recovery;
@@ -132,29 +132,18 @@ impl fmt::Display for CorruptEntries {
 }
 
 impl CorruptEntries {
-    /// Describes the corrupt entries at `indexes` of a log that is not in a store, as in a
-    /// simulator. For a store, use [`Editor::corrupt_entries`].
-    ///
-    /// `last_index` and `commit` are the last index and the commit index of the log. `term` must
-    /// return the terms of its intact entries and of the last index.
-    ///
-    /// [`Editor::corrupt_entries`]: super::Editor::corrupt_entries
-    pub fn new(
-        group: u64,
-        indexes: Range<u64>,
-        last_index: u64,
-        commit: u64,
-        term: impl Fn(u64) -> u64,
-    ) -> Self {
+    fn new(group: u64, indexes: Range<u64>, state: &GroupState) -> Self {
+        let term = |index| state.terms.term(index).unwrap_or(0);
+
         // The anchor is the entry after the corrupt ones, unless they reach the end of the log.
-        let index = indexes.end.min(last_index);
+        let index = indexes.end.min(state.last_index());
         CorruptEntries {
             group,
             anchor: EntryId {
                 index,
                 term: term(index),
             },
-            commit,
+            commit: state.commit(),
             previous_term: term(indexes.start - 1),
             indexes,
         }
@@ -252,16 +241,10 @@ pub(super) fn corrupt_entries(
     group: u64,
 ) -> Result<Vec<CorruptEntries>> {
     let (state, corrupt_ranges) = scan(db, group)?;
-    check_snapshot(snapshots, group, &state)?;
-    Ok(corrupt_ranges)
-}
-
-/// Verifies the complete file of the group's snapshot, if there is one.
-fn check_snapshot(snapshots: &SnapshotDir, group: u64, state: &GroupState) -> Result<()> {
-    match &state.snapshot {
-        Some(record) => reader::verify(snapshots, group, record, true),
-        None => Ok(()),
+    if let Some(record) = &state.snapshot {
+        reader::verify(snapshots, group, record, true)?;
     }
+    Ok(corrupt_ranges)
 }
 
 /// Returns the state of a group and its corrupt entries. The state has plausible terms in place of
@@ -289,61 +272,11 @@ fn scan(db: &Db, group: u64) -> Result<(GroupState, Vec<CorruptEntries>)> {
         }
     })?;
 
-    let term = |index| state.terms.term(index).unwrap_or(0);
     let corrupt_ranges = corrupt_indexes
         .into_iter()
-        .map(|indexes| {
-            CorruptEntries::new(group, indexes, state.last_index(), state.commit(), term)
-        })
+        .map(|indexes| CorruptEntries::new(group, indexes, &state))
         .collect();
     Ok((state, corrupt_ranges))
-}
-
-/// Reads the intact entries at the start of `indexes` for another node. Only the first entry may
-/// exceed `bytes_max`.
-pub(super) fn supply(
-    db: &Db,
-    group: u64,
-    indexes: Range<u64>,
-    anchor: u64,
-    bytes_max: u64,
-) -> Result<SuppliedEntries> {
-    let (first, last, commit) = recovery::bounds(db, group)?;
-    let read_intact = |index: u64| {
-        if !(first.first_index..=last.last_index).contains(&index) {
-            return None;
-        }
-        let bytes = db.records.entry(group, index).ok()??;
-        let term = term_of(group, index, &bytes).ok()?;
-        Some((term, bytes))
-    };
-
-    let mut records = Vec::new();
-    let mut bytes = 0;
-    for (_, record) in indexes.clone().map_while(read_intact) {
-        bytes += record.len() as u64;
-        if bytes > bytes_max && !records.is_empty() {
-            break;
-        }
-        records.push(record);
-    }
-
-    // The record of the last index has the last term, even if the last entry is corrupt.
-    let term = if anchor == last.last_index {
-        last.last_term
-    } else {
-        read_intact(anchor).map_or(0, |(term, _)| term)
-    };
-
-    Ok(SuppliedEntries {
-        first: indexes.start,
-        records,
-        anchor: EntryId {
-            index: anchor,
-            term,
-        },
-        commit,
-    })
 }
 
 /// Writes the supplied entries after checking them again; the caller has locked the store.
@@ -395,78 +328,6 @@ pub(super) fn heal(
 
     db.write(&[changes.finish()])?;
     Ok(db.wal.sync()?)
-}
-
-/// Deletes corrupt data that the state machine does not need. Returns whether there was any.
-pub(super) fn discard_unneeded(
-    db: &Db,
-    snapshots: &SnapshotDir,
-    group: u64,
-    is_machine_in_store: bool,
-) -> Result<bool> {
-    let (state, corrupt_ranges) = scan(db, group)?;
-
-    // A state machine that keeps its data in the store does not need the snapshot once it has
-    // applied a later entry. If the applied index is the snapshot's, the snapshot may be installed
-    // but not yet restored.
-    let needs_snapshot = !is_machine_in_store || state.snapshot_index() == state.applied;
-    let is_snapshot_corrupt = match check_snapshot(snapshots, group, &state) {
-        Ok(()) => false,
-        Err(e) if e.is_corruption() && !needs_snapshot => true,
-        Err(e) => return Err(e),
-    };
-    if !is_snapshot_corrupt && corrupt_ranges.is_empty() {
-        return Ok(false);
-    }
-
-    let mut changes = BatchEncoder::default();
-    if is_snapshot_corrupt {
-        db.records
-            .delete(&mut changes, &keys::meta(group, Meta::Snapshot))?;
-    }
-
-    if let Some(last_range) = corrupt_ranges.last() {
-        let last_unneeded = if is_machine_in_store {
-            state.applied
-        } else {
-            state.snapshot_index()
-        };
-
-        // A log must record the term before its first entry, and the term of a corrupt entry is
-        // unknown. The log is therefore compacted up to and including the anchor.
-        if last_range.anchor.index > last_unneeded {
-            let key = keys::display(&keys::entry(group, last_range.indexes.start));
-            let expected = format!("entries that are needed after index {last_unneeded}");
-            let kind = CorruptionKind::Entry;
-            return Err(Error::corruption(kind, key, expected, "corrupt ones"));
-        }
-        encode_compaction(db, &mut changes, group, last_range.anchor)?;
-    }
-
-    db.write(&[changes.finish()])?;
-    db.wal.sync()?;
-    Ok(true)
-}
-
-/// Adds the changes that delete a group's entries up to and including `last_deleted`.
-fn encode_compaction(
-    db: &Db,
-    changes: &mut BatchEncoder,
-    group: u64,
-    last_deleted: EntryId,
-) -> Result<()> {
-    let first_index = last_deleted.index + 1;
-    db.records
-        .delete_entries(changes, group, 0..first_index, 0)?;
-
-    let log_start = FirstIndex {
-        first_index,
-        truncated_index: last_deleted.index,
-        truncated_term: last_deleted.term,
-    };
-    let value = record::encode_meta(group, &log_start);
-    db.records
-        .put(changes, &keys::meta(group, Meta::FirstIndex), &value)
 }
 
 /// The result of an open's checks of the footers and meta blocks in the SST files of the entries.

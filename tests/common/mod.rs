@@ -267,3 +267,10 @@ pub fn restored(backup: &Path) -> PathBuf {
     RaftStore::restore(backup, &dir).unwrap();
     dir
 }
+
+/// Returns the reports of corruption that concern column families.
+pub fn sst_corruption(store: &raft_rocks::RaftStore) -> Vec<raft_rocks::CorruptionReport> {
+    let mut reports = store.health().corruption;
+    reports.retain(|report| report.family.is_some());
+    reports
+}

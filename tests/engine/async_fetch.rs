@@ -261,22 +261,3 @@ fn store_closes_with_pending_fetches() {
     drop((storage, fetched));
     RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
 }
-
-#[test]
-fn only_entries_since_the_open_are_cached() {
-    let dir = tempfile::tempdir().unwrap();
-    let open = || RaftMachineStorage::open_or_create(dir.path(), unsynced()).unwrap();
-
-    // `is_cached_from` is also true if there are no entries from that index on.
-    assert!(open().is_cached_from(0));
-
-    // Entries 1 to 3 were written before this open, and indexes 4 and 9 are beyond the log.
-    open().append(&entries(1..4, 1)).unwrap();
-    let storage = open();
-    let cached = || [0, 3, 4, 9].map(|index| storage.is_cached_from(index));
-    assert_eq!(cached(), [false, false, true, true]);
-
-    // This append replaces entry 3, so only entries 1 and 2 remain uncached.
-    storage.append(&entries(3..6, 2)).unwrap();
-    assert_eq!(cached(), [false, true, true, true]);
-}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::common::{
     append_mib, compact_keeping, conf_state, copy_live, database_dir, entries, entry, snapshot,
-    snapshot_files, table_bytes, tables, unsynced,
+    snapshot_files, sst_corruption, table_bytes, tables, unsynced,
 };
 use raft_rocks::rocksdb::{self, DB};
 use raft_rocks::{BulkWrite, RaftMachineStorage, RaftStore, StoreOptions};
@@ -408,7 +408,7 @@ fn corruption_in_deleted_entries_does_not_stop_writes() {
 
     let group = store.group(0).unwrap();
     compact_keeping(&group, 10);
-    until_blocking("the corruption is found", || store.sst_corruption().pop());
+    until_blocking("the corruption is found", || sst_corruption(&store).pop());
 
     // Writes must still succeed, even enough of them to need a flush.
     append_mib(&group, LOG_MIB);

@@ -83,7 +83,6 @@ fn assert_foreign(root: &Path, dir: &Path, expected: ForeignKind) {
         refusal(root, || View::open(dir, None, scratch.path())),
         refusal(root, || Locked::take(dir)),
         refusal(root, || RaftStore::restore(dir, root.join("restored"))),
-        refusal(root, || tools::delete(dir)),
     ] {
         assert!(
             matches!(error, Error(Reason::ForeignDirectory { kind, .. }) if kind == expected),
@@ -587,30 +586,6 @@ fn open_refuses_a_path_that_cannot_be_a_directory() {
             "dir",
         );
     }
-}
-
-#[test]
-fn delete_refuses_an_open_store_and_a_directory_without_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let documents = tempfile::tempdir().unwrap();
-    fs::write(documents.path().join("notes.txt"), "kept").unwrap();
-
-    let error = refusal(documents.path(), || tools::delete(documents.path()));
-    assert!(
-        matches!(error, Error(Reason::StoreMissing { .. })),
-        "{error}"
-    );
-
-    make_store(dir.path(), unsynced());
-    let store = RaftStore::open(&dir, unsynced()).unwrap();
-    let error = tools::delete(dir.path()).unwrap_err();
-    assert!(matches!(error, Error(Reason::Locked { .. })), "{error}");
-
-    store.close().unwrap();
-    assert_has_vote(dir.path(), unsynced());
-
-    tools::delete(dir.path()).unwrap();
-    assert!(!dir.path().exists());
 }
 
 /// Backups, restores and opens must refuse paths that they cannot use.

@@ -9,9 +9,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::common::{
-    conf_state, copy_store, entries, entry, hard_state, snapshot_files, tamper, unsynced,
-};
+use crate::common::{conf_state, copy_store, entries, entry, hard_state, tamper, unsynced};
 use raft::eraftpb::Entry;
 use raft_rocks::internal::record::{self, LastIndex};
 use raft_rocks::internal::{EntryId, Reason, ScrubPosition, SuppliedEntries};
@@ -32,17 +30,8 @@ fn anchor_at(index: u64, term: u64) -> EntryId {
 
 /// Creates a store in which `GROUP` has the log `entries`, applied index 5 and a snapshot at index
 /// 4. Entries 1 to 3 are compacted. Group 0 exists too, without a log.
-fn make_store(dir: &Path, entries: &[Entry], commit: Commit) -> RaftStore {
-    make_store_with(dir, unsynced(), entries, commit)
-}
-
-fn make_store_with(
-    dir: &Path,
-    options: StoreOptions,
-    entries: &[Entry],
-    Commit(commit): Commit,
-) -> RaftStore {
-    let store = RaftStore::open_or_create(dir, options).unwrap();
+fn make_store(dir: &Path, entries: &[Entry], Commit(commit): Commit) -> RaftStore {
+    let store = RaftStore::open_or_create(dir, unsynced()).unwrap();
     let storage = store.group(GROUP).unwrap();
     storage
         .initialize_with_conf_state((vec![1, 2, 3], vec![]))
@@ -129,49 +118,6 @@ fn heal(corrupt: &[u64], supplied: &[SuppliedEntries]) -> Result<(), HealError> 
     let is_sound = healed.is_ok() || corrupt.is_empty();
     assert_eq!(opened.group(GROUP).is_ok(), is_sound);
     healed
-}
-
-/// A closed store whose entries 8 and 12 are corrupt acts as the supplier.
-#[test]
-fn closed_store_supplies_only_intact_entries_and_anchors() {
-    let dir = tempfile::tempdir().unwrap();
-    drop(make_store(dir.path(), &log(), Commit(6)));
-    tamper(dir.path(), |db| {
-        [8, 12].into_iter().for_each(|at| flip(db, at))
-    });
-
-    let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
-    assert_eq!(editor.groups().unwrap(), [0, GROUP]);
-    assert!(editor.has_log(GROUP).unwrap() && !editor.has_log(0).unwrap());
-
-    let supply =
-        |indexes, anchor, bytes_max| editor.supply(GROUP, indexes, anchor, bytes_max).unwrap();
-
-    // The answer ends before the corrupt entry 8.
-    assert_eq!(
-        supply(6..10, 10, u64::MAX),
-        supplied(6, &log_entries(6..8), anchor_at(10, 4), Commit(6))
-    );
-
-    // The smallest limit still yields one entry. The supplier's own copy of the requested anchor 8
-    // is corrupt, so it reports the term 0.
-    let one_byte = 1;
-    assert_eq!(
-        supply(6..8, 8, one_byte),
-        supplied(6, &log_entries(6..7), anchor_at(8, 0), Commit(6))
-    );
-
-    // The anchor 12 is corrupt too, but the record of the last index has its term.
-    assert_eq!(
-        supply(11..13, 12, u64::MAX),
-        supplied(11, &log_entries(11..12), anchor_at(12, 4), Commit(6))
-    );
-
-    // Entry 3 is compacted, and the anchor 13 is beyond the log.
-    assert_eq!(
-        supply(3..5, 13, u64::MAX),
-        supplied(3, &[], anchor_at(13, 0), Commit(6))
-    );
 }
 
 /// About a third of a random log is corrupted or deleted, and healed from a node whose uncommitted
@@ -398,72 +344,6 @@ fn entry_at_index_of_snapshot_has_its_term() {
         matches!(refused, HealError::Store(Error(Reason::Corruption { .. }))),
         "{refused}"
     );
-}
-
-/// `discard_unneeded` may delete a corrupt snapshot or corrupt applied entries if the state machine
-/// has its data in the store. A refusal must change nothing. The commit index is 6, the applied one
-/// 5 and that of the snapshot 4.
-#[test]
-fn corruption_is_deleted_if_machine_does_not_need_it() {
-    const SNAPSHOT_CORRUPT: bool = true;
-    const SNAPSHOT_INTACT: bool = false;
-    const MACHINE_IN_STORE: bool = true;
-    const MACHINE_ELSEWHERE: bool = false;
-
-    // Each case begins with the corrupt entries, and ends with the expected first index of the log
-    // (`None` for a refusal).
-    let cases = [
-        // The log is compacted up to and including the anchor, which is entry 5 here.
-        (vec![4], SNAPSHOT_INTACT, MACHINE_IN_STORE, Some(6)),
-        (vec![], SNAPSHOT_CORRUPT, MACHINE_IN_STORE, Some(4)),
-        (vec![4], SNAPSHOT_CORRUPT, MACHINE_IN_STORE, Some(6)),
-        // A machine outside the store needs the snapshot.
-        (vec![], SNAPSHOT_CORRUPT, MACHINE_ELSEWHERE, None),
-        // The term before entry 6, the first one left, is unknown.
-        (vec![5], SNAPSHOT_INTACT, MACHINE_IN_STORE, None),
-        // Entry 8 is not applied yet.
-        (vec![4, 8], SNAPSHOT_INTACT, MACHINE_IN_STORE, None),
-        // A machine outside the store needs all entries after the snapshot, including the anchor.
-        (vec![4], SNAPSHOT_INTACT, MACHINE_ELSEWHERE, None),
-        // Nothing is corrupt, so nothing is deleted.
-        (vec![], SNAPSHOT_INTACT, MACHINE_IN_STORE, Some(4)),
-    ];
-
-    for (corrupt, snapshot, is_machine_in_store, first) in cases {
-        let dir = tempfile::tempdir().unwrap();
-        let mut options = unsynced();
-        options.snapshot_inline_bytes_max = 0;
-        let store = make_store_with(dir.path(), options, &log(), Commit(6));
-        drop(store);
-
-        tamper(dir.path(), |db| corrupt.iter().for_each(|at| flip(db, *at)));
-        if snapshot {
-            let file = &snapshot_files(dir.path())[0];
-            std::fs::write(file, "corrupt").unwrap();
-        }
-        let before = records(dir.path());
-
-        let editor = Locked::take(dir.path()).unwrap().edit(None).unwrap();
-        let deleted = editor.discard_unneeded(GROUP, is_machine_in_store);
-        drop(editor);
-
-        let case = format!("{corrupt:?}, {snapshot}, {is_machine_in_store}: {deleted:?}");
-        let Some(first) = first else {
-            assert!(deleted.is_err_and(|e| e.is_corruption()), "{case}");
-            assert!(records(dir.path()) == before, "{case}");
-            continue;
-        };
-
-        assert_eq!(deleted.unwrap(), snapshot || !corrupt.is_empty(), "{case}");
-        let storage = RaftStore::open_or_create(dir.path(), unsynced())
-            .unwrap()
-            .group(GROUP);
-        let storage = storage.unwrap();
-        assert_eq!(storage.log_range(), first..13, "{case}");
-        assert_eq!(storage.snapshot_metadata().is_none(), snapshot, "{case}");
-        let left = storage.read_entries(first..13, None).unwrap();
-        assert_eq!(left, log()[first as usize - 1..], "{case}");
-    }
 }
 
 /// In addition to a corrupt entry 8, a state record is missing or the last index is too low.

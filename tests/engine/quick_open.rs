@@ -132,7 +132,7 @@ fn corruption_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() 
         group.read_entries(78..END, None).unwrap().len() as u64,
         END - 78
     );
-    assert_eq!(group.corruption_episode(), None);
+    assert!(store.health().corruption.is_empty());
 
     // A read across the gap fails if raft-rs needs the entries at once (`can_async` is false).
     let read = |can_async| group.entries(70, 80, None, GetEntriesContext::empty(can_async));
@@ -142,7 +142,7 @@ fn corruption_that_a_read_finds_is_reported_once_and_refused_at_the_next_open() 
     let report = reports.try_recv().unwrap();
     assert_eq!(report.group, Some(1));
     assert_eq!(report.cause, store.health().corruption[0].cause);
-    assert_eq!(group.corruption_episode(), Some(1));
+    assert_eq!(store.health().corruption[0].group, Some(1));
 
     // If raft-rs can wait, as for a follower, the entries are only "temporarily unavailable".
     let later = raft::Error::Store(StorageError::LogTemporarilyUnavailable);
@@ -211,11 +211,8 @@ fn scrub_finds_corruption_in_each_group_and_clears_it_after_a_compaction() {
         common::compact_keeping(group, 10);
     }
     assert_eq!(scrub(&store).confirmed_corruption, None);
-    assert!(
-        groups
-            .iter()
-            .all(|group| group.corruption_episode().is_none())
-    );
+    let reports = store.health().corruption;
+    assert!(reports.iter().all(|report| report.group.is_none()));
 
     drop(groups);
     store.close().unwrap();

@@ -291,7 +291,7 @@ fn known_corruption_does_not_stop_writes_to_a_callers_database() {
 }
 
 /// The scrub is stuck while it records a corruption on disk, and `health` must still answer. A
-/// driver calls it on the thread that sends heartbeats.
+/// node may call it on the thread that sends heartbeats.
 #[test]
 fn query_of_corruption_does_not_wait_for_its_record() {
     let dir = tempfile::tempdir().unwrap();

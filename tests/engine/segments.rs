@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::common::{
     self, append_mib, churn, compact_keeping, conf_state, copy_live, database_dir, entries, entry,
-    hard_state, noise, snapshot, table_bytes, tamper, unsynced,
+    hard_state, noise, snapshot, sst_corruption, table_bytes, tamper, unsynced,
 };
 use raft_rocks::internal::record;
 use raft_rocks::internal::{STATE_COLUMN_FAMILY, ScrubPosition};
@@ -368,12 +368,12 @@ fn running_store_replaces_a_corrupt_table_of_the_states() {
 
         // A dropped store has not replaced the file yet, so the following close must do that.
         let store = RaftStore::open_or_create(&dir, options()).unwrap();
-        assert_eq!(store.sst_corruption().is_empty(), is_closed);
+        assert_eq!(sst_corruption(&store).is_empty(), is_closed);
         store.close().unwrap();
 
         let store = RaftStore::open_or_create(&dir, options()).unwrap();
         assert!(churn::is_intact(&store, 10).unwrap());
-        assert!(store.sst_corruption().is_empty());
+        assert!(sst_corruption(&store).is_empty());
         assert!(!table.exists());
         assert_eq!(store.group(2).unwrap().hard_state(), hard_state(7, 3, 0));
     }
@@ -410,7 +410,7 @@ fn corrupt_segment_refuses_only_its_groups_and_ends_with_them() {
 
     store.destroy_group(100).unwrap();
     until_blocking("the corruption ends", || {
-        (!table.exists() && store.sst_corruption().is_empty()).then_some(())
+        (!table.exists() && sst_corruption(&store).is_empty()).then_some(())
     });
 }
 
@@ -476,7 +476,7 @@ fn corrupt_live_entry_keeps_only_its_own_segment() {
 
     store.destroy_group(3).unwrap();
     until_blocking("the other moves", || {
-        (!tables[1].exists() && !store.sst_corruption().is_empty()).then_some(())
+        (!tables[1].exists() && !sst_corruption(&store).is_empty()).then_some(())
     });
 
     assert!(tables[0].exists());

@@ -167,7 +167,7 @@ fn missing_empty_and_foreign_devices_are_refused() {
     assert_eq!(devices.log_dirs("wal").len(), 2);
 }
 
-/// A copied store still names the WAL directory of the original. Opening or deleting the copy must
+/// A copied store still names the WAL directory of the original. An open of the copy must
 /// leave these WALs alone, because they hold the original's last writes.
 #[test]
 fn copy_of_the_store_cannot_use_its_logs() {
@@ -180,17 +180,13 @@ fn copy_of_the_store_cannot_use_its_logs() {
     }
     assert!(!devices.path("other").exists());
 
-    raft_rocks::tools::delete(&devices.path("copy")).unwrap();
     assert_intact(&devices.open(Some("wal")));
 
-    // A renamed store is not a copy: it keeps its WALs, and deleting it deletes them too.
+    // A renamed store is not a copy: it keeps its WALs.
     std::fs::rename(devices.path("store"), devices.path("renamed")).unwrap();
     let renamed =
         RaftMachineStorage::open_or_create(devices.path("renamed"), devices.options(Some("wal")));
     assert_intact(&renamed.unwrap());
-
-    raft_rocks::tools::delete(&devices.path("renamed")).unwrap();
-    assert_eq!(devices.log_dirs("wal"), [] as [PathBuf; 0]);
 }
 
 /// Deleting the file `owner` lets a copy take over the WAL directory. The original is then refused.
@@ -215,10 +211,6 @@ fn corrupt_name_of_the_directory_is_refused() {
         std::fs::write(devices.path("store/wal-dir"), text).unwrap();
         assert!(devices.refusal(Some("wal")).is_corruption(), "{text:?}");
     }
-
-    // The store can still be deleted, so that a server can replace it.
-    raft_rocks::tools::delete(&devices.path("store")).unwrap();
-    assert!(!devices.path("store").exists());
 }
 
 /// The file `owner` in the WAL directory, which names the store, is empty.
@@ -257,7 +249,7 @@ fn changed_bit_and_lost_database_are_corruption() {
     assert!(devices.refusal(Some("wal")).is_corruption());
 }
 
-/// While a store is open, a copy of it can neither take over nor delete its WAL directory.
+/// While a store is open, a copy of it cannot take over its WAL directory.
 #[test]
 fn logs_in_use_are_private_and_locked() {
     let devices = Devices::new();
@@ -278,7 +270,6 @@ fn logs_in_use_are_private_and_locked() {
         Err(Error(Reason::Locked { .. }))
     ));
 
-    raft_rocks::tools::delete(&devices.path("copy")).unwrap();
     drop(original);
     assert_intact(&devices.open(Some("wal")));
 }

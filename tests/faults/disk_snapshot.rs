@@ -1,7 +1,7 @@
 //! Snapshots of a whole file system, which keep its inodes. Needs root and loop devices.
 
 use raft_rocks::internal::Reason;
-use raft_rocks::{Error, RaftMachineStorage, tools};
+use raft_rocks::{Error, RaftMachineStorage};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::{scratch, small_files};
 
@@ -32,8 +32,6 @@ fn snapshot_of_a_disk_cannot_use_the_logs() {
         "{error}"
     );
 
-    // Deleting the copy must not delete the WALs of the original either.
-    tools::delete(&snapshot.store()).unwrap();
     assert_eq!(open(&disk).unwrap().log_range(), 1..6);
 }
 

@@ -91,6 +91,16 @@ fn node_starts_only_on_its_own_store() {
 }
 
 #[test]
+fn start_refuses_a_group_of_the_former_driver() {
+    let dir = raft_rocks_testkit::scratch().unwrap();
+    let storage = RaftMachineStorage::create(&dir, small_files()).unwrap();
+    let batch = storage.batch().put_metadata("driver/identity", "any");
+    batch.write().unwrap();
+
+    raft_rocks_testkit::assert_durable_node_refuses(&storage, "raft-rocks-driver");
+}
+
+#[test]
 fn start_refuses_invalid_and_unsafe_options() {
     let mut cluster = Cluster::without_nodes(Place::Memory);
 

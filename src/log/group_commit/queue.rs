@@ -429,10 +429,6 @@ impl<J: Journal> CommitQueue<J> {
         self.state.lock().backlog
     }
 
-    pub(crate) fn bytes_max(&self) -> usize {
-        self.limits.bytes_max
-    }
-
     pub(crate) fn stats(&self) -> CommitStats {
         self.state.lock().stats
     }

@@ -19,12 +19,6 @@ impl RaftLog {
         self.corruption.read().cause.clone()
     }
 
-    /// Returns how often the group has turned from intact to corrupt, or `None` if it is intact.
-    pub(crate) fn corruption_episode(&self) -> Option<u64> {
-        let corruption = self.corruption.read();
-        corruption.cause.is_some().then_some(corruption.episodes)
-    }
-
     /// Records the error of a read if it may be due to corruption. The caller must hold no lock of
     /// the group, because the application's corruption callback may run.
     pub(super) fn record_read_error(&self, error: &Error) {
@@ -42,10 +36,7 @@ impl RaftLog {
         corruption.with_upgraded(|corruption| corruption.findings += 1);
         let is_new = corruption.cause.is_none();
         if is_new {
-            corruption.with_upgraded(|corruption| {
-                corruption.cause = Some(error.to_string());
-                corruption.episodes += 1;
-            });
+            corruption.with_upgraded(|corruption| corruption.cause = Some(error.to_string()));
             log::error!("group {}: {error}", self.group);
             self.shared.snapshots.mark_corrupt(self.group);
         }

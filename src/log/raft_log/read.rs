@@ -75,14 +75,6 @@ impl RaftLog {
         }
     }
 
-    /// Returns whether all entries of the log from `low` on are cached.
-    pub(crate) fn is_cached_from(&self, low: u64) -> bool {
-        let memory = self.shared.memory.read();
-        let log_end = memory.state.last_index() + 1;
-        let cached_from = memory.cache.first_index().unwrap_or(log_end);
-        low.max(memory.state.first_index()) >= cached_from
-    }
-
     /// Returns the entries of [`RaftLog::fetch`], or `None` if some are not cached.
     pub(crate) fn fetch_cached(
         &self,

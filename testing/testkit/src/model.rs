@@ -33,4 +33,4 @@ mod settings;
 pub use database::{ACCEPTED, DOUBTFUL, LOG_FAMILY, UNSAFE, open_database};
 pub use harness::{Divergence, Run, check};
 pub use script::{Ballot, GROUPS, Image, Op, Parts, STEP_BYTES, Script, Step, Tail};
-pub use settings::{SETTINGS_BYTES, Settings, Stop, draw_options};
+pub use settings::{SETTINGS_BYTES, Settings, Stop};

@@ -32,9 +32,12 @@ impl Harness {
         self.check_equal("groups()", &present, &found)?;
         self.compare_application()?;
 
+        let reports = self.store()?.health().corruption;
+        let corrupt_group = reports.iter().find_map(|report| report.group);
+        self.check_equal("the corrupt group in health()", &None, &corrupt_group)?;
+
         for (id, group) in &self.groups {
             let storage = self.storage(*id)?;
-            self.check_equal("corruption_episode()", &None, &storage.corruption_episode())?;
             self.compare_keys(*id, group)?;
             self.compare_bounds(&storage, group)?;
             self.compare_states(&storage, group)?;

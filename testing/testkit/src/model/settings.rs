@@ -71,11 +71,6 @@ options! { |dir|
     ; excused:
 }
 
-/// Draws all options of a store in `dir/store` from random bytes.
-pub fn draw_options(dir: &Path, mut byte: impl FnMut() -> u8) -> StoreOptions {
-    draw(std::array::from_fn(|_| byte()), dir)
-}
-
 fn pick<T: Clone>(byte: u8, values: &[T]) -> Option<T> {
     values.get(usize::from(byte) % values.len()).cloned()
 }
