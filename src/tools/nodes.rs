@@ -27,6 +27,14 @@ impl View {
         Ok(())
     }
 
+    /// Returns the name of the cluster of a group's `DurableNode`, or `None` if it has no such node.
+    ///
+    /// # Errors
+    /// As [`View::metadata`].
+    pub fn cluster(&self, group: u64) -> Result<Option<String>> {
+        Ok(self.identity(group)?.map(|identity| identity.cluster))
+    }
+
     /// Returns whether a group is known to belong to a `DurableNode`.
     pub fn has_durable_node(&self, group: u64) -> bool {
         matches!(self.identity(group), Ok(Some(_)))

@@ -1,7 +1,6 @@
 //! `repair --from`: fetches copies of corrupt entries from running nodes.
 
 use anyhow::Result;
-use prost::Message;
 use raft_rocks::tools::View;
 use raft_rocks_grpc::Tls;
 use raft_rocks_grpc::internal::fetch_entries;
@@ -10,16 +9,6 @@ use super::connection::block_on;
 use crate::args::SupplyArgs;
 use crate::scan::GroupScan;
 use crate::supply::{Supplies, Supply};
-
-/// The name of the metadata record of a `DurableNode`.
-const IDENTITY_RECORD: &str = "durable-node";
-
-/// The part of that record that names the cluster.
-#[derive(Message)]
-struct Identity {
-    #[prost(string, tag = "2")]
-    cluster: String,
-}
 
 /// Fetches the corrupt entries of each group in which nothing else is corrupt. Reports to stderr
 /// why a node did not supply them.
@@ -62,7 +51,7 @@ fn fetch_group(
     }
 
     let ranges: Vec<_> = corrupt.iter().map(ToString::to_string).collect();
-    let cluster_id = cluster_id(view, group)?;
+    let cluster_id = view.cluster(group)?;
     let fetched = block_on(async {
         let on_error = |error: &_| eprintln!("group {group}: {error}");
         Ok(fetch_entries(&args.from, tls, cluster_id.as_deref(), corrupt, on_error).await)
@@ -77,12 +66,4 @@ fn fetch_group(
         entries: fetched.entries,
         description: format!("copy {} from {}", ranges.join(", "), nodes.join(", ")),
     }))
-}
-
-/// Returns the cluster of a group, `None` if the application does not use a `DurableNode`.
-fn cluster_id(view: &View, group: u64) -> Result<Option<String>> {
-    let Some(record) = view.metadata(group, IDENTITY_RECORD.as_ref())? else {
-        return Ok(None);
-    };
-    Ok(Some(Identity::decode(record.as_slice())?.cluster))
 }
