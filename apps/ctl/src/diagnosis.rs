@@ -20,7 +20,7 @@ pub struct Diagnosis {
     pub opens: bool,
     /// Why the node cannot restart although the store has no findings.
     pub restart_refusal: Option<String>,
-    /// Whether `repair --from` can apply: the database opens, and no `DurableNode` has the store.
+    /// Whether `repair --from` can apply: the database opens, and raft-rocks-grpc runs the node.
     pub may_copy_entries: bool,
 }
 
@@ -54,8 +54,10 @@ impl Diagnosis {
             restart_refusal = view.check_restart().err().map(|error| error.to_string());
         }
 
-        let has_durable_node = |scan: &GroupScan| view.has_durable_node(scan.states.group);
-        let may_copy_entries = view.refusal().is_none() && !scans.iter().any(has_durable_node);
+        let has_suppliers = scans
+            .iter()
+            .any(|scan| has_grpc_node(view, scan.states.group));
+        let may_copy_entries = view.refusal().is_none() && has_suppliers;
 
         Diagnosis {
             findings,
@@ -79,4 +81,15 @@ impl Diagnosis {
             },
         })
     }
+}
+
+/// Returns whether a group has the record of raft-rocks-grpc, whose nodes supply entries.
+fn has_grpc_node(view: &View, group: u64) -> bool {
+    let Ok(Some(cluster)) = view.cluster(group) else {
+        return false;
+    };
+
+    // The default build lacks that crate. The tests of the online commands check this name.
+    let name = format!("grpc/{cluster}");
+    matches!(view.metadata(group, name.as_bytes()), Ok(Some(_)))
 }

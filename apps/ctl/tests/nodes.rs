@@ -147,7 +147,7 @@ fn backup_is_followed_by_a_restore_and_a_recovery() {
     assert_needs_recovery(&restored);
 }
 
-/// Regression: the best choice was `repair --from`, which no `DurableNode` answers.
+/// Regression: the best choice was `repair --from`, which no bare `DurableNode` answers.
 #[test]
 fn node_without_its_last_entry_is_replaced() {
     let dir = tempfile::tempdir().unwrap();

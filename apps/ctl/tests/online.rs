@@ -419,6 +419,10 @@ async fn repair_copies_entries_from_node_without_leader() {
         .unwrap();
     drop(editor);
 
+    let doctor = ctl_once(["doctor", "--json", store.to_str().unwrap()]);
+    let best_choice = doctor.json()["choices"][0].to_string();
+    assert!(best_choice.contains("--from"), "{doctor}");
+
     for (files, code) in [(stranger, LOST), (client, 0)] {
         let mut args = vec!["repair".to_owned(), store.to_str().unwrap().to_owned()];
         args.extend(["--yes", "--from", &node].map(str::to_owned));

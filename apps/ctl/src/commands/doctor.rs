@@ -17,8 +17,8 @@ const REPLACE: &str = "replace the node: remove it from the cluster, then add a 
     nothing";
 const BACKUP: &str = "if the whole cluster is lost, restore a backup (`raft-rocks-ctl restore BACKUP \
     DIR`) and create a new cluster on it, for instance with DurableNode::recover";
-const COPY_ENTRIES: &str = "if the other nodes run raft-rocks-server, copy the entries from one of \
-    them (`raft-rocks-ctl repair STORE --from HOST:PORT --yes`); nothing is lost";
+const COPY_ENTRIES: &str = "copy the entries from a running node of the cluster \
+    (`raft-rocks-ctl repair STORE --from HOST:PORT --yes`); nothing is lost";
 const ACCEPT: &str = "accept the loss (`raft-rocks-ctl repair STORE --yes --accept-loss`) if this is the \
     only node of its cluster or a majority of the nodes is lost; the node may then vote twice in a \
     term and lack committed entries";
