@@ -110,6 +110,11 @@ impl Failure {
         Failure::with_exit(Exit::InUse, message.into())
     }
 
+    /// Returns the error of a command that may have changed the cluster.
+    pub fn outcome_unknown(message: impl Into<String>) -> anyhow::Error {
+        Failure::with_exit(Exit::OutcomeUnknown, message.into())
+    }
+
     /// Returns the error of a command that has reached no node.
     pub fn unreachable(message: impl Into<String>) -> anyhow::Error {
         Failure::with_exit(Exit::Unreachable, message.into())

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use raft_rocks_grpc::NewMember;
-use raft_rocks_grpc::proto::Member;
+use raft_rocks_grpc::proto::{Member, StatusResponse};
 use serde_json::{Value, json};
 
 use super::connection::Connection;
@@ -21,11 +21,20 @@ fn report(common: &Common, document: &Value, line: &str) -> Result<()> {
     Ok(())
 }
 
+/// Returns the node's status. The exit code of a failure does not claim that nothing has changed.
+async fn status_after_change(node: &Connection) -> Result<StatusResponse> {
+    node.client.status().await.map_err(|error| {
+        Failure::outcome_unknown(format!(
+            "the node has accepted the command, but its status is unknown: {error}"
+        ))
+    })
+}
+
 pub async fn init(common: &Common, target: &Target) -> Result<()> {
     let node = Connection::open(target).await?;
     node.client.init().await?;
 
-    let status = node.client.status().await?;
+    let status = status_after_change(&node).await?;
     let id = status.number();
     let cluster = status.cluster();
     let line = format!("node {id} has created cluster {cluster}");
@@ -36,7 +45,7 @@ pub async fn confirm_move(common: &Common, target: &Target) -> Result<()> {
     let node = Connection::open(target).await?;
     node.client.confirm_move().await?;
 
-    let status = node.client.status().await?;
+    let status = status_after_change(&node).await?;
     let id = status.number();
     let address = &status.address;
     let line = format!("node {id} runs at {address}");
@@ -93,6 +102,14 @@ pub async fn remove(common: &Common, args: &MemberArgs) -> Result<()> {
         address,
         ..
     } = find_member(&view, &args.member)?;
+
+    // A removal concerns all stores with this id, which an address does not suggest.
+    if view.is_being_replaced(*id) && args.member != id.to_string() {
+        return Err(Failure::refused(format!(
+            "node {id} is being replaced; `raft-rocks-ctl remove {id}` removes both of its stores"
+        )));
+    }
+
     node.client.remove(*id).await?;
 
     let document = json!({ "id": id, "address": address, "removed": true });
@@ -118,7 +135,8 @@ pub async fn transfer(common: &Common, args: &MemberArgs) -> Result<()> {
 
     node.client.hand_over_to(*id).await?;
 
-    let term = node.client.status().await?.raft.unwrap_or_default().term;
+    let status = status_after_change(&node).await?;
+    let term = status.raft.unwrap_or_default().term;
     let document = json!({ "leader": id, "address": address, "term": term });
     let line = format!("node {id} at {address} is the leader in term {term}");
     report(common, &document, &line)

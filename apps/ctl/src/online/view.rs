@@ -27,6 +27,7 @@ impl View {
                 Phase::Moved => {
                     "the node has a new address; run `confirm-move` if its original is gone"
                 }
+                Phase::Stopped => "the node has stopped; its log has the cause",
                 _ => "the node has no cluster yet; run `init` for a new one, or `add` on a member",
             }));
         };
@@ -67,9 +68,20 @@ impl View {
         named.join(", ")
     }
 
-    pub fn is_removed(&self) -> bool {
+    /// Returns whether the node finds itself among the members. A joining node knows none yet.
+    pub fn is_listed(&self) -> bool {
         let mut members = self.status.members.iter();
-        !members.any(|member| member.raft_id == self.raft.id)
+        members.any(|member| member.raft_id == self.raft.id)
+    }
+
+    fn is_removed(&self) -> bool {
+        !self.is_listed() && self.status.phase() != Phase::Joining
+    }
+
+    /// Returns whether two members have this id, because one replaces the other.
+    pub fn is_being_replaced(&self, id: u64) -> bool {
+        let members = self.status.members.iter();
+        members.filter(|member| member.number == id).count() > 1
     }
 
     fn role_of(&self, member: &Member) -> &'static str {
@@ -200,5 +212,26 @@ fn role(raft: &RaftStatus) -> &'static str {
         Role::Candidate => "candidate",
         Role::Follower => "follower",
         _ => "learner",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn view_without_members(phase: Phase) -> View {
+        let mut status = StatusResponse::default();
+        status.set_phase(phase);
+        View {
+            status,
+            raft: RaftStatus::default(),
+            leader: None,
+        }
+    }
+
+    #[test]
+    fn joining_node_is_not_reported_as_removed() {
+        assert!(!view_without_members(Phase::Joining).is_removed());
+        assert!(view_without_members(Phase::Running).is_removed());
     }
 }

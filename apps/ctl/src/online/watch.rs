@@ -114,7 +114,7 @@ impl Watcher {
             let client = client.with_timeout(POLL_TIMEOUT);
             // A removed node may still run, but receives no changes.
             if let Ok(view) = View::fetch(&client, self.tls.as_ref()).await
-                && !view.is_removed()
+                && view.is_listed()
             {
                 self.client = client;
                 return Some(view);
@@ -154,18 +154,7 @@ impl Watcher {
             changes.push(leader_change(leader));
         }
 
-        let members = view.status.members.iter();
-        let current: BTreeMap<u64, MemberState> = members
-            .map(|member| {
-                let state = MemberState {
-                    address: member.address.clone(),
-                    is_voter: member.is_voter,
-                    lag: view.lag(member),
-                };
-                (member.number, state)
-            })
-            .collect();
-
+        let current = member_states(view);
         for (id, state) in &current {
             changes.extend(member_change(*id, self.members.get(id), state));
         }
@@ -175,7 +164,7 @@ impl Watcher {
             line: format!("node {id} has left"),
         }));
 
-        if !view.is_removed() {
+        if view.is_listed() {
             self.addresses = current
                 .values()
                 .map(|state| state.address.clone())
@@ -184,6 +173,22 @@ impl Watcher {
         self.members = current;
         changes
     }
+}
+
+/// Returns the members by id. A voter keeps its id until the learner that replaces it votes.
+fn member_states(view: &View) -> BTreeMap<u64, MemberState> {
+    let mut states = BTreeMap::new();
+    for member in &view.status.members {
+        if member.is_voter || !states.contains_key(&member.number) {
+            let state = MemberState {
+                address: member.address.clone(),
+                is_voter: member.is_voter,
+                lag: view.lag(member),
+            };
+            states.insert(member.number, state);
+        }
+    }
+    states
 }
 
 fn leader_change((leader, term): (u64, u64)) -> Change {
