@@ -8,6 +8,7 @@
 
 mod hidden;
 mod imports;
+mod ready;
 mod source;
 
 use std::collections::BTreeSet;
@@ -28,18 +29,9 @@ const LEVELS: [&str; 12] = [
 const RUNTIME_LEVELS: &str = "generated status error output net certs members options mailbox shared \
     calls worker service client missing_entries lifecycle node";
 
-/// The source folders of the driver and the server, each with its modules from the lowest to the
-/// highest.
-const CLUSTER_LEVELS: [(&str, &str); 2] = [
-    (
-        "cluster/driver/src",
-        "model metrics consensus options apply protocol replica host node recovery",
-    ),
-    (
-        "apps/server/src",
-        "hex kv settings telemetry service resp http store scrub start instance disk_stall certs cli testing",
-    ),
-];
+/// The modules of the server, from the lowest to the highest.
+const SERVER_LEVELS: &str = "hex kv settings status telemetry service resp http scrub start instance \
+    disk_stall certs cli testing";
 
 /// The paths that only some files of the engine may name: (path prefix, these files, reason).
 const RESERVED: [(&str, &[&str], &str); 2] = [
@@ -95,27 +87,29 @@ const FORBIDDEN: [(&str, &[&str], &str); 2] = [
         "the engine needs no runtime and no other crate of the workspace",
     ),
     (
-        "raft-rocks-driver",
-        &["raft-rocks-", "tonic", "axum", "hyper"],
-        "the driver knows no protocol",
+        "raft-rocks-grpc",
+        &["raft-rocks-", "axum", "redis"],
+        "the runtime needs only the engine, and knows no protocol of the server",
     ),
 ];
 
 /// The folders of the libraries and programs that users get in addition to the engine.
-const SHIPPED: [&str; 5] = [
-    "apps",
-    "crates",
-    "cluster/driver",
-    "cluster/grpc",
-    "apps/server",
-];
+const SHIPPED: [&str; 2] = ["apps", "crates"];
 
-/// The only packages outside `cluster/` that may depend on it.
-const STACK_USERS: [&str; 2] = ["raft-rocks-ctl", "raft-rocks-guide"];
+/// The folders of the test equipment.
+const EQUIPMENT: [&str; 5] = [
+    "apps/server/bench",
+    "apps/server/nemesis",
+    "benches",
+    "crates/conformance",
+    "testing",
+];
 
 /// A compiled unit of the workspace: a library, a program, a test.
 struct Target {
     package: String,
+    /// Cargo's name for the kind, such as `lib` or `test`.
+    kind: String,
     root: PathBuf,
 }
 
@@ -137,6 +131,7 @@ fn targets() -> Vec<Target> {
         let targets = package["targets"].as_array().unwrap().iter();
         targets.map(|target| Target {
             package: package["name"].as_str().unwrap().to_owned(),
+            kind: target["kind"][0].as_str().unwrap().to_owned(),
             root: target["src_path"].as_str().unwrap().into(),
         })
     });
@@ -286,13 +281,44 @@ fn engine_has_no_hidden_items_by_default() {
 }
 
 #[test]
-fn driver_and_server_import_downwards() {
-    for (source, levels) in CLUSTER_LEVELS {
-        let root = workspace().join(source).join("lib.rs");
-        let levels: Vec<&str> = levels.split(' ').collect();
-        let found = upward_imports(&Modules::read(&root, &text_of), &root, &levels);
-        assert!(found.is_empty(), "in {source}:\n{}", found.join("\n"));
+fn server_imports_downwards() {
+    let root = workspace().join("apps/server/src/lib.rs");
+    let levels = Vec::from_iter(SERVER_LEVELS.split(' '));
+
+    let found = upward_imports(&Modules::read(&root, &text_of), &root, &levels);
+    assert!(found.is_empty(), "\n{}", found.join("\n"));
+}
+
+/// Returns the file and line of each call of `RawNode::ready` in a crate.
+fn ready_calls(root: &Path, text_of: &dyn Fn(&Path) -> String) -> Vec<String> {
+    let mut places = Vec::new();
+    for module in Modules::read(root, text_of).iter() {
+        let file = module
+            .file
+            .strip_prefix(workspace())
+            .unwrap_or(&module.file);
+        for line in &module.source.ready_calls {
+            places.push(format!("{}:{line}", file.display()));
+        }
     }
+    places
+}
+
+/// The project has one Ready loop. Only examples, tests and the [`EQUIPMENT`] may have their own.
+#[test]
+fn only_the_node_calls_raw_node_ready() {
+    let mut places = Vec::new();
+    for target in targets() {
+        let path = target.root.strip_prefix(workspace()).unwrap();
+        let is_equipment = EQUIPMENT.iter().any(|folder| path.starts_with(folder));
+        if !is_equipment && target.kind != "example" && target.kind != "test" {
+            places.extend(ready_calls(&target.root, &text_of));
+        }
+    }
+    assert!(!places.is_empty(), "the node's own call was not found");
+
+    places.retain(|place| !place.starts_with("src/node/"));
+    assert_eq!(places, [""; 0], "only src/node calls RawNode::ready");
 }
 
 #[test]
@@ -320,33 +346,27 @@ fn crates_have_no_forbidden_dependencies() {
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
 
-/// Dependencies of tests and build scripts count too, because `make test` would compile them.
+/// The server is a test bed. Its folder also has its nemesis and its benchmark.
 #[test]
-fn only_the_tool_and_the_guide_depend_on_the_cluster_stack() {
-    let stack = workspace().join("cluster");
-    let is_in_stack = |path: &Value| {
+fn only_the_tests_of_the_tool_depend_on_the_server() {
+    let server = workspace().join("apps/server");
+    let is_in_server = |path: &Value| {
         path.as_str()
-            .is_some_and(|path| Path::new(path).starts_with(&stack))
+            .is_some_and(|path| Path::new(path).starts_with(&server))
     };
 
     let metadata = metadata();
-    let mut dependents = BTreeSet::new();
+    let mut dependents = Vec::new();
     for package in metadata["packages"].as_array().unwrap() {
-        let mut dependencies = package["dependencies"].as_array().unwrap().iter();
-        let uses_stack = dependencies.any(|dependency| {
-            is_in_stack(&dependency["path"])
-                || STACK_USERS.iter().any(|user| dependency["name"] == *user)
-        });
-        if uses_stack && !is_in_stack(&package["manifest_path"]) {
-            dependents.insert(package["name"].as_str().unwrap());
+        for dependency in package["dependencies"].as_array().unwrap() {
+            if is_in_server(&dependency["path"]) && !is_in_server(&package["manifest_path"]) {
+                let kind = dependency["kind"].as_str().unwrap_or("normal");
+                dependents.push((package["name"].as_str().unwrap(), kind));
+            }
         }
     }
 
-    assert_eq!(
-        dependents,
-        STACK_USERS.into(),
-        "the packages that depend on cluster/"
-    );
+    assert_eq!(dependents, [("raft-rocks-ctl", "dev")]);
 }
 
 /// An error of the engine tells its caller whether anything was written, which only the engine can
@@ -537,4 +557,32 @@ fn each_breach_of_the_runtime_is_found() {
             "net.rs:4: the runtime does not use the RawNode",
         ]
     );
+}
+
+/// Tests the checker itself. Each line of calls.rs has a call, and others.rs has none.
+#[test]
+fn each_form_of_a_call_of_ready_is_found() {
+    let files = in_memory(&[
+        ("lib.rs", "mod calls; mod others;"),
+        (
+            "calls.rs",
+            "fn method() { self.raw.ready(); }
+            fn path() { raft::RawNode::<S>::ready(&mut raw); }
+            fn qualified() { <RawNode<S>>::ready(&mut raw); }
+            fn value() { nodes.map(Alias::ready); }
+            fn method_in_macro() { select! { _ = tick => { raw.ready() } } }
+            fn path_in_macro() { dbg!(RawNode::<S>::ready(&mut raw)); }
+            macro_rules! take { ($raw:expr) => { $raw.ready() }; }
+            mod inner { fn method() { raw.ready(); } }",
+        ),
+        (
+            "others.rs",
+            "fn direct() { batch.ready(ready); std::future::ready(self.ready); }
+            fn in_macro() { dbg!(batch.ready(ready), future::ready(self.ready), task::ready!(x)); }
+            #[cfg(test)] mod tests { fn method() { raw.ready(); } }",
+        ),
+    ]);
+
+    let expected = Vec::from_iter((1..=8).map(|line| format!("calls.rs:{line}")));
+    assert_eq!(ready_calls(Path::new("lib.rs"), &files), expected);
 }

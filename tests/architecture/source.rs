@@ -7,6 +7,8 @@ use proc_macro2::{Span, TokenStream, TokenTree};
 use syn::visit::{self, Visit};
 use syn::{Attribute, ImplItem, Item, Meta, UseTree};
 
+use super::ready;
+
 /// A path as written, and its line.
 #[derive(PartialEq)]
 pub struct Name {
@@ -30,6 +32,8 @@ pub struct Source {
     pub names: Vec<Name>,
     /// The names of the called methods. Those within macro calls are among the `names`.
     pub methods: Vec<Name>,
+    /// The lines that may call `RawNode::ready`.
+    pub ready_calls: Vec<usize>,
     /// Traits implemented here.
     pub traits: Vec<Name>,
     /// The types and variants of struct expressions.
@@ -159,7 +163,13 @@ impl Visit<'_> for Source {
 
     fn visit_expr_method_call(&mut self, call: &syn::ExprMethodCall) {
         self.methods.push(name_of(&call.method.clone().into()));
+        self.ready_calls.extend(ready::in_method_call(call));
         visit::visit_expr_method_call(self, call);
+    }
+
+    fn visit_expr_path(&mut self, path: &syn::ExprPath) {
+        self.ready_calls.extend(ready::in_path(path));
+        visit::visit_expr_path(self, path);
     }
 
     fn visit_path(&mut self, path: &syn::Path) {
@@ -170,6 +180,8 @@ impl Visit<'_> for Source {
     fn visit_macro(&mut self, call: &syn::Macro) {
         self.visit_path(&call.path);
         self.add_tokens(call.tokens.clone());
+        self.ready_calls
+            .extend(ready::in_tokens(call.tokens.clone()));
     }
 
     // Neither `#[path]` nor `pub(in path)` is an import.
