@@ -52,11 +52,6 @@ impl RaftMachineStorage {
 }
 
 impl EntrySupplier {
-    /// Returns the id of the group.
-    pub fn group(&self) -> u64 {
-        self.group
-    }
-
     /// Returns the entries in `indexes` up to `bytes_max` bytes, but at least one, together with
     /// the term at the index `anchor`. Returns fewer if the log ends before or an entry is corrupt
     /// here too; `None` once the store is closed.
