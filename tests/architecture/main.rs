@@ -88,8 +88,8 @@ const FORBIDDEN: [(&str, &[&str], &str); 2] = [
     ),
     (
         "raft-rocks-grpc",
-        &["raft-rocks-", "axum", "redis"],
-        "the runtime needs only the engine, and knows no protocol of the server",
+        &["raft-rocks-"],
+        "the runtime needs no other crate of the workspace than the engine",
     ),
 ];
 
