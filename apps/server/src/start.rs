@@ -205,3 +205,26 @@ pub async fn warn_if_outgrown(node: Node<Machine>, config: Config) {
          empty directory could create a second cluster; list all nodes in --join"
     );
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_rocks::FsyncPolicy;
+
+    use super::*;
+    use crate::settings::config::Durability;
+
+    #[test]
+    fn durability_chooses_the_fsync_policy_of_the_store() {
+        let each_second = FsyncPolicy::Interval(Duration::from_secs(1));
+        let mut settings = Settings::load(Config::default()).unwrap();
+
+        for (durability, policy) in [
+            (Durability::Low, FsyncPolicy::Never),
+            (Durability::Medium, each_second),
+            (Durability::High, FsyncPolicy::Always),
+        ] {
+            settings.config.durability = durability;
+            assert_eq!(store_options(&settings).fsync, policy);
+        }
+    }
+}

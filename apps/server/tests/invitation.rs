@@ -128,3 +128,25 @@ async fn member_ignores_await_invitation_after_restart() {
     cluster.nodes.insert(2, back);
     cluster.shutdown().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn raftaddpeer_promotes_a_learner() {
+    let mut cluster = Cluster::of(1).await;
+    let waiting = Waiting::start(&cluster, 2).await;
+    let add = format!("RAFTADDPEER {}", waiting.peers);
+
+    let body = json!({ "address": waiting.peers, "voter": false });
+    let (status, answer) = post(cluster.url(1, "/cluster/members"), body).await;
+    assert_eq!(status, 200, "{answer}");
+    let id = waiting.joined(&mut cluster).await;
+    assert!(!is_voter(&cluster, id).await);
+
+    // The request can time out on a busy machine.
+    until("the promotion", async || {
+        let mut client = cluster.client(1).await;
+        client.try_run::<String>(&add).await.ok()?;
+        is_voter(&cluster, id).await.then_some(())
+    })
+    .await;
+    cluster.shutdown().await;
+}

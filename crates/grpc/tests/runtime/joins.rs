@@ -27,6 +27,17 @@ async fn joiner_at_a_members_address_waits_for_its_removal_and_gets_a_new_number
 }
 
 #[tokio::test]
+async fn joiner_whose_seed_is_a_follower_gets_a_number_and_a_vote() {
+    let mut cluster = steady(2).formed().await;
+    let options = cluster.bare_options(7).seeds([&cluster.addresses[&2]]);
+
+    let joiner = cluster.start_with(7, options).await;
+
+    let status = wait_for(&joiner, |status| status.voters() == [1, 2, 3]).await;
+    assert_eq!(status.number, Some(3));
+}
+
+#[tokio::test]
 async fn learner_votes_only_after_its_promotion() {
     let mut cluster = steady(1).formed().await;
     let learner = cluster.join_as_learner(2).await;
