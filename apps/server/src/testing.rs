@@ -14,7 +14,7 @@ use tracing_subscriber::filter::LevelFilter;
 
 pub use self::nodes::Nodes;
 pub use self::process::{Process, Signal, command};
-pub use self::servers::{Server, Servers};
+pub use self::servers::{Server, Servers, admin_client, until_response};
 use crate::instance::Instance;
 use crate::kv::FAMILY;
 use crate::settings::config::{Config, Durability, Settings};

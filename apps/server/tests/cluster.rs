@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use common::{Client, Cluster, Connect, until};
 use raft_rocks_grpc::certs::Authority;
-use raft_rocks_grpc::{AdminClient, Party, Tls};
+use raft_rocks_grpc::{Party, Tls};
 use raft_rocks_server::instance::Instance;
 use raft_rocks_server::service::address::client_address;
 use raft_rocks_server::settings::config::{Backend, ReadConsistency, Redirect};
+use raft_rocks_server::testing::admin_client;
 
 type Text = Option<String>;
 
@@ -132,12 +133,8 @@ async fn start_elsewhere(cluster: &mut Cluster, id: u64) {
     let peers = settings.config.peer_listen.clone();
     let moved = tokio::spawn(Instance::start(settings));
 
-    let connect = async || AdminClient::connect(&peers, None).await.ok();
-    until("the peer port", connect)
-        .await
-        .confirm_move()
-        .await
-        .unwrap();
+    let operator = admin_client(&peers, None).await.unwrap();
+    operator.confirm_move().await.unwrap();
     cluster.nodes.insert(id, moved.await.unwrap().unwrap());
 
     until("readiness", || async {

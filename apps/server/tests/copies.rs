@@ -6,10 +6,9 @@
 )]
 
 use std::path::PathBuf;
-use std::process::Command;
 
 use raft_rocks_server::testing::{Server, command, free_address};
-use raft_rocks_testkit::scratch;
+use raft_rocks_testkit::{copy_dir, scratch};
 
 /// The directories and peer addresses of three servers.
 struct Site {
@@ -63,11 +62,7 @@ fn copies_and_originals_keep_their_own_writes() {
     assert_only_keys(&originals, &["common"]);
 
     originals.iter_mut().for_each(|server| server.kill());
-    let copied = Command::new("cp")
-        .arg("-R")
-        .args([&production.dir, &staging.dir])
-        .status();
-    assert!(copied.unwrap().success());
+    copy_dir(&production.dir, &staging.dir).unwrap();
     let originals = Vec::from([1, 2, 3].map(|id| production.start(id, &[])));
 
     let mut copies = Vec::new();

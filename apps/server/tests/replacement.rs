@@ -10,13 +10,22 @@ mod common;
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::Command;
 
-use common::{Cluster, Table};
+use common::{Cluster, Server};
 use raft_rocks_server::instance::Instance;
 use raft_rocks_server::testing::change_value;
+use raft_rocks_testkit::copy_dir;
 
 const REMEDY: &str = "move the directory aside";
+
+/// The content of an SST file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Table {
+    /// The entries of the Raft log.
+    Log,
+    /// The data of the state machine.
+    Data,
+}
 
 /// Corrupts the largest table of the log, or of the data.
 fn corrupt_table(dir: &Path, kind: Table) {
@@ -111,8 +120,7 @@ fn older_copy_of_a_replaced_store_does_not_continue_alone() {
 
     let dir = cluster.nodes[2].dir.clone();
     let copy = dir.with_extension("copy");
-    let copied = Command::new("cp").arg("-r").args([&dir, &copy]).status();
-    assert!(copied.unwrap().success());
+    copy_dir(&dir, &copy).unwrap();
     cluster.replace(2);
     cluster.assert_serving();
 

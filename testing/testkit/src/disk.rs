@@ -140,7 +140,7 @@ impl Disk {
     ///
     /// Names what the machine lacks: root, loop devices, or the tools.
     pub fn new(system: FileSystem, bytes: u64) -> Result<Disk, String> {
-        Disk::new_in(&default_dir(), system, bytes)
+        Disk::new_in(&crate::scratch::memory_dir(), system, bytes)
     }
 
     /// Creates and mounts a file system, with its image and mount point below `parent`.
@@ -158,7 +158,7 @@ impl Disk {
     ///
     /// As [`Disk::new`].
     pub fn with_power_switch(system: FileSystem, bytes: u64) -> Result<Disk, String> {
-        let mut disk = Disk::unmounted(&default_dir())?;
+        let mut disk = Disk::unmounted(&crate::scratch::memory_dir())?;
 
         // btrfs has no ioctl for a shutdown before Linux 6.19, so `cut` copies its image.
         if system == FileSystem::Btrfs {
@@ -201,7 +201,7 @@ impl Disk {
     ///
     /// Names what the machine lacks: root.
     pub fn tmpfs(bytes: u64) -> Result<Disk, String> {
-        Disk::tmpfs_in(&default_dir(), bytes)
+        Disk::tmpfs_in(&crate::scratch::memory_dir(), bytes)
     }
 
     /// Mounts a file system in memory below `parent`.
@@ -220,7 +220,7 @@ impl Disk {
 
     /// Mounts a copy of the image, as a snapshot of a volume would be.
     pub fn snapshot(&mut self) -> Result<Disk, String> {
-        let mut copy = Disk::unmounted(&default_dir())?;
+        let mut copy = Disk::unmounted(&crate::scratch::memory_dir())?;
         copy.system = self.system;
         self.unmount()?;
         std::fs::copy(self.image(), copy.image()).map_err(|e| e.to_string())?;
@@ -405,16 +405,6 @@ impl Drop for Disk {
             eprintln!("{e}; detaching instead");
             let _ = run(Command::new("umount").arg("--lazy").arg(self.mount_point()));
         }
-    }
-}
-
-/// Returns the directory for images, which is in memory if possible.
-fn default_dir() -> PathBuf {
-    let memory = PathBuf::from("/dev/shm");
-    if memory.is_dir() {
-        memory
-    } else {
-        std::env::temp_dir()
     }
 }
 

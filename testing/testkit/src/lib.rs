@@ -20,5 +20,5 @@ pub use corruption::Corruption;
 pub use foreign::assert_durable_node_refuses;
 pub use full_wal::fail_wal_writes;
 pub use records::{GROUP_ZERO_FAMILY, Records, SEGMENT_FAMILY, tamper};
-pub use scratch::{scratch, small_files};
+pub use scratch::{copy_dir, memory_dir, scratch, small_files};
 pub use wait::{DEADLINE, TimedOut, try_until, until, until_blocking};

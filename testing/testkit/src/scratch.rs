@@ -1,8 +1,9 @@
 //! Directories for tests that write much and sync often.
 
 use std::cell::RefCell;
+use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use raft_rocks::StoreOptions;
@@ -39,7 +40,7 @@ impl CloseGuard {
     /// Returns whether this process holds the lock file of a store in one of the deleted
     /// directories. A store closes that file after RocksDB.
     fn is_any_open(&self) -> bool {
-        let Ok(descriptors) = std::fs::read_dir("/proc/self/fd") else {
+        let Ok(descriptors) = fs::read_dir("/proc/self/fd") else {
             return false;
         };
 
@@ -69,4 +70,39 @@ pub fn small_files() -> StoreOptions {
     options.reserve_bytes = Some(0);
     options.memtable_bytes = Some(4 << 20);
     options
+}
+
+/// Returns a parent for temporary directories, which is in memory if possible.
+pub fn memory_dir() -> PathBuf {
+    let memory = PathBuf::from("/dev/shm");
+    if memory.is_dir() {
+        memory
+    } else {
+        std::env::temp_dir()
+    }
+}
+
+/// Copies a directory. Files that disappear meanwhile are left out.
+///
+/// # Errors
+/// A file cannot be read or written.
+pub fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let from = entry.path();
+        let to = to.join(entry.file_name());
+
+        let copied = if entry.file_type()?.is_dir() {
+            copy_dir(&from, &to)
+        } else {
+            fs::copy(from, to).map(drop)
+        };
+        if let Err(error) = copied
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            return Err(error);
+        }
+    }
+    Ok(())
 }

@@ -8,12 +8,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use raft_rocks_testkit::try_until;
 use raft_storage_conformance::linearizability::{Operation, Verdict, check_within};
 use redis::aio::MultiplexedConnection;
 
+use crate::admin;
 use crate::history::{Action, Outcome, Recorder, State};
 use crate::load::{is_cumulative, key_name};
-use crate::{admin, until};
 
 /// Limit of the search for an order; beyond it a key is undecided.
 const CONFIGURATIONS_MAX: usize = 2_000_000;
@@ -99,7 +100,7 @@ pub fn describe(operation: &Operation<Action>) -> String {
 
 async fn connect(node: SocketAddr) -> Result<MultiplexedConnection> {
     let connected = || async { admin::connect(node, REQUEST_TIMEOUT).await.ok() };
-    Ok(until("the node accepts a connection", connected).await?)
+    Ok(try_until("the node accepts a connection", connected).await?)
 }
 
 /// Reads every key of the history from a node, as further operations of the history. Returns

@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use raft_rocks_grpc::AdminClient;
+use raft_rocks_server::testing::admin_client;
+use raft_rocks_testkit::try_until;
 use tempfile::TempDir;
 
 use crate::admin::{Stats, StatsClient};
@@ -19,7 +21,6 @@ use crate::node::{Addresses, Flags, Node};
 use crate::process::{Process, Program};
 use crate::proxy::Network;
 use crate::shim::Shim;
-use crate::{TIMEOUT, until};
 
 /// The number of entries by which the commit index of a healthy node may be behind the leader's.
 const COMMIT_LAG_MAX: u64 = 50;
@@ -163,10 +164,7 @@ impl Cluster {
     /// The node did not respond in time.
     pub async fn admin_client(&self, at: usize) -> Result<AdminClient> {
         let address = self.node(at)?.addresses.peer.to_string();
-        let connect = || async { AdminClient::connect(&address, None).await.ok() };
-        Ok(until("the node listens", connect)
-            .await?
-            .with_timeout(TIMEOUT))
+        Ok(admin_client(&address, None).await?)
     }
 
     /// Waits until a node has exited by itself, and returns its last line.
@@ -174,10 +172,7 @@ impl Cluster {
     /// # Errors
     /// The node did not exit in time.
     pub async fn wait_for_exit(&mut self, at: usize) -> Result<String> {
-        Ok(until("the node exits", || {
-            std::future::ready(self.take_exited(at))
-        })
-        .await?)
+        Ok(try_until("the node exits", async || self.take_exited(at)).await?)
     }
 
     /// Returns the lines in which leaders have reported replicas with other changes than theirs.
@@ -278,6 +273,18 @@ impl Cluster {
         stats
     }
 
+    /// Returns the Raft id of a node, which identifies its store.
+    ///
+    /// # Errors
+    /// The node does not respond.
+    pub async fn raft_id(&self, at: usize) -> Result<u64> {
+        let stats = self
+            .stats_client
+            .stats(self.node(at)?.addresses.client)
+            .await;
+        Ok(stats.context("the node does not respond")?.raft_id)
+    }
+
     /// Returns the leader of the highest term if a majority of the voters knows it.
     pub async fn current_leader(&self) -> Option<usize> {
         let stats = self.stats().await;
@@ -292,7 +299,7 @@ impl Cluster {
     /// # Errors
     /// There was none in time.
     pub async fn leader(&self) -> Result<usize> {
-        Ok(until("a majority knows the leader", || self.current_leader()).await?)
+        Ok(try_until("a majority knows the leader", || self.current_leader()).await?)
     }
 
     /// Waits for a leader other than `old`.
@@ -301,7 +308,7 @@ impl Cluster {
     /// There was none in time.
     pub async fn leader_other_than(&self, old: usize) -> Result<usize> {
         let other = || async { self.current_leader().await.filter(|leader| *leader != old) };
-        Ok(until("another leader is elected", other).await?)
+        Ok(try_until("another leader is elected", other).await?)
     }
 
     /// Waits until all nodes run, are voters, and have applied all committed entries.
@@ -310,7 +317,7 @@ impl Cluster {
     /// They were not in time; the error has the statistics of the nodes.
     pub async fn wait_until_healthy(&mut self) -> Result<()> {
         let count = self.nodes.len();
-        let healthy = until("all nodes are voters and up to date", || async {
+        let healthy = try_until("all nodes are voters and up to date", || async {
             is_healthy(&self.stats().await, count).then_some(())
         });
         if let Err(e) = healthy.await {

@@ -18,6 +18,8 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use fastrand::Rng;
 use parking_lot::Mutex;
+use raft_rocks_testkit::environment::{rng_of_case, seed_or_random};
+use raft_rocks_testkit::{memory_dir, scratch};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -79,7 +81,6 @@ pub async fn cases(arguments: &Arguments) -> Result<Table> {
     ensure!(arguments.cases > 0, "--cases must be at least 1");
     ensure!(arguments.clusters > 0, "--clusters must be at least 1");
     let run = Arc::new(Run::new(arguments)?);
-    println!("seed {}", run.seed);
 
     let mut workers = JoinSet::new();
     for _ in 0..arguments.clusters {
@@ -105,7 +106,7 @@ pub async fn cases(arguments: &Arguments) -> Result<Table> {
 /// # Errors
 /// The cluster does not start.
 pub async fn finds_rollback(seed: u64) -> Result<bool> {
-    let home = raft_rocks_testkit::scratch()?;
+    let home = scratch()?;
     let mut subject = Subject::start(&Program::Here, home.path(), &flags(0)).await?;
     let found = subject.finds_rollback(&mut Rng::with_seed(seed)).await;
     subject.end().await;
@@ -148,17 +149,11 @@ impl Run {
             (Some(program), true) => Program::File(program.clone()),
             (None, true) => Program::File(std::env::current_exe()?),
         };
-        let memory = PathBuf::from("/dev/shm");
-        let dir = if memory.is_dir() {
-            memory
-        } else {
-            std::env::temp_dir()
-        };
 
         Ok(Run {
-            seed: arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32)),
+            seed: seed_or_random(arguments.seed),
             program,
-            dir: arguments.dir.clone().unwrap_or(dir),
+            dir: arguments.dir.clone().unwrap_or_else(memory_dir),
             begun: Instant::now(),
             state: Mutex::new(State {
                 table: Table::default(),
@@ -210,7 +205,7 @@ impl Run {
                 None => self.start(cluster).await?,
             };
 
-            let mut rng = Rng::with_seed(self.seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+            let mut rng = rng_of_case(self.seed, number);
             let case = current.run(&mut rng).await;
             let has_failed = matches!(case.end, End::Refused(_) | End::Silent(_));
             self.report(number, &case);

@@ -8,15 +8,17 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use fastrand::Rng;
 use indicatif::{ProgressBar, ProgressStyle};
+use raft_rocks_testkit::environment::seed_or_random;
+use raft_rocks_testkit::try_until;
 use serde_json::json;
 
+use crate::admin;
 use crate::checker::{Findings, check};
 use crate::cluster::{Cluster, Preload};
 use crate::load::{Load, Plan};
 use crate::node::Flags;
 use crate::process::Program;
 use crate::proxy::{Rule, between};
-use crate::{admin, until};
 
 /// An election takes 10 to 20 ticks.
 const TICK_MS: u64 = 50;
@@ -56,8 +58,7 @@ async fn run(arguments: &Arguments) -> Result<bool> {
     // After an error the summary of an earlier run would be misleading.
     drop(std::fs::remove_file(&summary_path));
 
-    let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
-    println!("seed {seed}");
+    let seed = seed_or_random(arguments.seed);
     let begun = Instant::now();
     let mut demo = Demo::start(arguments, seed).await?;
     let result = match demo.inject_faults().await {
@@ -268,7 +269,7 @@ impl Demo {
             let first = stats.iter().map(|(_, stats)| stats.first).min()?;
             (first > KEEP_ENTRIES).then_some(first)
         };
-        Ok(until("all logs are compacted", compacted).await?)
+        Ok(try_until("all logs are compacted", compacted).await?)
     }
 
     async fn finish(&mut self) -> Result<(Summary, Findings)> {

@@ -50,7 +50,7 @@ pub enum Kind {
     SlowDisk,
     /// The leader's syncs never return, and another node takes over.
     HangingDisk,
-    /// The disk of a node is full; the node stops and restarts when there is space.
+    /// The disk of a node is full; the node exits, and the operator restarts it with space.
     FullDisk,
     /// The same with a quota, which the free space does not show.
     Quota,
@@ -172,7 +172,7 @@ impl Injector<'_> {
             Kind::Corruption => self.corrupt_store().await,
             Kind::Clock => self.shift_clock().await,
             Kind::Members => self.replace_member().await,
-            Kind::Move => self.move_nodes().await,
+            Kind::Move => self.move_node().await,
             Kind::Transfer => self.transfer_leadership().await,
             Kind::Rolling => self.restart_one_by_one().await,
             Kind::RollingFlags => self.restart_with_other_flags().await,

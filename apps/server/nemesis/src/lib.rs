@@ -25,5 +25,3 @@ pub mod proxy;
 pub mod report;
 pub mod run;
 pub mod shim;
-
-pub use raft_rocks_testkit::{DEADLINE as TIMEOUT, try_until as until};

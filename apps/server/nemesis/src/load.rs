@@ -15,6 +15,7 @@ use fastrand::Rng;
 use parking_lot::RwLock;
 use raft_rocks_server::resp::LEADER_UNKNOWN;
 use raft_rocks_server::service::frontend::FrontendError;
+use raft_rocks_testkit::try_until;
 use redis::aio::MultiplexedConnection;
 use redis::{ErrorKind, RedisError, Value};
 use tokio::task::JoinSet;
@@ -22,7 +23,6 @@ use tokio::task::JoinSet;
 use crate::admin;
 use crate::expiry::Interval;
 use crate::history::{Action, Outcome, Recorder, State};
-use crate::until;
 
 /// The number of keys in use at a time. The first two are registers, the next two are sums, and the
 /// last one is a list.
@@ -100,7 +100,7 @@ impl Load {
     pub async fn wait_for_acknowledged(&self, count: u64) -> Result<()> {
         let goal = self.recorder.acknowledged() + count;
         let reached = || async { (self.recorder.acknowledged() >= goal).then_some(()) };
-        let waited = until("the cluster acknowledges operations", reached).await;
+        let waited = try_until("the cluster acknowledges operations", reached).await;
         waited.with_context(|| format!("{:?}", self.recorder.counts()))
     }
 

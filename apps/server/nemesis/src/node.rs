@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args as _, FromArgMatches as _};
 use raft_rocks_server::settings::config::{self, Config, Settings};
-use raft_rocks_server::testing::{command, free_address};
+use raft_rocks_server::testing::command;
+use raft_rocks_testkit::free_address;
 
 use crate::process::{Process, Program};
 use crate::shim::{Control, Shim};

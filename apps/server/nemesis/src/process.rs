@@ -19,9 +19,8 @@ use anyhow::{Context as _, Result, bail};
 use raft_rocks_server::cli::{Stop, run_until};
 use raft_rocks_server::settings::config::Settings;
 use raft_rocks_server::testing::Signal;
+use raft_rocks_testkit::try_until;
 use tokio::sync::{oneshot, watch};
-
-use crate::{TIMEOUT, until};
 
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -171,15 +170,9 @@ impl Process {
     /// Waits until the process exits by itself.
     ///
     /// # Errors
-    /// The process did not exit within [`TIMEOUT`].
+    /// The process did not exit in time.
     pub async fn wait(mut self) -> Result<ExitStatus> {
-        if let Kind::Task { ended, .. } = &mut self.0 {
-            let status = tokio::time::timeout(TIMEOUT, ended.wait_for(Option::is_some)).await?;
-            let status = status.ok().and_then(|status| *status);
-            return status.context("a node has panicked");
-        }
-        let exited = || std::future::ready(self.exit_status());
-        Ok(until("the node exits", exited).await?)
+        Ok(try_until("the node exits", async || self.exit_status()).await?)
     }
 
     /// Returns the exit status of a process that has exited by itself.

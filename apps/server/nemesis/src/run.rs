@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use fastrand::Rng;
 use indicatif::{ProgressBar, ProgressStyle};
+use raft_rocks_testkit::environment::{rng_of_case, seed_or_random};
 use raft_storage_conformance::linearizability::Operation;
 
 use crate::checker::{check, describe};
@@ -112,8 +113,7 @@ pub async fn histories(arguments: &Arguments) -> Result<Report> {
     }
 
     std::fs::create_dir_all(&arguments.out).context("creating the output directory")?;
-    let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..1 << 32));
-    println!("seed {seed}");
+    let seed = seed_or_random(arguments.seed);
 
     let program = match &arguments.program {
         Some(program) => program.clone(),
@@ -285,7 +285,7 @@ impl Run {
             Err(e) => return vec![format!("starting {size} nodes: {e:#}")],
         };
 
-        let mut rng = Rng::with_seed(self.seed ^ number.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut rng = rng_of_case(self.seed, number);
         let clients = Plan {
             prefix: format!("h{number}"),
             clients: CLIENTS,

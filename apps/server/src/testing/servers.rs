@@ -2,14 +2,14 @@
 #![expect(clippy::expect_used, reason = "for tests, which may panic")]
 
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_rocks_grpc::{AdminClient, Tls};
-use raft_rocks_testkit::{DEADLINE, until_blocking};
+use raft_rocks_testkit::{DEADLINE, TimedOut, try_until, until_blocking};
 use tempfile::TempDir;
 
 use super::process::{Process, command};
@@ -29,6 +29,28 @@ fn free_address() -> String {
     raft_rocks_testkit::free_address()
         .expect("a free port")
         .to_string()
+}
+
+/// Connects to the peer port of a node that may still be starting, as an operator does.
+///
+/// # Errors
+/// The node did not listen in time.
+pub async fn admin_client(address: &str, tls: Option<&Tls>) -> Result<AdminClient, TimedOut> {
+    let connect = async || AdminClient::connect(address, tls).await.ok();
+    let client = try_until("the peer port", connect).await?;
+    Ok(client.with_timeout(DEADLINE))
+}
+
+/// Repeats an HTTP request, such as `GET /readyz`, until its response has this status and text.
+pub fn until_response(http: SocketAddr, request: &str, status: &str, text: &str) {
+    until_blocking(&format!("{status} for {request}"), || {
+        let mut stream = TcpStream::connect(http).ok()?;
+        let mut response = String::new();
+        let request = format!("{request} HTTP/1.0\r\nHost: {http}\r\nContent-Length: 0\r\n\r\n");
+        stream.write_all(request.as_bytes()).ok()?;
+        stream.read_to_string(&mut response).ok()?;
+        (response.split(' ').nth(1) == Some(status) && response.contains(text)).then_some(())
+    });
 }
 
 impl Server {
@@ -91,13 +113,18 @@ impl Server {
         call: impl AsyncFn(AdminClient) -> raft_rocks_grpc::Result<()>,
     ) {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        let connect = || {
-            runtime
-                .block_on(AdminClient::connect(&self.peers, tls))
-                .ok()
-        };
-        let client = until_blocking("the peer port", connect).with_timeout(DEADLINE);
+        let client = runtime
+            .block_on(admin_client(&self.peers, tls))
+            .expect("a node");
         runtime.block_on(call(client)).expect("an accepted call");
+    }
+
+    /// Waits until the node knows so many voters, and no learner.
+    pub fn until_voters(&self, count: usize) {
+        let members = format!("voters\r\n$1\r\n{count}\r\n$8\r\nlearners\r\n$1\r\n0\r\n");
+        until_blocking(&format!("{count} voters"), || {
+            self.ask("RAFTSTATS")?.contains(&members).then_some(())
+        });
     }
 
     /// Repeats a command until its reply is `expected`.
@@ -175,11 +202,7 @@ impl Servers {
 
     /// Adds a node that has joined, and waits for its promotion.
     pub fn add_voter(&mut self, node: Server) {
-        let voters = self.nodes.len() + 1;
-        let voters = format!("$6\r\nvoters\r\n$1\r\n{voters}\r\n");
-        until_blocking("a promotion", || {
-            node.ask("RAFTSTATS")?.contains(&voters).then_some(())
-        });
+        node.until_voters(self.nodes.len() + 1);
         self.nodes.push(node);
     }
 
@@ -199,13 +222,7 @@ impl Servers {
         let node = self.nodes.get_mut(at).expect("a node");
         std::fs::remove_dir_all(&node.dir).expect("a directory");
         *node = Server::start_at(&mut command, &node.dir, &node.clients, &node.peers);
-
-        until_blocking("the replacement", || {
-            let stats = node.ask("RAFTSTATS")?;
-            stats
-                .contains("voters\r\n$1\r\n3\r\n$8\r\nlearners\r\n$1\r\n0\r\n")
-                .then_some(())
-        });
+        node.until_voters(3);
     }
 
     /// Returns the first node.

@@ -29,15 +29,6 @@ pub fn free_address() -> String {
     raft_rocks_testkit::free_address().unwrap().to_string()
 }
 
-/// The content of an SST file.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Table {
-    /// The entries of the Raft log.
-    Log,
-    /// The data of the state machine.
-    Data,
-}
-
 /// Checks a time to live that was set after `start`. It shrinks while the test runs, and `TTL`
 /// rounds it to seconds.
 #[track_caller]

@@ -14,8 +14,9 @@ use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 use super::trace::{self, Event, Image};
-use super::{FileSystem, default_dir, require_root, unmount, write_back_some};
+use super::{FileSystem, require_root, unmount, write_back_some};
 use crate::environment::skip;
+use crate::scratch::memory_dir;
 
 /// The block size of the file systems.
 pub const BLOCK_BYTES: u64 = 4096;
@@ -160,7 +161,7 @@ struct MemoryDir(TempDir);
 
 impl MemoryDir {
     fn new() -> io::Result<MemoryDir> {
-        let dir = TempDir::with_prefix_in("cache-disk-", default_dir())?;
+        let dir = TempDir::with_prefix_in("cache-disk-", memory_dir())?;
         mount("tmpfs", Path::new("tmpfs"), dir.path())?;
         Ok(MemoryDir(dir))
     }

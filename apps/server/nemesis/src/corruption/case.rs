@@ -8,14 +8,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use fastrand::Rng;
+use raft_rocks_testkit::{copy_dir, try_until};
 
-use super::files::{self, Strike, strike};
+use super::files::{Strike, strike};
 use super::keys::{Difference, Keys};
-use crate::TIMEOUT;
 use crate::admin::Stats;
 use crate::cluster::{Cluster, Preload, is_healthy};
 use crate::node::Flags;
@@ -25,8 +24,6 @@ use crate::process::Program;
 const NODES: usize = 3;
 /// One of so many cases replaces a file by an older copy.
 const OLDER_COPY_ONE_IN: u8 = 6;
-/// Time between two looks at the nodes.
-const PAUSE: Duration = Duration::from_millis(25);
 
 /// When a node is corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,7 +41,7 @@ pub enum Moment {
 pub enum End {
     /// The node kept its store, which has all data.
     Harmless,
-    /// The node has replaced its store and is a voter with all data.
+    /// The operator has replaced the store, and the node is a voter with all data.
     Healed,
     /// The node did not return. Contains the last errors.
     Refused(String),
@@ -182,7 +179,7 @@ impl Subject {
             self.cluster.terminate(at).await?;
             let dir = self.cluster.node(at)?.dir().to_owned();
             std::fs::remove_dir_all(&dir)?;
-            files::copy(&self.copy_of(at), &dir)?;
+            copy_dir(&self.copy_of(at), &dir)?;
         }
 
         self.cluster.restart_all()?;
@@ -217,14 +214,10 @@ impl Subject {
 
     /// Returns the Raft id of a node, which identifies its store.
     async fn raft_id(&mut self, at: usize) -> Result<u64> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let stats = self.cluster.stats().await;
-            if let Some((_, stats)) = stats.iter().find(|(node, _)| *node == at) {
-                return Ok(stats.raft_id);
-            }
-            self.pause(deadline, "the node responds").await?;
-        }
+        self.retry("the node responds", async |subject| {
+            subject.cluster.raft_id(at).await
+        })
+        .await
     }
 
     /// Returns a copy of the node's directory from before its last writes.
@@ -250,7 +243,7 @@ impl Subject {
         if copy.exists() {
             std::fs::remove_dir_all(&copy).context("deleting an older copy")?;
         }
-        files::copy(self.cluster.node(at)?.dir(), &copy).context("copying a node's directory")
+        copy_dir(self.cluster.node(at)?.dir(), &copy).context("copying a node's directory")
     }
 
     async fn stop(&mut self, at: usize, how: Moment) -> Result<()> {
@@ -270,49 +263,40 @@ impl Subject {
 
     /// Writes keys through a node or, if that fails, through the next ones.
     async fn write(&mut self, first: usize, rng: &mut Rng) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
         let mut at = first;
-        loop {
-            let node = self.cluster.node(at % NODES)?;
-            if node.is_up() {
-                match self.keys.write(node.addresses.client, rng).await {
-                    Ok(()) => return Ok(()),
-                    Err(e) => self.pause(deadline, &format!("a write: {e}")).await?,
-                }
-            }
+        self.retry("a write", async |subject| {
+            let node = subject.cluster.node(at % NODES)?;
             at += 1;
-        }
+
+            ensure!(node.is_up(), "node {} is stopped", node.number);
+            Ok(subject.keys.write(node.addresses.client, rng).await?)
+        })
+        .await
     }
 
-    /// Compares the keys on a node, which may replace its store meanwhile.
+    /// Compares the keys on a node, whose store may be replaced meanwhile.
     async fn compare(&mut self, at: usize) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let client = self.cluster.node(at % NODES)?.addresses.client;
-            match self.keys.compare(client).await {
-                Ok(()) => return Ok(()),
+        self.retry("a read", async |subject| {
+            let node = subject.cluster.node(at % NODES)?;
+            match subject.keys.compare(node.addresses.client).await {
+                Ok(()) => Ok(()),
                 Err(Difference::Wrong(text)) => {
-                    let text = format!("node {}: {text}", at % NODES + 1);
-                    return Err(Violation(text).into());
+                    Err(Violation(format!("node {}: {text}", node.number)).into())
                 }
-                Err(Difference::Failed(e)) => {
-                    self.pause(deadline, &format!("a read: {e}")).await?;
-                }
+                Err(Difference::Failed(e)) => Err(e.into()),
             }
-        }
+        })
+        .await
     }
 
     async fn wait_until_healthy(&mut self) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let stats = self.cluster.stats().await;
-            self.check_leaders(&stats)?;
-            if is_healthy(&stats, NODES) {
-                return Ok(());
-            }
-            let condition = format!("all nodes are voters: {stats:?}");
-            self.pause(deadline, &condition).await?;
-        }
+        self.retry("all nodes are voters", async |subject| {
+            let stats = subject.cluster.stats().await;
+            subject.check_leaders(&stats)?;
+            ensure!(is_healthy(&stats, NODES), "{stats:?}");
+            Ok(())
+        })
+        .await
     }
 
     fn check_leaders(&mut self, stats: &[(usize, Stats)]) -> Result<()> {
@@ -328,17 +312,33 @@ impl Subject {
         Ok(())
     }
 
-    /// Replaces the store of a corrupt node that has exited, and pauses unless the time is over.
-    async fn pause(&mut self, deadline: Instant, condition: &str) -> Result<()> {
-        anyhow::ensure!(Instant::now() < deadline, "timed out: {condition}");
+    /// Repeats a step until it succeeds or finds a [`Violation`], and plays the operator meanwhile.
+    async fn retry<T>(
+        &mut self,
+        goal: &str,
+        mut step: impl AsyncFnMut(&mut Self) -> Result<T>,
+    ) -> Result<T> {
+        let mut last_error = String::new();
+        let ended = try_until(goal, async || match step(self).await {
+            Err(e) if !e.is::<Violation>() => {
+                last_error = format!("{e:#}");
+                self.replace_exited_store().err().map(Err)
+            }
+            result => Some(result),
+        })
+        .await;
+        ended.map_err(|timed_out| anyhow!("{timed_out}: {last_error}"))?
+    }
+
+    /// Replaces the store of a corrupt node that has exited.
+    fn replace_exited_store(&mut self) -> Result<()> {
         for at in 0..NODES {
             if let Some(exit) = self.cluster.take_exited(at) {
                 self.exits.push(exit);
-                anyhow::ensure!(self.suspect == Some(at), "an intact node has exited");
+                ensure!(self.suspect == Some(at), "an intact node has exited");
                 self.cluster.replace_store(at)?;
             }
         }
-        tokio::time::sleep(PAUSE).await;
         Ok(())
     }
 }

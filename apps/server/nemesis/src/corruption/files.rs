@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use fastrand::Rng;
-use raft_rocks_testkit::Corruption;
+use raft_rocks_testkit::{Corruption, copy_dir};
 
 /// Attempts to corrupt a file. A file can be empty, or disappear while the node runs.
 const ATTEMPTS_MAX: usize = 1_000;
@@ -117,7 +117,7 @@ fn try_strike(
         }
         Some(older) if is_directory => {
             remove_dir(&to)?;
-            copy(&older.join(path), &to)?;
+            copy_dir(&older.join(path), &to)?;
             ("OlderCopy".to_owned(), Some("whole".to_owned()))
         }
         Some(older) => {
@@ -170,31 +170,6 @@ fn kind(path: &Path) -> String {
             name.trim_end_matches(['-', '.']).to_owned()
         }
     }
-}
-
-/// Copies a directory. Files that disappear meanwhile are left out.
-///
-/// # Errors
-/// A file cannot be read or written.
-pub fn copy(from: &Path, to: &Path) -> io::Result<()> {
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let from = entry.path();
-        let to = to.join(entry.file_name());
-
-        let copied = if entry.file_type()?.is_dir() {
-            copy(&from, &to)
-        } else {
-            fs::copy(from, to).map(drop)
-        };
-        if let Err(error) = copied
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            return Err(error);
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -1,18 +1,18 @@
 //! Corrupt and lost files. The node exits, and the operator starts it with an empty directory.
 
 use anyhow::{Context as _, Result};
+use raft_rocks_testkit::try_until;
 
 use super::Injector;
 use crate::admin;
 use crate::corruption::strike_data;
-use crate::until;
 
 impl Injector<'_> {
-    /// Corrupts the files of a node after `kill -9`. Returns whether the node has replaced
-    /// its store: some parts of files contain nothing that it needs.
+    /// Corrupts the files of a node after `kill -9`. Returns whether its store had to be
+    /// replaced: some parts of files contain nothing that it needs.
     pub(super) async fn corrupt_store(&mut self) -> Result<bool> {
         let at = self.leader_or_any().await?;
-        let before = self.raft_id_of(at).await?;
+        let before = self.cluster.raft_id(at).await?;
 
         self.cluster.kill(at).await?;
         let strike = strike_data(self.cluster.node(at)?.dir(), self.rng)?;
@@ -23,14 +23,14 @@ impl Injector<'_> {
         scrubbed.with_context(|| strike.to_string())?;
         let healthy = self.cluster.wait_until_healthy().await;
         healthy.with_context(|| strike.to_string())?;
-        Ok(self.raft_id_of(at).await? != before)
+        Ok(self.cluster.raft_id(at).await? != before)
     }
 
     /// Waits until a restarted node has read its whole store and knows of no corruption, which
     /// would otherwise appear during a later fault. Replaces the store if the node exits instead.
     async fn wait_for_scrub(&mut self, at: usize) -> Result<()> {
         let address = self.cluster.node(at)?.addresses.http;
-        let scrubbed = until("the node has checked its store", async || {
+        let scrubbed = try_until("the node has checked its store", async || {
             if self.cluster.take_exited(at).is_some() {
                 return Some(self.cluster.replace_store(at));
             }
@@ -42,11 +42,5 @@ impl Injector<'_> {
             is_intact.then_some(Ok(()))
         });
         scrubbed.await?
-    }
-
-    async fn raft_id_of(&self, at: usize) -> Result<u64> {
-        let stats = self.cluster.stats().await;
-        let found = stats.iter().find(|(position, _)| *position == at);
-        Ok(found.context("the node does not respond")?.1.raft_id)
     }
 }

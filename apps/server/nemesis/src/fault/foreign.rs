@@ -6,12 +6,12 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result};
+use raft_rocks_testkit::try_until;
 
 use crate::admin::{self, Stats};
 use crate::cluster::Cluster;
 use crate::node::Flags;
 use crate::proxy::Rule;
-use crate::until;
 
 /// How far the foreign term is ahead. Elections in this cluster do not catch up during the fault.
 const TERM_LEAD: u64 = 20;
@@ -73,7 +73,7 @@ impl ForeignCluster {
 
         let before = network.redirected();
         let redirected = || async { (network.redirected() > before + 1).then_some(()) };
-        Ok(until("nodes of the foreign cluster connect", redirected).await?)
+        Ok(try_until("nodes of the foreign cluster connect", redirected).await?)
     }
 
     /// Ends the redirection and waits until the cluster is healthy.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use nix::errno::Errno;
+use raft_rocks_testkit::try_until;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -11,7 +12,6 @@ use tokio::time::timeout;
 use super::Injector;
 use crate::admin;
 use crate::shim::Counter;
-use crate::until;
 
 /// Timeout for a node that responds after it has resumed.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,7 +103,7 @@ impl Injector<'_> {
         self.cluster.restart(at)?;
         let client = admin::StatsClient::default();
         let address = self.cluster.node(at)?.addresses.client;
-        until("the node serves again", || client.stats(address)).await?;
+        try_until("the node serves again", || client.stats(address)).await?;
         Ok(refused > 0)
     }
 
@@ -114,7 +114,7 @@ impl Injector<'_> {
         self.cluster.restart_with(at, Some(FILES_MAX))?;
 
         let address = self.cluster.node(at)?.addresses.client;
-        let first = until("the node accepts clients", || async {
+        let first = try_until("the node accepts clients", || async {
             TcpStream::connect(address).await.ok()
         });
         let mut idle = vec![first.await?];

@@ -1,10 +1,10 @@
 //! Operations of administrators: changes of members, leaders and flags, and restarts.
 
 use anyhow::{Context as _, Result};
+use raft_rocks_testkit::try_until;
 
 use super::Injector;
 use crate::admin::{self, StatsClient};
-use crate::until;
 
 impl Injector<'_> {
     /// Removes a node and wipes its disk. It joins again with a new id at its old address.
@@ -23,7 +23,7 @@ impl Injector<'_> {
             let stats = client.stats(other).await?;
             (stats.voters == voters && stats.learners == 0).then_some(())
         };
-        until("the member is removed", is_removed).await?;
+        try_until("the member is removed", is_removed).await?;
         self.wait_for_progress().await?;
 
         self.cluster.wait_for_exit(removed).await?;
@@ -37,7 +37,7 @@ impl Injector<'_> {
     }
 
     /// Restarts a node with other addresses, as when its machine moves.
-    pub(super) async fn move_nodes(&mut self) -> Result<bool> {
+    pub(super) async fn move_node(&mut self) -> Result<bool> {
         let at = self.leader_or_any().await?;
         self.cluster.kill(at).await?;
 
@@ -67,7 +67,7 @@ impl Injector<'_> {
                 let _ = admin::execute(any, &["RAFTTRANSFER", &address]).await;
                 (self.cluster.current_leader().await == Some(to)).then_some(())
             };
-            until("leadership is transferred", is_transferred).await?;
+            try_until("leadership is transferred", is_transferred).await?;
         }
         self.wait_for_progress().await?;
         Ok(true)

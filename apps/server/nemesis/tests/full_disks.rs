@@ -1,27 +1,57 @@
-//! Three servers with default options.
+//! Three servers with default options on small or full file systems.
+#![cfg(target_os = "linux")]
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::indexing_slicing,
+    reason = "tests may panic"
+)]
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use raft_rocks_grpc::AdminClient;
 use raft_rocks_nemesis::admin;
 use raft_rocks_nemesis::history::{Action, Outcome, Recorder};
 use raft_rocks_server::service::frontend::FrontendError;
-use raft_rocks_server::testing::{Server, command, free_address};
+use raft_rocks_server::testing::{Server, command, free_address, until_response};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
-use raft_rocks_testkit::environment::{seed, var};
+use raft_rocks_testkit::environment::{seed, skip, var};
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 use raft_storage_conformance::linearizability;
 use redis::AsyncCommands;
 use tokio::task::{JoinSet, LocalSet};
 
-use crate::{MIB, VALUE_BYTES, leave_free, noise, three_disks};
+raft_rocks_testkit::private_mounts!();
 
+const MIB: u64 = 1 << 20;
+const VALUE_BYTES: u64 = 64 << 10;
 /// The fixed part of `docs/guide/sizing.md`, and 256 MiB.
 const DISK_MIB: u64 = 648 + 256;
 const CLIENTS: u64 = 6;
 const KEYS: u64 = 4;
+
+fn three_disks(mib: u64) -> Option<Vec<Disk>> {
+    let disks: Result<_, _> = (0..3).map(|_| Disk::tmpfs(mib * MIB)).collect();
+    disks
+        .map_err(|error| skip("a small disk needs root", error))
+        .ok()
+}
+
+/// Returns bytes that do not compress.
+fn noise(seed: u64) -> Vec<u8> {
+    let mut bytes = vec![0; VALUE_BYTES as usize];
+    fastrand::Rng::with_seed(seed).fill(&mut bytes);
+    bytes
+}
+
+/// Takes all but so many bytes of a disk, which is at no time completely full.
+fn leave_free(disk: &Disk, bytes: u64) {
+    let space = nix::sys::statvfs::statvfs(&disk.mount_point()).unwrap();
+    let taken = space.blocks_available() * space.fragment_size() - bytes;
+    let file = std::fs::File::create(disk.filling()).unwrap();
+    nix::fcntl::posix_fallocate(&file, 0, taken.cast_signed()).unwrap();
+}
 
 /// Starts a server on each disk, and returns it with its address for HTTP.
 fn start(disks: &[Disk]) -> Vec<(Server, SocketAddr)> {
@@ -59,12 +89,7 @@ fn start(disks: &[Disk]) -> Vec<(Server, SocketAddr)> {
 
     servers[0].0.init(None);
     for (server, _) in &servers {
-        until_blocking("three voters", || {
-            server
-                .ask("RAFTSTATS")?
-                .contains("voters\r\n$1\r\n3")
-                .then_some(())
-        });
+        server.until_voters(3);
         server.until_reply("SET first 1", "+OK\r\n");
     }
     servers
@@ -154,18 +179,6 @@ async fn servers_overwrite_keys_with_more_than_the_disk_holds() {
     let counts = recorder.counts();
     let gap = recorder.longest_gap_ms();
     eprintln!("{mib} MiB, no exit, linearizable; longest pause {gap} ms; {counts:?}");
-}
-
-/// Repeats a request until its response has this status and text.
-fn until_response(http: SocketAddr, request: &str, status: &str, text: &str) {
-    until_blocking(&format!("{status} for {request}"), || {
-        let mut stream = TcpStream::connect(http).ok()?;
-        let mut response = String::new();
-        let request = format!("{request} HTTP/1.0\r\nHost: {http}\r\nContent-Length: 0\r\n\r\n");
-        stream.write_all(request.as_bytes()).ok()?;
-        stream.read_to_string(&mut response).ok()?;
-        (response.split(' ').nth(1) == Some(status) && response.contains(text)).then_some(())
-    });
 }
 
 #[test]
@@ -293,7 +306,7 @@ fn check_recovery_by_deletion(delete: impl Fn(&Server, u64)) {
     let disks = match disks {
         Ok(disks) => disks,
         Err(error) => {
-            return raft_rocks_testkit::environment::skip("a small disk needs root", error);
+            return skip("a small disk needs root", error);
         }
     };
     let mut servers: Vec<_> = start(&disks)
