@@ -12,9 +12,9 @@ use raft_rocks_testkit::try_until;
 use raft_storage_conformance::linearizability::{Operation, Verdict, check_within};
 use redis::aio::MultiplexedConnection;
 
-use crate::admin;
 use crate::history::{Action, Outcome, Recorder, State};
 use crate::load::{is_cumulative, key_name};
+use crate::{admin, replicas};
 
 /// Limit of the search for an order; beyond it a key is undecided.
 const CONFIGURATIONS_MAX: usize = 2_000_000;
@@ -30,17 +30,26 @@ pub struct Findings {
     pub nonlinearizable: Vec<String>,
     /// Keys whose check was too expensive.
     pub undecided: Vec<String>,
+    /// Differences between the replicas.
+    pub differences: Vec<String>,
+    /// The number of keys that were compared between the replicas.
+    pub compared_keys: usize,
 }
 
 impl Findings {
     /// Returns whether there are no findings.
     pub fn is_clean(&self) -> bool {
-        self.lost.is_empty() && self.nonlinearizable.is_empty() && self.undecided.is_empty()
+        self.lines().is_empty()
     }
 
     /// Returns the texts of all findings.
     pub fn lines(&self) -> Vec<String> {
-        let all = [&self.lost, &self.nonlinearizable, &self.undecided];
+        let all = [
+            &self.lost,
+            &self.nonlinearizable,
+            &self.undecided,
+            &self.differences,
+        ];
         all.into_iter().flatten().cloned().collect()
     }
 }
@@ -50,7 +59,13 @@ impl Findings {
 /// # Errors
 /// No node responds to reads.
 pub async fn check(recorder: &Recorder, prefix: &str, nodes: &[SocketAddr]) -> Result<Findings> {
-    let mut findings = Findings::default();
+    let comparison = replicas::compare(nodes).await?;
+    let mut findings = Findings {
+        differences: comparison.differences,
+        compared_keys: comparison.keys,
+        ..Findings::default()
+    };
+
     let mut readable = 0;
     for (at, node) in nodes.iter().enumerate() {
         if read_keys(recorder, prefix, *node).await? {

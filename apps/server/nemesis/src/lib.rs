@@ -5,6 +5,7 @@
 //!   disk and clock of a node, with the faults of each.
 //! - [`cluster`]: the nodes of a cluster on this machine.
 //! - [`history`], [`load`], [`checker`]: the operations of clients, and the check of their results.
+//! - [`replicas`]: the comparison of the members' states.
 //! - [`fault`]: the faults of a cluster under load.
 //! - [`run`]: many runs with random faults. [`demo`]: one scripted run with commentary.
 //! - [`corruption`]: corruption of the files of one node, in many cases.
@@ -22,6 +23,7 @@ pub mod load;
 pub mod node;
 pub mod process;
 pub mod proxy;
+pub mod replicas;
 pub mod report;
 pub mod run;
 pub mod shim;

@@ -26,6 +26,10 @@ pub struct Report {
     pub undecided: usize,
     /// Reads of keys that had expired or should have existed.
     pub expiry: usize,
+    /// Keys that were compared between the replicas, by backend.
+    pub compared_keys: BTreeMap<&'static str, usize>,
+    /// Differences between the replicas.
+    pub differences: usize,
     /// Findings, each with the command that repeats it.
     pub violations: Vec<String>,
     /// Injections of each fault, with and without effect.
@@ -103,6 +107,11 @@ impl Report {
             println!("{count:>8} x {error}");
         }
 
+        println!(
+            "keys compared between the replicas: {:?}, {} differences",
+            self.compared_keys, self.differences
+        );
+
         let (found, absent) = self.expiry_reads;
         println!(
             "keys that expire: found by {found} reads and not by {absent}, {} of them wrong",
@@ -149,6 +158,8 @@ impl Report {
             "nonlinearizable": self.nonlinearizable,
             "undecided": self.undecided,
             "expiry": self.expiry,
+            "compared_keys": self.compared_keys,
+            "differences": self.differences,
             "violations": self.violations,
         });
         let text = serde_json::to_string_pretty(&report)? + "\n";

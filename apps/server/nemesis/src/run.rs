@@ -1,8 +1,8 @@
 //! Many histories under random faults.
 //!
 //! A history starts with a healthy cluster. Clients send operations during one to three faults;
-//! then the cluster is healed and the history checked. A cluster serves several histories, each
-//! with its own keys, so that terms, members and data on disk grow old.
+//! then the cluster is healed, the history checked, and the replicas compared. A cluster serves
+//! several histories, each with its own keys, so that terms, members and data on disk grow old.
 //!
 //! Faults come from a shuffled deck, so a run of sufficient length has them all. The seed
 //! determines all random choices, but not the timing of messages.
@@ -36,8 +36,8 @@ const HISTORIES_PER_CLUSTER: u64 = 10;
 const FAULTS_MAX: usize = 3;
 /// Injections of a fault until one must have had an effect.
 const ATTEMPTS_MAX: usize = 12;
-/// Numbers of nodes.
-const SIZES: [usize; 2] = [3, 5];
+/// The number of nodes and the backend of successive clusters.
+const CLUSTERS: [(usize, &str); 4] = [(3, "rocksdb"), (3, "memory"), (5, "rocksdb"), (5, "memory")];
 const CLIENTS: usize = 6;
 /// Operations to acknowledge before the first fault and after the last.
 const ACKNOWLEDGED_MIN: u64 = 60;
@@ -261,15 +261,18 @@ impl Run {
 
     /// Runs a history and returns the findings.
     async fn run_history(&mut self, number: u64, plan: &[Kind]) -> Vec<String> {
-        let size = SIZES.get((number / HISTORIES_PER_CLUSTER) as usize % SIZES.len());
-        let size = size.copied().unwrap_or(3);
+        let turn = (number / HISTORIES_PER_CLUSTER) as usize % CLUSTERS.len();
+        let (size, backend) = CLUSTERS.get(turn).copied().unwrap_or(CLUSTERS[0]);
         if number.is_multiple_of(HISTORIES_PER_CLUSTER) {
             self.cluster = None;
         }
         let cluster = match self.cluster.take() {
             Some(cluster) => Ok(cluster),
             None => {
-                let flags = Flags::new(TICK_MS, KEEP_ENTRIES);
+                let flags = Flags {
+                    backend,
+                    ..Flags::new(TICK_MS, KEEP_ENTRIES)
+                };
                 Cluster::start(
                     &self.program,
                     &self.arguments.out,
@@ -372,6 +375,11 @@ impl Run {
         self.report.lost += findings.lost.len();
         self.report.nonlinearizable += findings.nonlinearizable.len();
         self.report.undecided += findings.undecided.len();
+        self.report.differences += findings.differences.len();
+
+        let backend = cluster.node(0)?.flags.backend;
+        *self.report.compared_keys.entry(backend).or_default() += findings.compared_keys;
+
         let expiry = recorder.expiring.findings(cluster.clocks_are_right);
         self.report.expiry += expiry.len();
         Ok([findings.lines(), expiry, cluster.differences()].concat())
