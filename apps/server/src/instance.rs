@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 use self::checks::{
-    advertised, bind, check_client_exposure, check_directory, check_peer_addresses,
+    advertised, bind, check_backend, check_client_exposure, check_directory, check_peer_addresses,
     check_peer_exposure, create_private, is_loopback, resolve_id, warn_if_exposed,
 };
 use self::raft_thread::RaftThread;
@@ -63,7 +63,7 @@ impl Instance {
         mode: Mode,
         cancelled: impl Future<Output = ()>,
     ) -> anyhow::Result<Self> {
-        check_directory(&settings.config.dir)?;
+        check_directory(&settings.config)?;
         let id = resolve_id(settings)?;
         create_private(&settings.config.dir)?;
 
@@ -298,6 +298,7 @@ fn published(config: &Config, addresses: &Addresses) -> anyhow::Result<Published
     Ok(PublishedAddresses {
         client,
         http: http.transpose()?,
+        backend: config.backend.name().to_owned(),
     })
 }
 
@@ -359,10 +360,13 @@ impl Member {
             }),
             Err(e) => {
                 // The cause of an earlier stop matters more than its consequence.
-                let end = node.with_timeout(CLOSE_TIMEOUT).stop().await;
-                Err(end
-                    .err()
-                    .map_or(e, |cause| Stopped::new(&node, cause).into()))
+                let Err(cause) = node.with_timeout(CLOSE_TIMEOUT).stop().await else {
+                    return Err(e);
+                };
+
+                let stopped = Stopped::new(&node, cause);
+                check_backend(&settings.config, &stopped.status)?;
+                Err(stopped.into())
             }
         }
     }

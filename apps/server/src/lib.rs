@@ -19,6 +19,7 @@ mod hex;
 pub mod http;
 pub mod instance;
 pub mod kv;
+mod marker;
 pub mod resp;
 mod scrub;
 pub mod service;

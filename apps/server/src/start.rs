@@ -1,7 +1,8 @@
 //! Starts a node: in the cluster of its store, in a new one, or in one that it joins.
 //!
 //! Invariants:
-//! 1. A node creates a cluster by itself only without seeds, and if no other machine can reach it.
+//! 1. A node creates a cluster by itself only without seeds, if no other machine can reach it, and
+//!    if its directory has never had a member.
 //! 2. `--force-new-cluster` takes effect once, because the new cluster has another id.
 //! 3. Only a removed member continues alone. A replaced store is out of date, and stays down.
 
@@ -18,6 +19,7 @@ use tokio::task::spawn_blocking;
 use crate::hex::to_hex;
 use crate::http::NodeSlot;
 use crate::kv::{FAMILY, Machine};
+use crate::marker::Marker;
 use crate::settings::config::{Backend, Config, Settings};
 
 /// The least number of ticks without a leader before an election.
@@ -157,7 +159,9 @@ pub async fn become_member(
         tracing::info!("node {id} is already a member of cluster {cluster}");
     }
 
-    if status.phase == Phase::Empty && is_local && !expects_cluster(config) {
+    let marker = Marker::member(&config.dir, config.backend);
+    let is_new = status.phase == Phase::Empty && !marker.exists();
+    if is_new && is_local && !config.expects_cluster() {
         node.with_timeout(Duration::MAX).init().await?;
         status = node.status();
     }
@@ -165,7 +169,7 @@ pub async fn become_member(
     loop {
         let phase = status.phase;
         let progress = match phase {
-            Phase::Running => return Ok(()),
+            Phase::Running => break,
             Phase::Stopped => return Ok(node.stopped().await?),
             Phase::Empty if config.await_invitation => {
                 "waiting for an invitation: add this node from a member"
@@ -183,16 +187,15 @@ pub async fn become_member(
 
         status = node.wait_for(|status| status.phase != phase).await?;
     }
-}
 
-fn expects_cluster(config: &Config) -> bool {
-    config.await_invitation || !config.join.is_empty()
+    let created = marker.create();
+    created.with_context(|| format!("cannot create {}", marker.path().display()))
 }
 
 /// Warns once when a node without seeds gains members, which it would not find after the loss of
 /// its directory.
 pub async fn warn_if_outgrown(node: Node<Machine>, config: Config) {
-    if expects_cluster(&config) {
+    if config.expects_cluster() {
         return;
     }
 

@@ -686,6 +686,7 @@ fn unusable_directory_is_refused_with_its_cause() {
     }
 }
 
+/// Regression: the server created its cluster again, and the counter began at 0.
 #[test]
 fn only_node_returns_from_a_backup_after_the_loss_of_its_store() {
     let root = scratch();
@@ -707,12 +708,17 @@ fn only_node_returns_from_a_backup_after_the_loss_of_its_store() {
 
     count(&[], ":1\r\n");
     fs::rename(&store, &backup).unwrap();
+    let text = refusal();
+    assert!(text.contains("restore a backup"), "{text}");
+
     raft_rocks::RaftStore::restore(&backup, &store).unwrap();
     let text = refusal();
     let (_, cluster) = text.split_once("--force-new-cluster ").unwrap();
     count(&["--force-new-cluster", &cluster[..32]], ":2\r\n");
 
     fs::remove_dir_all(&store).unwrap();
+    refusal();
+    fs::remove_file(dir.join("member-rocksdb")).unwrap();
     count(&[], ":1\r\n");
 }
 
@@ -761,4 +767,36 @@ fn empty_node_that_other_machines_reach_waits_for_init() {
 
     server.init(None);
     server.until_reply("SET a 1", "+OK\r\n");
+}
+
+#[test]
+fn node_with_another_backend_is_refused_and_returns_with_the_right_one() {
+    for (right, wrong) in [("rocksdb", "memory"), ("memory", "rocksdb")] {
+        let dir = scratch();
+        let first = start(&dir.path().join("1"), &["--backend", right]);
+        first.until_reply("SET k v", "+OK\r\n");
+
+        let [clients, peers] = [(); 2].map(|()| free_address().unwrap().to_string());
+        let start_second = |backend: &str| {
+            let mut command = program();
+            command.args([
+                "--id=2",
+                "--tick-ms=20",
+                "--join",
+                &first.peers,
+                "--backend",
+                backend,
+            ]);
+            Server::start_at(&mut command, &dir.path().join("2"), &clients, &peers)
+        };
+
+        // The first round is a join, and the second a restart.
+        for _ in 0..2 {
+            let mut refused = start_second(wrong);
+            assert_eq!(refused.wait().code(), Some(1));
+            assert!(refused.log().contains(&format!("--backend {right}")));
+
+            start_second(right).until_reply("GET k", "$1\r\nv\r\n");
+        }
+    }
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use clap::ValueEnum as _;
 use nix::unistd::Uid;
 use raft_rocks::internal::ForeignKind;
 use raft_rocks::rocksdb::{DB, Options};
@@ -15,7 +16,10 @@ use raft_rocks_grpc::Party;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
-use crate::settings::config::Settings;
+use crate::marker::Marker;
+use crate::service::address::PublishedAddresses;
+use crate::settings::config::{Backend, Config, Settings};
+use crate::status::NodeStatus;
 
 /// How long a start waits for a port that is in use.
 const BIND_TIMEOUT: Duration = Duration::from_secs(3);
@@ -150,9 +154,12 @@ pub(super) fn advertised(
 
 /// Refuses a data directory that is a store itself or holds other data. Also refuses to run as root
 /// on the store of another user.
-pub(super) fn check_directory(dir: &Path) -> anyhow::Result<()> {
+pub(super) fn check_directory(config: &Config) -> anyhow::Result<()> {
+    let dir = &config.dir;
     let name = dir.display();
-    check_contents(dir).with_context(|| format!("--dir {name}"))?;
+    check_contents(dir)
+        .and_then(|()| check_markers(config))
+        .with_context(|| format!("--dir {name}"))?;
 
     let database = dir.join("store").join("db");
     let metadata = database.metadata().or_else(|_| dir.metadata());
@@ -193,7 +200,53 @@ fn check_contents(dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Recognises the server on the multi-group driver by its record, or in a backup by its family.
+/// Refuses a member with another backend than before, or without a store and a way to get one.
+fn check_markers(config: &Config) -> anyhow::Result<()> {
+    for &backend in Backend::value_variants() {
+        ensure!(
+            backend == config.backend || !Marker::member(&config.dir, backend).exists(),
+            "its node belongs to a cluster with another backend; give --backend {}",
+            backend.name()
+        );
+    }
+
+    let marker = Marker::member(&config.dir, config.backend);
+    if !marker.exists() || config.expects_cluster() {
+        return Ok(());
+    }
+
+    let store = config.dir.join("store");
+    ensure!(
+        classify(&store)?.has_store(&store)?,
+        "its node has lost its store; list the other members in --join, restore a backup to {}, or \
+         delete {} for a new cluster without data",
+        store.display(),
+        marker.path().display()
+    );
+    Ok(())
+}
+
+/// Explains a failed join if no other member has this node's backend. The node has then refused
+/// their snapshot.
+pub(super) fn check_backend(config: &Config, status: &NodeStatus) -> anyhow::Result<()> {
+    let others = status
+        .members
+        .iter()
+        .filter(|member| !status.is_own(member));
+    let backends = Vec::from_iter(others.map(|member| PublishedAddresses::of(member).backend));
+
+    if let Some(expected) = backends.first() {
+        ensure!(
+            backends
+                .iter()
+                .any(|backend| backend == config.backend.name()),
+            "the cluster has another backend; start this node again with --backend {expected}"
+        );
+    }
+    Ok(())
+}
+
+/// Recognises the earlier format by its record of the member, or in a backup by its family.
 fn is_of_former_server(dir: &Path) -> bool {
     if dir.join("member.toml").exists() {
         return true;

@@ -1,4 +1,4 @@
-//! Client and HTTP addresses that a node publishes to its cluster.
+//! The addresses and the backend that a node publishes to its cluster.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,9 @@ pub struct PublishedAddresses {
     /// Address for HTTP, `host:port`; `None`: off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http: Option<String>,
+    /// The value of `--backend`.
+    #[serde(default)]
+    pub backend: String,
 }
 
 impl PublishedAddresses {

@@ -71,6 +71,16 @@ pub enum Backend {
     Memory,
 }
 
+impl Backend {
+    /// Returns the value of `--backend`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Backend::Rocksdb => "rocksdb",
+            Backend::Memory => "memory",
+        }
+    }
+}
+
 /// What a follower does with a request that only the leader can serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Redirect {
@@ -235,6 +245,11 @@ impl Config {
     /// Returns when the log is synced.
     pub fn fsync_policy(&self) -> FsyncPolicy {
         self.durability.fsync_policy()
+    }
+
+    /// Returns whether an empty node waits for the cluster of other nodes.
+    pub(crate) fn expects_cluster(&self) -> bool {
+        self.await_invitation || !self.join.is_empty()
     }
 
     /// Refuses contradictory options about the cluster that the node creates or joins.
