@@ -750,12 +750,30 @@ fn directory_of_the_former_server_is_refused_unchanged() {
 }
 
 #[test]
-fn variable_of_a_removed_option_is_refused() {
-    let mut command = program();
-    command
-        .arg("--dir=/dev/null/x")
-        .env("RAFT_ROCKS_MEMBERS", "1=a:1");
-    assert_eq!(command.output().unwrap().status.code(), Some(2));
+fn removed_options_are_refused_as_flags_variables_and_keys() {
+    let dir = scratch();
+    let file = dir.path().join("node.toml");
+    for name in [
+        "digest-entries",
+        "members",
+        "on-corruption",
+        "replace",
+        "snapshot-entries",
+    ] {
+        let variable = format!("RAFT_ROCKS_{}", name.replace('-', "_").to_uppercase());
+        fs::write(&file, format!("{name} = 1")).unwrap();
+
+        for command in [
+            program().arg(format!("--{name}=1")),
+            program().env(variable, "1"),
+            program().arg("--config").arg(&file),
+        ] {
+            let output = command.arg("--dir=/dev/null/x").output().unwrap();
+            let text = String::from_utf8(output.stderr).unwrap();
+            assert_eq!(output.status.code(), Some(2), "{command:?}");
+            assert!(text.contains("was removed; "), "{text}");
+        }
+    }
 }
 
 #[test]

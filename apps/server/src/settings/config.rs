@@ -21,13 +21,20 @@ use crate::hex::from_hex;
 use crate::settings::client_tls::ClientTls;
 use crate::settings::tokens::Tokens;
 
-/// The variables of removed options. A node that ignored them could create a cluster of its own.
-const REMOVED_VARIABLES: [&str; 5] = [
-    "RAFT_ROCKS_DIGEST_ENTRIES",
-    "RAFT_ROCKS_MEMBERS",
-    "RAFT_ROCKS_ON_CORRUPTION",
-    "RAFT_ROCKS_REPLACE",
-    "RAFT_ROCKS_SNAPSHOT_ENTRIES",
+/// The removed options, each with its advice. A node that ignored the variable of one could create
+/// a cluster of its own.
+const REMOVED_OPTIONS: [(&str, &str); 5] = [
+    ("digest-entries", "omit it"),
+    (
+        "members",
+        "list all nodes in --join, and run `raft-rocks-ctl init` once",
+    ),
+    ("on-corruption", "omit it: a corrupt node always exits"),
+    (
+        "replace",
+        "omit it: an empty node replaces the member with its --id",
+    ),
+    ("snapshot-entries", "use --keep-entries or --keep-mib"),
 ];
 
 /// When an acknowledged write survives a power failure.
@@ -275,13 +282,8 @@ impl Config {
 /// An argument, a variable or an option in the file is invalid; or `--help` was given.
 pub fn parse(command: Command, mut arguments: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
     let mut command = command.mut_args(with_variable);
+    check_removed_options(&arguments)?;
     let matches = command.try_get_matches_from_mut(&arguments)?;
-    for name in REMOVED_VARIABLES {
-        if std::env::var_os(name).is_some() {
-            let message = format!("the option of {name} was removed; unset it, and see --help\n");
-            return Err(clap::Error::raw(ErrorKind::UnknownArgument, message));
-        }
-    }
 
     let path = match matches.get_one::<PathBuf>("config") {
         Some(path) if matches.subcommand().is_none() => path,
@@ -303,6 +305,10 @@ pub fn parse(command: Command, mut arguments: Vec<OsString>) -> Result<ArgMatche
     // Turn the options of the file into flags, so that clap checks them like all others.
     let mut flags = Vec::new();
     for (name, value) in &table {
+        if let Some((_, advice)) = REMOVED_OPTIONS.iter().find(|(removed, _)| removed == name) {
+            return Err(invalid(&format!("`{name}` was removed; {advice}")));
+        }
+
         let mut known = command.get_arguments();
         let Some(arg) = known.find(|arg| arg.get_long() == Some(name)) else {
             return Err(invalid(&format!("unknown option `{name}`; see --help")));
@@ -326,13 +332,39 @@ pub fn parse(command: Command, mut arguments: Vec<OsString>) -> Result<ArgMatche
         .map_err(|e| invalid(&e))
 }
 
+/// Refuses the flags and the variables of removed options.
+fn check_removed_options(arguments: &[OsString]) -> Result<(), clap::Error> {
+    for (name, advice) in REMOVED_OPTIONS {
+        let refuse = |given: &str| {
+            let message = format!("{given} was removed; {advice}\n");
+            Err(clap::Error::raw(ErrorKind::UnknownArgument, message))
+        };
+
+        let flag = format!("--{name}");
+        let mut words = arguments.iter().filter_map(|word| word.to_str());
+        if words.any(|word| word.split('=').next() == Some(&flag)) {
+            return refuse(&flag);
+        }
+
+        let variable = variable_of(name);
+        if std::env::var_os(&variable).is_some() {
+            return refuse(&variable);
+        }
+    }
+    Ok(())
+}
+
+fn variable_of(option: &str) -> String {
+    format!("RAFT_ROCKS_{}", option.replace('-', "_").to_uppercase())
+}
+
 /// Gives an option its environment variable, and lets a boolean one take a value, so that a flag
 /// can revoke a variable.
 fn with_variable(arg: Arg) -> Arg {
     let Some(name) = arg.get_long() else {
         return arg;
     };
-    let variable = format!("RAFT_ROCKS_{}", name.replace('-', "_").to_uppercase());
+    let variable = variable_of(name);
     let is_boolean = matches!(arg.get_action(), ArgAction::SetTrue);
     let arg = arg.env(variable).hide_env(true);
     if !is_boolean {
