@@ -57,6 +57,15 @@ groups:
           description: Read the kernel log and check the disk. The node continues when the disk does.
           runbook: apps/server/docs/operations.md#hanging-disks
 
+      - alert: RaftRocksSnapshotsFail
+        expr: max_over_time(raft_rocks_server_peers_awaiting_snapshot[2m]) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $value }} members keep waiting for a snapshot"
+          description: Read the node's log. Sender and receiver each need free space for a copy of the data.
+          runbook: apps/server/docs/operations.md#administration
+
       - alert: RaftRocksStateTooLarge
         expr: raft_rocks_server_state_too_large > 0
         for: 2m
@@ -103,12 +112,13 @@ groups:
           runbook: apps/server/docs/operations.md#full-disks
 
       - alert: RaftRocksStoreCorrupt
-        expr: raft_rocks_server_store_corrupt == 1
+        # The node exits on corruption, and reports it after each restart.
+        expr: max_over_time(raft_rocks_server_store_corrupt[2m]) == 1
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }}: the store is corrupt and cannot be replaced yet"
-          description: Start the other members, so that the node can copy their data. Then check its disk.
+          summary: "{{ $labels.instance }}: the node has exited on corruption, and runs on the same store again"
+          description: Check its disk. If the others have a leader, stop the node, move its directory aside and start it again.
           runbook: apps/server/docs/operations.md#corrupt-and-lost-disks
 
       - alert: RaftRocksNodesDiffer
@@ -117,7 +127,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: {{ $value }} other members have another state"
-          description: Find the wrong node by its data, stop it, delete its store and start it again.
+          description: Find the wrong node by its data, stop it, move its directory aside and start it again.
           runbook: apps/server/docs/operations.md#corrupt-and-lost-disks
 
       - alert: RaftRocksClockWrong

@@ -13,7 +13,8 @@ tests:
       - { series: 'raft_rocks_server_peer_lag_entries{job="raft-rocks", instance="a", peer="2"}', values: 0x10 5000x10 7x24 }
       - { series: 'raft_rocks_server_proposals_failed_total{job="raft-rocks", instance="a"}', values: 0x10 9x35 }
       - { series: 'raft_rocks_server_disk_stall_seconds{job="raft-rocks", instance="a"}', values: 0x10 3 0x34 }
-      - { series: 'raft_rocks_server_state_too_large{job="raft-rocks", instance="a"}', values: 0x10 2 0x34 }
+      - { series: 'raft_rocks_server_peers_awaiting_snapshot{job="raft-rocks", instance="a"}', values: 0x10 2 0x34 }
+      - { series: 'raft_rocks_server_state_too_large{job="raft-rocks", instance="a"}', values: 0x10 1 0x34 }
       - { series: 'raft_rocks_server_disk_full{job="raft-rocks", instance="a"}', values: 0x10 1 0x34 }
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="0.001"}', values: 0+99x10 990x2 1089+99x31 }
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="1"}', values: 0+99x45 }
@@ -38,14 +39,15 @@ tests:
       - { series: 'raft_rocks_server_peer_lag_entries{job="raft-rocks", instance="a", peer="2"}', values: 1001x20 }
       - { series: 'raft_rocks_server_proposals_failed_total{job="raft-rocks", instance="a"}', values: 0+1x20 }
       - { series: 'raft_rocks_server_disk_stall_seconds{job="raft-rocks", instance="a"}', values: 1+60x20 }
-      - { series: 'raft_rocks_server_state_too_large{job="raft-rocks", instance="a"}', values: 1+1x20 }
+      - { series: 'raft_rocks_server_peers_awaiting_snapshot{job="raft-rocks", instance="a"}', values: 1x20 }
+      - { series: 'raft_rocks_server_state_too_large{job="raft-rocks", instance="a"}', values: 1x20 }
       - { series: 'raft_rocks_server_disk_full{job="raft-rocks", instance="a"}', values: 1x20 }
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="0.25"}', values: 0+90x20 }
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="0.5"}', values: 0+99x20 }
       - { series: 'raft_rocks_server_wal_fsync_duration_seconds_bucket{job="raft-rocks", instance="a", le="+Inf"}', values: 0+99x20 }
       - { series: 'raft_rocks_server_disk_free_bytes{job="raft-rocks", instance="a"}', values: 9e8x20 }
       - { series: 'raft_rocks_server_data_bytes{job="raft-rocks", instance="a"}', values: 1e9x20 }
-      - { series: 'raft_rocks_server_store_corrupt{job="raft-rocks", instance="a"}', values: 1x20 }
+      - { series: 'raft_rocks_server_store_corrupt{job="raft-rocks", instance="a"}', values: 1x16 stale 1x2 }
       - { series: 'raft_rocks_server_differing_members{job="raft-rocks", instance="a"}', values: 1x20 }
       - { series: 'raft_rocks_server_clock_ahead_seconds{job="raft-rocks", instance="a"}', values: -1x20 }
       - { series: 'raft_rocks_server_clocks_disagree{job="raft-rocks", instance="a"}', values: 1x20 }
@@ -59,6 +61,7 @@ tests:
           - { labels: '{alertname="RaftRocksNodeLags", peer="2"}', value: 1 }
           - { labels: '{alertname="RaftRocksWritesFail", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksDiskStalled", instance="a"}', value: 1 }
+          - { labels: '{alertname="RaftRocksSnapshotsFail", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksStateTooLarge", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksDiskSlow", instance="a"}', value: 1 }
           - { labels: '{alertname="RaftRocksDiskSpaceLow", instance="a"}', value: 1 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use raft_rocks::tools::describe;
+use raft_rocks_grpc::ErrorKind;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::certs::{self, CertsArgs};
@@ -207,12 +208,20 @@ async fn run_once(
     let result = tokio::select! {
         how = stop => return end(instance, how).await,
         stall = disk_stall::reaches(stall_max, node) => disk_stall::end_process(stall),
-        corruption = scrub::corruption(node) => Err(anyhow!(
-            "the node has stopped: {corruption}; if the other members have a leader, move the \
-             directory aside and start again; otherwise keep it, and use `raft-rocks-ctl repair` or \
-             --force-new-cluster"
-        )),
-        end = node.stopped() => end.map_err(|cause| Stopped::new(node, cause).into()),
+        corruption = scrub::corruption(node) => {
+            scrub::remember_corruption(&settings.config.dir);
+            Err(anyhow!(
+                "the node has stopped: {corruption}; if the other members have a leader, move the \
+                 directory aside and start again; otherwise keep it, and use `raft-rocks-ctl \
+                 repair` or --force-new-cluster"
+            ))
+        }
+        end = node.stopped() => {
+            if end.as_ref().is_err_and(|cause| cause.kind() == ErrorKind::Corruption) {
+                scrub::remember_corruption(&settings.config.dir);
+            }
+            end.map_err(|cause| Stopped::new(node, cause).into())
+        }
     };
     result.and(instance.shutdown().await)
 }

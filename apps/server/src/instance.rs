@@ -138,12 +138,12 @@ impl Instance {
         let purge =
             expiry::purge_periodically(node.clone(), member.next_purge, member.clocks.clock());
         let mut background = JoinSet::new();
-        background.spawn(disk_usage::measure(dir, wal_dir));
+        background.spawn(disk_usage::measure(dir.clone(), wal_dir));
         background.spawn(purge);
         background.spawn(outgrown);
         background.spawn(member.clocks.repeat());
         background.spawn(Arc::clone(&served).sample());
-        background.spawn(scrub::publish(node.clone()));
+        background.spawn(scrub::publish(node.clone(), dir));
 
         Instance {
             node,

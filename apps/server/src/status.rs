@@ -79,6 +79,20 @@ impl NodeStatus {
         self.members.iter().filter(|member| member.is_voter).count()
     }
 
+    /// Returns the number of live members that this leader's log alone cannot bring up to date.
+    pub fn count_awaiting_snapshot(&self) -> usize {
+        let followers = self
+            .members
+            .iter()
+            .filter_map(|member| member.progress.as_ref());
+        followers
+            .filter(|follower| follower.is_live)
+            .filter(|follower| {
+                follower.awaits_snapshot || follower.matched_index + 1 < self.first_index
+            })
+            .count()
+    }
+
     pub fn differing_members(&self) -> Vec<u64> {
         let differing = self.members.iter().filter(|member| member.differs);
         differing.map(|member| member.id).collect()

@@ -16,7 +16,7 @@ use std::process::{Command, Output};
 use expect_test::expect_file;
 use raft_rocks_grpc::Party;
 use raft_rocks_grpc::certs::Authority;
-use raft_rocks_server::testing::{Server, Signal, command, free_address};
+use raft_rocks_server::testing::{Server, Signal, command, free_address, until_response};
 use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::until_blocking;
 use tempfile::TempDir;
@@ -817,4 +817,23 @@ fn node_with_another_backend_is_refused_and_returns_with_the_right_one() {
             start_second(right).until_reply("GET k", "$1\r\nv\r\n");
         }
     }
+}
+
+/// A node exits on corruption, so only its next start can raise the alert.
+#[test]
+fn earlier_corruption_is_reported_until_a_scrub_finds_none() {
+    let root = scratch();
+    let dir = root.path().join("node");
+    let marker = dir.join("corruption-found");
+    fs::create_dir(&dir).unwrap();
+    fs::write(&marker, "").unwrap();
+
+    for (scrub, expected) in [("--scrub-kib=0", 1), ("--scrub-kib=10000", 0)] {
+        let http = free_address().unwrap();
+        let _server = start(&dir, &[scrub, "--http-listen", &http.to_string()]);
+
+        let metric = format!("\nraft_rocks_server_store_corrupt {expected}");
+        until_response(http, "GET /metrics", "200", &metric);
+    }
+    assert!(!marker.exists());
 }

@@ -86,6 +86,7 @@ fn corrupt_table_ends_a_running_node_with_its_remedy() {
         corrupt_table(&cluster.nodes[2].dir, kind);
         assert_eq!(cluster.nodes[2].wait().code(), Some(1));
         assert!(cluster.nodes[2].log().contains(REMEDY));
+        assert!(cluster.nodes[2].dir.join("corruption-found").exists());
 
         cluster.replace(2);
         cluster.nodes[2].until_reply("GET k15", &format!("$10000\r\n{value}\r\n"));

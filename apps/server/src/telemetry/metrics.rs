@@ -368,6 +368,11 @@ fn record_gauges(node: &NodeMetrics<'_>) {
             u64::from(raft.is_state_too_large),
             "1 if a member with an equal disk could soon not restore the data, otherwise 0.",
         ),
+        (
+            "raft_rocks_server_peers_awaiting_snapshot",
+            raft.count_awaiting_snapshot() as u64,
+            "Live members that need a snapshot from this leader, and have not restored it yet.",
+        ),
         ("raft_rocks_server_term", raft.term, "Raft term."),
         (
             "raft_rocks_server_log_first_index",
@@ -387,7 +392,7 @@ fn record_gauges(node: &NodeMetrics<'_>) {
         (
             "raft_rocks_server_differing_members",
             node.status.differing_members().len() as u64,
-            "Members whose state has differed from that of this node since its start.",
+            "Members whose changes have differed from those of this node while it led.",
         ),
         (
             "raft_rocks_server_connections",

@@ -84,8 +84,8 @@ const ALERTS: &str = include_str!("../../deploy/alerts.yml");
 const DASHBOARD: &str = include_str!("../../deploy/grafana.json");
 
 /// Words of PromQL, and names that Prometheus adds.
-const PROMQL: &str =
-    "avg by changes histogram_quantile increase instance job label_values max or rate sum up";
+const PROMQL: &str = "avg by changes histogram_quantile increase instance job label_values max max_over_time \
+     or rate sum up";
 
 /// Returns the names of metrics and labels and the words of PromQL in a query.
 fn names(query: &str) -> impl Iterator<Item = &str> {
