@@ -63,7 +63,7 @@ fn copies_and_originals_keep_their_own_writes() {
 
     originals.iter_mut().for_each(|server| server.kill());
     copy_dir(&production.dir, &staging.dir).unwrap();
-    let originals = Vec::from([1, 2, 3].map(|id| production.start(id, &[])));
+    let mut originals = Vec::from([1, 2, 3].map(|id| production.start(id, &[])));
 
     let mut copies = Vec::new();
     for (id, prefix) in [(2, "a"), (3, "b"), (1, "c")] {
@@ -84,5 +84,13 @@ fn copies_and_originals_keep_their_own_writes() {
 
     write_keys(&copies[0], "staging");
     assert_only_keys(&originals, &["common", "a", "b", "c"]);
+    assert_only_keys(&copies, &["common", "staging"]);
+
+    // Copy 3 loses its store while its original is down, whose place it must not take.
+    copies.iter().for_each(|copy| copy.until_voters(3));
+    originals[2].kill();
+    copies[2].kill();
+    std::fs::remove_dir_all(copies[2].dir.join("store")).unwrap();
+    copies[2] = staging.start(3, &[]);
     assert_only_keys(&copies, &["common", "staging"]);
 }

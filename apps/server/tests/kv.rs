@@ -1,5 +1,5 @@
 //! The key-value machine against a simple model: random operations in batches of random size, on
-//! both backends, with snapshots and restarts.
+//! both backends, with snapshots, interrupted restores and restarts.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -7,12 +7,16 @@
 )]
 
 use std::collections::BTreeMap;
+use std::io::{Read, Write};
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raft_rocks::node::{DurableNode, MachineTester, NodeConfig, Outcome};
-use raft_rocks::{FsyncPolicy, RaftMachineStorage, StoreOptions};
+use raft_rocks::node::{
+    Context, DataLocation, DurableNode, FrozenState, MachineResult, MachineTester, NodeConfig,
+    Outcome, StateMachine,
+};
+use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_server::kv::{
     ClusterClock, Condition, Entry, ExpireIf, Expiry, FAMILY, Machine, OnlyIf, Operation,
     OperationResult, VALUE_BYTES_MAX, Version, View, decode_results, encode, encode_transaction,
@@ -508,10 +512,6 @@ impl Bench {
         Bench { node, dir }
     }
 
-    fn machine(&self) -> &Machine {
-        self.node.machine()
-    }
-
     fn rows(&self) -> Vec<impl PartialEq + std::fmt::Debug + use<>> {
         let database = self.node.storage().store().database();
         database
@@ -519,6 +519,16 @@ impl Bench {
             .unwrap()
             .map(Result::unwrap)
             .collect()
+    }
+}
+
+impl Subject for Bench {
+    fn machine(&self) -> &Machine {
+        self.node.machine()
+    }
+
+    fn store(&self) -> &RaftStore {
+        self.node.storage().store()
     }
 
     /// Applies the commands as one batch.
@@ -534,9 +544,56 @@ impl Bench {
         });
         results.collect()
     }
+}
+
+/// A machine without a node, so that a test chooses its snapshots.
+struct Replica {
+    tester: MachineTester<Machine>,
+    storage: RaftMachineStorage,
+    _dir: TempDir,
+}
+
+impl Replica {
+    fn new(machine: Machine) -> Self {
+        let dir = raft_rocks_testkit::scratch().unwrap();
+        let storage = open_store(&dir);
+        Replica {
+            tester: MachineTester::with_storage(machine, storage.clone()),
+            storage,
+            _dir: dir,
+        }
+    }
+}
+
+impl Subject for Replica {
+    fn machine(&self) -> &Machine {
+        self.tester.machine()
+    }
+
+    fn store(&self) -> &RaftStore {
+        self.storage.store()
+    }
+
+    fn apply(&mut self, commands: &[Vec<u8>]) -> Vec<Vec<OperationResult>> {
+        let outputs = commands
+            .iter()
+            .map(|command| self.tester.apply(command).unwrap());
+        outputs
+            .map(|output| decode_results(&output).unwrap())
+            .collect()
+    }
+}
+
+/// A machine that can be compared with the model.
+trait Subject {
+    fn machine(&self) -> &Machine;
+
+    fn store(&self) -> &RaftStore;
+
+    fn apply(&mut self, commands: &[Vec<u8>]) -> Vec<Vec<OperationResult>>;
 
     fn check(&self, model: &Model) {
-        let machine = self.machine().reader(self.node.storage().store());
+        let machine = self.machine().reader(self.store());
         assert_eq!(machine.time(), model.time);
         assert_eq!(machine.len(), model.keys.len() as u64);
 
@@ -566,7 +623,12 @@ impl Bench {
 }
 
 /// Compares results and state of the machine with the model, and returns the commands.
-fn compare(rng: &mut Rng, bench: &mut Bench, model: &mut Model, steps: usize) -> Vec<Vec<u8>> {
+fn compare(
+    rng: &mut Rng,
+    bench: &mut impl Subject,
+    model: &mut Model,
+    steps: usize,
+) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     for _ in 0..steps {
         let mut commands = Vec::new();
@@ -612,7 +674,7 @@ fn compare(rng: &mut Rng, bench: &mut Bench, model: &mut Model, steps: usize) ->
     all
 }
 
-fn initial_model(bench: &mut Bench) -> Model {
+fn initial_model(bench: &mut impl Subject) -> Model {
     bench.apply(&[stamped(encode(&[]), 1_000)]);
     Model {
         time: 1_000,
@@ -632,6 +694,113 @@ fn machine_matches_model() {
             bench = bench.restart(new_machine());
             bench.check(&model);
         }
+    }
+}
+
+/// Two machines diverge, and then one restores the state of the other.
+#[test]
+fn restored_machine_matches_model() {
+    let mut rng = Rng::with_seed(seed());
+    for new_machine in BACKENDS {
+        let mut replicas = [(); 2].map(|()| Replica::new(new_machine()));
+        let [mut model, _] = replicas.each_mut().map(initial_model);
+
+        for _ in 0..24 {
+            rng.shuffle(&mut replicas);
+            let [giver, taker] = &mut replicas;
+            let mut old_model = model.clone();
+            compare(&mut rng, giver, &mut model, 30);
+            compare(&mut rng, taker, &mut old_model, 30);
+
+            // Rows in the store change in place, so their node repeats an interrupted restore.
+            let snapshot = giver.tester.snapshot().unwrap();
+            let cut = rng.usize(..snapshot.len());
+            taker.tester.restore(&snapshot[..cut]).unwrap_err();
+            if taker.machine().location() == DataLocation::Memory {
+                taker.check(&old_model);
+            }
+
+            taker.tester.restore(&snapshot).unwrap();
+            taker.check(&model);
+            giver.check(&model);
+        }
+    }
+}
+
+#[test]
+fn snapshot_of_the_other_backend_is_refused_without_a_change() {
+    let mut rng = Rng::with_seed(seed());
+    let mut replicas = BACKENDS.map(|new_machine| Replica::new(new_machine()));
+    for _ in 0..2 {
+        replicas.reverse();
+        let [giver, taker] = &mut replicas;
+        let mut model = initial_model(taker);
+        compare(&mut rng, taker, &mut model, 30);
+
+        let snapshot = giver.tester.snapshot().unwrap();
+        taker.tester.restore(&snapshot).unwrap_err();
+        taker.check(&model);
+    }
+}
+
+/// A machine whose snapshot is the state that it has frozen for the previous one.
+struct LateWriter {
+    machine: Machine,
+    frozen: Option<FrozenState>,
+}
+
+impl StateMachine for LateWriter {
+    type Output = Vec<u8>;
+
+    fn apply(&mut self, command: &[u8], context: &mut Context<'_>) -> MachineResult<Vec<u8>> {
+        self.machine.apply(command, context)
+    }
+
+    fn snapshot(&self, out: &mut dyn Write, context: &Context<'_>) -> MachineResult<()> {
+        self.machine.snapshot(out, context)
+    }
+
+    fn freeze(&mut self, context: &Context<'_>) -> MachineResult<Option<FrozenState>> {
+        Ok(std::mem::replace(
+            &mut self.frozen,
+            self.machine.freeze(context)?,
+        ))
+    }
+
+    fn restore(&mut self, _: &mut dyn Read, _: &mut Context<'_>) -> MachineResult<()> {
+        unreachable!()
+    }
+
+    fn location(&self) -> DataLocation {
+        self.machine.location()
+    }
+}
+
+#[test]
+fn snapshot_excludes_later_changes() {
+    let put = |n: u32| {
+        let pair = |key: u32| (key.to_string().into(), n.to_string().into());
+        encode(&[Operation::SetMany((0..2_000).map(pair).collect())])
+    };
+
+    for new_machine in BACKENDS {
+        let dir = raft_rocks_testkit::scratch().unwrap();
+        let writer = LateWriter {
+            machine: new_machine(),
+            frozen: None,
+        };
+        let mut giver = MachineTester::with_storage(writer, open_store(&dir));
+        giver.apply(put(1)).unwrap();
+        giver.snapshot().unwrap();
+        for command in [put(2), encode(&[Operation::Clear]), put(3)] {
+            giver.apply(command).unwrap();
+        }
+
+        let mut taker = Replica::new(new_machine());
+        taker.tester.restore(&giver.snapshot().unwrap()).unwrap();
+        assert_eq!(taker.machine().len(), 2_000);
+        let found = taker.machine().reader(taker.store()).get(b"7").unwrap();
+        assert_eq!(found.unwrap().data, b"1");
     }
 }
 
@@ -750,7 +919,7 @@ fn command_of_later_version_stops_node() {
     let clock = ClusterClock::default();
     clock.compare(&[], 1);
     for invalid in [vec![9; 20], b"nonsense".to_vec()] {
-        clock.stamp(invalid).unwrap_err();
+        assert!(!clock.stamp(invalid).unwrap_err().contains("retry"));
     }
 }
 
@@ -759,7 +928,7 @@ fn command_of_later_version_stops_node() {
 fn commands_wait_for_the_comparison_of_clocks_but_not_forever() {
     let clock = ClusterClock::default();
     let stamp = || clock.stamp(encode(&[Operation::Purge]));
-    assert!(stamp().is_err());
+    assert!(stamp().unwrap_err().contains("retry"));
     raft_rocks_testkit::until_blocking("a time stamp", || stamp().ok());
 }
 

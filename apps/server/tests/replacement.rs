@@ -133,6 +133,37 @@ fn older_copy_of_a_replaced_store_does_not_continue_alone() {
     assert!(cluster.nodes[2].log().contains("has replaced"));
 }
 
+/// The survivor has replaced its store before, so its Raft id is not its `--id`.
+#[test]
+fn replaced_node_forces_a_new_cluster_after_the_corruption_of_a_majority() {
+    let mut cluster = common::processes(&[]);
+    cluster.first().until_reply("SET k v", "+OK\r\n");
+    cluster.assert_serving();
+    cluster.nodes[2].kill();
+    cluster.replace(2);
+    cluster.assert_serving();
+
+    for at in 0..2 {
+        cluster.nodes[at].kill();
+        fs::write(cluster.nodes[at].dir.join("store/db/CURRENT"), "nonsense").unwrap();
+        cluster.restart(at);
+        assert_eq!(cluster.nodes[at].wait().code(), Some(1));
+        assert!(cluster.nodes[at].log().contains("otherwise keep it"));
+    }
+
+    cluster.nodes[2].kill();
+    cluster.restart(2);
+    let line = cluster.nodes[2].wait_for_line("is already a member of cluster", 1);
+    let former = line.rsplit(' ').next().unwrap();
+    let dir = cluster.nodes[2].dir.clone();
+    cluster.nodes.clear();
+
+    let mut forced = cluster.command(&["--id", "3", "--force-new-cluster", former]);
+    cluster.add_voter(Server::start(&mut forced, &dir));
+    cluster.add_voter(cluster.join(4, &[""; 0]));
+    cluster.nodes[1].until_reply("GET k", "$1\r\nv\r\n");
+}
+
 /// A removal is the only way to lock a certificate out.
 #[tokio::test(flavor = "multi_thread")]
 async fn removed_node_joins_only_under_another_number() {
