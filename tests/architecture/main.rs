@@ -30,8 +30,8 @@ const RUNTIME_LEVELS: &str = "generated status error output net certs members op
     calls worker service client missing_entries lifecycle node";
 
 /// The modules of the server, from the lowest to the highest.
-const SERVER_LEVELS: &str = "hex kv settings status telemetry service resp http scrub start instance \
-    disk_stall certs cli testing";
+const SERVER_LEVELS: &str = "hex kv settings marker status telemetry service resp http scrub start \
+    instance disk_stall certs cli testing";
 
 /// The paths that only some files of the engine may name: (path prefix, these files, reason).
 const RESERVED: [(&str, &[&str], &str); 2] = [
