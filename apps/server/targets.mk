@@ -33,8 +33,8 @@ server-openapi: setup ## Tests a server against its OpenAPI document with schema
 	@$(STAGE) "answers against the document" apps/server/scripts/schemathesis $(OPENAPI)
 
 server-bench: setup ## Compares three nodes of raft-rocks-server with three of etcd; CLUSTER passes flags
-	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-server --package raft-rocks-cluster-bench
-	@$(STAGE) "cluster benchmark" $(CARGO_TARGET_DIR)/release/raft-rocks-cluster-bench cluster --etcd "$$(scripts/setup bench)" $(CLUSTER)
+	@$(STAGE) "build" cargo build --release $(LOCKED) --package raft-rocks-server --package raft-rocks-server-bench
+	@$(STAGE) "cluster benchmark" $(CARGO_TARGET_DIR)/release/raft-rocks-server-bench --etcd "$$(scripts/setup bench)" $(CLUSTER)
 
 server-manual: setup ## Writes man pages and shell completions of both programs to target/release/manual
 	@$(STAGE) "man pages and completions" cargo run --release $(LOCKED) $(WHOLE_TOOL) \

@@ -38,7 +38,7 @@ fn check_reports() {
 
 fn check_report(etcd: &str, systems: &[&str]) {
     let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let output = Command::new(env!("CARGO_BIN_EXE_raft-rocks-cluster-bench"))
+    let output = Command::new(env!("CARGO_BIN_EXE_raft-rocks-server-bench"))
         .args(["--clients", "1,4", "--runs", "1", "--rounds", "2"])
         .args(["--burst-ms", "50", "--etcd", etcd, "--server"])
         .arg(std::env::current_exe().unwrap())
