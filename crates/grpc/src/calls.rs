@@ -1,11 +1,11 @@
-//! The work of a node on tokio: requests, joins, and the upkeep of its membership.
+//! The work of a node on tokio: requests, joins, and the maintenance of its membership.
 //!
 //! A [`request`] consists of [attempts](attempt), each of which goes to this node's thread or to
 //! the leader. The handle and the service for administration make the same requests. [`joining`]
-//! gives an empty node its cluster, and [`upkeep`] runs in the background from start to stop.
+//! gives an empty node its cluster, and [`maintenance`] runs in the background from start to stop.
 
 pub(crate) mod attempt;
 pub(crate) mod joining;
+pub(crate) mod maintenance;
 mod probe;
 pub(crate) mod request;
-pub(crate) mod upkeep;

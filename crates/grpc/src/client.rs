@@ -76,7 +76,7 @@ impl AdminClient {
         // client may then see only a closed connection.
         let advice =
             "check the address, and that both sides have certificates of one authority, or none";
-        let error = Error::of_call(address, &status);
+        let error = Error::from_status(address, &status);
         if causes(&status).any(is_tls_error) {
             Err(error
                 .with_kind(ErrorKind::PermissionDenied)
@@ -214,7 +214,7 @@ impl AdminClient {
     async fn wait<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T> {
         match timeout(self.timeout + REPORT_TIMEOUT, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(Error::of_call(&self.address, &status)),
+            Ok(Err(status)) => Err(Error::from_status(&self.address, &status)),
             Err(_) => Err(Error::unknown(format!(
                 "no response from {} within {:?}",
                 self.address, self.timeout

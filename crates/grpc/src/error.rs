@@ -196,7 +196,7 @@ impl Error {
 
     /// Classifies the failure of a call to `address`. The outcome is unknown unless the node itself
     /// has responded, or the request cannot have reached it.
-    pub(crate) fn of_call(address: &str, status: &Status) -> Self {
+    pub(crate) fn from_status(address: &str, status: &Status) -> Self {
         let name = status.metadata().get(KIND_KEY);
         let remote = REMOTE_KINDS
             .iter()

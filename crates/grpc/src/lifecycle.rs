@@ -7,7 +7,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{JoinError, spawn_blocking};
 
-use crate::calls::upkeep;
+use crate::calls::maintenance;
 use crate::error::{Error, Result};
 use crate::net::address::Address;
 use crate::net::server::serve;
@@ -25,7 +25,7 @@ use crate::worker::{Mode, Worker};
 /// 2. The end is announced after the store and the port are closed.
 pub(crate) struct Lifecycle {
     node: StopOnDrop,
-    end: watch::Receiver<Option<Result<()>>>,
+    exit_result: watch::Receiver<Option<Result<()>>>,
 }
 
 struct StopOnDrop(Arc<Shared>);
@@ -52,12 +52,12 @@ impl Lifecycle {
 
         // The runtime can drop the task before its first poll.
         let stop = StopOnDrop(Arc::clone(&worker.shared));
-        let (announcer, end) = watch::channel(None);
+        let (announcer, exit_result) = watch::channel(None);
         tokio::spawn(async move {
             let _stop = stop;
             announcer.send(Some(run(worker, listener).await))
         });
-        Ok(Lifecycle { node, end })
+        Ok(Lifecycle { node, exit_result })
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {
@@ -66,9 +66,9 @@ impl Lifecycle {
 
     pub(crate) async fn ended(&self) -> Result<()> {
         // The announcer is dropped without a value if the runtime shuts down.
-        let mut end = self.end.clone();
-        let _ = end.wait_for(Option::is_some).await;
-        self.end.borrow().clone().unwrap_or(Ok(()))
+        let mut exit_result = self.exit_result.clone();
+        let _ = exit_result.wait_for(Option::is_some).await;
+        self.exit_result.borrow().clone().unwrap_or(Ok(()))
     }
 }
 
@@ -80,7 +80,7 @@ async fn run(worker: Worker<impl Machine>, listener: Option<TcpListener>) -> Res
     let background = async {
         if let Some(removal) = shared
             .stopping
-            .run_until_cancelled(upkeep::run(&shared))
+            .run_until_cancelled(maintenance::run(&shared))
             .await
         {
             shared.stop(Err(removal));
@@ -100,12 +100,12 @@ async fn run(worker: Worker<impl Machine>, listener: Option<TcpListener>) -> Res
     let (closed, (), ()) = tokio::join!(thread, background, port);
     shared.leader_channel.lock().take();
 
-    let end = shared
+    let exit_result = shared
         .mailbox
-        .end()
+        .exit_result()
         .unwrap_or(Ok(()))
         .and(closed.unwrap_or_else(thread_failure));
-    end.inspect_err(|cause| {
+    exit_result.inspect_err(|cause| {
         log::error!(
             "the node at {} has stopped: {cause}",
             shared.options.address

@@ -92,7 +92,7 @@ struct State {
     tasks: VecDeque<(Task, Reply)>,
     is_woken: bool,
     /// `Ok` after a requested stop, and otherwise the cause of the stop.
-    end: Option<Result<()>>,
+    exit_result: Option<Result<()>>,
     /// The start of the thread's current step, unless it waits for an input.
     busy_since: Option<Instant>,
 }
@@ -100,7 +100,7 @@ struct State {
 impl Mailbox {
     pub(crate) fn push_message(&self, envelope: Envelope, reservation: Reservation) {
         let mut state = self.state.lock();
-        if state.end.is_none() {
+        if state.exit_result.is_none() {
             state.messages.push((envelope, reservation));
             self.signal.notify_one();
         }
@@ -108,7 +108,7 @@ impl Mailbox {
 
     pub(crate) fn push_task(&self, task: Task, reply: Reply) {
         let mut state = self.state.lock();
-        if state.end.is_some() {
+        if state.exit_result.is_some() {
             drop(state);
             return reply.send(Err(self.stopped_error()));
         }
@@ -124,13 +124,13 @@ impl Mailbox {
             state.messages.is_empty()
                 && state.tasks.is_empty()
                 && !state.is_woken
-                && state.end.is_none()
+                && state.exit_result.is_none()
         };
 
         let mut state = self.state.lock();
         state.busy_since = None;
         self.signal.wait_while_until(&mut state, is_idle, deadline);
-        if state.end.is_some() {
+        if state.exit_result.is_some() {
             return None;
         }
 
@@ -154,10 +154,10 @@ impl Mailbox {
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Ends the thread and the queued tasks. The first call decides the [`end`](Self::end).
-    pub(crate) fn close(&self, end: Result<()>) {
+    /// Ends the thread and the queued tasks. The first call decides the exit result.
+    pub(crate) fn close(&self, exit_result: Result<()>) {
         let mut state = self.state.lock();
-        state.end.get_or_insert(end);
+        state.exit_result.get_or_insert(exit_result);
         state.messages.clear();
         let tasks = std::mem::take(&mut state.tasks);
         drop(state);
@@ -168,12 +168,12 @@ impl Mailbox {
         }
     }
 
-    pub(crate) fn end(&self) -> Option<Result<()>> {
-        self.state.lock().end.clone()
+    pub(crate) fn exit_result(&self) -> Option<Result<()>> {
+        self.state.lock().exit_result.clone()
     }
 
     pub(crate) fn stopped_error(&self) -> Error {
-        let text = match self.end() {
+        let text = match self.exit_result() {
             Some(Err(cause)) => format!("the node has stopped: {cause}"),
             _ => "the node has stopped".to_owned(),
         };

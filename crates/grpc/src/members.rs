@@ -2,9 +2,9 @@
 //!
 //! The replicated [`table`] says which members the cluster should have. The leader derives each
 //! configuration change from it with a [`plan`], so a new leader finishes what the last one began.
-//! Each node's [`directory`] adds the addresses that the table lacks so far, and judges callers.
+//! Each node's [`address_book`] adds the addresses that the table lacks so far, and judges callers.
 
-pub(crate) mod directory;
+pub(crate) mod address_book;
 pub(crate) mod plan;
 pub(crate) mod silence;
 pub(crate) mod table;

@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::generated::peer::{Contact, Header, Invitation, Table};
+use crate::generated::peer::{Contact, Header, Invitation, MemberTable};
 use crate::mailbox::Mailbox;
-use crate::members::directory::Directory;
+use crate::members::address_book::AddressBook;
 use crate::members::plan::{contains, is_joint};
 use crate::net::budget::Budget;
 use crate::options::Options;
@@ -49,7 +49,7 @@ pub(crate) struct View {
     pub leader: Option<u64>,
     pub leading_term: Option<u64>,
     pub configuration: Arc<ConfState>,
-    pub table: Arc<Table>,
+    pub table: Arc<MemberTable>,
     pub is_corrupt: bool,
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct Shared {
     pub store_id: Vec<u8>,
     /// Set once the node runs as a member.
     pub identity: OnceLock<Identity>,
-    pub directory: Mutex<Directory>,
+    pub address_book: Mutex<AddressBook>,
     pub mailbox: Arc<Mailbox>,
     pub budgets: Budgets,
     pub view: watch::Sender<View>,
@@ -118,7 +118,7 @@ impl Shared {
             instance: random_id()?,
             store_id: storage.store().store_id()?.into(),
             identity: OnceLock::new(),
-            directory: Mutex::default(),
+            address_book: Mutex::default(),
             mailbox: Arc::default(),
             budgets: Budgets {
                 messages: Budget::new(BUDGET_BYTES),
@@ -140,8 +140,8 @@ impl Shared {
     }
 
     /// Stops the node without waiting for its thread. The first call decides the cause.
-    pub(crate) fn stop(&self, end: Result<()>) {
-        self.mailbox.close(end);
+    pub(crate) fn stop(&self, exit_result: Result<()>) {
+        self.mailbox.close(exit_result);
         self.view.send_modify(|view| {
             view.phase = Phase::Stopped;
             view.leader = None;
@@ -231,13 +231,13 @@ impl Shared {
         storage.ok_or_else(|| self.mailbox.stopped_error())
     }
 
-    pub(crate) fn table(&self) -> Arc<Table> {
-        Arc::clone(self.directory.lock().table())
+    pub(crate) fn table(&self) -> Arc<MemberTable> {
+        Arc::clone(self.address_book.lock().table())
     }
 
     pub(crate) fn leader_contact(&self) -> Option<Contact> {
         let id = (*self.leader.borrow())?;
-        self.directory.lock().contact(id)
+        self.address_book.lock().contact(id)
     }
 
     /// Returns the error for a request that needs this node to lead.
@@ -286,7 +286,7 @@ impl Shared {
     }
 
     fn member(&self, view: &View, id: u64) -> Option<Member> {
-        let contact = self.directory.lock().contact(id)?;
+        let contact = self.address_book.lock().contact(id)?;
         let configuration = &view.configuration;
         let mut followers = view.raft.iter().flat_map(|raft| &raft.followers);
 
@@ -347,9 +347,9 @@ mod tests {
         let removed = |view: &View| Vec::from_iter((1..=4).filter(|id| view.proves_removal(*id)));
         let mut view = View {
             configuration: Arc::new(ConfState::from(([1], [2]))),
-            table: Arc::new(Table {
+            table: Arc::new(MemberTable {
                 next_id: 4,
-                ..Table::default()
+                ..MemberTable::default()
             }),
             ..View::default()
         };

@@ -61,7 +61,7 @@ impl<M: Machine> Worker<M> {
     /// Runs until the node stops, and returns the result of closing the store.
     pub(crate) fn run(self) -> Result<()> {
         let Worker { shared, opened } = self;
-        let end = catch_unwind(AssertUnwindSafe(|| match opened {
+        let exit_result = catch_unwind(AssertUnwindSafe(|| match opened {
             Opened::Running(event_loop) => event_loop.run(),
             Opened::Waiting(machine) => match wait_for_start(&shared, machine)? {
                 Some(event_loop) => event_loop.run(),
@@ -69,13 +69,13 @@ impl<M: Machine> Worker<M> {
             },
         }));
 
-        let end = end.unwrap_or_else(|panic| {
+        let exit_result = exit_result.unwrap_or_else(|panic| {
             let text = requests::panic_text(&*panic);
             Err(Error::failed(format!(
                 "the node's thread has panicked: {text}"
             )))
         });
-        shared.stop(end.map_err(with_restart_advice));
+        shared.stop(exit_result.map_err(with_restart_advice));
         close_store(&shared)
     }
 }

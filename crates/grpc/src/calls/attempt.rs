@@ -163,7 +163,7 @@ impl Call {
             self.shared.leader_channel.lock().take();
         }
 
-        let error = Error::of_call(&leader.address, &status);
+        let error = Error::from_status(&leader.address, &status);
         match error.kind() {
             ErrorKind::Stopped => Err(Error::unavailable(format!(
                 "the leader at {} has stopped",

@@ -15,7 +15,7 @@ use super::probe::{Probed, probe_all};
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
-use crate::generated::peer::{Contact, Edit, Header, Invitation, Join, LocalRecord, Table};
+use crate::generated::peer::{Contact, Edit, Header, Invitation, Join, LocalRecord, MemberTable};
 use crate::mailbox::{Start, Task};
 use crate::shared::already_in_cluster;
 use crate::status::Phase;
@@ -100,7 +100,7 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
     let edit = Edit {
         kind: Some(EditKind::Join(join)),
     };
-    let table = Table::from_bytes(&call.forward(&leader, header, Action::Edit(edit)).await?)?;
+    let table = MemberTable::from_bytes(&call.forward(&leader, header, Action::Edit(edit)).await?)?;
     let Some(row) = table.joined(&shared.store_id, &shared.options.address) else {
         return Err(Error::unknown("the leader's response lacks this node"));
     };

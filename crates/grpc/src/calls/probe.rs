@@ -43,7 +43,7 @@ pub(super) fn probe_all(shared: &Shared, seeds: &[String], members: &[Contact]) 
             let response = async {
                 match timeout(CONNECT_TIMEOUT, PeerClient::new(channel?).probe(request)).await {
                     Ok(Ok(response)) => Ok(response.into_inner()),
-                    Ok(Err(status)) => Err(Error::of_call(&address, &status).without_effect()),
+                    Ok(Err(status)) => Err(Error::from_status(&address, &status).without_effect()),
                     Err(_) => Err(Error::unavailable(format!("{address} does not respond"))),
                 }
             };

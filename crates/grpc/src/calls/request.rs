@@ -17,15 +17,15 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::peer_client::PeerClient;
-use crate::generated::peer::{Contact, Edit, Empty, Invitation, Table};
+use crate::generated::peer::{Contact, Edit, Empty, Invitation, MemberTable};
 use crate::mailbox::{Consistency, QueryFunction, Task};
 use crate::members::plan::{contains, is_joint};
 use crate::net::connector::channel;
 use crate::output::Output;
 use crate::shared::View;
 
-/// The pause before the first repetition. It doubles up to a tick.
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
+/// The back-off before the first retry. It doubles up to a tick.
+const FIRST_BACKOFF: Duration = Duration::from_millis(2);
 
 /// An empty node that a member [invites](crate::Node::add).
 #[derive(Clone, Debug)]
@@ -70,18 +70,18 @@ enum Effect {
 
 impl Call {
     pub(crate) async fn init(&self) -> Result<()> {
-        self.repeat(Effect::AtMostOnce, || try_init(self)).await
+        self.retry(Effect::AtMostOnce, || try_init(self)).await
     }
 
     pub(crate) async fn propose(&self, command: Bytes) -> Result<Vec<u8>> {
         let action = self.proposal(command)?;
-        self.repeat(Effect::AtMostOnce, || self.on_leader(action.clone()))
+        self.retry(Effect::AtMostOnce, || self.on_leader(action.clone()))
             .await
     }
 
     pub(crate) async fn propose_or_redirect(&self, command: Bytes) -> Result<Vec<u8>> {
         let action = self.proposal(command)?;
-        self.repeat(Effect::AtMostOnce, || self.if_leading(action.clone()))
+        self.retry(Effect::AtMostOnce, || self.if_leading(action.clone()))
             .await
     }
 
@@ -109,12 +109,12 @@ impl Call {
                 Err(error) => Err(error.without_effect()),
             }
         };
-        self.repeat(Effect::Idempotent, attempt).await
+        self.retry(Effect::Idempotent, attempt).await
     }
 
     pub(crate) async fn snapshot(&self) -> Result<u64> {
         decode(
-            self.repeat(Effect::AtMostOnce, || self.on_thread(Task::Snapshot))
+            self.retry(Effect::AtMostOnce, || self.on_thread(Task::Snapshot))
                 .await?,
         )
     }
@@ -132,7 +132,7 @@ impl Call {
             }
             self.on_leader(Action::HandOver(0)).await.map(drop)
         };
-        self.repeat(Effect::Idempotent, attempt).await
+        self.retry(Effect::Idempotent, attempt).await
     }
 
     pub(crate) async fn hand_over_to(&self, number: u64) -> Result<()> {
@@ -148,7 +148,7 @@ impl Call {
                 ))),
             }
         };
-        self.repeat(Effect::Idempotent, attempt).await
+        self.retry(Effect::Idempotent, attempt).await
     }
 
     pub(crate) async fn add(&self, member: &NewMember) -> Result<u64> {
@@ -158,7 +158,7 @@ impl Call {
         }
 
         let joined = self
-            .repeat(Effect::Idempotent, || self.invite(member))
+            .retry(Effect::Idempotent, || self.invite(member))
             .await?;
         if member.stays_learner {
             self.wait_for_view("the join", |view| contains(&view.configuration, joined.id))
@@ -190,7 +190,7 @@ impl Call {
             .await?
         {
             Ok(contact) => return Ok(contact.into_inner()),
-            Err(status) => Error::of_call(&member.address, &status),
+            Err(status) => Error::from_status(&member.address, &status),
         };
         match error.kind() {
             // These kinds would say that this node has ended, instead of the invited one.
@@ -233,7 +233,7 @@ impl Call {
         self.remove_self(EditKind::Leave(Empty {})).await
     }
 
-    /// Removes this node, whose upkeep may learn of the removal before the response arrives.
+    /// Removes this node, whose maintenance may learn of the removal before the response arrives.
     async fn remove_self(&self, kind: EditKind) -> Result<()> {
         let result = self.edit(kind).await;
 
@@ -244,7 +244,7 @@ impl Call {
                 .await;
         }
 
-        match self.shared.mailbox.end() {
+        match self.shared.mailbox.exit_result() {
             Some(Err(cause))
                 if matches!(cause.kind(), ErrorKind::Removed | ErrorKind::Replaced) =>
             {
@@ -260,12 +260,12 @@ impl Call {
         Ok(())
     }
 
-    async fn edit(&self, kind: EditKind) -> Result<Table> {
+    async fn edit(&self, kind: EditKind) -> Result<MemberTable> {
         let action = Action::Edit(Edit { kind: Some(kind) });
         let table = self
-            .repeat(Effect::Idempotent, || self.on_leader(action.clone()))
+            .retry(Effect::Idempotent, || self.on_leader(action.clone()))
             .await?;
-        Table::from_bytes(&table)
+        MemberTable::from_bytes(&table)
     }
 
     async fn wait_for_view(&self, awaited: &str, condition: impl Fn(&View) -> bool) -> Result<()> {
@@ -275,12 +275,12 @@ impl Call {
     }
 
     /// Makes attempts until one succeeds, cannot be repeated, or the deadline is near.
-    async fn repeat<T, F: Future<Output = Result<T>>>(
+    async fn retry<T, F: Future<Output = Result<T>>>(
         &self,
         effect: Effect,
         attempt: impl Fn() -> F,
     ) -> Result<T> {
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = FIRST_BACKOFF;
         let mut may_have_effect = false;
 
         loop {
@@ -289,13 +289,13 @@ impl Call {
                 Err(error) => error,
             };
             may_have_effect |= error.is_outcome_unknown();
-            let may_repeat = error.is_retryable()
+            let may_retry = error.is_retryable()
                 || (error.is_outcome_unknown() && effect == Effect::Idempotent);
 
             // An attempt right before the deadline would only turn a clear error into an unknown
             // outcome.
-            let has_time = Instant::now() + 2 * pause < self.deadline;
-            if !may_repeat || !has_time {
+            let has_time = Instant::now() + 2 * backoff < self.deadline;
+            if !may_retry || !has_time {
                 return Err(if may_have_effect {
                     error.with_kind(ErrorKind::OutcomeUnknown)
                 } else {
@@ -304,9 +304,9 @@ impl Call {
             }
 
             // The jitter separates two nodes that get `init` at the same time.
-            let pausing = sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0));
+            let pausing = sleep(backoff.mul_f64(0.5 + fastrand::f64() / 2.0));
             self.shared.stopping.run_until_cancelled(pausing).await;
-            pause = self.shared.options.tick.min(2 * pause);
+            backoff = self.shared.options.tick.min(2 * backoff);
         }
     }
 }

@@ -4,19 +4,19 @@ use raft_rocks::raft::eraftpb::ConfChangeType::{self, AddLearnerNode, AddNode, R
 use raft_rocks::raft::eraftpb::ConfState;
 
 use super::table::Liveness;
-use crate::generated::peer::{Row, Table, WantedRole};
+use crate::generated::peer::{DesiredRole, MemberRow, MemberTable};
 
 /// One entry of the log: changes of the configuration, and the table that goes with them.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Change {
     /// Empty if only the table changes.
     pub steps: Vec<(ConfChangeType, u64)>,
-    pub table: Table,
+    pub table: MemberTable,
 }
 
 impl Change {
     /// Returns the change that stores `table`, adds its new members and removes its removed ones.
-    pub(crate) fn to(table: Table, configuration: &ConfState) -> Change {
+    pub(crate) fn to(table: MemberTable, configuration: &ConfState) -> Change {
         let mut steps = Vec::new();
         for row in &table.rows {
             let is_member = contains(configuration, row.id);
@@ -32,16 +32,16 @@ impl Change {
 
 /// Returns the change that the leader makes of its own accord. `configuration` must not be joint.
 pub(crate) fn next_change(
-    table: &Table,
+    table: &MemberTable,
     configuration: &ConfState,
     liveness: &Liveness,
 ) -> Option<Change> {
-    let is_promotable = |row: &Row| {
-        row.wanted() == WantedRole::Voter
+    let is_promotable = |row: &MemberRow| {
+        row.desired_role() == DesiredRole::Voter
             && configuration.learners.contains(&row.id)
             && liveness.caught_up.contains(&row.id)
     };
-    let removal = |row: &Row| {
+    let removal = |row: &MemberRow| {
         let mut table = table.clone();
         table.remove(row.id);
         Change::to(table, configuration)
@@ -54,12 +54,12 @@ pub(crate) fn next_change(
         let mut change = match predecessor {
             None if is_promotable(row) => Change::to(table.clone(), configuration),
             Some(old)
-                if liveness.lost.contains(&old.id) && liveness.caught_up.contains(&row.id) =>
+                if liveness.dead.contains(&old.id) && liveness.caught_up.contains(&row.id) =>
             {
                 removal(old)
             }
             // The member has returned, or its number was given to another node by mistake.
-            Some(old) if liveness.live.contains(&old.id) && liveness.lost.contains(&row.id) => {
+            Some(old) if liveness.live.contains(&old.id) && liveness.dead.contains(&row.id) => {
                 removal(row)
             }
             _ => continue,

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 /// The election timeouts of silence after which a member may be replaced.
-const LOST_ELECTIONS: usize = 10;
+const DEAD_ELECTIONS: usize = 10;
 
 /// Invariant: only uninterrupted silence within one term counts, because the member may have
 /// responded to another leader.
 pub(crate) struct Silence {
-    lost_ticks: usize,
+    dead_ticks: usize,
     term: u64,
     ticks_by_id: BTreeMap<u64, usize>,
 }
@@ -16,7 +16,7 @@ pub(crate) struct Silence {
 impl Silence {
     pub(crate) fn new(election_ticks: usize) -> Self {
         Silence {
-            lost_ticks: election_ticks.saturating_mul(LOST_ELECTIONS),
+            dead_ticks: election_ticks.saturating_mul(DEAD_ELECTIONS),
             term: 0,
             ticks_by_id: BTreeMap::new(),
         }
@@ -30,8 +30,8 @@ impl Silence {
         self.term = term;
     }
 
-    pub(crate) fn is_lost(&self, term: u64, id: u64) -> bool {
-        self.ticks(term, id) >= self.lost_ticks
+    pub(crate) fn is_dead(&self, term: u64, id: u64) -> bool {
+        self.ticks(term, id) >= self.dead_ticks
     }
 
     fn ticks(&self, term: u64, id: u64) -> usize {
@@ -52,16 +52,16 @@ mod tests {
         for _ in 0..199 {
             silence.tick(1, [2, 3]);
         }
-        assert!(!silence.is_lost(1, 2));
+        assert!(!silence.is_dead(1, 2));
 
         // Node 3 responds once.
         silence.tick(1, [2]);
-        assert!(silence.is_lost(1, 2));
+        assert!(silence.is_dead(1, 2));
         silence.tick(1, [2, 3]);
-        assert!(!silence.is_lost(1, 3));
+        assert!(!silence.is_dead(1, 3));
 
-        assert!(!silence.is_lost(2, 2));
+        assert!(!silence.is_dead(2, 2));
         silence.tick(2, [2]);
-        assert!(!silence.is_lost(2, 2));
+        assert!(!silence.is_dead(2, 2));
     }
 }

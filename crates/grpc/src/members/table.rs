@@ -13,7 +13,7 @@ use prost::Message as _;
 
 use crate::error::{Error, Result};
 use crate::generated::peer::edit::Kind as EditKind;
-use crate::generated::peer::{Contact, Join, Row, Table, WantedRole};
+use crate::generated::peer::{Contact, DesiredRole, Join, MemberRow, MemberTable};
 
 const METADATA_BYTES_MAX: usize = 1 << 10;
 
@@ -25,53 +25,53 @@ pub(crate) struct Liveness {
     /// The ids that may become voters.
     pub caught_up: BTreeSet<u64>,
     /// The ids that have been silent for so long that they may be replaced.
-    pub lost: BTreeSet<u64>,
+    pub dead: BTreeSet<u64>,
 }
 
-impl Row {
+impl MemberRow {
     pub(crate) fn contact(&self) -> Contact {
         Contact {
             id: self.id,
             number: self.number,
             address: self.address.clone(),
-            moves: self.moves,
+            address_version: self.address_version,
         }
     }
 
     pub(crate) fn is_removed(&self) -> bool {
-        self.wanted() == WantedRole::Removed
+        self.desired_role() == DesiredRole::Removed
     }
 }
 
-impl Table {
-    pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Table> {
-        Table::decode(bytes)
+impl MemberTable {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Result<MemberTable> {
+        MemberTable::decode(bytes)
             .map_err(|error| Error::failed(format!("cannot decode the table of members: {error}")))
     }
 
-    pub(crate) fn row(&self, id: u64) -> Option<&Row> {
+    pub(crate) fn row(&self, id: u64) -> Option<&MemberRow> {
         self.rows.iter().find(|row| row.id == id)
     }
 
     /// Returns the rows that are not removed.
-    pub(crate) fn members(&self) -> impl Iterator<Item = &Row> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = &MemberRow> {
         self.rows.iter().filter(|row| !row.is_removed())
     }
 
     /// Returns the member with this number, and then its replacement.
-    pub(crate) fn with_number(&self, number: u64) -> impl Iterator<Item = &Row> {
+    pub(crate) fn with_number(&self, number: u64) -> impl Iterator<Item = &MemberRow> {
         self.members().filter(move |row| row.number == number)
     }
 
     /// Returns the member with this number, for a request that names it.
-    pub(crate) fn member(&self, number: u64) -> Result<&Row> {
+    pub(crate) fn member(&self, number: u64) -> Result<&MemberRow> {
         let member = self.with_number(number).next();
         member
             .ok_or_else(|| Error::invalid(format!("node {number} is no member; check the status")))
     }
 
     /// Returns the row that the join of this store at this address has added.
-    pub(crate) fn joined(&self, store_id: &[u8], address: &str) -> Option<&Row> {
+    pub(crate) fn joined(&self, store_id: &[u8], address: &str) -> Option<&MemberRow> {
         self.members()
             .find(|row| row.store_id == store_id && row.address == address)
     }
@@ -90,14 +90,14 @@ impl Table {
         sender: &Contact,
         voters: &[u64],
         liveness: &Liveness,
-    ) -> Result<Table> {
+    ) -> Result<MemberTable> {
         let mut table = self.clone();
         match edit {
             EditKind::Join(join) => table.join(sender, join, voters, liveness)?,
             EditKind::Promote(number) => {
                 self.member(number)?;
                 for row in self.with_number(number) {
-                    table.set_wanted(row.id, WantedRole::Voter);
+                    table.set_desired_role(row.id, DesiredRole::Voter);
                 }
             }
             EditKind::Remove(number) if self.retired_numbers.contains(&number) => {}
@@ -111,10 +111,10 @@ impl Table {
             EditKind::Publish(metadata) => {
                 check_metadata(&metadata)?;
                 if let Some(row) = table.row_mut(sender.id)
-                    && row.moves <= sender.moves
+                    && row.address_version <= sender.address_version
                 {
                     row.address.clone_from(&sender.address);
-                    row.moves = sender.moves;
+                    row.address_version = sender.address_version;
                     row.metadata = metadata;
                 }
             }
@@ -132,7 +132,7 @@ impl Table {
             return;
         };
 
-        self.set_wanted(id, WantedRole::Removed);
+        self.set_desired_role(id, DesiredRole::Removed);
         if self.with_number(number).next().is_none() {
             self.retired_numbers.push(number);
         }
@@ -144,15 +144,15 @@ impl Table {
         number: u64,
         address: &str,
         join: Join,
-        wanted: WantedRole,
+        desired_role: DesiredRole,
     ) -> Contact {
-        let row = Row {
+        let row = MemberRow {
             id: self.next_id.max(1),
             number,
             address: address.to_owned(),
-            moves: 0,
+            address_version: 0,
             store_id: join.store_id,
-            wanted: wanted.into(),
+            desired_role: desired_role.into(),
             metadata: join.metadata,
         };
         let contact = row.contact();
@@ -189,7 +189,7 @@ impl Table {
         }
 
         let predecessor = self.with_number(number).next().cloned();
-        let wanted = match predecessor {
+        let desired_role = match predecessor {
             Some(member) => {
                 let is_mistake = join.is_invited
                     && member.address != joiner.address
@@ -201,13 +201,13 @@ impl Table {
                     )));
                 }
 
-                self.remove_lost_replacement(number, liveness)?;
-                member.wanted()
+                self.remove_dead_replacement(number, liveness)?;
+                member.desired_role()
             }
-            None if join.stays_learner => WantedRole::Learner,
-            None => WantedRole::Voter,
+            None if join.stays_learner => DesiredRole::Learner,
+            None => DesiredRole::Voter,
         };
-        self.push(number, &joiner.address, join, wanted);
+        self.push(number, &joiner.address, join, desired_role);
         Ok(())
     }
 
@@ -245,11 +245,11 @@ impl Table {
     }
 
     /// Makes way for a further replacement of a member (invariant 3).
-    fn remove_lost_replacement(&mut self, number: u64, liveness: &Liveness) -> Result<()> {
+    fn remove_dead_replacement(&mut self, number: u64, liveness: &Liveness) -> Result<()> {
         let Some(replacement) = self.with_number(number).nth(1) else {
             return Ok(());
         };
-        if !liveness.lost.contains(&replacement.id) {
+        if !liveness.dead.contains(&replacement.id) {
             return Err(Error::unavailable(format!(
                 "another store at {} is replacing node {number}, and has not been silent for long",
                 replacement.address
@@ -260,13 +260,13 @@ impl Table {
         Ok(())
     }
 
-    fn set_wanted(&mut self, id: u64, wanted: WantedRole) {
+    fn set_desired_role(&mut self, id: u64, desired_role: DesiredRole) {
         if let Some(row) = self.row_mut(id) {
-            row.set_wanted(wanted);
+            row.set_desired_role(desired_role);
         }
     }
 
-    fn row_mut(&mut self, id: u64) -> Option<&mut Row> {
+    fn row_mut(&mut self, id: u64) -> Option<&mut MemberRow> {
         self.rows.iter_mut().find(|row| row.id == id)
     }
 }

@@ -5,21 +5,21 @@ use std::sync::Arc;
 use raft_rocks::raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft_rocks::raft::eraftpb::ConfState;
 
-use super::directory::Directory;
+use super::address_book::AddressBook;
 use super::plan::{Change, next_change};
 use super::table::Liveness;
 use crate::error::{ErrorKind, Result};
 use crate::generated::peer::edit::Kind;
-use crate::generated::peer::{Contact, Empty, Join, Table, WantedRole};
+use crate::generated::peer::{Contact, DesiredRole, Empty, Join, MemberTable};
 
 const VOTERS: [u64; 2] = [1, 2];
 
-fn contact(id: u64, number: u64, address: &str, moves: u64) -> Contact {
+fn contact(id: u64, number: u64, address: &str, address_version: u64) -> Contact {
     Contact {
         id,
         number,
         address: address.into(),
-        moves,
+        address_version,
     }
 }
 
@@ -31,23 +31,23 @@ fn join_of(store: &str) -> Join {
 }
 
 /// Returns the voters 1 and 2, with the addresses a and b, and the stores A and B.
-fn two_voters() -> Table {
-    let mut table = Table::default();
-    table.push(1, "a", join_of("A"), WantedRole::Voter);
-    table.push(2, "b", join_of("B"), WantedRole::Voter);
+fn two_voters() -> MemberTable {
+    let mut table = MemberTable::default();
+    table.push(1, "a", join_of("A"), DesiredRole::Voter);
+    table.push(2, "b", join_of("B"), DesiredRole::Voter);
     table
 }
 
 /// Returns a table in which the id 3 replaces the id 2.
-fn replacing() -> Table {
+fn replacing() -> MemberTable {
     join(&two_voters(), 2, "b", "C").unwrap()
 }
 
-fn edit(table: &Table, kind: Kind, sender: &Contact) -> Result<Table> {
+fn edit(table: &MemberTable, kind: Kind, sender: &Contact) -> Result<MemberTable> {
     table.edited(kind, sender, &VOTERS, &Liveness::default())
 }
 
-fn join(table: &Table, number: u64, address: &str, store: &str) -> Result<Table> {
+fn join(table: &MemberTable, number: u64, address: &str, store: &str) -> Result<MemberTable> {
     edit(
         table,
         Kind::Join(join_of(store)),
@@ -55,31 +55,31 @@ fn join(table: &Table, number: u64, address: &str, store: &str) -> Result<Table>
     )
 }
 
-fn remove(table: &Table, number: u64) -> Table {
+fn remove(table: &MemberTable, number: u64) -> MemberTable {
     edit(table, Kind::Remove(number), &Contact::default()).unwrap()
 }
 
-fn ids(table: &Table) -> Vec<u64> {
+fn ids(table: &MemberTable) -> Vec<u64> {
     Vec::from_iter(table.members().map(|row| row.id))
 }
 
-fn liveness(caught_up: &[u64], lost: &[u64]) -> Liveness {
+fn liveness(caught_up: &[u64], dead: &[u64]) -> Liveness {
     Liveness {
         live: caught_up.iter().copied().collect(),
         caught_up: caught_up.iter().copied().collect(),
-        lost: lost.iter().copied().collect(),
+        dead: dead.iter().copied().collect(),
     }
 }
 
 /// Returns the next change while the id 3 is a learner.
-fn plan(table: &Table, liveness: &Liveness) -> Option<Change> {
+fn plan(table: &MemberTable, liveness: &Liveness) -> Option<Change> {
     next_change(table, &ConfState::from((VOTERS, [3])), liveness)
 }
 
-fn directory_of(table: Table) -> Directory {
-    let mut directory = Directory::default();
-    directory.set_table(Arc::new(table));
-    directory
+fn address_book_of(table: MemberTable) -> AddressBook {
+    let mut address_book = AddressBook::default();
+    address_book.set_table(Arc::new(table));
+    address_book
 }
 
 #[test]
@@ -187,13 +187,13 @@ fn swap_is_one_change_and_needs_a_lost_member_and_a_caught_up_replacement() {
 fn removed_member_is_heard_until_its_row_is_pruned() {
     let mut table = remove(&two_voters(), 2);
     let sender = contact(2, 2, "b", 0);
-    directory_of(table.clone()).check(&sender).unwrap();
+    address_book_of(table.clone()).check(&sender).unwrap();
 
     table.rows.pop();
-    let directory = directory_of(table);
+    let address_book = address_book_of(table);
     for sender in [sender, contact(2, 7, "b", 0), contact(7, 2, "b", 0)] {
         assert_eq!(
-            directory.check(&sender).unwrap_err().kind(),
+            address_book.check(&sender).unwrap_err().kind(),
             ErrorKind::Removed
         );
     }
@@ -201,30 +201,30 @@ fn removed_member_is_heard_until_its_row_is_pruned() {
 
 #[test]
 fn announced_contacts_outlast_an_older_table() {
-    let mut directory = directory_of(two_voters());
+    let mut address_book = address_book_of(two_voters());
     let announced = [contact(2, 2, "c", 1), contact(3, 7, "d", 0)];
     for sender in &announced {
-        directory.accept(sender).unwrap();
+        address_book.accept(sender).unwrap();
     }
-    directory.set_table(Arc::new(two_voters()));
+    address_book.set_table(Arc::new(two_voters()));
 
     let original = contact(2, 2, "b", 0);
     let second_copy = contact(2, 2, "e", 1);
     let impostor = contact(2, 1, "a", 2);
     for sender in [original, second_copy, impostor] {
         assert_eq!(
-            directory.accept(&sender).unwrap_err().kind(),
+            address_book.accept(&sender).unwrap_err().kind(),
             ErrorKind::PermissionDenied
         );
     }
-    assert_eq!(directory.contacts()[1..], announced);
+    assert_eq!(address_book.contacts()[1..], announced);
 }
 
 #[test]
 fn announced_contacts_are_bounded() {
-    let mut directory = Directory::default();
+    let mut address_book = AddressBook::default();
     for id in 1..1_000 {
-        directory.learn(&contact(id, id, "a", 0));
+        address_book.learn(&contact(id, id, "a", 0));
     }
-    assert_eq!(directory.contacts().len(), 256);
+    assert_eq!(address_book.contacts().len(), 256);
 }

@@ -140,7 +140,7 @@ impl Route {
             .await
         {
             Ok(_) => Ok(()),
-            Err(status) => Err(Error::of_call(address, &status)),
+            Err(status) => Err(Error::from_status(address, &status)),
         }
     }
 }

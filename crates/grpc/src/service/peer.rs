@@ -160,7 +160,7 @@ impl PeerService {
             }
 
             // A stream can outlast the membership or the address of its sender.
-            shared.directory.lock().accept(&sender)?;
+            shared.address_book.lock().accept(&sender)?;
             shared.mailbox.push_message(envelope, reservation);
         }
         Ok(())
@@ -181,12 +181,12 @@ impl PeerService {
         response.is_replaced = response.is_removed && view.table.member(sender.number).is_ok();
         response.leading_term = view.leading_term.unwrap_or(0);
 
-        let mut directory = self.shared.directory.lock();
+        let mut address_book = self.shared.address_book.lock();
         if !is_for_seed {
-            directory.learn(&sender);
+            address_book.learn(&sender);
         }
-        if directory.check(&sender).is_ok() {
-            response.members = directory.contacts();
+        if address_book.check(&sender).is_ok() {
+            response.members = address_book.contacts();
         }
         Ok(())
     }
@@ -201,7 +201,7 @@ impl PeerService {
                 }),
                 _,
             ) => Ok(()),
-            (_, Some(row)) if !row.is_removed() => self.shared.directory.lock().check(sender),
+            (_, Some(row)) if !row.is_removed() => self.shared.address_book.lock().check(sender),
             (_, None) if sender.id >= table.next_id => {
                 table.check_not_retired(sender.number)?;
                 Err(Error::unavailable(format!(

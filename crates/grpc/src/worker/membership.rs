@@ -7,7 +7,7 @@ use raft_rocks::node::{DurableNode, RequestId, StateMachine, Status};
 use raft_rocks::raft::eraftpb::{ConfChangeType, ConfState};
 
 use crate::error::{Error, Result};
-use crate::generated::peer::{Contact, Edit, Table};
+use crate::generated::peer::{Contact, Edit, MemberTable};
 use crate::members::plan::{Change, is_joint, next_change};
 use crate::members::silence::Silence;
 use crate::members::table::Liveness;
@@ -21,7 +21,7 @@ use crate::shared::{Shared, no_leader};
 /// 2. No change overwrites another: the node refuses one while an earlier one is not applied.
 pub(super) struct Reconciler {
     shared: Arc<Shared>,
-    pub table: Arc<Table>,
+    pub table: Arc<MemberTable>,
     table_index: u64,
     pub configuration: Arc<ConfState>,
     silence: Silence,
@@ -46,10 +46,10 @@ impl Reconciler {
 
         let data = node.membership_data();
         if data.index != self.table_index {
-            self.table = Arc::new(Table::from_bytes(&data.bytes)?);
+            self.table = Arc::new(MemberTable::from_bytes(&data.bytes)?);
             self.table_index = data.index;
             self.shared
-                .directory
+                .address_book
                 .lock()
                 .set_table(Arc::clone(&self.table));
         }
@@ -84,7 +84,7 @@ impl Reconciler {
         node: &DurableNode<impl StateMachine>,
         edit: Edit,
         sender: &Contact,
-    ) -> Result<Table> {
+    ) -> Result<MemberTable> {
         if node.leading_term().is_none() {
             return Err(no_leader());
         }
@@ -109,8 +109,8 @@ impl Reconciler {
         for follower in &status.followers {
             if follower.is_live {
                 liveness.live.insert(follower.id);
-            } else if self.silence.is_lost(status.term, follower.id) {
-                liveness.lost.insert(follower.id);
+            } else if self.silence.is_dead(status.term, follower.id) {
+                liveness.dead.insert(follower.id);
             }
             if follower.is_caught_up {
                 liveness.caught_up.insert(follower.id);

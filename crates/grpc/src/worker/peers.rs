@@ -42,7 +42,7 @@ impl Peers {
         match self.links.entry(id) {
             Entry::Occupied(link) => link.into_mut().send(envelope),
             Entry::Vacant(place) => {
-                let receiver = self.shared.directory.lock().contact(id);
+                let receiver = self.shared.address_book.lock().contact(id);
                 if let Some(receiver) = receiver
                     && let Ok(identity) = self.shared.identity()
                 {
@@ -55,10 +55,10 @@ impl Peers {
 
     /// Closes the links to former addresses, and reports the ids whose streams have failed.
     pub(super) fn tick(&mut self, mut on_failure: impl FnMut(u64)) {
-        let directory = self.shared.directory.lock();
+        let address_book = self.shared.address_book.lock();
         self.links
-            .retain(|id, link| directory.contact(*id).as_ref() == Some(link.receiver()));
-        drop(directory);
+            .retain(|id, link| address_book.contact(*id).as_ref() == Some(link.receiver()));
+        drop(address_book);
 
         for (id, link) in &mut self.links {
             if link.take_failure() {

@@ -15,7 +15,7 @@ use raft_rocks::node::{DurableNode, NodeConfig, stored_node};
 
 use super::event_loop::EventLoop;
 use crate::error::{Error, Result};
-use crate::generated::peer::{Contact, Join, LocalRecord, Table, WantedRole};
+use crate::generated::peer::{Contact, DesiredRole, Join, LocalRecord, MemberTable};
 use crate::mailbox::Start;
 use crate::output::Machine;
 use crate::shared::{Identity, Shared, View, random_id};
@@ -37,7 +37,7 @@ pub(super) enum Opened<M: Machine> {
 struct Membership {
     cluster: String,
     contact: Contact,
-    table: Table,
+    table: MemberTable,
 }
 
 /// The member to which a store belongs.
@@ -205,11 +205,11 @@ impl Membership {
             metadata: shared.metadata.lock().clone().unwrap_or_default(),
             ..Join::default()
         };
-        let mut table = Table {
+        let mut table = MemberTable {
             retired_numbers,
-            ..Table::default()
+            ..MemberTable::default()
         };
-        let contact = table.push(number, &shared.options.address, join, WantedRole::Voter);
+        let contact = table.push(number, &shared.options.address, join, DesiredRole::Voter);
 
         Ok(Membership {
             cluster: random_id()?,
@@ -242,7 +242,7 @@ impl Membership {
 
         let mut membership = Membership::from_record(node.cluster, record);
         if node.membership_data.index > 0 {
-            membership.table = Table::from_bytes(&node.membership_data.bytes)?;
+            membership.table = MemberTable::from_bytes(&node.membership_data.bytes)?;
         }
         Ok(Some(membership))
     }
@@ -280,7 +280,7 @@ impl Membership {
         let node = DurableNode::restart(shared.storage()?, self.config(shared), machine)?;
         if self.contact.address != shared.options.address {
             self.contact.address.clone_from(&shared.options.address);
-            self.contact.moves += 1;
+            self.contact.address_version += 1;
             self.store(node.storage())?;
         }
         self.run(shared, node)
@@ -304,10 +304,10 @@ impl Membership {
             contact.id
         );
 
-        let mut directory = shared.directory.lock();
-        directory.set_table(Arc::new(table));
-        directory.learn(&contact);
-        drop(directory);
+        let mut address_book = shared.address_book.lock();
+        address_book.set_table(Arc::new(table));
+        address_book.learn(&contact);
+        drop(address_book);
 
         let contact = Arc::new(contact);
         shared

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use raft_rocks::node::stored_node;
-use raft_rocks_grpc::internal::peer::Table;
+use raft_rocks_grpc::internal::peer::MemberTable;
 use raft_rocks_grpc::{ErrorKind, Machine, Member, Node, Options, Phase, Result, Status};
 use raft_rocks_testkit::{DEADLINE, until};
 
@@ -14,7 +14,7 @@ use crate::cluster::{Cluster, fast_options, new_address, wait_for};
 use crate::machine::{Counter, count};
 use crate::steady::assert_fails;
 
-/// The timeout of a request that cannot succeed. It spans several rounds of a node's upkeep.
+/// The timeout of a request that cannot succeed. It spans several rounds of a node's maintenance.
 pub const SHORT_TIMEOUT: Duration = Duration::from_millis(400);
 /// The advice for a directory that cannot restart.
 pub const REMEDY: &str = "if the other members have a leader, move the directory aside and start \
@@ -93,10 +93,10 @@ pub async fn has(node: &Node<Counter>, command: &str) -> bool {
     count(node, command).await > 0
 }
 
-pub fn stored_table<M>(node: &Node<M>) -> Table {
+pub fn stored_table<M>(node: &Node<M>) -> MemberTable {
     let storage = node.store().unwrap().group(0).unwrap();
     let data = stored_node(&storage).unwrap().unwrap().membership_data;
-    Table::decode(data.bytes.as_slice()).unwrap()
+    MemberTable::decode(data.bytes.as_slice()).unwrap()
 }
 
 pub fn raft_id<M>(node: &Node<M>) -> u64 {

@@ -40,7 +40,7 @@ impl Caller {
                 id,
                 number,
                 address: new_address(),
-                moves: 1,
+                address_version: 1,
             },
             receiver: 1,
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::error::{Error, Result};
-use crate::generated::peer::{Contact, Row, Table};
+use crate::generated::peer::{Contact, MemberRow, MemberTable};
 
 /// The table, and the contacts that are newer than it.
 ///
@@ -15,20 +15,20 @@ use crate::generated::peer::{Contact, Row, Table};
 /// 1. An id keeps its number, and its address changes only with more moves.
 /// 2. Each announced contact is newer than the table.
 #[derive(Default)]
-pub(crate) struct Directory {
-    table: Arc<Table>,
+pub(crate) struct AddressBook {
+    table: Arc<MemberTable>,
     announced: BTreeMap<u64, Contact>,
 }
 
-impl Directory {
+impl AddressBook {
     /// The most announced contacts, which bounds the memory that a faulty peer can take.
     const ANNOUNCED_MAX: usize = 256;
 
-    pub(crate) fn table(&self) -> &Arc<Table> {
+    pub(crate) fn table(&self) -> &Arc<MemberTable> {
         &self.table
     }
 
-    pub(crate) fn set_table(&mut self, table: Arc<Table>) {
+    pub(crate) fn set_table(&mut self, table: Arc<MemberTable>) {
         self.table = table;
         for contact in std::mem::take(&mut self.announced).values() {
             self.learn(contact);
@@ -37,7 +37,7 @@ impl Directory {
 
     pub(crate) fn contact(&self, id: u64) -> Option<Contact> {
         let announced = self.announced.get(&id).cloned();
-        announced.or_else(|| self.table.row(id).map(Row::contact))
+        announced.or_else(|| self.table.row(id).map(MemberRow::contact))
     }
 
     pub(crate) fn contacts(&self) -> Vec<Contact> {
@@ -65,7 +65,7 @@ impl Directory {
                 known.number
             )));
         }
-        if sender.moves <= known.moves && *sender != known {
+        if sender.address_version <= known.address_version && *sender != known {
             return Err(Error::denied(format!(
                 "node {number} has moved to {}; stop its copy at {}, or start that with an empty \
                  directory to replace the node",

@@ -16,7 +16,7 @@ use super::probe::probe_all;
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
-use crate::generated::peer::{Edit, Row};
+use crate::generated::peer::{Edit, MemberRow};
 use crate::net::rate_limited_log::RateLimitedLog;
 use crate::options::DEFAULT_TIMEOUT;
 use crate::shared::{Identity, Shared};
@@ -76,7 +76,7 @@ async fn keep_membership(call: &Call, identity: &Identity) -> Result<()> {
 }
 
 /// Lets the leader store this node's address and metadata, unless its row has them.
-async fn publish(call: &Call, identity: &Identity, row: &Row) -> Result<()> {
+async fn publish(call: &Call, identity: &Identity, row: &MemberRow) -> Result<()> {
     let metadata = call
         .shared
         .metadata
@@ -96,7 +96,7 @@ async fn publish(call: &Call, identity: &Identity, row: &Row) -> Result<()> {
 /// Exchanges addresses with all known nodes. Fails if a leader reports this node's removal, or if
 /// one of them has another cluster.
 async fn ask_others(shared: &Shared, identity: &Identity) -> Result<()> {
-    let members = shared.directory.lock().contacts();
+    let members = shared.address_book.lock().contacts();
 
     // A seed at a member's address is asked twice, because another member may run there by now.
     let mut probes = probe_all(shared, &shared.options.seeds, &members);
@@ -126,7 +126,7 @@ async fn ask_others(shared: &Shared, identity: &Identity) -> Result<()> {
 
         for contact in response.leader.iter().chain(&response.members) {
             if shared.options.check_address(&contact.address).is_ok() {
-                shared.directory.lock().learn(contact);
+                shared.address_book.lock().learn(contact);
             }
         }
 
