@@ -2,7 +2,7 @@
 //!
 //! A [`request`] consists of [attempts](attempt), each of which goes to this node's thread or to
 //! the leader. The handle and the service for administration make the same requests. [`joining`]
-//! gives an empty node its cluster, and [`maintenance`] runs in the background from start to stop.
+//! gives an empty node its cluster, and [`maintenance`] runs in the background.
 
 pub(crate) mod attempt;
 pub(crate) mod joining;

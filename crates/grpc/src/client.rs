@@ -66,6 +66,7 @@ impl AdminClient {
             commands: Arc::new(Budget::new(BUDGET_BYTES)),
         };
 
+        // The channel connects at its first call. TCP and TLS each have a timeout.
         let status = match timeout(2 * CONNECT_TIMEOUT, client.stub().status(Empty {})).await {
             Ok(Ok(_)) => return Ok(client),
             Ok(Err(status)) => status,
@@ -125,6 +126,8 @@ impl AdminClient {
         let command: Vec<u8> = command.into();
         check_command_len(command.len(), NodeConfig::new("", 1).command_bytes_max())?;
 
+        // Limit the commands in flight, so that the others wait here, where a timeout has no
+        // effect.
         let start = Instant::now();
         let reserving = self.commands.reserve(command.len() + REMOTE_CALL_BYTES);
         let Ok(_reservation) = timeout(self.timeout, reserving).await else {

@@ -50,7 +50,8 @@ impl Lifecycle {
         let worker = opening.await.unwrap_or_else(thread_failure)?;
         let node = StopOnDrop(Arc::clone(&worker.shared));
 
-        // The runtime can drop the task before its first poll.
+        // A runtime that shuts down drops the task, which must stop the node. That can happen
+        // before the task's first poll, so the guard is created here.
         let stop = StopOnDrop(Arc::clone(&worker.shared));
         let (announcer, exit_result) = watch::channel(None);
         tokio::spawn(async move {
@@ -64,6 +65,7 @@ impl Lifecycle {
         &self.node.0
     }
 
+    /// Waits until the store and the port are closed, and returns the cause of the stop.
     pub(crate) async fn ended(&self) -> Result<()> {
         // The announcer is dropped without a value if the runtime shuts down.
         let mut exit_result = self.exit_result.clone();
@@ -97,14 +99,15 @@ async fn run(worker: Worker<impl Machine>, listener: Option<TcpListener>) -> Res
             .await;
         }
     };
-    let (closed, (), ()) = tokio::join!(thread, background, port);
-    shared.leader_channel.lock().take();
+    let (close_result, (), ()) = tokio::join!(thread, background, port);
+    shared.close_leader_channel();
 
+    // The cause of the stop takes precedence over a failure to close the store.
     let exit_result = shared
         .mailbox
         .exit_result()
         .unwrap_or(Ok(()))
-        .and(closed.unwrap_or_else(thread_failure));
+        .and(close_result.unwrap_or_else(thread_failure));
     exit_result.inspect_err(|cause| {
         log::error!(
             "the node at {} has stopped: {cause}",

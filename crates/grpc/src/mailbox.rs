@@ -16,6 +16,9 @@ use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::{Contact, LocalRecord};
 use crate::net::budget::Reservation;
 
+/// The number in [`Action::HandOver`] that lets the leader choose its successor.
+pub(crate) const BEST_SUCCESSOR: u64 = 0;
+
 /// How recent the state is that a query sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
@@ -106,6 +109,7 @@ impl Mailbox {
         }
     }
 
+    /// Queues a task, or fails it at once if the node has stopped.
     pub(crate) fn push_task(&self, task: Task, reply: Reply) {
         let mut state = self.state.lock();
         if state.exit_result.is_some() {

@@ -2,7 +2,7 @@
 //!
 //! The replicated [`table`] says which members the cluster should have. The leader derives each
 //! configuration change from it with a [`plan`], so a new leader finishes what the last one began.
-//! Each node's [`address_book`] adds the addresses that the table lacks so far, and judges callers.
+//! Each node's [`address_book`] adds the addresses that the table lacks so far, and checks senders.
 
 pub(crate) mod address_book;
 pub(crate) mod plan;

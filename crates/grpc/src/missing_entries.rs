@@ -149,7 +149,8 @@ pub async fn fetch_entries(
     let mut bytes = 0;
 
     for mut corrupt in corrupt {
-        // Each node may lack other entries, so all are asked again after a success.
+        // Ask the first node until it fails, and then move it to the end, or drop it if it is of no
+        // further use. Give up this range once all nodes have failed in a row.
         let mut failures = 0;
         while !corrupt.indexes.is_empty() && failures < suppliers.len() && bytes <= BYTES_MAX {
             let Some(supplier) = suppliers.first_mut() else {

@@ -189,6 +189,7 @@ impl<M: Machine> Node<M> {
     ) -> Result<T> {
         let (sender, result) = oneshot::channel();
         let function = move |machine: &dyn Any, store: &RaftStore| {
+            // The mailbox erases the machine's type, which is always `M`.
             if let Some(machine) = machine.downcast_ref() {
                 let _ = sender.send(query(machine, store));
             }
@@ -345,14 +346,16 @@ impl<M> Node<M> {
     /// As `stop`.
     pub async fn shutdown(&self) -> Result<()> {
         let shared = self.shared();
-        let patience = shared.options.election_timeout();
+        let timeout = shared.options.election_timeout();
 
         // Without a handover, the others elect a leader after their timeout.
-        if let Err(error) = Call::new(shared, patience).hand_over().await {
+        if let Err(error) = Call::new(shared, timeout).hand_over().await {
             log::debug!("the node stops without a handover: {error}");
         }
 
-        let _drained = Call::new(shared, patience)
+        // Each running command holds a part of this budget, so the whole budget is free once all
+        // have ended. Holding it keeps new commands out until the stop.
+        let _drained = Call::new(shared, timeout)
             .wait("commands", shared.budgets.commands.reserve_all())
             .await;
         self.stop().await

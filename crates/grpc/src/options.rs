@@ -207,6 +207,7 @@ impl Options {
         Ok(self)
     }
 
+    /// Returns the node's number from the options or from its certificate, which must agree.
     fn checked_number(&self) -> Result<Option<u64>> {
         let text = match (self.number, self.tls.as_ref().map(Tls::party)) {
             (Some(0), _) => "the node's number is 0; numbers start at 1".to_owned(),

@@ -24,6 +24,9 @@ use crate::status::{Member, Phase, Status};
 /// The size of each budget. It equals the default limit of a leader's uncommitted commands.
 pub(crate) const BUDGET_BYTES: u32 = 16 << 20;
 
+/// The receiver in the header of a call to a seed, whose Raft id the caller does not know.
+pub(crate) const ANY_RECEIVER: u64 = 0;
+
 /// A node's place in its cluster.
 pub(crate) struct Identity {
     pub cluster: String,
@@ -54,8 +57,8 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// Returns whether this node leads, and knows that the cluster will never need `id` again. A
-    /// deposed leader is right too, because no id returns.
+    /// Returns whether this node leads, and knows that `id` was a member and has left. The answer
+    /// of a deposed leader is right too, because a Raft id is never assigned again.
     pub(crate) fn proves_removal(&self, id: u64) -> bool {
         self.leading_term.is_some()
             && !is_joint(&self.configuration)
@@ -206,6 +209,7 @@ impl Shared {
         }
     }
 
+    /// Returns the error for a request that needs a member with a copy of the state.
     pub(crate) fn not_running(&self) -> Error {
         let reason = match self.phase() {
             Phase::Stopped => return self.mailbox.stopped_error(),
@@ -218,6 +222,7 @@ impl Shared {
         Error::unavailable(format!("the node at {} {reason}", self.options.address))
     }
 
+    /// Fails unless the node is running, and has no cluster yet.
     pub(crate) fn check_is_empty(&self) -> Result<()> {
         match self.phase() {
             Phase::Empty if self.identity.get().is_none() => Ok(()),
@@ -233,6 +238,10 @@ impl Shared {
 
     pub(crate) fn table(&self) -> Arc<MemberTable> {
         Arc::clone(self.address_book.lock().table())
+    }
+
+    pub(crate) fn close_leader_channel(&self) {
+        *self.leader_channel.lock() = None;
     }
 
     pub(crate) fn leader_contact(&self) -> Option<Contact> {
@@ -258,6 +267,7 @@ impl Shared {
             view.leading_term = None;
         }
 
+        // A removed voter still votes until the joint configuration has ended.
         let is_listed = |id| {
             view.table.row(id).is_some_and(|row| !row.is_removed())
                 || view.configuration.voters_outgoing.contains(&id)
@@ -305,6 +315,8 @@ impl Shared {
         })
     }
 
+    /// Returns the time for which the oldest write has waited. The node counts it in ticks, and
+    /// does not tick during a step of its thread, so the time of that step is added.
     fn disk_wait(&self, view: &View) -> Duration {
         if view.phase == Phase::Stopped {
             return Duration::ZERO;

@@ -43,7 +43,8 @@ impl Call {
         }
     }
 
-    /// Waits for a step without an effect. `awaited` completes "timed out while waiting for".
+    /// Waits for a step that changes nothing, until the deadline or the stop of the node. The
+    /// message of a timeout names the step as `awaited`.
     pub(crate) async fn wait<T>(&self, awaited: &str, step: impl Future<Output = T>) -> Result<T> {
         tokio::select! {
             biased;
@@ -158,12 +159,14 @@ impl Call {
             Err(status) => status,
         };
 
-        // Only the status of a failed connection has a source.
+        // Only the status of a failed connection has a source. The next attempt connects again.
         if std::error::Error::source(&status).is_some() {
-            self.shared.leader_channel.lock().take();
+            self.shared.close_leader_channel();
         }
 
         let error = Error::from_status(&leader.address, &status);
+
+        // To the caller, `Stopped` would mean that its own node has stopped.
         match error.kind() {
             ErrorKind::Stopped => Err(Error::unavailable(format!(
                 "the leader at {} has stopped",
@@ -173,7 +176,8 @@ impl Call {
         }
     }
 
-    /// Returns an election timeout after a node has lost the lead. It can still respond until then.
+    /// Waits until `leader` has not led for an election timeout, and returns the error for a call
+    /// that it has left unanswered. A former leader can still respond during that time.
     async fn wait_for_loss_of(&self, leader: &Contact) -> Error {
         let mut ids = self.shared.leader.subscribe();
         loop {
@@ -189,6 +193,7 @@ impl Call {
         }
     }
 
+    /// Returns the cached channel, or a new one if the leader or the certificates have changed.
     fn channel_to(&self, leader: &Contact) -> Result<Channel> {
         let options = &self.shared.options;
         let renewals = options.tls.as_ref().map_or(0, Tls::renewals);
@@ -211,6 +216,8 @@ impl Call {
         Ok(channel)
     }
 
+    /// Waits until the memory budget has capacity for an attempt. Commands have a budget of their
+    /// own; `action` is `None` for local tasks, such as queries.
     async fn reserve(&self, action: Option<&Action>, overhead_bytes: usize) -> Result<Reservation> {
         let budget = match action {
             Some(Action::Propose(_)) => &self.shared.budgets.commands,
@@ -219,6 +226,8 @@ impl Call {
         let reserving = budget.reserve(action.map_or(0, Action::encoded_len) + overhead_bytes);
 
         let reservation = self.wait("earlier requests", reserving).await?;
+
+        // An attempt that began after the stop or the deadline could only end as unknown.
         if self.shared.stopping.is_cancelled() {
             return Err(self.shared.mailbox.stopped_error());
         }

@@ -17,6 +17,7 @@ use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::{Contact, Edit, Header, Invitation, Join, LocalRecord, MemberTable};
 use crate::mailbox::{Start, Task};
+use crate::members::table::ANY_NUMBER;
 use crate::shared::already_in_cluster;
 use crate::status::Phase;
 
@@ -26,6 +27,7 @@ struct Found {
     leader: Contact,
 }
 
+/// Creates a cluster of this node, if all seeds answer that they have none.
 pub(super) async fn try_init(call: &Call) -> Result<()> {
     let shared = &call.shared;
     let guard = lock_first_start(call).await?;
@@ -53,6 +55,7 @@ pub(super) async fn try_init(call: &Call) -> Result<()> {
     start(call, Start::Init, guard).await
 }
 
+/// Lets a node run that has started at a new address, and waits for its operator.
 pub(crate) async fn confirm_move(call: &Call) -> Result<()> {
     let guard = lock_first_start(call).await?;
     match call.shared.phase() {
@@ -68,7 +71,8 @@ pub(crate) async fn confirm_move(call: &Call) -> Result<()> {
 pub(super) async fn try_join(call: &Call) -> Result<()> {
     let shared = &call.shared;
 
-    // The seeds of an invitation serve only with its number and role, even if it ends meanwhile.
+    // Use one copy throughout. If the invitation were withdrawn meanwhile, the node would otherwise
+    // join the inviter's cluster without the invited number and role.
     let invitation = shared.invitation.lock().clone();
     let Found { cluster, leader } = find_cluster(probe_seeds(call, invitation.as_ref()).await?)?;
 
@@ -77,17 +81,21 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
 
     let invited_number = invitation.as_ref().map(|invitation| invitation.number);
     let sender = Contact {
-        number: shared.options.number.or(invited_number).unwrap_or(0),
+        number: shared
+            .options
+            .number
+            .or(invited_number)
+            .unwrap_or(ANY_NUMBER),
         address: shared.options.address.clone(),
         ..Contact::default()
     };
+    let stays_learner = match &invitation {
+        Some(invitation) => invitation.stays_learner,
+        None => shared.options.stays_learner,
+    };
     let join = Join {
         store_id: shared.store_id.clone(),
-        stays_learner: invitation
-            .as_ref()
-            .map_or(shared.options.stays_learner, |invitation| {
-                invitation.stays_learner
-            }),
+        stays_learner,
         metadata: shared.metadata.lock().clone().unwrap_or_default(),
         is_invited: invitation.is_some(),
     };
@@ -119,10 +127,12 @@ pub(super) async fn try_join(call: &Call) -> Result<()> {
 pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Result<Contact> {
     let shared = &call.shared;
     let check_number = |own: Option<u64>| match own {
-        Some(own) if ![0, own].contains(&invitation.number) => Err(Error::invalid(format!(
-            "the node at {} has the number {own}; invite it with that one",
-            shared.options.address
-        ))),
+        Some(own) if invitation.number != ANY_NUMBER && invitation.number != own => {
+            Err(Error::invalid(format!(
+                "the node at {} has the number {own}; invite it with that one",
+                shared.options.address
+            )))
+        }
         _ => Ok(()),
     };
     check_number(shared.options.number)?;
@@ -136,6 +146,7 @@ pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Re
         match try_join(call).await {
             // The node's own attempt may have come first.
             _ if shared.identity.get().is_some() => {}
+            // The node keeps the invitation, and may still join in the background.
             Err(error) if error.is_retryable() || error.is_outcome_unknown() => {
                 return Err(error.with_kind(ErrorKind::OutcomeUnknown));
             }
@@ -155,6 +166,8 @@ pub(crate) async fn accept_invitation(call: &Call, invitation: Invitation) -> Re
     Ok(Contact::clone(&identity.contact))
 }
 
+/// Asks the configured seeds and those of an invitation for their cluster. Sorts the responses by
+/// address, so that each attempt reports the same error.
 async fn probe_seeds(call: &Call, invitation: Option<&Invitation>) -> Result<Vec<Probed>> {
     let mut seeds = call.shared.options.seeds.clone();
     if let Some(invitation) = invitation {

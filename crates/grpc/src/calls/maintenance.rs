@@ -42,9 +42,11 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
         if let Err(error) = result.map_err(Error::without_effect) {
             let warning = || format!("the node at {} waits: {error}", shared.options.address);
             match error.kind() {
-                // The number of an empty node may also come from a mistaken invitation.
+                // A node without a number of its own was only invited under a removed one, and
+                // keeps waiting.
                 ErrorKind::Removed if shared.status().number.is_some() => return error,
                 ErrorKind::Replaced => return error,
+                // The node has got a cluster, or has stopped, during this round.
                 ErrorKind::AlreadyExists | ErrorKind::Stopped => {}
                 ErrorKind::Unavailable => waits.warn(warning),
                 _ => refusals.warn(warning),
@@ -54,6 +56,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
     }
 }
 
+/// Does one round of a member's work, as the module describes it.
 async fn keep_membership(call: &Call, identity: &Identity) -> Result<()> {
     let table = call.shared.table();
     let has_leader = call.shared.leader.borrow().is_some();
@@ -67,7 +70,9 @@ async fn keep_membership(call: &Call, identity: &Identity) -> Result<()> {
         if let Err(error) = publish(call, identity, row).await {
             log::info!("cannot publish the node's address and metadata: {error}");
         }
-        if table.rows.len() > 1 {
+
+        let is_sole_member = table.rows.len() == 1;
+        if !is_sole_member {
             return Ok(());
         }
     }

@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 use crate::generated::peer::peer_client::PeerClient;
 use crate::generated::peer::{Contact, ProbeRequest, ProbeResponse};
 use crate::net::connector::{CONNECT_TIMEOUT, channel};
-use crate::shared::Shared;
+use crate::shared::{ANY_RECEIVER, Shared};
 
 /// The address of a probed node, and its response.
 pub(super) type Probed = (String, Result<ProbeResponse>);
@@ -24,7 +24,7 @@ pub(super) fn probe_all(shared: &Shared, seeds: &[String], members: &[Contact]) 
             continue;
         }
 
-        let receiver = member.map_or(0, |member| member.id);
+        let receiver = member.map_or(ANY_RECEIVER, |member| member.id);
         let request = ProbeRequest {
             header: shared
                 .identity

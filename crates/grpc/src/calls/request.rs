@@ -1,7 +1,7 @@
-//! Requests, which repeat their attempts until the deadline.
+//! Requests, which retry their attempts until the deadline.
 //!
 //! Invariants:
-//! 1. A command is repeated only after an attempt without an effect, so it is applied at most once.
+//! 1. A command is retried only after an attempt without an effect, so it is applied at most once.
 //! 2. After an attempt with an unknown outcome, a request succeeds or its outcome stays unknown.
 
 use std::sync::Arc;
@@ -18,8 +18,9 @@ use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::forward_request::Action;
 use crate::generated::peer::peer_client::PeerClient;
 use crate::generated::peer::{Contact, Edit, Empty, Invitation, MemberTable};
-use crate::mailbox::{Consistency, QueryFunction, Task};
+use crate::mailbox::{BEST_SUCCESSOR, Consistency, QueryFunction, Task};
 use crate::members::plan::{contains, is_joint};
+use crate::members::table::ANY_NUMBER;
 use crate::net::connector::channel;
 use crate::output::Output;
 use crate::shared::View;
@@ -61,7 +62,7 @@ impl NewMember {
     }
 }
 
-/// Says whether an attempt with an unknown outcome may be repeated.
+/// Says whether an attempt with an unknown outcome may be retried.
 #[derive(Clone, Copy, PartialEq)]
 enum Effect {
     AtMostOnce,
@@ -91,11 +92,14 @@ impl Call {
         Ok(Action::Propose(command))
     }
 
+    /// Runs `function` on the node's thread, at most once. A query changes nothing, so its errors
+    /// never leave an unknown outcome.
     pub(crate) async fn query(
         &self,
         consistency: Consistency,
         function: QueryFunction,
     ) -> Result<()> {
+        // The thread gets only a weak reference, so a caller that gives up frees the function.
         let query = Arc::new(Mutex::new(Some(function)));
         let attempt = || async {
             match self
@@ -112,6 +116,7 @@ impl Call {
         self.retry(Effect::Idempotent, attempt).await
     }
 
+    /// Waits for a snapshot of the current state, and returns its index.
     pub(crate) async fn snapshot(&self) -> Result<u64> {
         decode(
             self.retry(Effect::AtMostOnce, || self.on_thread(Task::Snapshot))
@@ -130,7 +135,9 @@ impl Call {
             if *self.shared.leader.borrow() != Some(own_id) {
                 return Ok(());
             }
-            self.on_leader(Action::HandOver(0)).await.map(drop)
+            self.on_leader(Action::HandOver(BEST_SUCCESSOR))
+                .await
+                .map(drop)
         };
         self.retry(Effect::Idempotent, attempt).await
     }
@@ -151,6 +158,7 @@ impl Call {
         self.retry(Effect::Idempotent, attempt).await
     }
 
+    /// Invites an empty node, waits until it has its role, and returns its number.
     pub(crate) async fn add(&self, member: &NewMember) -> Result<u64> {
         self.shared.options.check_address(&member.address)?;
         if let Some(number) = member.number {
@@ -164,19 +172,21 @@ impl Call {
             self.wait_for_view("the join", |view| contains(&view.configuration, joined.id))
                 .await?;
         } else {
-            // The node may have been a learner before this request.
+            // Request the vote, because the node may have joined as a learner earlier. The join has
+            // had its effect, so no later error may tell the caller that nothing has happened.
             let promoted = self.promote(joined.number).await;
             promoted.map_err(|error| error.with_kind(ErrorKind::OutcomeUnknown))?;
         }
         Ok(joined.number)
     }
 
+    /// Asks an empty node once to join, with all members as its seeds. Returns its new contact.
     async fn invite(&self, member: &NewMember) -> Result<Contact> {
         let members = self.shared.status().members;
         let invitation = Invitation {
             cluster: self.shared.identity()?.cluster.clone(),
             seeds: Vec::from_iter(members.into_iter().map(|member| member.address)),
-            number: member.number.unwrap_or(0),
+            number: member.number.unwrap_or(ANY_NUMBER),
             stays_learner: member.stays_learner,
         };
 
@@ -201,7 +211,8 @@ impl Call {
         }
     }
 
-    /// Waits until the newest store with this number votes.
+    /// Requests a vote for a member, and waits until it votes. During a replacement, the call waits
+    /// for the new store.
     pub(crate) async fn promote(&self, number: u64) -> Result<()> {
         let table = self.edit(EditKind::Promote(number)).await?;
         let newest_id = table.with_number(number).last().map_or(0, |row| row.id);
@@ -233,11 +244,15 @@ impl Call {
         self.remove_self(EditKind::Leave(Empty {})).await
     }
 
-    /// Removes this node, whose maintenance may learn of the removal before the response arrives.
+    /// Removes this node from the cluster, and stops it.
+    ///
+    /// The background task may learn of the removal before the leader's response arrives. It then
+    /// stops the node, which fails the edit although the removal has succeeded.
     async fn remove_self(&self, kind: EditKind) -> Result<()> {
         let result = self.edit(kind).await;
 
-        // The leader refuses the repetition of an attempt whose response was lost.
+        // The leader refuses all retries of a removed node, so after a lost response only the
+        // background task can confirm the removal.
         if result.as_ref().is_err_and(Error::is_outcome_unknown) {
             let _ = self
                 .wait("the removal", self.shared.stopping.cancelled())
@@ -260,6 +275,7 @@ impl Call {
         Ok(())
     }
 
+    /// Lets the leader commit an edit, and returns the resulting table.
     async fn edit(&self, kind: EditKind) -> Result<MemberTable> {
         let action = Action::Edit(Edit { kind: Some(kind) });
         let table = self
@@ -274,7 +290,7 @@ impl Call {
             .await
     }
 
-    /// Makes attempts until one succeeds, cannot be repeated, or the deadline is near.
+    /// Makes attempts until one succeeds, must not be retried, or the deadline is near.
     async fn retry<T, F: Future<Output = Result<T>>>(
         &self,
         effect: Effect,

@@ -12,7 +12,7 @@ use crate::generated::peer::{Contact, MemberRow, MemberTable};
 /// which only that leader can send.
 ///
 /// Invariants:
-/// 1. An id keeps its number, and its address changes only with more moves.
+/// 1. An id keeps its number, and only a higher `address_version` replaces its address.
 /// 2. Each announced contact is newer than the table.
 #[derive(Default)]
 pub(crate) struct AddressBook {
@@ -28,6 +28,7 @@ impl AddressBook {
         &self.table
     }
 
+    /// Replaces the table, and keeps only the announced contacts that are still newer.
     pub(crate) fn set_table(&mut self, table: Arc<MemberTable>) {
         self.table = table;
         for contact in std::mem::take(&mut self.announced).values() {
@@ -40,6 +41,7 @@ impl AddressBook {
         announced.or_else(|| self.table.row(id).map(MemberRow::contact))
     }
 
+    /// Returns the newest known contact of each Raft id.
     pub(crate) fn contacts(&self) -> Vec<Contact> {
         let mut contacts = self.announced.clone();
         for row in &self.table.rows {
@@ -53,6 +55,9 @@ impl AddressBook {
         let Contact { id, number, .. } = *sender;
         let Some(known) = self.contact(id) else {
             self.table.check_not_retired(number)?;
+
+            // An assigned id without a row was removed. A higher id has joined after this node's
+            // table was written.
             if id < self.table.next_id {
                 return Err(Error::removed(number));
             }
@@ -82,6 +87,8 @@ impl AddressBook {
         }
         self.check(sender)?;
 
+        // Evict the highest id, because the leader assigns ids in ascending order. An evicted
+        // member is added again with its next message.
         if self.announced.len() >= Self::ANNOUNCED_MAX {
             self.announced.pop_last();
         }

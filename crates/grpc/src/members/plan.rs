@@ -30,7 +30,8 @@ impl Change {
     }
 }
 
-/// Returns the change that the leader makes of its own accord. `configuration` must not be joint.
+/// Returns the change that the leader makes without a request: it promotes a learner, completes or
+/// abandons a replacement, or prunes the table. `configuration` must not be joint.
 pub(crate) fn next_change(
     table: &MemberTable,
     configuration: &ConfState,
@@ -48,6 +49,7 @@ pub(crate) fn next_change(
     };
 
     for row in table.members() {
+        // An older row with the same number is the member that this row is to replace.
         let predecessor = table
             .with_number(row.number)
             .find(|other| other.id < row.id);
@@ -71,6 +73,11 @@ pub(crate) fn next_change(
         return Some(change);
     }
 
+    pruning(table, configuration)
+}
+
+/// Returns the change that deletes the removed rows whose ids have left the configuration.
+fn pruning(table: &MemberTable, configuration: &ConfState) -> Option<Change> {
     let mut pruned = table.clone();
     pruned
         .rows

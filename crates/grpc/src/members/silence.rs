@@ -22,6 +22,7 @@ impl Silence {
         }
     }
 
+    /// Adds a tick to the count of each silent member, and resets the counts of all others.
     pub(crate) fn tick(&mut self, term: u64, silent_ids: impl IntoIterator<Item = u64>) {
         let counts = silent_ids
             .into_iter()

@@ -1,5 +1,9 @@
 //! The table of members, which is the membership data of the `DurableNode`.
 //!
+//! A member has two names. People and certificates use its *number*, which an empty store takes
+//! over when it replaces a lost one. Raft uses its *id*, which belongs to one store. A number is
+//! *retired* once its member has been removed without a replacement.
+//!
 //! Invariants:
 //! 1. No Raft id is assigned twice, so a store that has lost its votes never votes again.
 //! 2. A row stays until its id has left the configuration, also a joint one. The cluster may need
@@ -14,6 +18,9 @@ use prost::Message as _;
 use crate::error::{Error, Result};
 use crate::generated::peer::edit::Kind as EditKind;
 use crate::generated::peer::{Contact, DesiredRole, Join, MemberRow, MemberTable};
+
+/// The number in a join or an invitation that leaves the choice to its receiver.
+pub(crate) const ANY_NUMBER: u64 = 0;
 
 const METADATA_BYTES_MAX: usize = 1 << 10;
 
@@ -100,6 +107,7 @@ impl MemberTable {
                     table.set_desired_role(row.id, DesiredRole::Voter);
                 }
             }
+            // A retry of a completed removal succeeds.
             EditKind::Remove(number) if self.retired_numbers.contains(&number) => {}
             EditKind::Remove(number) => {
                 self.member(number)?;
@@ -108,18 +116,24 @@ impl MemberTable {
                 }
             }
             EditKind::Leave(_) => table.remove(sender.id),
-            EditKind::Publish(metadata) => {
-                check_metadata(&metadata)?;
-                if let Some(row) = table.row_mut(sender.id)
-                    && row.address_version <= sender.address_version
-                {
-                    row.address.clone_from(&sender.address);
-                    row.address_version = sender.address_version;
-                    row.metadata = metadata;
-                }
-            }
+            EditKind::Publish(metadata) => table.publish(sender, metadata)?,
         }
+
         Ok(table)
+    }
+
+    /// Stores the sender's address and metadata, unless the table has a newer address of it.
+    fn publish(&mut self, sender: &Contact, metadata: Vec<u8>) -> Result<()> {
+        check_metadata(&metadata)?;
+
+        if let Some(row) = self.row_mut(sender.id)
+            && row.address_version <= sender.address_version
+        {
+            row.address.clone_from(&sender.address);
+            row.address_version = sender.address_version;
+            row.metadata = metadata;
+        }
+        Ok(())
     }
 
     /// Marks a row as removed, and retires its number unless another store has it.
@@ -138,7 +152,7 @@ impl MemberTable {
         }
     }
 
-    /// Adds a row under a new id.
+    /// Adds a row under the next unused Raft id, and returns the new member's contact.
     pub(crate) fn push(
         &mut self,
         number: u64,
@@ -147,6 +161,7 @@ impl MemberTable {
         desired_role: DesiredRole,
     ) -> Contact {
         let row = MemberRow {
+            // A new table has the `next_id` 0, which is no valid Raft id.
             id: self.next_id.max(1),
             number,
             address: address.to_owned(),
@@ -162,6 +177,8 @@ impl MemberTable {
         contact
     }
 
+    /// Adds the joiner as a new member, or as the replacement of the member with its number. A
+    /// retried join changes nothing.
     fn join(
         &mut self,
         joiner: &Contact,
@@ -174,6 +191,7 @@ impl MemberTable {
         self.check_not_retired(number)?;
         self.check_address_is_free(&joiner.address, number)?;
 
+        // A voter's store has data, so an empty store with its id is an old copy that lacks votes.
         if let Some(row) = self
             .with_number(number)
             .find(|row| row.store_id == join.store_id)
@@ -191,6 +209,8 @@ impl MemberTable {
         let predecessor = self.with_number(number).next().cloned();
         let desired_role = match predecessor {
             Some(member) => {
+                // An operator who invites a second node under a running member's number has
+                // mistyped it.
                 let is_mistake = join.is_invited
                     && member.address != joiner.address
                     && liveness.live.contains(&member.id);
@@ -213,7 +233,7 @@ impl MemberTable {
 
     /// Returns the joiner's own number, that of its earlier join, or the lowest unused one.
     fn number_for(&self, joiner: &Contact, join: &Join) -> u64 {
-        if joiner.number != 0 {
+        if joiner.number != ANY_NUMBER {
             return joiner.number;
         }
         if let Some(row) = self.members().find(|row| row.store_id == join.store_id) {
@@ -244,9 +264,10 @@ impl MemberTable {
         }
     }
 
-    /// Makes way for a further replacement of a member (invariant 3).
+    /// Removes an earlier replacement of a member, because a number can have only one. Fails unless
+    /// that store has been silent for long enough to count as dead.
     fn remove_dead_replacement(&mut self, number: u64, liveness: &Liveness) -> Result<()> {
-        let Some(replacement) = self.with_number(number).nth(1) else {
+        let Some(replacement) = self.replacement_of(number) else {
             return Ok(());
         };
         if !liveness.dead.contains(&replacement.id) {
@@ -258,6 +279,11 @@ impl MemberTable {
 
         self.remove(replacement.id);
         Ok(())
+    }
+
+    /// Returns the newer of two stores with this number.
+    fn replacement_of(&self, number: u64) -> Option<&MemberRow> {
+        self.with_number(number).nth(1)
     }
 
     fn set_desired_role(&mut self, id: u64, desired_role: DesiredRole) {

@@ -101,6 +101,7 @@ impl Link {
 }
 
 impl Stream {
+    /// Spawns the task that connects, and sends the queued messages until the stream fails.
     fn open(route: Arc<Route>) -> Stream {
         let (queue, queued) = mpsc::unbounded_channel();
         let task = tokio::spawn(async move {

@@ -15,7 +15,7 @@ use crate::generated::peer::{Contact, Header};
 use crate::net::budget::Reservation;
 use crate::net::tls::Party;
 use crate::options::beyond_loopback;
-use crate::shared::Shared;
+use crate::shared::{ANY_RECEIVER, Shared};
 
 /// Returns the party in the caller's certificate, or `None` without TLS.
 fn authenticate<T>(shared: &Shared, request: &Request<T>) -> Result<Option<Party>> {
@@ -64,8 +64,8 @@ pub(super) fn certified_number<T>(shared: &Shared, request: &Request<T>) -> Resu
     }
 }
 
-/// Returns the sender, if the header matches its certificate and names this node. The directory
-/// then decides whether the sender is a member.
+/// Returns the sender, if the header matches its certificate and names this node. The address
+/// book then decides whether the sender is a member.
 pub(super) fn check_header(
     shared: &Shared,
     header: Option<Header>,
@@ -97,7 +97,7 @@ pub(super) fn check_header(
             "the node at {address} belongs to another cluster"
         )));
     }
-    if receiver != 0 && receiver != identity.contact.id {
+    if receiver != ANY_RECEIVER && receiver != identity.contact.id {
         return Err(Error::unavailable(format!(
             "the node at {address} has the Raft id {}, not {receiver}",
             identity.contact.id

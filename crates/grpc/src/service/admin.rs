@@ -148,6 +148,8 @@ impl AdminService {
     }
 }
 
+/// Reads stored entries for the repair of another node. The *anchor* is an intact entry of that
+/// node, whose term here shows whether both logs match.
 fn read_entries(
     storage: &RaftMachineStorage,
     cluster: String,

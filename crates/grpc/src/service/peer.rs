@@ -21,7 +21,7 @@ use crate::generated::peer::{
 use crate::mailbox::Task;
 use crate::net::rate_limited_log::RateLimitedLog;
 use crate::options::{DEFAULT_TIMEOUT, TIMEOUT_MAX};
-use crate::shared::Shared;
+use crate::shared::{ANY_RECEIVER, Shared};
 
 /// Invariants:
 /// 1. Only a message from the sender in the stream's header reaches the node.
@@ -63,8 +63,11 @@ impl Peer for PeerService {
 
         // Look at the lock first: a start releases it only after the node has its cluster.
         let is_starting = shared.first_start.try_lock().is_err();
-        if request.instance == shared.instance || (!is_starting && shared.check_is_empty().is_ok())
-        {
+        let has_no_cluster = !is_starting && shared.check_is_empty().is_ok();
+
+        // A node can be its own seed under another name, and must not hold up its own `init`.
+        let is_own_probe = request.instance == shared.instance;
+        if has_no_cluster || is_own_probe {
             return Ok(Response::new(ProbeResponse::default()));
         }
 
@@ -135,10 +138,11 @@ impl PeerService {
         let header = next_frame(&mut frames)
             .await?
             .and_then(|frame| frame.header);
+
+        // `check_header` refuses another cluster with a retryable error, which `send` does not log.
         if let Some(header) = &header
             && header.cluster != shared.identity()?.cluster
         {
-            // The refusal below lets the sender try again, so the caller does not log it.
             self.refusals
                 .warn(|| "refused a stream from a node of another cluster".to_owned());
         }
@@ -173,7 +177,7 @@ impl PeerService {
         certified: Option<u64>,
         response: &mut ProbeResponse,
     ) -> Result<()> {
-        let is_for_seed = header.receiver == 0;
+        let is_for_seed = header.receiver == ANY_RECEIVER;
         let sender = check_header(&self.shared, Some(header), certified)?;
 
         let view = self.shared.view.borrow().clone();
@@ -181,6 +185,8 @@ impl PeerService {
         response.is_replaced = response.is_removed && view.table.member(sender.number).is_ok();
         response.leading_term = view.leading_term.unwrap_or(0);
 
+        // A copied store may have its original's seeds, so a seed does not adopt the sender's
+        // address. Only a current member learns the addresses of the others.
         let mut address_book = self.shared.address_book.lock();
         if !is_for_seed {
             address_book.learn(&sender);
@@ -202,6 +208,7 @@ impl PeerService {
                 _,
             ) => Ok(()),
             (_, Some(row)) if !row.is_removed() => self.shared.address_book.lock().check(sender),
+            // The sender has joined after this table was written, so another node leads by now.
             (_, None) if sender.id >= table.next_id => {
                 table.check_not_retired(sender.number)?;
                 Err(Error::unavailable(format!(

@@ -28,6 +28,7 @@ pub(super) fn limit(routes: Routes) -> Routes {
     routes.into_axum_router().route_layer(layer).into()
 }
 
+/// Wraps a body so that each received part reserves its bytes, until the body is dropped.
 fn counted(body: Body, budget: Arc<Budget>) -> Body {
     let mut received_bytes = 0;
     let mut reservations = Vec::new();

@@ -84,6 +84,7 @@ impl<M: Machine> EventLoop<M> {
         Ok(())
     }
 
+    /// Passes a message to the node. Returns only the errors that have stopped it.
     fn receive(&mut self, envelope: Envelope) -> Result<()> {
         match self.node.step(envelope) {
             Err(error) if error.is_fatal() => return Err(error.into()),
@@ -104,6 +105,7 @@ impl<M: Machine> EventLoop<M> {
         self.reconciler.tick(&mut self.node)
     }
 
+    /// Starts the queued tasks, for at most a time slice.
     fn start_tasks(&mut self) -> Result<()> {
         let deadline = Instant::now() + TIME_SLICE;
 
@@ -130,9 +132,11 @@ impl<M: Machine> EventLoop<M> {
         Ok(())
     }
 
+    /// Makes the node's current state visible to the handles and services.
     fn publish(&mut self) -> Result<()> {
         self.reconciler.refresh(&self.node)?;
 
+        // A joining node has no members until its first snapshot.
         let has_state = !self.node.members().voters.is_empty();
         self.shared.publish(View {
             phase: if has_state {

@@ -78,7 +78,8 @@ impl Reconciler {
         }
     }
 
-    /// Returns the table after an edit. It equals the committed one if the edit is complete.
+    /// Returns the table that would result from an edit. It equals the committed table if the edit
+    /// has had its effect already.
     pub(super) fn edited(
         &self,
         node: &DurableNode<impl StateMachine>,
@@ -102,6 +103,7 @@ impl Reconciler {
             .edited(kind, sender, &self.configuration.voters, &liveness)
     }
 
+    /// Classifies the members by their responses to this leader.
     fn liveness(&self, status: &Status) -> Liveness {
         let mut liveness = Liveness::default();
         liveness.live.insert(status.id);
@@ -120,12 +122,15 @@ impl Reconciler {
     }
 }
 
+/// Proposes the steps of a change together with its table.
 pub(super) fn propose(
     node: &mut DurableNode<impl StateMachine>,
     change: Change,
 ) -> raft_rocks::Result<RequestId> {
     let Change { mut steps, table } = change;
     let own_id = node.status().id;
+
+    // A table travels only with a configuration change, so repeat the leader's own role.
     if steps.is_empty() {
         steps.push((ConfChangeType::AddNode, own_id));
     }

@@ -9,7 +9,7 @@ use raft_rocks::node::Envelope;
 use crate::net::link::{Link, LinkOptions};
 use crate::shared::Shared;
 
-/// Invariant: after each tick, each link leads to the address that the directory has for its id.
+/// Invariant: after each tick, each link leads to its receiver's address in the address book.
 pub(super) struct Peers {
     shared: Arc<Shared>,
     options: Arc<LinkOptions>,

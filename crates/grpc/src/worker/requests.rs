@@ -13,7 +13,7 @@ use super::membership::{self, Reconciler};
 use crate::error::{Error, ErrorKind, Result};
 use crate::generated::peer::Contact;
 use crate::generated::peer::forward_request::Action;
-use crate::mailbox::{Consistency, Query, Reply};
+use crate::mailbox::{BEST_SUCCESSOR, Consistency, Query, Reply};
 use crate::members::plan::Change;
 use crate::output::{Machine, Output};
 use crate::shared::{Shared, no_leader};
@@ -83,6 +83,8 @@ impl Requests {
         Ok(())
     }
 
+    /// Passes an action to the node if it leads. An action that is already complete needs no
+    /// request.
     fn accept(
         &self,
         node: &mut DurableNode<impl Machine>,
@@ -101,7 +103,7 @@ impl Requests {
                 let command = self.preprocess(command.into())?;
                 accepted.request = Some(node.propose(command)?);
             }
-            Action::HandOver(0) => accepted.request = Some(node.hand_over()?),
+            Action::HandOver(BEST_SUCCESSOR) => accepted.request = Some(node.hand_over()?),
             Action::HandOver(number) => {
                 let successor = reconciler.table.member(number)?.id;
                 if successor != own_id {
@@ -120,6 +122,8 @@ impl Requests {
         Ok(accepted)
     }
 
+    /// Lets the application's preprocessor change a command. Its error or panic rejects the
+    /// command.
     fn preprocess(&self, command: Vec<u8>) -> Result<Vec<u8>> {
         let Some(preprocessor) = &self.shared.options.preprocessor else {
             return Ok(command);
@@ -133,6 +137,7 @@ impl Requests {
         Err(Error::new(ErrorKind::Rejected, reason))
     }
 
+    /// Queues a query, or refuses it. A linearizable one first waits for a read of the node.
     pub(super) fn start_query(
         &mut self,
         node: &mut DurableNode<impl Machine>,
@@ -197,6 +202,8 @@ impl Requests {
         }
     }
 
+    /// Responds to the callers for which the stored snapshot is recent enough, and forgets those
+    /// that have given up.
     fn end_snapshots(&mut self, stored_index: u64) {
         self.snapshots
             .retain(|(_, reply)| !reply.sender.is_closed());
@@ -215,6 +222,7 @@ impl Requests {
     /// Runs queries until `deadline`. A query only reads the machine, so its panic fails alone.
     pub(super) fn run_queries(&mut self, node: &DurableNode<impl Machine>, deadline: Instant) {
         while let Some((query, reply)) = self.queries.pop_front() {
+            // The function is gone if its caller has given up, or an earlier attempt has run it.
             let function = query.upgrade().and_then(|query| query.lock().take());
             if let Some(function) = function
                 && !reply.sender.is_closed()

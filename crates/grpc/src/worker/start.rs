@@ -82,6 +82,7 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
         )));
     }
 
+    // A backup, and a repair that loses data, give a store a new id.
     if membership
         .table
         .row(*id)
@@ -116,7 +117,7 @@ pub(super) fn resume<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Ope
     Ok(Opened::Waiting(machine))
 }
 
-/// Starts a node that has waited.
+/// Starts a node that has waited for `init`, for a join or for the confirmation of its move.
 pub(super) fn begin<M: Machine>(
     shared: &Arc<Shared>,
     machine: M,
@@ -159,12 +160,14 @@ pub(super) fn recover<M: Machine>(shared: &Arc<Shared>, machine: M) -> Result<Bo
     let former_number = former.as_ref().map(|former| former.contact.number);
     let number = shared.options.number.or(former_number).unwrap_or(1);
 
+    // Keep the node's published metadata, unless the options have new ones.
     if let Some(former) = &former
         && let Some(row) = former.table.row(former.contact.id)
     {
         shared.metadata.lock().get_or_insert(row.metadata.clone());
     }
 
+    // The node itself may be a removed member, and its number must work in the new cluster.
     let mut retired_numbers = former
         .map(|former| former.table.retired_numbers)
         .unwrap_or_default();
@@ -240,6 +243,7 @@ impl Membership {
             ))
         })?;
 
+        // The record's table serves only until the node has stored a replicated one.
         let mut membership = Membership::from_record(node.cluster, record);
         if node.membership_data.index > 0 {
             membership.table = MemberTable::from_bytes(&node.membership_data.bytes)?;
