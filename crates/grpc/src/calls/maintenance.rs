@@ -26,15 +26,43 @@ const TICKS_PER_ROUND: u32 = 3;
 /// The least time between two warnings, unless their kinds differ.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Spaces out the rounds in which a member asks the others. Each such round connects to all of
+/// them, which would prolong an outage that stems from overload.
+#[derive(Default)]
+struct Backoff {
+    /// The rounds since the member has begun to ask.
+    rounds: u64,
+    next_round: u64,
+}
+
+impl Backoff {
+    /// The interval is the age of the outage divided by this, so an election is noticed soon.
+    const AGE_DIVISOR: u64 = 4;
+    const INTERVAL_ROUNDS_MAX: u64 = 10;
+
+    /// Counts a round, and returns whether the member may ask in it.
+    fn take_turn(&mut self) -> bool {
+        self.rounds += 1;
+        if self.rounds < self.next_round {
+            return false;
+        }
+
+        let interval = (self.rounds / Self::AGE_DIVISOR).min(Self::INTERVAL_ROUNDS_MAX);
+        self.next_round = self.rounds + interval;
+        true
+    }
+}
+
 /// Runs until the node learns of its removal, and returns that error.
 pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
     let waits = RateLimitedLog::new(WARNING_INTERVAL);
     let refusals = RateLimitedLog::new(WARNING_INTERVAL);
+    let mut backoff = Backoff::default();
 
     loop {
         let call = Call::new(shared, DEFAULT_TIMEOUT);
         let result = match shared.identity.get() {
-            Some(identity) => keep_membership(&call, identity).await,
+            Some(identity) => keep_membership(&call, identity, &mut backoff).await,
             None if shared.phase() == Phase::Empty => try_join(&call).await,
             None => Ok(()),
         };
@@ -57,7 +85,7 @@ pub(crate) async fn run(shared: &Arc<Shared>) -> Error {
 }
 
 /// Does one round of a member's work, as the module describes it.
-async fn keep_membership(call: &Call, identity: &Identity) -> Result<()> {
+async fn keep_membership(call: &Call, identity: &Identity, backoff: &mut Backoff) -> Result<()> {
     let table = call.shared.table();
     let has_leader = call.shared.leader.borrow().is_some();
 
@@ -66,18 +94,22 @@ async fn keep_membership(call: &Call, identity: &Identity) -> Result<()> {
         && !call.shared.is_thread_hanging()
         && let Some(row) = own_row
     {
-        // The next round repeats a failed attempt.
+        // The next round retries a failed attempt.
         if let Err(error) = publish(call, identity, row).await {
             log::info!("cannot publish the node's address and metadata: {error}");
         }
 
         let is_sole_member = table.rows.len() == 1;
         if !is_sole_member {
+            *backoff = Backoff::default();
             return Ok(());
         }
     }
 
-    ask_others(&call.shared, identity).await
+    if backoff.take_turn() {
+        ask_others(&call.shared, identity).await?;
+    }
+    Ok(())
 }
 
 /// Lets the leader store this node's address and metadata, unless its row has them.
@@ -142,4 +174,19 @@ async fn ask_others(shared: &Shared, identity: &Identity) -> Result<()> {
         }
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_asks_in_each_round_at_first_and_in_each_tenth_later() {
+        let mut backoff = Backoff::default();
+        let mut turns_in = |rounds| (0..rounds).filter(|_| backoff.take_turn()).count();
+
+        assert_eq!(turns_in(8), 8);
+        turns_in(50);
+        assert_eq!(turns_in(1000), 100);
+    }
 }
