@@ -24,6 +24,8 @@ use crate::steady::{assert_fails, steady};
 
 /// The joiner's Raft id, and its key among the nodes of the cluster.
 const JOINER: u64 = 4;
+/// With more, the ticks alone can overload a busy machine.
+const CONCURRENT_CLUSTERS: usize = 3;
 /// The number of the member that a replacement takes over.
 const LOST: u64 = 3;
 
@@ -125,7 +127,7 @@ async fn join_survives_kills_while_its_entry_lacks_a_majority() {
 }
 
 fn kill_at_each_step(operation: Operation, victim: Victim) {
-    // Each call runs dozens of nodes, so the tests of one process take turns.
+    // Each call runs a dozen nodes, so the tests of one process take turns.
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock();
 
@@ -134,8 +136,14 @@ fn kill_at_each_step(operation: Operation, victim: Victim) {
         steps.extend(FURTHER_REPLACEMENT_STEPS);
     }
 
+    for steps in steps.chunks(CONCURRENT_CLUSTERS) {
+        run_concurrently(operation, victim, steps);
+    }
+}
+
+fn run_concurrently(operation: Operation, victim: Victim, steps: &[Step]) {
     std::thread::scope(|scope| {
-        for step in steps {
+        for &step in steps {
             let thread = std::thread::Builder::new().name(format!("{victim:?}-{step:?}"));
             let case = move || {
                 let trap = Trap::new(step, victim);
