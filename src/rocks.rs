@@ -38,7 +38,7 @@
 //!
 //! - [`open`] checks the files of an own database, and then lets RocksDB recover.
 //! - [`options`] chooses RocksDB's options for an own database.
-//! - [`foreign`] checks the options of a borrowed database.
+//! - [`borrowed_options`] checks the options of a borrowed database.
 //! - [`resources`] divides file descriptors and threads among the stores of a process.
 //! - [`compatibility`] hides the differences between the supported versions of RocksDB.
 //! - [`build_warnings`] warns if the linked RocksDB has slow checksums or weak syncs.
@@ -49,12 +49,12 @@
 //! - [`fifo`] deletes replaced SST files without reading them, since they may be corrupt.
 //! - `tools` reads and repairs a database that an open refuses (feature `tools`).
 
+mod borrowed_options;
 pub(crate) mod build_warnings;
 mod compatibility;
 pub(crate) mod db;
 pub(crate) mod families;
 mod fifo;
-mod foreign;
 pub(crate) mod format_record;
 mod group_map;
 pub(crate) mod health;

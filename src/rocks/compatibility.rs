@@ -2,7 +2,7 @@
 //! 0.23 and 0.24 (RocksDB 10.4), for which `build.rs` sets `rocksdb_10`.
 //!
 //! 0.23 and 0.24 accept no options as text, cannot suspend deletions, and their checkpoints always
-//! flush. `foreign/table.rs` lists the options that only one version of RocksDB has.
+//! flush. `borrowed_options/table.rs` lists the options that only one version of RocksDB has.
 //! `scripts/rocksdb-version` runs the tests with a version.
 //!
 //! For the fork `rust-rocksdb`, whose writes borrow their batch, `build.rs` sets `rust_rocksdb`.

@@ -24,7 +24,7 @@ use crate::rocks::resources::Resources;
 use crate::rocks::wal::length::WalLength;
 use crate::rocks::wal::switch::WalSwitch;
 use crate::rocks::wal::{OwnWal, Wal};
-use crate::rocks::{compatibility, foreign, format_record};
+use crate::rocks::{borrowed_options, compatibility, format_record};
 
 /// The file that RocksDB keeps open and locked while it can write.
 const ROCKSDB_LOCK_FILE: &str = "LOCK";
@@ -161,7 +161,7 @@ impl Db {
         if rocks.cf_handle(SEGMENT_COLUMN_FAMILY).is_some() {
             return Err(not_borrowable());
         }
-        foreign::check(rocks.path(), column_family, &options.accepted_db_options)?;
+        borrowed_options::check(rocks.path(), column_family, &options.accepted_db_options)?;
 
         let ownership = Ownership::Borrowed {
             _claim: FamilyClaim::new(&rocks, column_family)?,
@@ -213,7 +213,8 @@ impl Db {
 
         // This check tries a range deletion, so it must wait until the family is known to have no
         // keys of the application.
-        let is_writable = foreign::check_range_deletion(&self.families.rocks, column_family)?;
+        let is_writable =
+            borrowed_options::check_range_deletion(&self.families.rocks, column_family)?;
 
         if is_new {
             let mut changes = BatchEncoder::default();

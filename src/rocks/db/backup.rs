@@ -11,7 +11,7 @@ use crate::files::sync_marker::{self, slot};
 use crate::rocks::health::suspensions::Suspensions;
 use crate::rocks::open::manifest::Manifest;
 use crate::rocks::wal::files as wal_files;
-use crate::rocks::{compatibility, foreign};
+use crate::rocks::{borrowed_options, compatibility};
 
 impl Db {
     /// Copies the database to the existing directory `dir`, and writes `synced` to the copy's sync
@@ -61,7 +61,7 @@ impl Db {
         let wals = wal_files::list(self.wal.wals_dir().unwrap_or(from))?;
         drop(writer);
 
-        if let Some(options) = foreign::newest_options(from)? {
+        if let Some(options) = borrowed_options::newest_options(from)? {
             copy_into(&options, to)?;
         }
 

@@ -17,8 +17,8 @@ use std::path::Path;
 use super::{manifest, sst_file, wals};
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::list_numbered;
+use crate::rocks::borrowed_options;
 use crate::rocks::compatibility::VERSION;
-use crate::rocks::foreign;
 
 /// The major, minor and patch number of a version of RocksDB.
 type Version = [u32; 3];
@@ -68,7 +68,7 @@ fn newer_version(db_dir: &Path, wal_dir: &Path) -> Result<Option<String>> {
 
 /// Returns the version that opened the database last, `None` if no file names it.
 fn last_version(db_dir: &Path) -> Result<Option<Version>> {
-    let Some(file) = foreign::newest_options(db_dir)? else {
+    let Some(file) = borrowed_options::newest_options(db_dir)? else {
         return Ok(None);
     };
 
