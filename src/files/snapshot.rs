@@ -188,11 +188,20 @@ pub(crate) struct SnapshotFiles {
     redundant_groups: Mutex<BTreeSet<u64>>,
 }
 
+/// The sizes of snapshot files that decide how much disk space the store keeps free.
+pub(crate) struct SnapshotUsage {
+    /// The size of the largest current snapshot of any group.
+    pub largest_current_bytes: u64,
+    /// The total size of all other files, which are usually about to replace current snapshots.
+    pub new_bytes: u64,
+}
+
 impl SnapshotFiles {
-    /// Returns the size of the largest current snapshot, and the total size of the newer files that
-    /// will replace current ones. A group's current snapshot is its complete file with the lowest
-    /// index, unless the group's snapshots are redundant.
-    pub(crate) fn largest_and_new(&self) -> (u64, u64) {
+    /// Returns the sizes of the current snapshots and of the new ones.
+    ///
+    /// A group's *current* snapshot is its complete file with the lowest index. All files of a
+    /// group in `redundant_groups` count as new.
+    pub(crate) fn usage(&self) -> SnapshotUsage {
         let mut largest_current = 0;
         let mut new_bytes = 0;
         let mut group_of_last_current = None;
@@ -214,7 +223,10 @@ impl SnapshotFiles {
             }
         }
 
-        (largest_current, new_bytes)
+        SnapshotUsage {
+            largest_current_bytes: largest_current,
+            new_bytes,
+        }
     }
 
     /// Updates the size of a listed file. A file that was deleted meanwhile is not listed again.

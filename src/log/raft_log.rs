@@ -755,10 +755,9 @@ impl RaftLog {
         }
 
         self.db.wal.check_poison()?;
-        let waits_for_space = true;
         self.db
             .space
-            .check(BulkWrite::Snapshot, data.len() as u64, waits_for_space)
+            .wait_until_fits(BulkWrite::Snapshot, data.len() as u64)
             .map_err(|error| events::write_refused(self.group, error))?;
 
         let conf_state = metadata.get_conf_state().into();

@@ -109,6 +109,12 @@ impl Db {
         self.scan_live_bytes_in(self.families.raft_family(), low, high)
     }
 
+    /// Reads all records of a family, and returns an upper bound of their size in SST files. The
+    /// bound is `u64::MAX` if a close cancels the scan.
+    pub(super) fn scan_live_bytes_of_family(&self, family: &str) -> Result<u64> {
+        self.scan_live_bytes_in(family, b"", None)
+    }
+
     /// Reads the records of any family in `[low, high)`, and returns an upper bound of their size
     /// in SST files. The bound is `u64::MAX` if a close cancels the scan.
     pub(super) fn scan_live_bytes_in(

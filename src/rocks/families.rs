@@ -281,18 +281,22 @@ impl Families {
         Some(bytes)
     }
 
-    /// Returns the total size of the SST files of the raft families, and of the application's
-    /// families. Both include obsolete files that a reader still uses.
-    pub(crate) fn sst_bytes(&self) -> (u64, u64) {
-        let size = |family: &String| self.property(family, properties::TOTAL_SST_FILES_SIZE);
-
-        let raft_families = self
-            .names()
+    /// Returns the total size of the SST files of the store's families, including obsolete files
+    /// that a reader still uses.
+    pub(crate) fn store_sst_bytes(&self) -> u64 {
+        self.names()
             .iter()
-            .filter(|family| self.is_reserved(family));
-        let raft_bytes = raft_families.filter_map(size).sum();
-        let application_bytes = self.of_application().filter_map(size).sum();
-        (raft_bytes, application_bytes)
+            .filter(|family| self.is_reserved(family))
+            .filter_map(|family| self.property(family, properties::TOTAL_SST_FILES_SIZE))
+            .sum()
+    }
+
+    /// Returns the total size of the SST files of the application's families, including obsolete
+    /// files that a reader still uses.
+    pub(crate) fn application_sst_bytes(&self) -> u64 {
+        self.of_application()
+            .filter_map(|family| self.property(family, properties::TOTAL_SST_FILES_SIZE))
+            .sum()
     }
 
     /// Returns the size of the SST files that RocksDB merges, which are all but those of the

@@ -52,7 +52,7 @@ use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
 use self::budget::Budget;
 use self::compactions::Compactions;
 use self::copy::ApplicationCopy;
-use self::disk::{Disk, Promise};
+use self::disk::{Disk, Probe, Promise};
 use self::reserve::Reserve;
 pub(crate) use self::rule::COMPACTION_BYTES_MAX;
 use self::rule::{BulkWrite, Purpose};
@@ -113,6 +113,21 @@ struct StandingPromises {
     largest_sst_file: u64,
     /// The kind and size of the last refused write, unless a later decision has admitted a write.
     last_refusal: Option<(BulkWrite, u64)>,
+}
+
+/// The effect that a caller wants from a successful [`Space::decide`].
+#[derive(Clone, Copy)]
+enum Request {
+    /// The write counts as queued from now on.
+    Admit,
+    /// The caller only asks whether the write would fit.
+    Check,
+}
+
+/// The space of a running move or rewrite.
+struct CopyPromises {
+    for_wal: Promise,
+    for_sst_files: Promise,
 }
 
 impl StandingPromises {
@@ -196,7 +211,7 @@ impl Space {
 
         self.budget.retry(Purpose::Write(write), || {
             wal.check_poison()?;
-            self.decide(write, bytes, bytes)
+            self.decide(write, bytes, Request::Admit)
         })
     }
 
@@ -204,7 +219,7 @@ impl Space {
     /// have taken that space since, this one uses the margin.
     pub(crate) fn admit_checked(&self, write: BulkWrite, bytes: u64) {
         // Either call counts the write as queued if it succeeds. If both refuse, count it here.
-        if !self.take_credit(bytes) && self.decide(write, bytes, bytes).is_err() {
+        if !self.take_credit(bytes) && self.decide(write, bytes, Request::Admit).is_err() {
             let mut standing = self.standing.lock();
             let queued_before = self.queued.fetch_add(bytes, Ordering::SeqCst);
             standing.cover(queued_before + bytes);
@@ -221,16 +236,20 @@ impl Space {
             return Ok(());
         }
 
-        // The promises now include `bytes`, so a request for 0 more tests whether they all fit.
+        // The promises now include `bytes`. Test that they all fit, with the purpose that needs no
+        // margin.
         let budget = &self.budget;
-        let fits = budget.retry(Purpose::Reclaim, || {
-            drop(self.measure());
-            for disk in [&budget.wal_disk, &budget.sst_disk] {
-                drop(budget.promise(disk, Purpose::Reclaim, 0, 0)?);
-            }
-            Ok(())
+        let further_bytes = 0;
+        let result = budget.retry(Purpose::Reclaim, || {
+            self.refresh();
+            budget.check(&budget.wal_disk, Purpose::Reclaim, further_bytes)?;
+            budget.check(&budget.sst_disk, Purpose::Reclaim, further_bytes)
         });
-        fits.inspect_err(|_| self.release(bytes))
+
+        if result.is_err() {
+            self.release(bytes);
+        }
+        result
     }
 
     /// Subtracts `bytes` from the credit. Returns false, without a change, if the credit is too
@@ -251,21 +270,34 @@ impl Space {
     }
 
     /// Checks that a write would be accepted, without admitting it. A lack of space wakes the
-    /// reclaimer. If `waits` is set, the check waits for the reclaimer before it fails.
-    pub(crate) fn check(&self, write: BulkWrite, bytes: u64, waits: bool) -> Result<()> {
-        let attempt = || match self.budget.snapshots.get() {
-            Some((disk, _)) if write == BulkWrite::Snapshot => self
-                .budget
-                .promise(disk, Purpose::Write(write), bytes, 0)
-                .map(drop),
-            _ if bytes < self.credit.load(Ordering::SeqCst) => Ok(()),
-            _ => self.decide(write, bytes, 0),
-        };
+    /// reclaimer. The check does not wait for it.
+    pub(crate) fn check(&self, write: BulkWrite, bytes: u64) -> Result<()> {
+        self.check_once(write, bytes)
+            .inspect_err(|_| self.compactions.report_shortage())
+    }
 
-        if waits {
-            return self.budget.retry(Purpose::Write(write), attempt);
+    /// Waits until a write would be accepted, without admitting it. Fails if the reclaimer cannot
+    /// free enough space within a few seconds.
+    pub(crate) fn wait_until_fits(&self, write: BulkWrite, bytes: u64) -> Result<()> {
+        self.budget
+            .retry(Purpose::Write(write), || self.check_once(write, bytes))
+    }
+
+    /// Checks that a write fits on its disks now. A snapshot is checked against the disk of the
+    /// snapshot files, and entries against the disks of the database.
+    fn check_once(&self, write: BulkWrite, bytes: u64) -> Result<()> {
+        if write == BulkWrite::Snapshot
+            && let Some((snapshot_disk, _)) = self.budget.snapshots.get()
+        {
+            return self
+                .budget
+                .check(snapshot_disk, Purpose::Write(write), bytes);
         }
-        attempt().inspect_err(|_| self.compactions.report_shortage())
+
+        if bytes < self.credit.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+        self.decide(write, bytes, Request::Check)
     }
 
     /// Returns whether a write would be accepted. Unlike [`check`](Self::check), this method does
@@ -279,12 +311,11 @@ impl Space {
     /// because its margin covers only the present size of the largest snapshot or of the
     /// application's families.
     pub(crate) fn may_outgrow(&self, new_bytes: u64) -> bool {
-        let (snapshot_bytes, _) = match self.budget.snapshots.get() {
-            Some((_, files)) => files.largest_and_new(),
-            None => (0, 0),
+        let snapshot_bytes = match self.budget.snapshots.get() {
+            Some((_, files)) => files.usage().largest_current_bytes,
+            None => 0,
         };
-        let (_, application_bytes) = self.families.sst_bytes();
-        let state_bytes = snapshot_bytes + application_bytes;
+        let state_bytes = snapshot_bytes + self.families.application_sst_bytes();
 
         // The caller reacts with a snapshot. Ignore small growth, or a large state on an almost
         // full disk would be written again after every few entries.
@@ -293,8 +324,7 @@ impl Space {
         }
 
         let future_bytes = state_bytes.saturating_add(new_bytes.saturating_mul(2));
-        self.check(BulkWrite::Snapshot, future_bytes, false)
-            .is_err()
+        self.check(BulkWrite::Snapshot, future_bytes).is_err()
     }
 
     /// Checks that the last refused write would fit now. Without such a write, checks that entries
@@ -302,21 +332,26 @@ impl Space {
     pub(crate) fn check_health(&self) -> Result<()> {
         let last_refusal = self.standing.lock().last_refusal;
         let (write, bytes) = last_refusal.unwrap_or((BulkWrite::Entries, 0));
-        self.check(write, bytes, false)
+        self.check(write, bytes)
     }
 
     /// Waits until the last refused write fits, or the reclaimer has done what it can for it.
     pub(crate) fn wait_for_reclaiming(&self) {
         let last_refusal = self.standing.lock().last_refusal;
         if let Some((write, bytes)) = last_refusal {
-            let _ = self.check(write, bytes, true);
+            let _ = self.wait_until_fits(write, bytes);
         }
     }
 
-    /// Measures the disks, and applies the rule to a write of `bytes`. On success, `bytes_to_queue`
-    /// count as queued: all of `bytes` for a real write, and 0 for a check.
+    /// Measures the disks, and applies the rule to a write of `bytes`. If there is enough space,
+    /// also opens a new window, so that the next writes need no measurement.
     #[cold]
-    fn decide(&self, write: BulkWrite, bytes: u64, bytes_to_queue: u64) -> Result<()> {
+    fn decide(&self, write: BulkWrite, bytes: u64, request: Request) -> Result<()> {
+        let bytes_to_queue = match request {
+            Request::Admit => bytes,
+            Request::Check => 0,
+        };
+
         let _no_rewrite_starts = self.rewrite_start.lock();
         let mut standing = self.measure();
 
@@ -372,11 +407,17 @@ impl Space {
             .collect()
     }
 
-    /// Brings the standing promises and the inputs of the rule up to date, and withdraws the unused
-    /// credit.
+    /// Makes a new [measurement](Self::measure) without keeping its lock.
+    fn refresh(&self) {
+        drop(self.measure());
+    }
+
+    /// Brings the standing promises and the inputs of the rule up to date, and closes the window.
+    /// No other thread can measure until the returned guard is dropped.
     fn measure(&self) -> MutexGuard<'_, StandingPromises> {
         let mut standing = self.standing.lock();
-        self.release(self.credit.swap(0, Ordering::SeqCst));
+        let unused_window = self.credit.swap(0, Ordering::SeqCst);
+        self.release(unused_window);
 
         // Read the queue before the memtables (invariant 1).
         let queued_bytes = self.queued.load(Ordering::SeqCst);
@@ -386,7 +427,8 @@ impl Space {
         self.measure_application_copy(&mut self.for_application.lock());
 
         standing.unflushed_bytes = memtable_bytes + queued_bytes;
-        standing.largest_sst_file = self.segment_bytes_after(&standing, 0);
+        let further_bytes = 0;
+        standing.largest_sst_file = self.segment_bytes_after(&standing, further_bytes);
         self.budget
             .segment_bytes
             .store(standing.largest_sst_file, Ordering::Relaxed);
@@ -399,19 +441,23 @@ impl Space {
             return 0;
         }
 
-        // RocksDB merges the SST files of the raft family and of the states. It merges a new SST
-        // file of group 0 only if a truncation of the log has made it overlap an older file.
-        let inputs = [
-            (RAFT_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES),
-            (RAFT_COLUMN_FAMILY, LIVE_SST_FILES_SIZE),
-            (STATE_COLUMN_FAMILY, LIVE_SST_FILES_SIZE),
-            (GROUP_ZERO_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES),
-        ];
-        let input_bytes: u64 = inputs
-            .iter()
-            .filter_map(|(family, size)| self.families.property(family, size))
-            .sum();
-        input_bytes.min(COMPACTION_BYTES_MAX)
+        let size = |family, property| self.families.property(family, property).unwrap_or(0);
+
+        // RocksDB merges all SST files of the raft family. The memtables count too, because their
+        // flush adds such a file.
+        let raft_bytes = size(RAFT_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES)
+            + size(RAFT_COLUMN_FAMILY, LIVE_SST_FILES_SIZE);
+
+        // RocksDB also merges the states. Their memtable mostly holds new versions of the same few
+        // records, which do not enlarge the output.
+        let state_bytes = size(STATE_COLUMN_FAMILY, LIVE_SST_FILES_SIZE);
+
+        // The existing SST files of group 0 need no merge. The file that its memtable becomes does
+        // need one if a truncation of the log has made it overlap an older file.
+        let group_zero_bytes = size(GROUP_ZERO_COLUMN_FAMILY, CUR_SIZE_ALL_MEM_TABLES);
+
+        // A larger compaction runs in parts, and deletes its inputs after each part.
+        (raft_bytes + state_bytes + group_zero_bytes).min(COMPACTION_BYTES_MAX)
     }
 
     /// Returns the segment size on which the margins are based once a write of `bytes` is accepted.
@@ -444,7 +490,7 @@ impl Space {
         let bytes = 2 * budget.segment_bytes.load(Ordering::Relaxed);
         self.lacks_reserve()
             || budget
-                .promise(&budget.sst_disk, Purpose::Optional, bytes, 0)
+                .check(&budget.sst_disk, Purpose::Optional, bytes)
                 .is_err()
     }
 
@@ -453,7 +499,12 @@ impl Space {
         self.budget.deleter.release();
     }
 
-    /// Accounts for the output of a rewrite of an application's family, or for its end with 0.
+    /// Stops accounting for the rewrite of an application's family, which has ended.
+    fn end_application_rewrite(&self) {
+        self.set_application_rewrite(0);
+    }
+
+    /// Accounts for a running rewrite of an application's family, whose output has up to `bytes`.
     fn set_application_rewrite(&self, bytes: u64) {
         let mut running = self.for_application.lock();
         running.rewrite_bytes = bytes;
@@ -464,12 +515,18 @@ impl Space {
     pub(crate) fn promise_backup(&self, dir: &Path, bytes: u64) -> Result<Promise> {
         let disk = Disk::of(dir);
         let purpose = Purpose::Optional;
-        self.budget.retry(purpose, || {
-            self.budget.promise(&disk, purpose, bytes, bytes)
-        })
+        self.budget
+            .retry(purpose, || self.budget.promise(&disk, purpose, bytes))
     }
 
-    /// Promises the space for a move or a compaction that writes `bytes` to SST files and
+    /// Reserves the space for a compaction, which writes `bytes` to SST files and nothing to the
+    /// WAL.
+    fn promise_compaction(&self, wal: &Wal, purpose: Purpose, bytes: u64) -> Result<CopyPromises> {
+        let wal_bytes = 0;
+        self.promise_copy(wal, purpose, bytes, wal_bytes)
+    }
+
+    /// Reserves the space for a move or a compaction that writes `bytes` to SST files and
     /// `wal_bytes` to the WAL.
     fn promise_copy(
         &self,
@@ -477,13 +534,13 @@ impl Space {
         purpose: Purpose,
         bytes: u64,
         wal_bytes: u64,
-    ) -> Result<[Promise; 2]> {
+    ) -> Result<CopyPromises> {
         let budget = &self.budget;
-        drop(self.measure());
-        let promises = [
-            budget.promise(&budget.wal_disk, purpose, wal_bytes, wal_bytes)?,
-            budget.promise(&budget.sst_disk, purpose, bytes, bytes)?,
-        ];
+        self.refresh();
+        let promises = CopyPromises {
+            for_wal: budget.promise(&budget.wal_disk, purpose, wal_bytes)?,
+            for_sst_files: budget.promise(&budget.sst_disk, purpose, bytes)?,
+        };
 
         // The free space that the file system reports ignores quotas, so try to allocate the bytes.
         // Writes wait meanwhile, because this probe can exhaust a quota. A small copy risks no more
@@ -492,7 +549,7 @@ impl Space {
             let _no_writes = wal.lock_after_flush();
             let path = self.families.path();
             let needed = bytes + wal_bytes + rule::METADATA_BYTES;
-            if let Some(free) = disk::probe(path, needed) {
+            if let Probe::TooFull { free } = disk::probe(path, needed) {
                 let path = path.to_owned();
                 return Err(Error(Reason::NoSpace { path, needed, free }));
             }
@@ -517,7 +574,7 @@ impl Space {
     /// for example at a quota. Writes wait meanwhile, because an attempt can exhaust a quota for a
     /// moment.
     fn restore_reserves(&self, wal: &Wal) -> bool {
-        drop(self.measure());
+        self.refresh();
 
         let mut has_succeeded = true;
         for reserve in &self.reserves {

@@ -721,7 +721,7 @@ impl Wal {
 
         // RocksDB has no error code for an exceeded quota, so probe the disks. Ask for the size of
         // the memtables too: RocksDB deletes the output of a failed flush, which frees some space.
-        let lacks_space = |dir: &Path, bytes: u64| probe(dir, bytes).is_some();
+        let lacks_space = |dir: &Path, bytes: u64| probe(dir, bytes).is_too_full();
         let flush_bytes = self.families.memtable_bytes();
         lacks_space(self.families.path(), flush_bytes + FULL_DISK_MARGIN_BYTES)
             || self

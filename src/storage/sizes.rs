@@ -77,8 +77,7 @@ impl RaftStore {
     /// space. [`ErrorKind::Failed`](crate::ErrorKind::Failed): it is poisoned.
     pub fn check_space(&self, write: BulkWrite, bytes: u64) -> Result<()> {
         self.inner.db.wal.check_poison()?;
-        let waits_for_space = false;
-        self.inner.db.space.check(write, bytes, waits_for_space)
+        self.inner.db.space.check(write, bytes)
     }
 
     /// Checks the space as [`check_space`](Self::check_space) does, but first lets the store
@@ -88,8 +87,7 @@ impl RaftStore {
     /// As `check_space`.
     pub fn wait_for_space(&self, write: BulkWrite, bytes: u64) -> Result<()> {
         self.inner.db.wal.check_poison()?;
-        let waits_for_space = true;
-        self.inner.db.space.check(write, bytes, waits_for_space)
+        self.inner.db.space.wait_until_fits(write, bytes)
     }
 
     /// Frees the disk space of the deleted and replaced values in one of the application's
@@ -122,7 +120,8 @@ impl RaftStore {
         let db = &self.inner.db;
         let snapshots = self.inner.snapshots.path();
 
-        let (log_bytes, application_bytes) = db.families.sst_bytes();
+        let log_bytes = db.families.store_sst_bytes();
+        let application_bytes = db.families.application_sst_bytes();
         let wal_bytes = match db.wal.wals_dir() {
             Some(dir) => files_len(dir, "log")?,
             None => 0,

@@ -75,7 +75,7 @@ impl Db {
         let purpose = Purpose::Write(BulkWrite::Snapshot);
         let unpromised_bytes = bytes.saturating_sub(running.bytes());
         let fits = budget
-            .promise(&budget.sst_disk, purpose, unpromised_bytes, 0)
+            .check(&budget.sst_disk, purpose, unpromised_bytes)
             .is_ok();
         self.health.pause_application(!fits);
 
@@ -110,7 +110,7 @@ impl Db {
         }
 
         // The scan counts the rows without their compression, so their files can be smaller.
-        let raw_bytes = self.scan_live_bytes_in(family, b"", None)?;
+        let raw_bytes = self.scan_live_bytes_of_family(family)?;
         let live_bytes = raw_bytes.min(self.families.family_bytes(family));
 
         self.wal.wait_until_flushable();

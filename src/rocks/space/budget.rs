@@ -36,8 +36,21 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// Calls [`Disk::promise`] with the sizes of the last measurement.
-    pub(super) fn promise(
+    /// Reserves `bytes` on `disk`, if the rule accepts them.
+    pub(super) fn promise(&self, disk: &Disk, purpose: Purpose, bytes: u64) -> Result<Promise> {
+        self.promise_part(disk, purpose, bytes, bytes)
+    }
+
+    /// Checks that the rule would accept `bytes` on `disk`, and reserves nothing.
+    pub(super) fn check(&self, disk: &Disk, purpose: Purpose, bytes: u64) -> Result<()> {
+        let bytes_to_hold = 0;
+        self.promise_part(disk, purpose, bytes, bytes_to_hold)
+            .map(drop)
+    }
+
+    /// Checks that the rule accepts `bytes` on `disk`, and reserves only `bytes_to_hold` of them.
+    /// The margin follows from the sizes of the last measurement.
+    pub(super) fn promise_part(
         &self,
         disk: &Disk,
         purpose: Purpose,
@@ -61,7 +74,9 @@ impl Budget {
         if let Some((snapshot_disk, files)) = self.snapshots.get()
             && snapshot_disk.is_same(disk)
         {
-            (sizes.largest_snapshot, sizes.new_snapshots) = files.largest_and_new();
+            let usage = files.usage();
+            sizes.largest_snapshot = usage.largest_current_bytes;
+            sizes.new_snapshots = usage.new_bytes;
         }
         sizes
     }
@@ -103,7 +118,7 @@ impl SnapshotSpace for Budget {
             None => &self.sst_disk,
         };
 
-        match self.retry(purpose, || self.promise(disk, purpose, bytes, bytes)) {
+        match self.retry(purpose, || self.promise(disk, purpose, bytes)) {
             Ok(_promise) => write(),
             Err(refusal) => Err(io::Error::new(io::ErrorKind::StorageFull, refusal)),
         }

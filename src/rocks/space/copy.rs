@@ -52,7 +52,7 @@ impl ApplicationCopy {
 fn unfinished_sst_bytes(families: &Families) -> u64 {
     // Read the sizes in the order of a file's life, so that none is missed while it advances.
     let all_bytes = files_len(families.path(), "sst").unwrap_or(0);
-    let (raft_bytes, application_bytes) = families.sst_bytes();
+    let database_bytes = families.store_sst_bytes() + families.application_sst_bytes();
 
     // Until a compaction ends, RocksDB 11.8 deletes no file that is newer than its start, not even
     // a dropped segment (`VersionSet::GetObsoleteFiles`).
@@ -62,7 +62,7 @@ fn unfinished_sst_bytes(families: &Families) -> u64 {
     else {
         return 0;
     };
-    all_bytes.saturating_sub(raft_bytes + application_bytes + obsolete_bytes)
+    all_bytes.saturating_sub(database_bytes + obsolete_bytes)
 }
 
 #[cfg(test)]

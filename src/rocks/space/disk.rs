@@ -107,20 +107,36 @@ pub(super) fn probe_file(dir: &Path) -> io::Result<File> {
     fs::remove_file(&path).map(|()| file)
 }
 
-/// Tests whether `wanted` bytes can be allocated in `dir`. If they cannot, returns the available
-/// bytes. Returns `None` if they can, or if the test fails for another reason than space.
+/// The result of a [`probe`].
+pub(crate) enum Probe {
+    Fits,
+    /// Only `free` bytes are available, which is less than the wanted number.
+    TooFull {
+        free: u64,
+    },
+    /// The probe has failed for another reason than a lack of space.
+    Inconclusive,
+}
+
+impl Probe {
+    pub(crate) fn is_too_full(&self) -> bool {
+        matches!(self, Probe::TooFull { .. })
+    }
+}
+
+/// Tests whether `wanted` bytes can be allocated in `dir`.
 ///
 /// Unlike `statvfs(2)`, this reveals a quota or a lack of inodes, but it takes the space meanwhile.
-pub(crate) fn probe(dir: &Path, wanted: u64) -> Option<u64> {
+pub(crate) fn probe(dir: &Path, wanted: u64) -> Probe {
     let free = free_bytes(dir);
     if free < wanted {
-        return Some(free);
+        return Probe::TooFull { free };
     }
 
     let file = match probe_file(dir) {
         Ok(file) => file,
-        Err(e) if is_out_of_space(&e) => return Some(0),
-        Err(_) => return None,
+        Err(e) if is_out_of_space(&e) => return Probe::TooFull { free: 0 },
+        Err(_) => return Probe::Inconclusive,
     };
 
     // Halve the request after each failure, until not even a page fits.
@@ -130,11 +146,15 @@ pub(crate) fn probe(dir: &Path, wanted: u64) -> Option<u64> {
         match allocate(&file, len, piece.min(wanted - len)) {
             Ok(()) => len += piece,
             Err(e) if is_out_of_space(&e) => piece /= 2,
-            Err(_) => return None,
+            Err(_) => return Probe::Inconclusive,
         }
     }
 
-    if len < wanted { Some(len) } else { None }
+    if len < wanted {
+        Probe::TooFull { free: len }
+    } else {
+        Probe::Fits
+    }
 }
 
 /// Allocates disk space for a range of a file.
@@ -180,7 +200,7 @@ mod tests {
         let more_than_any_disk = 1 << 60;
         for wanted in [0, 1, 200_000, more_than_any_disk] {
             assert_eq!(
-                probe(dir.path(), wanted).is_some(),
+                probe(dir.path(), wanted).is_too_full(),
                 wanted == more_than_any_disk
             );
         }

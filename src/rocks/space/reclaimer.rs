@@ -235,6 +235,12 @@ struct TargetKey {
     live_magnitude: u32,
 }
 
+impl TargetKey {
+    fn is_sst_or_application_family(&self) -> bool {
+        self.name.is_some()
+    }
+}
+
 impl ReclaimTarget {
     fn new(method: Method, usage: Usage, sst: Option<EntrySst>) -> Self {
         let candidate = Candidate { usage, method };
@@ -332,15 +338,28 @@ impl ReclaimWorker {
                 self.purge_tombstones();
             }
 
-            // A drop may have deleted a corrupt SST file, so that its family is intact again.
-            if self.rechecks.is_over() && std::mem::take(&mut self.has_dropped) {
-                self.rechecks.record(Ok(db.health.recheck_segments()));
-            }
-            if self.probes.is_over() {
-                let is_restored = db.space.restore_reserves(&db.wal);
-                let resumed = self.resume_compactions();
-                self.probes.record(resumed.map(|()| is_restored));
-            }
+            self.recheck_corruption();
+            self.resume_after_full_disk();
+        }
+    }
+
+    /// Reads the corrupt families of segments again if SST files were deleted since the last such
+    /// read. The corrupt file may have been among them.
+    fn recheck_corruption(&mut self) {
+        if self.rechecks.is_over() && self.has_dropped {
+            self.has_dropped = false;
+            let are_intact = self.db.health.recheck_segments();
+            self.rechecks.record(Ok(are_intact));
+        }
+    }
+
+    /// Restores the reserve files and starts RocksDB's deferred compactions, as far as the free
+    /// space allows. Both can stop the writers to probe for a quota, so they share a back-off.
+    fn resume_after_full_disk(&mut self) {
+        if self.probes.is_over() {
+            let is_restored = self.db.space.restore_reserves(&self.db.wal);
+            let result = self.resume_compactions();
+            self.probes.record(result.map(|()| is_restored));
         }
     }
 
@@ -348,7 +367,7 @@ impl ReclaimWorker {
     fn relieve_shortage(&mut self, load: Load) {
         // Retry failed SST files and families of the application soon.
         for (key, backoff) in &mut self.failed_targets {
-            if key.name.is_some() {
+            if key.is_sst_or_application_family() {
                 backoff.shorten();
             }
         }
@@ -468,7 +487,7 @@ impl ReclaimWorker {
         if let Err(e) = sync_dir(self.db.families.path()) {
             log::warn!("{e}");
         }
-        drop(self.db.space.measure());
+        self.db.space.refresh();
     }
 
     /// Carries out the plan for the SST files that exist now. Returns whether a step had an effect.
@@ -488,7 +507,7 @@ impl ReclaimWorker {
 
         // Forget the failures of SST files and families that are no longer targets.
         self.failed_targets.retain(|key, _| {
-            key.name.is_none() || targets.iter().any(|target| target.key() == *key)
+            !key.is_sst_or_application_family() || targets.iter().any(|target| target.key() == *key)
         });
 
         targets.extend(self.record_target(load));
@@ -639,7 +658,8 @@ impl ReclaimWorker {
 
         if group_zero.dead > 0 {
             // Count the whole log, because the rewrite also copies the entries of the memtable.
-            group_zero.live = self.db.entry_bytes(0, 0..u64::MAX)?;
+            let group = 0;
+            group_zero.live = self.db.entry_bytes(group, 0..u64::MAX)?;
         }
         targets.push(ReclaimTarget::new(
             Method::RewriteGroupZero,
@@ -664,8 +684,16 @@ impl ReclaimWorker {
 
         // A measurement reads all live records, so first ask the plan with a guess: the last
         // measurement, or else that all bytes are dead.
-        let guess = target(self.record_usage.unwrap_or(Usage::of(stats.bytes, 0)));
-        plan::next_step(&[guess.candidate], load, self.segment_bytes())?;
+        let all_dead = Usage {
+            live: 0,
+            dead: stats.bytes,
+        };
+        let guess = target(self.record_usage.unwrap_or(all_dead));
+        let may_be_worthwhile =
+            plan::next_step(&[guess.candidate], load, self.segment_bytes()).is_some();
+        if !may_be_worthwhile {
+            return None;
+        }
 
         let is_urgent = load == Load::Refused && self.record_usage.is_none();
         let is_too_early = start < self.next_measurement && !is_urgent;
@@ -752,7 +780,7 @@ impl ReclaimWorker {
     fn scan_usage(&self, family: &str, sst_bytes: u64) -> Result<Usage> {
         let mut live_bytes = sst_bytes;
         self.cancellable(|| {
-            live_bytes = live_bytes.min(self.db.scan_live_bytes_in(family, b"", None)?);
+            live_bytes = live_bytes.min(self.db.scan_live_bytes_of_family(family)?);
             Ok(())
         })?;
         Ok(Usage::of(sst_bytes, live_bytes))
@@ -798,11 +826,12 @@ impl ReclaimWorker {
     fn purge_tombstones(&mut self) {
         let db = &self.db;
         let costs = &db.space.tombstone_costs;
+        let has_full_margin = || db.space.would_accept(BulkWrite::Proposal, 0);
         let start = Instant::now();
 
         if start >= self.next_purge
             && let Some(family) = costs.due_family(&db.families)
-            && db.space.would_accept(BulkWrite::Proposal, 0)
+            && has_full_margin()
             && let Some(_no_checkpoint) = db.space.compactions.checkpoint.try_lock()
         {
             let rewrite = Rewrite::of_family(family, db.families.family_bytes(family));
@@ -830,7 +859,7 @@ impl ReclaimWorker {
             let output = db.families.merged_sst_bytes().min(COMPACTION_BYTES_MAX);
             drop(
                 db.space
-                    .promise_copy(&db.wal, Purpose::Reclaim, 2 * output, 0)?,
+                    .promise_compaction(&db.wal, Purpose::Reclaim, 2 * output)?,
             );
         }
 

@@ -14,7 +14,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::budget::Budget;
-use super::disk::{Disk, allocate, probe, probe_file};
+use super::disk::{Disk, Probe, allocate, probe, probe_file};
 use super::rule::{METADATA_BYTES, Purpose, Sizes, needed_bytes};
 use crate::error::{Error, Reason, Result};
 use crate::files::fs::{RESERVE_FILE, free_bytes, remove_file, sync_dir};
@@ -106,7 +106,9 @@ impl Reserve {
 
         let path = self.disk.dir.clone();
         let needed = self.bytes_for_open;
-        let free = probe(&path, needed)?;
+        let Probe::TooFull { free } = probe(&path, needed) else {
+            return None;
+        };
         log::error!("{error}");
         Some(Error(Reason::NoSpace { path, needed, free }))
     }
@@ -137,7 +139,7 @@ impl Reserve {
 
         let wanted_bytes = self.bytes.saturating_mul(2).saturating_sub(present_bytes);
         budget
-            .promise(&self.disk, Purpose::Optional, wanted_bytes, 0)
+            .check(&self.disk, Purpose::Optional, wanted_bytes)
             .is_ok()
     }
 
@@ -177,7 +179,8 @@ impl Reserve {
     fn grow(&self, file: &File, budget: &Budget) -> io::Result<()> {
         let steps = (0..self.bytes).step_by(STEP_BYTES as usize);
         let steps = steps.map(|from| (from, STEP_BYTES.min(self.bytes - from)));
-        let promise = |len| budget.promise(&self.disk, Purpose::Optional, len + self.bytes, len);
+        let promise =
+            |len| budget.promise_part(&self.disk, Purpose::Optional, len + self.bytes, len);
 
         for (from, len) in steps.clone() {
             let _promise = promise(len).map_err(io::Error::other)?;

@@ -181,41 +181,60 @@ impl Db {
         }
 
         let (purpose, bytes) = self.estimate(rewrite)?;
+        if self.families.is_reserved(&rewrite.family) {
+            self.rewrite_store_family(rewrite, purpose, bytes)
+        } else {
+            self.rewrite_application_family(rewrite, purpose, bytes)
+        }
+    }
+
+    /// Reserves `bytes` for the output of a rewrite in one of the store's families, and runs it.
+    fn rewrite_store_family(&self, rewrite: &Rewrite, purpose: Purpose, bytes: u64) -> Result<()> {
         // An own database always has space set aside for a compaction of the raft family, up to
         // `COMPACTION_BYTES_MAX` (see `Space::own_compaction_bytes`). A rewrite that frees space in
         // this family needs a new promise only for the bytes beyond that limit.
-        let is_promised = rewrite.family == self.families.raft_family
+        let is_covered = rewrite.family == self.families.raft_family
             && !self.families.is_borrowed()
             && purpose == Purpose::Reclaim;
-        let unpromised_bytes = if is_promised {
+        let unpromised_bytes = if is_covered {
             bytes.saturating_sub(COMPACTION_BYTES_MAX)
         } else {
             bytes
         };
-
-        let is_reserved = self.families.is_reserved(&rewrite.family);
-        let starting = (!is_reserved).then(|| {
-            // The probe of a quota waits for a running flush, which should not hold up writes.
-            self.wal.wait_for_flush();
-            self.space.rewrite_start.lock()
-        });
-        let promises = self
+        let _promises = self
             .space
-            .promise_copy(&self.wal, purpose, unpromised_bytes, 0)?;
+            .promise_compaction(&self.wal, purpose, unpromised_bytes)?;
 
         // While this guard lives, writes watch for the flush of the rewrite (precaution 1).
         let _running = self.space.compactions.start();
-        if is_reserved {
-            return self.verify_and_compact(rewrite);
-        }
+        self.verify_and_compact(rewrite)
+    }
 
-        // This is the copy for which the margin keeps space, so it must not count in addition.
+    /// Reserves `bytes` for the output of a rewrite in a family of the application, and runs it.
+    fn rewrite_application_family(
+        &self,
+        rewrite: &Rewrite,
+        purpose: Purpose,
+        bytes: u64,
+    ) -> Result<()> {
+        // The promise below may probe for a quota, which waits for a running flush. Do that waiting
+        // now, before the lock holds up writes.
+        self.wal.wait_for_flush();
+        let no_decisions = self.space.rewrite_start.lock();
+        let promises = self.space.promise_compaction(&self.wal, purpose, bytes)?;
+
+        // While this guard lives, writes watch for the flush of the rewrite (precaution 1).
+        let _running = self.space.compactions.start();
+
+        // The margin of entries already keeps space for this output, so it counts twice now.
+        // Replace the promises with one that is subtracted from that margin. Only then may writes
+        // be decided on again.
         self.space.set_application_rewrite(bytes);
         drop(promises);
-        drop(starting);
+        drop(no_decisions);
 
         let result = self.verify_and_compact(rewrite);
-        self.space.set_application_rewrite(0);
+        self.space.end_application_rewrite();
         result
     }
 

@@ -92,10 +92,8 @@ impl Db {
     /// does not replace an empty WAL, so this first writes the deletion of a key that cannot exist.
     pub(super) fn start_new_wal(&self) -> Result<()> {
         let mut batch = WriteBatch::default();
-        batch.delete_cf(
-            &self.families.handle(STATE_COLUMN_FAMILY)?,
-            keys::extent(0, u64::MAX),
-        );
+        let unused_key = keys::extent(0, u64::MAX);
+        batch.delete_cf(&self.families.handle(STATE_COLUMN_FAMILY)?, unused_key);
 
         self.write(&[BatchEncoder::of(batch.data()).finish()])?;
         self.wal.seal()
@@ -216,11 +214,10 @@ impl Db {
 
             // The entries are in a memtable now. After a measurement the standing promises cover
             // them, so the promises of the move can shrink.
-            drop(self.space.measure());
+            self.space.refresh();
             remaining_bytes = remaining_bytes.saturating_sub(bytes);
-            for promise in &mut promises {
-                promise.resize(remaining_bytes);
-            }
+            promises.for_wal.resize(remaining_bytes);
+            promises.for_sst_files.resize(remaining_bytes);
         }
 
         self.space.compactions.moves.fetch_add(1, Ordering::Relaxed);

@@ -44,8 +44,7 @@ impl TombstoneCosts {
         }
 
         // A rewrite flushes all families, which brings their compactions closer.
-        let (_, application_bytes) = families.sst_bytes();
-        let indirect_bytes = application_bytes / FLUSHES_PER_COMPACTION;
+        let indirect_bytes = families.application_sst_bytes() / FLUSHES_PER_COMPACTION;
 
         let due = families.of_application().filter_map(|family| {
             let cost = *costs.get(family)?;
