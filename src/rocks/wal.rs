@@ -57,7 +57,7 @@ use crate::rocks::families::claim;
 use crate::rocks::health::SstHealth;
 use crate::rocks::options::{NEW_RAFT_SSTS_MAX, NEW_SSTS_MAX};
 use crate::rocks::segments::Segments;
-use crate::rocks::space::compactions::Compactions;
+use crate::rocks::space::compactions::{AwaitedFlush, Compactions};
 use crate::rocks::space::disk::probe;
 use crate::rocks::wal::files as wal_files;
 use crate::rocks::wal::files::min_wal_number;
@@ -198,19 +198,7 @@ impl Writer<'_> {
             wal.first_segment.get_or_init(|| segments.first);
         }
 
-        // If this write can be the first of a new WAL, sync the old WAL (invariants 5 and 6).
-        if let Some(own) = &wal.own {
-            let bytes = batches
-                .clone()
-                .map(|batch| batch.bytes().len() as u64)
-                .sum();
-            if own.switch.is_due(bytes) {
-                wal.switch_wal(own, SwitchReason::SegmentFull)?;
-            }
-        }
-        if wal.compactions.is_running() {
-            wal.sync_before_awaited_flush()?;
-        }
+        wal.prepare_write(batches.clone())?;
 
         // Join the batches into one, with their entries in the segment that is now the newest.
         let mut joined = BatchJoiner::new(&mut self.buffer);
@@ -255,7 +243,8 @@ impl Writer<'_> {
             // Pass the write to the kernel, so that it survives the end of the process. With
             // `manual_wal_flush`, RocksDB has only buffered it. The store's own database has this
             // option, and a borrowed one may have it.
-            result = wal.families.rocks.flush_wal(false);
+            let sync = false;
+            result = wal.families.rocks.flush_wal(sync);
         }
         if result.is_ok()
             && let Some(own) = &wal.own
@@ -358,6 +347,24 @@ impl Wal {
         writer
     }
 
+    /// Switches the WAL if `batches` would fill the segment. Also syncs the earlier writes if
+    /// RocksDB may start a new WAL by itself. A new WAL thus never follows an unsynced one
+    /// (invariants 5 and 6). The caller has the [`Writer`].
+    #[inline]
+    fn prepare_write<'a>(&self, batches: impl Iterator<Item = &'a EncodedBatch>) -> Result<()> {
+        if let Some(own) = &self.own {
+            let bytes = batches.map(|batch| batch.bytes().len() as u64).sum();
+            if own.switch.is_due(bytes) {
+                self.switch_wal(own, SwitchReason::SegmentFull)?;
+            }
+        }
+
+        if self.compactions.is_running() {
+            self.sync_before_awaited_flush()?;
+        }
+        Ok(())
+    }
+
     /// Adds a batch of `len` bytes to the statistics, to the count that triggers the next switch,
     /// and to the memory budget.
     #[inline]
@@ -365,10 +372,9 @@ impl Wal {
         self.written_bytes.fetch_add(len, Ordering::Relaxed);
         self.families.last_write_bytes.store(len, Ordering::Release);
 
-        if let Some(own) = &self.own
-            && let Some(memory) = own.switch.add(batch, range_deletions)
-        {
-            memory.record(self.families.memtable_bytes());
+        if let Some(own) = &self.own {
+            own.switch
+                .add(batch, range_deletions, || self.families.memtable_bytes());
         }
     }
 
@@ -419,7 +425,8 @@ impl Wal {
         // the marker must not cover them.
         let rocks = &self.families.rocks;
         let synced_sequence = rocks.latest_sequence_number();
-        if let Err(e) = rocks.flush_wal(true) {
+        let sync = true;
+        if let Err(e) = rocks.flush_wal(sync) {
             return Err(self.fail(self.families.failed(RocksOp::Sync)(e)));
         }
 
@@ -618,7 +625,10 @@ impl Wal {
         let records = self
             .families
             .property(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
-        *awaited = Some((family.to_owned(), records.unwrap_or(0)));
+        *awaited = Some(AwaitedFlush {
+            family: family.to_owned(),
+            records_before: records,
+        });
         drop(awaited);
 
         self.sync_if_needed()
@@ -628,9 +638,11 @@ impl Wal {
     /// may run meanwhile, because only one flush can be awaited at a time.
     pub(super) fn with_flushes(&self, call: impl FnOnce() -> Result<()>) -> Result<()> {
         let _running = self.compactions.start();
-        // Writes stop syncing when the memtable has fewer records than the number given here. With
-        // 0 that never happens, so they keep syncing until the call ends.
-        *self.compactions.awaited_flush.lock() = Some((self.families.raft_family.clone(), 0));
+        *self.compactions.awaited_flush.lock() = Some(AwaitedFlush {
+            family: self.families.raft_family.clone(),
+            // Writes keep syncing until the call ends, however often it flushes.
+            records_before: None,
+        });
         self.sync_if_needed()?;
 
         let result = call();
@@ -642,7 +654,11 @@ impl Wal {
     #[cold]
     fn sync_before_awaited_flush(&self) -> Result<()> {
         let mut awaited = self.compactions.awaited_flush.lock();
-        let Some((family, records_before)) = &*awaited else {
+        let Some(AwaitedFlush {
+            family,
+            records_before,
+        }) = &*awaited
+        else {
             return Ok(());
         };
 
@@ -651,7 +667,10 @@ impl Wal {
             .property(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE);
         // Only a flush lowers the number of records. Once it has happened, the sync below is the
         // last that is needed.
-        if records.is_some_and(|records| records < *records_before) {
+        if let Some(records) = records
+            && let Some(records_before) = *records_before
+            && records < records_before
+        {
             *awaited = None;
         }
         drop(awaited);

@@ -16,9 +16,8 @@ pub(crate) struct Compactions {
     has_events: Condvar,
     /// Whether `awaited_flush` applies. While this is false, writes need not lock that field.
     is_running: AtomicBool,
-    /// The family that RocksDB is about to flush, and the number of records in its active memtable
-    /// when the wait began. Once the memtable has fewer records, the flush has happened.
-    pub awaited_flush: Mutex<Option<(String, u64)>>,
+    /// While this is set, each write first syncs the earlier writes.
+    pub awaited_flush: Mutex<Option<AwaitedFlush>>,
     /// Keeps the checkpoint of a backup from overlapping a drop, a move or a rewrite.
     pub checkpoint: Mutex<()>,
     /// Whether the close of the store has cancelled rewrites and the scans that prepare them.
@@ -29,6 +28,15 @@ pub(crate) struct Compactions {
     pub drops: AtomicU64,
     /// The number of SST files whose live entries were moved since the open.
     pub moves: AtomicU64,
+}
+
+/// A flush that RocksDB may start at any moment.
+pub(crate) struct AwaitedFlush {
+    pub family: String,
+    /// The number of records in the family's active memtable when the wait began. Once the memtable
+    /// has fewer records, the flush has happened. `None` if the flush cannot be recognised in this
+    /// way, so that the wait lasts until the [`RunningCompaction`] is dropped.
+    pub records_before: Option<u64>,
 }
 
 /// The events that can make a compaction worthwhile, and the end of the store.
@@ -121,12 +129,12 @@ impl Compactions {
     ///
     /// Writers recognise a compaction's flush by a memtable with fewer records than the count in
     /// `awaited_flush`. The store's own flush empties the memtable too, and would end their syncs
-    /// too early. This function therefore sets the count to 0, which no memtable can fall below, so
+    /// too early. This function therefore discards the count, so
     /// that writers keep syncing until the compaction ends.
     pub(crate) fn with_other_flush<T>(&self, flush: impl FnOnce() -> T) -> T {
         let mut awaited = self.awaited_flush.lock();
-        if let Some((_, records)) = &mut *awaited {
-            *records = 0;
+        if let Some(awaited) = &mut *awaited {
+            awaited.records_before = None;
         }
         flush()
     }

@@ -67,13 +67,17 @@ impl WalSwitch {
         bytes + next_bytes >= limit && !is_almost_empty
     }
 
-    /// Counts a batch. Each time the count passes another eighth of the limit, returns the store's
-    /// share of the memory budget, in which the caller then records the real size of the memtables.
+    /// Counts the bytes that a batch adds to the memtables.
+    ///
+    /// The count is only an upper bound, but a memory budget needs the real size. Each time the
+    /// count passes another eighth of the limit, this method therefore calls `measure_memtables`,
+    /// and reports the result to the budget.
     pub(in crate::rocks) fn add(
         &self,
         batch: &WriteBatch,
         range_deletions: u32,
-    ) -> Option<&MemoryShare> {
+        measure_memtables: impl FnOnce() -> u64,
+    ) {
         let record_bytes =
             (batch.size_in_bytes() + batch.len() * Self::RECORD_OVERHEAD_BYTES) as u64;
         // Weigh range deletions so that `RANGE_DELETIONS_MAX` of them cause a switch.
@@ -81,9 +85,11 @@ impl WalSwitch {
         let bytes = record_bytes + u64::from(range_deletions) * range_deletion_weight;
         let bytes_before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
 
-        let memory = self.memory.as_ref()?;
+        let Some(memory) = &self.memory else { return };
         let step = (self.limit() / 8).max(1);
         let completes_step = bytes_before % step + bytes >= step;
-        if completes_step { Some(memory) } else { None }
+        if completes_step {
+            memory.record(measure_memtables());
+        }
     }
 }
