@@ -37,7 +37,7 @@ use crate::rocks::format_record;
 use crate::rocks::options::{open, recover, writable_options};
 use crate::rocks::space::COMPACTION_BYTES_MAX;
 use crate::rocks::space::deleter::Deletion;
-use crate::rocks::space::reserve::{Reserve, open_releasing_reserves};
+use crate::rocks::space::reserve::{Reserve, SpaceChange, open_releasing_reserves};
 use crate::rocks::wal::files as wal_files;
 
 /// A locked store that has passed the checks of the plan. Its files are still unchanged.
@@ -52,10 +52,7 @@ impl PlannedOpen {
     /// Classifies, locks and inspects the directory of a store.
     pub(crate) fn new(dir: &Path, options: &StoreOptions, if_missing: IfMissing) -> Result<Self> {
         match if_missing {
-            IfMissing::Create => {
-                // The directory may have a store or none, but foreign data is an error.
-                contents::classify(dir)?.has_store(dir)?;
-            }
+            IfMissing::Create => contents::refuse_foreign(dir)?,
             IfMissing::Refuse => contents::require_store(dir)?,
         }
         if let Some(requested_dir) = &options.wal_dir
@@ -78,9 +75,7 @@ impl PlannedOpen {
 
     /// Inspects a store whose lock the caller has taken, and makes its plan.
     pub(in crate::rocks) fn locked(dir: &Path, wal_dir: PathBuf, lock: Lock) -> Result<Self> {
-        PlannedOpen::with_plan(dir, wal_dir, lock, |dir, wal_dir| {
-            plan_of(dir, wal_dir, None)
-        })
+        PlannedOpen::with_plan(dir, wal_dir, lock, plan_of)
     }
 
     /// Locks the WALs too, and then calls `make_plan` with `dir` and `wal_dir`.
@@ -190,7 +185,7 @@ impl PlannedOpen {
         // writes the format record.
         loop {
             drop(self.open_with_reserves(&strict_options, OpenMode::Store, Locks::default())?);
-            self.plan = plan_of(&self.dir, &self.wal_dir, None)?;
+            self.plan = plan_of(&self.dir, &self.wal_dir)?;
             if !self.plan.needs_replay {
                 break;
             }
@@ -206,7 +201,7 @@ impl PlannedOpen {
 
         self.wal_dir = wal_dir::find(dir)?;
         self.locks._wals = wal_dir::lock(dir, &self.wal_dir)?;
-        self.plan = plan_of(dir, &self.wal_dir, None)?;
+        self.plan = plan_of(dir, &self.wal_dir)?;
         Ok(())
     }
 
@@ -217,32 +212,17 @@ impl PlannedOpen {
         mode: OpenMode,
         locks: Locks,
     ) -> Result<Db> {
-        // The reserves come first, because all later steps may need their space. The recovery
-        // writes the content of the WALs to SST files on the disk of the database.
+        // The reserves come first, because all later steps may need their space.
         let db_dir = self.dir.join(DATABASE_DIR);
-        let reserve_len = options.reserve_len();
         let wals_len = files_len(&self.wal_dir, "log")?;
-        let mut reserves = vec![Reserve::prepare_for_open(&self.dir, wals_len, reserve_len)?];
-        if self.wal_dir != db_dir {
-            reserves.push(Reserve::prepare_for_open(&self.wal_dir, 0, reserve_len)?);
-        }
-
-        // Predict whether space will be scarce after the open. The first reserve is on the disk of
-        // the SST files, and the last one on the disk of the WALs.
-        let ssts_len = files_len(&db_dir, "sst")?.saturating_add(wals_len);
-        let segment_len = options.memtable_capacity() as u64;
-        let compaction_len = ssts_len.min(COMPACTION_BYTES_MAX);
-        let is_sst_space_scarce = reserves
-            .first()
-            .is_some_and(|reserve| reserve.will_be_scarce(segment_len, compaction_len, 0));
-        let is_wal_space_scarce = reserves
-            .last()
-            .is_some_and(|reserve| reserve.will_be_scarce(segment_len, 0, wals_len));
+        let reserves = self.prepare_reserves(options, wals_len)?;
+        let forecast = SpaceForecast::new(&db_dir, options, &reserves, wals_len)?;
 
         // With enough space, hold the WALs open while RocksDB deletes them. Their space is then
         // freed in the background, and the open does not wait for the file system.
         let mut old_wals = Vec::new();
-        if mode == OpenMode::Store && !is_sst_space_scarce && !is_wal_space_scarce {
+        if mode == OpenMode::Store && !forecast.is_sst_space_scarce && !forecast.is_wal_space_scarce
+        {
             for (_, wal) in wal_files::list(&self.wal_dir)? {
                 old_wals.extend(Deletion::prepare(&wal));
             }
@@ -258,14 +238,14 @@ impl PlannedOpen {
             // against the prediction, which cannot see a disk quota.
             let is_retry = was_attempted.replace(true);
             let mut options = options.clone();
-            if is_wal_space_scarce || is_retry {
+            if forecast.is_wal_space_scarce || is_retry {
                 // A WAL that waits to be recycled would keep its space.
                 options.recycle_wal = false;
             }
             let start = OpenConditions {
                 mode,
                 was_corrupt: self.dir.join(CORRUPTION_FILE).exists(),
-                is_scarce: is_sst_space_scarce || is_retry,
+                is_scarce: forecast.is_sst_space_scarce || is_retry,
             };
 
             // A retry needs a new plan, because the failed attempt has changed the files.
@@ -274,11 +254,10 @@ impl PlannedOpen {
             } else if self.plan.has_corrupt_entry_files {
                 &plan_of_repair(&self.dir, &self.wal_dir)?
             } else {
-                &plan_of(&self.dir, &self.wal_dir, None)?
+                &plan_of(&self.dir, &self.wal_dir)?
             };
 
-            let parts = self
-                .recover(plan, &options, start)
+            let parts = recover_database(&self.dir, &self.wal_dir, plan, &options, start)
                 .and_then(|recovered| recovered.assemble(&self.dir, &self.wal_dir, &options, start))
                 .map_err(|e| explain(&db_dir, &self.wal_dir, e))?;
             Ok((parts, old_wals))
@@ -290,74 +269,134 @@ impl PlannedOpen {
         Ok(db)
     }
 
-    /// Changes the files as planned, lets RocksDB recover, and opens the sync marker.
-    fn recover(
-        &self,
-        plan: &Plan,
+    /// Returns the reserve file next to the SST files, followed by that of a separate WAL
+    /// directory. Deletes each of them whose space the open needs. `wals_len` is the size of the
+    /// WALs.
+    fn prepare_reserves(&self, options: &StoreOptions, wals_len: u64) -> Result<Vec<Reserve>> {
+        // The recovery writes the content of the WALs to SST files on the disk of the database.
+        let reserve_len = options.reserve_len();
+        let mut reserves = vec![Reserve::prepare_for_open(&self.dir, wals_len, reserve_len)?];
+
+        if self.wal_dir != self.dir.join(DATABASE_DIR) {
+            let sst_bytes = 0;
+            reserves.push(Reserve::prepare_for_open(
+                &self.wal_dir,
+                sst_bytes,
+                reserve_len,
+            )?);
+        }
+        Ok(reserves)
+    }
+}
+
+/// A prediction of the disks on which the store will be close to refusing writes after its open.
+struct SpaceForecast {
+    is_sst_space_scarce: bool,
+    is_wal_space_scarce: bool,
+}
+
+impl SpaceForecast {
+    /// Makes the prediction for a database whose WALs have `wals_len` bytes. The first reserve file
+    /// is on the disk of the SST files, and the last one on the disk of the WALs.
+    fn new(
+        db_dir: &Path,
         options: &StoreOptions,
-        start: OpenConditions,
-    ) -> Result<Recovered> {
-        let dir = &self.dir;
-        let wal_dir = &self.wal_dir;
-        let db_dir = &dir.join(DATABASE_DIR);
-        change_files(dir, plan)?;
-
-        let store_families = COLUMN_FAMILIES.iter().map(ToString::to_string);
-        let mut families = plan.families.clone();
-        for name in options
-            .column_families
-            .iter()
-            .cloned()
-            .chain(store_families)
-        {
-            if !plan.families.contains(&name) {
-                families.push(name);
-            }
-        }
-
-        let mut rocks_options = writable_options(options, dir, wal_dir)?;
-        // As a side effect, this option makes RocksDB treat errors of a WAL as final
-        // (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the WAL again after ENOSPC, and
-        // records its length as synced although the kernel may have dropped some of its pages.
-        rocks_options.set_manual_wal_flush(true);
-        if plan.has_corrupt_entry_files {
-            // RocksDB then fails only the reads that need such a file, instead of its open.
-            rocks_options.set_paranoid_checks(false);
-        }
-
-        // To create families or to replay WALs, RocksDB appends one edit per family to the
-        // MANIFEST, and a later loss of the last edits would undo this for some families. In these
-        // cases, open twice: the second open writes a new MANIFEST with all changes in its initial
-        // state, whose completeness every open checks.
-        let creates_families = families.len() > plan.families.len();
-        if creates_families || plan.needs_replay {
-            drop(recover(db_dir, &rocks_options, options, &families)?);
-        }
-        let (rocks, resources) = open(
-            db_dir,
-            &rocks_options,
-            options,
-            &families,
-            start.compactions(),
-        )?;
-        check_recovery(&rocks, plan, dir, wal_dir)?;
-
-        let marker = match plan.marker {
-            Some(marker) => marker,
-            None => complete_creation(dir, &rocks)?,
+        reserves: &[Reserve],
+        wals_len: u64,
+    ) -> Result<Self> {
+        // The recovery converts the WALs to SST files, and RocksDB may then compact all SST files.
+        let ssts_len = files_len(db_dir, "sst")?.saturating_add(wals_len);
+        let on_sst_disk = SpaceChange {
+            taken: ssts_len.min(COMPACTION_BYTES_MAX),
+            freed: 0,
         };
-        let marker = SyncMarker::open(dir, marker, options.sync_marker)?;
-        // Callers may act on all recovered writes, even on those that were never acknowledged, so
-        // the marker must cover them. The recovery has made them durable in SST files.
-        marker.record(plan.sequence)?;
+        let on_wal_disk = SpaceChange {
+            taken: 0,
+            freed: wals_len,
+        };
 
-        Ok(Recovered {
-            rocks,
-            families,
-            marker,
-            resources,
+        let segment_len = options.memtable_capacity() as u64;
+        Ok(SpaceForecast {
+            is_sst_space_scarce: reserves
+                .first()
+                .is_some_and(|file| file.will_be_scarce(segment_len, on_sst_disk)),
+            is_wal_space_scarce: reserves
+                .last()
+                .is_some_and(|file| file.will_be_scarce(segment_len, on_wal_disk)),
         })
     }
+}
+
+/// Returns the existing column families, followed by those that the open has to create.
+fn families_to_open(plan: &Plan, options: &StoreOptions) -> Vec<String> {
+    let application_families = options.column_families.iter().cloned();
+    let store_families = COLUMN_FAMILIES.iter().map(ToString::to_string);
+
+    let mut families = plan.families.clone();
+    for name in application_families.chain(store_families) {
+        if !plan.families.contains(&name) {
+            families.push(name);
+        }
+    }
+    families
+}
+
+/// Changes the files of the store in `dir` as planned, lets RocksDB recover, and opens the sync
+/// marker.
+fn recover_database(
+    dir: &Path,
+    wal_dir: &Path,
+    plan: &Plan,
+    options: &StoreOptions,
+    start: OpenConditions,
+) -> Result<Recovered> {
+    let db_dir = &dir.join(DATABASE_DIR);
+    change_files(dir, plan)?;
+
+    let families = families_to_open(plan, options);
+    let mut rocks_options = writable_options(options, dir, wal_dir)?;
+    // As a side effect, this option makes RocksDB treat errors of a WAL as final
+    // (`ErrorHandler::SetBGError`). Otherwise RocksDB syncs the WAL again after ENOSPC, and
+    // records its length as synced although the kernel may have dropped some of its pages.
+    rocks_options.set_manual_wal_flush(true);
+    if plan.has_corrupt_entry_files {
+        // RocksDB then fails only the reads that need such a file, instead of its open.
+        rocks_options.set_paranoid_checks(false);
+    }
+
+    // To create families or to replay WALs, RocksDB appends one edit per family to the
+    // MANIFEST, and a later loss of the last edits would undo this for some families. In these
+    // cases, open twice: the second open writes a new MANIFEST with all changes in its initial
+    // state, whose completeness every open checks.
+    let creates_families = families.len() > plan.families.len();
+    if creates_families || plan.needs_replay {
+        let first_open = recover(db_dir, &rocks_options, options, &families)?;
+        drop(first_open);
+    }
+    let (rocks, resources) = open(
+        db_dir,
+        &rocks_options,
+        options,
+        &families,
+        start.compactions(),
+    )?;
+    check_recovery(&rocks, plan, dir, wal_dir)?;
+
+    let marker = match plan.marker {
+        Some(marker) => marker,
+        None => complete_creation(dir, &rocks)?,
+    };
+    let marker = SyncMarker::open(dir, marker, options.sync_marker)?;
+    // Callers may act on all recovered writes, even on those that were never acknowledged, so
+    // the marker must cover them. The recovery has made them durable in SST files.
+    marker.record(plan.sequence)?;
+
+    Ok(Recovered {
+        rocks,
+        families,
+        marker,
+        resources,
+    })
 }
 
 /// Makes the planned changes durably, before RocksDB reads the files.
@@ -420,7 +459,7 @@ impl Db {
     /// Checks a backup as an open would, cuts off its torn writes, and opens it for reading.
     pub(crate) fn open_checkpoint(dir: &Path) -> Result<Db> {
         let db_dir = dir.join(DATABASE_DIR);
-        let plan = plan_of(dir, &db_dir, None)?;
+        let plan = plan_of(dir, &db_dir)?;
         change_files(dir, &plan)?;
 
         let rocks = read_only::open(&db_dir, &db_dir, &plan.families)?;

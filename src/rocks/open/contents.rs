@@ -132,6 +132,12 @@ pub fn classify(dir: &Path) -> Result<Contents> {
     }
 }
 
+/// Refuses a directory with [foreign](Contents::Foreign) data. Accepts one with or without a store.
+pub(super) fn refuse_foreign(dir: &Path) -> Result<()> {
+    // `has_store` returns the error for foreign data.
+    classify(dir)?.has_store(dir).map(drop)
+}
+
 /// Refuses a directory without a store.
 ///
 /// # Errors

@@ -192,7 +192,10 @@ pub(super) fn is_foreign(path: &Path) -> Result<bool> {
 
     let is_known = |edit: &Payload| ManifestState::default().add(&edit.bytes).is_some();
     let edits = wal_scan::payloads(&bytes).payloads;
-    Ok(wal_scan::has_foreign_record(&bytes, 0, 0) || !edits.iter().all(is_known))
+    let start_offset = 0;
+    let has_unknown_type =
+        wal_scan::has_foreign_record(&bytes, wal_scan::NO_WAL_NUMBER, start_offset);
+    Ok(has_unknown_type || !edits.iter().all(is_known))
 }
 
 /// Returns whether `path` is a file. Unlike [`Path::is_file`], this function returns I/O errors,

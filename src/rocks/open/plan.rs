@@ -132,7 +132,8 @@ pub(super) fn plan(inspection: &Inspection) -> Result<Plan> {
 
         // The store is new, unless a sync marker shows that it has had writes.
         InspectedDb::Absent { .. } => {
-            check_synced(inspection, 0)?;
+            let recovered_sequence = 0;
+            check_synced(inspection, recovered_sequence)?;
             Ok(Plan::default())
         }
     }
@@ -156,7 +157,10 @@ fn plan_recovery(inspection: &Inspection, files: &DatabaseFiles, db_dir: &Path) 
     // Invalid bytes in the last WAL count as a torn write if all synced writes precede them. If
     // synced writes are missing, these bytes are the cause, and the error names their place.
     check_synced(inspection, sequence)
-        .and_then(|()| check_wals(&inspection.wal_dir, files, state, wal_writes.last_sequence))
+        .and_then(|()| check_wal_lengths(&inspection.wal_dir, files, state))
+        .and_then(|()| {
+            check_wals_cover_flushes(&inspection.wal_dir, state, wal_writes.last_sequence)
+        })
         .map_err(|e| wal_writes.corruption.unwrap_or(e))?;
     check_cut_edits(&inspection.wal_dir, files, sequence)?;
 
@@ -187,8 +191,10 @@ fn plan_recovery(inspection: &Inspection, files: &DatabaseFiles, db_dir: &Path) 
 /// Checks that the WALs, which end with `sequence`, make up for the invalid end of the MANIFEST.
 fn check_cut_edits(dir: &Path, files: &DatabaseFiles, sequence: u64) -> Result<()> {
     // After a power cut, the edits after a hole can know of later writes than the sync marker.
-    if let Some(hole) = &files.manifest.hole {
-        wals::check_end(dir, sequence, sequence.max(hole.later_sequence))?;
+    if let Some(hole) = &files.manifest.hole
+        && sequence < hole.later_sequence
+    {
+        return Err(wals::wrong_end(dir, sequence, hole.later_sequence));
     }
 
     if files.manifest.has_lost_flush(&files.wals) {
@@ -327,14 +333,8 @@ fn check_synced(inspection: &Inspection, recovered: u64) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the WALs have all writes that the MANIFEST knows of. `last_in_wals` is their last
-/// sequence number, or `None` if they have no writes.
-fn check_wals(
-    dir: &Path,
-    files: &DatabaseFiles,
-    state: &ManifestState,
-    last_in_wals: Option<u64>,
-) -> Result<()> {
+/// Checks that each WAL has at least as many valid bytes as the MANIFEST records as synced.
+fn check_wal_lengths(dir: &Path, files: &DatabaseFiles, state: &ManifestState) -> Result<()> {
     for (number, synced_len) in state.required_wals() {
         let wal = files.wals.iter().find(|wal| wal.number == *number);
         let found = match wal.map(|wal| wal.prefix().end as u64) {
@@ -347,17 +347,31 @@ fn check_wals(
         let expected = format!("{synced_len} synced bytes");
         return Err(corrupt(CorruptionKind::Wal, &file, &expected, &found));
     }
+    Ok(())
+}
 
-    // If one family has flushed later writes than the WALs have, the other families have lost
-    // their part of these writes.
+/// Checks that the WALs reach the last write that any family has flushed. Otherwise the other
+/// families have lost their part of the writes up to that one.
+///
+/// `last_in_wals` is the last sequence number in the WALs, or `None` if they have no writes.
+fn check_wals_cover_flushes(
+    dir: &Path,
+    state: &ManifestState,
+    last_in_wals: Option<u64>,
+) -> Result<()> {
+    let flushed_by_any_family = state.last_sequence;
+    let flushed_by_all_families = state.settled_sequence;
+
     match last_in_wals {
-        Some(last) => wals::check_end(dir, last, last.max(state.last_sequence)),
-        None if state.settled_sequence < state.last_sequence => {
-            let expected = format!("a WAL from sequence number {}", state.settled_sequence + 1);
+        Some(last) if last < flushed_by_any_family => {
+            Err(wals::wrong_end(dir, last, flushed_by_any_family))
+        }
+        None if flushed_by_all_families < flushed_by_any_family => {
+            let expected = format!("a WAL from sequence number {}", flushed_by_all_families + 1);
             let found = "none, although only some column families are flushed";
             Err(corrupt(CorruptionKind::Wal, dir, &expected, found))
         }
-        None => Ok(()),
+        _ => Ok(()),
     }
 }
 

@@ -16,8 +16,19 @@ use crate::rocks::db::Db;
 use crate::rocks::format_record;
 use crate::rocks::options::{database_options, open_read_only};
 
-/// Inspects the store in `dir` and returns its plan. The arguments are those of [`inspect`].
-pub(crate) fn plan_of(dir: &Path, wal_dir: &Path, assumed_manifest: Option<&str>) -> Result<Plan> {
+/// Inspects the store in `dir` and returns its plan. Its WALs are in `wal_dir`.
+pub(crate) fn plan_of(dir: &Path, wal_dir: &Path) -> Result<Plan> {
+    let assumed_manifest = None;
+    plan_assuming(dir, wal_dir, assumed_manifest)
+}
+
+/// Inspects the store in `dir` and returns its plan. If `assumed_manifest` is given, reads that
+/// MANIFEST instead of the one that `CURRENT` names.
+pub(crate) fn plan_assuming(
+    dir: &Path,
+    wal_dir: &Path,
+    assumed_manifest: Option<&str>,
+) -> Result<Plan> {
     inspect(dir, wal_dir, assumed_manifest)
         .and_then(|inspection| plan(&inspection))
         .map_err(|e| explain(&dir.join(DATABASE_DIR), wal_dir, e))
@@ -26,7 +37,8 @@ pub(crate) fn plan_of(dir: &Path, wal_dir: &Path, assumed_manifest: Option<&str>
 /// Returns the plan for a repair that replaces the SST files of the entries. It makes all checks of
 /// [`plan_of`], except those of the footers and meta blocks of these files.
 pub(crate) fn plan_of_repair(dir: &Path, wal_dir: &Path) -> Result<Plan> {
-    let mut inspection = inspect(dir, wal_dir, None)?;
+    let assumed_manifest = None;
+    let mut inspection = inspect(dir, wal_dir, assumed_manifest)?;
     let has_corrupt_entry_files = inspection.ignore_corrupt_entry_files();
 
     Ok(Plan {
@@ -51,7 +63,7 @@ pub(super) fn explain(db_dir: &Path, wal_dir: &Path, error: Error) -> Error {
 fn describe_lost_ssts(db_dir: &Path, wal_dir: &Path) -> Result<String> {
     // RocksDB loops forever on some corrupt MANIFESTs and WALs. These two calls refuse such files.
     let manifest = Manifest::current(db_dir)?;
-    wals::scan(wal_dir, 0)?;
+    wals::scan_all(wal_dir)?;
 
     let rocks = open(db_dir, wal_dir, &manifest.state.family_names())?;
     Db::read_only(rocks)?.describe_lost_ssts()

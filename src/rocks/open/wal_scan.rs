@@ -48,6 +48,9 @@ pub(super) const HEADER_LEN: usize = 7;
 pub(super) const WAL_NUMBER_LEN: usize = 4;
 const RECYCLABLE_HEADER_LEN: usize = HEADER_LEN + WAL_NUMBER_LEN;
 
+/// The WAL number with which a file of plain records is read. Such records contain no number.
+pub(super) const NO_WAL_NUMBER: u64 = 0;
+
 /// The part of a batch that a record holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fragment {
@@ -189,7 +192,10 @@ pub(crate) fn hangs_rocksdb_at(bytes: &[u8], start: usize) -> Option<usize> {
         return None;
     }
 
-    let reader = RecordReader { bytes, number: 0 };
+    let reader = RecordReader {
+        bytes,
+        number: NO_WAL_NUMBER,
+    };
     let mut offset = start;
     let mut has_plain_record = start > 0;
     while offset < bytes.len() {
@@ -232,7 +238,10 @@ pub(crate) struct TornTail<'a> {
 /// Returns `None` if all records are valid, or if the first invalid record cannot be a torn write,
 /// for example because it begins the file.
 pub(crate) fn torn_tail(bytes: &[u8]) -> Option<TornTail<'_>> {
-    let reader = RecordReader { bytes, number: 0 };
+    let reader = RecordReader {
+        bytes,
+        number: NO_WAL_NUMBER,
+    };
     let mut offset = 0;
     while offset < bytes.len() {
         match reader.record_at(offset, Some(Format::Plain)) {
@@ -265,7 +274,10 @@ pub(crate) struct ValidPayloads {
 /// Reads a file of plain records, such as a MANIFEST, and joins the fragments of each payload.
 /// Omits a payload whose last fragment is missing.
 pub(crate) fn payloads(bytes: &[u8]) -> ValidPayloads {
-    let reader = RecordReader { bytes, number: 0 };
+    let reader = RecordReader {
+        bytes,
+        number: NO_WAL_NUMBER,
+    };
     let mut payloads = Vec::new();
     let mut partial_payload: Option<Vec<u8>> = None;
     let mut offset = 0;

@@ -57,11 +57,18 @@ pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<WalFile>> {
     Ok(wals)
 }
 
+/// Reads all WALs in `dir` with [`scan`], including obsolete ones.
+pub(crate) fn scan_all(dir: &Path) -> Result<Vec<WalFile>> {
+    let first = 0;
+    scan(dir, first)
+}
+
 /// Returns whether a WAL has a valid record of a type that RocksDB 11.8 does not write.
 pub(crate) fn are_foreign(dir: &Path) -> Result<bool> {
     for (number, path) in list(dir)? {
         let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
-        if wal_scan::has_foreign_record(&bytes, number, 0) {
+        let start_offset = 0;
+        if wal_scan::has_foreign_record(&bytes, number, start_offset) {
             return Ok(true);
         }
     }
@@ -167,10 +174,15 @@ pub(crate) fn check_end(dir: &Path, last_in_wals: u64, last_in_database: u64) ->
         return Ok(());
     }
 
-    Err(Error::corruption(
+    Err(wrong_end(dir, last_in_wals, last_in_database))
+}
+
+/// Returns the error for WALs that end at the sequence number `found` instead of `expected`.
+pub(super) fn wrong_end(dir: &Path, found: u64, expected: u64) -> Error {
+    Error::corruption(
         CorruptionKind::Wal,
         dir.display().to_string(),
-        format!("a WAL that ends at sequence number {last_in_database}"),
-        format!("an end at {last_in_wals}"),
-    ))
+        format!("a WAL that ends at sequence number {expected}"),
+        format!("an end at {found}"),
+    )
 }

@@ -35,6 +35,13 @@ pub(crate) struct Reserve {
     bytes_for_open: u64,
 }
 
+/// The bytes that an open is expected to write to a disk, and to delete from it.
+#[derive(Clone, Copy)]
+pub(crate) struct SpaceChange {
+    pub taken: u64,
+    pub freed: u64,
+}
+
 impl Reserve {
     /// Returns the reserve of size `bytes` in `dir`, before an open that writes `sst_bytes`.
     /// Deletes the file if the open needs its space, if the file has holes, or if `bytes` is 0.
@@ -80,9 +87,9 @@ impl Reserve {
     }
 
     /// Returns whether this disk will lack the space for one more segment of `segment_bytes`, after
-    /// `taken` bytes are written and `freed` bytes deleted. This predicts
+    /// `change`. This predicts
     /// [`Space::is_scarce`](super::Space::is_scarce).
-    pub(crate) fn will_be_scarce(&self, segment_bytes: u64, taken: u64, freed: u64) -> bool {
+    pub(crate) fn will_be_scarce(&self, segment_bytes: u64, change: SpaceChange) -> bool {
         let sizes = Sizes {
             // The limit keeps the sums below from overflowing.
             segment: segment_bytes.min(u32::MAX.into()),
@@ -91,9 +98,9 @@ impl Reserve {
         let missing_reserve = self.bytes.saturating_sub(self.present_bytes());
 
         // As in `is_scarce`, one more segment must fit twice: in the WAL and in an SST file.
-        let promised_bytes = taken + 2 * sizes.segment;
+        let promised_bytes = change.taken + 2 * sizes.segment;
 
-        free_bytes(&self.disk.dir).saturating_add(freed)
+        free_bytes(&self.disk.dir).saturating_add(change.freed)
             < needed_bytes(Purpose::Optional, missing_reserve, promised_bytes, sizes)
     }
 

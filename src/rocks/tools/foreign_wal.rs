@@ -66,7 +66,7 @@ impl ForeignWal {
             ));
         }
 
-        let wals = wals::scan(wal_dir, 0)?;
+        let wals = wals::scan_all(wal_dir)?;
         if wals.is_empty() {
             return Ok(None);
         }

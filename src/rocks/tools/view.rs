@@ -22,7 +22,7 @@ use crate::files::wal_dir;
 use crate::rocks::db::Db;
 use crate::rocks::open::manifest::{self, Manifest};
 use crate::rocks::open::plan::{Cut, Plan};
-use crate::rocks::open::read_only::{self, check_recovery, plan_of, plan_of_repair};
+use crate::rocks::open::read_only::{self, check_recovery, plan_assuming, plan_of, plan_of_repair};
 use crate::rocks::open::{rocksdb_version, wals};
 use crate::rocks::wal::files::{self as wal_files, cut_file};
 use crate::rocks::{format_record, options};
@@ -99,11 +99,11 @@ impl DatabaseView {
 
         // If `CURRENT` is lost, an open fails for that reason. Plan again with the only MANIFEST to
         // learn what an open would do after a repair.
-        let mut plan_result = plan_of(dir, &wal_dir, None);
+        let mut plan_result = plan_of(dir, &wal_dir);
         if let Current::Known { manifest, .. } = &view.current {
             write_current(&copy_dir, manifest)?;
             view.refusal = plan_result.err();
-            plan_result = plan_of(dir, &wal_dir, Some(manifest));
+            plan_result = plan_assuming(dir, &wal_dir, Some(manifest));
         }
 
         let read_result = match (&view.current, &plan_result) {
