@@ -7,7 +7,9 @@ const RATIO_MAX: usize = 255;
 
 /// Compresses `data`. Returns `None` if the result would not be shorter.
 pub(crate) fn compress(data: &[u8]) -> Option<Vec<u8>> {
-    let compressed = lz4::block::compress(data, None, true).ok()?;
+    let default_mode = None;
+    let prepends_len = true;
+    let compressed = lz4::block::compress(data, default_mode, prepends_len).ok()?;
     (compressed.len() < data.len()).then_some(compressed)
 }
 

@@ -62,6 +62,11 @@ const _: () = assert!(ENTRY_HEADER_LEN == ENVELOPE_LEN + 8 + 4);
 /// called the prefix.
 const CRC_OFFSET: usize = 4;
 
+/// Takes the place of the index in the checksum of a record whose key has no index (invariant 1).
+const NO_INDEX: u64 = 0;
+/// Takes the place of the group id in the checksum of the format record.
+const NO_GROUP: u64 = 0;
+
 const FLAG_SYNC_LOG: u16 = 1;
 const FLAG_COMPRESSED: u16 = 2;
 
@@ -363,7 +368,7 @@ fn append_envelope(kind: u8, group: u64, payload: &impl Message, out: &mut Vec<u
 
     let record = out.get_mut(start..).unwrap_or_default();
     if let Some((head, payload)) = record.split_first_chunk_mut::<ENVELOPE_LEN>() {
-        let crc = checksum(prefix, group, 0, payload).to_be_bytes();
+        let crc = checksum(prefix, group, NO_INDEX, payload).to_be_bytes();
         head[CRC_OFFSET..].copy_from_slice(&crc);
     }
 }
@@ -535,7 +540,7 @@ impl EncodedIndex {
 
         let prefix = [FORMAT_VERSION, kind_of(meta), 0, 0];
         let payload = bytes.get(ENVELOPE_LEN..len).unwrap_or_default();
-        let crc = checksum(prefix, group, 0, payload);
+        let crc = checksum(prefix, group, NO_INDEX, payload);
         bytes[..CRC_OFFSET].copy_from_slice(&prefix);
         bytes[CRC_OFFSET..ENVELOPE_LEN].copy_from_slice(&crc.to_be_bytes());
 
@@ -553,13 +558,19 @@ impl EncodedIndex {
 /// # Errors
 /// [`Corruption`] if `bytes` are not a valid record of this kind and group.
 pub fn decode_meta<R: MetaRecord>(group: u64, bytes: &[u8]) -> Result<R, Corruption> {
-    decode_envelope(bytes, kind_of(R::META), group, 0)
+    decode_envelope(bytes, kind_of(R::META), group, NO_INDEX)
+}
+
+/// Returns the number that takes the place of the index in the checksum of a metadata record. It
+/// binds the record to its name (invariant 1).
+fn index_of_name(name: &[u8]) -> u64 {
+    crc32c::crc32c(name).into()
 }
 
 /// Encodes a metadata record of a group.
 pub fn encode_metadata(group: u64, name: &[u8], value: &[u8]) -> Vec<u8> {
     let prefix = [FORMAT_VERSION, KIND_METADATA, 0, 0];
-    let crc = checksum(prefix, group, crc32c::crc32c(name).into(), value);
+    let crc = checksum(prefix, group, index_of_name(name), value);
     [&prefix, &crc.to_be_bytes(), value].concat()
 }
 
@@ -572,7 +583,7 @@ pub fn decode_metadata<'a>(
     name: &[u8],
     bytes: &'a [u8],
 ) -> Result<&'a [u8], Corruption> {
-    open_kind(bytes, KIND_METADATA, group, crc32c::crc32c(name).into())
+    open_kind(bytes, KIND_METADATA, group, index_of_name(name))
 }
 
 /// Encodes the extent of a group that begins at index `first`.
@@ -593,7 +604,7 @@ pub fn decode_extent(group: u64, first: u64, bytes: &[u8]) -> Result<ExtentRecor
 
 /// Encodes the format record of a store.
 pub fn encode_format(format: &StoreFormat) -> Vec<u8> {
-    encode_envelope(KIND_FORMAT, 0, format)
+    encode_envelope(KIND_FORMAT, NO_GROUP, format)
 }
 
 /// Decodes the format record of a store. Its envelope never changes, so that every version of this
@@ -602,7 +613,7 @@ pub fn encode_format(format: &StoreFormat) -> Vec<u8> {
 /// # Errors
 /// [`Corruption`] if `bytes` are not a valid format record.
 pub fn decode_format(bytes: &[u8]) -> Result<StoreFormat, Corruption> {
-    decode_envelope(bytes, KIND_FORMAT, 0, 0)
+    decode_envelope(bytes, KIND_FORMAT, NO_GROUP, NO_INDEX)
 }
 
 /// Replaces the content of `out` with an encoded entry.

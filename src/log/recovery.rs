@@ -283,7 +283,7 @@ pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
     // Both scans must find nothing, so each fails at its first key.
     let group_keys = keys::group_range(group);
     let records = &db.records;
-    records.scan_records(&group_keys.start, Some(&group_keys.end), 0, |key, _| {
+    records.scan_records(&group_keys.start, Some(&group_keys.end), |key, _| {
         Err(missing(key))
     })?;
     records.scan_stored_entries(group, 0..u64::MAX, |index, _| {

@@ -20,7 +20,7 @@ use crate::error::Result;
 use crate::files::fs::Lock;
 use crate::format::keys;
 use crate::format::write_batch::EncodedBatch;
-use crate::rocks::families::{Families, scan_options};
+use crate::rocks::families::{Families, ScanLength, scan_options};
 use crate::rocks::fifo::ReplacedSsts;
 use crate::rocks::health::SstHealth;
 use crate::rocks::owners::FamilyOwners;
@@ -127,15 +127,20 @@ impl Db {
         const RECORD_OVERHEAD_BYTES: usize = 12;
 
         let mut bytes = 0;
-        self.records
-            .scan_in(family, scan_options(u64::MAX), low, high, |key, value| {
+        self.records.scan_in(
+            family,
+            scan_options(ScanLength::Long),
+            low,
+            high,
+            |key, value| {
                 bytes += (key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64;
                 if self.space.compactions.is_cancelled.load(Ordering::Relaxed) {
                     bytes = u64::MAX;
                     return Ok(ControlFlow::Break(()));
                 }
                 Ok(ControlFlow::Continue(()))
-            })?;
+            },
+        )?;
         Ok(bytes)
     }
 

@@ -20,9 +20,14 @@ use crate::rocks::resources::Resources;
 /// The readahead of long scans, which thus need fewer system calls.
 const READAHEAD_LEN: usize = 256 << 10;
 
-/// The number of records from which a scan counts as long. A shorter scan gets no extra readahead,
-/// which would mostly fetch the records of other groups.
-const LONG_SCAN_RECORDS_MIN: u64 = 512;
+/// The expected length of a scan, which decides on its readahead.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ScanLength {
+    /// The scan gets no extra readahead, which would mostly fetch the records of other groups.
+    Short,
+    /// The scan reads [`READAHEAD_LEN`] bytes ahead.
+    Long,
+}
 
 /// The relation between a store and its database.
 pub(super) enum Ownership {
@@ -255,7 +260,7 @@ impl Families {
             return None;
         }
 
-        let mut options = scan_options(0);
+        let mut options = scan_options(ScanLength::Short);
         options.set_read_tier(ReadTier::Memtable);
         let mut iterator = self
             .rocks
@@ -370,15 +375,15 @@ impl Families {
     }
 }
 
-/// Returns the options for a scan of about `count` records.
+/// Returns the options for a scan.
 ///
 /// A scan does not fill the block cache: it needs each block only once, and a cached block would
 /// keep the scrub from verifying the copy on the disk.
-pub(super) fn scan_options(count: u64) -> ReadOptions {
+pub(super) fn scan_options(length: ScanLength) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
     options.fill_cache(false);
-    if count >= LONG_SCAN_RECORDS_MIN {
+    if length == ScanLength::Long {
         options.set_readahead_size(READAHEAD_LEN);
     }
     options

@@ -38,21 +38,22 @@ impl OldSsts {
 
     /// Returns the names and sizes of the old SST files that still exist.
     pub(super) fn remaining_ssts(&self, rocks: &DB) -> Result<Vec<(String, usize)>> {
-        self.sizes(rocks, true)
+        self.sizes(rocks, |name| self.names.contains(name))
     }
 
     /// Returns the names and sizes of the SST files that the family has gained since the listing.
     pub(super) fn newer_ssts(&self, rocks: &DB) -> Result<Vec<(String, usize)>> {
-        self.sizes(rocks, false)
+        self.sizes(rocks, |name| !self.names.contains(name))
     }
 
-    /// Returns the names and sizes of the family's SST files: the remaining old ones if `are_old`,
-    /// and otherwise the new ones.
-    fn sizes(&self, rocks: &DB, are_old: bool) -> Result<Vec<(String, usize)>> {
+    /// Returns the names and sizes of the family's SST files whose names `is_included` accepts.
+    fn sizes(
+        &self,
+        rocks: &DB,
+        is_included: impl Fn(&str) -> bool,
+    ) -> Result<Vec<(String, usize)>> {
         let mut files = rocks.live_files().map_err(Error::rocks(RocksOp::Read))?;
-        files.retain(|file| {
-            file.column_family_name == self.family && self.names.contains(&file.name) == are_old
-        });
+        files.retain(|file| file.column_family_name == self.family && is_included(&file.name));
         Ok(files
             .into_iter()
             .map(|file| (file.name, file.size))

@@ -33,6 +33,7 @@ use crate::config::{
 use crate::error::{CorruptionKind, Error, Result, RocksOp};
 use crate::rocks::families::Families;
 use crate::rocks::health::suspensions::{Suspension, Suspensions};
+use crate::rocks::options::AutoCompactions;
 
 /// A column family with a corrupt SST file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,6 +77,15 @@ impl SstHealth {
             findings: AtomicU64::new(0),
             states_scrubbed_at: Mutex::default(),
         })
+    }
+
+    /// Returns the health of a database that is only read. It neither suspends compactions nor
+    /// reports corruption to the application.
+    pub(super) fn without_reports(families: &Arc<Families>) -> Arc<Self> {
+        let suspensions = None;
+        let is_deferred = false;
+        let on_corruption = None;
+        SstHealth::new(families, suspensions, is_deferred, on_corruption)
     }
 
     /// Returns whether the database is open only for reading or for a repair.
@@ -185,7 +195,7 @@ impl SstHealth {
         families.insert(family.to_owned(), suspension);
         let _changing = RwLockWriteGuard::downgrade_to_upgradable(families);
 
-        self.set_compactions(family, false);
+        self.set_compactions(family, AutoCompactions::Off);
         suspensions.create_file();
         log::error!("compactions of column family {family:?} are suspended: {cause}");
         true
@@ -217,7 +227,7 @@ impl SstHealth {
 
         // The reads have reached the end of the family.
         let mut families = RwLockWriteGuard::downgrade_to_upgradable(families);
-        self.set_compactions(family, true);
+        self.set_compactions(family, AutoCompactions::On);
         log::warn!("column family {family:?} is intact again; its compactions continue");
 
         let is_last_suspension = families.len() == 1;
@@ -249,7 +259,7 @@ impl SstHealth {
     pub(super) fn resume_intact(&self) -> Result<()> {
         for family in self.families.names() {
             match self.scrub_family(family) {
-                Ok(()) => self.set_compactions(family, true),
+                Ok(()) => self.set_compactions(family, AutoCompactions::On),
                 // The failed read has suspended the family.
                 Err(e) if e.is_corruption() => {}
                 Err(e) => return Err(e),
@@ -292,15 +302,21 @@ impl SstHealth {
 
         let suspended = suspensions.families.upgradable_read();
         for family in families {
-            self.set_compactions(family, !suspended.contains_key(family));
+            let desired = if suspended.contains_key(family) {
+                AutoCompactions::Off
+            } else {
+                AutoCompactions::On
+            };
+            self.set_compactions(family, desired);
         }
     }
 
     /// Switches RocksDB's automatic compactions of a family on or off.
     ///
-    /// The result can differ from `is_enabled`: compactions stay off while they wait for disk
+    /// The result can differ from `desired`: compactions stay off while they wait for disk
     /// space, and can stay on in a family of segments if they only move files between levels.
-    pub(super) fn set_compactions(&self, family: &str, is_enabled: bool) {
+    pub(super) fn set_compactions(&self, family: &str, desired: AutoCompactions) {
+        let is_enabled = desired == AutoCompactions::On;
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return;
         };

@@ -152,10 +152,11 @@ fn sst_options(family: &str, cache: &BlockCache) -> BlockBasedOptions {
     let mut sst = BlockBasedOptions::default();
     sst.set_block_cache(cache.rocks());
 
+    let has_filter_per_block = false;
     match family {
         RAFT_COLUMN_FAMILY => {
             sst.set_block_size(BLOCK_LEN);
-            sst.set_bloom_filter(FILTER_BITS, false);
+            sst.set_bloom_filter(FILTER_BITS, has_filter_per_block);
             sst.set_whole_key_filtering(false);
         }
         STATE_COLUMN_FAMILY | GROUP_ZERO_COLUMN_FAMILY | SEGMENT_COLUMN_FAMILY => {
@@ -163,7 +164,7 @@ fn sst_options(family: &str, cache: &BlockCache) -> BlockBasedOptions {
         }
         // The application's families keep the small default blocks, because each lookup of a key
         // reads a whole block.
-        _ => sst.set_bloom_filter(FILTER_BITS, false),
+        _ => sst.set_bloom_filter(FILTER_BITS, has_filter_per_block),
     }
     sst
 }
@@ -288,7 +289,8 @@ pub(super) fn open_read_only(
     families: &[String],
 ) -> Result<DB> {
     let families = family_options(options, &options.block_cache(), families);
-    DB::open_cf_with_opts_for_read_only(rocks_options, path, families, false)
+    let fails_if_wal_exists = false;
+    DB::open_cf_with_opts_for_read_only(rocks_options, path, families, fails_if_wal_exists)
         .map_err(database_error(RocksOp::Open, path))
 }
 

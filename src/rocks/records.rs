@@ -57,7 +57,7 @@ impl Records {
             families: Arc::clone(families),
             // Load with a temporary `SstHealth` that reports nothing. Corruption either fails the
             // load, or is found again and reported when its group is opened.
-            health: SstHealth::new(families, None, false, None),
+            health: SstHealth::without_reports(families),
             put_tag: learn_put_tag(&families.rocks, &families.raft_family)?,
             segments: None,
             compress_bytes_min,
@@ -208,7 +208,8 @@ impl Records {
         self.delete_records(changes, &group_keys.start, &group_keys.end)?;
 
         if self.segments.is_some() {
-            self.delete_entries(changes, group, 0..u64::MAX, 0)?;
+            let one_by_one_max = 0;
+            self.delete_entries(changes, group, 0..u64::MAX, one_by_one_max)?;
             for meta in keys::Meta::STATES {
                 self.delete_state(changes, group, meta)?;
             }

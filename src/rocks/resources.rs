@@ -61,7 +61,8 @@ impl Resources {
         let compaction_threads = automatic_compactions + stores + 2;
         grow_pools(flush_threads, compaction_threads);
 
-        set_jobs(rocks, 1, compactions);
+        let flushes = 1;
+        set_jobs(rocks, flushes, compactions);
         rocks.set_max_open_files(open_files(options, stores));
 
         Resources {

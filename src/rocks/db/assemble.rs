@@ -101,7 +101,7 @@ impl Recovered {
             // dropped. `set_compactions` switches the compactions on only if no files overlap, so
             // that RocksDB can move the files without copying them.
             if is_store && start.is_scarce && !start.was_corrupt {
-                health.set_compactions(family, true);
+                health.set_compactions(family, AutoCompactions::On);
             }
         }
         if is_store && start.was_corrupt {
@@ -136,9 +136,11 @@ impl Db {
     /// Wraps a database that is open for reading.
     pub(in crate::rocks) fn read_only(rocks: Database) -> Result<Db> {
         let families = Families::new(Arc::new(rocks), RAFT_COLUMN_FAMILY, Ownership::ReadOnly);
-        let health = SstHealth::new(&families, None, false, None);
-        let records = Records::new(&families, &health, None)?;
-        let wal = Wal::new(families, health, Presence::default(), None);
+        let health = SstHealth::without_reports(&families);
+        let compress_bytes_min = None;
+        let records = Records::new(&families, &health, compress_bytes_min)?;
+        let owned_wal = None;
+        let wal = Wal::new(families, health, Presence::default(), owned_wal);
         Ok(Db::new(wal, records, Vec::new(), Locks::default()))
     }
 
@@ -168,16 +170,20 @@ impl Db {
         };
         let path = canonical(rocks.path()).unwrap_or_else(|_| rocks.path().to_owned());
         let families = Families::new(rocks, column_family, ownership);
+
+        let store_dir = None;
+        let defers_compactions = false;
         let health = SstHealth::new(
             &families,
-            Some(Suspensions::new(None)),
-            false,
+            Some(Suspensions::new(store_dir)),
+            defers_compactions,
             options.on_corruption.clone(),
         );
         let records = Records::new(&families, &health, options.compress_bytes_min)?;
 
         let presence = Presence::of([path.join(ROCKSDB_LOCK_FILE)]);
-        let wal = Wal::new(families, health, presence, None);
+        let owned_wal = None;
+        let wal = Wal::new(families, health, presence, owned_wal);
         let db = Db::new(wal, records, Vec::new(), Locks::default());
 
         db.adopt_family(column_family, if_missing)?;
@@ -196,7 +202,7 @@ impl Db {
             }
             Some(_) => {}
             // A family without a format record must be empty.
-            None => self.records.scan_records(b"", None, 0, |key, _| {
+            None => self.records.scan_records(b"", None, |key, _| {
                 let found = format!("none, but a key {}", keys::display(key));
                 Err(format_record::corrupt("a format record", found))
             })?,
@@ -218,7 +224,8 @@ impl Db {
 
         if is_new {
             let mut changes = BatchEncoder::default();
-            let record = format_record::generate(false)?;
+            let owns_database = false;
+            let record = format_record::generate(owns_database)?;
             self.records
                 .put_record(&mut changes, keys::FORMAT, &record)?;
             self.write(&[changes.finish()])?;

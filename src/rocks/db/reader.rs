@@ -8,7 +8,7 @@ use rocksdb::{Direction, IterateBounds, ReadOptions, Snapshot};
 use super::Db;
 use super::empty_ranges::{EmptyRangeCache, EmptyRanges};
 pub use super::scan::Row;
-use super::scan::Scan;
+use super::scan::{Scan, ScanSource};
 use crate::error::Result;
 use crate::rocks::records::application::KeyRange;
 
@@ -100,9 +100,13 @@ impl<'a> DatabaseReader<'a> {
         let start = start.unwrap_or_default();
         let keys = KeyRange { start, end };
 
-        let snapshot = self.snapshot.as_ref();
-        let empty_ranges = self.empty_ranges(family);
-        Scan::new(self.db, snapshot, empty_ranges, family, keys, direction)
+        let source = ScanSource {
+            db: self.db,
+            family,
+            snapshot: self.snapshot.as_ref(),
+            empty_ranges: self.empty_ranges(family),
+        };
+        Scan::new(source, keys, direction)
     }
 
     /// Returns the cached ranges of a family, if the user of this reader is its only writer.

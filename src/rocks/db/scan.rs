@@ -23,17 +23,24 @@ const UNLIMITED_SKIPS: u64 = 0;
 /// A key and its value.
 pub type Row = (Box<[u8]>, Box<[u8]>);
 
-/// The rows of a range.
+/// The column family that a [`Scan`] reads, and the way in which its reader sees that family.
+pub(super) struct ScanSource<'a, 'f> {
+    pub db: &'a Db,
+    pub family: &'f str,
+    /// The state that a pinned reader sees, or `None` for the newest state.
+    pub snapshot: Option<&'a Snapshot<'a>>,
+    /// The cache of the family's empty ranges, if the reader has one.
+    pub empty_ranges: Option<&'a Mutex<EmptyRanges>>,
+}
+
+/// An iterator over the rows in a range of keys.
 ///
 /// Invariants:
 /// 1. RocksDB moves only when a row is asked for, so it passes no tombstone behind the last one.
 /// 2. Only a scan with a cache opens several iterators. They see the same rows, because the owner
 ///    of a cache does not write during a scan.
 pub(super) struct Scan<'a, 'f> {
-    db: &'a Db,
-    snapshot: Option<&'a Snapshot<'a>>,
-    empty_ranges: Option<&'a Mutex<EmptyRanges>>,
-    family: &'f str,
+    source: ScanSource<'a, 'f>,
     direction: Direction,
     /// The keys behind the last returned row.
     remaining: KeyRange,
@@ -54,19 +61,14 @@ enum Position<'a> {
 }
 
 impl<'a, 'f> Scan<'a, 'f> {
+    /// Returns a scan of `keys`. It reads nothing until its first row is requested.
     pub(super) fn new(
-        db: &'a Db,
-        snapshot: Option<&'a Snapshot<'a>>,
-        empty_ranges: Option<&'a Mutex<EmptyRanges>>,
-        family: &'f str,
+        source: ScanSource<'a, 'f>,
         keys: KeyRange,
         direction: Direction,
     ) -> Result<Self> {
         let mut scan = Scan {
-            db,
-            snapshot,
-            empty_ranges,
-            family,
+            source,
             direction,
             remaining: keys,
             position: Position::End,
@@ -74,19 +76,22 @@ impl<'a, 'f> Scan<'a, 'f> {
             passed_tombstones: 0,
         };
 
-        let mut skips_max = UNLIMITED_SKIPS;
-        if let Some(ranges) = empty_ranges {
-            skips_max = SKIPS_MAX;
-            if let Some(empty) = ranges.lock().first_in(&scan.remaining, direction)
-                && scan.split(&scan.remaining, empty).0.is_empty()
-            {
-                scan.position = Position::AtEmptyRange(ranges);
-                return Ok(scan);
-            }
-        }
-
-        scan.position = Position::BeforeSeek(scan.open(&scan.remaining, skips_max)?);
+        scan.position = match scan.source.empty_ranges {
+            Some(ranges) if scan.begins_in(&ranges.lock()) => Position::AtEmptyRange(ranges),
+            Some(_) => Position::BeforeSeek(scan.open(&scan.remaining, SKIPS_MAX)?),
+            None => Position::BeforeSeek(scan.open(&scan.remaining, UNLIMITED_SKIPS)?),
+        };
         Ok(scan)
+    }
+
+    /// Returns whether the first of the remaining keys lies in one of the cached `ranges`.
+    fn begins_in(&self, ranges: &EmptyRanges) -> bool {
+        let Some(empty) = ranges.first_in(&self.remaining, self.direction) else {
+            return false;
+        };
+
+        let (before, _) = self.split(&self.remaining, empty);
+        before.is_empty()
     }
 
     fn next_row(&mut self) -> Result<Option<Row>> {
@@ -105,11 +110,11 @@ impl<'a, 'f> Scan<'a, 'f> {
                 self.position = Position::AtRow(iterator);
                 Ok(Some(row))
             }
-            Err(e) => match self.empty_ranges {
+            Err(e) => match self.source.empty_ranges {
                 Some(ranges) if e.kind() == ErrorKind::Incomplete => {
                     self.search(&mut ranges.lock())
                 }
-                _ => Err(self.db.health.read_failed(self.family, e)),
+                _ => Err(self.source.db.health.read_failed(self.source.family, e)),
             },
         }
     }
@@ -155,7 +160,7 @@ impl<'a, 'f> Scan<'a, 'f> {
         }
 
         let iterator = self.seek(self.open(keys, UNLIMITED_SKIPS)?);
-        current_row(&iterator).map_err(|e| self.db.health.read_failed(self.family, e))
+        current_row(&iterator).map_err(|e| self.source.db.health.read_failed(self.source.family, e))
     }
 
     /// Returns the parts of `keys` that the scan meets before and behind an overlapping range.
@@ -193,13 +198,22 @@ impl<'a, 'f> Scan<'a, 'f> {
 
         // A pinned reader typically reads each block once, for a backup or a copy, so it does not
         // fill the block cache.
-        if let Some(snapshot) = self.snapshot {
+        if let Some(snapshot) = self.source.snapshot {
             options.set_snapshot(snapshot);
             options.fill_cache(false);
         }
 
-        let handle = self.db.records.application_family(self.family)?;
-        Ok(self.db.families.rocks.raw_iterator_cf_opt(&handle, options))
+        let handle = self
+            .source
+            .db
+            .records
+            .application_family(self.source.family)?;
+        Ok(self
+            .source
+            .db
+            .families
+            .rocks
+            .raw_iterator_cf_opt(&handle, options))
     }
 
     fn seek(&self, mut iterator: DBRawIterator<'a>) -> DBRawIterator<'a> {
@@ -235,8 +249,12 @@ impl Iterator for Scan<'_, '_> {
 
 impl Drop for Scan<'_, '_> {
     fn drop(&mut self) {
-        let costs = &self.db.space.tombstone_costs;
-        costs.add_scan(self.family, self.passed_tombstones, self.returned_rows);
+        let costs = &self.source.db.space.tombstone_costs;
+        costs.add_scan(
+            self.source.family,
+            self.passed_tombstones,
+            self.returned_rows,
+        );
     }
 }
 

@@ -17,7 +17,7 @@ use rocksdb::{DBRawIterator, LiveFile, properties};
 use super::SstHealth;
 use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::Result;
-use crate::rocks::families::scan_options;
+use crate::rocks::families::{ScanLength, scan_options};
 
 /// The size from which a step reads ahead. A step does not know its last key in advance, so RocksDB
 /// reads ahead in every SST file of level 0, which would be wasted on a small step.
@@ -49,7 +49,7 @@ struct ScrubStep {
 impl SstHealth {
     /// Reads all SST files of one column family.
     pub(crate) fn scrub_family(&self, name: &str) -> Result<()> {
-        let Some(mut iterator) = self.scrub_iterator(name, u64::MAX) else {
+        let Some(mut iterator) = self.scrub_iterator(name) else {
             return Ok(());
         };
 
@@ -145,8 +145,11 @@ impl SstHealth {
             ssts.retain(|sst| !is_one_range && first_key(sst) >= low);
         }
 
-        let reads_ahead = step.bytes_max >= LONG_SCRUB_BYTES_MIN;
-        let expected_records = if reads_ahead { u64::MAX } else { 0 };
+        let length = if step.bytes_max >= LONG_SCRUB_BYTES_MIN {
+            ScanLength::Long
+        } else {
+            ScanLength::Short
+        };
 
         let mut ssts_ahead = ssts.as_slice();
         let mut next_start = Some(low);
@@ -158,8 +161,7 @@ impl SstHealth {
             ssts_ahead = later_ssts;
             next_start = ssts_ahead.first().map(first_key);
 
-            let Some(mut iterator) = self.scrub_rows_below(family, expected_records, next_start)
-            else {
+            let Some(mut iterator) = self.scrub_rows_below(family, length, next_start) else {
                 // The family was dropped meanwhile.
                 break;
             };
@@ -199,14 +201,10 @@ impl SstHealth {
         should_read
     }
 
-    /// Returns an iterator for about `count` records, unless the family was dropped. It also reads
-    /// the records in deleted ranges: a compaction reads them, and fails if they are corrupt.
-    pub(in crate::rocks) fn scrub_iterator(
-        &self,
-        family: &str,
-        count: u64,
-    ) -> Option<DBRawIterator<'_>> {
-        self.scrub_rows_below(family, count, None)
+    /// Returns an iterator for a long scan of a family, unless the family was dropped. It also
+    /// reads the records in deleted ranges: a compaction reads them, and fails if they are corrupt.
+    pub(in crate::rocks) fn scrub_iterator(&self, family: &str) -> Option<DBRawIterator<'_>> {
+        self.scrub_rows_below(family, ScanLength::Long, None)
     }
 
     /// Returns an iterator like [`SstHealth::scrub_iterator`] that stops before the key `end`.
@@ -217,12 +215,12 @@ impl SstHealth {
     fn scrub_rows_below(
         &self,
         family: &str,
-        count: u64,
+        length: ScanLength,
         end: Option<&[u8]>,
     ) -> Option<DBRawIterator<'_>> {
         let handle = self.families.rocks.cf_handle(family)?;
 
-        let mut options = scan_options(count);
+        let mut options = scan_options(length);
         options.set_ignore_range_deletions(true);
         if let Some(end) = end {
             options.set_iterate_upper_bound(end);

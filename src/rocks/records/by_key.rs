@@ -43,7 +43,13 @@ impl Records {
     pub(crate) fn delete(&self, changes: &mut BatchEncoder, key: &[u8]) -> Result<()> {
         match keys::parse(key) {
             Some(Key::Entry(group, index)) => {
-                self.delete_entries(changes, group, index..index.saturating_add(1), 1)
+                let one_by_one_max = 1;
+                self.delete_entries(
+                    changes,
+                    group,
+                    index..index.saturating_add(1),
+                    one_by_one_max,
+                )
             }
             Some(Key::Meta(group, meta)) if meta != Meta::Snapshot => {
                 close_extent(changes, group, meta);
@@ -64,7 +70,8 @@ impl Records {
             match part {
                 RoutedRecords::State(..) => self.delete(changes, &key)?,
                 RoutedRecords::Entries(group, indexes) => {
-                    self.delete_entries(changes, group, indexes, 0)?
+                    let one_by_one_max = 0;
+                    self.delete_entries(changes, group, indexes, one_by_one_max)?
                 }
             }
         }
@@ -88,7 +95,7 @@ impl Records {
         // To keep the order of the keys, visit the raft family up to each part, and then the part.
         let mut from = low.to_vec();
         for (key, part) in self.parts(low, high, BTreeSet::new()) {
-            self.scan_records(&from, Some(&key), 0, &mut visit)?;
+            self.scan_records(&from, Some(&key), &mut visit)?;
             from = match part {
                 _ if has_ended.get() => key,
                 RoutedRecords::State(group, meta) => {
@@ -108,7 +115,7 @@ impl Records {
             }
         }
 
-        self.scan_records(&from, Some(high), 0, visit)
+        self.scan_records(&from, Some(high), visit)
     }
 
     /// Returns the states and ranges of entries that can lie in `[low, high)`, by their first keys.
@@ -151,6 +158,7 @@ impl Records {
 /// index, so a change of that record alone would otherwise change which entries are live.
 fn close_extent(changes: &mut BatchEncoder, group: u64, meta: Meta) {
     if meta == Meta::LastIndex {
-        changes.list_entries(group, 0..0, EntryOp::Close, changes.position());
+        let no_entries = 0..0;
+        changes.list_entries(group, no_entries, EntryOp::Close, changes.position());
     }
 }

@@ -17,7 +17,7 @@ use crate::error::{CorruptionKind, Error, Reason, Result};
 use crate::format::keys::{self, Meta};
 use crate::format::record::{self, LastIndex};
 use crate::format::write_batch::EncodedBatch;
-use crate::rocks::families::scan_options;
+use crate::rocks::families::{ScanLength, scan_options};
 use crate::rocks::options::BLOCK_LEN;
 use crate::rocks::segments::map::{EXTENT_BYTES_MAX, Extent, SegmentMap, Span};
 use crate::rocks::segments::{Segments, family_of, span_of};
@@ -31,6 +31,9 @@ const LONG_READ_BYTES: u64 = 8 * BLOCK_LEN as u64;
 
 /// The assumed size of an entry in a caller's database, where no segment map records sizes.
 const GUESSED_ENTRY_BYTES: u64 = 256;
+
+/// The segment number for reads in a borrowed database, whose keys contain none.
+const NO_SEGMENT: u64 = 0;
 
 impl Records {
     /// Reads the states and the segment map, and chooses the next segment.
@@ -163,7 +166,7 @@ impl Records {
             None => {
                 let count = indexes.end.saturating_sub(indexes.start);
                 let cache_use = cache_use_for(count.saturating_mul(GUESSED_ENTRY_BYTES));
-                EntryIterator::new(self, group, 0, indexes, cache_use)?.visit(visit_next)
+                EntryIterator::new(self, group, NO_SEGMENT, indexes, cache_use)?.visit(visit_next)
             }
         };
         scanned.map(drop)
@@ -178,7 +181,7 @@ impl Records {
         mut visit: impl FnMut(u64, &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         let Some(segments) = &self.segments else {
-            let entries = EntryIterator::new(self, group, 0, indexes, CacheUse::Bypass)?;
+            let entries = EntryIterator::new(self, group, NO_SEGMENT, indexes, CacheUse::Bypass)?;
             return entries.visit(visit).map(drop);
         };
 
@@ -296,9 +299,9 @@ impl<'a> EntryIterator<'a> {
         indexes: Range<u64>,
         cache_use: CacheUse,
     ) -> Result<Self> {
-        // Without a prefetch, the kernel's readahead grows with the length of the read. That suits a
-        // caller that can stop at any entry.
-        let mut options = scan_options(0);
+        // Without a prefetch, the kernel's readahead grows with the length of the read. That suits
+        // a caller that can stop at any entry.
+        let mut options = scan_options(ScanLength::Short);
         match cache_use {
             CacheUse::Fill => options.fill_cache(true),
             CacheUse::Bypass => {}
@@ -436,7 +439,7 @@ fn load_map(records: &Records, states: &StateRecords) -> Result<SegmentMap> {
 
     records.scan_in(
         STATE_COLUMN_FAMILY,
-        scan_options(u64::MAX),
+        scan_options(ScanLength::Long),
         keys::EXTENTS.start,
         Some(keys::EXTENTS.end),
         load_extent,

@@ -14,7 +14,7 @@ use rocksdb::ReadOptions;
 use super::Records;
 use crate::error::Result;
 use crate::format::keys;
-use crate::rocks::families::scan_options;
+use crate::rocks::families::{ScanLength, scan_options};
 
 impl Records {
     /// Returns the value of a key in the raft family.
@@ -30,13 +30,11 @@ impl Records {
         value.map_err(|e| self.health.read_failed(family, e))
     }
 
-    /// Visits the raft family in `[low, high)`, or from `low` on, until `visit` breaks. `count` is
-    /// the expected number of records, which decides on readahead.
+    /// Visits the raft family in `[low, high)`, or from `low` on, until `visit` breaks.
     pub(crate) fn scan_records(
         &self,
         low: &[u8],
         high: Option<&[u8]>,
-        count: u64,
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         if high.is_some_and(|high| high <= low) {
@@ -44,7 +42,7 @@ impl Records {
         }
         self.scan_in(
             &self.families.raft_family,
-            scan_options(count),
+            scan_options(ScanLength::Short),
             low,
             high,
             visit,
@@ -59,7 +57,7 @@ impl Records {
         visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>>,
     ) -> Result<()> {
         let family = &self.families.raft_family;
-        let mut options = scan_options(0);
+        let mut options = scan_options(ScanLength::Short);
         let has_filters = !self.families.is_borrowed();
         options.set_total_order_seek(!has_filters);
         options.set_prefix_same_as_start(has_filters);
@@ -105,7 +103,7 @@ impl Records {
 
         let family = &self.families.raft_family;
         let handle = self.families.handle(family)?;
-        let options = scan_options(0);
+        let options = scan_options(ScanLength::Short);
         let mut iterator = self.families.rocks.raw_iterator_cf_opt(&handle, options);
 
         iterator.seek(keys::group_floor(1));

@@ -15,7 +15,7 @@ use crate::config::STATE_COLUMN_FAMILY;
 use crate::error::Result;
 use crate::format::keys::{self, Meta};
 use crate::format::write_batch::{BatchEncoder, PutKey, StateChange};
-use crate::rocks::families::scan_options;
+use crate::rocks::families::{ScanLength, scan_options};
 use crate::rocks::segments::{Segments, put_extent};
 use crate::rocks::states::{StateRecords, States};
 
@@ -57,7 +57,7 @@ impl Records {
     /// map.
     pub(super) fn read_states(&self) -> Result<StateRecords> {
         let mut records = StateRecords::default();
-        let options = scan_options(u64::MAX);
+        let options = scan_options(ScanLength::Long);
         self.scan_in(
             STATE_COLUMN_FAMILY,
             options,

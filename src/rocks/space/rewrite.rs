@@ -241,7 +241,7 @@ impl Db {
     /// Reads the range of a rewrite, and compacts it if the read has found no corruption.
     fn verify_and_compact(&self, rewrite: &Rewrite) -> Result<()> {
         let family = &rewrite.family;
-        let iterator = self.health.scrub_iterator(family, u64::MAX);
+        let iterator = self.health.scrub_iterator(family);
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return Ok(());
         };
