@@ -11,10 +11,16 @@
 //! - The *states* are the small records of a group, such as its hard state and its last index.
 //! - The *raft family* is the column family of the format, snapshot and metadata records. In a
 //!   borrowed database, it also has the states and the entries.
+//! - The *store's families* are the column families of all these records. Any other family of an
+//!   own database is a *family of the application*.
 //! - A *segment* is the entries of one memtable, and later one SST file. To *seal* a segment is to
 //!   start its flush, so that later entries go to the next segment.
 //! - An *extent* is a run of consecutive entries of one group in one segment.
 //! - An entry is *live* while it belongs to a log, and *dead* once it is deleted or replaced.
+//! - A *move* writes the live entries of an old segment again, so that its SST file can be deleted.
+//!   RocksDB's *trivial move* is something else: it assigns an SST file to another level.
+//! - *Foreign* data belongs to another program or to another store.
+//! - The *recovery* is the part of an open in which RocksDB replays its MANIFEST and its WALs.
 //!
 //! # The open database
 //!

@@ -29,7 +29,7 @@ const PRIVATE_MODE: u32 = 0o700;
 const UMASK_MODE: u32 = 0o777;
 
 /// The highest result of [`free_bytes`]. It is far below `u64::MAX`, so that sums of the disk space
-/// that the store promises to its writes cannot overflow.
+/// that the store reserves for its writes cannot overflow.
 const FREE_BYTES_MAX: u64 = 1 << 56;
 
 /// Returns the directory of the snapshot files for a store whose options name none.
@@ -158,6 +158,7 @@ pub(crate) fn make_private(path: &Path) -> Result<()> {
     fs::set_permissions(path, mode).map_err(|e| Error::io("set the mode of", path, e))
 }
 
+/// Durably creates a directory with `mode`, unless it exists. Missing parents follow the umask.
 fn make_dir_with_mode(path: &Path, mode: u32) -> Result<()> {
     if path.is_dir() {
         return Ok(());
@@ -247,6 +248,7 @@ pub(crate) fn create_whole<E: From<Error>>(
     // Remove a trailing slash, so that a suffix extends the name of the directory.
     let dir = dir.components().as_path();
     let dir_exists = dir.exists();
+    // Keep another copy out, which would delete this one's temporary directory.
     let _lock = if dir_exists {
         Some(Lock::directory(dir)?)
     } else {
@@ -338,6 +340,7 @@ pub(crate) fn evict_from_page_cache(path: PathBuf) {
     #[cfg(target_os = "linux")]
     if let Ok(file) = _file {
         use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+        // An offset and a length of 0 mean the whole file.
         let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
     }
 }

@@ -84,6 +84,7 @@ impl WalActivity {
     /// deadline has passed.
     fn pause(&self, now: Instant, deadline: Instant) -> Option<Duration> {
         let syncs = self.syncs.lock();
+        // Without a running or an earlier sync, the WALs are idle.
         let busy_until = match syncs.running {
             0 => syncs.last_end?,
             _ => now,

@@ -184,7 +184,8 @@ impl SnapshotSpace for Unlimited {
 pub(crate) struct SnapshotFiles {
     sizes: Mutex<BTreeMap<(u64, String), u64>>,
     /// The groups whose snapshots only copy rows of the store. Such a file is deleted before the
-    /// next one is written, so it uses the space that is kept for a copy, and needs no further.
+    /// next one is written. It fits in the space that the store keeps free for a compaction of
+    /// those rows, so no space is kept for its successor.
     redundant_groups: Mutex<BTreeSet<u64>>,
 }
 
@@ -331,7 +332,8 @@ impl SnapshotDir {
         Arc::clone(&self.files)
     }
 
-    /// Declares whether the snapshots of a group only copy rows of the store.
+    /// Declares whether the snapshots of a group are *redundant*: they only copy rows that the
+    /// store has anyway, so it keeps no further disk space free for them.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn set_redundant(&self, group: u64, is_redundant: bool) {
         let mut groups = self.files.redundant_groups.lock();
@@ -411,6 +413,7 @@ impl SnapshotDir {
         self.corruption_mark(group).try_exists().unwrap_or(true)
     }
 
+    /// Deletes the group's [corruption mark](Self::corruption_mark), and only logs a failure.
     pub(crate) fn unmark_corrupt(&self, group: u64) {
         remove_or_warn(&self.corruption_mark(group));
     }
@@ -525,6 +528,7 @@ fn group_of_file(name: &str) -> Option<u64> {
     (parts.count() == 3).then_some(group)
 }
 
+/// Returns the header with which the file of the snapshot `id` begins.
 fn encode_header(id: SnapshotId) -> [u8; HEADER_LEN] {
     let mut header = [0; HEADER_LEN];
     let (body, crc) = header.split_at_mut(HEADER_LEN - 4);
@@ -558,7 +562,7 @@ mod tests {
     /// Of four files, the orphan and the unfinished snapshot are deleted. The file that the caller
     /// names and a file that is not a snapshot remain.
     #[test]
-    fn remove_of_group_keeps_named_and_foreign_files() {
+    fn remove_of_group_keeps_named_and_unrelated_files() {
         let (_temp, dir) = temp();
         let staged_snapshot = staged(&dir, b"kept");
         let kept = staged_snapshot.record().file.unwrap();
@@ -571,16 +575,16 @@ mod tests {
         let unfinished = dir
             .path
             .join(format!("{:016x}-1-1-9{TMP_SUFFIX}", ID.group));
-        let foreign = dir.path.join("README.snap");
+        let unrelated = dir.path.join("README.snap");
         std::fs::write(&unfinished, b"").unwrap();
-        std::fs::write(&foreign, b"").unwrap();
+        std::fs::write(&unrelated, b"").unwrap();
 
         // List the files in memory, as an open does, but delete none of them yet.
         dir.load(|_, _| false).unwrap();
         dir.remove_of_group(ID.group, Some(&kept));
 
         assert!(!orphan_path.exists() && !unfinished.exists());
-        assert!(foreign.exists() && dir.file_path(&kept).exists());
+        assert!(unrelated.exists() && dir.file_path(&kept).exists());
 
         // Dropping the handle deletes the last snapshot file, so no name may remain in memory.
         drop(staged_snapshot);

@@ -258,6 +258,8 @@ impl Drop for SyncMarker {
 }
 
 impl MarkerFile {
+    /// Wraps the open file, whose newest record `last` is durable in `synced_slot`. The next record
+    /// goes to the other slot.
     fn new(
         file: File,
         path: PathBuf,

@@ -20,8 +20,8 @@
 //! Invariants:
 //! 1. The file `wal-dir` alone decides which WALs the store uses. It changes atomically, and only
 //!    while the WALs hold no writes, so that a crash before or after the change loses nothing.
-//! 2. Each move makes a subdirectory with a new random name, so that the remains of an earlier move
-//!    are never mistaken for the present WALs.
+//! 2. Each change makes a subdirectory with a new random name, so that the remains of an earlier
+//!    change are never mistaken for the present WALs.
 //! 3. The file `owner` names the store by the identity of its directory ([`Owner`]). A copy of the
 //!    store cannot use the WALs, because it would take the last writes away from the original.
 //! 4. Both files end with a checksum, so that corruption is not mistaken for a missing device or a
@@ -135,7 +135,8 @@ pub(crate) fn locate(dir: &Path, wanted: Option<&Path>) -> Result<PathBuf> {
     find(dir)
 }
 
-/// Returns the directory to which the WALs must move, or `None` if they are in `wanted` already.
+/// Returns the directory that the WALs have to use from now on, or `None` if they are in `wanted`
+/// already.
 ///
 /// Also creates `wanted`, and updates the files `owner` and `wal-dir` if the path of the store or
 /// of its WALs has changed. `wal_dir` is the result of [`locate`], and the caller has locked it.
@@ -183,8 +184,8 @@ pub(crate) fn change(dir: &Path, to: &Path) -> Result<()> {
     let database = dir.join(DATABASE_DIR);
 
     if is_database(dir, to)? {
-        // An earlier move out of this directory may have been interrupted before it deleted its old
-        // WALs. Delete them before the store uses the directory again.
+        // An earlier change away from this directory may have been interrupted before it deleted
+        // its old WALs. Delete them before the store uses the directory again.
         remove_wals(&database)?;
         remove_file(&dir.join(FILE))?;
         sync_dir(dir)?;

@@ -294,6 +294,7 @@ pub fn metadata_range(group: u64, prefix: &[u8]) -> Range<Vec<u8>> {
 
 /// Returns the range of all keys of a group.
 pub(crate) fn group_range(group: u64) -> Range<Vec<u8>> {
+    // After its prefix, each group has the same keys as group 0.
     prefix_range([&group_floor(group), GROUP_ZERO].concat())
 }
 
@@ -395,6 +396,7 @@ pub(crate) fn group_of(key: &[u8]) -> Option<u64> {
     }
 
     let id = key.strip_prefix(GROUP)?.first_chunk::<GROUP_ID_LEN>()?;
+    // The store never writes group 0 with a prefix, so such a key belongs to no group.
     Some(u64::from_be_bytes(*id)).filter(|id| *id != 0)
 }
 

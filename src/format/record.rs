@@ -513,6 +513,8 @@ impl EncodedIndex {
         Self::new(group, Meta::HardState, fields)
     }
 
+    /// Encodes an [`UncommitIndex`]. It has only one field, and the zeros for the others are
+    /// omitted.
     #[inline(always)]
     pub(crate) fn uncommit(group: u64, uncommit_index: u64) -> Self {
         Self::new(group, Meta::UncommitIndex, [uncommit_index, 0, 0])
@@ -706,6 +708,7 @@ pub struct EntryView<'a> {
 }
 
 impl EntryView<'_> {
+    /// Copies the view into an entry of raft-rs. `index` comes from the record's key.
     #[inline]
     fn into_entry(self, index: u64) -> eraftpb::Entry {
         let mut entry = eraftpb::Entry::default();
@@ -861,6 +864,7 @@ pub fn decode_entry(group: u64, index: u64, bytes: &[u8]) -> Result<eraftpb::Ent
     view_entry(group, index, bytes).map(|view| view.into_entry(index))
 }
 
+/// Returns the number that an entry of this type adds to [`KIND_ENTRY`] in its envelope.
 fn entry_type_code(entry_type: eraftpb::EntryType) -> u8 {
     match entry_type {
         eraftpb::EntryType::EntryNormal => 0,
@@ -869,6 +873,7 @@ fn entry_type_code(entry_type: eraftpb::EntryType) -> u8 {
     }
 }
 
+/// Reverses [`entry_type_code`]. Returns `None` for an unknown code.
 fn entry_type_of(code: u8) -> Option<eraftpb::EntryType> {
     match code {
         0 => Some(eraftpb::EntryType::EntryNormal),

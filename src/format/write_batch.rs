@@ -19,8 +19,8 @@
 //!    and entries they change, so that later steps need not parse the whole batch.
 //! 2. [`BatchEncoder::finish`] returns an immutable [`EncodedBatch`], which goes to the group
 //!    commit. [`join`] combines several such batches into one.
-//! 3. The writer builds the bytes for RocksDB with [`BatchJoiner`]. It concatenates the batches of a
-//!    group commit, corrects the segment number in the keys of entries that were encoded for an
+//! 3. The writer builds the bytes for RocksDB with [`BatchJoiner`]. It concatenates the batches of
+//!    a group commit, corrects the segment number in the keys of entries that were encoded for an
 //!    earlier segment, and inserts the changes of the segment map.
 
 use std::borrow::Borrow;
@@ -489,6 +489,7 @@ impl<'a> BatchJoiner<'a> {
     #[inline]
     fn advance(&mut self, cursor: &mut BatchCursor<'a>, end: usize) {
         match &mut self.uncopied {
+            // The result is still a prefix of the source batch, so a longer slice is enough.
             Some(prefix) => *prefix = cursor.batch.get(..end).unwrap_or_default(),
             None => {
                 let records = cursor.batch.get(cursor.position..end).unwrap_or_default();

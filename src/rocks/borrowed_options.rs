@@ -218,7 +218,8 @@ impl<'a> Doubts<'a> {
     }
 }
 
-/// Checks that the database can delete ranges, and returns whether it is writable.
+/// Checks that the database can delete ranges, and returns whether it is writable. A read-only
+/// database passes the check.
 ///
 /// RocksDB refuses range deletions if it has a row cache, so the first compaction of a log would
 /// poison the store. The `OPTIONS` file does not show a row cache. This function therefore tries to

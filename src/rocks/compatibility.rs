@@ -21,8 +21,8 @@ pub(super) const CHECKPOINT_FLUSHES: bool = cfg!(rocksdb_10);
 const KEEP_SSTS: (&str, &str) = ("bottommost_file_compaction_delay", "4294967295");
 
 /// The option that starts a new block for an entry that does not fit into the current block, unless
-/// that block is 99 % empty (`FlushBlockBySizePolicy`; 100 would disable the rule). Otherwise a
-/// small entry can share its block with a huge one. Such a block is too large for the cache, so
+/// that block is 99 % empty (`FlushBlockBySizePolicy`; 100 would disable this behaviour). Otherwise
+/// a small entry can share its block with a huge one. Such a block is too large for the cache, so
 /// each read of the small entry would load both from the disk.
 const SEPARATE_LARGE_ENTRIES: (&str, &str) =
     ("block_based_table_factory", "{block_size_deviation=99}");
@@ -76,8 +76,8 @@ mod calls {
 
     /// Returns the options of a family without RocksDB's automatic readahead, or `None` if RocksDB
     /// refuses them. That readahead begins again at 8 KiB in each iterator, and asks for more bytes
-    /// only when they are needed (`BlockPrefetcher::PrefetchIfNeeded`). It also keeps the kernel from
-    /// reading ahead in the background.
+    /// only when they are needed (`BlockPrefetcher::PrefetchIfNeeded`). It also keeps the kernel
+    /// from reading ahead in the background.
     pub(in crate::rocks) fn without_readahead(options: &mut Options) -> Option<Options> {
         let text = "block_based_table_factory={max_auto_readahead_size=0}";
         options.get_options_from_string(text).ok()

@@ -68,6 +68,7 @@ pub(super) struct Locks {
 }
 
 impl Db {
+    /// Joins the parts of an open database, and creates its accounting of disk space.
     pub(super) fn new(wal: Wal, records: Records, reserves: Vec<Reserve>, locks: Locks) -> Db {
         Db {
             families: Arc::clone(&records.families),

@@ -77,6 +77,8 @@ impl Families {
         })
     }
 
+    /// Returns whether the application has opened the database, and lends the store one family of
+    /// it.
     pub(crate) fn is_borrowed(&self) -> bool {
         matches!(self.ownership, Ownership::Borrowed { .. })
     }
@@ -98,7 +100,8 @@ impl Families {
             .filter(|family| !self.is_reserved(family))
     }
 
-    /// Returns whether a family is reserved for raft records.
+    /// Returns whether a family holds the store's raft records, as opposed to rows of the
+    /// application.
     pub(super) fn is_reserved(&self, family: &str) -> bool {
         family == self.raft_family || (COLUMN_FAMILIES.contains(&family) && !self.is_borrowed())
     }
@@ -156,6 +159,7 @@ impl Families {
         rate.filter(|rate| *rate > 0)
     }
 
+    /// Reads the present state of the SST files. A property that RocksDB cannot report counts as 0.
     pub(crate) fn sst_stats(&self) -> SstStats {
         let raft_property = |name: &PropName| self.property(&self.raft_family, name).unwrap_or(0);
         let new_ssts = |family: &String| self.property(family, &properties::num_files_at_level(0));
@@ -316,7 +320,8 @@ impl Families {
     }
 
     /// Returns whether the key ranges of a family's SST files overlap, or cannot be listed. RocksDB
-    /// has to merge overlapping files to bring them into one level; others it just moves.
+    /// has to merge overlapping files to bring them into one level; for other files, a trivial move
+    /// without a copy is enough.
     pub(super) fn do_ssts_overlap(&self, family: &str) -> bool {
         let Ok(mut ssts) = self.live_ssts() else {
             return true;
@@ -352,6 +357,7 @@ impl Families {
         }
     }
 
+    /// Returns the path of an SST file. RocksDB reports its name with a leading slash.
     pub(super) fn path_of(&self, sst: &LiveFile) -> PathBuf {
         self.path().join(sst.name.trim_start_matches('/'))
     }
@@ -363,6 +369,7 @@ impl Families {
             .is_ok_and(|file| file.nlink() > 1)
     }
 
+    /// Returns the SST files of all families that are part of the database now.
     pub(super) fn live_ssts(&self) -> Result<Vec<LiveFile>> {
         self.rocks.live_files().map_err(self.failed(RocksOp::Read))
     }

@@ -72,6 +72,7 @@ impl OldSsts {
         // FIFO compaction starts only if level 0 has a file, and empty logs leave no new one there.
         let new_ssts = self.newer_ssts(&rocks)?;
         if new_ssts.is_empty() {
+            // Delete the files of the other levels directly. They are the oldest.
             delete_below_level_zero(&rocks, self.family)?;
         }
 

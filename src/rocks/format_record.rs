@@ -70,7 +70,9 @@ pub(super) fn write_new(rocks: &DB) -> Result<()> {
     rocks
         .put(keys::FORMAT, record)
         .map_err(failed(RocksOp::Write))?;
-    rocks.flush_wal(true).map_err(failed(RocksOp::Sync))
+
+    let sync = true;
+    rocks.flush_wal(sync).map_err(failed(RocksOp::Sync))
 }
 
 /// Returns the first record of a new sync marker for a store's own database. The record covers all

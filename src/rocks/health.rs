@@ -13,9 +13,9 @@
 //!   overdue.
 //! - They are *paused* in the application's families while their output might not fit on the disk.
 //!
-//! There are two exceptions. In a family of segments, compactions can stay on as long as they only
-//! move files between levels; see [`SstHealth::set_compactions`]. In a borrowed database, the store
-//! never ends a suspension.
+//! There are two exceptions. In a family of segments, compactions can stay on as long as they are
+//! trivial moves, which change the level of a file without copying it; see
+//! [`SstHealth::set_compactions`]. In a borrowed database, the store never ends a suspension.
 
 pub(crate) mod scrub;
 pub(super) mod suspensions;
@@ -49,7 +49,7 @@ pub(crate) struct SstHealth {
     families: Arc<Families>,
     /// `None` if nothing is compacted: the database is read-only, or a tool has opened it.
     suspensions: Option<Suspensions>,
-    /// Whether RocksDB's own compactions are off since an open with scarce disk space.
+    /// Whether RocksDB's automatic compactions are off since an open with scarce disk space.
     is_deferred: AtomicBool,
     /// Whether the compactions of the application's families are off, because their output might
     /// not fit on the disk.
@@ -314,7 +314,8 @@ impl SstHealth {
     /// Switches RocksDB's automatic compactions of a family on or off.
     ///
     /// The result can differ from `desired`: compactions stay off while they wait for disk
-    /// space, and can stay on in a family of segments if they only move files between levels.
+    /// space, and can stay on in a family of segments if they are trivial moves, which change the
+    /// level of a file without copying it.
     pub(super) fn set_compactions(&self, family: &str, desired: AutoCompactions) {
         let is_enabled = desired == AutoCompactions::On;
         let Some(handle) = self.families.rocks.cf_handle(family) else {
@@ -325,9 +326,11 @@ impl SstHealth {
         // 0. Unless files overlap, that move reads and writes no data, so it is safe despite
         // corruption or scarce space. A corrupt family of group 0 is an exception: a later SST file
         // can overlap the corrupt one there, and RocksDB would then merge the two.
-        let allows_moves = family == SEGMENT_COLUMN_FAMILY || (is_enabled && has_segments(family));
-        let only_moves = allows_moves && !self.families.do_ssts_overlap(family);
-        let may_compact = only_moves || (is_enabled && !self.defers_compactions_of(family));
+        let allows_trivial_moves =
+            family == SEGMENT_COLUMN_FAMILY || (is_enabled && has_segments(family));
+        let has_only_trivial_moves = allows_trivial_moves && !self.families.do_ssts_overlap(family);
+        let may_compact =
+            has_only_trivial_moves || (is_enabled && !self.defers_compactions_of(family));
 
         let is_disabled = (!may_compact).to_string();
         let option = [("disable_auto_compactions", is_disabled.as_str())];
@@ -337,7 +340,8 @@ impl SstHealth {
         }
     }
 
-    /// Returns whether compactions are suspended in any family that can hold log entries.
+    /// Returns whether any family that can hold log entries is known to have a corrupt SST file.
+    /// Also returns true if a tool has opened the database, because corruption is not tracked then.
     pub(crate) fn are_logs_suspended(&self) -> bool {
         let families = [
             &self.families.raft_family,

@@ -197,6 +197,7 @@ fn segment_options(options: &StoreOptions) -> rocksdb::Options {
     // Let each file leave level 0 at once, because RocksDB cannot drop a file from that level.
     rocks.set_level_zero_file_num_compaction_trigger(1);
     rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_SSTS_MAX as i32);
+    // No level ever reaches this size, so its size never causes a compaction.
     rocks.set_max_bytes_for_level_base(1 << 50);
 
     // Keep merged SST files as small as a segment, because the disk space that the store has to

@@ -33,12 +33,15 @@ impl FamilyOwners {
         Ok(())
     }
 
+    /// Frees these families for other writers, because their node has stopped.
     pub(crate) fn release(&self, names: &[String]) {
         self.0.write().retain(|name, _| !names.contains(name));
     }
 
-    /// Refuses changes of a family that has another owner than `writer`, which is `None` unless the
-    /// changes come from an owner's state machine.
+    /// Refuses a change of a family that belongs to another group than `writer`.
+    ///
+    /// `writer` is the group whose state machine makes the changes, or `None` for any other caller.
+    /// A family without an owner accepts all writers.
     pub(crate) fn check(&self, writer: Option<u64>, changes: &[ApplicationChange]) -> Result<()> {
         if changes.is_empty() {
             return Ok(());

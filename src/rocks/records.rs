@@ -38,16 +38,19 @@ pub(crate) struct Records {
     put_tag: PutTag,
     /// `None` exactly in a borrowed database.
     pub(super) segments: Option<Segments>,
-    /// [`StoreOptions::compress_bytes_min`](crate::StoreOptions::compress_bytes_min)
+    /// The size from which the data of an entry is compressed, or `None` for no compression.
     compress_bytes_min: Option<usize>,
-    /// The number of 0xFF bytes that make a key higher than all unusually high keys of the
-    /// application that this store has seen; see [`application`].
+    /// The number of 0xFF bytes in a key that is higher than all known keys of the application.
+    /// Such a key ends the deletion of a range without an upper bound; see [`application`]. It is 0
+    /// as long as the default length is enough.
     open_end_len: AtomicUsize,
     /// The families whose stored keys `open_end_len` covers.
     searched_families: Mutex<BTreeSet<String>>,
 }
 
 impl Records {
+    /// Prepares the access to the records. Unless the database is borrowed, also loads the states
+    /// and the segment map into memory.
     pub(super) fn new(
         families: &Arc<Families>,
         health: &Arc<SstHealth>,

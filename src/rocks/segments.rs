@@ -155,6 +155,7 @@ impl Segments {
                     bytes: 0,
                     is_open: false,
                 };
+                // The drift measures how uneven the sizes of the extent's entries are.
                 let mut drift = 0;
                 out.add_through(&mut rest, change, segment, |len| {
                     let bytes = len as u64 + ENTRY_OVERHEAD_BYTES;

@@ -1,18 +1,21 @@
 //! Disk space: which writes are accepted, and how the space of deleted data returns.
 //!
 //! A write that runs out of space poisons the store, and freeing space can itself need some. The
-//! store therefore refuses large writes while there is still enough space to recover.
+//! store therefore refuses large writes while there is still enough space to free more.
 //!
 //! # Terms
 //! - A *bulk write* contains entries or a snapshot. Votes and other small writes are not checked.
 //! - A *promise* sets free space aside for bytes that are accepted, but not on the disk yet. It is
 //!   only a number in memory ([`disk`]).
-//! - The *rule* accepts a write if the free space covers all promises, the write, and a *margin*
-//!   for the recovery from a full disk ([`rule`]). [`budget`] supplies its inputs.
-//! - The *credit* is space that is promised in advance, so that most writes need not measure the
-//!   disk.
+//! - The *admission rule* accepts a write if the free space covers all promises, the write, and a
+//!   *margin* for the work that frees space on a full disk ([`rule`]). [`budget`] supplies its
+//!   inputs.
+//! - The *window* is a number of bytes that are reserved in advance. Writes use it up without
+//!   measuring the disk.
 //! - The *standing* promises are those that a store holds as long as it is open: for its queued
 //!   writes, the next flush and RocksDB's compactions.
+//! - The *reserve file* is no reservation, but a real file that is deleted to free space in an
+//!   emergency ([`reserve`]).
 //! - *Dead* bytes belong to deleted or replaced records that are still in an SST file.
 //! - A *copy* writes live data again, so that its old SST files can be deleted. It is either a move
 //!   ([`steps`]) or a [`rewrite`].
@@ -25,7 +28,7 @@
 //!
 //! # Failures
 //! A write that does not fit wakes the reclaimer, and is refused if it still does not fit after a
-//! few seconds at most. The rule cannot stop other programs from filling the disk. The [`reserve`]
+//! few seconds at most. The rule cannot stop other programs from filling the disk. The reserve file
 //! exists for that case.
 
 mod application;
@@ -92,9 +95,12 @@ pub(crate) struct Space {
     standing: Mutex<StandingPromises>,
     /// The space for RocksDB's compactions of the application's families.
     for_application: Mutex<ApplicationCopy>,
-    /// Keeps decisions on writes apart from the start of a rewrite of an application's family.
-    /// During that start, its copy counts up to three times: in the margin, as a promise, and as
-    /// the probe of a quota. Take this lock before that of the WAL and the two above.
+    /// Held while [`Space::decide`] runs, and while the rewrite of an application's family reserves
+    /// its space. In that short time, the output of the rewrite counts up to three times: in the
+    /// margin, as a promise, and as the file that probes for a quota. A decision made then could
+    /// refuse a write that fits.
+    ///
+    /// Take this lock before the writer's lock of the WAL, and before the two locks above.
     rewrite_start: Mutex<()>,
 }
 
@@ -141,8 +147,9 @@ impl StandingPromises {
 }
 
 impl Space {
+    /// Creates the accounting with empty reservations. [`start`](Self::start) completes it.
     pub(super) fn new(families: &Arc<Families>, wal: &Wal, reserves: Vec<Reserve>) -> Self {
-        let segment_bytes_min = rule::segment_bytes(families.memtable_bytes_max(), 0, 0);
+        let segment_bytes_min = rule::segment_bytes_min(families.memtable_bytes_max());
         let budget = Budget {
             sst_disk: Disk::of(families.path()),
             wal_disk: Disk::of(wal.wals_dir().unwrap_or(families.path())),
@@ -215,8 +222,8 @@ impl Space {
         })
     }
 
-    /// Accepts a write for which its caller has [checked](Self::check) the space. If other writes
-    /// have taken that space since, this one uses the margin.
+    /// Admits a write without ever refusing it, because its caller has [checked](Self::check) the
+    /// space before. If other writes have taken that space since, this one uses the margin.
     pub(crate) fn admit_checked(&self, write: BulkWrite, bytes: u64) {
         // Either call counts the write as queued if it succeeds. If both refuse, count it here.
         if !self.take_credit(bytes) && self.decide(write, bytes, Request::Admit).is_err() {
@@ -231,6 +238,7 @@ impl Space {
     /// never refused.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn admit_applied(&self, bytes: u64) -> Result<()> {
+        // Count the changes as a snapshot, which is the kind of write with the smallest margin.
         self.admit_checked(BulkWrite::Snapshot, bytes);
         if bytes < CREDIT_BYTES || self.families.is_borrowed() {
             return Ok(());
@@ -301,7 +309,7 @@ impl Space {
     }
 
     /// Returns whether a write would be accepted. Unlike [`check`](Self::check), this method does
-    /// not treat a lack of space as a shortage.
+    /// not wake the reclaimer if space is lacking.
     pub(crate) fn would_accept(&self, write: BulkWrite, bytes: u64) -> bool {
         self.promise_write(&self.measure(), write, bytes).is_ok()
     }
@@ -339,6 +347,7 @@ impl Space {
     pub(crate) fn wait_for_reclaiming(&self) {
         let last_refusal = self.standing.lock().last_refusal;
         if let Some((write, bytes)) = last_refusal {
+            // Only the wait matters. If the write still does not fit, its retry reports that.
             let _ = self.wait_until_fits(write, bytes);
         }
     }
@@ -355,8 +364,8 @@ impl Space {
         let _no_rewrite_starts = self.rewrite_start.lock();
         let mut standing = self.measure();
 
-        // Any kind of write may use the credit, so new credit needs the largest margin, that of a
-        // proposal. If that fails, the write may still fit without credit.
+        // Any kind of write may use the window, so a new window needs the largest margin, that of a
+        // proposal. If that fails, the write may still fit without a window.
         let with_credit = bytes.saturating_add(CREDIT_BYTES);
         let mut credit = CREDIT_BYTES;
         let mut decision = self.promise_write(&standing, BulkWrite::Proposal, with_credit);
@@ -365,6 +374,7 @@ impl Space {
             decision = self.promise_write(&standing, write, bytes);
         }
 
+        // `check_health` tests the last refused write again, until some write is really admitted.
         if decision.is_err() {
             standing.last_refusal = Some((write, bytes));
         } else if bytes_to_queue > 0 {
@@ -435,7 +445,8 @@ impl Space {
         standing
     }
 
-    /// Returns the space that RocksDB may need to compact the store's own families.
+    /// Returns the space that RocksDB may need to compact the store's families. A compaction writes
+    /// at most as much as it reads, so this adds up the possible inputs.
     fn own_compaction_bytes(&self) -> u64 {
         if self.families.is_borrowed() {
             return 0;
@@ -462,6 +473,7 @@ impl Space {
 
     /// Returns the segment size on which the margins are based once a write of `bytes` is accepted.
     fn segment_bytes_after(&self, standing: &StandingPromises, bytes: u64) -> u64 {
+        // A caller can ask about any size. The limit keeps the sums of the rule from overflowing.
         let unflushed = standing.unflushed_bytes + bytes.min(u32::MAX.into());
         rule::segment_bytes(
             self.families.memtable_bytes_max(),
@@ -562,7 +574,8 @@ impl Space {
         self.reserves.iter().map(Reserve::present_bytes).sum()
     }
 
-    /// Returns whether the reserve next to the SST files is missing for lack of space.
+    /// Returns whether the reserve next to the SST files does not have its configured size, usually
+    /// for lack of space.
     fn lacks_reserve(&self) -> bool {
         // Ignore the reserve if a tool has opened the database, because a tool does not know the
         // configured size.

@@ -45,6 +45,7 @@ impl StateRecords {
         self.0.get(&group)?.get(meta as usize)?.as_ref()
     }
 
+    /// Stores a copy of a state record, in the buffer of the record that it replaces.
     #[inline]
     pub(super) fn put(&mut self, group: u64, meta: Meta, record: &[u8]) {
         if let Some(place) = self.0.entry(group).or_default().get_mut(meta as usize) {
@@ -52,6 +53,7 @@ impl StateRecords {
         }
     }
 
+    /// Removes a state record, and also its group if that has no other record.
     fn delete(&mut self, group: u64, meta: Meta) {
         let Some(records) = self.0.get_mut(&group) else {
             return;

@@ -162,6 +162,8 @@ impl Poison {
         Ok(())
     }
 
+    /// Returns the error with which a poisoned store refuses an operation. It names the first
+    /// failure.
     fn error(&self) -> Error {
         let cause = self.cause.get().cloned();
         let cause = cause.unwrap_or_else(|| "a write or sync failed".into());
@@ -222,6 +224,8 @@ impl Writer<'_> {
             deletes_records,
             ..
         } = joined;
+
+        // `batch` is a copy of the buffer. Do not keep the memory of an unusually large write.
         if self.buffer.capacity() > JOIN_CAPACITY_MAX {
             *self.buffer = Vec::new();
         }
@@ -267,6 +271,7 @@ impl Writer<'_> {
 }
 
 impl Wal {
+    /// Creates the WAL of an open database. `owned` is `None` if that is borrowed or read-only.
     pub(super) fn new(
         families: Arc<Families>,
         health: Arc<SstHealth>,
@@ -527,6 +532,8 @@ impl Wal {
         let earlier_switches = switch.count.fetch_add(1, Ordering::Relaxed);
         let is_complete = self.start_flushes()?;
 
+        // Restart the counts for the new memtables. A skipped family keeps its memtable, so the
+        // byte count continues after a partial switch.
         self.families.last_write_bytes.store(0, Ordering::Release);
         let remaining_bytes = if is_complete { 0 } else { bytes };
         switch.bytes.store(remaining_bytes, Ordering::Relaxed);
@@ -568,7 +575,7 @@ impl Wal {
     }
 
     /// Starts a flush of one family in the background. Returns false if RocksDB cannot begin it
-    /// now.
+    /// now. A family that no longer exists needs no flush, and counts as started.
     fn start_flush(&self, family: &str) -> Result<bool> {
         let Some(handle) = self.families.rocks.cf_handle(family) else {
             return Ok(true);
@@ -579,11 +586,13 @@ impl Wal {
         match self.families.rocks.flush_cf_opt(&handle, &flush) {
             Ok(()) => Ok(true),
             Err(e) if e.kind() == rocksdb::ErrorKind::TryAgain => Ok(false),
+            // The close has stopped RocksDB's background work, so this is no failure of the disk.
             Err(_) if self.compactions.is_cancelled.load(Ordering::Relaxed) => Ok(false),
             Err(e) => Err(self.fail(self.families.failed(RocksOp::SwitchWal)(e))),
         }
     }
 
+    /// Returns whether the flush of any family would have to wait for RocksDB's compactions.
     pub(super) fn would_any_flush_wait(&self) -> bool {
         self.families
             .names()
@@ -592,7 +601,7 @@ impl Wal {
     }
 
     /// Returns whether a flush would wait for compactions. On a full disk that wait has no end:
-    /// RocksDB 11.8 repeats compactions that lack space.
+    /// RocksDB 11.8 retries compactions that lack space.
     fn would_flush_wait(&self, family: &str) -> bool {
         let count = |property: &PropName| self.families.property(family, property).unwrap_or(0);
 
@@ -699,6 +708,8 @@ impl Wal {
         if self.poison.cause.set(cause.clone()).is_ok() {
             metrics::poisoned();
             if self.families.is_borrowed() {
+                // The database outlives this store. Keep a new store from trusting its unsynced
+                // writes.
                 claim::bar(&self.families.rocks, cause);
             }
         }

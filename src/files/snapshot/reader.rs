@@ -274,6 +274,7 @@ impl ChunkReader {
     /// offset determines the position in the file.
     fn seek(&mut self, offset: u64) -> io::Result<()> {
         let number = offset / CHUNK_BYTES as u64;
+        // Chunks are numbered from 0, and the count includes the chunk in memory.
         let is_current_chunk = number + 1 == self.chunk_count;
         if !is_current_chunk {
             let position = HEADER_LEN as u64 + number * (CHUNK_HEADER_LEN + CHUNK_BYTES) as u64;

@@ -114,7 +114,9 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Reports the length of the data to the directory's list, under the name with this suffix.
+    /// Records the length of the data so far in the directory's list of file sizes, from which the
+    /// store computes the disk space to keep free. `suffix` selects the temporary or the final
+    /// name.
     fn set_size(&self, suffix: &str) {
         let name = self.file_name(suffix);
         self.dir
@@ -158,6 +160,7 @@ impl SnapshotWriter {
         self.put_chunk()?;
 
         let end = encode_end(self.data_bytes, self.data_crc);
+        // A chunk header with the length 0 marks the end.
         self.put_chunk_header(0, chunk_crc(self.header_crc, self.chunk_count, &end))?;
         self.out.write_all(&end)?;
 
@@ -241,6 +244,7 @@ impl Write for SnapshotWriter {
 
 impl Drop for SnapshotWriter {
     fn drop(&mut self) {
+        // The directory lists the file under both names. A finished file keeps its final name.
         self.dir.forget(&self.file_name(TMP_SUFFIX));
         if !self.is_finished {
             self.dir.forget(&self.file_name(FINAL_SUFFIX));

@@ -89,6 +89,7 @@ impl MarkerRecord {
     pub(crate) fn of_repair() -> MarkerRecord {
         MarkerRecord {
             database_id: DatabaseId::new(b"unfinished repair"),
+            // With 0, an open would take the record for that of a new store.
             sequence: 1,
             ..MarkerRecord::of_creation()
         }
@@ -99,6 +100,7 @@ impl MarkerRecord {
         self.sequence == 0
     }
 
+    /// Returns the bytes with which a slot begins, as the module's introduction shows them.
     pub(crate) fn encode(&self) -> [u8; RECORD_LEN] {
         let mut out = [0; RECORD_LEN];
         out[..VERSION_OFFSET].copy_from_slice(&MAGIC);

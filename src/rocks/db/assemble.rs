@@ -108,6 +108,8 @@ impl Recovered {
             health.resume_intact()?;
         }
 
+        // Lengthening a WAL in advance makes syncs faster, but takes disk space. The default does
+        // not lengthen.
         let length = if is_store && !start.is_scarce {
             WalLength::new(options, wal_dir)
         } else {

@@ -60,6 +60,7 @@ impl Db {
 struct RangeUnion<K>(BTreeMap<K, K>);
 
 impl<K: Ord> RangeUnion<K> {
+    /// Returns the union of ranges, each of which is given by its first and its last key.
     fn of(mut ranges: Vec<(K, K)>) -> Self {
         ranges.sort_unstable();
 

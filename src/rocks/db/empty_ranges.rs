@@ -68,6 +68,8 @@ struct EmptyRange {
 }
 
 impl EmptyRange {
+    /// Returns the approximate memory of this range. Its start counts twice, because it is also its
+    /// key in the map.
     fn bytes(&self) -> usize {
         let end_len = self.keys.end.as_ref().map_or(0, Vec::len);
         RANGE_OVERHEAD_BYTES + 2 * self.keys.start.len() + end_len
@@ -81,6 +83,8 @@ impl EmptyRanges {
             return;
         }
 
+        // Absorb each range that overlaps or touches `keys`, from the last to the first (invariant
+        // 1). An end of `None` is unbounded, so it wins over any other end.
         while let Some(other) = self.last_up_to(keys.end.as_deref().map_or(Unbounded, Included))
             && other.end.as_ref().is_none_or(|end| *end >= keys.start)
             && let Some(other) = self.remove(&other.start.clone())
@@ -161,6 +165,8 @@ impl EmptyRanges {
         }
     }
 
+    /// Forgets the half of the ranges that were inserted or extended longest ago. This only costs
+    /// time: a scan passes their tombstones once more.
     fn evict_older_half(&mut self) {
         let mut uses = Vec::from_iter(self.by_start.values().map(|range| range.last_use));
         uses.sort_unstable();

@@ -89,13 +89,15 @@ impl<'a> DatabaseReader<'a> {
         self.scan_from(family, range, Direction::Reverse)
     }
 
+    /// Returns the rows in `range`, in ascending or descending order.
     fn scan_from(
         &self,
         family: &str,
         range: impl IterateBounds,
         direction: Direction,
     ) -> Result<impl Iterator<Item = Result<Row>>> {
-        // Do not compare the ends, because a borrowed database can have another order.
+        // Avoid `KeyRange::new`, which compares the ends bytewise. A family of a borrowed database
+        // can have another order.
         let (start, end) = range.into_bounds();
         let start = start.unwrap_or_default();
         let keys = KeyRange { start, end };

@@ -36,23 +36,25 @@ pub(super) struct ScanSource<'a, 'f> {
 /// An iterator over the rows in a range of keys.
 ///
 /// Invariants:
-/// 1. RocksDB moves only when a row is asked for, so it passes no tombstone behind the last one.
+/// 1. RocksDB moves only when a row is asked for, so it passes no tombstone after the last
+///    requested row.
 /// 2. Only a scan with a cache opens several iterators. They see the same rows, because the owner
 ///    of a cache does not write during a scan.
 pub(super) struct Scan<'a, 'f> {
     source: ScanSource<'a, 'f>,
     direction: Direction,
-    /// The keys behind the last returned row.
+    /// The keys that follow the last returned row in the direction of the scan.
     remaining: KeyRange,
     position: Position<'a>,
     returned_rows: u64,
     passed_tombstones: u64,
 }
 
+/// The state from which a scan finds its next row.
 enum Position<'a> {
     /// The remaining keys begin with a cached range.
     AtEmptyRange(&'a Mutex<EmptyRanges>),
-    /// A search has found the last row, so there is no iterator.
+    /// A search has found the previous row, so there is no iterator.
     AfterSearch,
     BeforeSeek(DBRawIterator<'a>),
     AtRow(DBRawIterator<'a>),
@@ -94,6 +96,8 @@ impl<'a, 'f> Scan<'a, 'f> {
         before.is_empty()
     }
 
+    /// Returns the next row, or `None` at the end. The position stays [`Position::End`] unless a
+    /// row is found, so an error also ends the scan.
     fn next_row(&mut self) -> Result<Option<Row>> {
         let iterator = match std::mem::replace(&mut self.position, Position::End) {
             Position::AtEmptyRange(ranges) => return self.search(&mut ranges.lock()),
@@ -111,6 +115,7 @@ impl<'a, 'f> Scan<'a, 'f> {
                 Ok(Some(row))
             }
             Err(e) => match self.source.empty_ranges {
+                // The iterator has given up after `SKIPS_MAX` tombstones.
                 Some(ranges) if e.kind() == ErrorKind::Incomplete => {
                     self.search(&mut ranges.lock())
                 }
@@ -141,19 +146,22 @@ impl<'a, 'f> Scan<'a, 'f> {
         Ok(row)
     }
 
+    /// Returns the first remaining row. Reads only the gaps between the cached `ranges`.
     fn first_row_outside(&self, ranges: &EmptyRanges) -> Result<Option<Row>> {
         let mut keys = self.remaining.clone();
         while let Some(empty) = ranges.first_in(&keys, self.direction) {
-            let (before, behind) = self.split(&keys, empty);
+            let (before, after) = self.split(&keys, empty);
             if let Some(row) = self.first_row(&before)? {
                 return Ok(Some(row));
             }
-            keys = behind;
+            keys = after;
         }
 
         self.first_row(&keys)
     }
 
+    /// Returns the first row of `keys` in the direction of the scan, however many tombstones
+    /// precede it.
     fn first_row(&self, keys: &KeyRange) -> Result<Option<Row>> {
         if keys.is_empty() {
             return Ok(None);
@@ -163,7 +171,7 @@ impl<'a, 'f> Scan<'a, 'f> {
         current_row(&iterator).map_err(|e| self.source.db.health.read_failed(self.source.family, e))
     }
 
-    /// Returns the parts of `keys` that the scan meets before and behind an overlapping range.
+    /// Returns the parts of `keys` that the scan meets before and after an overlapping range.
     fn split(&self, keys: &KeyRange, middle: &KeyRange) -> (KeyRange, KeyRange) {
         let lower = KeyRange::new(keys.start.as_slice()..middle.start.as_slice());
         let upper = keys.above(middle);
@@ -173,18 +181,22 @@ impl<'a, 'f> Scan<'a, 'f> {
         }
     }
 
-    /// Removes the keys up to `key` from the remaining ones, without an allocation for each row.
+    /// Counts the row at `key` as returned, and removes all keys up to it from the remaining ones.
+    /// Reuses the buffers of the range, to avoid an allocation for each row.
     fn move_behind(&mut self, key: &[u8]) {
         self.returned_rows += 1;
         match self.direction {
             Direction::Forward => {
                 key.clone_into(&mut self.remaining.start);
+                // An appended zero byte gives the lowest key above `key`.
                 self.remaining.start.push(0);
             }
             Direction::Reverse => key.clone_into(self.remaining.end.get_or_insert_default()),
         }
     }
 
+    /// Returns an iterator over `keys` that still needs a seek. It fails with `Incomplete` once it
+    /// has skipped more than `skips_max` tombstones and replaced values in a row.
     fn open(&self, keys: &KeyRange, skips_max: u64) -> Result<DBRawIterator<'a>> {
         let mut options = ReadOptions::default();
         options.set_total_order_seek(true);
@@ -237,7 +249,8 @@ impl Iterator for Scan<'_, '_> {
     type Item = Result<Row>;
 
     fn next(&mut self) -> Option<Result<Row>> {
-        // Count each step by itself, because a scan can move between threads.
+        // RocksDB's counters belong to a thread, and the next call may come from another one.
+        // Therefore read them around each step, and not once around the whole scan.
         let before = IteratorCounters::read(self.direction);
         let row = self.next_row();
         let after = IteratorCounters::read(self.direction);
@@ -258,6 +271,7 @@ impl Drop for Scan<'_, '_> {
     }
 }
 
+/// Copies the row at the iterator. Returns `None` at its end, or the error that has stopped it.
 fn current_row(iterator: &DBRawIterator<'_>) -> std::result::Result<Option<Row>, rocksdb::Error> {
     match iterator.item() {
         Some((key, value)) => Ok(Some((key.into(), value.into()))),

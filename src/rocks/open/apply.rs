@@ -3,14 +3,16 @@
 //! [`PlannedOpen::new`] locks the store, inspects it and makes the plan. After that,
 //! [`PlannedOpen::apply`]
 //!
-//! 1. moves the WALs, if the options name another directory for them,
+//! 1. changes the directory of the WALs, if the options name another one,
 //! 2. verifies the checksums of the SST files of the entries,
 //! 3. deletes the reserves, if the open needs their disk space,
 //! 4. makes the planned cuts and deletions,
 //! 5. lets RocksDB recover, compares the result with the plan, and updates the sync marker.
 //!
 //! If one of the last two steps fails on a full disk that still has a reserve, the open deletes the
-//! reserve and repeats both steps with a new plan.
+//! reserve and retries both steps with a new plan.
+//!
+//! The [parent module](super) defines cuts and orphans.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -110,7 +112,7 @@ impl PlannedOpen {
         Db::read_only(rocks).ok()
     }
 
-    /// Opens the store for writing, after it has moved its WALs to [`StoreOptions::wal_dir`].
+    /// Opens the store for writing, with its WALs in [`StoreOptions::wal_dir`] if that is set.
     pub(crate) fn apply(mut self, options: &StoreOptions, mode: OpenMode) -> Result<Db> {
         if let Some(requested_dir) = &options.wal_dir
             && let Some(destination) =
@@ -184,7 +186,11 @@ impl PlannedOpen {
         // Reopen until the WALs have no writes. A new store needs two opens, because the first one
         // writes the format record.
         loop {
-            drop(self.open_with_reserves(&strict_options, OpenMode::Store, Locks::default())?);
+            // The locks stay in `self`, so that they outlast this database.
+            let no_locks = Locks::default();
+            let db = self.open_with_reserves(&strict_options, OpenMode::Store, no_locks)?;
+            drop(db);
+
             self.plan = plan_of(&self.dir, &self.wal_dir)?;
             if !self.plan.needs_replay {
                 break;
@@ -205,7 +211,8 @@ impl PlannedOpen {
         Ok(())
     }
 
-    /// Carries out the plan. This is the only part of an open that deals with disk space.
+    /// Carries out the plan. If that fails on a full disk, deletes the reserve file of that disk
+    /// and retries. This is the only part of an open that deals with disk space.
     fn open_with_reserves(
         &self,
         options: &StoreOptions,

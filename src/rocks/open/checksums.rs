@@ -58,7 +58,8 @@ pub(super) fn verify(files: &[EntryFile]) -> Result<u64, Doubt> {
 
     let threads = THREADS_MAX.min((bytes / BYTES_PER_THREAD_MIN) as usize);
     thread::scope(|scope| {
-        // If a thread does not start, the others do its work.
+        // The calling thread is one of the `threads`. If a helper does not start, the others do its
+        // work.
         let spawn = |_| {
             thread::Builder::new()
                 .name("raft-rocks-verify".to_owned())

@@ -170,6 +170,8 @@ pub(crate) fn check_option_dir(
         return Ok(());
     };
 
+    // The option may name the store's default directories, although they hold its database or
+    // snapshots.
     if let Some(store) = store {
         for own_dir in [store.join(DATABASE_DIR), default_snapshot_dir(store)] {
             if own_dir
@@ -272,9 +274,9 @@ impl DbContents {
             return Ok(DbContents::Unwritten);
         }
 
-        let is_reserved = |family: &String| family == SEGMENT_COLUMN_FAMILY;
+        let is_segment_family = |family: &String| family == SEGMENT_COLUMN_FAMILY;
         match manifest::current_manifest(path).and_then(Manifest::read) {
-            Ok(manifest) if manifest.state.families.values().any(is_reserved) => {
+            Ok(manifest) if manifest.state.families.values().any(is_segment_family) => {
                 Ok(DbContents::OfStore)
             }
             Ok(_) => Ok(DbContents::Other),

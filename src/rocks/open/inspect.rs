@@ -69,6 +69,7 @@ impl Inspection {
                 && let Some(file) = files.ssts.get_mut(number)
                 && matches!(file.origin, Err(Fault::Footer | Fault::Block))
             {
+                // Describe the file as one that only RocksDB can verify, which the plan accepts.
                 file.len = listed.len;
                 file.origin = Ok(None);
                 has_corrupt_file = true;

@@ -1,4 +1,7 @@
 //! Reads the MANIFEST before RocksDB does.
+//!
+//! The MANIFEST is RocksDB's journal of its files. Each of its records is an *edit*, which adds or
+//! deletes SST files, for example. To *cut* the MANIFEST is to truncate it after an edit.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -38,6 +41,8 @@ pub(super) struct Hole {
 }
 
 impl Hole {
+    /// Returns the hole at the start of `tail`, or `None` if no valid record follows the invalid
+    /// one.
     fn find(tail: &TornTail<'_>) -> Option<Hole> {
         if !tail.has_later_records {
             return None;
@@ -80,7 +85,8 @@ impl Manifest {
         Manifest::parse(path, &bytes)
     }
 
-    /// Does the work of [`read`](Self::read) on the bytes of the file.
+    /// Decodes the `bytes` of the MANIFEST at `path`. Accepts a torn write at their end, but
+    /// refuses other invalid records, unknown fields and an incomplete initial state.
     pub(super) fn parse(path: PathBuf, bytes: &[u8]) -> Result<Manifest> {
         let ValidPayloads {
             payloads: edits,
@@ -150,8 +156,12 @@ impl Manifest {
         })
     }
 
-    /// Returns whether the invalid end of the file has held the flushes of some column families,
-    /// whose WAL is gone. The sequence numbers of the remaining `wals` cannot reveal this loss.
+    /// Returns whether cutting off the invalid end of the file would lose a flush.
+    ///
+    /// That is so if the valid edits show that only some families have flushed a WAL, but the WAL
+    /// is gone. RocksDB deletes a WAL only after all families have flushed it, so the edits of the
+    /// other flushes were in the invalid end. The sequence numbers of the remaining `wals` cannot
+    /// reveal this loss.
     pub(crate) fn has_lost_flush(&self, wals: &[WalFile]) -> bool {
         let Some(numbers) = self.state.unproven_wals() else {
             return false;
@@ -276,7 +286,8 @@ impl AbandonedTail {
         let mut has_input_ssts = false;
         for (position, edit) in edits.iter().enumerate().rev() {
             let change = ManifestState::from_edits(std::slice::from_ref(edit))?;
-            // A move to another level deletes and adds the same SST file, and so creates none.
+            // A trivial move to another level deletes and adds the same SST file, and so creates
+            // none.
             let created_ssts = &change.added_ssts - &change.deleted_ssts;
 
             let drops_family = change.flushed_wals_end().is_none();

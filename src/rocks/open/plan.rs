@@ -3,6 +3,10 @@
 //!
 //! The checks look for losses that RocksDB's recovery would hide. docs/internals/integrity.md gives
 //! the reason for each check.
+//!
+//! The [parent module](super) defines sequence numbers, edits, cuts and orphans. A *hole* is an
+//! invalid record of the MANIFEST that valid records follow. *Abandoned* edits are the last edits
+//! of a MANIFEST if their sync has failed, so that RocksDB never acted on them.
 
 use std::path::{Path, PathBuf};
 
@@ -188,7 +192,8 @@ fn plan_recovery(inspection: &Inspection, files: &DatabaseFiles, db_dir: &Path) 
     })
 }
 
-/// Checks that the WALs, which end with `sequence`, make up for the invalid end of the MANIFEST.
+/// Checks that no write is lost if the invalid end of the MANIFEST is cut off. The writes that the
+/// removed edits have flushed must still be in the WALs, which end with `sequence`.
 fn check_cut_edits(dir: &Path, files: &DatabaseFiles, sequence: u64) -> Result<()> {
     // After a power cut, the edits after a hole can know of later writes than the sync marker.
     if let Some(hole) = &files.manifest.hole

@@ -84,6 +84,7 @@ fn version_of(text: &str) -> Option<Version> {
     parse(version)
 }
 
+/// Parses a version such as `11.8.1`.
 fn parse(version: &str) -> Option<Version> {
     let mut parts = version.split('.');
     let major = parts.next()?.parse().ok()?;

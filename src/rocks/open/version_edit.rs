@@ -45,9 +45,9 @@ pub(crate) struct ManifestState {
     /// `last_sequence` when all families had last completed their flushes. The WALs must have all
     /// later writes, because some family may not have flushed them.
     pub settled_sequence: u64,
-    /// The value of `last_sequence` when all families had last flushed the same WALs. A higher
-    /// `settled_sequence` is only an upper bound: one family was ahead of the others when the
-    /// MANIFEST began, or when RocksDB released an older WAL.
+    /// The value of `last_sequence` when the families were last *aligned*, which means that all had
+    /// flushed the same WALs. A higher `settled_sequence` is only an upper bound: one family was
+    /// ahead of the others when the MANIFEST began, or when RocksDB released an older WAL.
     aligned_sequence: u64,
     /// Whether the initial state is complete.
     pub is_complete: bool,
@@ -108,7 +108,9 @@ impl ManifestState {
             self.settled_sequence = self.last_sequence;
         }
 
-        // An incomplete initial state may not have named the family that lags yet.
+        // Remember the last point at which the families were aligned: after this edit, or else
+        // before it. Skip an incomplete initial state, which may not have named a lagging family
+        // yet.
         if self.is_complete && is_aligned {
             self.aligned_sequence = self.last_sequence;
         } else if self.is_complete && was_aligned {
@@ -161,6 +163,7 @@ impl ManifestState {
         Some(())
     }
 
+    /// Applies the collected fields of an edit to their column family.
     fn apply_to_family(&mut self, edit: FamilyEdit) {
         let family = edit.family;
         for (number, sst) in edit.new_ssts {
@@ -208,8 +211,10 @@ impl ManifestState {
         self.unflushed_wals.values().copied().max()
     }
 
-    /// Returns the numbers of the WALs that only some families have flushed, if `settled_sequence`
-    /// may count their writes as flushed by all.
+    /// Returns the numbers of the WALs that some families have flushed and others may not have.
+    ///
+    /// Returns `None` if all families had flushed the same WALs when `settled_sequence` was set.
+    /// That number is then exact, so the sequence numbers alone reveal a lost WAL.
     pub(super) fn unproven_wals(&self) -> Option<Range<u64>> {
         if self.aligned_sequence >= self.settled_sequence {
             return None;

@@ -318,8 +318,8 @@ pub(crate) fn payloads(bytes: &[u8]) -> ValidPayloads {
     }
 }
 
-/// Returns whether the known records of WAL `number` end at a *foreign* record. Such a record has a
-/// valid checksum but an unknown type, so another version of RocksDB wrote it.
+/// Returns whether the known records of WAL `number` end at an *unknown* record. Such a record has
+/// a valid checksum but an unknown type, so another version of RocksDB wrote it.
 ///
 /// The caller has verified the records before `start`.
 pub(crate) fn has_foreign_record(bytes: &[u8], number: u64, start: usize) -> bool {

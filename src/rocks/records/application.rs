@@ -1,7 +1,8 @@
 //! Encodes changes of the application's column families.
 //!
-//! RocksDB deletes only ranges with an end, and no key is the highest. For an open end, the store
-//! uses a run of 0xFF bytes that is longer than the one with which any key begins.
+//! RocksDB deletes only ranges with an end, and no key is the highest. If a range has no upper
+//! bound, the store therefore makes up an *open end*: a key that consists of more 0xFF bytes than
+//! any key of the application begins with, and thus sorts after them all.
 
 use std::sync::atomic::Ordering;
 
@@ -15,8 +16,9 @@ use crate::format::write_batch::{self, BatchEncoder};
 /// The shortest key for an open end. Hardly any key reaches it, so the search for one is quick.
 const OPEN_END: [u8; 32] = [u8::MAX; 32];
 
-/// The number of the store's own ranges for which one of the application counts. These can overlap,
-/// and RocksDB 11.8 then needs quadratic time: 2,000 nested ranges delayed an open by 3 seconds.
+/// A range deletion of the application counts as this many towards the limit per memtable. The
+/// application's ranges can overlap, and RocksDB 11.8 then needs quadratic time: 2,000 nested
+/// ranges delayed an open by 3 seconds.
 const RANGE_WEIGHT: u32 = 4;
 
 /// The keys from `start` to before `end`.
@@ -46,6 +48,7 @@ impl KeyRange {
     }
 
     pub(crate) fn overlaps(&self, other: &KeyRange) -> bool {
+        // If the ranges share any key, they share the higher of their starts.
         let start = std::cmp::max(&self.start, &other.start);
         self.contains(start) && other.contains(start)
     }
@@ -53,6 +56,7 @@ impl KeyRange {
     /// Returns the part of this range from the end of `other` on.
     pub(crate) fn above(&self, other: &KeyRange) -> KeyRange {
         let Some(other_end) = &other.end else {
+            // No key lies above an unbounded range, so the result is empty.
             return KeyRange::new(..Vec::new());
         };
 
@@ -103,6 +107,7 @@ pub(crate) struct RowBuffer {
 }
 
 impl RowBuffer {
+    /// Returns the key and the value of each row.
     fn rows(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let mut rest = self.bytes.as_slice();
         self.lens.iter().map(move |&(key_len, value_len)| {
@@ -196,7 +201,8 @@ impl Records {
         Ok(())
     }
 
-    /// Makes later open ends cover `key`, even while its write is still queued.
+    /// Lengthens the open end, if necessary, so that it sorts after `key`. This happens when a put
+    /// is encoded, so that a later deletion covers the key even while its write is still queued.
     fn extend_open_end(&self, key: &[u8]) {
         if key.starts_with(&OPEN_END) {
             let run_len = key.iter().take_while(|byte| **byte == u8::MAX).count();
@@ -204,7 +210,8 @@ impl Records {
         }
     }
 
-    /// Returns the key at which the deletion of a range ends.
+    /// Returns the key at which the deletion of a range ends: its upper bound, or else the open
+    /// end. Refuses all ranges in a borrowed database.
     fn end_of(&self, family: &str, range: &KeyRange) -> Result<Vec<u8>> {
         // Under the owner's comparator, the range could be reversed, which fails the whole
         // database.
@@ -229,7 +236,8 @@ impl Records {
         Ok(vec![u8::MAX; len.max(OPEN_END.len())])
     }
 
-    /// Makes later open ends cover the keys from before the open of the store.
+    /// Reads the highest stored key of a family, and makes the open end sort after it. That key may
+    /// have been written before the store was opened.
     fn search_highest_key(&self, family: &str) -> Result<()> {
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(OPEN_END);

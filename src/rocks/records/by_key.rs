@@ -18,6 +18,7 @@ enum RoutedRecords {
 }
 
 impl Records {
+    /// Returns the record with this key, from whichever family has it.
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         match keys::parse(key) {
             Some(Key::Entry(group, index)) => self.entry(group, index),
@@ -26,6 +27,7 @@ impl Records {
         }
     }
 
+    /// Adds a put of the encoded record `value` to `changes`, in the family to which `key` belongs.
     pub(crate) fn put(&self, changes: &mut BatchEncoder, key: &[u8], value: &[u8]) -> Result<()> {
         match keys::parse(key) {
             Some(Key::Entry(group, index)) => self.put_entries(changes, group, index, [value]),
@@ -40,6 +42,7 @@ impl Records {
         }
     }
 
+    /// Adds the deletion of the record with this key to `changes`.
     pub(crate) fn delete(&self, changes: &mut BatchEncoder, key: &[u8]) -> Result<()> {
         match keys::parse(key) {
             Some(Key::Entry(group, index)) => {
@@ -78,7 +81,8 @@ impl Records {
         self.delete_records(changes, low, high)
     }
 
-    /// Visits all records in `[low, high)` in order until `visit` breaks.
+    /// Calls `visit` with the key and the value of each record in `[low, high)`, in the order of
+    /// the keys. The scan ends early if `visit` returns `Break` or an error.
     #[cfg(feature = "tools")]
     pub(crate) fn scan(
         &self,
@@ -93,6 +97,8 @@ impl Records {
         };
 
         // To keep the order of the keys, visit the raft family up to each part, and then the part.
+        // A part is a state or a range of entries, which other families hold. `from` is the key at
+        // which the raft family continues.
         let mut from = low.to_vec();
         for (key, part) in self.parts(low, high, BTreeSet::new()) {
             self.scan_records(&from, Some(&key), &mut visit)?;

@@ -3,6 +3,13 @@
 //! The key of an entry contains its segment, so a read first looks up the extent in the map, and
 //! then reads the keys of that extent from RocksDB. A borrowed database has no segments, and its
 //! entries are read directly.
+//!
+//! An *extent* is a run of consecutive entries of one group in one segment. The last extent of a
+//! log can be *open*: appends lengthen it without updating its record, so its end follows from the
+//! group's last index.
+//!
+//! All scans call `visit` with the index and the record of each entry, and end early if it returns
+//! `Break` or an error.
 
 use std::borrow::Borrow;
 use std::ops::{ControlFlow, Range};
@@ -87,7 +94,8 @@ impl Records {
         })
     }
 
-    /// Writes all `batches` as [`Writer::write`] does.
+    /// Writes all `batches` in order, atomically and without a sync, and updates the segment map.
+    /// The errors are those of [`Writer::write`].
     pub(in crate::rocks) fn write(
         &self,
         writer: &mut Writer<'_>,
@@ -292,6 +300,8 @@ struct EntryIterator<'a> {
 }
 
 impl<'a> EntryIterator<'a> {
+    /// Creates an iterator over the entries of `group` at `indexes`. It keeps the present SST files
+    /// readable, but reads nothing before [`visit`](Self::visit).
     fn new(
         records: &'a Records,
         group: u64,
@@ -481,7 +491,7 @@ fn end_of_open_extent(
     match scan_result {
         Err(e) if last_record.is_none() => Err(e),
         // If the last index is known, ignore an error: one unreadable block must not prevent the
-        // open of the whole store. The open of the group repeats this read.
+        // open of the whole store. The open of the group retries this read.
         _ => Ok(end),
     }
 }

@@ -1,5 +1,8 @@
 //! Reads of raft records.
 //!
+//! A scan calls `visit` with the key and the value of each record, in the order of the keys. It
+//! ends early if `visit` returns `Break` or an error.
+//!
 //! Invariants:
 //! 1. Every iterator's status is checked at its end.
 //! 2. An iterator seeks in total order, or stays within one [`keys::filter_prefix`] after each
@@ -22,6 +25,7 @@ impl Records {
         self.get_in(&self.families.raft_family, key)
     }
 
+    /// Returns the value of a key in any family, and records the corruption that the read finds.
     pub(super) fn get_in(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let value = self
             .families
@@ -106,6 +110,8 @@ impl Records {
         let options = scan_options(ScanLength::Short);
         let mut iterator = self.families.rocks.raw_iterator_cf_opt(&handle, options);
 
+        // Read the first key of each group, and then skip to the next group. Group 1 has the lowest
+        // keys.
         iterator.seek(keys::group_floor(1));
         while let Some(key) = iterator.key() {
             let group = keys::group_of(key);

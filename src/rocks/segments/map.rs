@@ -44,6 +44,7 @@ pub(crate) struct Extent {
 }
 
 impl Extent {
+    /// Returns the stored form of this extent. Its first index is in the record's key.
     pub(crate) fn record(&self) -> ExtentRecord {
         ExtentRecord {
             end: self.end,
@@ -86,7 +87,8 @@ impl Extent {
         self.end == next.first && self.segment == next.segment
     }
 
-    /// Returns whether a mean entry size of `entry_bytes` gives about the real size of this extent.
+    /// Returns whether a mean entry size of `entry_bytes` gives the real size of this extent, with
+    /// an error of at most an eighth plus 1 KiB.
     #[inline]
     fn is_estimated_well_by(&self, entry_bytes: u64) -> bool {
         let error = self.bytes.abs_diff(self.len().saturating_mul(entry_bytes));
@@ -101,6 +103,7 @@ impl Extent {
     /// mean. An estimate is wrong by at most twice the largest drift.
     #[inline]
     pub(crate) fn can_take(&self, len: u64, bytes: u64, drift: &mut i64) -> bool {
+        // This is the size of `len` mean entries. The limit keeps the signed sum from overflowing.
         let expected = (self.bytes.saturating_mul(len) / self.len()).min(u32::MAX.into());
         *drift += bytes as i64 - expected as i64;
 
@@ -194,6 +197,7 @@ pub(crate) struct SegmentMap {
 struct LiveBytes(BTreeMap<u64, u64>);
 
 impl LiveBytes {
+    /// Counts `bytes` more as live in a segment.
     #[inline]
     fn add(&mut self, group: u64, segment: u64, bytes: u64) {
         if group == 0 {
@@ -211,6 +215,7 @@ impl LiveBytes {
         self.add(group, extent.segment, extent.bytes + EXTENT_OVERHEAD_BYTES);
     }
 
+    /// Subtracts the bytes of an extent, and forgets its segment if no live bytes remain.
     fn remove_extent(&mut self, group: u64, extent: &Extent) {
         if group != 0
             && let Some(bytes) = self.0.get_mut(&extent.segment)
@@ -353,6 +358,7 @@ impl SegmentMap {
         self.logs.keys().copied()
     }
 
+    /// Returns the extents of a group in ascending order.
     pub(crate) fn extents(&self, group: u64) -> &[Extent] {
         self.logs.get(&group).map_or(&[], |log| &log.extents)
     }

@@ -5,10 +5,11 @@
 //! delete (`SstFileManagerImpl::EnoughRoomForCompaction`). The family then gathers SST files until
 //! it cannot be flushed, and keeps all WALs.
 //!
-//! The [rule](super::rule) therefore refuses entries unless a copy of these families fits, which
-//! stops the growth of a replicated state. On a disk that is almost full, the [plan](super::plan)
-//! may also choose to rewrite such a family, which needs space only for the live data. If other
-//! writes take the space of the copy all the same, RocksDB's compactions are paused.
+//! The [admission rule](super::rule) therefore refuses entries unless a copy of these families
+//! fits, which stops the growth of a replicated state. On a disk that is almost full, the
+//! [plan](super::plan) may also choose to rewrite such a family, which needs space only for the
+//! live data. If other writes take the space of the copy all the same, RocksDB's compactions are
+//! paused.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -38,6 +39,7 @@ impl Space {
         let sizes = families
             .of_application()
             .filter_map(|family| families.property(family, LIVE_SST_FILES_SIZE));
+        // A larger compaction runs in parts, and deletes its inputs after each part.
         let copy = sizes.sum::<u64>().min(COMPACTION_BYTES_MAX);
 
         self.budget
@@ -99,7 +101,7 @@ impl Db {
         self.space.measure_application_copy(&mut running);
     }
 
-    /// Rewrites a family of the application.
+    /// Compacts all SST files of a family of the application, and waits for the end.
     pub(crate) fn compact_application(&self, family: &str) -> Result<()> {
         if !self.families.of_application().any(|name| name == family) {
             let reason = format!(
@@ -121,8 +123,8 @@ impl Db {
             result => return result,
         }
 
-        // The space may be promised to a compaction of RocksDB, so wait for its end and try again.
-        // A timeout needs no handling: the second attempt then reports the lack of space.
+        // The space may be set aside for a compaction of RocksDB, so wait for its end and try
+        // again. A timeout needs no handling: the second attempt then reports the lack of space.
         let mut wait = WaitForCompactOptions::default();
         wait.set_timeout(COMPACTION_WAIT_MAX.as_micros() as u64);
         let _ = self.families.rocks.wait_for_compact(&wait);

@@ -1,4 +1,5 @@
-//! The rule applied to the disks of one store, and the wait for space that is about to return.
+//! Applies the [admission rule](super::rule) to the disks of one store, and waits for space that
+//! the reclaimer is about to free. The [parent module](super) defines the terms.
 
 use std::io;
 use std::path::Path;
@@ -81,7 +82,7 @@ impl Budget {
         sizes
     }
 
-    /// Repeats an attempt that lacks space until the reclaimer has freed all it can. A write that
+    /// Retries an attempt that lacks space until the reclaimer has freed all it can. A write that
     /// follows a compaction of the log therefore succeeds, and a refusal is rarely transient.
     pub(super) fn retry<T>(&self, purpose: Purpose, attempt: impl Fn() -> Result<T>) -> Result<T> {
         // Wait for two rounds of the reclaimer, because the first may have begun before this call.

@@ -94,6 +94,7 @@ impl Compactions {
             timeout.saturating_sub(pause),
         );
 
+        // Clear all events except the close, which later calls have to see too.
         let closed = events.closed;
         std::mem::replace(
             &mut events,
@@ -108,7 +109,7 @@ impl Compactions {
         self.events.lock().closed
     }
 
-    /// Sleeps briefly, for loops that poll background work.
+    /// Sleeps for a moment, between two checks of a loop that polls background work.
     pub(crate) fn pause(&self) {
         // Wait on a private condition variable. This may be a thread of the application, and
         // parking it could consume an `unpark` that the application relies on.
@@ -128,9 +129,9 @@ impl Compactions {
     /// Runs a flush that the store itself starts.
     ///
     /// Writers recognise a compaction's flush by a memtable with fewer records than the count in
-    /// `awaited_flush`. The store's own flush empties the memtable too, and would end their syncs
-    /// too early. This function therefore discards the count, so
-    /// that writers keep syncing until the compaction ends.
+    /// `awaited_flush`. A flush that the store starts empties the memtable too, and would end their
+    /// syncs too early. This function therefore discards the count, so that writers keep syncing
+    /// until the compaction ends.
     pub(crate) fn with_other_flush<T>(&self, flush: impl FnOnce() -> T) -> T {
         let mut awaited = self.awaited_flush.lock();
         if let Some(awaited) = &mut *awaited {

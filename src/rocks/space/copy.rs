@@ -1,4 +1,7 @@
 //! The disk space of a running compaction of the application's families.
+//!
+//! A compaction *copies* its live data before it deletes its inputs. The store reserves the space
+//! of that output, so that no other write takes it meanwhile.
 
 use super::disk::Promise;
 use super::rule::COMPACTION_BYTES_MAX;
@@ -9,7 +12,7 @@ use crate::rocks::families::Families;
 ///
 /// Invariant: each byte of the output counts once, first as promised and then as used disk space.
 pub(super) struct ApplicationCopy {
-    /// The most output of RocksDB's own compactions, which is that of all families.
+    /// The most that RocksDB's automatic compactions can write: the size of all these families.
     pub automatic_bytes: u64,
     /// The output of the running rewrite. RocksDB does not compact the same files meanwhile.
     pub rewrite_bytes: u64,
@@ -25,7 +28,8 @@ impl ApplicationCopy {
         }
     }
 
-    /// Returns the size of the output, whether it is written or not.
+    /// Returns the size of the output, whether it is written or not. The two kinds of compactions
+    /// never copy the same files at once, so only the larger one counts.
     pub(super) fn bytes(&self) -> u64 {
         self.automatic_bytes.max(self.rewrite_bytes)
     }
@@ -40,6 +44,7 @@ impl ApplicationCopy {
         }
     }
 
+    /// Returns the part of the output that is not on the disk yet.
     fn unwritten_bytes(&self, families: &Families) -> u64 {
         self.bytes().saturating_sub(unfinished_sst_bytes(families))
     }
@@ -47,8 +52,9 @@ impl ApplicationCopy {
 
 /// Returns the size of the SST files that are not yet a part of the database.
 ///
-/// These include the output of a flush, and inputs that RocksDB is just deleting. Neither is an
-/// error: the flush has a promise of its own, and the space of the inputs returns.
+/// These include the output of a flush, and inputs that RocksDB is just deleting. Taking them for
+/// written output is harmless: the flush has a separate promise, and the space of the inputs is
+/// about to become free.
 fn unfinished_sst_bytes(families: &Families) -> u64 {
     // Read the sizes in the order of a file's life, so that none is missed while it advances.
     let all_bytes = files_len(families.path(), "sst").unwrap_or(0);

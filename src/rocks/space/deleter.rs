@@ -147,6 +147,7 @@ impl DeletionQueue {
     /// Shortens the first file, and queues it again unless it is finished. Returns the pause before
     /// the next step, or `None` if the queue is empty and the thread has to end.
     fn step(&mut self) -> Option<Duration> {
+        // Clear the flag under the queue's lock, so that the next `add` starts a new thread.
         self.has_thread = !self.files.is_empty();
         let file = self.files.pop_front()?;
 

@@ -1,4 +1,7 @@
 //! The space that is promised on a file system, and the probe for quotas.
+//!
+//! A [`Promise`] is a number in memory that sets free space aside for bytes that are not written
+//! yet. The [admission rule](super::rule) decides whether a new one is granted.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -53,6 +56,8 @@ impl Drop for Promise {
 }
 
 impl Disk {
+    /// Returns the file system of `dir`. All directories whose device cannot be found count as one
+    /// file system.
     pub(super) fn of(dir: &Path) -> Disk {
         let device = dir.metadata().map_or(0, |dir| dir.dev());
         Disk {
@@ -66,6 +71,7 @@ impl Disk {
         Arc::ptr_eq(&self.promised, &other.promised)
     }
 
+    /// Returns a promise of 0 bytes, which its holder can [resize](Promise::resize) later.
     pub(super) fn empty_promise(&self) -> Promise {
         let promised = Arc::clone(&self.promised);
         Promise { promised, bytes: 0 }

@@ -3,7 +3,8 @@
 //! Dropping a file without live entries costs almost nothing. Any other file needs a copy of its
 //! live data first, so the plan weighs the copied bytes against the freed bytes.
 
-/// Returns the fewest dead bytes that are worth a copy.
+/// Returns the fewest dead bytes that are worth a copy: a quarter of a segment, but between 64 KiB
+/// and 4 MiB.
 fn dead_bytes_min(segment_bytes: u64) -> u64 {
     (segment_bytes / 4).clamp(64 << 10, 4 << 20)
 }
@@ -109,6 +110,8 @@ pub(crate) fn next_step(candidates: &[Candidate], load: Load, segment_bytes: u64
     }
 
     let dead_bytes_min = dead_bytes_min(segment_bytes);
+    // A busy store tolerates the most dead bytes, because its next deletions will probably free
+    // whole files without a copy. A store that refuses writes tolerates the fewest.
     let allowance = match load {
         Load::Quiet | Load::Urgent => dead_bytes_min.max(sum.live / 16),
         Load::Refused => dead_bytes_min / 4,

@@ -10,12 +10,16 @@
 //! If a write lacks space, the round also flushes the memtables, and waits until the file system
 //! reports the freed space. Waiting writes count these rounds to know when to give up.
 //!
+//! The [parent module](super) defines dead bytes, reservations and the reserve file. [`Method`]
+//! lists the steps: drops, moves and rewrites. RocksDB's compactions are *deferred* after an open
+//! with little free space, and *suspended* in a corrupt family ([`health`](crate::rocks::health)).
+//!
 //! # Failures
-//! A step that fails or frees nothing is repeated after growing pauses ([`Backoff`]), while other
+//! A step that fails or frees nothing is retried after a [`Backoff`], while other
 //! targets proceed. The thread ends when the store is poisoned.
 //!
 //! # Close
-//! A close cancels a running rewrite and joins the thread. Only a store that is recovering from a
+//! A close cancels a running rewrite and joins the thread. Only a store that still suffers from a
 //! full disk first reclaims what it can ([`must_finish`]).
 
 use std::collections::HashMap;
@@ -73,6 +77,8 @@ pub(crate) struct Reclaimer {
 }
 
 impl Reclaimer {
+    /// Starts the thread, and lets the deleter free the space of the WALs that the open has
+    /// deleted.
     pub(crate) fn start(db: Arc<Db>) -> Result<Self> {
         db.space.budget.deleter.add(db.old_wals.lock().drain(..));
 
@@ -136,8 +142,8 @@ impl Drop for Reclaimer {
     }
 }
 
-/// Returns whether the store is recovering from a full disk, so that a close has to wait until the
-/// dead bytes are reclaimed.
+/// Returns whether a close has to wait until the dead bytes are reclaimed. That is so after a full
+/// disk, as long as the reserve is not restored or RocksDB's compactions are deferred.
 fn must_finish(db: &Db) -> bool {
     db.space.lacks_reserve() || db.health.defers_compactions()
 }
@@ -184,6 +190,8 @@ impl Backoff {
         }
     }
 
+    /// Records a failed attempt. The first pause is one [`TICK`], and each further one is twice as
+    /// long.
     fn lengthen(&mut self) {
         let pause = match self.last_failure {
             Some(failure) => (2 * failure.pause).min(RETRY_PAUSE_MAX),
@@ -251,6 +259,7 @@ impl ReclaimTarget {
         }
     }
 
+    /// Returns the key under which the failures of this target are remembered.
     fn key(&self) -> TargetKey {
         let Candidate { usage, method } = self.candidate;
         let name = match &self.sst {
@@ -304,6 +313,7 @@ struct ReclaimWorker {
 }
 
 impl ReclaimWorker {
+    /// Runs rounds until the store is closed or poisoned.
     fn run(mut self) {
         let db = Arc::clone(&self.db);
         let compactions = &db.space.compactions;
@@ -317,6 +327,7 @@ impl ReclaimWorker {
                 self.record_usage = None;
             }
             if events.deleted_entries {
+                // The deletion may free the space that the last probe has lacked.
                 self.probes.shorten();
             }
 
@@ -381,7 +392,7 @@ impl ReclaimWorker {
     /// Does the work that a close has to wait for.
     fn finish(mut self, has_new_ssts: bool) {
         if must_finish(&self.db) {
-            // This is the last chance, so ignore the pauses after failures and measurements.
+            // This is the last chance, so ignore all back-offs and the pause between measurements.
             self.failed_targets = HashMap::new();
             self.next_measurement = Instant::now();
 
@@ -415,6 +426,7 @@ impl ReclaimWorker {
             }
         }
 
+        // A borrowed database never refuses entries, so it has no use for the costliest steps.
         if lacks_space && !self.db.families.is_borrowed() {
             Load::Refused
         } else if is_scarce {
@@ -438,6 +450,8 @@ impl ReclaimWorker {
             return Ok(());
         };
 
+        // The memtables count as almost empty below an eighth of a segment, and the WAL files as
+        // small below a whole segment.
         let segment_bytes = db.space.budget.segment_bytes.load(Ordering::Relaxed);
         let unsealed_limit = segment_bytes.min(db.families.memtable_bytes_max()) / 8;
         let wal_files_limit = 8 * unsealed_limit;
@@ -484,6 +498,7 @@ impl ReclaimWorker {
         }
 
         self.db.space.release_deleted_files();
+        // Some file systems release the space of deleted files only at a sync of the directory.
         if let Err(e) = sync_dir(self.db.families.path()) {
             log::warn!("{e}");
         }
@@ -514,6 +529,9 @@ impl ReclaimWorker {
         Ok(targets)
     }
 
+    /// Lists the targets, and reclaims them one by one for as long as the plan chooses one. Returns
+    /// whether a step had an effect. A failed step only starts the back-off of its target, so an
+    /// error means that the targets could not be listed.
     fn try_reclaim(&mut self, load: Load) -> Result<bool> {
         let db = Arc::clone(&self.db);
         let mut targets = self.list_targets(load)?;
@@ -581,7 +599,7 @@ impl ReclaimWorker {
         }
     }
 
-    /// Returns false during the pause after a failed attempt on this target.
+    /// Returns false during the back-off after a failed attempt on this target.
     fn is_ready(&self, target: &ReclaimTarget) -> bool {
         self.failed_targets
             .get(&target.key())
@@ -617,6 +635,7 @@ impl ReclaimWorker {
             (_, Some(sst)) => db.move_entries(sst),
             (Method::RewriteGroupZero, None) => {
                 rewrite(GROUP_ZERO_COLUMN_FAMILY)?;
+                // Measure again. The target of group 0 is always the last one.
                 let group_zero = self.entry_targets()?.pop();
                 Ok(group_zero.is_some_and(|target| target.candidate.usage.dead < usage.dead / 2))
             }
@@ -649,6 +668,8 @@ impl ReclaimWorker {
                 Span::Segments(_) if has_left_level_zero => {
                     targets.push(ReclaimTarget::new(Method::Move, usage, Some(sst)))
                 }
+                // A file without live entries in level 0 needs no rewrite if RocksDB is going to
+                // take it out of that level, because it can be dropped then.
                 Span::GroupZero(_) if usage.live > 0 || self.db.health.defers_compactions() => {
                     group_zero.dead += usage.dead
                 }
@@ -762,9 +783,13 @@ impl ReclaimWorker {
         targets
     }
 
-    /// Measures a family of the application, whose SST files have `sst_bytes`.
+    /// Measures a family of the application, whose compressed SST files have `sst_bytes`.
+    ///
+    /// A scan sees the *raw* rows, without their compression. It therefore finds the live share of
+    /// the raw bytes, and the same share of `sst_bytes` counts as live.
     fn scan_rows(&self, family: &str, sst_bytes: u64) -> Result<RowUsage> {
         let families = &self.db.families;
+        // Use the size of the files if the raw size is unknown, or compression has saved nothing.
         let raw_bytes = families.raw_sst_bytes(family).unwrap_or(0).max(sst_bytes);
         let raw_live_bytes = self.scan_usage(family, raw_bytes)?.live;
 
@@ -780,6 +805,7 @@ impl ReclaimWorker {
     fn scan_usage(&self, family: &str, sst_bytes: u64) -> Result<Usage> {
         let mut live_bytes = sst_bytes;
         self.cancellable(|| {
+            // The scan returns an upper bound, which also includes the rows in memtables.
             live_bytes = live_bytes.min(self.db.scan_live_bytes_of_family(family)?);
             Ok(())
         })?;
@@ -821,8 +847,11 @@ impl ReclaimWorker {
         }
     }
 
-    /// Rewrites a family whose tombstones slow its scans down. That delays all reclaiming, so it
-    /// starts only with the full margin of space, and is followed by a pause of its own length.
+    /// Rewrites a family whose tombstones slow its scans down.
+    ///
+    /// The thread frees no other space meanwhile. The rewrite therefore starts only while
+    /// proposals, which need the most free space, are accepted. The next one waits for at least as
+    /// long as this one took.
     fn purge_tombstones(&mut self) {
         let db = &self.db;
         let costs = &db.space.tombstone_costs;
@@ -851,11 +880,14 @@ impl ReclaimWorker {
             return Ok(());
         }
 
+        // Without compactions, each flush adds a file to level 0. The growth of that level thus
+        // counts the flushes.
         let new_ssts = db.families.sst_stats().new_ssts;
         self.new_ssts_min = self.new_ssts_min.min(new_ssts);
         let is_overdue = new_ssts >= self.new_ssts_min + DEFERRED_FLUSHES_MAX;
         if !is_overdue {
-            // The promise only serves as a check: its error leaves the compactions deferred.
+            // The promise only serves as a check: its error leaves the compactions deferred. It
+            // asks for twice the output, so that the compactions do not take the last free space.
             let output = db.families.merged_sst_bytes().min(COMPACTION_BYTES_MAX);
             drop(
                 db.space

@@ -1,10 +1,10 @@
-//! The reserve: a file without content whose space lets a store open, vote and compact after
+//! The reserve file has no content. Its space lets a store open, vote and compact after
 //! another program has filled its disk, or after it has reached a quota.
 //!
 //! Invariants:
 //! 1. Only an open or the drop of an SST file deletes the file to use its space.
-//! 2. The file is created only if the rule accepts twice its size, so that it does not take back
-//!    the space that it has just released.
+//! 2. The file is created only if the [admission rule](super::rule) accepts twice its size, so that
+//!    it does not take back the space that it has just released.
 //! 3. The file needs no sync: if a crash loses it, the next open creates it again. Its deletion is
 //!    followed by a sync of the directory, which releases the space.
 
@@ -75,7 +75,7 @@ impl Reserve {
         self.release_for(u64::MAX)
     }
 
-    /// Deletes the file unless more than `bytes` are free.
+    /// Deletes the file to make space for a write of `bytes`, unless more than that is free anyway.
     pub(super) fn release_for(&self, bytes: u64) -> Result<()> {
         let path = self.path();
         if path.exists() && free_bytes(&self.disk.dir) <= bytes {
@@ -97,7 +97,7 @@ impl Reserve {
         };
         let missing_reserve = self.bytes.saturating_sub(self.present_bytes());
 
-        // As in `is_scarce`, one more segment must fit twice: in the WAL and in an SST file.
+        // As in `is_scarce`, one more segment takes its size both in the WAL and in an SST file.
         let promised_bytes = change.taken + 2 * sizes.segment;
 
         free_bytes(&self.disk.dir).saturating_add(change.freed)
@@ -129,21 +129,26 @@ impl Reserve {
         file.blocks().saturating_mul(STAT_BLOCK_LEN).min(file.len())
     }
 
-    /// Returns whether the file is absent or has another size.
+    /// Returns whether the file's length differs from the configured size. An absent file has
+    /// length 0.
     pub(super) fn is_missing(&self) -> bool {
         fs::metadata(self.path()).map_or(0, |file| file.len()) != self.bytes
     }
 
-    /// Returns whether the file is missing, and either has to shrink or fits twice (invariant 2).
+    /// Returns whether the file has the wrong size, and can be given the configured size now.
     pub(super) fn should_restore(&self, budget: &Budget) -> bool {
         let present_bytes = self.present_bytes();
         if !self.is_missing() {
             return false;
         }
+        // The configured size was lowered. Shrinking the file needs no free space.
         if present_bytes > self.bytes {
             return true;
         }
 
+        // Ask for the missing part of the file, and for its whole size once more. Without that
+        // surplus, the file would take back the space that its deletion has just given to the store
+        // (invariant 2).
         let wanted_bytes = self.bytes.saturating_mul(2).saturating_sub(present_bytes);
         budget
             .check(&self.disk, Purpose::Optional, wanted_bytes)
@@ -165,6 +170,7 @@ impl Reserve {
         !self.is_missing()
     }
 
+    /// Creates the file if necessary, and shrinks or grows it to the configured size.
     fn resize_file(&self, path: &Path, budget: &Budget) -> io::Result<()> {
         let file = File::options()
             .write(true)
@@ -182,15 +188,16 @@ impl Reserve {
         })
     }
 
-    /// Allocates the whole file step by step, as long as the size of another reserve stays free.
+    /// Allocates the whole file step by step. Fails if a step would leave less free space than the
+    /// configured size of the file (invariant 2).
     fn grow(&self, file: &File, budget: &Budget) -> io::Result<()> {
         let steps = (0..self.bytes).step_by(STEP_BYTES as usize);
         let steps = steps.map(|from| (from, STEP_BYTES.min(self.bytes - from)));
-        let promise =
+        let reserve_step =
             |len| budget.promise_part(&self.disk, Purpose::Optional, len + self.bytes, len);
 
         for (from, len) in steps.clone() {
-            let _promise = promise(len).map_err(io::Error::other)?;
+            let _promise = reserve_step(len).map_err(io::Error::other)?;
             allocate(file, from, len)?;
         }
 
@@ -198,7 +205,10 @@ impl Reserve {
         // because btrfs charges a whole allocation while a file keeps any part of it.
         let probe = probe_file(&self.disk.dir)?;
         for (from, len) in steps {
-            let Ok(_promise) = promise(len) else { break };
+            // The file is complete. End the probe early rather than take space that writes need.
+            let Ok(_promise) = reserve_step(len) else {
+                break;
+            };
             allocate(&probe, from, len)?;
         }
         Ok(())

@@ -1,7 +1,8 @@
 //! Rewrites: manual compactions of RocksDB that run while the store accepts writes.
 //!
 //! A rewrite either compacts a whole family to free its dead bytes, or merges a run of small SST
-//! files. Four precautions keep it from harming the store:
+//! files. It skips a family whose compactions are *suspended*, which means that the family is known
+//! to be corrupt. Four precautions keep a rewrite from harming the store:
 //! 1. RocksDB begins a compaction with a flush, which starts a new WAL without a sync of the old
 //!    WAL. Until that flush, each write therefore syncs the earlier writes.
 //! 2. RocksDB refuses all writes after a compaction has met corruption, so the range is read first.
@@ -49,6 +50,7 @@ impl Rewrite {
     }
 }
 
+/// Returns the total size of these SST files in bytes.
 pub(crate) fn size_of_ssts<'a>(ssts: impl IntoIterator<Item = &'a LiveFile>) -> u64 {
     ssts.into_iter().map(|sst| sst.size as u64).sum()
 }

@@ -1,7 +1,7 @@
 //! The rule that accepts or refuses each use of disk space. This module does no I/O.
 //!
 //! A bulk write is accepted only if the free space covers everything that is promised, the write
-//! itself, and a margin. The margin is the space that the store needs to recover from a full disk:
+//! itself, and a margin. The margin is the space that the store needs to free space on a full disk:
 //! first for a snapshot, so that the log can be compacted, and then to move the remaining entries
 //! out of an SST file.
 //!
@@ -54,10 +54,15 @@ pub(super) struct Sizes {
     pub application_copy: u64,
 }
 
+/// Returns the segment size on which the margins of an empty store are based.
+pub(super) fn segment_bytes_min(memtable_bytes: u64) -> u64 {
+    memtable_bytes.clamp(1 << 20, 4 << 20)
+}
+
 /// Returns the size of the largest segment that the store has or can flush now. An almost empty
 /// store therefore needs little free space, whatever its `memtable_bytes`.
 pub(super) fn segment_bytes(memtable_bytes: u64, unflushed: u64, largest_sst_file: u64) -> u64 {
-    let lower_limit = memtable_bytes.clamp(1 << 20, 4 << 20);
+    let lower_limit = segment_bytes_min(memtable_bytes);
 
     // Unflushed data that exceeds a memtable may become two segments, or a single large one. Count
     // two thirds of it. The real segment is then at most half as large again, so the margin of

@@ -186,6 +186,7 @@ impl Db {
             remaining_bytes >= self.families.memtable_bytes_max() / OWN_SEGMENT_DIVISOR;
         // Entries may only move out of a sealed segment (invariant 2). The file can belong to the
         // newest segment if RocksDB has flushed by itself.
+        // Each switch of the WAL since the open has raised the number of the newest segment.
         let is_sealed = || *span.end() < segments.first + self.wal.switches();
         if gets_own_segment || !is_sealed() {
             self.wal.seal()?;
@@ -254,12 +255,14 @@ impl Db {
         Ok(step)
     }
 
-    /// Writes the entries of a step that no write has replaced or deleted since their read.
+    /// Writes the entries that [`read_moved`](Self::read_moved) has read to the newest segment.
+    /// Leaves out those that another write has replaced or deleted in the meantime.
     pub(crate) fn write_moved(&self, step: &[ExtentCopy]) -> Result<()> {
         let Some(segments) = &self.records.segments else {
             return Ok(());
         };
 
+        // The map changes before RocksDB has the entries, so keep readers out until both agree.
         let _moving = segments.moving.write();
         let mut writer = self.wal.lock();
         let mut changes = BatchEncoder::default();

@@ -1,6 +1,6 @@
 //! Decides when scans have passed enough tombstones to pay for a compaction.
 //!
-//! RocksDB compacts by size, so a small family can keep its tombstones for ever. Scans therefore
+//! RocksDB compacts by size, so a small family can keep its tombstones forever. Scans therefore
 //! add up the tombstones that they pass. Once that work is about as much as a rewrite of the
 //! family, the reclaimer runs one. Rewrites thus cost no more than the scans did, even if a pinned
 //! reader keeps them from removing anything.
@@ -29,6 +29,8 @@ const FLUSHES_PER_COMPACTION: u64 = 4;
 pub(crate) struct TombstoneCosts(Mutex<BTreeMap<String, u64>>);
 
 impl TombstoneCosts {
+    /// Records a scan that has passed `tombstones` to return `rows`. Only the tombstones beyond one
+    /// per row and [`FREE_TOMBSTONES`] count towards a rewrite.
     pub(crate) fn add_scan(&self, family: &str, tombstones: u64, rows: u64) {
         let cost = tombstones.saturating_sub(FREE_TOMBSTONES + rows);
         if cost > 0 {
@@ -36,14 +38,17 @@ impl TombstoneCosts {
         }
     }
 
-    /// Returns a family whose rewrite scans have paid for, except in a borrowed database.
+    /// Returns a family in which tombstones have cost the scans at least as much as a rewrite would
+    /// cost. Among several, chooses that with the highest cost. Returns `None` in a borrowed
+    /// database.
     pub(super) fn due_family<'a>(&self, families: &'a Families) -> Option<&'a str> {
         let costs = self.0.lock().clone();
         if costs.is_empty() || families.is_borrowed() {
             return None;
         }
 
-        // A rewrite flushes all families, which brings their compactions closer.
+        // A rewrite flushes all families, and RocksDB compacts them after a few flushes. Charge the
+        // rewrite with its share of those compactions.
         let indirect_bytes = families.application_sst_bytes() / FLUSHES_PER_COMPACTION;
 
         let due = families.of_application().filter_map(|family| {
@@ -56,6 +61,7 @@ impl TombstoneCosts {
         Some(family)
     }
 
+    /// Forgets the cost of a family's tombstones after its rewrite.
     pub(super) fn reset(&self, family: &str) {
         self.0.lock().remove(family);
     }
@@ -70,6 +76,7 @@ pub(crate) struct IteratorCounters {
 }
 
 impl IteratorCounters {
+    /// Reads the counters for a scan in this direction. They are 0 while the thread is exiting.
     pub(crate) fn read(direction: Direction) -> Self {
         thread_local! {
             static CONTEXT: PerfContext = PerfContext::default();

@@ -206,7 +206,9 @@ impl DatabaseView {
         format_result.and(load_result)
     }
 
-    /// Finds the part of the WALs that continues the SST files of `manifest`.
+    /// Finds the part of the WALs that continues the SST files of `manifest`. Sets `cuts` to the
+    /// truncations that remove the rest, and `is_inconsistent` if only some families have flushed a
+    /// later write.
     fn plan_wal_cuts(&mut self, copy_dir: &Path, manifest: &Manifest) -> Result<()> {
         let state = &manifest.state;
         let has_all_wals = state.required_wals().all(|(number, synced_len)| {
@@ -230,6 +232,7 @@ impl DatabaseView {
         Ok(())
     }
 
+    /// Loads the records of the opened copy, and makes it the view's database.
     fn load(&mut self, rocks: DB) -> Result<()> {
         self.db = Some(Db::read_only(rocks)?);
         Ok(())

@@ -48,6 +48,7 @@ impl StaleWals {
         self.newest.get_or_init(|| (dir.to_owned(), newest));
     }
 
+    /// Deletes the old WALs and truncates the newest one, if the guard is armed.
     fn empty(&self) -> Result<()> {
         let Some((dir, newest)) = self.newest.get() else {
             return Ok(());

@@ -5,8 +5,8 @@
 //! because the first write to each allocated block still changes metadata. A recycled WAL has been
 //! written before, but RocksDB can recycle one only after two flushes since the open.
 //!
-//! Until then, the store appends a *step* of zeros whenever a small sync finds the records at the end
-//! of the file. That sync makes the zeros durable too, and the following syncs overwrite them.
+//! Until then, the store appends a *step* of zeros whenever a small sync finds the records at the
+//! end of the file. That sync makes the zeros durable too, and the following syncs overwrite them.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -32,8 +32,8 @@ const STEP_BYTES_MIN: u64 = 256 << 10;
 /// The size of the later steps, each of which delays one sync by 8 ms at 125 MiB/s.
 const STEP_BYTES_MAX: u64 = 1 << 20;
 
-/// A sync of this many bytes adds no zeros. Writing its blocks twice would take about as long as the
-/// requests that the zeros save.
+/// A sync of this many bytes adds no zeros. Writing its blocks twice would take about as long as
+/// the requests that the zeros save.
 const LARGE_SYNC_BYTES: u64 = 128 << 10;
 
 /// A WAL is lengthened only while the disk has free space for this many steps.
@@ -43,11 +43,11 @@ const FREE_STEPS_MIN: u64 = 64;
 ///
 /// Invariants:
 /// 1. Zeros never replace a record, because they are written with `O_APPEND`. The kernel finds the
-///    end of the file and writes there in one step, even if RocksDB writes, shortens or recycles the
-///    file at that moment. RocksDB writes at its own position, and so overwrites the zeros.
+///    end of the file and writes there in one step, even if RocksDB writes, shortens or recycles
+///    the file at that moment. RocksDB writes at its own position, and so overwrites the zeros.
 /// 2. A wrong estimate and a failed or partial step therefore cost only time.
-/// 3. A step creates no file, and leaves an empty file empty. An open takes a WAL that has bytes but
-///    no record for a torn one.
+/// 3. A step creates no file, and leaves an empty file empty. An open takes a WAL that has bytes
+///    but no record for a torn one.
 /// 4. WALs are lengthened only if recycling is on. Only then does recovery expect other bytes after
 ///    the last record.
 #[derive(Default)]
@@ -65,6 +65,8 @@ pub(in crate::rocks) struct WalLength {
 }
 
 impl WalLength {
+    /// Creates the state for the WALs in `dir`. A step adds at most a sixteenth of a memtable, and
+    /// nothing where zeros would make no sync faster.
     pub(in crate::rocks) fn new(options: &StoreOptions, dir: &Path) -> Self {
         let is_useful = options.recycle_wal && overwrites_in_place(dir);
         let step_max = if is_useful {
@@ -123,6 +125,7 @@ impl WalLength {
     /// Appends one step of zeros to the newest WAL, unless the file is long enough already.
     #[cold]
     fn lengthen(&mut self, dir: &Path) -> io::Result<()> {
+        // The steps grow with the WAL, so that a store with few writes gets few zeros.
         let step = (4 * self.written_bytes)
             .max(STEP_BYTES_MIN)
             .min(self.step_max);
@@ -133,14 +136,15 @@ impl WalLength {
         let (_, newest) = wals.pop().ok_or(io::ErrorKind::NotFound)?;
         let mut file = File::options().append(true).open(newest)?;
 
-        // A recycled file is longer than its records. If the file is shorter than the count, RocksDB
-        // has begun this WAL by itself.
+        // A recycled file is longer than its records. If the file is shorter than the count,
+        // RocksDB has begun this WAL by itself.
         self.file_len = file.metadata()?.len();
         self.written_bytes = self.written_bytes.min(self.file_len);
         if self.file_len == 0 || !self.is_step_due() {
             return Ok(());
         }
 
+        // Count the step even if it is skipped or fails, so that the next syncs do not retry it.
         self.file_len += step;
         if free_bytes(dir) < FREE_STEPS_MIN * self.step_max {
             return Ok(());

@@ -1,4 +1,5 @@
-//! The count of written bytes that decides on a new WAL.
+//! The count of written bytes that decides on a *switch*: the start of a new WAL, together with the
+//! flush of the memtables.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -51,13 +52,14 @@ impl WalSwitch {
         self.bytes_max.min(share.memtable_bytes() / 8 * 7)
     }
 
+    /// Returns whether the store shares a [`MemoryBudget`], which can lower its limit.
     pub(in crate::rocks) fn has_budget(&self) -> bool {
         self.memory.is_some()
     }
 
     /// Returns whether a write of `next_bytes` should go to a new WAL.
     ///
-    /// The switch comes before the write that would reach the limit, because the disk reserve is
+    /// The switch comes before the write that would reach the limit, because the reserve is
     /// sized for two WALs. An almost empty WAL takes the write anyway, as a new one would not help.
     pub(in crate::rocks) fn is_due(&self, next_bytes: u64) -> bool {
         let bytes = self.bytes.load(Ordering::Relaxed);
