@@ -24,7 +24,7 @@ pub(crate) fn copy_store(from: &Path, to: &Path) -> Result<()> {
     check_not_inside(from, to)?;
 
     copy_dir(from, to)?;
-    if wal_dir::outside(from)?.is_some() {
+    if wal_dir::recorded_path(from)?.is_some() {
         copy_dir(&wal_dir::find(from)?, &to.join(DATABASE_DIR))?;
     }
     Ok(())
@@ -70,7 +70,7 @@ fn copy_dir(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// Returns whether a copy leaves out the file `name`: a lock file, an info log of RocksDB, a
-/// reserve, `lost+found`, or the file that names the directory of the WALs.
+/// reserve file, `lost+found`, or the file that names the directory of the WALs.
 fn is_omitted(name: &str) -> bool {
     let omitted_names = [
         LOCK_FILE,

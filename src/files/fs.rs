@@ -49,7 +49,7 @@ pub(crate) fn canonical(path: &Path) -> Result<PathBuf> {
     fs::canonicalize(path).map_err(|e| Error::io("find", path, e))
 }
 
-/// Returns the default snapshot directory of a column family in the caller's database.
+/// Returns the default snapshot directory of a column family in a borrowed database.
 ///
 /// The directory is next to the database. The family's name is percent-encoded, because it may
 /// contain characters such as `/`.

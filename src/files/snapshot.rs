@@ -178,8 +178,8 @@ impl SnapshotSpace for Unlimited {
 /// The sizes of the snapshot files in bytes, by group and name.
 ///
 /// A file that is being written is listed twice: under its temporary name with its size so far, and
-/// under its final name with size 0. [`SnapshotDir::remove_of_group`] thus finds the file both
-/// before and after its rename.
+/// under its final name with size 0. [`SnapshotDir::remove_group_files_except`] thus finds the file
+/// both before and after its rename.
 #[derive(Debug, Default)]
 pub(crate) struct SnapshotFiles {
     sizes: Mutex<BTreeMap<(u64, String), u64>>,
@@ -391,7 +391,7 @@ impl SnapshotDir {
     /// Returns the path of the file that marks a group as corrupt. While the file exists, an open
     /// verifies the whole group.
     ///
-    /// The file is among the snapshots because a store in a caller's database has no other
+    /// The file is among the snapshots because a store in a borrowed database has no other
     /// directory. It is empty, so that creating it needs no free block.
     fn corruption_mark(&self, group: u64) -> PathBuf {
         self.path.join(format!("{group:016x}.corrupt"))
@@ -481,7 +481,11 @@ impl SnapshotDir {
     }
 
     /// Deletes all files of a group except `kept_file`, including staged and unfinished ones.
-    pub(crate) fn remove_of_group(&self, group: u64, kept_file: Option<&record::SnapshotFile>) {
+    pub(crate) fn remove_group_files_except(
+        &self,
+        group: u64,
+        kept_file: Option<&record::SnapshotFile>,
+    ) {
         let names = self.files.sizes.lock();
         let orphans: Vec<String> = names
             .range((group, String::new())..)
@@ -562,7 +566,7 @@ mod tests {
     /// Of four files, the orphan and the unfinished snapshot are deleted. The file that the caller
     /// names and a file that is not a snapshot remain.
     #[test]
-    fn remove_of_group_keeps_named_and_unrelated_files() {
+    fn removal_of_group_files_keeps_named_and_unrelated_files() {
         let (_temp, dir) = temp();
         let staged_snapshot = staged(&dir, b"kept");
         let kept = staged_snapshot.record().file.unwrap();
@@ -581,7 +585,7 @@ mod tests {
 
         // List the files in memory, as an open does, but delete none of them yet.
         dir.load(|_, _| false).unwrap();
-        dir.remove_of_group(ID.group, Some(&kept));
+        dir.remove_group_files_except(ID.group, Some(&kept));
 
         assert!(!orphan_path.exists() && !unfinished.exists());
         assert!(unrelated.exists() && dir.file_path(&kept).exists());

@@ -57,7 +57,7 @@ const ID_DIGITS: usize = 32;
 /// - [`Reason::InvalidArgument`]: this store is a copy, and the WALs belong to the original.
 /// - [`Reason::Corruption`], [`Reason::Io`]: `wal-dir` or `owner` is invalid or unreadable.
 pub(crate) fn find(dir: &Path) -> Result<PathBuf> {
-    let Some(path) = outside(dir)? else {
+    let Some(path) = recorded_path(dir)? else {
         return Ok(dir.join(DATABASE_DIR));
     };
 
@@ -70,7 +70,7 @@ pub(crate) fn find(dir: &Path) -> Result<PathBuf> {
 
 /// Locks the WAL directory if it is outside of the store's directory.
 ///
-/// The store's own lock does not protect such WALs: a copy of the store has another lock file, but
+/// The store's lock does not protect such WALs: a copy of the store has another lock file, but
 /// names the same WAL directory.
 ///
 /// # Errors
@@ -87,10 +87,10 @@ pub(crate) fn lock(dir: &Path, wal_dir: &Path) -> Result<Option<Lock>> {
 ///
 /// # Errors
 /// [`Reason::Corruption`]: the file `wal-dir` does not contain a valid path. [`Reason::Io`].
-pub(crate) fn outside(dir: &Path) -> Result<Option<PathBuf>> {
+pub(crate) fn recorded_path(dir: &Path) -> Result<Option<PathBuf>> {
     let file = dir.join(FILE);
     let expected = "the directory of the WALs";
-    let Some(text) = read_checked(&file, expected)? else {
+    let Some(text) = read_with_checksum(&file, expected)? else {
         return Ok(None);
     };
 
@@ -108,7 +108,7 @@ pub(crate) fn outside(dir: &Path) -> Result<Option<PathBuf>> {
 /// Returns whether the store already has outside WALs in `wanted`, which may be either the store's
 /// subdirectory or the parent of that subdirectory.
 pub(crate) fn is_in_use(dir: &Path, wanted: &Path) -> Result<bool> {
-    let Some(path) = outside(dir)? else {
+    let Some(path) = recorded_path(dir)? else {
         return Ok(false);
     };
 
@@ -123,7 +123,7 @@ pub(crate) fn is_in_use(dir: &Path, wanted: &Path) -> Result<bool> {
 /// [`Reason::InvalidArgument`]: the WALs are outside, but `wanted` is `None`. Otherwise as
 /// [`find`].
 pub(crate) fn locate(dir: &Path, wanted: Option<&Path>) -> Result<PathBuf> {
-    if let Some(recorded_dir) = outside(dir)? {
+    if let Some(recorded_dir) = recorded_path(dir)? {
         let wanted = wanted.ok_or_else(|| missing_option_error(dir, &recorded_dir))?;
         let remounted_dir = wanted.join(recorded_dir.file_name().unwrap_or_default());
         if !is_dir(&recorded_dir)? && is_dir(&remounted_dir)? {
@@ -144,7 +144,7 @@ pub(crate) fn locate(dir: &Path, wanted: Option<&Path>) -> Result<PathBuf> {
 /// # Errors
 /// As [`find`].
 pub(crate) fn destination(dir: &Path, wal_dir: &Path, wanted: &Path) -> Result<Option<PathBuf>> {
-    let recorded_dir = outside(dir)?;
+    let recorded_dir = recorded_path(dir)?;
     if let Some(recorded_dir) = &recorded_dir {
         Owner::of(dir)?.claim(wal_dir)?;
         if recorded_dir != wal_dir {
@@ -180,7 +180,7 @@ pub(crate) fn destination(dir: &Path, wal_dir: &Path, wanted: &Path) -> Result<O
 /// [`Reason::Io`], [`Reason::RandomSource`]. After an error, the store uses either the old
 /// directory or the new one.
 pub(crate) fn change(dir: &Path, to: &Path) -> Result<()> {
-    let old_wal_dir = outside(dir)?;
+    let old_wal_dir = recorded_path(dir)?;
     let database = dir.join(DATABASE_DIR);
 
     if is_database(dir, to)? {
@@ -258,7 +258,7 @@ impl Owner {
     /// Writes the file `owner`: a line with the id, and then the path.
     fn write(&self, wal_dir: &Path) -> Result<()> {
         let text = [self.id.as_bytes(), b"\n", self.path.as_os_str().as_bytes()].concat();
-        write_checked(&wal_dir.join(OWNER_FILE), &text)
+        write_with_checksum(&wal_dir.join(OWNER_FILE), &text)
     }
 
     /// Checks that the WALs belong to this store, and records its present path.
@@ -276,7 +276,7 @@ impl Owner {
     fn check(&self, wal_dir: &Path) -> Result<Option<PathBuf>> {
         let file = wal_dir.join(OWNER_FILE);
         let expected = "the store of these WALs; delete the file if no other store uses them";
-        let Some(text) = read_checked(&file, expected)? else {
+        let Some(text) = read_with_checksum(&file, expected)? else {
             return Ok(None);
         };
 
@@ -329,7 +329,7 @@ fn missing_option_error(dir: &Path, path: &Path) -> Error {
 
 /// Replaces the file `wal-dir`, which makes the store use the WALs in `wal_dir` (invariant 1).
 fn record_wal_dir(dir: &Path, wal_dir: &Path) -> Result<()> {
-    write_checked(&dir.join(FILE), wal_dir.as_os_str().as_bytes())
+    write_with_checksum(&dir.join(FILE), wal_dir.as_os_str().as_bytes())
 }
 
 /// Returns the line with the CRC-32C of `text` that ends a file. Its length is constant.
@@ -338,13 +338,13 @@ fn checksum_line(text: &[u8]) -> Vec<u8> {
 }
 
 /// Replaces a file atomically and durably with `text` and its checksum.
-fn write_checked(file: &Path, text: &[u8]) -> Result<()> {
+fn write_with_checksum(file: &Path, text: &[u8]) -> Result<()> {
     write_whole(file, ".tmp", &[text, &checksum_line(text)].concat())
 }
 
-/// Verifies a file of [`write_checked`] and returns its text, or `None` if the file does not exist.
-/// `expected` describes the content in the error for a wrong checksum.
-fn read_checked(file: &Path, expected: &str) -> Result<Option<Vec<u8>>> {
+/// Verifies a file of [`write_with_checksum`] and returns its text, or `None` if the file does not
+/// exist. `expected` describes the content in the error for a wrong checksum.
+fn read_with_checksum(file: &Path, expected: &str) -> Result<Option<Vec<u8>>> {
     let bytes = match fs::read(file) {
         Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
         read => read.map_err(|e| Error::io("read", file, e))?,

@@ -324,7 +324,7 @@ impl RaftLog {
         // If corruption has been found before, verify everything, whatever the options say.
         let was_corrupt = snapshots.is_marked_corrupt(group);
         let depth = match options.verification() {
-            _ if was_corrupt || db.health.are_logs_suspended() => Depth::Full,
+            _ if was_corrupt || db.health.may_logs_be_corrupt() => Depth::Full,
             VerifyOnOpen::Quick => Depth::Quick,
             VerifyOnOpen::Checksums if db.has_verified_files => Depth::AfterChecksums,
             _ => Depth::Full,
@@ -336,7 +336,7 @@ impl RaftLog {
         // Delete no file of a poisoned store. After a failed write, RocksDB may show a state that
         // is not on the disk: a group may look destroyed, and yet need its files after a restart.
         if db.wal.check_poison().is_ok() {
-            snapshots.remove_of_group(group, state.snapshot_file());
+            snapshots.remove_group_files_except(group, state.snapshot_file());
             if was_corrupt {
                 snapshots.unmark_corrupt(group);
             }

@@ -1,4 +1,4 @@
-//! Checks that the options of a caller's database are known to be safe for raft's records.
+//! Checks that the options of a borrowed database are known to be safe for raft's records.
 //!
 //! RocksDB's C interface cannot read the options of an open database. But at each open and each
 //! change of an option, RocksDB writes them to a new `OPTIONS` file. The check parses the newest of

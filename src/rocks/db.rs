@@ -27,7 +27,7 @@ use crate::rocks::owners::FamilyOwners;
 use crate::rocks::records::Records;
 use crate::rocks::space::Space;
 use crate::rocks::space::deleter::Deletion;
-use crate::rocks::space::reserve::Reserve;
+use crate::rocks::space::reserve::ReserveFile;
 use crate::rocks::wal::Wal;
 use crate::rocks::wal::files::StaleWals;
 
@@ -69,11 +69,16 @@ pub(super) struct Locks {
 
 impl Db {
     /// Joins the parts of an open database, and creates its accounting of disk space.
-    pub(super) fn new(wal: Wal, records: Records, reserves: Vec<Reserve>, locks: Locks) -> Db {
+    pub(super) fn new(
+        wal: Wal,
+        records: Records,
+        reserve_files: Vec<ReserveFile>,
+        locks: Locks,
+    ) -> Db {
         Db {
             families: Arc::clone(&records.families),
             health: Arc::clone(&records.health),
-            space: Space::new(&records.families, &wal, reserves),
+            space: Space::new(&records.families, &wal, reserve_files),
             wal,
             records,
             old_wals: Mutex::default(),

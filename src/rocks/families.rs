@@ -59,7 +59,7 @@ pub(crate) struct SstStats {
     /// The size of all SST files of [`Families::raft_family`].
     pub bytes: u64,
     /// The highest number of SST files that any family has in level 0, where flushes put them.
-    pub new_ssts: u64,
+    pub level_zero_ssts: u64,
     /// A number that changes with each flush and compaction of the raft family.
     pub version: u64,
     /// Whether any family has a memtable whose flush is pending or running.
@@ -93,20 +93,20 @@ impl Families {
         }
     }
 
-    /// Returns the column families of the application; none in a caller's database.
+    /// Returns the column families of the application; none in a borrowed database.
     pub(crate) fn of_application(&self) -> impl Iterator<Item = &String> {
         self.names()
             .iter()
-            .filter(|family| !self.is_reserved(family))
+            .filter(|family| !self.is_store_family(family))
     }
 
     /// Returns whether a family holds the store's raft records, as opposed to rows of the
     /// application.
-    pub(super) fn is_reserved(&self, family: &str) -> bool {
+    pub(super) fn is_store_family(&self, family: &str) -> bool {
         family == self.raft_family || (COLUMN_FAMILIES.contains(&family) && !self.is_borrowed())
     }
 
-    /// Returns the configured size of the memtables, or RocksDB's default for a caller's database.
+    /// Returns the configured size of the memtables, or RocksDB's default for a borrowed database.
     pub(crate) fn memtable_bytes_max(&self) -> u64 {
         match self.ownership {
             Ownership::Owned { memtable_bytes, .. } => memtable_bytes,
@@ -162,13 +162,19 @@ impl Families {
     /// Reads the present state of the SST files. A property that RocksDB cannot report counts as 0.
     pub(crate) fn sst_stats(&self) -> SstStats {
         let raft_property = |name: &PropName| self.property(&self.raft_family, name).unwrap_or(0);
-        let new_ssts = |family: &String| self.property(family, &properties::num_files_at_level(0));
+        let level_zero_ssts =
+            |family: &String| self.property(family, &properties::num_files_at_level(0));
         let is_flushing =
             |family: &String| self.property(family, properties::NUM_IMMUTABLE_MEM_TABLE) > Some(0);
 
         SstStats {
             bytes: raft_property(properties::LIVE_SST_FILES_SIZE),
-            new_ssts: self.names().iter().filter_map(new_ssts).max().unwrap_or(0),
+            level_zero_ssts: self
+                .names()
+                .iter()
+                .filter_map(level_zero_ssts)
+                .max()
+                .unwrap_or(0),
             version: raft_property(properties::CURRENT_SUPER_VERSION_NUMBER),
             is_flushing: self.names().iter().any(is_flushing),
             is_compacting: raft_property(properties::NUM_RUNNING_COMPACTIONS) > 0,
@@ -295,7 +301,7 @@ impl Families {
     pub(crate) fn store_sst_bytes(&self) -> u64 {
         self.names()
             .iter()
-            .filter(|family| self.is_reserved(family))
+            .filter(|family| self.is_store_family(family))
             .filter_map(|family| self.property(family, properties::TOTAL_SST_FILES_SIZE))
             .sum()
     }
@@ -345,7 +351,7 @@ impl Families {
     /// Evicts these SST files from the page cache and clears the block cache, so that later reads
     /// come from the device. In the opposite order, a concurrent read could refill the block cache
     /// from the page cache.
-    pub(super) fn forget_ssts(&self, ssts: &[LiveFile]) {
+    pub(super) fn evict_from_caches(&self, ssts: &[LiveFile]) {
         for sst in ssts {
             evict_from_page_cache(self.path_of(sst));
         }

@@ -342,7 +342,7 @@ impl SstHealth {
 
     /// Returns whether any family that can hold log entries is known to have a corrupt SST file.
     /// Also returns true if a tool has opened the database, because corruption is not tracked then.
-    pub(crate) fn are_logs_suspended(&self) -> bool {
+    pub(crate) fn may_logs_be_corrupt(&self) -> bool {
         let families = [
             &self.families.raft_family,
             GROUP_ZERO_COLUMN_FAMILY,
@@ -363,6 +363,6 @@ impl SstHealth {
     /// Returns whether RocksDB's compactions of a family wait for disk space, for any reason.
     pub(super) fn defers_compactions_of(&self, family: &str) -> bool {
         let is_paused = self.is_application_paused.load(Ordering::SeqCst);
-        self.defers_compactions() || (is_paused && !self.families.is_reserved(family))
+        self.defers_compactions() || (is_paused && !self.families.is_store_family(family))
     }
 }

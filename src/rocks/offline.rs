@@ -11,7 +11,7 @@ use crate::rocks::db::assemble::OpenMode;
 use crate::rocks::format_record;
 use crate::rocks::open::apply::PlannedOpen;
 use crate::rocks::open::manifest::Manifest;
-use crate::rocks::options::{database_options, recover};
+use crate::rocks::options::{database_options, open_briefly};
 
 /// Locks an existing store.
 pub(crate) fn lock(dir: &Path) -> Result<Lock> {
@@ -49,14 +49,14 @@ pub(crate) fn renew_identity(dir: &Path) -> Result<()> {
     // The first open writes the new store id, and leaves the database id out of the new MANIFEST.
     // RocksDB's only other copy of the database id is the file `IDENTITY`.
     rocks_options.set_write_dbid_to_manifest(false);
-    let rocks = recover(&db_dir, &rocks_options, &options, &families)?;
+    let rocks = open_briefly(&db_dir, &rocks_options, &options, &families)?;
     format_record::write_new(&rocks)?;
     drop(rocks);
     remove_file(&db_dir.join("IDENTITY"))?;
 
     // The second open finds no database id, so RocksDB generates a new one.
     rocks_options.set_write_dbid_to_manifest(true);
-    let rocks = recover(&db_dir, &rocks_options, &options, &families)?;
+    let rocks = open_briefly(&db_dir, &rocks_options, &options, &families)?;
     let marker = format_record::marker_of(&rocks)?;
     drop(rocks);
 

@@ -42,11 +42,11 @@ const SST_PART_LEN: u64 = 1 << 20;
 const RECYCLED_WALS_MAX: usize = 2;
 
 /// The number of SST files in level 0 at which RocksDB delays writes by default.
-pub(super) const NEW_SSTS_MAX: u64 = 20;
+pub(super) const LEVEL_ZERO_SSTS_MAX: u64 = 20;
 
-/// Replaces [`NEW_SSTS_MAX`] in the raft families. It is high so that their SST files do not delay
-/// writes while RocksDB is busy with the application's compactions.
-pub(super) const NEW_RAFT_SSTS_MAX: u64 = 1000;
+/// Replaces [`LEVEL_ZERO_SSTS_MAX`] in the raft families. It is high so that their SST files do not
+/// delay writes while RocksDB is busy with the application's compactions.
+pub(super) const LEVEL_ZERO_RAFT_SSTS_MAX: u64 = 1000;
 
 /// Returns the options of a database whose WALs are in `wal_dir`.
 pub(super) fn database_options(options: &StoreOptions, wal_dir: &Path) -> rocksdb::Options {
@@ -102,7 +102,7 @@ fn with_common_settings(mut rocks: rocksdb::Options, options: &StoreOptions) -> 
 
     // Let lagging compactions delay writes but never stop them, because on a full disk the stop
     // would last forever. `Wal::would_flush_wait` relies on the same limit of SST files.
-    rocks.set_level_zero_slowdown_writes_trigger(NEW_SSTS_MAX as i32);
+    rocks.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_SSTS_MAX as i32);
     rocks.set_level_zero_stop_writes_trigger(i32::MAX);
     rocks.set_soft_pending_compaction_bytes_limit(0);
     rocks.set_hard_pending_compaction_bytes_limit(0);
@@ -196,7 +196,7 @@ fn segment_options(options: &StoreOptions) -> rocksdb::Options {
 
     // Let each file leave level 0 at once, because RocksDB cannot drop a file from that level.
     rocks.set_level_zero_file_num_compaction_trigger(1);
-    rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_SSTS_MAX as i32);
+    rocks.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_RAFT_SSTS_MAX as i32);
     // No level ever reaches this size, so its size never causes a compaction.
     rocks.set_max_bytes_for_level_base(1 << 50);
 
@@ -216,7 +216,7 @@ fn record_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
     let prefixes = SliceTransform::create(keys::FILTER_PREFIX_NAME, keys::filter_prefix, None);
     rocks.set_prefix_extractor(prefixes);
-    rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_SSTS_MAX as i32);
+    rocks.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_RAFT_SSTS_MAX as i32);
     rocks
 }
 
@@ -224,7 +224,7 @@ fn record_options(options: &StoreOptions) -> rocksdb::Options {
 /// not be sorted.
 fn state_options(options: &StoreOptions) -> rocksdb::Options {
     let mut rocks = rocks_options(options);
-    rocks.set_level_zero_slowdown_writes_trigger(NEW_RAFT_SSTS_MAX as i32);
+    rocks.set_level_zero_slowdown_writes_trigger(LEVEL_ZERO_RAFT_SSTS_MAX as i32);
     rocks.set_memtable_factory(MemtableFactory::Vector);
     rocks
 }
@@ -264,7 +264,7 @@ pub(super) fn open<'a>(
 
 /// Opens the database at `path` briefly, for example to convert its WALs to SST files. Compactions
 /// stay off, because they would delay the close.
-pub(super) fn recover<'a>(
+pub(super) fn open_briefly<'a>(
     path: &Path,
     rocks_options: &rocksdb::Options,
     options: &StoreOptions,
@@ -376,7 +376,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default();
         let rocks = rocks_options(&options);
-        let db = recover(dir.path(), &rocks, &options, [&"rows".to_owned()]).unwrap();
+        let db = open_briefly(dir.path(), &rocks, &options, [&"rows".to_owned()]).unwrap();
         let family = db.cf_handle("rows").unwrap();
 
         // The absent key "b" lies between these two, so the key range alone cannot rule it out.

@@ -226,7 +226,8 @@ impl Records {
     /// # Errors
     /// [`Reason::ColumnFamily`]: the database has no such column family.
     pub(super) fn application_family(&self, family: &str) -> Result<impl AsColumnFamilyRef> {
-        let is_visible = family == self.families.raft_family || !self.families.is_reserved(family);
+        let is_visible =
+            family == self.families.raft_family || !self.families.is_store_family(family);
         match self.families.rocks.cf_handle(family) {
             Some(handle) if is_visible => Ok(handle),
             _ => Err(Error(Reason::ColumnFamily {

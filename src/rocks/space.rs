@@ -5,15 +5,15 @@
 //!
 //! # Terms
 //! - A *bulk write* contains entries or a snapshot. Votes and other small writes are not checked.
-//! - A *promise* sets free space aside for bytes that are accepted, but not on the disk yet. It is
-//!   only a number in memory ([`disk`]).
-//! - The *admission rule* accepts a write if the free space covers all promises, the write, and a
-//!   *margin* for the work that frees space on a full disk ([`rule`]). [`budget`] supplies its
+//! - A *reservation* sets free space aside for bytes that are accepted, but not on the disk yet. It
+//!   is only a number in memory ([`disk`]).
+//! - The *admission rule* accepts a write if the free space covers all reservations, the write, and
+//!   a *margin* for the work that frees space on a full disk ([`rule`]). [`budget`] supplies its
 //!   inputs.
 //! - The *window* is a number of bytes that are reserved in advance. Writes use it up without
 //!   measuring the disk.
-//! - The *standing* promises are those that a store holds as long as it is open: for its queued
-//!   writes, the next flush and RocksDB's compactions.
+//! - The *permanent* reservations are those that a store holds as long as it is open: for its
+//!   queued writes, the next flush and RocksDB's compactions.
 //! - The *reserve file* is no reservation, but a real file that is deleted to free space in an
 //!   emergency ([`reserve`]).
 //! - *Dead* bytes belong to deleted or replaced records that are still in an SST file.
@@ -28,8 +28,8 @@
 //!
 //! # Failures
 //! A write that does not fit wakes the reclaimer, and is refused if it still does not fit after a
-//! few seconds at most. The rule cannot stop other programs from filling the disk. The reserve file
-//! exists for that case.
+//! few seconds at most. The admission rule cannot stop other programs from filling the disk. The
+//! reserve file exists for that case.
 
 mod application;
 mod budget;
@@ -55,8 +55,8 @@ use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE};
 use self::budget::Budget;
 use self::compactions::Compactions;
 use self::copy::ApplicationCopy;
-use self::disk::{Disk, Probe, Promise};
-use self::reserve::Reserve;
+use self::disk::{Disk, Probe, Reservation};
+use self::reserve::ReserveFile;
 pub(crate) use self::rule::COMPACTION_BYTES_MAX;
 use self::rule::{BulkWrite, Purpose};
 use self::tombstones::TombstoneCosts;
@@ -69,7 +69,7 @@ use crate::rocks::families::Families;
 use crate::rocks::wal::Wal;
 
 /// The bytes of writes that are accepted between two measurements of a disk with enough space.
-const CREDIT_BYTES: u64 = 1 << 20;
+const WINDOW_BYTES: u64 = 1 << 20;
 
 /// The disk space of a database.
 ///
@@ -77,38 +77,39 @@ const CREDIT_BYTES: u64 = 1 << 20;
 /// 1. An accepted byte counts as `queued`, then as part of a memtable, and then as used disk space.
 ///    A measurement reads these three sizes in the same order, so it may count a byte twice, but
 ///    misses none.
-/// 2. The standing promises cover the queue, the credit, the flush of all memtables, and RocksDB's
-///    compactions of the store's own families.
-/// 3. Snapshot files, backups, copies and the reserve hold a promise while they are written.
+/// 2. The permanent reservations cover the queue, the window, the flush of all memtables, and
+///    RocksDB's compactions of the store's families.
+/// 3. Snapshot files, backups, copies and the reserve file hold a reservation while they are
+///    written.
 pub(crate) struct Space {
     families: Arc<Families>,
     pub compactions: Arc<Compactions>,
     pub tombstone_costs: TombstoneCosts,
     budget: Arc<Budget>,
-    /// The reserve next to the SST files, and then that of a separate WAL directory. A borrowed
-    /// database has no reserves.
-    reserves: Vec<Reserve>,
-    /// The size of the accepted bulk writes that RocksDB does not have yet, plus the credit.
+    /// The reserve file next to the SST files, and then that of a separate WAL directory. A
+    /// borrowed database has no reserve files.
+    reserve_files: Vec<ReserveFile>,
+    /// The size of the accepted bulk writes that RocksDB does not have yet, plus the window.
     queued: AtomicU64,
     /// The bytes that writes may take without a measurement.
-    credit: AtomicU64,
-    standing: Mutex<StandingPromises>,
+    window: AtomicU64,
+    permanent: Mutex<PermanentReservations>,
     /// The space for RocksDB's compactions of the application's families.
     for_application: Mutex<ApplicationCopy>,
     /// Held while [`Space::decide`] runs, and while the rewrite of an application's family reserves
     /// its space. In that short time, the output of the rewrite counts up to three times: in the
-    /// margin, as a promise, and as the file that probes for a quota. A decision made then could
-    /// refuse a write that fits.
+    /// margin, as a reservation, and as the file that probes for a quota. A decision made then
+    /// could refuse a write that fits.
     ///
     /// Take this lock before the writer's lock of the WAL, and before the two locks above.
-    rewrite_start: Mutex<()>,
+    decision_lock: Mutex<()>,
 }
 
-/// The promises that a store holds as long as it is open, and the last measurement, from which
+/// The reservations that a store holds as long as it is open, and the last measurement, from which
 /// their sizes follow.
-struct StandingPromises {
-    for_wal: Promise,
-    for_sst_files: Promise,
+struct PermanentReservations {
+    for_wal: Reservation,
+    for_sst_files: Reservation,
     /// The part of `for_sst_files` that covers the flush of the memtables and RocksDB's
     /// compactions. The rest covers the queued writes.
     background_bytes: u64,
@@ -131,14 +132,14 @@ enum Request {
 }
 
 /// The space of a running move or rewrite.
-struct CopyPromises {
-    for_wal: Promise,
-    for_sst_files: Promise,
+struct CopyReservations {
+    for_wal: Reservation,
+    for_sst_files: Reservation,
 }
 
-impl StandingPromises {
-    /// Resizes the promises for queued writes of this size, which go to the WAL and later to an SST
-    /// file.
+impl PermanentReservations {
+    /// Resizes the reservations for queued writes of this size, which go to the WAL and later to an
+    /// SST file.
     fn cover(&mut self, queued_bytes: u64) {
         self.for_wal.resize(queued_bytes);
         self.for_sst_files
@@ -148,7 +149,11 @@ impl StandingPromises {
 
 impl Space {
     /// Creates the accounting with empty reservations. [`start`](Self::start) completes it.
-    pub(super) fn new(families: &Arc<Families>, wal: &Wal, reserves: Vec<Reserve>) -> Self {
+    pub(super) fn new(
+        families: &Arc<Families>,
+        wal: &Wal,
+        reserve_files: Vec<ReserveFile>,
+    ) -> Self {
         let segment_bytes_min = rule::segment_bytes_min(families.memtable_bytes_max());
         let budget = Budget {
             sst_disk: Disk::of(families.path()),
@@ -161,9 +166,9 @@ impl Space {
             deleter: Default::default(),
         };
 
-        let standing = StandingPromises {
-            for_wal: budget.wal_disk.empty_promise(),
-            for_sst_files: budget.sst_disk.empty_promise(),
+        let permanent = PermanentReservations {
+            for_wal: budget.wal_disk.empty_reservation(),
+            for_sst_files: budget.sst_disk.empty_reservation(),
             background_bytes: 0,
             unflushed_bytes: 0,
             largest_sst_file: 0,
@@ -173,19 +178,19 @@ impl Space {
         Space {
             families: Arc::clone(families),
             compactions: Arc::clone(&wal.compactions),
-            rewrite_start: Mutex::default(),
-            for_application: ApplicationCopy::new(budget.sst_disk.empty_promise()).into(),
+            decision_lock: Mutex::default(),
+            for_application: ApplicationCopy::new(budget.sst_disk.empty_reservation()).into(),
             budget: Arc::new(budget),
-            reserves,
+            reserve_files,
             tombstone_costs: TombstoneCosts::default(),
             queued: AtomicU64::new(0),
-            credit: AtomicU64::new(0),
-            standing: standing.into(),
+            window: AtomicU64::new(0),
+            permanent: permanent.into(),
         }
     }
 
-    /// Makes writes of snapshot files obey the rule, and creates the reserves. This is not called
-    /// if a tool has opened the database.
+    /// Makes writes of snapshot files obey the admission rule, and creates the reserve files. This
+    /// is not called if a tool has opened the database.
     pub(crate) fn start(&self, wal: &Wal, snapshots: &mut SnapshotDir) -> Result<()> {
         let files = snapshots.use_space(self.budget.clone());
         self.budget
@@ -195,10 +200,10 @@ impl Space {
         // The listing records the size of the largest SST file, on which the margins depend.
         self.sst_files()?;
 
-        self.restore_reserves(wal);
-        if self.reserves.iter().any(Reserve::is_missing) {
+        self.restore_reserve_files(wal);
+        if self.reserve_files.iter().any(ReserveFile::has_wrong_size) {
             log::warn!(
-                "the store in {} has no space for its reserve; compact the logs or free disk space",
+                "the store in {} has no space for its reserve file; compact the logs or free disk space",
                 self.families.path().display()
             );
         }
@@ -209,10 +214,10 @@ impl Space {
     /// afterwards.
     ///
     /// # Errors
-    /// As [`Disk::promise`] and [`Wal::check_poison`].
+    /// As [`Disk::reserve`] and [`Wal::check_poison`].
     #[inline]
     pub(crate) fn admit(&self, wal: &Wal, write: BulkWrite, bytes: u64) -> Result<()> {
-        if self.take_credit(bytes) {
+        if self.take_from_window(bytes) {
             return Ok(());
         }
 
@@ -226,26 +231,26 @@ impl Space {
     /// space before. If other writes have taken that space since, this one uses the margin.
     pub(crate) fn admit_checked(&self, write: BulkWrite, bytes: u64) {
         // Either call counts the write as queued if it succeeds. If both refuse, count it here.
-        if !self.take_credit(bytes) && self.decide(write, bytes, Request::Admit).is_err() {
-            let mut standing = self.standing.lock();
+        if !self.take_from_window(bytes) && self.decide(write, bytes, Request::Admit).is_err() {
+            let mut permanent = self.permanent.lock();
             let queued_before = self.queued.fetch_add(bytes, Ordering::SeqCst);
-            standing.cover(queued_before + bytes);
+            permanent.cover(queued_before + bytes);
         }
     }
 
     /// Accepts the changes of a state machine. They may use up the margin, because the entries or
-    /// the snapshot that they result from are already stored. Changes below [`CREDIT_BYTES`] are
+    /// the snapshot that they result from are already stored. Changes below [`WINDOW_BYTES`] are
     /// never refused.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn admit_applied(&self, bytes: u64) -> Result<()> {
         // Count the changes as a snapshot, which is the kind of write with the smallest margin.
         self.admit_checked(BulkWrite::Snapshot, bytes);
-        if bytes < CREDIT_BYTES || self.families.is_borrowed() {
+        if bytes < WINDOW_BYTES || self.families.is_borrowed() {
             return Ok(());
         }
 
-        // The promises now include `bytes`. Test that they all fit, with the purpose that needs no
-        // margin.
+        // The reservations now include `bytes`. Test that they all fit, with the purpose that needs
+        // no margin.
         let budget = &self.budget;
         let further_bytes = 0;
         let result = budget.retry(Purpose::Reclaim, || {
@@ -260,12 +265,12 @@ impl Space {
         result
     }
 
-    /// Subtracts `bytes` from the credit. Returns false, without a change, if the credit is too
+    /// Subtracts `bytes` from the window. Returns false, without a change, if the window is too
     /// small.
     #[inline]
-    fn take_credit(&self, bytes: u64) -> bool {
-        let take = |credit: u64| credit.checked_sub(bytes);
-        self.credit
+    fn take_from_window(&self, bytes: u64) -> bool {
+        let take = |window: u64| window.checked_sub(bytes);
+        self.window
             .fetch_update(Ordering::SeqCst, Ordering::SeqCst, take)
             .is_ok()
     }
@@ -281,7 +286,7 @@ impl Space {
     /// reclaimer. The check does not wait for it.
     pub(crate) fn check(&self, write: BulkWrite, bytes: u64) -> Result<()> {
         self.check_once(write, bytes)
-            .inspect_err(|_| self.compactions.report_shortage())
+            .inspect_err(|_| self.compactions.request_space())
     }
 
     /// Waits until a write would be accepted, without admitting it. Fails if the reclaimer cannot
@@ -302,7 +307,7 @@ impl Space {
                 .check(snapshot_disk, Purpose::Write(write), bytes);
         }
 
-        if bytes < self.credit.load(Ordering::SeqCst) {
+        if bytes < self.window.load(Ordering::SeqCst) {
             return Ok(());
         }
         self.decide(write, bytes, Request::Check)
@@ -311,12 +316,13 @@ impl Space {
     /// Returns whether a write would be accepted. Unlike [`check`](Self::check), this method does
     /// not wake the reclaimer if space is lacking.
     pub(crate) fn would_accept(&self, write: BulkWrite, bytes: u64) -> bool {
-        self.promise_write(&self.measure(), write, bytes).is_ok()
+        self.reserve_for_write(&self.measure(), write, bytes)
+            .is_ok()
     }
 
     /// Returns whether a state machine that has grown by `new_bytes` may soon be too large for a
-    /// snapshot: it would not fit after the same growth again. The rule does not prevent this,
-    /// because its margin covers only the present size of the largest snapshot or of the
+    /// snapshot: it would not fit after the same growth again. The admission rule does not prevent
+    /// this, because its margin covers only the present size of the largest snapshot or of the
     /// application's families.
     pub(crate) fn may_outgrow(&self, new_bytes: u64) -> bool {
         let snapshot_bytes = match self.budget.snapshots.get() {
@@ -338,22 +344,22 @@ impl Space {
     /// Checks that the last refused write would fit now. Without such a write, checks that entries
     /// are accepted at all.
     pub(crate) fn check_health(&self) -> Result<()> {
-        let last_refusal = self.standing.lock().last_refusal;
+        let last_refusal = self.permanent.lock().last_refusal;
         let (write, bytes) = last_refusal.unwrap_or((BulkWrite::Entries, 0));
         self.check(write, bytes)
     }
 
     /// Waits until the last refused write fits, or the reclaimer has done what it can for it.
     pub(crate) fn wait_for_reclaiming(&self) {
-        let last_refusal = self.standing.lock().last_refusal;
+        let last_refusal = self.permanent.lock().last_refusal;
         if let Some((write, bytes)) = last_refusal {
             // Only the wait matters. If the write still does not fit, its retry reports that.
             let _ = self.wait_until_fits(write, bytes);
         }
     }
 
-    /// Measures the disks, and applies the rule to a write of `bytes`. If there is enough space,
-    /// also opens a new window, so that the next writes need no measurement.
+    /// Measures the disks, and applies the admission rule to a write of `bytes`. If there is enough
+    /// space, also opens a new window, so that the next writes need no measurement.
     #[cold]
     fn decide(&self, write: BulkWrite, bytes: u64, request: Request) -> Result<()> {
         let bytes_to_queue = match request {
@@ -361,48 +367,49 @@ impl Space {
             Request::Check => 0,
         };
 
-        let _no_rewrite_starts = self.rewrite_start.lock();
-        let mut standing = self.measure();
+        let _deciding = self.decision_lock.lock();
+        let mut permanent = self.measure();
 
         // Any kind of write may use the window, so a new window needs the largest margin, that of a
         // proposal. If that fails, the write may still fit without a window.
-        let with_credit = bytes.saturating_add(CREDIT_BYTES);
-        let mut credit = CREDIT_BYTES;
-        let mut decision = self.promise_write(&standing, BulkWrite::Proposal, with_credit);
+        let with_window = bytes.saturating_add(WINDOW_BYTES);
+        let mut window = WINDOW_BYTES;
+        let mut decision = self.reserve_for_write(&permanent, BulkWrite::Proposal, with_window);
         if decision.is_err() {
-            credit = 0;
-            decision = self.promise_write(&standing, write, bytes);
+            window = 0;
+            decision = self.reserve_for_write(&permanent, write, bytes);
         }
 
         // `check_health` tests the last refused write again, until some write is really admitted.
         if decision.is_err() {
-            standing.last_refusal = Some((write, bytes));
+            permanent.last_refusal = Some((write, bytes));
         } else if bytes_to_queue > 0 {
-            standing.last_refusal = None;
+            permanent.last_refusal = None;
         }
 
-        // These promises hold the space until the standing promises have grown to cover it.
-        let _promises = decision?;
-        let added_bytes = bytes_to_queue + credit;
+        // These reservations hold the space until the permanent reservations have grown to cover
+        // it.
+        let _reservations = decision?;
+        let added_bytes = bytes_to_queue + window;
         let queued_before = self.queued.fetch_add(added_bytes, Ordering::SeqCst);
-        standing.cover(queued_before + added_bytes);
-        self.credit.store(credit, Ordering::SeqCst);
+        permanent.cover(queued_before + added_bytes);
+        self.window.store(window, Ordering::SeqCst);
         Ok(())
     }
 
-    /// Promises the space that a write takes in the WAL and later in an SST file.
+    /// Reserves the space that a write takes in the WAL and later in an SST file.
     ///
     /// Always succeeds in a borrowed database. Its owner decides when it is flushed, so the store
     /// could not free the space that a refused write waits for.
-    fn promise_write(
+    fn reserve_for_write(
         &self,
-        standing: &StandingPromises,
+        permanent: &PermanentReservations,
         write: BulkWrite,
         bytes: u64,
-    ) -> Result<Vec<Promise>> {
+    ) -> Result<Vec<Reservation>> {
         let budget = &self.budget;
         let purpose = Purpose::Write(write);
-        let segment = self.segment_bytes_after(standing, bytes);
+        let segment = self.segment_bytes_after(permanent, bytes);
 
         let bytes_by_disk = if self.families.is_borrowed() {
             vec![]
@@ -413,7 +420,7 @@ impl Space {
         };
         bytes_by_disk
             .into_iter()
-            .map(|(disk, bytes)| disk.promise(purpose, bytes, bytes, budget.sizes(disk, segment)))
+            .map(|(disk, bytes)| disk.reserve(purpose, bytes, bytes, budget.sizes(disk, segment)))
             .collect()
     }
 
@@ -422,32 +429,32 @@ impl Space {
         drop(self.measure());
     }
 
-    /// Brings the standing promises and the inputs of the rule up to date, and closes the window.
-    /// No other thread can measure until the returned guard is dropped.
-    fn measure(&self) -> MutexGuard<'_, StandingPromises> {
-        let mut standing = self.standing.lock();
-        let unused_window = self.credit.swap(0, Ordering::SeqCst);
+    /// Brings the permanent reservations and the inputs of the admission rule up to date, and
+    /// closes the window. No other thread can measure until the returned guard is dropped.
+    fn measure(&self) -> MutexGuard<'_, PermanentReservations> {
+        let mut permanent = self.permanent.lock();
+        let unused_window = self.window.swap(0, Ordering::SeqCst);
         self.release(unused_window);
 
         // Read the queue before the memtables (invariant 1).
         let queued_bytes = self.queued.load(Ordering::SeqCst);
         let memtable_bytes = self.families.uncounted_bytes() + self.families.memtable_bytes();
-        standing.background_bytes = memtable_bytes + self.own_compaction_bytes();
-        standing.cover(queued_bytes);
+        permanent.background_bytes = memtable_bytes + self.store_compaction_bytes();
+        permanent.cover(queued_bytes);
         self.measure_application_copy(&mut self.for_application.lock());
 
-        standing.unflushed_bytes = memtable_bytes + queued_bytes;
+        permanent.unflushed_bytes = memtable_bytes + queued_bytes;
         let further_bytes = 0;
-        standing.largest_sst_file = self.segment_bytes_after(&standing, further_bytes);
+        permanent.largest_sst_file = self.segment_bytes_after(&permanent, further_bytes);
         self.budget
             .segment_bytes
-            .store(standing.largest_sst_file, Ordering::Relaxed);
-        standing
+            .store(permanent.largest_sst_file, Ordering::Relaxed);
+        permanent
     }
 
     /// Returns the space that RocksDB may need to compact the store's families. A compaction writes
     /// at most as much as it reads, so this adds up the possible inputs.
-    fn own_compaction_bytes(&self) -> u64 {
+    fn store_compaction_bytes(&self) -> u64 {
         if self.families.is_borrowed() {
             return 0;
         }
@@ -472,13 +479,14 @@ impl Space {
     }
 
     /// Returns the segment size on which the margins are based once a write of `bytes` is accepted.
-    fn segment_bytes_after(&self, standing: &StandingPromises, bytes: u64) -> u64 {
-        // A caller can ask about any size. The limit keeps the sums of the rule from overflowing.
-        let unflushed = standing.unflushed_bytes + bytes.min(u32::MAX.into());
+    fn segment_bytes_after(&self, permanent: &PermanentReservations, bytes: u64) -> u64 {
+        // A caller can ask about any size. The limit keeps the sums of the admission rule from
+        // overflowing.
+        let unflushed = permanent.unflushed_bytes + bytes.min(u32::MAX.into());
         rule::segment_bytes(
             self.families.memtable_bytes_max(),
             unflushed,
-            standing.largest_sst_file,
+            permanent.largest_sst_file,
         )
     }
 
@@ -488,19 +496,19 @@ impl Space {
         files.retain(|file| has_segments(&file.column_family_name));
 
         let largest = files.iter().map(|file| file.size as u64).max();
-        self.standing.lock().largest_sst_file = largest.unwrap_or(0);
+        self.permanent.lock().largest_sst_file = largest.unwrap_or(0);
         Ok(files)
     }
 
-    /// Returns whether the store should reclaim space early and avoid other work: the rule would
-    /// refuse the proposals of one more segment, or has refused the reserve.
+    /// Returns whether the store should reclaim space early and avoid other work: the admission
+    /// rule would refuse the proposals of one more segment, or has refused the reserve file.
     pub(crate) fn is_scarce(&self) -> bool {
-        let _standing = self.measure();
+        let _permanent = self.measure();
         let budget = &self.budget;
 
         // Entries take their size twice: in the WAL and in an SST file.
         let bytes = 2 * budget.segment_bytes.load(Ordering::Relaxed);
-        self.lacks_reserve()
+        self.lacks_reserve_file()
             || budget
                 .check(&budget.sst_disk, Purpose::Optional, bytes)
                 .is_err()
@@ -523,41 +531,46 @@ impl Space {
         self.measure_application_copy(&mut running);
     }
 
-    /// Promises the space of a backup in an existing directory.
-    pub(crate) fn promise_backup(&self, dir: &Path, bytes: u64) -> Result<Promise> {
+    /// Reserves the space of a backup in an existing directory.
+    pub(crate) fn reserve_for_backup(&self, dir: &Path, bytes: u64) -> Result<Reservation> {
         let disk = Disk::of(dir);
         let purpose = Purpose::Optional;
         self.budget
-            .retry(purpose, || self.budget.promise(&disk, purpose, bytes))
+            .retry(purpose, || self.budget.reserve(&disk, purpose, bytes))
     }
 
     /// Reserves the space for a compaction, which writes `bytes` to SST files and nothing to the
     /// WAL.
-    fn promise_compaction(&self, wal: &Wal, purpose: Purpose, bytes: u64) -> Result<CopyPromises> {
+    fn reserve_for_compaction(
+        &self,
+        wal: &Wal,
+        purpose: Purpose,
+        bytes: u64,
+    ) -> Result<CopyReservations> {
         let wal_bytes = 0;
-        self.promise_copy(wal, purpose, bytes, wal_bytes)
+        self.reserve_for_copy(wal, purpose, bytes, wal_bytes)
     }
 
     /// Reserves the space for a move or a compaction that writes `bytes` to SST files and
     /// `wal_bytes` to the WAL.
-    fn promise_copy(
+    fn reserve_for_copy(
         &self,
         wal: &Wal,
         purpose: Purpose,
         bytes: u64,
         wal_bytes: u64,
-    ) -> Result<CopyPromises> {
+    ) -> Result<CopyReservations> {
         let budget = &self.budget;
         self.refresh();
-        let promises = CopyPromises {
-            for_wal: budget.promise(&budget.wal_disk, purpose, wal_bytes)?,
-            for_sst_files: budget.promise(&budget.sst_disk, purpose, bytes)?,
+        let reservations = CopyReservations {
+            for_wal: budget.reserve(&budget.wal_disk, purpose, wal_bytes)?,
+            for_sst_files: budget.reserve(&budget.sst_disk, purpose, bytes)?,
         };
 
         // The free space that the file system reports ignores quotas, so try to allocate the bytes.
         // Writes wait meanwhile, because this probe can exhaust a quota. A small copy risks no more
-        // than a flush and skips the probe, unless a missing reserve hints at a quota.
-        if self.lacks_reserve() || bytes > self.families.memtable_bytes_max() {
+        // than a flush and skips the probe, unless a missing reserve file hints at a quota.
+        if self.lacks_reserve_file() || bytes > self.families.memtable_bytes_max() {
             let _no_writes = wal.lock_after_flush();
             let path = self.families.path();
             let needed = bytes + wal_bytes + rule::METADATA_BYTES;
@@ -566,34 +579,41 @@ impl Space {
                 return Err(Error(Reason::NoSpace { path, needed, free }));
             }
         }
-        Ok(promises)
+        Ok(reservations)
     }
 
     /// Returns the disk space that the reserve files take now.
     pub(crate) fn reserve_bytes(&self) -> u64 {
-        self.reserves.iter().map(Reserve::present_bytes).sum()
+        self.reserve_files
+            .iter()
+            .map(ReserveFile::present_bytes)
+            .sum()
     }
 
-    /// Returns whether the reserve next to the SST files does not have its configured size, usually
-    /// for lack of space.
-    fn lacks_reserve(&self) -> bool {
-        // Ignore the reserve if a tool has opened the database, because a tool does not know the
-        // configured size.
+    /// Returns whether the reserve file next to the SST files does not have its configured size,
+    /// usually for lack of space.
+    fn lacks_reserve_file(&self) -> bool {
+        // Ignore the reserve file if a tool has opened the database, because a tool does not know
+        // the configured size.
         let is_started = self.budget.snapshots.get().is_some();
-        is_started && self.reserves.first().is_some_and(Reserve::is_missing)
+        is_started
+            && self
+                .reserve_files
+                .first()
+                .is_some_and(ReserveFile::has_wrong_size)
     }
 
-    /// Creates the missing reserves that the rule accepts. Returns false if an attempt has failed,
-    /// for example at a quota. Writes wait meanwhile, because an attempt can exhaust a quota for a
-    /// moment.
-    fn restore_reserves(&self, wal: &Wal) -> bool {
+    /// Creates the missing reserve files that the admission rule accepts. Returns false if an
+    /// attempt has failed, for example at a quota. Writes wait meanwhile, because an attempt can
+    /// exhaust a quota for a moment.
+    fn restore_reserve_files(&self, wal: &Wal) -> bool {
         self.refresh();
 
         let mut has_succeeded = true;
-        for reserve in &self.reserves {
-            if reserve.should_restore(&self.budget) {
+        for reserve_file in &self.reserve_files {
+            if reserve_file.should_restore(&self.budget) {
                 let _no_writes = wal.lock_after_flush();
-                has_succeeded &= reserve.restore(&self.budget);
+                has_succeeded &= reserve_file.restore(&self.budget);
             }
         }
         has_succeeded

@@ -55,7 +55,7 @@ use crate::metrics;
 use crate::rocks::families::Families;
 use crate::rocks::families::claim;
 use crate::rocks::health::SstHealth;
-use crate::rocks::options::{NEW_RAFT_SSTS_MAX, NEW_SSTS_MAX};
+use crate::rocks::options::{LEVEL_ZERO_RAFT_SSTS_MAX, LEVEL_ZERO_SSTS_MAX};
 use crate::rocks::segments::Segments;
 use crate::rocks::space::compactions::{AwaitedFlush, Compactions};
 use crate::rocks::space::disk::probe;
@@ -126,11 +126,11 @@ pub(crate) struct Wal {
     poison: Poison,
     pub(crate) presence: Presence,
     /// `None` if the database is borrowed or read-only.
-    pub(super) own: Option<OwnWal>,
+    pub(super) owned: Option<OwnedWal>,
 }
 
 /// The state of a WAL whose files belong to the store.
-pub(super) struct OwnWal {
+pub(super) struct OwnedWal {
     pub dir: PathBuf,
     pub switch: WalSwitch,
     pub length: Mutex<WalLength>,
@@ -251,9 +251,9 @@ impl Writer<'_> {
             result = wal.families.rocks.flush_wal(sync);
         }
         if result.is_ok()
-            && let Some(own) = &wal.own
+            && let Some(owned) = &wal.owned
         {
-            own.length.lock().add(wal.switches(), len);
+            owned.length.lock().add(wal.switches(), len);
         }
 
         // Tell the reclaimer that there may be disk space to free.
@@ -276,7 +276,7 @@ impl Wal {
         families: Arc<Families>,
         health: Arc<SstHealth>,
         presence: Presence,
-        own: Option<OwnWal>,
+        owned: Option<OwnedWal>,
     ) -> Self {
         let wal = Wal {
             compactions: Arc::default(),
@@ -292,25 +292,25 @@ impl Wal {
             first_segment: OnceLock::new(),
             poison: Poison::default(),
             presence,
-            own,
+            owned,
         };
 
         // This first call records the inode of the newest WAL, so that later calls notice if the
         // file is replaced.
-        wal.lost_wals();
+        wal.detect_lost_wal();
         wal
     }
 
     /// Returns the directory of the WALs of the store's own database.
     pub(crate) fn wals_dir(&self) -> Option<&Path> {
-        self.own.as_ref().map(|own| &*own.dir)
+        self.owned.as_ref().map(|owned| &*owned.dir)
     }
 
     pub(crate) fn counters(&self) -> Counters {
         Counters {
             wal_syncs: self.syncs.load(Ordering::Relaxed),
             wal_bytes: self.written_bytes(),
-            sync_marker_syncs: self.own.as_ref().map_or(0, |own| own.marker.syncs()),
+            sync_marker_syncs: self.owned.as_ref().map_or(0, |owned| owned.marker.syncs()),
             segments_sealed: self.switches(),
             segments_moved: self.compactions.moves.load(Ordering::Relaxed),
             segments_dropped: self.compactions.drops.load(Ordering::Relaxed),
@@ -322,7 +322,7 @@ impl Wal {
     /// # Errors
     /// [`Reason::InvalidArgument`]: the caller opened the database, so there is no sync marker.
     pub(crate) fn synced(&self) -> Result<slot::MarkerRecord> {
-        let own = self.own.as_ref().ok_or_else(|| {
+        let owned = self.owned.as_ref().ok_or_else(|| {
             Error(Reason::InvalidArgument {
                 field: "backup",
                 reason:
@@ -331,7 +331,7 @@ impl Wal {
                         .to_owned(),
             })
         })?;
-        Ok(own.marker.last())
+        Ok(owned.marker.last())
     }
 
     /// Waits for the exclusive right to write.
@@ -357,10 +357,10 @@ impl Wal {
     /// (invariants 5 and 6). The caller has the [`Writer`].
     #[inline]
     fn prepare_write<'a>(&self, batches: impl Iterator<Item = &'a EncodedBatch>) -> Result<()> {
-        if let Some(own) = &self.own {
+        if let Some(owned) = &self.owned {
             let bytes = batches.map(|batch| batch.bytes().len() as u64).sum();
-            if own.switch.is_due(bytes) {
-                self.switch_wal(own, SwitchReason::SegmentFull)?;
+            if owned.switch.is_due(bytes) {
+                self.switch_wal(owned, SwitchReason::SegmentFull)?;
             }
         }
 
@@ -377,25 +377,26 @@ impl Wal {
         self.written_bytes.fetch_add(len, Ordering::Relaxed);
         self.families.last_write_bytes.store(len, Ordering::Release);
 
-        if let Some(own) = &self.own {
-            own.switch
+        if let Some(owned) = &self.owned {
+            owned
+                .switch
                 .add(batch, range_deletions, || self.families.memtable_bytes());
         }
     }
 
     /// Estimates the bytes that the memtables have received since the last seal.
     pub(super) fn unsealed_bytes(&self) -> u64 {
-        let Some(own) = &self.own else { return 0 };
+        let Some(owned) = &self.owned else { return 0 };
 
-        let sealed_bytes = own.switch.bytes_at_partial_flush.load(Ordering::Relaxed);
-        let bytes = own.switch.bytes.load(Ordering::Relaxed);
+        let sealed_bytes = owned.switch.bytes_at_partial_flush.load(Ordering::Relaxed);
+        let bytes = owned.switch.bytes.load(Ordering::Relaxed);
         bytes.saturating_sub(sealed_bytes)
     }
 
     /// Returns the size at which a segment is sealed, which a memory budget can lower.
     pub(super) fn segment_bytes_max(&self) -> u64 {
-        match &self.own {
-            Some(own) => own.switch.limit(),
+        match &self.owned {
+            Some(owned) => owned.switch.limit(),
             None => self.families.memtable_bytes_max(),
         }
     }
@@ -406,8 +407,8 @@ impl Wal {
 
     /// Returns the number of segments that were sealed since the open.
     pub(super) fn switches(&self) -> u64 {
-        match &self.own {
-            Some(own) => own.switch.count.load(Ordering::Relaxed),
+        match &self.owned {
+            Some(owned) => owned.switch.count.load(Ordering::Relaxed),
             None => 0,
         }
     }
@@ -422,8 +423,8 @@ impl Wal {
         let _busy = WAL_ACTIVITY.begin_sync();
         let timed = self.sync_timer.start();
 
-        if let Some(own) = &self.own {
-            own.length.lock().prepare_sync(&own.dir);
+        if let Some(owned) = &self.owned {
+            owned.length.lock().prepare_sync(&owned.dir);
         }
 
         // Read the sequence number first. The sync may miss writes that arrive while it runs, so
@@ -435,8 +436,9 @@ impl Wal {
             return Err(self.fail(self.families.failed(RocksOp::Sync)(e)));
         }
 
-        if let Some(own) = &self.own {
-            own.marker
+        if let Some(owned) = &self.owned {
+            owned
+                .marker
                 .record(synced_sequence)
                 .map_err(|e| self.fail(e))?;
         }
@@ -451,9 +453,11 @@ impl Wal {
 
     /// Syncs the store's own database if it has unsynced writes.
     pub(super) fn sync_if_needed(&self) -> Result<()> {
-        let Some(own) = &self.own else { return Ok(()) };
+        let Some(owned) = &self.owned else {
+            return Ok(());
+        };
 
-        let synced_sequence = own.marker.last().sequence;
+        let synced_sequence = owned.marker.last().sequence;
         if synced_sequence < self.families.rocks.latest_sequence_number() {
             self.sync()?;
         }
@@ -461,9 +465,11 @@ impl Wal {
     }
 
     /// Seals the newest segment before it is full, and waits until all memtables are in SST files.
-    /// Does nothing in a caller's database.
+    /// Does nothing in a borrowed database.
     pub(crate) fn seal(&self) -> Result<()> {
-        let Some(own) = &self.own else { return Ok(()) };
+        let Some(owned) = &self.owned else {
+            return Ok(());
+        };
 
         // The switch has to wait for an earlier flush and for a sync. Do both before taking the
         // writer, so that other writes are blocked only briefly.
@@ -471,7 +477,7 @@ impl Wal {
         self.sync_if_needed()?;
 
         let writer = self.lock();
-        self.switch_wal(own, SwitchReason::Requested)?;
+        self.switch_wal(owned, SwitchReason::Requested)?;
         drop(writer);
 
         self.wait_for_flush();
@@ -504,7 +510,7 @@ impl Wal {
             && !self.compactions.is_closed()
             && !self.has_background_errors()
         {
-            self.compactions.pause();
+            self.compactions.sleep_briefly();
         }
     }
 
@@ -515,8 +521,8 @@ impl Wal {
     /// family's memtable keeps growing, so RocksDB may start a new WAL by itself. The byte count is
     /// therefore not reset, and each later write calls this function, which syncs the earlier
     /// writes. A store with a memory budget waits for the compactions instead.
-    fn switch_wal(&self, own: &OwnWal, reason: SwitchReason) -> Result<()> {
-        let switch = &own.switch;
+    fn switch_wal(&self, owned: &OwnedWal, reason: SwitchReason) -> Result<()> {
+        let switch = &owned.switch;
         self.sync()?;
         self.wait_while(|| switch.has_budget() && self.would_any_flush_wait());
 
@@ -611,11 +617,11 @@ impl Wal {
         let level_zero_ssts = count(&properties::num_files_at_level(0));
         let ssts_after_flush = memtables + level_zero_ssts + 1;
 
-        let is_raft = self.own.is_some() && self.families.is_reserved(family);
+        let is_raft = self.owned.is_some() && self.families.is_store_family(family);
         let ssts_max = if is_raft {
-            NEW_RAFT_SSTS_MAX
+            LEVEL_ZERO_RAFT_SSTS_MAX
         } else {
-            NEW_SSTS_MAX
+            LEVEL_ZERO_SSTS_MAX
         };
 
         // RocksDB ignores the limit while the family's compactions are off.
@@ -690,8 +696,8 @@ impl Wal {
     /// Returns an error if an earlier write or sync failed, also one in the thread of the sync
     /// marker.
     pub(crate) fn check_poison(&self) -> Result<()> {
-        if let Some(own) = &self.own
-            && let Err(e) = own.marker.check()
+        if let Some(owned) = &self.owned
+            && let Err(e) = owned.marker.check()
         {
             self.poison_with(PoisonCause::from(&e));
         }
@@ -769,7 +775,7 @@ impl Wal {
     #[cfg(test)]
     pub(crate) fn break_sync_marker(&mut self, dir: &Path) {
         let policy = crate::config::SyncMarkerPolicy::Strict;
-        self.own.as_mut().unwrap().marker = SyncMarker::read_only(dir, policy).unwrap();
+        self.owned.as_mut().unwrap().marker = SyncMarker::read_only(dir, policy).unwrap();
     }
 
     /// Poisons the store if its files are no longer at their paths.
@@ -780,7 +786,7 @@ impl Wal {
         self.check_poison()?;
 
         let lost = self.presence.lost().map(|path| path.display().to_string());
-        let Some(lost) = lost.or_else(|| self.lost_wals()) else {
+        let Some(lost) = lost.or_else(|| self.detect_lost_wal()) else {
             return Ok(());
         };
 
@@ -796,7 +802,7 @@ impl Wal {
     /// Returns a name for the error message if the WAL is lost: either all its live files are
     /// missing, as after a cleanup of `*.log`, or a copy has replaced the newest file since the
     /// last call.
-    fn lost_wals(&self) -> Option<String> {
+    fn detect_lost_wal(&self) -> Option<String> {
         let dir = self.wals_dir()?;
         let first_live_number = min_wal_number(&self.families.rocks).ok()?;
 

@@ -144,8 +144,8 @@ impl RaftStore {
         // each WAL gets its own promise when it is copied.
         let space = &self.inner.db.space;
 
-        drop(space.promise_backup(dir, bytes + usage.wal_bytes)?);
-        space.promise_backup(dir, bytes)
+        drop(space.reserve_for_backup(dir, bytes + usage.wal_bytes)?);
+        space.reserve_for_backup(dir, bytes)
     }
 
     /// Creates the directory `dir`, and copies the files of the store to it.

@@ -192,7 +192,7 @@ impl RaftStore {
 
     /// Returns the number of rounds in which the store has reclaimed space after a refused write.
     pub(crate) fn reclaim_rounds(&self) -> u64 {
-        let rounds = &self.inner.db.space.compactions.shortage_rounds;
+        let rounds = &self.inner.db.space.compactions.rounds_for_refused_writes;
         rounds.load(std::sync::atomic::Ordering::SeqCst)
     }
 

@@ -429,7 +429,7 @@ pub(super) mod tests {
         assert_eq!(lost.finish().unwrap_err().kind(), ErrorKind::Io);
 
         // The store deletes the file with its group.
-        dir.remove_of_group(ID.group, None);
+        dir.remove_group_files_except(ID.group, None);
         assert_eq!(destroyed.finish().unwrap_err().kind(), ErrorKind::OutOfDate);
     }
 

@@ -318,7 +318,7 @@ fn write_after_destruction() -> Error {
 /// the next open deletes it.
 fn remove_files(snapshots: &SnapshotDir, groups: &[u64]) {
     for group in groups {
-        snapshots.remove_of_group(*group, None);
+        snapshots.remove_group_files_except(*group, None);
         snapshots.unmark_corrupt(*group);
         events::group_destroyed(*group);
     }

@@ -23,7 +23,7 @@ use crate::rocks::records::Records;
 use crate::rocks::resources::Resources;
 use crate::rocks::wal::length::WalLength;
 use crate::rocks::wal::switch::WalSwitch;
-use crate::rocks::wal::{OwnWal, Wal};
+use crate::rocks::wal::{OwnedWal, Wal};
 use crate::rocks::{borrowed_options, compatibility, format_record};
 
 /// The file that RocksDB keeps open and locked while it can write.
@@ -73,9 +73,9 @@ impl Recovered {
         dir: &Path,
         wal_dir: &Path,
         options: &StoreOptions,
-        start: OpenConditions,
+        conditions: OpenConditions,
     ) -> Result<(Wal, Records)> {
-        let is_store = start.mode == OpenMode::Store;
+        let is_store = conditions.mode == OpenMode::Store;
 
         // The families are flushed in the order of `names`, with the raft family last.
         let mut names = self.families;
@@ -90,7 +90,7 @@ impl Recovered {
         let health = SstHealth::new(
             &families,
             is_store.then(|| Suspensions::new(Some(dir))),
-            start.is_scarce,
+            conditions.is_scarce,
             options.on_corruption.clone(),
         );
         let records = Records::new(&families, &health, options.compress_bytes_min)?;
@@ -100,22 +100,22 @@ impl Recovered {
             // Even with scarce space, new segments have to leave level 0, or they could not be
             // dropped. `set_compactions` switches the compactions on only if no files overlap, so
             // that RocksDB can move the files without copying them.
-            if is_store && start.is_scarce && !start.was_corrupt {
+            if is_store && conditions.is_scarce && !conditions.was_corrupt {
                 health.set_compactions(family, AutoCompactions::On);
             }
         }
-        if is_store && start.was_corrupt {
+        if is_store && conditions.was_corrupt {
             health.resume_intact()?;
         }
 
         // Lengthening a WAL in advance makes syncs faster, but takes disk space. The default does
         // not lengthen.
-        let length = if is_store && !start.is_scarce {
+        let length = if is_store && !conditions.is_scarce {
             WalLength::new(options, wal_dir)
         } else {
             WalLength::default()
         };
-        let own = OwnWal {
+        let owned = OwnedWal {
             dir: wal_dir.to_owned(),
             switch: WalSwitch::new(options),
             length: length.into(),
@@ -129,7 +129,7 @@ impl Recovered {
             dir.join(LOCK_FILE),
             wal_dir.to_owned(),
         ];
-        let wal = Wal::new(families, health, Presence::of(watched_paths), Some(own));
+        let wal = Wal::new(families, health, Presence::of(watched_paths), Some(owned));
         Ok((wal, records))
     }
 }

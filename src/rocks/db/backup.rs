@@ -67,7 +67,7 @@ impl Db {
 
         for (_, wal) in wals.iter().filter(|(number, _)| *number >= state.min_wal) {
             let bytes = wal.metadata().map_or(0, |metadata| metadata.len());
-            let _promise = self.space.promise_backup(to, bytes)?;
+            let _reservation = self.space.reserve_for_backup(to, bytes)?;
             copy_into(wal, to)?;
         }
 

@@ -20,7 +20,7 @@ impl Db {
     /// As [`Db::write`].
     pub(crate) fn replace_corrupt_states(&self) -> Result<()> {
         let is_corrupt =
-            self.wal.own.is_some() && self.health.is_compaction_suspended(STATE_COLUMN_FAMILY);
+            self.wal.owned.is_some() && self.health.is_compaction_suspended(STATE_COLUMN_FAMILY);
         if is_corrupt && self.replaced_states.old_ssts.get().is_none() {
             let old = fifo::OldSsts::of(&self.families.rocks, STATE_COLUMN_FAMILY)?;
             self.write_states_again()?;

@@ -110,7 +110,7 @@ impl<'a, 'f> Scan<'a, 'f> {
         match current_row(&iterator) {
             Ok(None) => Ok(None),
             Ok(Some(row)) => {
-                self.move_behind(&row.0);
+                self.advance_past(&row.0);
                 self.position = Position::AtRow(iterator);
                 Ok(Some(row))
             }
@@ -134,7 +134,7 @@ impl<'a, 'f> Scan<'a, 'f> {
                 Direction::Forward => passed.end = Some(key.to_vec()),
                 Direction::Reverse => passed.start = successor(key),
             }
-            self.move_behind(key);
+            self.advance_past(key);
             self.position = Position::AfterSearch;
         }
 
@@ -183,7 +183,7 @@ impl<'a, 'f> Scan<'a, 'f> {
 
     /// Counts the row at `key` as returned, and removes all keys up to it from the remaining ones.
     /// Reuses the buffers of the range, to avoid an allocation for each row.
-    fn move_behind(&mut self, key: &[u8]) {
+    fn advance_past(&mut self, key: &[u8]) {
         self.returned_rows += 1;
         match self.direction {
             Direction::Forward => {

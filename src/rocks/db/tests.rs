@@ -12,12 +12,12 @@ use crate::files::fs::DATABASE_DIR;
 use crate::files::sync_marker::{self, SyncMarker};
 use crate::format::keys;
 use crate::format::write_batch::BatchEncoder;
-use crate::rocks::options::NEW_SSTS_MAX;
+use crate::rocks::options::LEVEL_ZERO_SSTS_MAX;
 use crate::rocks::records::{check_len, learn_put_tag};
 use crate::rocks::segments::map::Span;
 use crate::rocks::space::rewrite::{Rewrite, rewrite_of_run, size_of_ssts};
 use crate::rocks::space::rule::Purpose;
-use crate::rocks::wal::OwnWal;
+use crate::rocks::wal::OwnedWal;
 use crate::rocks::wal::switch::WalSwitch;
 
 /// A length must fit into 32 bits together with the 8 bytes that RocksDB appends to a key.
@@ -51,7 +51,7 @@ fn open_with_lagging_compactions(dir: &std::path::Path) -> Db {
 /// Fills more memtables of "rows" than RocksDB would flush without a compaction. Each write also
 /// changes a state.
 fn fill_memtables(db: &Db) {
-    for _ in 0..2 * NEW_SSTS_MAX {
+    for _ in 0..2 * LEVEL_ZERO_SSTS_MAX {
         let mut row = WriteBatch::default();
         row.put_cf(&db.families.handle("rows").unwrap(), b"key", [7; 64 << 10]);
         let mut changes = BatchEncoder::of(row.data());
@@ -175,7 +175,7 @@ fn failed_sync_is_not_recorded() {
     // successful sync would advance.
     let other = tempfile::tempdir().unwrap();
     let policy = SyncMarkerPolicy::Strict;
-    db.wal.own = Some(OwnWal {
+    db.wal.owned = Some(OwnedWal {
         dir: other.path().to_owned(),
         switch: WalSwitch::new(&StoreOptions::default()),
         marker: SyncMarker::create(other.path(), [0; 16], policy).unwrap(),
@@ -234,7 +234,7 @@ fn concurrent_syncs_do_not_repeat_a_failed_one() {
 fn failed_background_sync_of_marker_poisons_without_another_sync() {
     let dir = tempfile::tempdir().unwrap();
     let mut db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
-    let marker = &mut db.wal.own.as_mut().unwrap().marker;
+    let marker = &mut db.wal.owned.as_mut().unwrap().marker;
     *marker = SyncMarker::unsyncable(SyncMarkerPolicy::Background).unwrap();
 
     // Give the marker's thread a new sequence number to sync.
@@ -253,7 +253,7 @@ fn failed_write_of_sync_marker_poisons() {
     for policy in [SyncMarkerPolicy::Background, SyncMarkerPolicy::Strict] {
         let dir = tempfile::tempdir().unwrap();
         let mut db = Db::open(dir.path(), &StoreOptions::default()).unwrap();
-        db.wal.own.as_mut().unwrap().marker = SyncMarker::read_only(dir.path(), policy).unwrap();
+        db.wal.owned.as_mut().unwrap().marker = SyncMarker::read_only(dir.path(), policy).unwrap();
 
         let error = db.wal.sync().unwrap_err();
         assert!(
@@ -388,14 +388,17 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
     let live_bytes = 10;
     let rewrite = Rewrite::of_family(RAFT_COLUMN_FAMILY, live_bytes);
     assert_eq!(
-        db.estimate(&rewrite).unwrap(),
+        db.space_for_rewrite(&rewrite).unwrap(),
         (Purpose::Reclaim, live_bytes)
     );
 
     // With a pinned reader, it may copy everything.
     let pinned = db.families.rocks.snapshot();
     let all = size_of_ssts(&ssts);
-    assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Optional, all));
+    assert_eq!(
+        db.space_for_rewrite(&rewrite).unwrap(),
+        (Purpose::Optional, all)
+    );
     drop(pinned);
 
     // With hard links to the files, as in a backup, it frees nothing.
@@ -403,7 +406,7 @@ fn estimates_include_pinned_linked_and_overlapping_tables() {
         std::fs::hard_link(db.families.path().join(name), dir.path().join(name)).unwrap();
     }
     assert_eq!(
-        db.estimate(&rewrite).unwrap(),
+        db.space_for_rewrite(&rewrite).unwrap(),
         (Purpose::Optional, live_bytes)
     );
 }
@@ -420,7 +423,10 @@ fn only_the_own_database_is_rewritten_in_parts() {
     // An own database needs space for one part of the 20 GiB: `COMPACTION_BYTES_MAX`, or 2 GiB.
     let db = Db::open(own.path(), &options).unwrap();
     let rewrite = Rewrite::of_family(RAFT_COLUMN_FAMILY, live);
-    assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Reclaim, 2 << 30));
+    assert_eq!(
+        db.space_for_rewrite(&rewrite).unwrap(),
+        (Purpose::Reclaim, 2 << 30)
+    );
 
     // A borrowed database needs space for all 20 GiB.
     let mut rocks = rocksdb::Options::default();
@@ -433,7 +439,10 @@ fn only_the_own_database_is_rewritten_in_parts() {
         crate::rocks::open::contents::IfMissing::Create,
     )
     .unwrap();
-    assert_eq!(db.estimate(&rewrite).unwrap(), (Purpose::Reclaim, live));
+    assert_eq!(
+        db.space_for_rewrite(&rewrite).unwrap(),
+        (Purpose::Reclaim, live)
+    );
 }
 
 #[test]

@@ -30,7 +30,7 @@ struct BarredDatabase {
     cause: PoisonCause,
 }
 
-/// Exclusive use of a column family in a caller's database: two stores on it could vote twice.
+/// Exclusive use of a column family in a borrowed database: two stores on it could vote twice.
 pub(in crate::rocks) struct FamilyClaim {
     family: FamilyId,
 }

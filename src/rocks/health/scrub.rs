@@ -66,7 +66,7 @@ impl SstHealth {
         let families = BTreeSet::from_iter(ssts.iter().map(|sst| &sst.column_family_name));
 
         for family in families {
-            if !self.families.is_reserved(family) {
+            if !self.families.is_store_family(family) {
                 self.scrub_family(family)?;
             }
         }
@@ -137,7 +137,7 @@ impl SstHealth {
         let has_states = family == STATE_COLUMN_FAMILY;
         // Keys with a custom order cannot be compared here, so they form one range too.
         let may_have_custom_order =
-            self.families.is_borrowed() && !self.families.is_reserved(family);
+            self.families.is_borrowed() && !self.families.is_store_family(family);
         let is_one_range = has_states || may_have_custom_order;
 
         // Leave out the files that earlier steps of this pass have evicted.
@@ -157,7 +157,7 @@ impl SstHealth {
             let reached_count =
                 ssts_ahead.partition_point(|sst| is_one_range || first_key(sst) <= start);
             let (reached_ssts, later_ssts) = ssts_ahead.split_at(reached_count);
-            self.families.forget_ssts(reached_ssts);
+            self.families.evict_from_caches(reached_ssts);
             ssts_ahead = later_ssts;
             next_start = ssts_ahead.first().map(first_key);
 

@@ -5,12 +5,12 @@
 //!
 //! 1. changes the directory of the WALs, if the options name another one,
 //! 2. verifies the checksums of the SST files of the entries,
-//! 3. deletes the reserves, if the open needs their disk space,
+//! 3. deletes the reserve files, if the open needs their disk space,
 //! 4. makes the planned cuts and deletions,
 //! 5. lets RocksDB recover, compares the result with the plan, and updates the sync marker.
 //!
-//! If one of the last two steps fails on a full disk that still has a reserve, the open deletes the
-//! reserve and retries both steps with a new plan.
+//! If one of the last two steps fails on a full disk that still has a reserve file, the open
+//! deletes the reserve file and retries both steps with a new plan.
 //!
 //! The [parent module](super) defines cuts and orphans.
 
@@ -36,10 +36,10 @@ use crate::files::wal_dir;
 use crate::rocks::db::assemble::{OpenConditions, OpenMode, Recovered};
 use crate::rocks::db::{Db, Locks};
 use crate::rocks::format_record;
-use crate::rocks::options::{open, recover, writable_options};
+use crate::rocks::options::{open, open_briefly, writable_options};
 use crate::rocks::space::COMPACTION_BYTES_MAX;
 use crate::rocks::space::deleter::Deletion;
-use crate::rocks::space::reserve::{Reserve, SpaceChange, open_releasing_reserves};
+use crate::rocks::space::reserve::{ReserveFile, SpaceChange, open_releasing_reserve_files};
 use crate::rocks::wal::files as wal_files;
 
 /// A locked store that has passed the checks of the plan. Its files are still unchanged.
@@ -118,7 +118,7 @@ impl PlannedOpen {
             && let Some(destination) =
                 wal_dir::destination(&self.dir, &self.wal_dir, requested_dir)?
         {
-            self.move_wals(options, &destination)?;
+            self.change_wal_dir(options, &destination)?;
         }
 
         // Verify the files before RocksDB opens, because its compactions could replace them.
@@ -128,7 +128,7 @@ impl PlannedOpen {
 
         let start = Instant::now();
         let locks = std::mem::take(&mut self.locks);
-        let mut db = self.open_with_reserves(options, mode, locks)?;
+        let mut db = self.open_with_reserve_files(options, mode, locks)?;
         log::info!(
             "the open of {} replayed {} bytes of the WAL and started RocksDB in {:.1?}",
             self.dir.display(),
@@ -177,7 +177,7 @@ impl PlannedOpen {
 
     /// Makes `destination` the directory of the WALs. No record is copied: the recovery first
     /// writes the content of the WALs to SST files.
-    fn move_wals(&mut self, options: &StoreOptions, destination: &Path) -> Result<()> {
+    fn change_wal_dir(&mut self, options: &StoreOptions, destination: &Path) -> Result<()> {
         // Sync the marker at once in these short opens. The failure of a sync in the background
         // would be noticed only after the close.
         let mut strict_options = options.clone();
@@ -188,7 +188,7 @@ impl PlannedOpen {
         loop {
             // The locks stay in `self`, so that they outlast this database.
             let no_locks = Locks::default();
-            let db = self.open_with_reserves(&strict_options, OpenMode::Store, no_locks)?;
+            let db = self.open_with_reserve_files(&strict_options, OpenMode::Store, no_locks)?;
             drop(db);
 
             self.plan = plan_of(&self.dir, &self.wal_dir)?;
@@ -213,17 +213,17 @@ impl PlannedOpen {
 
     /// Carries out the plan. If that fails on a full disk, deletes the reserve file of that disk
     /// and retries. This is the only part of an open that deals with disk space.
-    fn open_with_reserves(
+    fn open_with_reserve_files(
         &self,
         options: &StoreOptions,
         mode: OpenMode,
         locks: Locks,
     ) -> Result<Db> {
-        // The reserves come first, because all later steps may need their space.
+        // The reserve files come first, because all later steps may need their space.
         let db_dir = self.dir.join(DATABASE_DIR);
         let wals_len = files_len(&self.wal_dir, "log")?;
-        let reserves = self.prepare_reserves(options, wals_len)?;
-        let forecast = SpaceForecast::new(&db_dir, options, &reserves, wals_len)?;
+        let reserve_files = self.prepare_reserve_files(options, wals_len)?;
+        let forecast = SpaceForecast::new(&db_dir, options, &reserve_files, wals_len)?;
 
         // With enough space, hold the WALs open while RocksDB deletes them. Their space is then
         // freed in the background, and the open does not wait for the file system.
@@ -249,7 +249,7 @@ impl PlannedOpen {
                 // A WAL that waits to be recycled would keep its space.
                 options.recycle_wal = false;
             }
-            let start = OpenConditions {
+            let conditions = OpenConditions {
                 mode,
                 was_corrupt: self.dir.join(CORRUPTION_FILE).exists(),
                 is_scarce: forecast.is_sst_space_scarce || is_retry,
@@ -264,14 +264,16 @@ impl PlannedOpen {
                 &plan_of(&self.dir, &self.wal_dir)?
             };
 
-            let parts = recover_database(&self.dir, &self.wal_dir, plan, &options, start)
-                .and_then(|recovered| recovered.assemble(&self.dir, &self.wal_dir, &options, start))
+            let parts = recover_database(&self.dir, &self.wal_dir, plan, &options, conditions)
+                .and_then(|recovered| {
+                    recovered.assemble(&self.dir, &self.wal_dir, &options, conditions)
+                })
                 .map_err(|e| explain(&db_dir, &self.wal_dir, e))?;
             Ok((parts, old_wals))
         };
-        let ((wal, records), old_wals) = open_releasing_reserves(&reserves, &attempt)?;
+        let ((wal, records), old_wals) = open_releasing_reserve_files(&reserve_files, &attempt)?;
 
-        let db = Db::new(wal, records, reserves, locks);
+        let db = Db::new(wal, records, reserve_files, locks);
         *db.old_wals.lock() = old_wals;
         Ok(db)
     }
@@ -279,20 +281,28 @@ impl PlannedOpen {
     /// Returns the reserve file next to the SST files, followed by that of a separate WAL
     /// directory. Deletes each of them whose space the open needs. `wals_len` is the size of the
     /// WALs.
-    fn prepare_reserves(&self, options: &StoreOptions, wals_len: u64) -> Result<Vec<Reserve>> {
+    fn prepare_reserve_files(
+        &self,
+        options: &StoreOptions,
+        wals_len: u64,
+    ) -> Result<Vec<ReserveFile>> {
         // The recovery writes the content of the WALs to SST files on the disk of the database.
         let reserve_len = options.reserve_len();
-        let mut reserves = vec![Reserve::prepare_for_open(&self.dir, wals_len, reserve_len)?];
+        let mut reserve_files = vec![ReserveFile::prepare_for_open(
+            &self.dir,
+            wals_len,
+            reserve_len,
+        )?];
 
         if self.wal_dir != self.dir.join(DATABASE_DIR) {
             let sst_bytes = 0;
-            reserves.push(Reserve::prepare_for_open(
+            reserve_files.push(ReserveFile::prepare_for_open(
                 &self.wal_dir,
                 sst_bytes,
                 reserve_len,
             )?);
         }
-        Ok(reserves)
+        Ok(reserve_files)
     }
 }
 
@@ -308,7 +318,7 @@ impl SpaceForecast {
     fn new(
         db_dir: &Path,
         options: &StoreOptions,
-        reserves: &[Reserve],
+        reserve_files: &[ReserveFile],
         wals_len: u64,
     ) -> Result<Self> {
         // The recovery converts the WALs to SST files, and RocksDB may then compact all SST files.
@@ -324,10 +334,10 @@ impl SpaceForecast {
 
         let segment_len = options.memtable_capacity() as u64;
         Ok(SpaceForecast {
-            is_sst_space_scarce: reserves
+            is_sst_space_scarce: reserve_files
                 .first()
                 .is_some_and(|file| file.will_be_scarce(segment_len, on_sst_disk)),
-            is_wal_space_scarce: reserves
+            is_wal_space_scarce: reserve_files
                 .last()
                 .is_some_and(|file| file.will_be_scarce(segment_len, on_wal_disk)),
         })
@@ -355,7 +365,7 @@ fn recover_database(
     wal_dir: &Path,
     plan: &Plan,
     options: &StoreOptions,
-    start: OpenConditions,
+    conditions: OpenConditions,
 ) -> Result<Recovered> {
     let db_dir = &dir.join(DATABASE_DIR);
     change_files(dir, plan)?;
@@ -377,7 +387,7 @@ fn recover_database(
     // state, whose completeness every open checks.
     let creates_families = families.len() > plan.families.len();
     if creates_families || plan.needs_replay {
-        let first_open = recover(db_dir, &rocks_options, options, &families)?;
+        let first_open = open_briefly(db_dir, &rocks_options, options, &families)?;
         drop(first_open);
     }
     let (rocks, resources) = open(
@@ -385,7 +395,7 @@ fn recover_database(
         &rocks_options,
         options,
         &families,
-        start.compactions(),
+        conditions.compactions(),
     )?;
     check_recovery(&rocks, plan, dir, wal_dir)?;
 

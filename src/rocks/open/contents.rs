@@ -95,7 +95,7 @@ pub fn classify(dir: &Path) -> Result<Contents> {
     }
 
     // Only a store has a valid file that names a separate directory for its WALs.
-    if matches!(wal_dir::outside(dir), Ok(Some(_))) {
+    if matches!(wal_dir::recorded_path(dir), Ok(Some(_))) {
         return Ok(Contents::Store);
     }
 
@@ -155,7 +155,7 @@ pub(crate) fn require_store(dir: &Path) -> Result<()> {
 /// Checks `dir`, which the option `field` names for the WALs or snapshots of the store in `store`.
 ///
 /// Refuses a directory that holds another program's log or database, or is a part of another store.
-/// Subdirectories are not examined. The store's own files are not mistaken for foreign data,
+/// Subdirectories are not examined. The store's files are not mistaken for foreign data,
 /// because they are in a subdirectory or have distinct names.
 ///
 /// # Errors
@@ -173,8 +173,8 @@ pub(crate) fn check_option_dir(
     // The option may name the store's default directories, although they hold its database or
     // snapshots.
     if let Some(store) = store {
-        for own_dir in [store.join(DATABASE_DIR), default_snapshot_dir(store)] {
-            if own_dir
+        for default_dir in [store.join(DATABASE_DIR), default_snapshot_dir(store)] {
+            if default_dir
                 .canonicalize()
                 .is_ok_and(|path| path == canonical_dir)
             {

@@ -23,7 +23,7 @@ pub fn fuzz_wal(input: &[u8]) -> bool {
 
         // These functions may return anything, but must neither panic nor hang.
         wal_scan::starts_with_record(bytes, number);
-        wal_scan::has_foreign_record(bytes, number, prefix.end);
+        wal_scan::has_unknown_record(bytes, number, prefix.end);
         wal_scan::hangs_rocksdb_at(bytes, prefix.end);
 
         let (valid_bytes, _) = bytes.split_at(prefix.end);

@@ -140,7 +140,7 @@ impl Manifest {
         let mut count = 0;
         for (position, edit) in self.edits.iter().enumerate() {
             state.add(&edit.bytes)?;
-            if state.is_complete && !state.are_families_flushed_apart() {
+            if state.is_complete && !state.has_partial_flush() {
                 count = position + 1;
             }
         }
@@ -163,7 +163,7 @@ impl Manifest {
     /// other flushes were in the invalid end. The sequence numbers of the remaining `wals` cannot
     /// reveal this loss.
     pub(crate) fn has_lost_flush(&self, wals: &[WalFile]) -> bool {
-        let Some(numbers) = self.state.unproven_wals() else {
+        let Some(numbers) = self.state.partly_flushed_wals() else {
             return false;
         };
 
@@ -190,7 +190,7 @@ pub(crate) fn has_current(path: &Path) -> Result<bool> {
 ///
 /// # Errors
 /// [`Reason::Io`]: a file cannot be read.
-pub(super) fn is_foreign(path: &Path) -> Result<bool> {
+pub(super) fn has_unknown_record(path: &Path) -> Result<bool> {
     if !has_current(path)? {
         return Ok(false);
     }
@@ -204,7 +204,7 @@ pub(super) fn is_foreign(path: &Path) -> Result<bool> {
     let edits = wal_scan::payloads(&bytes).payloads;
     let start_offset = 0;
     let has_unknown_type =
-        wal_scan::has_foreign_record(&bytes, wal_scan::NO_WAL_NUMBER, start_offset);
+        wal_scan::has_unknown_record(&bytes, wal_scan::NO_WAL_NUMBER, start_offset);
     Ok(has_unknown_type || !edits.iter().all(is_known))
 }
 

@@ -111,9 +111,8 @@ impl Plan {
 pub(super) fn plan(inspection: &Inspection) -> Result<Plan> {
     let db_dir = inspection.dir.join(DATABASE_DIR);
     match &inspection.database {
-        InspectedDb::Present(files) => {
-            plan_recovery(inspection, files, &db_dir).map_err(|e| blame_hole(&files.manifest, e))
-        }
+        InspectedDb::Present(files) => plan_recovery(inspection, files, &db_dir)
+            .map_err(|e| attribute_to_hole(&files.manifest, e)),
 
         // A database has lost its `CURRENT`. Refuse it, or RocksDB would create a new database over
         // the remaining files.
@@ -148,7 +147,7 @@ fn plan_recovery(inspection: &Inspection, files: &DatabaseFiles, db_dir: &Path) 
     let (state, manifest_end) = effective_manifest(files);
     check_ssts(files, state, db_dir)?;
 
-    let wal_writes = wals::join(needed_wals(files, state), state.settled_sequence)?;
+    let wal_writes = wals::join(needed_wals(files, state), state.flushed_sequence)?;
     let sequence = wal_writes.last_sequence.unwrap_or(state.last_sequence);
 
     // A database without writes may lack families, because its creation can have been interrupted.
@@ -211,7 +210,7 @@ fn check_cut_edits(dir: &Path, files: &DatabaseFiles, sequence: u64) -> Result<(
 
 /// Reports missing data as the result of a hole in the MANIFEST, if there is one. RocksDB has then
 /// deleted files in accordance with the edits that the plan cannot use.
-fn blame_hole(manifest: &Manifest, error: Error) -> Error {
+fn attribute_to_hole(manifest: &Manifest, error: Error) -> Error {
     let Some(hole) = &manifest.hole else {
         return error;
     };
@@ -261,9 +260,9 @@ fn entry_files(state: &ManifestState, db_dir: &Path) -> Vec<EntryFile> {
 fn effective_manifest(files: &DatabaseFiles) -> (&ManifestState, usize) {
     if let Some(tail) = &files.abandoned_tail {
         let state = &tail.state_before;
-        if let Ok(wal_writes) = wals::join(needed_wals(files, state), state.settled_sequence) {
+        if let Ok(wal_writes) = wals::join(needed_wals(files, state), state.flushed_sequence) {
             let last_in_wals = wal_writes.last_sequence.unwrap_or(0);
-            if tail.last_sequence <= state.settled_sequence.max(last_in_wals) {
+            if tail.last_sequence <= state.flushed_sequence.max(last_in_wals) {
                 return (state, tail.start);
             }
         }
@@ -365,7 +364,7 @@ fn check_wals_cover_flushes(
     last_in_wals: Option<u64>,
 ) -> Result<()> {
     let flushed_by_any_family = state.last_sequence;
-    let flushed_by_all_families = state.settled_sequence;
+    let flushed_by_all_families = state.flushed_sequence;
 
     match last_in_wals {
         Some(last) if last < flushed_by_any_family => {

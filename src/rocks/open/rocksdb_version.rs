@@ -57,9 +57,10 @@ fn newer_version(db_dir: &Path, wal_dir: &Path) -> Result<Option<String>> {
         return Ok(Some(display(version)));
     }
 
-    let has_foreign_files =
-        manifest::is_foreign(db_dir)? || wals::are_foreign(wal_dir)? || has_foreign_sst(db_dir)?;
-    if has_foreign_files {
+    let has_unknown_content = manifest::has_unknown_record(db_dir)?
+        || wals::have_unknown_record(wal_dir)?
+        || has_sst_of_newer_format(db_dir)?;
+    if has_unknown_content {
         Ok(Some("unknown".to_owned()))
     } else {
         Ok(None)
@@ -94,7 +95,7 @@ fn parse(version: &str) -> Option<Version> {
 }
 
 /// Returns whether an SST file has a newer format than the supported versions of RocksDB read.
-fn has_foreign_sst(db_dir: &Path) -> Result<bool> {
+fn has_sst_of_newer_format(db_dir: &Path) -> Result<bool> {
     for (_, file) in list_numbered(db_dir, ".sst")? {
         if sst_file::read(&file)?.origin == Err(sst_file::Fault::NewerFormat) {
             return Ok(true);
@@ -130,7 +131,7 @@ mod tests {
     use super::*;
     use crate::config::StoreOptions;
     use crate::error::RocksOp;
-    use crate::rocks::options::{recover, rocks_options};
+    use crate::rocks::options::{open_briefly, rocks_options};
 
     /// Fails if the linked RocksDB is not the version that the checks of an open were written for.
     /// Before Cargo.toml admits another version, compare these checks with its file formats.
@@ -138,7 +139,7 @@ mod tests {
     fn supported_version_is_that_of_the_linked_rocksdb() {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default();
-        let db = recover(dir.path(), &rocks_options(&options), &options, []).unwrap();
+        let db = open_briefly(dir.path(), &rocks_options(&options), &options, []).unwrap();
         db.put("key", "value").unwrap();
         db.flush().unwrap();
 
@@ -157,7 +158,7 @@ mod tests {
     fn explain_converts_unsupported_features_of_newer_version_only() {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions::default();
-        let db = recover(dir.path(), &rocks_options(&options), &options, []).unwrap();
+        let db = open_briefly(dir.path(), &rocks_options(&options), &options, []).unwrap();
         let explain_unsupported_merge = || {
             let source = db.merge("key", "without an operator").unwrap_err();
             let op = RocksOp::Read;

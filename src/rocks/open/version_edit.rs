@@ -44,9 +44,9 @@ pub(crate) struct ManifestState {
     /// The sequence number up to which the writes of all families are in SST files: the value of
     /// `last_sequence` when all families had last completed their flushes. The WALs must have all
     /// later writes, because some family may not have flushed them.
-    pub settled_sequence: u64,
+    pub flushed_sequence: u64,
     /// The value of `last_sequence` when the families were last *aligned*, which means that all had
-    /// flushed the same WALs. A higher `settled_sequence` is only an upper bound: one family was
+    /// flushed the same WALs. A higher `flushed_sequence` is only an upper bound: one family was
     /// ahead of the others when the MANIFEST began, or when RocksDB released an older WAL.
     aligned_sequence: u64,
     /// Whether the initial state is complete.
@@ -92,7 +92,7 @@ impl ManifestState {
         let is_initial_state = !self.is_complete;
         let previous_min_wal = self.min_wal;
         let previous_sequence = self.last_sequence;
-        let was_aligned = !self.are_families_flushed_apart();
+        let was_aligned = !self.has_partial_flush();
 
         let mut input = Input::new(edit);
         let mut family_edit = FamilyEdit::default();
@@ -103,9 +103,9 @@ impl ManifestState {
 
         // RocksDB releases a WAL only after all families have flushed their writes in it.
         let has_released_wals = self.min_wal > previous_min_wal;
-        let is_aligned = !self.are_families_flushed_apart();
+        let is_aligned = !self.has_partial_flush();
         if is_initial_state || has_released_wals || is_aligned {
-            self.settled_sequence = self.last_sequence;
+            self.flushed_sequence = self.last_sequence;
         }
 
         // Remember the last point at which the families were aligned: after this edit, or else
@@ -213,17 +213,17 @@ impl ManifestState {
 
     /// Returns the numbers of the WALs that some families have flushed and others may not have.
     ///
-    /// Returns `None` if all families had flushed the same WALs when `settled_sequence` was set.
+    /// Returns `None` if all families had flushed the same WALs when `flushed_sequence` was set.
     /// That number is then exact, so the sequence numbers alone reveal a lost WAL.
-    pub(super) fn unproven_wals(&self) -> Option<Range<u64>> {
-        if self.aligned_sequence >= self.settled_sequence {
+    pub(super) fn partly_flushed_wals(&self) -> Option<Range<u64>> {
+        if self.aligned_sequence >= self.flushed_sequence {
             return None;
         }
         Some(self.min_wal..self.flushed_wals_end()?)
     }
 
     /// Returns whether the SST files of one family may have later writes than those of another.
-    pub(crate) fn are_families_flushed_apart(&self) -> bool {
+    pub(crate) fn has_partial_flush(&self) -> bool {
         // An idle family's number may be out of date, but all WALs below `min_wal` are flushed.
         let unflushed_wals = self
             .unflushed_wals
@@ -503,7 +503,7 @@ mod tests {
             let edits = [flush(0, 5), flush(1, 5), min_wal(5), flush(0, 9), last_edit].map(edit);
             ManifestState::from_edits(&edits)
                 .unwrap()
-                .are_families_flushed_apart()
+                .has_partial_flush()
         };
 
         // Family 1 stays at WAL 5, or advances only to WAL 7.

@@ -219,7 +219,7 @@ pub(crate) fn hangs_rocksdb_at(bytes: &[u8], start: usize) -> Option<usize> {
 /// Returns whether the bytes begin with a valid record of WAL `number`, of any type.
 pub(crate) fn starts_with_record(bytes: &[u8], number: u64) -> bool {
     let reader = RecordReader { bytes, number };
-    reader.parse(reader.rest_of_block(0)).is_some() || is_foreign(reader.rest_of_block(0))
+    reader.parse(reader.rest_of_block(0)).is_some() || is_unknown_record(reader.rest_of_block(0))
 }
 
 /// The rest of a file of plain records, from an invalid record that a power cut can have left.
@@ -322,7 +322,7 @@ pub(crate) fn payloads(bytes: &[u8]) -> ValidPayloads {
 /// a valid checksum but an unknown type, so another version of RocksDB wrote it.
 ///
 /// The caller has verified the records before `start`.
-pub(crate) fn has_foreign_record(bytes: &[u8], number: u64, start: usize) -> bool {
+pub(crate) fn has_unknown_record(bytes: &[u8], number: u64, start: usize) -> bool {
     let reader = RecordReader { bytes, number };
     let format = reader
         .parse(reader.rest_of_block(0))
@@ -333,14 +333,14 @@ pub(crate) fn has_foreign_record(bytes: &[u8], number: u64, start: usize) -> boo
         match reader.record_at(offset, format) {
             Ok(record) => offset += record.len(),
             Err(NoRecord::BlockEnd) => offset = next_block(offset),
-            Err(_) => return is_foreign(reader.rest_of_block(offset)),
+            Err(_) => return is_unknown_record(reader.rest_of_block(offset)),
         }
     }
     false
 }
 
 /// Returns whether `rest`, the rest of a block, starts with a valid record of an unknown type.
-fn is_foreign(rest: &[u8]) -> bool {
+fn is_unknown_record(rest: &[u8]) -> bool {
     let Some((header, after_header)) = RecordHeader::split(rest) else {
         return false;
     };

@@ -47,7 +47,7 @@ pub(crate) fn scan(dir: &Path, first: u64) -> Result<Vec<WalFile>> {
         }
 
         // The record of another RocksDB version is intact, and must not be cut off as a torn write.
-        if wal_scan::has_foreign_record(&bytes, number, valid_len) {
+        if wal_scan::has_unknown_record(&bytes, number, valid_len) {
             let expected = "records of RocksDB 11.8";
             return Err(wal.error_at(valid_len, expected, "a record of an unknown type"));
         }
@@ -64,11 +64,11 @@ pub(crate) fn scan_all(dir: &Path) -> Result<Vec<WalFile>> {
 }
 
 /// Returns whether a WAL has a valid record of a type that RocksDB 11.8 does not write.
-pub(crate) fn are_foreign(dir: &Path) -> Result<bool> {
+pub(crate) fn have_unknown_record(dir: &Path) -> Result<bool> {
     for (number, path) in list(dir)? {
         let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
         let start_offset = 0;
-        if wal_scan::has_foreign_record(&bytes, number, start_offset) {
+        if wal_scan::has_unknown_record(&bytes, number, start_offset) {
             return Ok(true);
         }
     }

@@ -164,7 +164,7 @@ impl Records {
         let mut batch = WriteBatch::with_capacity_bytes(write_batch::HEADER_LEN + bytes);
         for change in changes {
             let family = &change.family;
-            if self.families.is_reserved(family) {
+            if self.families.is_store_family(family) {
                 let family = family.clone();
                 return Err(Error(Reason::ColumnFamily { family }));
             }

@@ -36,7 +36,7 @@ use crate::rocks::wal::Writer;
 /// extra blocks for a read of eight or more.
 const LONG_READ_BYTES: u64 = 8 * BLOCK_LEN as u64;
 
-/// The assumed size of an entry in a caller's database, where no segment map records sizes.
+/// The assumed size of an entry in a borrowed database, where no segment map records sizes.
 const GUESSED_ENTRY_BYTES: u64 = 256;
 
 /// The segment number for reads in a borrowed database, whose keys contain none.
@@ -62,7 +62,9 @@ impl Records {
         for span in families.live_ssts()?.iter().filter_map(span_of) {
             match span {
                 Span::Segments(segments) => newest = newest.max(*segments.end()),
-                Span::GroupZero(indexes) => map.zero_dead_end = map.zero_dead_end.max(indexes.end),
+                Span::GroupZero(indexes) => {
+                    map.group_zero_dead_end = map.group_zero_dead_end.max(indexes.end)
+                }
             }
         }
 

@@ -188,7 +188,7 @@ pub(crate) struct SegmentMap {
     live: LiveBytes,
     /// An exclusive upper bound for the indexes of group 0 that are dead, but may still have a key
     /// in RocksDB.
-    pub zero_dead_end: u64,
+    pub group_zero_dead_end: u64,
 }
 
 /// The live bytes by segment, without empty segments. Group 0 is not counted, because its entries
@@ -276,7 +276,7 @@ impl SegmentMap {
         // have no segment number, so dead keys of a truncated log may follow its last extent. The
         // extent then has to stay closed.
         let is_last = position == log.extents.len();
-        new.is_open &= is_last && (group != 0 || new.end >= self.zero_dead_end);
+        new.is_open &= is_last && (group != 0 || new.end >= self.group_zero_dead_end);
 
         let previous = position
             .checked_sub(1)
@@ -332,7 +332,8 @@ impl SegmentMap {
             remainders.extend(extent.part(&(indexes.end..u64::MAX)));
             edits.extend(extent.part(indexes).map(Edit::Dead));
             if group == 0 {
-                self.zero_dead_end = self.zero_dead_end.max(extent.end.min(indexes.end));
+                self.group_zero_dead_end =
+                    self.group_zero_dead_end.max(extent.end.min(indexes.end));
             }
         }
 

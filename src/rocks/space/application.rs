@@ -26,7 +26,7 @@ use super::{COMPACTION_BYTES_MAX, Space};
 use crate::error::{Error, ErrorKind, Result};
 use crate::rocks::db::Db;
 
-/// The longest time that a rewrite waits for RocksDB's compactions to release their promised space.
+/// The longest time that a rewrite waits for RocksDB's compactions to release their reserved space.
 const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(60);
 
 impl Space {
@@ -54,7 +54,7 @@ impl Space {
 }
 
 impl Db {
-    /// Pauses the compactions of the application's families unless their output fits, and promises
+    /// Pauses the compactions of the application's families unless their output fits, and reserves
     /// that space while a compaction runs or may begin. Call this for each flush, which can trigger
     /// a compaction, and after compactions have ended.
     pub(in crate::rocks) fn plan_application_compactions(&self) {
@@ -75,9 +75,9 @@ impl Db {
         running.update(families);
         let budget = &self.space.budget;
         let purpose = Purpose::Write(BulkWrite::Snapshot);
-        let unpromised_bytes = bytes.saturating_sub(running.bytes());
+        let unreserved_bytes = bytes.saturating_sub(running.bytes());
         let fits = budget
-            .check(&budget.sst_disk, purpose, unpromised_bytes)
+            .check(&budget.sst_disk, purpose, unreserved_bytes)
             .is_ok();
         self.health.pause_application(!fits);
 
@@ -92,7 +92,8 @@ impl Db {
             && !self.health.defers_compactions()
             && (any_family_has(NUM_IMMUTABLE_MEM_TABLE) || any_family_has(COMPACTION_PENDING));
 
-        // A compaction that is still running keeps its promise even if the new size does not fit.
+        // A compaction that is still running keeps its reservation even if the new size does not
+        // fit.
         if !may_begin && !any_family_has(NUM_RUNNING_COMPACTIONS) {
             running.automatic_bytes = 0;
         } else if fits {

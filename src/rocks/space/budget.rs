@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::compactions::Compactions;
 use super::deleter::{Deleter, Deletion};
-use super::disk::{Disk, Promise};
+use super::disk::{Disk, Reservation};
 use super::rule::{BulkWrite, Purpose, Sizes};
 use crate::error::{ErrorKind, Result};
 use crate::files::snapshot::{SnapshotFiles, SnapshotSpace, remove_or_warn};
@@ -17,8 +17,9 @@ use crate::files::snapshot::{SnapshotFiles, SnapshotSpace, remove_or_warn};
 /// The longest wait of a write for the reclaimer.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The inputs of the rule. [`Space`](super::Space) shares them with the writers of snapshot files.
-/// This type holds no handle of RocksDB, because a staged snapshot can outlive its database.
+/// The inputs of the admission rule. [`Space`](super::Space) shares them with the writers of
+/// snapshot files. This type holds no handle of RocksDB, because a staged snapshot can outlive its
+/// database.
 pub(crate) struct Budget {
     pub(super) sst_disk: Disk,
     pub(super) wal_disk: Disk,
@@ -37,29 +38,29 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    /// Reserves `bytes` on `disk`, if the rule accepts them.
-    pub(super) fn promise(&self, disk: &Disk, purpose: Purpose, bytes: u64) -> Result<Promise> {
-        self.promise_part(disk, purpose, bytes, bytes)
+    /// Reserves `bytes` on `disk`, if the admission rule accepts them.
+    pub(super) fn reserve(&self, disk: &Disk, purpose: Purpose, bytes: u64) -> Result<Reservation> {
+        self.reserve_part(disk, purpose, bytes, bytes)
     }
 
-    /// Checks that the rule would accept `bytes` on `disk`, and reserves nothing.
+    /// Checks that the admission rule would accept `bytes` on `disk`, and reserves nothing.
     pub(super) fn check(&self, disk: &Disk, purpose: Purpose, bytes: u64) -> Result<()> {
         let bytes_to_hold = 0;
-        self.promise_part(disk, purpose, bytes, bytes_to_hold)
+        self.reserve_part(disk, purpose, bytes, bytes_to_hold)
             .map(drop)
     }
 
-    /// Checks that the rule accepts `bytes` on `disk`, and reserves only `bytes_to_hold` of them.
-    /// The margin follows from the sizes of the last measurement.
-    pub(super) fn promise_part(
+    /// Checks that the admission rule accepts `bytes` on `disk`, and reserves only `bytes_to_hold`
+    /// of them. The margin follows from the sizes of the last measurement.
+    pub(super) fn reserve_part(
         &self,
         disk: &Disk,
         purpose: Purpose,
         bytes: u64,
         bytes_to_hold: u64,
-    ) -> Result<Promise> {
+    ) -> Result<Reservation> {
         let segment = self.segment_bytes.load(Ordering::Relaxed);
-        disk.promise(purpose, bytes, bytes_to_hold, self.sizes(disk, segment))
+        disk.reserve(purpose, bytes, bytes_to_hold, self.sizes(disk, segment))
     }
 
     /// Returns the sizes that determine the margins on `disk`. Files on other disks do not count.
@@ -92,7 +93,11 @@ impl Budget {
             Purpose::Write(BulkWrite::Entries) => 3,
             _ => 2,
         };
-        let completed_rounds = || self.compactions.shortage_rounds.load(Ordering::SeqCst);
+        let completed_rounds = || {
+            self.compactions
+                .rounds_for_refused_writes
+                .load(Ordering::SeqCst)
+        };
         let last_round = completed_rounds() + rounds;
         let start = Instant::now();
 
@@ -105,8 +110,8 @@ impl Budget {
                 result => return result,
             }
 
-            self.compactions.report_shortage();
-            self.compactions.pause();
+            self.compactions.request_space();
+            self.compactions.sleep_briefly();
         }
     }
 }
@@ -119,8 +124,8 @@ impl SnapshotSpace for Budget {
             None => &self.sst_disk,
         };
 
-        match self.retry(purpose, || self.promise(disk, purpose, bytes)) {
-            Ok(_promise) => write(),
+        match self.retry(purpose, || self.reserve(disk, purpose, bytes)) {
+            Ok(_reservation) => write(),
             Err(refusal) => Err(io::Error::new(io::ErrorKind::StorageFull, refusal)),
         }
     }

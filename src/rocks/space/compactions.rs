@@ -23,7 +23,7 @@ pub(crate) struct Compactions {
     /// Whether the close of the store has cancelled rewrites and the scans that prepare them.
     pub is_cancelled: AtomicBool,
     /// The number of rounds that the reclaimer has completed for writes that lacked space.
-    pub shortage_rounds: AtomicU64,
+    pub rounds_for_refused_writes: AtomicU64,
     /// The number of SST files that were dropped since the open.
     pub drops: AtomicU64,
     /// The number of SST files whose live entries were moved since the open.
@@ -48,7 +48,7 @@ pub(crate) struct SstEvents {
     pub deleted_records: bool,
     /// A flush has begun, so there will be new SST files.
     pub flushed: bool,
-    /// The rule has refused a write.
+    /// The admission rule has refused a write.
     pub lacks_space: bool,
     /// The store is closing. Unlike the other events, this one is never cleared.
     pub closed: bool,
@@ -76,7 +76,7 @@ impl Compactions {
     }
 
     /// Asks the reclaimer to free all the space that it can, because a write does not fit.
-    pub(super) fn report_shortage(&self) {
+    pub(super) fn request_space(&self) {
         self.update_events(|events| events.lacks_space = true);
     }
 
@@ -110,7 +110,7 @@ impl Compactions {
     }
 
     /// Sleeps for a moment, between two checks of a loop that polls background work.
-    pub(crate) fn pause(&self) {
+    pub(crate) fn sleep_briefly(&self) {
         // Wait on a private condition variable. This may be a thread of the application, and
         // parking it could consume an `unpark` that the application relies on.
         Condvar::new().wait_for(&mut self.events.lock(), Duration::from_millis(2));

@@ -3,28 +3,28 @@
 //! A compaction *copies* its live data before it deletes its inputs. The store reserves the space
 //! of that output, so that no other write takes it meanwhile.
 
-use super::disk::Promise;
+use super::disk::Reservation;
 use super::rule::COMPACTION_BYTES_MAX;
 use crate::files::fs::{files_len, free_bytes};
 use crate::rocks::families::Families;
 
 /// The output of the compactions that run or may begin.
 ///
-/// Invariant: each byte of the output counts once, first as promised and then as used disk space.
+/// Invariant: each byte of the output counts once, first as reserved and then as used disk space.
 pub(super) struct ApplicationCopy {
     /// The most that RocksDB's automatic compactions can write: the size of all these families.
     pub automatic_bytes: u64,
     /// The output of the running rewrite. RocksDB does not compact the same files meanwhile.
     pub rewrite_bytes: u64,
-    promise: Promise,
+    reservation: Reservation,
 }
 
 impl ApplicationCopy {
-    pub(super) fn new(promise: Promise) -> Self {
+    pub(super) fn new(reservation: Reservation) -> Self {
         ApplicationCopy {
             automatic_bytes: 0,
             rewrite_bytes: 0,
-            promise,
+            reservation,
         }
     }
 
@@ -34,13 +34,13 @@ impl ApplicationCopy {
         self.automatic_bytes.max(self.rewrite_bytes)
     }
 
-    /// Promises the part of the output that is not written yet.
+    /// Reserves the part of the output that is not written yet.
     pub(super) fn update(&mut self, families: &Families) {
         // The measurement lists a directory, so skip it while space is plentiful.
         if self.bytes() > 0 && free_bytes(families.path()) < 2 * COMPACTION_BYTES_MAX {
-            self.promise.resize(self.unwritten_bytes(families));
+            self.reservation.resize(self.unwritten_bytes(families));
         } else {
-            self.promise.resize(self.bytes());
+            self.reservation.resize(self.bytes());
         }
     }
 
@@ -53,7 +53,7 @@ impl ApplicationCopy {
 /// Returns the size of the SST files that are not yet a part of the database.
 ///
 /// These include the output of a flush, and inputs that RocksDB is just deleting. Taking them for
-/// written output is harmless: the flush has a separate promise, and the space of the inputs is
+/// written output is harmless: the flush has a separate reservation, and the space of the inputs is
 /// about to become free.
 fn unfinished_sst_bytes(families: &Families) -> u64 {
     // Read the sizes in the order of a file's life, so that none is missed while it advances.
@@ -78,7 +78,7 @@ mod tests {
 
     /// A file of 300 bytes stands for the output so far. The flushed SST file must not count.
     #[test]
-    fn written_output_is_no_longer_promised() {
+    fn written_output_is_no_longer_reserved() {
         let dir = tempfile::tempdir().unwrap();
         let db = Db::open(dir.path(), &StoreOptions::default().with_reserve_bytes(0)).unwrap();
         db.wal.seal().unwrap();

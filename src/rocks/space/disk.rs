@@ -1,7 +1,7 @@
-//! The space that is promised on a file system, and the probe for quotas.
+//! The space that is reserved on a file system, and the probe for quotas.
 //!
-//! A [`Promise`] is a number in memory that sets free space aside for bytes that are not written
-//! yet. The [admission rule](super::rule) decides whether a new one is granted.
+//! A [`Reservation`] is a number in memory that sets free space aside for bytes that are not
+//! written yet. The [admission rule](super::rule) decides whether a new one is granted.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,34 +22,34 @@ const PROBE_FILE: &str = "reserve.probe";
 /// The precision of a [`probe`].
 const PAGE_LEN: u64 = 4096;
 
-/// The promised bytes by device number. All stores of the process share these counters, so that two
+/// The reserved bytes by device number. All stores of the process share these counters, so that two
 /// stores on the same disk do not count on the same free space.
-static PROMISED: Mutex<BTreeMap<u64, Arc<Mutex<u64>>>> = Mutex::new(BTreeMap::new());
+static RESERVED: Mutex<BTreeMap<u64, Arc<Mutex<u64>>>> = Mutex::new(BTreeMap::new());
 
 /// The file system of a directory.
 pub(super) struct Disk {
     pub dir: PathBuf,
-    /// The sum of all promises on this file system.
-    promised: Arc<Mutex<u64>>,
+    /// The sum of all reservations on this file system.
+    reserved: Arc<Mutex<u64>>,
 }
 
 /// Free space that no other bulk write can get. Drop it when the bytes are written.
 #[must_use]
-pub(crate) struct Promise {
-    promised: Arc<Mutex<u64>>,
+pub(crate) struct Reservation {
+    reserved: Arc<Mutex<u64>>,
     bytes: u64,
 }
 
-impl Promise {
+impl Reservation {
     /// Changes the size without a check, for data that the store has already accepted.
     pub(super) fn resize(&mut self, bytes: u64) {
-        let mut promised = self.promised.lock();
-        *promised = *promised - self.bytes + bytes;
+        let mut reserved = self.reserved.lock();
+        *reserved = *reserved - self.bytes + bytes;
         self.bytes = bytes;
     }
 }
 
-impl Drop for Promise {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.resize(0);
     }
@@ -62,45 +62,45 @@ impl Disk {
         let device = dir.metadata().map_or(0, |dir| dir.dev());
         Disk {
             dir: dir.to_owned(),
-            promised: Arc::clone(PROMISED.lock().entry(device).or_default()),
+            reserved: Arc::clone(RESERVED.lock().entry(device).or_default()),
         }
     }
 
     /// Returns whether both directories are on the same file system.
     pub(super) fn is_same(&self, other: &Disk) -> bool {
-        Arc::ptr_eq(&self.promised, &other.promised)
+        Arc::ptr_eq(&self.reserved, &other.reserved)
     }
 
-    /// Returns a promise of 0 bytes, which its holder can [resize](Promise::resize) later.
-    pub(super) fn empty_promise(&self) -> Promise {
-        let promised = Arc::clone(&self.promised);
-        Promise { promised, bytes: 0 }
+    /// Returns a reservation of 0 bytes, which its holder can [resize](Reservation::resize) later.
+    pub(super) fn empty_reservation(&self) -> Reservation {
+        let reserved = Arc::clone(&self.reserved);
+        Reservation { reserved, bytes: 0 }
     }
 
-    /// Checks that the rule accepts `bytes` more, and returns a promise of `bytes_to_hold`. A
-    /// caller that only wants the check holds 0 bytes.
+    /// Checks that the admission rule accepts `bytes` more, and returns a reservation of
+    /// `bytes_to_hold`. A caller that only wants the check holds 0 bytes.
     ///
     /// # Errors
     /// [`Reason::NoSpaceForWrite`].
-    pub(super) fn promise(
+    pub(super) fn reserve(
         &self,
         purpose: Purpose,
         bytes: u64,
         bytes_to_hold: u64,
         sizes: Sizes,
-    ) -> Result<Promise> {
-        let mut promised = self.promised.lock();
-        let needed = needed_bytes(purpose, bytes, *promised, sizes);
+    ) -> Result<Reservation> {
+        let mut reserved = self.reserved.lock();
+        let needed = needed_bytes(purpose, bytes, *reserved, sizes);
         let free = free_bytes(&self.dir);
         if free < needed {
             let path = self.dir.clone();
             return Err(Error(Reason::NoSpaceForWrite { path, needed, free }));
         }
 
-        *promised += bytes_to_hold;
-        let promised = Arc::clone(&self.promised);
-        Ok(Promise {
-            promised,
+        *reserved += bytes_to_hold;
+        let reserved = Arc::clone(&self.reserved);
+        Ok(Reservation {
+            reserved,
             bytes: bytes_to_hold,
         })
     }
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn probe_reports_only_a_shortage_and_leaves_no_file() {
+    fn probe_reports_only_a_lack_of_space_and_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let more_than_any_disk = 1 << 60;
         for wanted in [0, 1, 200_000, more_than_any_disk] {

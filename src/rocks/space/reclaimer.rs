@@ -4,8 +4,8 @@
 //! The thread works in *rounds*. A round begins after a deletion or a flush, and at least once per
 //! [`TICK`]. It lists the *targets*, which are the SST files and families that may have dead bytes,
 //! and reclaims those that the [plan](plan::next_step) chooses. Then it merges small SST files,
-//! purges the [tombstones](super::tombstones) that slow scans down, and restores a missing reserve.
-//! The targets follow from the SST files and the segment map, so a restart loses no work.
+//! purges the [tombstones](super::tombstones) that slow scans down, and restores a missing reserve
+//! file. The targets follow from the SST files and the segment map, so a restart loses no work.
 //!
 //! If a write lacks space, the round also flushes the memtables, and waits until the file system
 //! reports the freed space. Waiting writes count these rounds to know when to give up.
@@ -63,7 +63,7 @@ const PAUSE_PER_MEASUREMENT: u32 = 20;
 const WALS_MAX: usize = 4;
 
 /// The longest pause after attempts without effect.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(600);
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
 
 /// The number of flushes after which deferred compactions start even without space.
 const DEFERRED_FLUSHES_MAX: u64 = 4;
@@ -92,7 +92,7 @@ impl Reclaimer {
         let worker = ReclaimWorker {
             db: Arc::clone(&db),
             is_rewriting: Arc::clone(&is_rewriting),
-            new_ssts_min: db.families.sst_stats().new_ssts,
+            level_zero_ssts_min: db.families.sst_stats().level_zero_ssts,
             last_tick: Instant::now(),
             written_at_last_tick: db.wal.written_bytes(),
             pause: Duration::ZERO,
@@ -102,11 +102,11 @@ impl Reclaimer {
             sealed_at_bytes: None,
             next_measurement: Instant::now(),
             next_purge: Instant::now(),
-            merges: Backoff::default(),
-            seals: Backoff::default(),
-            probes: Backoff::default(),
+            merge_backoff: Backoff::default(),
+            seal_backoff: Backoff::default(),
+            probe_backoff: Backoff::default(),
             has_dropped: false,
-            rechecks: Backoff::default(),
+            recheck_backoff: Backoff::default(),
         };
 
         let thread = Some(spawn("raft-rocks-reclaim", move || worker.run())?);
@@ -143,9 +143,9 @@ impl Drop for Reclaimer {
 }
 
 /// Returns whether a close has to wait until the dead bytes are reclaimed. That is so after a full
-/// disk, as long as the reserve is not restored or RocksDB's compactions are deferred.
+/// disk, as long as the reserve file is not restored or RocksDB's compactions are deferred.
 fn must_finish(db: &Db) -> bool {
-    db.space.lacks_reserve() || db.health.defers_compactions()
+    db.space.lacks_reserve_file() || db.health.defers_compactions()
 }
 
 /// Doubles the pause between attempts that have no effect, for example because a reader pins the
@@ -181,7 +181,8 @@ impl Backoff {
         match has_effect {
             Ok(true) => self.last_failure = None,
             Ok(false) => self.lengthen(),
-            // Do not back off: a refusal by the rule is cheap, and space can return at any moment.
+            // Do not back off: a refusal by the admission rule is cheap, and space can return at
+            // any moment.
             Err(Error(Reason::NoSpaceForWrite { .. })) => {}
             Err(e) => {
                 log::warn!("cannot return the space of deleted records: {e}");
@@ -194,7 +195,7 @@ impl Backoff {
     /// long.
     fn lengthen(&mut self) {
         let pause = match self.last_failure {
-            Some(failure) => (2 * failure.pause).min(RETRY_PAUSE_MAX),
+            Some(failure) => (2 * failure.pause).min(BACKOFF_MAX),
             None => TICK,
         };
         let time = Instant::now();
@@ -280,7 +281,7 @@ struct ReclaimWorker {
     is_rewriting: Arc<AtomicBool>,
     /// The lowest number of SST files in level 0 since the open. While compactions are deferred,
     /// each file above this number stands for a flush.
-    new_ssts_min: u64,
+    level_zero_ssts_min: u64,
     /// The time at which the load was last measured.
     last_tick: Instant,
     /// The bytes that the store had written to WALs at that time.
@@ -301,15 +302,15 @@ struct ReclaimWorker {
     /// The earliest time for the next rewrite that scans have caused.
     next_purge: Instant,
     /// Paces the merges of small SST files.
-    merges: Backoff,
+    merge_backoff: Backoff,
     /// Paces the seals that only serve to shrink recycled WALs.
-    seals: Backoff,
+    seal_backoff: Backoff,
     /// Paces the attempts that stop the writers to probe a quota.
-    probes: Backoff,
+    probe_backoff: Backoff,
     /// Whether a corrupt SST file may have been dropped since the last look for corruption.
     has_dropped: bool,
     /// Paces the reads that test whether a drop has removed the corruption.
-    rechecks: Backoff,
+    recheck_backoff: Backoff,
 }
 
 impl ReclaimWorker {
@@ -328,7 +329,7 @@ impl ReclaimWorker {
             }
             if events.deleted_entries {
                 // The deletion may free the space that the last probe has lacked.
-                self.probes.shorten();
+                self.probe_backoff.shorten();
             }
 
             if let Err(e) = db.replace_corrupt_states() {
@@ -341,8 +342,10 @@ impl ReclaimWorker {
             let load = self.measure_load(events.lacks_space);
             db.plan_application_compactions();
             if events.lacks_space {
-                self.relieve_shortage(load);
-                compactions.shortage_rounds.fetch_add(1, Ordering::SeqCst);
+                self.reclaim_for_refused_write(load);
+                compactions
+                    .rounds_for_refused_writes
+                    .fetch_add(1, Ordering::SeqCst);
             } else {
                 self.reclaim(load);
                 self.merge_small_ssts();
@@ -357,25 +360,25 @@ impl ReclaimWorker {
     /// Reads the corrupt families of segments again if SST files were deleted since the last such
     /// read. The corrupt file may have been among them.
     fn recheck_corruption(&mut self) {
-        if self.rechecks.is_over() && self.has_dropped {
+        if self.recheck_backoff.is_over() && self.has_dropped {
             self.has_dropped = false;
             let are_intact = self.db.health.recheck_segments();
-            self.rechecks.record(Ok(are_intact));
+            self.recheck_backoff.record(Ok(are_intact));
         }
     }
 
     /// Restores the reserve files and starts RocksDB's deferred compactions, as far as the free
     /// space allows. Both can stop the writers to probe for a quota, so they share a back-off.
     fn resume_after_full_disk(&mut self) {
-        if self.probes.is_over() {
-            let is_restored = self.db.space.restore_reserves(&self.db.wal);
+        if self.probe_backoff.is_over() {
+            let is_restored = self.db.space.restore_reserve_files(&self.db.wal);
             let result = self.resume_compactions();
-            self.probes.record(result.map(|()| is_restored));
+            self.probe_backoff.record(result.map(|()| is_restored));
         }
     }
 
     /// Frees as much space as possible for a write that does not fit.
-    fn relieve_shortage(&mut self, load: Load) {
+    fn reclaim_for_refused_write(&mut self, load: Load) {
         // Retry failed SST files and families of the application soon.
         for (key, backoff) in &mut self.failed_targets {
             if key.is_sst_or_application_family() {
@@ -397,7 +400,7 @@ impl ReclaimWorker {
             self.next_measurement = Instant::now();
 
             self.reclaim_all(Load::Urgent);
-            self.db.space.restore_reserves(&self.db.wal);
+            self.db.space.restore_reserve_files(&self.db.wal);
         } else if has_new_ssts {
             self.merge_small_ssts();
         }
@@ -438,7 +441,7 @@ impl ReclaimWorker {
 
     /// Seals segments until the memtables are almost empty and the WAL files are small.
     ///
-    /// Space stays promised for the whole memtables, including their deleted entries, until they
+    /// Space stays reserved for the whole memtables, including their deleted entries, until they
     /// are flushed. No flush happens by itself while entries are refused. Several seals may be
     /// needed, because a recycled WAL keeps its old size until it has been used and closed again.
     fn shrink_wals(&mut self) -> Result<()> {
@@ -456,7 +459,7 @@ impl ReclaimWorker {
         let unsealed_limit = segment_bytes.min(db.families.memtable_bytes_max()) / 8;
         let wal_files_limit = 8 * unsealed_limit;
         let may_retry =
-            self.seals.is_over() && self.sealed_at_bytes != Some(db.wal.written_bytes());
+            self.seal_backoff.is_over() && self.sealed_at_bytes != Some(db.wal.written_bytes());
 
         for _ in 0..WALS_MAX {
             let needs_seal = db.wal.unsealed_bytes() >= unsealed_limit
@@ -465,7 +468,7 @@ impl ReclaimWorker {
                 return Ok(());
             }
 
-            // The space of the flush is promised, but another program may have taken it.
+            // The space of the flush is reserved, but another program may have taken it.
             let flush_fits = free_bytes(dir) >= METADATA_BYTES / 4
                 && free_bytes(db.families.path()) >= db.families.measure_flush() + METADATA_BYTES;
             if !flush_fits {
@@ -476,8 +479,8 @@ impl ReclaimWorker {
 
         // If the files are still large, try again after one tick and further writes.
         let have_shrunk = files_len(dir, "log").map(|len| len < wal_files_limit);
-        self.seals.record(have_shrunk);
-        self.seals.shorten();
+        self.seal_backoff.record(have_shrunk);
+        self.seal_backoff.shorten();
         self.sealed_at_bytes = Some(db.wal.written_bytes());
         Ok(())
     }
@@ -595,7 +598,7 @@ impl ReclaimWorker {
         }
 
         while space.budget.deleter.has_backlog() && !self.must_stop() && start.elapsed() < TICK {
-            space.compactions.pause();
+            space.compactions.sleep_briefly();
         }
     }
 
@@ -840,10 +843,10 @@ impl ReclaimWorker {
             Ok(runs.is_empty() || db.small_sst_runs()?.len() < runs.len())
         };
 
-        if self.merges.is_over()
+        if self.merge_backoff.is_over()
             && let Some(_no_checkpoint) = db.space.compactions.checkpoint.try_lock()
         {
-            self.merges.record(merge());
+            self.merge_backoff.record(merge());
         }
     }
 
@@ -882,16 +885,16 @@ impl ReclaimWorker {
 
         // Without compactions, each flush adds a file to level 0. The growth of that level thus
         // counts the flushes.
-        let new_ssts = db.families.sst_stats().new_ssts;
-        self.new_ssts_min = self.new_ssts_min.min(new_ssts);
-        let is_overdue = new_ssts >= self.new_ssts_min + DEFERRED_FLUSHES_MAX;
+        let level_zero_ssts = db.families.sst_stats().level_zero_ssts;
+        self.level_zero_ssts_min = self.level_zero_ssts_min.min(level_zero_ssts);
+        let is_overdue = level_zero_ssts >= self.level_zero_ssts_min + DEFERRED_FLUSHES_MAX;
         if !is_overdue {
-            // The promise only serves as a check: its error leaves the compactions deferred. It
+            // The reservation only serves as a check: its error leaves the compactions deferred. It
             // asks for twice the output, so that the compactions do not take the last free space.
             let output = db.families.merged_sst_bytes().min(COMPACTION_BYTES_MAX);
             drop(
                 db.space
-                    .promise_compaction(&db.wal, Purpose::Reclaim, 2 * output)?,
+                    .reserve_for_compaction(&db.wal, Purpose::Reclaim, 2 * output)?,
             );
         }
 
@@ -904,7 +907,7 @@ impl ReclaimWorker {
 mod tests {
     use super::*;
 
-    /// The pause begins at `TICK` (1 s), and doubles up to `RETRY_PAUSE_MAX` (600 s).
+    /// The pause begins at `TICK` (1 s), and doubles up to `BACKOFF_MAX` (600 s).
     #[test]
     fn pauses_grow_until_an_attempt_has_an_effect() {
         let mut backoff = Backoff::default();

@@ -22,14 +22,14 @@ use crate::files::fs::{RESERVE_FILE, free_bytes, remove_file, sync_dir};
 /// The unit of `st_blocks` on every file system (`stat(2)`).
 const STAT_BLOCK_LEN: u64 = 512;
 
-/// The reserve grows in steps of this size. The free space is checked before each step, because
-/// other processes may be creating their reserves at the same time.
+/// The reserve file grows in steps of this size. The free space is checked before each step,
+/// because other processes may be creating their reserve files at the same time.
 const STEP_BYTES: u64 = 4 << 20;
 
-/// The reserve of a store that owns its directory.
-pub(crate) struct Reserve {
+/// The reserve file of a store that owns its directory.
+pub(crate) struct ReserveFile {
     disk: Disk,
-    /// The configured size of the file; 0 disables the reserve.
+    /// The configured size of the file; 0 disables the reserve file.
     bytes: u64,
     /// The free space that the open of the store needs on this disk.
     bytes_for_open: u64,
@@ -42,14 +42,14 @@ pub(crate) struct SpaceChange {
     pub freed: u64,
 }
 
-impl Reserve {
-    /// Returns the reserve of size `bytes` in `dir`, before an open that writes `sst_bytes`.
+impl ReserveFile {
+    /// Returns the reserve file of size `bytes` in `dir`, before an open that writes `sst_bytes`.
     /// Deletes the file if the open needs its space, if the file has holes, or if `bytes` is 0.
     ///
     /// # Errors
     /// [`Reason::Io`]: the file cannot be deleted.
-    pub(crate) fn prepare_for_open(dir: &Path, sst_bytes: u64, bytes: u64) -> Result<Reserve> {
-        let reserve = Reserve {
+    pub(crate) fn prepare_for_open(dir: &Path, sst_bytes: u64, bytes: u64) -> Result<ReserveFile> {
+        let reserve_file = ReserveFile {
             disk: Disk::of(dir),
             bytes,
             bytes_for_open: sst_bytes.saturating_add(METADATA_BYTES),
@@ -57,13 +57,13 @@ impl Reserve {
 
         // A sparse file reserves too little, so it is deleted and later created again. Only an open
         // checks this, because on a file system that compresses, the file always looks sparse.
-        let has_holes = !reserve.is_missing() && reserve.present_bytes() < bytes;
+        let has_holes = !reserve_file.has_wrong_size() && reserve_file.present_bytes() < bytes;
         if bytes == 0 || has_holes {
-            reserve.release()?;
+            reserve_file.release()?;
         } else {
-            reserve.release_for(reserve.bytes_for_open)?;
+            reserve_file.release_for(reserve_file.bytes_for_open)?;
         }
-        Ok(reserve)
+        Ok(reserve_file)
     }
 
     fn path(&self) -> PathBuf {
@@ -81,7 +81,10 @@ impl Reserve {
         if path.exists() && free_bytes(&self.disk.dir) <= bytes {
             remove_file(&path)?;
             sync_dir(&self.disk.dir)?;
-            log::warn!("deleted the reserve {} to free its space", path.display());
+            log::warn!(
+                "deleted the reserve file {} to free its space",
+                path.display()
+            );
         }
         Ok(())
     }
@@ -98,15 +101,15 @@ impl Reserve {
         let missing_reserve = self.bytes.saturating_sub(self.present_bytes());
 
         // As in `is_scarce`, one more segment takes its size both in the WAL and in an SST file.
-        let promised_bytes = change.taken + 2 * sizes.segment;
+        let reserved_bytes = change.taken + 2 * sizes.segment;
 
         free_bytes(&self.disk.dir).saturating_add(change.freed)
-            < needed_bytes(Purpose::Optional, missing_reserve, promised_bytes, sizes)
+            < needed_bytes(Purpose::Optional, missing_reserve, reserved_bytes, sizes)
     }
 
     /// Returns [`Reason::NoSpace`] if a lack of space on this disk explains the `error` of an open.
     /// The original error is then logged, since the result replaces it.
-    fn shortage(&self, error: &Error) -> Option<Error> {
+    fn no_space_error(&self, error: &Error) -> Option<Error> {
         if !error.may_be_full_disk() {
             return None;
         }
@@ -131,14 +134,14 @@ impl Reserve {
 
     /// Returns whether the file's length differs from the configured size. An absent file has
     /// length 0.
-    pub(super) fn is_missing(&self) -> bool {
+    pub(super) fn has_wrong_size(&self) -> bool {
         fs::metadata(self.path()).map_or(0, |file| file.len()) != self.bytes
     }
 
     /// Returns whether the file has the wrong size, and can be given the configured size now.
     pub(super) fn should_restore(&self, budget: &Budget) -> bool {
         let present_bytes = self.present_bytes();
-        if !self.is_missing() {
+        if !self.has_wrong_size() {
             return false;
         }
         // The configured size was lowered. Shrinking the file needs no free space.
@@ -156,18 +159,18 @@ impl Reserve {
     }
 
     /// Gives the file its configured size, and returns whether that has succeeded. A failure is
-    /// only logged, because a store works without its reserve.
+    /// only logged, because a store works without its reserve file.
     pub(super) fn restore(&self, budget: &Budget) -> bool {
         let path = self.path();
         match self.resize_file(&path, budget) {
             Ok(()) => log::debug!(
-                "created the reserve {} ({} bytes)",
+                "created the reserve file {} ({} bytes)",
                 path.display(),
                 self.bytes
             ),
-            Err(e) => log::warn!("cannot create the reserve {}: {e}", path.display()),
+            Err(e) => log::warn!("cannot create the reserve file {}: {e}", path.display()),
         }
-        !self.is_missing()
+        !self.has_wrong_size()
     }
 
     /// Creates the file if necessary, and shrinks or grows it to the configured size.
@@ -180,7 +183,7 @@ impl Reserve {
         let initial_len = file.metadata()?.len().min(self.bytes);
         file.set_len(initial_len)?;
 
-        // After a failure, free the added space again, but keep a smaller reserve that existed
+        // After a failure, free the added space again, but keep a smaller reserve file that existed
         // before.
         self.grow(&file, budget).inspect_err(|_| match initial_len {
             0 => drop(fs::remove_file(path)),
@@ -194,10 +197,10 @@ impl Reserve {
         let steps = (0..self.bytes).step_by(STEP_BYTES as usize);
         let steps = steps.map(|from| (from, STEP_BYTES.min(self.bytes - from)));
         let reserve_step =
-            |len| budget.promise_part(&self.disk, Purpose::Optional, len + self.bytes, len);
+            |len| budget.reserve_part(&self.disk, Purpose::Optional, len + self.bytes, len);
 
         for (from, len) in steps.clone() {
-            let _promise = reserve_step(len).map_err(io::Error::other)?;
+            let _reservation = reserve_step(len).map_err(io::Error::other)?;
             allocate(file, from, len)?;
         }
 
@@ -206,7 +209,7 @@ impl Reserve {
         let probe = probe_file(&self.disk.dir)?;
         for (from, len) in steps {
             // The file is complete. End the probe early rather than take space that writes need.
-            let Ok(_promise) = reserve_step(len) else {
+            let Ok(_reservation) = reserve_step(len) else {
                 break;
             };
             allocate(&probe, from, len)?;
@@ -215,12 +218,14 @@ impl Reserve {
     }
 }
 
-/// Calls `open`, and after a lack of space on one of the disks deletes its reserve and tries again.
+/// Calls `open`, and after a lack of space on one of the disks deletes its reserve file and tries
+/// again.
 ///
 /// # Errors
-/// [`Reason::NoSpace`]: there is too little space even without the reserve. Otherwise as `open`.
-pub(crate) fn open_releasing_reserves<T>(
-    reserves: &[Reserve],
+/// [`Reason::NoSpace`]: there is too little space even without the reserve file. Otherwise as
+/// `open`.
+pub(crate) fn open_releasing_reserve_files<T>(
+    reserve_files: &[ReserveFile],
     open: &dyn Fn() -> Result<T>,
 ) -> Result<T> {
     loop {
@@ -229,26 +234,26 @@ pub(crate) fn open_releasing_reserves<T>(
             opened => return opened,
         };
 
-        let full_disk = reserves
+        let full_disk = reserve_files
             .iter()
-            .find_map(|reserve| Some((reserve, reserve.shortage(&error)?)));
+            .find_map(|reserve_file| Some((reserve_file, reserve_file.no_space_error(&error)?)));
         match full_disk {
-            Some((reserve, _)) if reserve.path().exists() => reserve.release()?,
-            Some((_, shortage)) => return Err(shortage),
-            None => return Err(with_kind_of_passed_shortage(error, reserves)),
+            Some((reserve_file, _)) if reserve_file.path().exists() => reserve_file.release()?,
+            Some((_, no_space_error)) => return Err(no_space_error),
+            None => return Err(classify_transient_full_disk(error, reserve_files)),
         }
     }
 }
 
 /// Gives the kind `StorageFull` to an open that RocksDB has failed for lack of space, although the
 /// space has returned before the probe. Returns other errors unchanged.
-fn with_kind_of_passed_shortage(error: Error, reserves: &[Reserve]) -> Error {
+fn classify_transient_full_disk(error: Error, reserve_files: &[ReserveFile]) -> Error {
     if error.has_no_space_code()
         && let Some(cause) = error.rocksdb_error()
-        && let Some(reserve) = reserves.first()
+        && let Some(reserve_file) = reserve_files.first()
     {
         let cause = io::Error::new(io::ErrorKind::StorageFull, cause.clone());
-        return Error::io("open", &reserve.disk.dir, cause);
+        return Error::io("open", &reserve_file.disk.dir, cause);
     }
     error
 }
@@ -264,7 +269,7 @@ mod tests {
     #[test]
     fn open_reports_a_full_disk_whose_space_has_just_returned() {
         let dir = tempfile::tempdir().unwrap();
-        let reserves = [Reserve::prepare_for_open(dir.path(), 0, 0).unwrap()];
+        let reserve_files = [ReserveFile::prepare_for_open(dir.path(), 0, 0).unwrap()];
         let link = dir.path().join("full.sst");
         std::os::unix::fs::symlink("/dev/full", &link).unwrap();
 
@@ -275,7 +280,7 @@ mod tests {
         let no_space = writer.finish().unwrap_err();
 
         let open = || Err::<(), _>(Error::rocks(RocksOp::Open)(no_space.clone()));
-        let error = open_releasing_reserves(&reserves, &open).unwrap_err();
+        let error = open_releasing_reserve_files(&reserve_files, &open).unwrap_err();
 
         assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
     }

@@ -6,7 +6,7 @@
 //! 1. RocksDB begins a compaction with a flush, which starts a new WAL without a sync of the old
 //!    WAL. Until that flush, each write therefore syncs the earlier writes.
 //! 2. RocksDB refuses all writes after a compaction has met corruption, so the range is read first.
-//! 3. A rewrite holds a promise of disk space for its output.
+//! 3. A rewrite holds a reservation of disk space for its output.
 //! 4. The caller holds the checkpoint lock, because RocksDB would not delete the inputs during a
 //!    checkpoint.
 
@@ -129,10 +129,10 @@ impl Db {
             .collect())
     }
 
-    /// Returns the purpose and the size of the promise that a rewrite needs. The purpose is
+    /// Returns the purpose and the size of the reservation that a rewrite needs. The purpose is
     /// [`Purpose::Reclaim`] only if the rewrite frees space at once. The size is the most
     /// additional disk space that it takes at any time.
-    pub(crate) fn estimate(&self, rewrite: &Rewrite) -> Result<(Purpose, u64)> {
+    pub(crate) fn space_for_rewrite(&self, rewrite: &Rewrite) -> Result<(Purpose, u64)> {
         // A merge of small files serves to reduce their number, and may free nothing.
         if rewrite.keys.is_some() {
             return Ok((Purpose::Optional, rewrite.live_bytes));
@@ -182,8 +182,8 @@ impl Db {
             return Ok(());
         }
 
-        let (purpose, bytes) = self.estimate(rewrite)?;
-        if self.families.is_reserved(&rewrite.family) {
+        let (purpose, bytes) = self.space_for_rewrite(rewrite)?;
+        if self.families.is_store_family(&rewrite.family) {
             self.rewrite_store_family(rewrite, purpose, bytes)
         } else {
             self.rewrite_application_family(rewrite, purpose, bytes)
@@ -193,19 +193,19 @@ impl Db {
     /// Reserves `bytes` for the output of a rewrite in one of the store's families, and runs it.
     fn rewrite_store_family(&self, rewrite: &Rewrite, purpose: Purpose, bytes: u64) -> Result<()> {
         // An own database always has space set aside for a compaction of the raft family, up to
-        // `COMPACTION_BYTES_MAX` (see `Space::own_compaction_bytes`). A rewrite that frees space in
-        // this family needs a new promise only for the bytes beyond that limit.
+        // `COMPACTION_BYTES_MAX` (see `Space::store_compaction_bytes`). A rewrite that frees space
+        // in this family needs a new reservation only for the bytes beyond that limit.
         let is_covered = rewrite.family == self.families.raft_family
             && !self.families.is_borrowed()
             && purpose == Purpose::Reclaim;
-        let unpromised_bytes = if is_covered {
+        let unreserved_bytes = if is_covered {
             bytes.saturating_sub(COMPACTION_BYTES_MAX)
         } else {
             bytes
         };
-        let _promises = self
-            .space
-            .promise_compaction(&self.wal, purpose, unpromised_bytes)?;
+        let _reservations =
+            self.space
+                .reserve_for_compaction(&self.wal, purpose, unreserved_bytes)?;
 
         // While this guard lives, writes watch for the flush of the rewrite (precaution 1).
         let _running = self.space.compactions.start();
@@ -219,20 +219,22 @@ impl Db {
         purpose: Purpose,
         bytes: u64,
     ) -> Result<()> {
-        // The promise below may probe for a quota, which waits for a running flush. Do that waiting
-        // now, before the lock holds up writes.
+        // The reservation below may probe for a quota, which waits for a running flush. Do that
+        // waiting now, before the lock holds up writes.
         self.wal.wait_for_flush();
-        let no_decisions = self.space.rewrite_start.lock();
-        let promises = self.space.promise_compaction(&self.wal, purpose, bytes)?;
+        let no_decisions = self.space.decision_lock.lock();
+        let reservations = self
+            .space
+            .reserve_for_compaction(&self.wal, purpose, bytes)?;
 
         // While this guard lives, writes watch for the flush of the rewrite (precaution 1).
         let _running = self.space.compactions.start();
 
         // The margin of entries already keeps space for this output, so it counts twice now.
-        // Replace the promises with one that is subtracted from that margin. Only then may writes
-        // be decided on again.
+        // Replace the reservations with one that is subtracted from that margin. Only then may
+        // writes be decided on again.
         self.space.set_application_rewrite(bytes);
-        drop(promises);
+        drop(reservations);
         drop(no_decisions);
 
         let result = self.verify_and_compact(rewrite);
@@ -275,7 +277,7 @@ impl Db {
         if family == GROUP_ZERO_COLUMN_FAMILY && is_whole_family {
             self.delete_dead_of_group_zero()?;
         }
-        let has_small_records = self.families.is_reserved(family) && !has_segments(family);
+        let has_small_records = self.families.is_store_family(family) && !has_segments(family);
         if is_whole_family || has_small_records {
             // RocksDB flushes at most the rewritten family. Flush the others too: they would keep
             // the old WALs, and a repair needs all families flushed up to the same write.
@@ -346,7 +348,7 @@ impl Db {
             _ => 0..0,
         };
         let dead_before_log = 0..live_indexes.start;
-        let dead_after_log = live_indexes.end..map.zero_dead_end;
+        let dead_after_log = live_indexes.end..map.group_zero_dead_end;
         drop(map);
 
         // The keys of group 0 contain no segment number, so any segment will do.

@@ -1,6 +1,6 @@
-//! The rule that accepts or refuses each use of disk space. This module does no I/O.
+//! The *admission rule*, which accepts or refuses each use of disk space. This module does no I/O.
 //!
-//! A bulk write is accepted only if the free space covers everything that is promised, the write
+//! A bulk write is accepted only if the free space covers everything that is reserved, the write
 //! itself, and a margin. The margin is the space that the store needs to free space on a full disk:
 //! first for a snapshot, so that the log can be compacted, and then to move the remaining entries
 //! out of an SST file.
@@ -37,7 +37,8 @@ pub(crate) enum Purpose {
     /// A copy after which the store deletes more than it has written.
     Reclaim,
     Write(BulkWrite),
-    /// Work that the log does not need now: a backup, the reserve, or a copy that frees nothing.
+    /// Work that the log does not need now: a backup, the reserve file, or a copy that frees
+    /// nothing.
     Optional,
 }
 
@@ -50,7 +51,7 @@ pub(super) struct Sizes {
     pub largest_snapshot: u64,
     /// The snapshot files that are being written or wait for their installation.
     pub new_snapshots: u64,
-    /// The output of a compaction of the application's families, unless it is promised already.
+    /// The output of a compaction of the application's families, unless it is reserved already.
     pub application_copy: u64,
 }
 
@@ -71,9 +72,9 @@ pub(super) fn segment_bytes(memtable_bytes: u64, unflushed: u64, largest_sst_fil
     lower_limit.max(next_segment).max(largest_sst_file)
 }
 
-/// Returns the free space that is needed to accept `bytes`, in addition to `promised` bytes that
+/// Returns the free space that is needed to accept `bytes`, in addition to `reserved` bytes that
 /// are not written yet.
-pub(super) fn needed_bytes(purpose: Purpose, bytes: u64, promised: u64, sizes: Sizes) -> u64 {
+pub(super) fn needed_bytes(purpose: Purpose, bytes: u64, reserved: u64, sizes: Sizes) -> u64 {
     let segment = sizes.segment;
 
     // Entries leave space for the next snapshot or copy and its margin, less the part of the
@@ -91,7 +92,7 @@ pub(super) fn needed_bytes(purpose: Purpose, bytes: u64, promised: u64, sizes: S
         Purpose::Write(BulkWrite::Entries) => entries_margin,
         Purpose::Write(BulkWrite::Proposal) | Purpose::Optional => entries_margin + segment,
     };
-    (promised + margin + METADATA_BYTES).saturating_add(bytes)
+    (reserved + margin + METADATA_BYTES).saturating_add(bytes)
 }
 
 #[cfg(test)]
@@ -104,15 +105,16 @@ mod tests {
     #[derive(Clone, Copy, Debug)]
     struct Model {
         free: u64,
-        promised: u64,
+        reserved: u64,
         sizes: Sizes,
     }
 
     impl Model {
-        /// Returns the disk with `bytes` more promised, or `None` if the rule refuses them.
+        /// Returns the disk with `bytes` more reserved, or `None` if the admission rule refuses
+        /// them.
         fn accept(mut self, purpose: Purpose, bytes: u64) -> Option<Model> {
-            let fits = self.free >= needed_bytes(purpose, bytes, self.promised, self.sizes);
-            self.promised = self.promised.saturating_add(bytes);
+            let fits = self.free >= needed_bytes(purpose, bytes, self.reserved, self.sizes);
+            self.reserved = self.reserved.saturating_add(bytes);
             if purpose == Write(Snapshot) {
                 self.sizes.new_snapshots += bytes;
             }
@@ -134,7 +136,7 @@ mod tests {
             };
             let mut disk = Model {
                 free: 8 * size(),
-                promised: 0,
+                reserved: 0,
                 sizes,
             };
 
@@ -142,11 +144,11 @@ mod tests {
                 if let Some(next) = disk.accept(*purpose, size()) {
                     check(next, *purpose);
 
-                    // Some of the promised bytes reach the disk.
-                    let written = size().min(next.promised);
+                    // Some of the reserved bytes reach the disk.
+                    let written = size().min(next.reserved);
                     disk = next;
                     disk.free -= written;
-                    disk.promised -= written;
+                    disk.reserved -= written;
                 }
             }
 
@@ -159,7 +161,7 @@ mod tests {
     fn accepted_writes_fit_and_leave_space_for_an_open() {
         let all = [Optional, Write(Entries), Write(Snapshot), Reclaim];
         fill(&all, |disk, _| {
-            assert!(disk.free >= disk.promised + METADATA_BYTES, "{disk:?}")
+            assert!(disk.free >= disk.reserved + METADATA_BYTES, "{disk:?}")
         });
     }
 
@@ -193,7 +195,8 @@ mod tests {
         });
     }
 
-    /// Entries still fit after the last proposal or oversized snapshot that the rule accepts.
+    /// Entries still fit after the last proposal or oversized snapshot that the admission rule
+    /// accepts.
     #[test]
     fn proposals_and_snapshots_are_refused_before_entries() {
         fill(&[Write(Proposal), Write(Snapshot)], |disk, purpose| {

@@ -32,7 +32,7 @@ use crate::rocks::segments::span_of;
 /// Moved entries get a segment of their own if they have at least a memtable's size divided by this
 /// number. They are likely to outlive new entries, so in a shared segment they would have to move
 /// again once the new entries are compacted.
-const OWN_SEGMENT_DIVISOR: u64 = 16;
+const SEPARATE_SEGMENT_DIVISOR: u64 = 16;
 
 /// An SST file of entries.
 pub(crate) struct EntrySst {
@@ -118,10 +118,10 @@ impl Db {
         };
         let family = self.families.handle(&file.column_family_name)?;
 
-        if let Some(reserve) = self.space.reserves.first() {
-            // The drop appends to the MANIFEST. On a completely full disk, the reserve has to
+        if let Some(reserve_file) = self.space.reserve_files.first() {
+            // The drop appends to the MANIFEST. On a completely full disk, the reserve file has to
             // provide that space.
-            reserve.release_for(METADATA_BYTES / 4)?;
+            reserve_file.release_for(METADATA_BYTES / 4)?;
         }
         let deletion = Deletion::prepare(&self.families.path_of(file));
 
@@ -178,17 +178,17 @@ impl Db {
             Purpose::Reclaim
         };
         let mut remaining_bytes = sst.usage.live;
-        let mut promises =
+        let mut reservations =
             self.space
-                .promise_copy(&self.wal, purpose, remaining_bytes, remaining_bytes)?;
+                .reserve_for_copy(&self.wal, purpose, remaining_bytes, remaining_bytes)?;
 
-        let gets_own_segment =
-            remaining_bytes >= self.families.memtable_bytes_max() / OWN_SEGMENT_DIVISOR;
+        let gets_separate_segment =
+            remaining_bytes >= self.families.memtable_bytes_max() / SEPARATE_SEGMENT_DIVISOR;
         // Entries may only move out of a sealed segment (invariant 2). The file can belong to the
         // newest segment if RocksDB has flushed by itself.
         // Each switch of the WAL since the open has raised the number of the newest segment.
         let is_sealed = || *span.end() < segments.first + self.wal.switches();
-        if gets_own_segment || !is_sealed() {
+        if gets_separate_segment || !is_sealed() {
             self.wal.seal()?;
         }
         if !is_sealed() {
@@ -206,19 +206,21 @@ impl Db {
             let records = step.iter().flat_map(|moved| &moved.records);
             let bytes = records.map(Vec::len).sum::<usize>() as u64;
             if bytes > remaining_bytes {
-                // The promise was based on mean entry sizes, and these entries are larger.
-                promises = self.space.promise_copy(&self.wal, purpose, bytes, bytes)?;
+                // The reservation was based on mean entry sizes, and these entries are larger.
+                reservations = self
+                    .space
+                    .reserve_for_copy(&self.wal, purpose, bytes, bytes)?;
             }
 
             self.write_moved(&step)?;
             self.wal.sync()?;
 
-            // The entries are in a memtable now. After a measurement the standing promises cover
-            // them, so the promises of the move can shrink.
+            // The entries are in a memtable now. After a measurement the permanent reservations
+            // cover them, so the reservations of the move can shrink.
             self.space.refresh();
             remaining_bytes = remaining_bytes.saturating_sub(bytes);
-            promises.for_wal.resize(remaining_bytes);
-            promises.for_sst_files.resize(remaining_bytes);
+            reservations.for_wal.resize(remaining_bytes);
+            reservations.for_sst_files.resize(remaining_bytes);
         }
 
         self.space.compactions.moves.fetch_add(1, Ordering::Relaxed);
@@ -227,7 +229,7 @@ impl Db {
             sst.usage.live
         );
 
-        if gets_own_segment {
+        if gets_separate_segment {
             self.wal.seal()?;
         }
         Ok(segments.map.lock().live_bytes(&sst.span) == 0)

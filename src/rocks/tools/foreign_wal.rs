@@ -74,7 +74,7 @@ impl ForeignWal {
         Ok(Some(ForeignWal {
             dir: wal_dir.to_path_buf(),
             wals,
-            flushed_sequence: manifest.state.settled_sequence,
+            flushed_sequence: manifest.state.flushed_sequence,
         }))
     }
 

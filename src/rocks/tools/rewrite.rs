@@ -41,7 +41,7 @@ pub(crate) fn delete_ssts(dir: &Path, db: Db, old_ssts: &[OldSsts]) -> Result<()
     Ok(())
 }
 
-/// Writes the memtables of the store's own column families to SST files.
+/// Writes the memtables of the store's column families to SST files.
 fn flush(db: &Db) -> Result<()> {
     let rocks = db.families.rocks();
     for &name in COLUMN_FAMILIES {

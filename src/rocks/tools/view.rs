@@ -198,7 +198,7 @@ impl DatabaseView {
         let mut rocks_options = read_only::lenient_options(copy_dir);
         rocks_options.set_track_and_verify_wals_in_manifest(false);
         let defaults = StoreOptions::default();
-        let rocks = options::recover(copy_dir, &rocks_options, &defaults, &self.families)?;
+        let rocks = options::open_briefly(copy_dir, &rocks_options, &defaults, &self.families)?;
 
         // Load the database even without a valid format record, so that tools can show its data.
         let format_result = format_record::read(&rocks);
@@ -220,14 +220,14 @@ impl DatabaseView {
         // If a synced WAL is missing or too short, the others may hold writes from after a gap.
         // `None` then discards all WALs, which leaves the state of the SST files.
         let flushed_sequence = if has_all_wals && !manifest.has_lost_flush(&wals) {
-            Some(state.settled_sequence)
+            Some(state.flushed_sequence)
         } else {
             None
         };
 
         let prefix = consistent_prefix(copy_dir, state.min_wal, flushed_sequence)?;
         self.is_inconsistent =
-            state.are_families_flushed_apart() && prefix.next_sequence <= state.last_sequence;
+            state.has_partial_flush() && prefix.next_sequence <= state.last_sequence;
         self.cuts = prefix.cuts;
         Ok(())
     }

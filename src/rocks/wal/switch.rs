@@ -59,7 +59,7 @@ impl WalSwitch {
 
     /// Returns whether a write of `next_bytes` should go to a new WAL.
     ///
-    /// The switch comes before the write that would reach the limit, because the reserve is
+    /// The switch comes before the write that would reach the limit, because the reserve file is
     /// sized for two WALs. An almost empty WAL takes the write anyway, as a new one would not help.
     pub(in crate::rocks) fn is_due(&self, next_bytes: u64) -> bool {
         let bytes = self.bytes.load(Ordering::Relaxed);

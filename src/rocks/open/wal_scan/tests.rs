@@ -309,28 +309,28 @@ fn check_refuses_missing_batch_and_fragment() {
 }
 
 #[test]
-fn has_foreign_record_finds_valid_record_of_unknown_type() {
+fn has_unknown_record_finds_valid_record_of_unknown_type() {
     for format in [Format::Plain, Format::Recyclable] {
         let mut wal = sample_wal(format, NUMBER);
-        let is_foreign = |bytes: &[u8]| has_foreign_record(bytes, NUMBER, 0);
-        assert!(!is_foreign(&wal.bytes));
+        let has_unknown = |bytes: &[u8]| has_unknown_record(bytes, NUMBER, 0);
+        assert!(!has_unknown(&wal.bytes));
 
         let end = wal.bytes.len();
         wal.record(UNKNOWN_TYPE, &[7; 30]);
-        assert!(is_foreign(&wal.bytes), "{format:?}");
-        assert!(has_foreign_record(&wal.bytes, NUMBER, end));
+        assert!(has_unknown(&wal.bytes), "{format:?}");
+        assert!(has_unknown_record(&wal.bytes, NUMBER, end));
 
         wal.batch_of_len(10);
-        assert!(is_foreign(&wal.bytes), "{format:?}");
+        assert!(has_unknown(&wal.bytes), "{format:?}");
 
         // With a wrong checksum, the record no longer proves another version of RocksDB.
         wal.bytes[end + RECYCLABLE_HEADER_LEN] ^= 1;
-        assert!(!is_foreign(&wal.bytes), "{format:?}: corruption");
+        assert!(!has_unknown(&wal.bytes), "{format:?}: corruption");
     }
 
     // The types 0 and 9 are unknown too, but these bytes have no valid checksum.
-    assert!(!has_foreign_record(&[0; 70_000], NUMBER, 0));
-    assert!(!has_foreign_record(&[9; 12], NUMBER, 0));
+    assert!(!has_unknown_record(&[0; 70_000], NUMBER, 0));
+    assert!(!has_unknown_record(&[9; 12], NUMBER, 0));
 }
 
 #[test]
