@@ -215,17 +215,9 @@ impl<'a, 'f> Scan<'a, 'f> {
             options.fill_cache(false);
         }
 
-        let handle = self
-            .source
-            .db
-            .records
-            .application_family(self.source.family)?;
-        Ok(self
-            .source
-            .db
-            .families
-            .rocks
-            .raw_iterator_cf_opt(&handle, options))
+        let ScanSource { db, family, .. } = self.source;
+        let handle = db.records.application_family(family)?;
+        Ok(db.families.rocks.raw_iterator_cf_opt(&handle, options))
     }
 
     fn seek(&self, mut iterator: DBRawIterator<'a>) -> DBRawIterator<'a> {

@@ -892,10 +892,10 @@ impl ReclaimWorker {
             // The reservation only serves as a check: its error leaves the compactions deferred. It
             // asks for twice the output, so that the compactions do not take the last free space.
             let output = db.families.merged_sst_bytes().min(COMPACTION_BYTES_MAX);
-            drop(
+            let reservations =
                 db.space
-                    .reserve_for_compaction(&db.wal, Purpose::Reclaim, 2 * output)?,
-            );
+                    .reserve_for_compaction(&db.wal, Purpose::Reclaim, 2 * output)?;
+            drop(reservations);
         }
 
         db.health.end_deferral();
