@@ -231,7 +231,7 @@ pub struct StoreOptions {
     ///
     /// Waiting writes enter the queue in order, and are checked against the log after their wait. A
     /// write that is larger than the queue enters it when the earlier ones are acknowledged. Writes
-    /// of [`submit_checked`](crate::Batch::submit_checked) count towards the limit, but never
+    /// of [`submit_unchecked`](crate::Batch::submit_unchecked) count towards the limit, but never
     /// wait.
     pub write_queue_bytes: usize,
 

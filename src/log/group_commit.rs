@@ -268,7 +268,8 @@ impl GroupCommit {
     ///
     /// Each write needs capacity in the queue, and `submission` says whether the caller waits for
     /// it. `bulk` is set if the write has entries or snapshot data that could fill the disk. Such a
-    /// write also needs disk space, and is refused without it unless it is [`Submission::Checked`].
+    /// write also needs disk space, and is refused without it unless it is
+    /// [`Submission::Unchecked`].
     ///
     /// # Errors
     /// [`Reason::NoSpaceForWrite`], [`Reason::Poisoned`], [`Reason::CalledFromCallback`]: nothing
@@ -288,7 +289,7 @@ impl GroupCommit {
         // disk space, such as votes.
         let disk_bytes = if bulk.is_some() { bytes as u64 } else { 0 };
         match bulk {
-            Some(bulk) if submission.is_checked() => db.space.admit_checked(bulk, disk_bytes),
+            Some(bulk) if submission.is_unchecked() => db.space.admit_checked(bulk, disk_bytes),
             Some(bulk) => db.space.admit(&db.wal, bulk, disk_bytes)?,
             None => {}
         }
@@ -296,7 +297,7 @@ impl GroupCommit {
         // Then reserve queue capacity. If that fails, give the disk space back.
         let size = Size {
             bytes: bytes + WRITE_OVERHEAD_BYTES,
-            is_bounded: !submission.is_checked(),
+            is_bounded: !submission.is_unchecked(),
         };
         self.queue
             .reserve(size)
@@ -463,8 +464,8 @@ pub(crate) enum Submission {
     Bounded,
     /// The caller waits neither for capacity nor for disk space, because it limits its pending
     /// writes itself, and has already checked the space.
-    Checked,
-    /// Like `Checked`, for a node that continues to submit further writes of its group.
+    Unchecked,
+    /// Like `Unchecked`, for a node that continues to submit further writes of its group.
     #[cfg_attr(
         any(feature = "fork-jopemachine", feature = "fork-rmqtt"),
         allow(dead_code, reason = "only `DurableNode` pipelines writes")
@@ -476,8 +477,9 @@ pub(crate) enum Submission {
 }
 
 impl Submission {
-    fn is_checked(self) -> bool {
-        matches!(self, Submission::Checked | Submission::Pipelined { .. })
+    /// Returns whether the write skips the checks of queue capacity and disk space.
+    fn is_unchecked(self) -> bool {
+        matches!(self, Submission::Unchecked | Submission::Pipelined { .. })
     }
 }
 

@@ -160,11 +160,11 @@ impl MembershipRecord {
     /// Writes the batch of a Ready, with the value of its snapshot if that is newer.
     pub(super) fn write_ready(&mut self, batch: Batch<'_>, ready: &Ready) -> Result<()> {
         if ready.snapshot().is_empty() {
-            return batch.write_checked();
+            return batch.write_unchecked();
         }
 
         let value = std::mem::take(&mut self.received);
-        self.write_with(value, batch, Batch::write_checked)
+        self.write_with(value, batch, Batch::write_unchecked)
     }
 
     /// Passes `batch` to `write` in any case, and adds `value` to it if that has the higher index.

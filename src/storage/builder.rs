@@ -305,13 +305,13 @@ impl<'a> Batch<'a> {
         !rare_parts.metadata.is_empty() && self.log.state(|state| state.creation_id.is_none())
     }
 
-    /// Writes as [`write`](Self::write) does, for a caller that has just called
-    /// [`check_space`](crate::RaftStore::check_space) for the contents. Only a snapshot file can
-    /// still be refused for lack of disk space.
+    /// Writes as [`write`](Self::write) does, but checks neither the queue capacity nor the disk
+    /// space. The caller must just have called [`check_space`](crate::RaftStore::check_space) for
+    /// the contents. Only a snapshot file can still be refused for lack of disk space.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
-    pub(crate) fn write_checked(mut self) -> Result<()> {
+    pub(crate) fn write_unchecked(mut self) -> Result<()> {
         self.prepare()?;
-        self.log.write(self.write, Submission::Checked)
+        self.log.write(self.write, Submission::Unchecked)
     }
 
     /// Writes all parts, or none, without waiting for a sync.
@@ -370,8 +370,9 @@ impl<'a> Batch<'a> {
         self.log.submit(self.write, Submission::Bounded, on_durable)
     }
 
-    /// Submits as [`submit`](Self::submit) does, but waits neither for a full queue nor for disk
-    /// space. Use it on a thread that sends heartbeats.
+    /// Submits as [`submit`](Self::submit) does, but checks neither the queue capacity nor the disk
+    /// space, and so waits for neither. Use it on a thread that sends heartbeats. The parts are
+    /// still validated against the log.
     ///
     /// The caller has to limit its unacknowledged writes, which stay in memory. It also has to call
     /// [`check_space`](crate::RaftStore::check_space) before it passes entries to raft-rs. Entries
@@ -383,16 +384,17 @@ impl<'a> Batch<'a> {
     /// # Errors
     /// As `submit`, except that entries are not refused with `StorageFull`. The file of a snapshot
     /// still is.
-    pub fn submit_checked(
+    pub fn submit_unchecked(
         mut self,
         on_durable: impl FnOnce(Result<()>) + Send + 'static,
     ) -> Result<()> {
         self.prepare()?;
-        self.log.submit(self.write, Submission::Checked, on_durable)
+        self.log
+            .submit(self.write, Submission::Unchecked, on_durable)
     }
 
-    /// Submits as [`submit_checked`](Self::submit_checked) does, for a node that submits further
-    /// writes before this one is durable.
+    /// Submits as [`submit_unchecked`](Self::submit_unchecked) does, for a node that submits
+    /// further writes before this one is durable.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn submit_pipelined(
         mut self,

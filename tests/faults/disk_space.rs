@@ -106,7 +106,7 @@ fn own_entries_are_refused_until_a_compaction() {
 }
 
 /// Another group fills the disk after `check_space` has accepted 2 MiB, as can happen before a
-/// driver writes its Ready. A plain append is refused, but `submit_checked` must succeed.
+/// driver writes its Ready. A plain append is refused, but `submit_unchecked` must succeed.
 #[test]
 fn checked_entries_are_accepted_after_others_have_taken_their_space() {
     on_disks(64, |disk| {
@@ -123,7 +123,7 @@ fn checked_entries_are_accepted_after_others_have_taken_their_space() {
 
         log.batch()
             .append(&entries)
-            .submit_checked(move |result| sender.send(result).unwrap())
+            .submit_unchecked(move |result| sender.send(result).unwrap())
             .unwrap();
         outcome.recv_timeout(DEADLINE).unwrap().unwrap();
 

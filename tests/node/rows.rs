@@ -344,7 +344,7 @@ fn writes_to_the_families_of_a_running_node_are_refused() {
                 batch().write(),
                 batch().write_unsynced(),
                 batch().submit(drop),
-                batch().submit_checked(drop),
+                batch().submit_unchecked(drop),
                 store.batch().push(batch()).write(),
                 store.batch().push(batch()).submit(drop),
             ] {
