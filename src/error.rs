@@ -52,13 +52,15 @@ pub struct Error(
 pub enum ErrorKind {
     /// An option or argument is invalid, or the call would break a rule of Raft or of the store.
     InvalidInput,
-    /// The store has moved on: the index is compacted, the snapshot or the applied index is older
-    /// than the stored one, or the group was destroyed.
+    /// The index lies before the log. Continue at the first index, or use the snapshot.
+    Compacted,
+    /// The store already has a later state than this snapshot or applied index.
     OutOfDate,
+    /// The group was destroyed. Stop its node and drop the handle, which accepts no further write.
+    GroupDestroyed,
     /// The store or group already has Raft state, such as a log or a configuration.
     AlreadyExists,
-    /// The store, the directory of its WAL, or the staged file of a snapshot does not exist. Or a
-    /// `DurableNode` does not find its records in the store.
+    /// The store does not exist, or a `DurableNode` does not find its records in the store.
     NotFound,
     /// Another process or handle has the store open.
     Locked,
@@ -225,10 +227,9 @@ impl Error {
             | Reason::NoSpaceForWrite { .. }
             | Reason::FollowersFull { .. } => ErrorKind::StorageFull,
 
-            Reason::StoreMissing { .. }
-            | Reason::WrongStart { exists: false, .. }
-            | Reason::WalDirMissing { .. }
-            | Reason::SnapshotNotStaged { .. } => ErrorKind::NotFound,
+            Reason::StoreMissing { .. } | Reason::WrongStart { exists: false, .. } => {
+                ErrorKind::NotFound
+            }
 
             Reason::SyncMarker { .. }
             | Reason::Rocks { .. }
@@ -246,10 +247,11 @@ impl Error {
             | Reason::AcknowledgedWritesLost { .. }
             | Reason::NodeLostEntries { .. } => ErrorKind::Corruption,
 
-            Reason::Compacted { .. }
-            | Reason::AppliedOutOfDate { .. }
-            | Reason::SnapshotOutOfDate { .. }
-            | Reason::GroupDestroyed { .. } => ErrorKind::OutOfDate,
+            Reason::Compacted { .. } => ErrorKind::Compacted,
+            Reason::GroupDestroyed { .. } => ErrorKind::GroupDestroyed,
+            Reason::AppliedOutOfDate { .. } | Reason::SnapshotOutOfDate { .. } => {
+                ErrorKind::OutOfDate
+            }
 
             Reason::AlreadyInitialized { .. }
             | Reason::StoreExists { .. }
@@ -258,6 +260,7 @@ impl Error {
             Reason::InvalidArgument { .. }
             | Reason::ForeignDirectory { .. }
             | Reason::UnrestoredBackup { .. }
+            | Reason::WalDirMissing { .. }
             | Reason::StillOpen { .. }
             | Reason::Gap { .. }
             | Reason::Unavailable { .. }
@@ -271,6 +274,7 @@ impl Error {
             | Reason::ConfChangeSkipped { .. }
             | Reason::Inconsistent { .. }
             | Reason::InvalidSnapshot { .. }
+            | Reason::SnapshotNotStaged { .. }
             | Reason::StagedSnapshotMismatch { .. }
             | Reason::SnapshotPayloadMismatch
             | Reason::SyncRequired

@@ -201,7 +201,7 @@ impl fmt::Debug for RaftStore {
 ///
 /// In addition to the errors that its method lists, every write can return [`ErrorKind::Failed`],
 /// after which its outcome is unknown and the store is poisoned. It returns
-/// [`ErrorKind::OutOfDate`] if the group was destroyed.
+/// [`ErrorKind::GroupDestroyed`] if the group was destroyed.
 ///
 /// Entries and snapshots that the disk has [no space for](RaftStore::check_space) first wait until
 /// the store has reclaimed what it can, for at most five seconds. They then get
@@ -297,7 +297,8 @@ impl RaftMachineStorage {
     ///
     /// # Errors
     /// Nothing was written after these errors:
-    /// - [`ErrorKind::OutOfDate`]: the stored snapshot is newer, or `index` is compacted.
+    /// - [`ErrorKind::OutOfDate`]: the stored snapshot is newer.
+    /// - [`ErrorKind::Compacted`]: the stored snapshot is not newer, but `index` is compacted.
     /// - [`ErrorKind::InvalidInput`]: `index` is past the log.
     /// - [`ErrorKind::Io`]: the file could not be written.
     pub fn create_snapshot(&self, index: u64, conf_state: &ConfState, data: &[u8]) -> Result<()> {
@@ -382,7 +383,7 @@ impl RaftMachineStorage {
     /// Returns the term at `index`, from memory. The term before the first entry is known too.
     ///
     /// # Errors
-    /// [`ErrorKind::OutOfDate`]: `index` is below `log_range().start - 1`.
+    /// [`ErrorKind::Compacted`]: `index` is below `log_range().start - 1`.
     /// [`ErrorKind::InvalidInput`]: it is past the log.
     pub fn term_at(&self, index: u64) -> Result<u64> {
         self.group.log.state(|state| state.term(index))
@@ -397,7 +398,7 @@ impl RaftMachineStorage {
     /// its data if you keep it for long.
     ///
     /// # Errors
-    /// [`ErrorKind::OutOfDate`]: the range starts before the log. [`ErrorKind::InvalidInput`]: it
+    /// [`ErrorKind::Compacted`]: the range starts before the log. [`ErrorKind::InvalidInput`]: it
     /// ends past the log, or before its own start. [`ErrorKind::Corruption`],
     /// [`ErrorKind::Failed`]: an entry cannot be read.
     pub fn read_entries(
@@ -537,7 +538,7 @@ impl RaftMachineStorage {
     /// # Errors
     /// - [`ErrorKind::Failed`]: a write or sync of any group has failed. Drop all handles of the
     ///   store, and open it again.
-    /// - [`ErrorKind::OutOfDate`]: the group was destroyed.
+    /// - [`ErrorKind::GroupDestroyed`]: the group was destroyed.
     /// - [`ErrorKind::InvalidInput`]: the caller is a callback of the store.
     pub fn wait_until_durable(&self) -> Result<()> {
         self.group.log.wait_until_durable()
@@ -622,7 +623,7 @@ impl RaftMachineStorage {
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: no producer is registered, or the snapshot may be the only
     ///   copy of the state, because no later index is recorded as applied. Nothing was written.
-    /// - [`ErrorKind::OutOfDate`], [`ErrorKind::Failed`]: as for [`Batch::write`].
+    /// - [`ErrorKind::GroupDestroyed`], [`ErrorKind::Failed`]: as for [`Batch::write`].
     pub fn discard_snapshot(&self, index: u64) -> Result<()> {
         let stored = self.snapshot_metadata();
         if stored.is_none_or(|snapshot| snapshot.index != index) {
@@ -726,7 +727,7 @@ impl RaftMachineStorage {
     /// # Errors
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption),
     /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): the record cannot be read.
-    /// [`ErrorKind::OutOfDate`](crate::ErrorKind::OutOfDate): the group was destroyed.
+    /// [`ErrorKind::GroupDestroyed`]: the group was destroyed.
     pub fn metadata(&self, name: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
         let value = metadata::get(&self.store.inner.db, self.group_id(), name.as_ref())?;
 
@@ -785,7 +786,7 @@ impl RaftMachineStorage {
     /// Nothing was written after these errors:
     /// - [`ErrorKind::InvalidInput`]: the entries leave a gap, their terms decrease, they would
     ///   change a committed entry, or the log already contains them and later ones.
-    /// - [`ErrorKind::OutOfDate`]: the entries start before the log.
+    /// - [`ErrorKind::Compacted`]: the entries start before the log.
     pub fn append(&self, entries: &[Entry]) -> Result<()> {
         self.batch().append(entries).write()
     }
@@ -825,7 +826,7 @@ impl RaftMachineStorage {
     /// - [`ErrorKind::OutOfDate`]: the commit index is past the snapshot.
     /// - [`ErrorKind::InvalidInput`]: the snapshot is empty, its term contradicts the committed
     ///   entries, or the log contains its last entry and later ones.
-    /// - [`ErrorKind::NotFound`]: the snapshot is a reference, whose file needs
+    /// - [`ErrorKind::InvalidInput`]: the snapshot is a reference, whose file needs
     ///   [`Batch::staged_snapshot`].
     pub fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
         if self.is_stored(snapshot) {

@@ -582,8 +582,9 @@ pub fn options(dir: &Path) -> Result<crate::StoreOptions> {
 /// Returns the directory of a store's WALs.
 ///
 /// # Errors
-/// [`ErrorKind::NotFound`]; [`ErrorKind::InvalidInput`]: the store is a copy, and the WALs belong
-/// to its original. [`ErrorKind::Corruption`], [`ErrorKind::Io`].
+/// [`ErrorKind::InvalidInput`]: the directory is missing, or the store is a copy whose WALs belong
+/// to its original. [`ErrorKind::Corruption`], [`ErrorKind::Io`]: the file that names the directory
+/// cannot be read.
 pub fn wal_dir(dir: &Path) -> Result<PathBuf> {
     wal_dir::find(dir)
 }

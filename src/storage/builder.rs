@@ -147,7 +147,7 @@ impl<'a> Batch<'a> {
     /// with the index and term of a removed one; if you do, concurrent reads can return the old
     /// one.
     ///
-    /// The write fails with [`ErrorKind::OutOfDate`] if `index` lies before the log, and with
+    /// The write fails with [`ErrorKind::Compacted`] if `index` lies before the log, and with
     /// [`ErrorKind::InvalidInput`] if it would remove a committed entry.
     pub fn truncate(mut self, index: u64) -> Self {
         self.write.rare_parts().truncate = Some(index);

@@ -67,12 +67,11 @@ impl RaftStore {
     /// describes the remedy of each error.
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidInput`]: an option is invalid, or `dir` holds a
-    ///   [backup](Self::backup), or other data and no store. No data was changed.
+    /// - [`ErrorKind::InvalidInput`]: an option is invalid, the directory of the WAL is missing, or
+    ///   `dir` holds a [backup](Self::backup), or other data and no store. No data was changed.
     /// - [`ErrorKind::Locked`]: another process, or another handle in this one, has the store open.
     /// - [`ErrorKind::StorageFull`]: the disk is full, and the reserve is used up.
-    /// - [`ErrorKind::NotFound`]: `dir` has no store, or the directory of the WAL is missing.
-    ///   Nothing was created.
+    /// - [`ErrorKind::NotFound`]: `dir` has no store. Nothing was created.
     /// - [`ErrorKind::Corruption`]: a file is corrupt, or the WAL ends before the last recorded
     ///   sync.
     /// - [`ErrorKind::Unsupported`]: another version wrote the store. No data was changed.

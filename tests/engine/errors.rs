@@ -7,8 +7,9 @@ use std::fmt::Write as _;
 use std::io;
 
 use expect_test::expect_file;
-use raft_rocks::Error;
 use raft_rocks::internal::{CorruptionKind, ForeignKind, Reason, RocksOp};
+use raft_rocks::{Error, ErrorKind, RaftMachineStorage};
+use raft_rocks_testkit::small_files;
 
 const HEAD: &str = "# Errors
 
@@ -182,6 +183,23 @@ fn refused_batch_has_the_group_kind_and_system_error_of_its_part() {
 
     let error = Error(Reason::BatchRefused { group: 7, source });
     assert_eq!(error.group(), Some(7));
-    assert_eq!(error.kind(), raft_rocks::ErrorKind::StorageFull);
+    assert_eq!(error.kind(), ErrorKind::StorageFull);
     assert_eq!(error.io_error().unwrap().kind(), io::ErrorKind::StorageFull);
+}
+
+#[test]
+fn compacted_index_outdated_write_and_destroyed_group_have_distinct_kinds() {
+    let dir = tempfile::tempdir().unwrap();
+    let storage = RaftMachineStorage::create(&dir, small_files()).unwrap();
+    storage.bootstrap(([1], []), b"").unwrap();
+
+    let compacted = storage.read_entries(1..2, None).unwrap_err();
+    assert_eq!(compacted.kind(), ErrorKind::Compacted);
+
+    let outdated = storage.set_applied(0).unwrap_err();
+    assert_eq!(outdated.kind(), ErrorKind::OutOfDate);
+
+    storage.store().destroy_group(0).unwrap();
+    let destroyed = storage.read_entries(1..2, None).unwrap_err();
+    assert_eq!(destroyed.kind(), ErrorKind::GroupDestroyed);
 }

@@ -233,9 +233,11 @@ impl From<raft_rocks::Error> for Error {
         let kind = match error.kind() {
             StoreKind::Busy | StoreKind::NotLeader => ErrorKind::Unavailable,
             StoreKind::StorageFull => ErrorKind::StorageFull,
-            StoreKind::InvalidInput | StoreKind::NotFound | StoreKind::OutOfDate => {
-                ErrorKind::InvalidInput
-            }
+            StoreKind::InvalidInput
+            | StoreKind::NotFound
+            | StoreKind::Compacted
+            | StoreKind::OutOfDate
+            | StoreKind::GroupDestroyed => ErrorKind::InvalidInput,
             StoreKind::AlreadyExists => ErrorKind::AlreadyExists,
             StoreKind::Corruption => ErrorKind::Corruption,
             _ => ErrorKind::Failed,

@@ -182,8 +182,8 @@ impl SnapshotWriter {
     /// Syncs the file and renames it to its final name.
     ///
     /// # Errors
-    /// [`ErrorKind::StorageFull`], [`ErrorKind::Io`], or [`ErrorKind::OutOfDate`] if the group was
-    /// destroyed. After any error, the file is deleted.
+    /// [`ErrorKind::StorageFull`], [`ErrorKind::Io`], or [`ErrorKind::GroupDestroyed`] if the group
+    /// was destroyed. After any error, the file is deleted.
     pub fn finish(mut self) -> Result<StagedSnapshot> {
         let tmp = self.tmp_path();
         self.unless_failed(Self::put_end)
@@ -430,7 +430,10 @@ pub(super) mod tests {
 
         // The store deletes the file with its group.
         dir.remove_group_files_except(ID.group, None);
-        assert_eq!(destroyed.finish().unwrap_err().kind(), ErrorKind::OutOfDate);
+        assert_eq!(
+            destroyed.finish().unwrap_err().kind(),
+            ErrorKind::GroupDestroyed
+        );
     }
 
     /// After a writer and a staged snapshot are dropped, the directory has only its lock file.

@@ -267,7 +267,7 @@ impl Group {
             // A compaction or a leader's snapshot may overtake this one.
             if let Err(error) =
                 storage.create_snapshot(index, &storage.conf_state(), &shard.encode())
-                && error.kind() != ErrorKind::OutOfDate
+                && !matches!(error.kind(), ErrorKind::Compacted | ErrorKind::OutOfDate)
             {
                 drop(inputs.send(Input::Failed(error)));
             }
