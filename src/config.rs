@@ -64,10 +64,6 @@ pub enum SyncMarkerPolicy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum VerifyOnOpen {
-    /// [`Quick`](Self::Quick) under [`CorruptionPolicy::Continue`], otherwise
-    /// [`Checksums`](Self::Checksums).
-    #[default]
-    Auto,
     /// Compares each SST file of the entries with its checksum, at the open of the store. A group
     /// then reads its snapshot file, and the records of a [`Quick`](Self::Quick) open.
     ///
@@ -75,6 +71,7 @@ pub enum VerifyOnOpen {
     /// falls back if a checksum is wrong or missing. Files of `rocksdb` 0.23 and 0.24 and those of
     /// a caller's database have none. It can miss an applied entry that a program has changed or
     /// deleted *through RocksDB*; the read of that entry then fails.
+    #[default]
     Checksums,
     /// Decodes the whole log, and reads the snapshot file.
     Full,
@@ -83,27 +80,44 @@ pub enum VerifyOnOpen {
     ///
     /// To find the terms of the applied entries, it reads the first, the last, and about twenty for
     /// each change of the term. If the group or an SST file is known to be corrupt, it reads
-    /// everything.
+    /// everything. Use [`ScrubPolicy::Continuous`] to verify the other entries after the open.
     Quick,
 }
 
-/// The store's reaction to corrupt entries and snapshots. Under both policies, no read returns
-/// corrupt data.
+/// The reaction of a running node to corrupt entries. Under both policies, no read returns corrupt
+/// data, and an open refuses a group in which it [finds](VerifyOnOpen) corruption.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum CorruptionPolicy {
-    /// An open [verifies](VerifyOnOpen::Checksums) the whole log, and refuses a corrupt one. If
-    /// raft-rs later reads a corrupt entry, it gets an error, at which it panics.
+    /// If raft-rs reads a corrupt entry, it gets an error, at which it panics.
     #[default]
     Stop,
-    /// Groups [open quickly](VerifyOnOpen::Quick), and a thread
-    /// [scrubs](StoreOptions::scrub_bytes_per_second) the store. A leader that cannot read the
-    /// entries for a follower goes on without sending them.
+    /// A leader that cannot read the entries for a follower goes on without sending them. The scrub
+    /// has to confirm or clear such a finding, so this policy is refused with [`ScrubPolicy::Off`].
     ///
     /// **The application has to act.** It learns of corruption from [`StoreOptions::on_corruption`]
     /// or [`RaftStore::health`](crate::RaftStore::health). It then transfers the leadership, and
     /// repairs or replaces the node.
     Continue,
+}
+
+/// When the scrub runs. The scrub is a thread that looks for corruption: it reads all SST files,
+/// and then the log and the snapshot of each open group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ScrubPolicy {
+    /// The store does not start the thread.
+    #[default]
+    Off,
+    /// The scrub reads the store once at full speed [on request](crate::RaftStore::request_scrub),
+    /// and after another read has found corruption.
+    OnDemand,
+    /// The scrub runs [on demand](Self::OnDemand), and otherwise reads the store again and again at
+    /// a limited rate.
+    Continuous {
+        /// The rate, which must be above 0. At 1 MiB/s, a log of 2 GiB takes about 70 minutes.
+        bytes_per_second: u64,
+    },
 }
 
 /// Corruption that a read of an open store has found; see [`StoreOptions::on_corruption`] and
@@ -187,8 +201,7 @@ pub struct StoreOptions {
     /// Whether a node stops at corruption or continues. Default: [`CorruptionPolicy::Stop`].
     pub corruption_policy: CorruptionPolicy,
 
-    /// Which records an open reads. Default: [`VerifyOnOpen::Auto`], which follows
-    /// [`corruption_policy`](Self::corruption_policy).
+    /// Which records an open reads. Default: [`VerifyOnOpen::Checksums`].
     pub verify: VerifyOnOpen,
 
     /// A callback that reports corruption. It runs for the first finding in each open group and in
@@ -199,13 +212,8 @@ pub struct StoreOptions {
     /// store, or own a handle of it.
     pub on_corruption: Option<CorruptionCallback>,
 
-    /// The rate of the scrub, a thread that repeatedly reads all SST files, and then the log and
-    /// the snapshot of each open group. Default: `None`, which is 1 MiB/s under
-    /// [`CorruptionPolicy::Continue`], and no scrub otherwise.
-    ///
-    /// The scrub runs at full speed after another read has found corruption, and [on
-    /// request](crate::RaftStore::request_scrub). With `Some(0)` it runs only in these two cases.
-    pub scrub_bytes_per_second: Option<u64>,
+    /// When a background thread looks for corruption. Default: [`ScrubPolicy::Off`].
+    pub scrub: ScrubPolicy,
 
     /// Memory for the latest entries of all groups together, in bytes. The oldest writes are
     /// evicted first, so busy groups get the memory of idle ones. Entries that are not acknowledged
@@ -330,9 +338,9 @@ impl Default for StoreOptions {
             fsync: FsyncPolicy::Always,
             sync_marker: SyncMarkerPolicy::Background,
             corruption_policy: CorruptionPolicy::Stop,
-            verify: VerifyOnOpen::Auto,
+            verify: VerifyOnOpen::Checksums,
             on_corruption: None,
-            scrub_bytes_per_second: None,
+            scrub: ScrubPolicy::Off,
             entry_cache_bytes: None,
             block_cache_bytes: None,
             open_files_max: None,
@@ -392,8 +400,6 @@ pub(crate) const ROCKSDB_MEMTABLE_BYTES: usize = 64 << 20;
 /// files, so frequent flushes cause no additional compactions.
 pub const LOG_MEMTABLE_BYTES: usize = 16 << 20;
 
-/// The default rate of the scrub under [`CorruptionPolicy::Continue`].
-const SCRUB_BYTES_PER_SECOND: u64 = 1 << 20;
 const WRITE_QUEUE_BYTES_MIN: usize = 64 << 10;
 const MEMTABLE_BYTES_MIN: usize = 64 << 10;
 const SNAPSHOT_INLINE_BYTES_MAX: usize = 64 << 20;
@@ -416,7 +422,7 @@ impl StoreOptions {
         with_sync_marker, sync_marker: SyncMarkerPolicy;
         with_corruption_policy, corruption_policy: CorruptionPolicy;
         with_verify, verify: VerifyOnOpen;
-        with_scrub_bytes_per_second, scrub_bytes_per_second: Option<u64>;
+        with_scrub, scrub: ScrubPolicy;
         with_write_queue_bytes, write_queue_bytes: usize;
         with_compress_bytes_min, compress_bytes_min: Option<usize>;
         with_snapshot_payload, snapshot_payload: SnapshotPayload;
@@ -550,27 +556,10 @@ impl StoreOptions {
         }
     }
 
-    /// Returns [`verify`](Self::verify), with `Auto` resolved.
-    pub(crate) fn verification(&self) -> VerifyOnOpen {
-        match self.verify {
-            VerifyOnOpen::Auto if self.continues_after_corruption() => VerifyOnOpen::Quick,
-            VerifyOnOpen::Auto => VerifyOnOpen::Checksums,
-            chosen => chosen,
-        }
-    }
-
-    /// Returns the bytes per second of the background scrub, `None` without one.
-    pub(crate) fn scrub_rate(&self) -> Option<u64> {
-        match self.scrub_bytes_per_second {
-            None if self.continues_after_corruption() => Some(SCRUB_BYTES_PER_SECOND),
-            rate => rate,
-        }
-    }
-
-    /// Checks the ranges of all fields.
+    /// Checks the ranges of all fields, and that the fields fit together.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidInput`]: the text names the first field that is out of range.
+    /// [`ErrorKind::InvalidInput`]: the text names the first invalid field.
     pub fn validate(&self) -> Result<()> {
         if let FsyncPolicy::Interval(interval) = self.fsync
             && interval < SYNC_INTERVAL_MIN
@@ -597,7 +586,22 @@ impl StoreOptions {
             return Err(Error::invalid("snapshot_inline_bytes_max", reason));
         }
 
+        self.validate_scrub()?;
         self.validate_column_families()
+    }
+
+    fn validate_scrub(&self) -> Result<()> {
+        let reason = match self.scrub {
+            ScrubPolicy::Continuous {
+                bytes_per_second: 0,
+            } => "the rate is 0; raise it, or use ScrubPolicy::OnDemand",
+            ScrubPolicy::Off if self.continues_after_corruption() => {
+                "CorruptionPolicy::Continue needs the scrub to confirm corruption; use \
+                 ScrubPolicy::Continuous or ScrubPolicy::OnDemand"
+            }
+            _ => return Ok(()),
+        };
+        Err(Error::invalid("scrub", reason))
     }
 
     fn validate_column_families(&self) -> Result<()> {

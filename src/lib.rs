@@ -163,9 +163,10 @@
 //! # Long logs
 //!
 //! By default an open verifies all entries, by the [checksums](VerifyOnOpen::Checksums) of their
-//! files. With [`CorruptionPolicy::Continue`] it verifies only those that are not applied, and a
-//! thread reads the others in the background.
+//! files. With [`VerifyOnOpen::Quick`] it verifies only those that are not applied, and with
+//! [`ScrubPolicy::Continuous`] a thread reads the others in the background.
 //! [`RaftStore::health`] and [`StoreOptions::on_corruption`] report the corruption that it finds.
+//! [`CorruptionPolicy::Continue`] keeps a leader running if a follower needs a corrupt entry.
 //!
 //! # Guarantees
 //!
@@ -244,7 +245,7 @@ pub use crate::rocks::space::rule::BulkWrite;
 pub use crate::storage::pinned::PinnedReader;
 pub use config::{
     COLUMN_FAMILIES, CorruptionCallback, CorruptionPolicy, CorruptionReport, FsyncPolicy,
-    SnapshotPayload, StoreOptions, SyncMarkerPolicy, VerifyOnOpen,
+    ScrubPolicy, SnapshotPayload, StoreOptions, SyncMarkerPolicy, VerifyOnOpen,
 };
 pub use error::{Error, ErrorKind, Result};
 pub use memory::{MemoryBudget, MemoryUsage};

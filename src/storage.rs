@@ -146,15 +146,14 @@ impl RaftStore {
         let commits = GroupCommit::start(Arc::clone(&db), &options)?;
         let groups = Arc::new(Groups::<Group>::new());
 
-        let scrubber = options.scrub_rate().map(|rate| {
-            let groups = Arc::clone(&groups);
-            let next_log = move |id| groups.read_next(id, |group| Arc::clone(&group.log));
-            Scrubber::start(Arc::clone(&db), snapshots.path(), Box::new(next_log), rate)
-        });
+        let open_groups = Arc::clone(&groups);
+        let next_log =
+            Box::new(move |id| open_groups.read_next(id, |group| Arc::clone(&group.log)));
+        let scrubber = Scrubber::start(Arc::clone(&db), snapshots.path(), next_log, options.scrub)?;
 
         let inner = StoreInner {
             _watchdog: Watchdog::start(Arc::clone(&db))?,
-            scrubber: scrubber.transpose()?,
+            scrubber,
             fetcher: Mutex::new(None),
             reclaimer: Reclaimer::start(Arc::clone(&db))?,
             _close_event: CloseEvent {

@@ -323,7 +323,7 @@ impl RaftLog {
     ) -> Result<Self> {
         // If corruption has been found before, verify everything, whatever the options say.
         let was_corrupt = snapshots.is_marked_corrupt(group);
-        let depth = match options.verification() {
+        let depth = match options.verify {
             _ if was_corrupt || db.health.may_logs_be_corrupt() => Depth::Full,
             VerifyOnOpen::Quick => Depth::Quick,
             VerifyOnOpen::Checksums if db.has_verified_files => Depth::AfterChecksums,

@@ -36,6 +36,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use prost::Message;
 
+use crate::config::ScrubPolicy;
 use crate::error::{Error, Result};
 use crate::files::fs::forget_cached_pages;
 use crate::format::keys::{self, Key};
@@ -102,24 +103,30 @@ pub(crate) struct Scrubber {
 }
 
 impl Scrubber {
-    /// Starts the thread, which reads `rate` bytes per second. With a rate of 0, it reads only on
-    /// request, or after another read has found corruption.
+    /// Starts the thread, or returns `None` under [`ScrubPolicy::Off`].
     pub(crate) fn start(
         db: Arc<Db>,
         snapshots: &Path,
         next_log: NextLog,
-        rate: u64,
-    ) -> Result<Self> {
-        let worker = ScrubWorker::new(db, snapshots, next_log, rate);
+        policy: ScrubPolicy,
+    ) -> Result<Option<Self>> {
+        let usual_pause = match policy {
+            ScrubPolicy::Off => return Ok(None),
+            // Only an urgent pass interrupts this pause.
+            ScrubPolicy::OnDemand => Duration::MAX,
+            ScrubPolicy::Continuous { bytes_per_second } => pause_for_rate(bytes_per_second),
+        };
+
+        let worker = ScrubWorker::new(db, snapshots, next_log, usual_pause);
         let status = Arc::clone(&worker.status);
 
         let (commands, receiver) = mpsc::channel();
         let thread = Some(spawn("raft-rocks-scrub", move || worker.run(&receiver))?);
-        Ok(Scrubber {
+        Ok(Some(Scrubber {
             commands,
             status,
             thread,
-        })
+        }))
     }
 
     /// Starts a pass without pauses.
@@ -140,6 +147,11 @@ impl Drop for Scrubber {
             join(thread);
         }
     }
+}
+
+/// Returns the pause after each step that results in this rate, which must be above 0.
+fn pause_for_rate(bytes_per_second: u64) -> Duration {
+    Duration::from_secs_f64(STEP_BYTES as f64 / bytes_per_second as f64)
 }
 
 /// The place where a pass continues; the default is its start.
@@ -239,7 +251,7 @@ struct ScrubWorker {
 }
 
 impl ScrubWorker {
-    fn new(db: Arc<Db>, snapshots: &Path, next_log: NextLog, rate: u64) -> Self {
+    fn new(db: Arc<Db>, snapshots: &Path, next_log: NextLog, usual_pause: Duration) -> Self {
         // Without a valid file, the pass begins at the start.
         let saved_position = fs::read(snapshots.join(POSITION_FILE)).unwrap_or_default();
         let position = PassPosition::decode(&*saved_position).unwrap_or_default();
@@ -266,10 +278,7 @@ impl ScrubWorker {
             has_failed: false,
             horizon: None,
             awaits_group_until: Some(Instant::now() + OPEN_TIMEOUT),
-            usual_pause: match rate {
-                0 => Duration::MAX,
-                _ => Duration::from_secs_f64(STEP_BYTES as f64 / rate as f64),
-            },
+            usual_pause,
             is_urgent: false,
             reported_at: None,
         }
@@ -617,7 +626,12 @@ mod tests {
         }
 
         // Scrub the SST files, and add up the pauses instead of making them.
-        let mut worker = ScrubWorker::new(Arc::new(db), dir.path(), Box::new(|_| None), RATE);
+        let mut worker = ScrubWorker::new(
+            Arc::new(db),
+            dir.path(),
+            Box::new(|_| None),
+            pause_for_rate(RATE),
+        );
         let bytes_before = bytes_read();
         let mut pauses = Duration::ZERO;
         while worker.position.group.is_none() {

@@ -43,7 +43,7 @@ pub struct Health {
     /// The next pass without such a failure clears the field.
     pub scrub_failure: Option<String>,
 
-    /// The number of times that the [scrub](crate::StoreOptions::scrub_bytes_per_second) has
+    /// The number of times that the [scrub](crate::StoreOptions::scrub) has
     /// reached the end of the store.
     pub scrub_passes: u64,
 }
@@ -119,8 +119,8 @@ impl RaftStore {
             .collect()
     }
 
-    /// Makes the background scrub read the whole store now, without pauses. Returns false if the
-    /// background scrub is disabled.
+    /// Makes the background scrub read the whole store now, without pauses. Does nothing and
+    /// returns false under [`ScrubPolicy::Off`](crate::ScrubPolicy::Off).
     pub fn request_scrub(&self) -> bool {
         let Some(scrubber) = &self.inner.scrubber else {
             return false;

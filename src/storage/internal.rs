@@ -51,7 +51,7 @@ impl RaftStore {
     ///
     /// To check all column families, begin with the default position, and pass each returned
     /// position to the next call until the result is `None`. The [background
-    /// scrub](crate::StoreOptions::scrub_bytes_per_second) reads the files in the same way.
+    /// scrub](crate::StoreOptions::scrub) reads the files in the same way.
     ///
     /// # Errors
     /// [`ErrorKind::Corruption`](crate::ErrorKind::Corruption): an SST file is corrupt.

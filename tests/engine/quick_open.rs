@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use raft::{GetEntriesContext, Storage, StorageError};
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::{
-    CorruptionPolicy, CorruptionReport, Error, Health, RaftMachineStorage, RaftStore, StoreOptions,
-    keys,
+    CorruptionPolicy, CorruptionReport, Error, Health, RaftMachineStorage, RaftStore, ScrubPolicy,
+    StoreOptions, VerifyOnOpen, keys,
 };
 use raft_rocks_testkit::{DEADLINE, until_blocking};
 
@@ -29,8 +29,14 @@ const END: u64 = 1001;
 fn watched(options: StoreOptions) -> (StoreOptions, Receiver<CorruptionReport>) {
     let (sender, reports) = mpsc::channel();
     let options = options.with_on_corruption(move |report| drop(sender.send(report.clone())));
-    let options = options.with_corruption_policy(CorruptionPolicy::Continue);
-    (options.with_scrub_bytes_per_second(Some(0)), reports)
+    let options = options
+        .with_verify(VerifyOnOpen::Quick)
+        .with_corruption_policy(CorruptionPolicy::Continue);
+    (options.with_scrub(ScrubPolicy::OnDemand), reports)
+}
+
+fn continuous(bytes_per_second: u64) -> ScrubPolicy {
+    ScrubPolicy::Continuous { bytes_per_second }
 }
 
 fn term_of(index: u64) -> u64 {
@@ -102,7 +108,7 @@ fn quick_open_verifies_only_unapplied_entries() {
         lose_entry(dir.path(), 0, lost);
 
         assert_eq!(refusal(dir.path(), 0, watched(unsynced()).0), quick);
-        let full = unsynced().with_verify(raft_rocks::VerifyOnOpen::Full);
+        let full = unsynced().with_verify(VerifyOnOpen::Full);
         assert_eq!(refusal(dir.path(), 0, full), refused);
     }
 }
@@ -172,7 +178,7 @@ fn corruption_is_an_error_without_a_callback() {
     let dir = tempfile::tempdir().unwrap();
     create(dir.path(), 0..1);
     lose_entry(dir.path(), 0, 77);
-    let options = unsynced().with_verify(raft_rocks::VerifyOnOpen::Quick);
+    let options = unsynced().with_verify(VerifyOnOpen::Quick);
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
 
     let read = storage.entries(70, 80, None, GetEntriesContext::empty(true));
@@ -198,7 +204,7 @@ fn scrub_finds_corruption_in_each_group_and_clears_it_after_a_compaction() {
     tamper(dir.path(), moved);
 
     let (options, reports) = watched(unsynced());
-    let options = options.with_scrub_bytes_per_second(Some(64 << 20));
+    let options = options.with_scrub(continuous(64 << 20));
     let store = RaftStore::open_or_create(dir.path(), options.clone()).unwrap();
     let groups = [0, 1, 2].map(|id| store.group(id).unwrap());
 
@@ -340,7 +346,7 @@ fn pass_ends_while_appends_are_faster_than_the_scrub() {
     common::append_mib(&storage, 1);
     storage.close().unwrap();
 
-    let options = unsynced().with_scrub_bytes_per_second(Some(4 << 20));
+    let options = unsynced().with_scrub(continuous(4 << 20));
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
 
     while storage.store().health().scrub_passes == 0 {
@@ -357,7 +363,7 @@ fn scrub_skips_cached_entries() {
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions::default()
         .with_memtable_bytes(64 << 20)
-        .with_scrub_bytes_per_second(Some(256 << 10));
+        .with_scrub(continuous(256 << 10));
     let storage = RaftMachineStorage::open_or_create(dir.path(), options).unwrap();
     let log = (1..=100).map(|index| entry(index, 1, vec![7; 256 << 10]));
     storage.append(&log.collect::<Vec<_>>()).unwrap();
@@ -398,7 +404,7 @@ fn scrub_continues_after_a_restart() {
 
     // First restart: group 0 stays closed, so even a fast scrub must wait at the stored position.
     // Opening other groups gives the scrub time to go wrong.
-    let eager = options.clone().with_scrub_bytes_per_second(Some(1 << 30));
+    let eager = options.clone().with_scrub(continuous(1 << 30));
     let reopened = RaftStore::open_or_create(dir.path(), eager).unwrap();
     (1..2_000).for_each(|id| drop(reopened.group(id).unwrap()));
     assert_eq!(reopened.health().scrub_passes, 0);
@@ -412,7 +418,7 @@ fn scrub_continues_after_a_restart() {
     let slot = Arc::new(Mutex::new(None::<RaftStore>));
     let (sender, passes) = mpsc::channel();
     let store = Arc::clone(&slot);
-    let options = options.with_scrub_bytes_per_second(Some(4 << 20));
+    let options = options.with_scrub(continuous(4 << 20));
     let options = options.with_on_corruption(move |_| {
         let status = store.lock().unwrap().take().map(|s| s.health());
         sender.send(status.unwrap().scrub_passes).unwrap();
@@ -434,7 +440,7 @@ fn scrub_continues_after_a_restart() {
 fn scrub_reports_nothing_while_groups_change() {
     let dir = tempfile::tempdir().unwrap();
     let (options, reports) = watched(unsynced().with_entry_cache_bytes(0));
-    let options = options.with_scrub_bytes_per_second(Some(u64::MAX));
+    let options = options.with_scrub(continuous(u64::MAX));
     let store =
         RaftStore::open_or_create(dir.path(), crate::common::with_snapshot_files(options)).unwrap();
 
@@ -547,7 +553,10 @@ fn health_names_the_corrupt_groups_without_a_callback() {
         .into_iter()
         .for_each(|group| lose_entry(dir.path(), group, 7));
 
-    let options = StoreOptions::default().with_corruption_policy(CorruptionPolicy::Continue);
+    let options = StoreOptions::default()
+        .with_scrub(continuous(1 << 20))
+        .with_verify(VerifyOnOpen::Quick)
+        .with_corruption_policy(CorruptionPolicy::Continue);
     let store = RaftStore::open_or_create(&dir, options).unwrap();
     assert!(store.health().is_ok());
     // The scrub verifies only the logs of open groups. Group 1 is intact, and the last is empty.
@@ -593,4 +602,20 @@ fn corruption_error_has_group_and_index() {
             assert_eq!((error.group(), error.index()), (Some(id), index), "{error}");
         }
     }
+}
+
+#[test]
+fn open_refuses_scrub_options_that_cannot_work() {
+    let dir = tempfile::tempdir().unwrap();
+    let without_rate = unsynced().with_scrub(continuous(0));
+    let without_scrub = unsynced().with_corruption_policy(CorruptionPolicy::Continue);
+
+    for options in [without_rate, without_scrub] {
+        let error = RaftStore::create(&dir, options).unwrap_err();
+        assert!(
+            matches!(error.0, Reason::InvalidArgument { field: "scrub", .. }),
+            "{error}"
+        );
+    }
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::thread;
 
-use raft_rocks::{RaftMachineStorage, RaftStore, Result, StoreOptions, tools};
+use raft_rocks::{RaftMachineStorage, RaftStore, Result, ScrubPolicy, StoreOptions, tools};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::skip;
 use raft_rocks_testkit::{scratch, settle, until_blocking};
@@ -20,7 +20,7 @@ fn options() -> StoreOptions {
     common::with_snapshot_files(unsynced())
         .with_column_families([FAMILY])
         .with_entry_cache_bytes(0)
-        .with_scrub_bytes_per_second(Some(0))
+        .with_scrub(ScrubPolicy::OnDemand)
 }
 
 /// Runs a test in a process of its own, whose end does not wait for RocksDB's threads.

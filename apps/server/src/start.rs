@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use raft_rocks::internal::LOG_MEMTABLE_BYTES;
-use raft_rocks::{RaftMachineStorage, StoreOptions};
+use raft_rocks::{RaftMachineStorage, ScrubPolicy, StoreOptions};
 use raft_rocks_grpc::internal::{StoredMember, stored_member};
 use raft_rocks_grpc::{Error, ErrorKind, Node, Options, Phase};
 use tokio::task::spawn_blocking;
@@ -68,7 +68,10 @@ fn store_options(settings: &Settings) -> StoreOptions {
     store.fsync = config.fsync_policy();
     store.wal_dir.clone_from(&config.wal_dir);
     store.compress_bytes_min = Some(config.compress_bytes_min).filter(|min| *min > 0);
-    store.scrub_bytes_per_second = Some(config.scrub_kib.saturating_mul(1 << 10));
+    store.scrub = match config.scrub_kib.saturating_mul(1 << 10) {
+        0 => ScrubPolicy::OnDemand,
+        bytes_per_second => ScrubPolicy::Continuous { bytes_per_second },
+    };
     if let Some(mib) = config.reserve_mib {
         store.reserve_bytes = Some(mib << 20);
     }

@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use raft_rocks::{CorruptionPolicy, RaftMachineStorage, StoreOptions};
+use raft_rocks::{CorruptionPolicy, RaftMachineStorage, ScrubPolicy, StoreOptions};
 
 use self::event_loop::EventLoop;
 use self::start::Opened;
@@ -89,8 +89,9 @@ fn store_options(options: &Options, machine: &impl Machine) -> StoreOptions {
         }
     }
 
-    if store.corruption_policy == CorruptionPolicy::Stop {
-        store.scrub_bytes_per_second.get_or_insert(0);
+    // An application that continues after corruption has to choose its scrub, or the open fails.
+    if store.corruption_policy == CorruptionPolicy::Stop && store.scrub == ScrubPolicy::Off {
+        store.scrub = ScrubPolicy::OnDemand;
     }
     store
 }

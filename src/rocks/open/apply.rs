@@ -123,7 +123,7 @@ impl PlannedOpen {
 
         // Verify the files before RocksDB opens, because its compactions could replace them.
         let are_files_intact = mode == OpenMode::Store
-            && options.verification() == VerifyOnOpen::Checksums
+            && options.verify == VerifyOnOpen::Checksums
             && self.verify_checksums();
 
         let start = Instant::now();

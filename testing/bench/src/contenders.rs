@@ -145,9 +145,11 @@ pub fn open(store: Store, dir: &Path, setup: Setup) -> Result<Arc<dyn Contender>
         Store::RaftRocks => ours(StoreOptions::default())?,
         Store::RaftRocksQuick => {
             let options = StoreOptions::default()
+                .with_verify(::raft_rocks::VerifyOnOpen::Quick)
                 .with_corruption_policy(::raft_rocks::CorruptionPolicy::Continue);
-            // The scrub never ends, so a wait for the end of background I/O would not either.
-            ours(options.with_scrub_bytes_per_second(Some(0)))?
+            // A continuous scrub never ends, so a wait for the end of background I/O would not
+            // either.
+            ours(options.with_scrub(::raft_rocks::ScrubPolicy::OnDemand))?
         }
         Store::RaftRocksPlain => {
             let mut options = StoreOptions::default();

@@ -7,8 +7,8 @@ use std::time::Duration;
 use raft_rocks::FsyncPolicy::{Always, Interval, Never};
 use raft_rocks::SnapshotPayload::{Inline, Reference};
 use raft_rocks::{
-    CorruptionCallback, CorruptionPolicy, MemoryBudget, StoreOptions, SyncMarkerPolicy,
-    VerifyOnOpen,
+    CorruptionCallback, CorruptionPolicy, MemoryBudget, ScrubPolicy, StoreOptions,
+    SyncMarkerPolicy, VerifyOnOpen,
 };
 
 use super::database::{ACCEPTED, APPLICATION_FAMILY, DOUBTFUL, UNSAFE};
@@ -28,7 +28,7 @@ macro_rules! options {
             let [$($field,)* ..] = bytes;
             let mut options = StoreOptions::default();
             $(options.$field = pick($field, &$values).unwrap_or(options.$field);)*
-            options
+            with_required_scrub(options)
         }
 
         /// Expands to a pattern of the fields of `StoreOptions` that scripts draw or excuse. Only
@@ -43,7 +43,7 @@ macro_rules! options {
 // Files are small, because the directory may be in memory, where allocation is slow.
 options! { |dir|
     entry_cache_bytes: [None, Some(0), Some(400), Some(4_000), Some(32 << 20)],
-    verify: [VerifyOnOpen::Full, VerifyOnOpen::Quick, VerifyOnOpen::Auto],
+    verify: [VerifyOnOpen::Full, VerifyOnOpen::Quick, VerifyOnOpen::Checksums],
     snapshot_inline_bytes_max: [100, 0, 100, 64 << 10],
     snapshot_payload: [Inline, Inline, Inline, Reference],
     fsync: [Never, Always, Interval(Duration::from_millis(1))],
@@ -59,7 +59,11 @@ options! { |dir|
     reserve_bytes: [Some(0), Some(64 << 10)],
     block_cache_bytes: [None, Some(0)],
     corruption_policy: [CorruptionPolicy::Stop, CorruptionPolicy::Continue],
-    scrub_bytes_per_second: [None, None, Some(32 << 20)],
+    scrub: [
+        ScrubPolicy::Off,
+        ScrubPolicy::OnDemand,
+        ScrubPolicy::Continuous { bytes_per_second: 32 << 20 },
+    ],
     // Recycling is safe because no script ingests files. The recovery options matter only after
     // corruption, and the last name must have no effect.
     accepted_db_options: [
@@ -69,6 +73,17 @@ options! { |dir|
     on_corruption: [None, Some(CorruptionCallback::new(|_| {}))],
     open_files_max: [None, Some(20)],
     ; excused:
+}
+
+/// Adds a scrub to options that the store would refuse without one.
+fn with_required_scrub(mut options: StoreOptions) -> StoreOptions {
+    if options.corruption_policy == CorruptionPolicy::Continue && options.scrub == ScrubPolicy::Off
+    {
+        options.scrub = ScrubPolicy::Continuous {
+            bytes_per_second: 1 << 20,
+        };
+    }
+    options
 }
 
 fn pick<T: Clone>(byte: u8, values: &[T]) -> Option<T> {
