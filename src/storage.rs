@@ -275,6 +275,10 @@ impl RaftMachineStorage {
     /// let _ = raft_rocks::RaftMachineStorage::set_conf_state;
     /// ```
     ///
+    /// A migration of a log that begins at index 1 stores its initial members with `applied` 0. No
+    /// entry names these members, so a new node refuses that log. Before you add a node, create a
+    /// snapshot and [`compact`](Self::compact) at least entry 1 on every member.
+    ///
     /// # Errors
     /// Nothing was written after these errors:
     /// - [`ErrorKind::OutOfDate`]: the applied index would decrease.
@@ -754,26 +758,8 @@ impl RaftMachineStorage {
     }
 }
 
-/// # Ports from `MemStorage`
+/// # Writes of single parts
 impl RaftMachineStorage {
-    /// Gives an empty group its first configuration at index 0, as `MemStorage` does. Every initial
-    /// member needs the same one.
-    ///
-    /// **Use [`bootstrap`](Self::bootstrap) for a group that may grow.** This configuration is not
-    /// in the log. A new node that gets the log from index 1 therefore knows only the later
-    /// changes, can take itself for the only voter, and commits other entries than the group.
-    /// [`write_ready`](Self::write_ready) refuses that log on a node without a configuration
-    /// ([`ErrorKind::InvalidInput`]), and after [`append`](Self::append) the store refuses to
-    /// record the result of the log's first configuration change. If a group began this way, create
-    /// a snapshot and [`compact`](Self::compact) at least entry 1 on every member before you add a
-    /// node.
-    ///
-    /// # Errors
-    /// [`ErrorKind::AlreadyExists`]: the group has a configuration or a log. Nothing was written.
-    pub fn initialize_with_conf_state(&self, conf_state: impl Into<ConfState>) -> Result<()> {
-        self.batch().initialize_with_conf_state(conf_state).write()
-    }
-
     /// Appends `entries`, replacing the tail from their first index on. Does nothing without
     /// entries.
     ///

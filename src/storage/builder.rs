@@ -108,7 +108,7 @@ impl<'a> Batch<'a> {
     /// Creates a group, as [`bootstrap`](crate::RaftMachineStorage::bootstrap) does.
     pub fn bootstrap(mut self, conf_state: impl Into<ConfState>, data: &'a [u8]) -> Self {
         self.bootstrap = Some(data);
-        self.initialize_with_conf_state(conf_state)
+        self.initialize(conf_state)
     }
 
     /// Creates a group with a first snapshot that is staged already.
@@ -120,10 +120,9 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Gives an empty group its first configuration, as
-    /// [`initialize_with_conf_state`](crate::RaftMachineStorage::initialize_with_conf_state) does.
-    /// Read the warning there if the group may grow.
-    pub fn initialize_with_conf_state(mut self, conf_state: impl Into<ConfState>) -> Self {
+    /// Adds the first configuration of the group. The write fails with [`ErrorKind::AlreadyExists`]
+    /// if the group has a configuration or a log.
+    pub(super) fn initialize(mut self, conf_state: impl Into<ConfState>) -> Self {
         self.write.rare_parts().initialize = Some(Box::new((&conf_state.into()).into()));
         self
     }

@@ -1,6 +1,8 @@
 //! The methods that only the other crates and the tests of this project call (feature `internal`).
 
-use super::RaftStore;
+use raft::eraftpb::ConfState;
+
+use super::{RaftMachineStorage, RaftStore};
 use crate::error::Result;
 use crate::rocks::health::scrub::ScrubPosition;
 
@@ -58,5 +60,17 @@ impl RaftStore {
     /// [`ErrorKind::Failed`](crate::ErrorKind::Failed): an SST file could not be read.
     pub fn scrub(&self, from: &ScrubPosition, bytes_max: u64) -> Result<Option<ScrubPosition>> {
         self.inner.db.health.scrub(from, bytes_max)
+    }
+}
+
+#[doc(hidden)]
+impl RaftMachineStorage {
+    /// Gives an empty group a configuration without a snapshot, for tests whose log has to begin at
+    /// index 1.
+    ///
+    /// # Errors
+    /// The group has a configuration or a log. Nothing was written.
+    pub fn initialize_with_conf_state(&self, conf_state: impl Into<ConfState>) -> Result<()> {
+        self.batch().initialize(conf_state).write()
     }
 }

@@ -24,7 +24,7 @@ pub fn copy(
     }
 
     if base == 0 {
-        new.initialize_with_conf_state(members.clone())?;
+        new.set_applied_and_conf_state(0, members)?;
     } else {
         let mut start = Snapshot::default();
         start.mut_metadata().index = base;
