@@ -125,6 +125,24 @@ struct Group {
     snapshot_warnings: Mutex<BTreeMap<u64, u64>>,
 }
 
+impl Groups<Group> {
+    /// Returns the log of the first open group whose id is at least `id`.
+    fn first_log_from(&self, id: u64) -> Option<Arc<RaftLog>> {
+        self.read_next(id, |group| Arc::clone(&group.log))
+    }
+
+    /// Returns the logs of the open groups in the order of their ids. The iterator holds no lock
+    /// between its items.
+    fn logs(&self) -> impl Iterator<Item = Arc<RaftLog>> {
+        let mut next_id = Some(0);
+        std::iter::from_fn(move || {
+            let log = self.first_log_from(next_id?)?;
+            next_id = log.group().checked_add(1);
+            Some(log)
+        })
+    }
+}
+
 impl RaftStore {
     /// Builds the store on an open database, and starts its background threads.
     fn start(mut db: Db, mut snapshots: SnapshotDir, options: StoreOptions) -> Result<Self> {
@@ -147,8 +165,7 @@ impl RaftStore {
         let groups = Arc::new(Groups::<Group>::new());
 
         let open_groups = Arc::clone(&groups);
-        let next_log =
-            Box::new(move |id| open_groups.read_next(id, |group| Arc::clone(&group.log)));
+        let next_log = Box::new(move |id| open_groups.first_log_from(id));
         let scrubber = Scrubber::start(Arc::clone(&db), snapshots.path(), next_log, options.scrub)?;
 
         let inner = StoreInner {
@@ -305,11 +322,14 @@ impl RaftMachineStorage {
     /// - [`ErrorKind::InvalidInput`]: `index` is past the log.
     /// - [`ErrorKind::Io`]: the file could not be written.
     pub fn create_snapshot(&self, index: u64, conf_state: &ConfState, data: &[u8]) -> Result<()> {
-        let mut metadata = SnapshotMetadata::default();
-        metadata.index = index;
-        metadata.term = self.snapshot_term(index).inspect_err(|error| {
+        let term = self.group.log.state(|state| state.term_for_snapshot(index));
+        let term = term.inspect_err(|error| {
             log::debug!("group {}: refused a snapshot: {error}", self.group_id());
         })?;
+
+        let mut metadata = SnapshotMetadata::default();
+        metadata.index = index;
+        metadata.term = term;
         metadata.set_conf_state(conf_state.clone());
 
         let snapshot = self.group.log.stage_incoming(&metadata, data)?;
@@ -678,17 +698,6 @@ impl RaftMachineStorage {
         log.submit_and_wait(Write::creating(snapshot))
     }
 
-    /// Returns the term for a new snapshot at `index`. Fails if the stored snapshot is newer.
-    fn snapshot_term(&self, index: u64) -> Result<u64> {
-        self.group.log.state(|state| {
-            let current = state.snapshot_index().max(1);
-            if index < current {
-                return Err(Error(Reason::SnapshotOutOfDate { index, current }));
-            }
-            state.term(index)
-        })
-    }
-
     /// Returns a handle that uses [`SnapshotPayload::Reference`], whatever the store's option is.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn with_snapshot_references(mut self) -> Self {
@@ -814,7 +823,7 @@ impl RaftMachineStorage {
     /// - [`ErrorKind::InvalidInput`]: the snapshot is a reference, whose file needs
     ///   [`Batch::staged_snapshot`].
     pub fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
-        if self.is_stored(snapshot) {
+        if self.group.has_snapshot(snapshot, self.payload) {
             // Nothing has to change, but an empty write still reports a poisoned store or a
             // destroyed group.
             return self.batch().must_sync().write();

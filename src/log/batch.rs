@@ -982,16 +982,7 @@ impl<'a> Draft<'a> {
 
     /// Stores a snapshot of the group's own state machine, and keeps the log.
     fn create_snapshot(&mut self, record: SnapshotRecord) -> Result<()> {
-        // The new snapshot must not be older than the stored one, and no snapshot has index 0.
-        let current = self.next.snapshot_index().max(1);
-        if record.index < current {
-            return Err(Error(Reason::SnapshotOutOfDate {
-                index: record.index,
-                current,
-            }));
-        }
-
-        let term = self.next.term(record.index)?;
+        let term = self.next.term_for_snapshot(record.index)?;
         if term != record.term {
             return Err(invalid_snapshot(&record));
         }

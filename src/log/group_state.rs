@@ -101,6 +101,19 @@ impl GroupState {
         }
     }
 
+    /// Returns the term for a new snapshot of this log at `index`.
+    ///
+    /// # Errors
+    /// The stored snapshot is newer, or the log does not know the term at `index`.
+    pub(crate) fn term_for_snapshot(&self, index: u64) -> Result<u64> {
+        // No snapshot has index 0, so 1 is the lower limit for the first one.
+        let current = self.snapshot_index().max(1);
+        if index < current {
+            return Err(Error(Reason::SnapshotOutOfDate { index, current }));
+        }
+        self.term(index)
+    }
+
     /// Checks the invariants, and returns the first violation.
     pub(crate) fn check(&self) -> std::result::Result<(), Violation> {
         let truncated = self.terms.truncated();

@@ -1,11 +1,9 @@
 //! The search for corruption in an open store.
 
-use std::sync::Arc;
-
 use super::RaftStore;
 use crate::config::CorruptionReport;
 use crate::error::Error;
-use crate::log::scrub::Scrubber;
+use crate::log::scrub::ScrubStatus;
 
 /// The failures and the corruption that an open store knows of; see [`RaftStore::health`].
 #[derive(Debug)]
@@ -63,22 +61,20 @@ impl Health {
 impl RaftStore {
     /// Returns the known failures and corruption. It reads no file, and visits each open group.
     pub fn health(&self) -> Health {
-        let scrub = self
-            .inner
-            .scrubber
-            .as_ref()
-            .map(Scrubber::status)
-            .unwrap_or_default();
+        let scrub = match &self.inner.scrubber {
+            Some(scrubber) => scrubber.status(),
+            None => ScrubStatus::default(),
+        };
 
-        // Visit the open groups in the order of their ids.
-        let groups = &self.inner.groups;
-        let first_log_from = |id| groups.read_next(id, |group| Arc::clone(&group.log));
-        let open_logs = std::iter::successors(first_log_from(0), |log| {
-            first_log_from(log.group().checked_add(1)?)
-        });
-
-        let mut corruption = self.corrupt_families();
-        for log in open_logs {
+        let mut corruption = Vec::new();
+        for finding in self.inner.db.health.corruption() {
+            corruption.push(CorruptionReport {
+                group: None,
+                family: Some(finding.family),
+                cause: finding.cause,
+            });
+        }
+        for log in self.inner.groups.logs() {
             if let Some(cause) = log.corruption() {
                 corruption.push(CorruptionReport {
                     group: Some(log.group()),
@@ -105,18 +101,6 @@ impl RaftStore {
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn scrub_application(&self) -> crate::Result<()> {
         self.inner.db.health.scrub_application()
-    }
-
-    /// Returns the reports of [`Health::corruption`] that concern column families.
-    fn corrupt_families(&self) -> Vec<CorruptionReport> {
-        let corrupt_families = self.inner.db.health.corruption().into_iter();
-        corrupt_families
-            .map(|corruption| CorruptionReport {
-                group: None,
-                family: Some(corruption.family),
-                cause: corruption.cause,
-            })
-            .collect()
     }
 
     /// Makes the background scrub read the whole store now, without pauses. Does nothing and

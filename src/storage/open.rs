@@ -79,7 +79,7 @@ impl RaftStore {
     ///
     /// [Store operations]: crate::docs::stores
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
-        RaftStore::in_directory(dir.as_ref(), options, Expected::Existing)
+        open_in_directory(dir.as_ref(), options, Expected::Existing)
     }
 
     /// Creates the store of a new node in `dir`. The call can be repeated until a group has Raft
@@ -93,7 +93,7 @@ impl RaftStore {
     /// unless the store had to be recovered from a torn write before it could be read.
     /// Otherwise as [`open`](Self::open).
     pub fn create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
-        RaftStore::in_directory(dir.as_ref(), options, Expected::New)
+        open_in_directory(dir.as_ref(), options, Expected::New)
     }
 
     /// Opens the store in `dir`, or creates it if there is none. This is for tests and caches. A
@@ -102,7 +102,7 @@ impl RaftStore {
     /// # Errors
     /// As [`open`](Self::open), except for a missing store.
     pub fn open_or_create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
-        RaftStore::in_directory(dir.as_ref(), options, Expected::Any)
+        open_in_directory(dir.as_ref(), options, Expected::Any)
     }
 
     /// Opens the store in a column family of a database that the caller opened. No other code may
@@ -132,7 +132,7 @@ impl RaftStore {
         column_family: &str,
         options: StoreOptions,
     ) -> Result<Self> {
-        RaftStore::in_family(db, column_family, options, Expected::Existing)
+        open_in_family(db, column_family, options, Expected::Existing)
     }
 
     /// Creates the store of a new node in an empty column family, as [`create`](Self::create) does
@@ -147,7 +147,7 @@ impl RaftStore {
         column_family: &str,
         options: StoreOptions,
     ) -> Result<Self> {
-        RaftStore::in_family(db, column_family, options, Expected::New)
+        open_in_family(db, column_family, options, Expected::New)
     }
 
     /// Opens or creates the store in a column family. Like
@@ -160,92 +160,7 @@ impl RaftStore {
         column_family: &str,
         options: StoreOptions,
     ) -> Result<Self> {
-        RaftStore::in_family(db, column_family, options, Expected::Any)
-    }
-
-    /// Opens or creates a store that has its own database in `dir`.
-    fn in_directory(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Self> {
-        let result = RaftStore::open_own(dir, options, expected);
-        log_open(&result, dir, format_args!("own database"));
-        result
-    }
-
-    fn open_own(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Self> {
-        options.validate()?;
-        check_directory_path(dir, "dir")?;
-        check_snapshot_dir_differs(&options, dir)?;
-        check_restored(dir)?;
-        check_snapshot_dir(&options, Some(dir))?;
-
-        // Try to refuse an existing store in a read-only preview, which changes no file. A store
-        // that needs recovery may have no preview, so check again after the open.
-        let planned = PlannedOpen::new(dir, &options, expected.if_missing())?;
-        if expected == Expected::New
-            && let Some(db) = planned.preview()
-        {
-            expected.check(&db, dir, "open")?;
-        }
-        let db = planned.apply(&options, OpenMode::Store)?;
-        expected.check(&db, dir, "open")?;
-
-        let default = default_snapshot_dir(db.families.path().parent().unwrap_or(dir));
-        let snapshots = open_snapshot_dir(&db, &options, default)?;
-        RaftStore::start(db, snapshots, options)
-    }
-
-    /// Opens or creates a store in a column family of a borrowed database.
-    fn in_family(
-        rocks: Arc<Database>,
-        family: &str,
-        options: StoreOptions,
-        expected: Expected,
-    ) -> Result<Self> {
-        let dir = rocks.path().to_owned();
-        let result = RaftStore::open_borrowed(rocks, family, options, expected);
-        log_open(
-            &result,
-            &dir,
-            format_args!("borrowed database, column family {family:?}"),
-        );
-        result
-    }
-
-    fn open_borrowed(
-        rocks: Arc<Database>,
-        family: &str,
-        options: StoreOptions,
-        expected: Expected,
-    ) -> Result<Self> {
-        options.validate()?;
-        check_borrowed_options(&rocks, &options)?;
-        if let Some(parent) = rocks.path().parent() {
-            check_restored(parent)?;
-        }
-
-        // The snapshots may be in the directory of the borrowed database. Skip the check then,
-        // because it would take that database for foreign data.
-        let is_database = |dir: &Path| canonical(dir).ok() == canonical(rocks.path()).ok();
-        if !options.snapshot_dir.as_deref().is_some_and(is_database) {
-            check_snapshot_dir(&options, rocks.path().parent())?;
-        }
-
-        let db = match Db::with_db(rocks, family, &options, expected.if_missing()) {
-            Err(Error(Reason::Corruption {
-                kind: CorruptionKind::FormatRecord,
-                ..
-            })) if expected == Expected::New => {
-                let reason = format!("{family:?} holds other data; name an empty column family");
-                return Err(Error::invalid("column_family", reason));
-            }
-            opened => opened?,
-        };
-        expected.check(&db, &db.families.path().join(family), "open_with_db")?;
-
-        // Derive the default snapshot directory from the canonical path, so that every path to this
-        // database leads to the same snapshots.
-        let path = canonical(db.families.path()).unwrap_or_else(|_| db.families.path().to_owned());
-        let snapshots = open_snapshot_dir(&db, &options, snapshot_dir_of_family(&path, family))?;
-        RaftStore::start(db, snapshots, options)
+        open_in_family(db, column_family, options, Expected::Any)
     }
 }
 
@@ -276,6 +191,91 @@ impl RaftMachineStorage {
     pub fn open_or_create(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         open_group_zero(dir.as_ref(), options, Expected::Any)
     }
+}
+
+/// Opens or creates a store that has its own database in `dir`.
+fn open_in_directory(dir: &Path, options: StoreOptions, expected: Expected) -> Result<RaftStore> {
+    let result = open_own(dir, options, expected);
+    log_open(&result, dir, format_args!("own database"));
+    result
+}
+
+fn open_own(dir: &Path, options: StoreOptions, expected: Expected) -> Result<RaftStore> {
+    options.validate()?;
+    check_directory_path(dir, "dir")?;
+    check_snapshot_dir_differs(&options, dir)?;
+    check_restored(dir)?;
+    check_snapshot_dir(&options, Some(dir))?;
+
+    // Try to refuse an existing store in a read-only preview, which changes no file. A store
+    // that needs recovery may have no preview, so check again after the open.
+    let planned = PlannedOpen::new(dir, &options, expected.if_missing())?;
+    if expected == Expected::New
+        && let Some(db) = planned.preview()
+    {
+        expected.check(&db, dir, "open")?;
+    }
+    let db = planned.apply(&options, OpenMode::Store)?;
+    expected.check(&db, dir, "open")?;
+
+    let default = default_snapshot_dir(db.families.path().parent().unwrap_or(dir));
+    let snapshots = open_snapshot_dir(&db, &options, default)?;
+    RaftStore::start(db, snapshots, options)
+}
+
+/// Opens or creates a store in a column family of a borrowed database.
+fn open_in_family(
+    rocks: Arc<Database>,
+    family: &str,
+    options: StoreOptions,
+    expected: Expected,
+) -> Result<RaftStore> {
+    let dir = rocks.path().to_owned();
+    let result = open_borrowed(rocks, family, options, expected);
+    log_open(
+        &result,
+        &dir,
+        format_args!("borrowed database, column family {family:?}"),
+    );
+    result
+}
+
+fn open_borrowed(
+    rocks: Arc<Database>,
+    family: &str,
+    options: StoreOptions,
+    expected: Expected,
+) -> Result<RaftStore> {
+    options.validate()?;
+    check_borrowed_options(&rocks, &options)?;
+    if let Some(parent) = rocks.path().parent() {
+        check_restored(parent)?;
+    }
+
+    // The snapshots may be in the directory of the borrowed database. Skip the check then,
+    // because it would take that database for foreign data.
+    let is_database = |dir: &Path| canonical(dir).ok() == canonical(rocks.path()).ok();
+    if !options.snapshot_dir.as_deref().is_some_and(is_database) {
+        check_snapshot_dir(&options, rocks.path().parent())?;
+    }
+
+    let db = match Db::with_db(rocks, family, &options, expected.if_missing()) {
+        Err(Error(Reason::Corruption {
+            kind: CorruptionKind::FormatRecord,
+            ..
+        })) if expected == Expected::New => {
+            let reason = format!("{family:?} holds other data; name an empty column family");
+            return Err(Error::invalid("column_family", reason));
+        }
+        opened => opened?,
+    };
+    expected.check(&db, &db.families.path().join(family), "open_with_db")?;
+
+    // Derive the default snapshot directory from the canonical path, so that every path to this
+    // database leads to the same snapshots.
+    let path = canonical(db.families.path()).unwrap_or_else(|_| db.families.path().to_owned());
+    let snapshots = open_snapshot_dir(&db, &options, snapshot_dir_of_family(&path, family))?;
+    RaftStore::start(db, snapshots, options)
 }
 
 /// Refuses the options that a store cannot honour in a database that the caller has opened.
@@ -328,7 +328,7 @@ fn open_group_zero(
     options: StoreOptions,
     expected: Expected,
 ) -> Result<RaftMachineStorage> {
-    let storage = RaftStore::in_directory(dir, options, expected)?.group(0)?;
+    let storage = open_in_directory(dir, options, expected)?.group(0)?;
 
     if storage.creation_id().is_none()
         && let Some(other) = storage.store().groups()?.first()

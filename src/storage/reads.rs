@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use raft::eraftpb::{Entry, Snapshot};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
-use super::{RaftMachineStorage, SnapshotRequest};
+use super::{Group, RaftMachineStorage, SnapshotRequest};
 use crate::config::SnapshotPayload;
 use crate::error::{Error, Reason, Result};
 use crate::files::snapshot::reference_of;
@@ -15,6 +15,9 @@ use crate::format::record::{ConfState, SnapshotRecord};
 use crate::log::async_fetch::{FetchOutcome, Fetches};
 use crate::log::raft_log::metadata_of;
 use crate::metrics;
+
+/// The receiver of a snapshot whose configuration need not name any particular node.
+const ANY_NODE: u64 = raft::INVALID_ID;
 
 /// `first_index`, `last_index` and `term` never read from the disk, and the first two never fail.
 /// `term` returns `Compacted` below `first_index - 1`, and `Unavailable` above `last_index`.
@@ -52,7 +55,8 @@ impl raft::Storage for RaftMachineStorage {
 
         let result = match fetches {
             Some(fetches) if can_async => {
-                self.entries_to_send(&fetches, low..high, max_size, context)
+                self.group
+                    .entries_to_send(&fetches, low..high, max_size, context)
             }
             _ => self.group.log.fetch(low, high, max_size).map(Some),
         };
@@ -93,14 +97,9 @@ impl raft::Storage for RaftMachineStorage {
     /// A snapshot whose configuration lacks the node `to` counts as missing, because that node
     /// would ignore it. With `to` 0 the configuration is not checked.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        // The snapshot must cover all compacted entries, so that the log continues after it.
-        let last_compacted_index = self.log_range().start - 1;
-        let index_min = request_index
-            .max(last_compacted_index)
-            .max(self.first_snapshot_for(to))
-            .max(1);
+        let index_min = request_index.max(self.group.snapshot_index_min(to));
 
-        match self.stored_snapshot(index_min, to) {
+        match self.group.snapshot_for(to, index_min, self.payload) {
             Ok(Some(snapshot)) => return Ok(snapshot),
             Ok(None) => {}
             Err(e) => log::error!("group {}: read the stored snapshot: {e}", self.group_id()),
@@ -113,7 +112,7 @@ impl raft::Storage for RaftMachineStorage {
     }
 }
 
-impl RaftMachineStorage {
+impl Group {
     /// Returns entries for a follower; `None` while another thread fetches them.
     fn entries_to_send(
         &self,
@@ -124,7 +123,7 @@ impl RaftMachineStorage {
     ) -> Result<Option<Vec<Entry>>> {
         let low = indexes.start;
         let high = indexes.end;
-        let log = &self.group.log;
+        let log = &self.log;
         if let Some(cached) = log.fetch_cached(low, high, max_size)? {
             return Ok(Some(cached));
         }
@@ -146,10 +145,10 @@ impl RaftMachineStorage {
         log.fetch(low, high, max_size).map(Some)
     }
 
-    /// Returns the index to request for a new snapshot, if the node `to` would ignore the stored
-    /// one because its configuration lacks that node. Otherwise returns 0, which excludes no index.
-    fn first_snapshot_for(&self, to: u64) -> u64 {
-        self.group.log.state(|state| match &state.snapshot {
+    /// Returns the lowest index at which a snapshot is of use to the node `to`.
+    fn snapshot_index_min(&self, to: u64) -> u64 {
+        self.log.state(|state| match &state.snapshot {
+            // The node would ignore the stored snapshot, so it needs one that names it.
             Some(stored) if !is_receiver(&stored.conf_state, to) => {
                 if is_receiver(&state.conf_state, to) {
                     state.applied
@@ -158,14 +157,20 @@ impl RaftMachineStorage {
                     state.applied + 1
                 }
             }
-            _ => 0,
+            // The snapshot must cover all compacted entries, and no snapshot has index 0.
+            _ => (state.first_index() - 1).max(1),
         })
     }
 
-    /// Returns the stored snapshot for raft, unless it is older than `index_min` or lacks the node
-    /// `to`.
-    fn stored_snapshot(&self, index_min: u64, to: u64) -> Result<Option<Snapshot>> {
-        let log = &self.group.log;
+    /// Returns the stored snapshot in the form `payload`, unless it is older than `index_min` or
+    /// its configuration lacks the node `to`.
+    fn snapshot_for(
+        &self,
+        to: u64,
+        index_min: u64,
+        payload: SnapshotPayload,
+    ) -> Result<Option<Snapshot>> {
+        let log = &self.log;
         let is_suitable = |record: &SnapshotRecord| {
             record.index >= index_min && is_receiver(&record.conf_state, to)
         };
@@ -176,7 +181,7 @@ impl RaftMachineStorage {
             return Ok(None);
         }
 
-        let stored = match self.payload {
+        let stored = match payload {
             SnapshotPayload::Inline => log.read_snapshot()?,
             SnapshotPayload::Reference => log.snapshot_record().map(|record| {
                 let reference = reference_of(&record).to_bytes();
@@ -199,31 +204,41 @@ impl RaftMachineStorage {
     }
 
     /// Returns whether `snapshot` is the stored one, with the same and readable data.
-    pub(super) fn is_stored(&self, snapshot: &Snapshot) -> bool {
-        if self.snapshot_metadata().as_ref() != Some(snapshot.get_metadata()) {
+    pub(super) fn has_snapshot(&self, snapshot: &Snapshot, payload: SnapshotPayload) -> bool {
+        let stored_metadata = self.log.snapshot_record().as_deref().map(metadata_of);
+        if stored_metadata.as_ref() != Some(snapshot.get_metadata()) {
             return false;
         }
 
-        // The zeros accept any index and any configuration.
-        match self.stored_snapshot(0, 0) {
+        let index_min = 0;
+        match self.snapshot_for(ANY_NODE, index_min, payload) {
             Ok(Some(stored)) => stored.data == snapshot.data,
             Ok(None) | Err(_) => false,
         }
     }
 
+    /// Warns that the node `to` waits for a snapshot at `index` or later.
+    fn warn_of_missing_snapshot(&self, index: u64, to: u64) {
+        let stored = self.log.state(|state| state.snapshot_index());
+
+        // Warn only once per node and stored snapshot: raft-rs asks again with each heartbeat.
+        let last_warning = self.snapshot_warnings.lock().insert(to, stored);
+        if last_warning != Some(stored) {
+            log::warn!(
+                "group {}: node {to} waits for a snapshot at index {index} or later whose \
+                 configuration names it; the stored one is at {stored}; create a snapshot, unless \
+                 a driver is making one",
+                self.log.group(),
+            );
+        }
+    }
+}
+
+impl RaftMachineStorage {
     /// Asks the producer for a snapshot, unless it is making one. Warns if there is no producer.
     fn request_snapshot(&self, index: u64, to: u64) {
         let Some(producer) = self.group.producer.read().clone() else {
-            let stored = self.group.log.state(|state| state.snapshot_index());
-            // Warn only once per node and stored snapshot: raft-rs asks again with each heartbeat.
-            let last_warning = self.group.snapshot_warnings.lock().insert(to, stored);
-            if last_warning != Some(stored) {
-                log::warn!(
-                    "group {}: node {to} waits for a snapshot at index {index} or later whose configuration \
-                     names it; the stored one is at {stored}; create a snapshot, unless a driver is making one",
-                    self.group_id(),
-                );
-            }
+            self.group.warn_of_missing_snapshot(index, to);
             return;
         };
 
@@ -243,7 +258,7 @@ impl RaftMachineStorage {
 /// raft-rs 0.7).
 fn is_receiver(conf: &ConfState, to: u64) -> bool {
     let members = [&conf.voters, &conf.learners, &conf.voters_outgoing];
-    to == 0 || members.iter().any(|ids| ids.contains(&to))
+    to == ANY_NODE || members.iter().any(|ids| ids.contains(&to))
 }
 
 /// Converts an error of the store to the error that raft-rs expects.

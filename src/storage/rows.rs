@@ -1,8 +1,6 @@
 //! The column families that a node snapshots and restores as a whole.
 
-use std::sync::Arc;
-
-use super::{Group, RaftMachineStorage, RaftStore};
+use super::{RaftMachineStorage, RaftStore, StoreInner};
 use crate::error::{Error, Result};
 use crate::log::batch::Sync;
 use crate::log::metadata;
@@ -50,7 +48,7 @@ impl OwnedFamilies {
             names,
         };
 
-        storage.store.wait_for_staged_writes()?;
+        storage.store.inner.wait_for_staged_writes()?;
         Ok(families)
     }
 
@@ -121,19 +119,16 @@ impl RaftStore {
     pub(crate) fn group_metadata(&self, group: u64, name: &str) -> Result<Option<Vec<u8>>> {
         metadata::get(&self.inner.db, group, name.as_bytes())
     }
+}
 
+impl StoreInner {
     /// Waits until RocksDB has each write that has passed its checks before this call.
     fn wait_for_staged_writes(&self) -> Result<()> {
         // A write keeps its group locked from its checks until it is in the queue.
-        let log_of = |group: &Group| Arc::clone(&group.log);
-        let mut next_id = Some(0);
-        while let Some(id) = next_id
-            && let Some(log) = self.inner.groups.read_next(id, log_of)
-        {
+        for log in self.groups.logs() {
             log.wait_for_writer();
-            next_id = log.group().checked_add(1);
         }
 
-        self.inner.commits.barrier(Sync::No)
+        self.commits.barrier(Sync::No)
     }
 }
