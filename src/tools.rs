@@ -266,7 +266,7 @@ impl View {
     /// # Errors
     /// As [`View::metadata`].
     pub fn check_metadata(&self, group: u64) -> Result<()> {
-        self.with_db(|db| metadata::scan(db, group, b"", |_, _| {}))
+        self.with_db(|db| metadata::verify(db, group))
     }
 
     /// Reads all SST files of a column family, including the deleted records that a compaction

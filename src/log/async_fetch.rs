@@ -35,19 +35,22 @@ const FETCHES_MAX: usize = 16;
 const FETCH_WAITERS_MAX: usize = 16;
 
 /// Work for the fetching thread.
-pub(crate) type Job = Box<dyn FnOnce() + Send>;
+pub(crate) enum Job {
+    Run(Box<dyn FnOnce() + Send>),
+    Stop,
+}
 
 /// The fetching thread of a store. Dropping it waits for the queued jobs.
 pub(crate) struct Fetcher {
-    jobs: Sender<Option<Job>>,
+    jobs: Sender<Job>,
     thread: Option<thread::JoinHandle<()>>,
 }
 
 impl Fetcher {
     pub(crate) fn start() -> Result<Self> {
-        let (jobs, receiver) = mpsc::channel::<Option<Job>>();
+        let (jobs, receiver) = mpsc::channel::<Job>();
         let thread = spawn("raft-rocks-fetch", move || {
-            while let Ok(Some(job)) = receiver.recv() {
+            while let Ok(Job::Run(job)) = receiver.recv() {
                 catch_panic(job);
             }
         })?;
@@ -59,15 +62,15 @@ impl Fetcher {
     }
 
     /// Returns a sender through which a group passes its jobs to the thread.
-    pub(crate) fn jobs(&self) -> Sender<Option<Job>> {
+    pub(crate) fn jobs(&self) -> Sender<Job> {
         self.jobs.clone()
     }
 }
 
 impl Drop for Fetcher {
     fn drop(&mut self) {
-        // The groups hold senders too, so the channel stays open: `None` ends the thread.
-        let _ = self.jobs.send(None);
+        // The groups hold senders too, so dropping this one would not end the thread.
+        let _ = self.jobs.send(Job::Stop);
         if let Some(thread) = self.thread.take() {
             join(thread);
         }
@@ -93,7 +96,7 @@ pub(crate) type OnFetched = dyn Fn(GetEntriesContext) + Send + Sync;
 /// 3. There are at most [`FETCHES_MAX`] fetches. While all run, other reads are synchronous.
 pub(crate) struct Fetches {
     fetches: Mutex<VecDeque<Fetch>>,
-    jobs: Sender<Option<Job>>,
+    jobs: Sender<Job>,
     on_fetched: Arc<OnFetched>,
 }
 
@@ -136,7 +139,7 @@ pub(crate) enum FetchOutcome {
 }
 
 impl Fetches {
-    pub(crate) fn new(jobs: Sender<Option<Job>>, on_fetched: Arc<OnFetched>) -> Arc<Self> {
+    pub(crate) fn new(jobs: Sender<Job>, on_fetched: Arc<OnFetched>) -> Arc<Self> {
         Arc::new(Fetches {
             fetches: Mutex::new(VecDeque::new()),
             jobs,
@@ -196,7 +199,7 @@ impl Fetches {
             fetches.end(low, fetched.and_then(Result::ok));
         };
 
-        if self.jobs.send(Some(Box::new(job))).is_err() {
+        if self.jobs.send(Job::Run(Box::new(job))).is_err() {
             // The store is being dropped.
             self.end(low, None);
         }

@@ -567,21 +567,13 @@ fn sync_needed(old: &GroupState, draft: &Draft<'_>, write: &Write<'_>) -> Sync {
 /// Refuses a configuration with which a node could not restart, or would never be elected
 /// (`confchange::restore` of raft-rs 0.7).
 pub(crate) fn check_members(conf: &ConfState) -> Result<()> {
-    let are_distinct = |roles: &[&Vec<u64>]| {
-        // The set starts with the invalid id, so that this id counts as a duplicate.
-        let mut seen_ids = BTreeSet::from([raft::INVALID_ID]);
-        roles
-            .iter()
-            .copied()
-            .flatten()
-            .all(|id| seen_ids.insert(*id))
-    };
-
+    // In a joint configuration, an outgoing voter may also be a new voter or a next learner, but
+    // not yet a learner.
     let outgoing = &conf.voters_outgoing;
     let fault = if conf.voters.is_empty() {
         "has no voter"
-    } else if !are_distinct(&[&conf.voters, &conf.learners, &conf.learners_next])
-        || !are_distinct(&[outgoing, &conf.learners])
+    } else if !are_distinct_ids(&[&conf.voters, &conf.learners, &conf.learners_next])
+        || !are_distinct_ids(&[outgoing, &conf.learners])
     {
         "has the id 0, or an id twice"
     } else if conf.learners_next.iter().any(|id| !outgoing.contains(id)) {
@@ -598,6 +590,13 @@ pub(crate) fn check_members(conf: &ConfState) -> Result<()> {
             "{conf:?} {fault}; pass the initial members, or the last result of apply_conf_change"
         ),
     }))
+}
+
+/// Returns whether each id occurs only once in all `lists` together, and no id is 0.
+fn are_distinct_ids(lists: &[&Vec<u64>]) -> bool {
+    let mut seen_ids = BTreeSet::new();
+    let mut ids = lists.iter().copied().flatten();
+    ids.all(|&id| id != raft::INVALID_ID && seen_ids.insert(id))
 }
 
 #[inline]
@@ -651,37 +650,8 @@ impl<'a> Draft<'a> {
             self.truncate(from)?;
         }
 
-        // No entry names the initial members. A node that gets its log from index 1, and thus no
-        // snapshot, must therefore have stored them before.
-        let begins_log = write.entries.first().is_some_and(|first| first.index == 1);
-        if write.is_ready && begins_log && self.next.conf_state.voters.is_empty() {
-            return Err(Error(Reason::ConfStateMissing { group: self.group }));
-        }
-        for entries in std::iter::once(&write.entries).chain(&rare_parts.runs) {
-            self.append(entries)?;
-        }
-        if let Some(expected) = &rare_parts.expected {
-            expected.check(
-                &self.next,
-                write.hard_state.as_ref(),
-                self.installs_snapshot,
-            )?;
-        }
-
-        if let Some(hard_state) = &write.hard_state {
-            self.set_hard_state(hard_state)?;
-        }
-        if let Some(commit) = write.commit {
-            self.raise_commit(commit)?;
-        }
-        let appends_conf_change = self
-            .next
-            .unapplied_changes
-            .last()
-            .is_some_and(|index| *index > self.unchanged_up_to);
-        if write.is_ready && appends_conf_change {
-            self.commit_earlier_changes()?;
-        }
+        self.apply_entries(write, rare_parts)?;
+        self.apply_hard_state(write)?;
 
         if let Some((conf_state, applied)) = &rare_parts.conf_state {
             self.set_conf_state(conf_state, *applied)?;
@@ -710,6 +680,50 @@ impl<'a> Draft<'a> {
         let rows = &rare_parts.application;
         self.db.owners.check(rare_parts.family_owner, rows)?;
         self.db.records.put_application(&mut self.changes, rows)
+    }
+
+    /// Appends all runs of entries of a write, and checks that its `Ready` lacks none.
+    fn apply_entries(&mut self, write: &Write<'_>, rare_parts: &RareParts<'_>) -> Result<()> {
+        // No entry names the initial members. A node that gets its log from index 1, and thus no
+        // snapshot, must therefore have stored them before.
+        let begins_log = write.entries.first().is_some_and(|first| first.index == 1);
+        if write.is_ready && begins_log && self.next.conf_state.voters.is_empty() {
+            return Err(Error(Reason::ConfStateMissing { group: self.group }));
+        }
+
+        for entries in std::iter::once(&write.entries).chain(&rare_parts.runs) {
+            self.append(entries)?;
+        }
+
+        if let Some(expected) = &rare_parts.expected {
+            expected.check(
+                &self.next,
+                write.hard_state.as_ref(),
+                self.installs_snapshot,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Applies the hard state and the commit index of a write, and the commit that its entries
+    /// [imply](Self::commit_earlier_changes).
+    fn apply_hard_state(&mut self, write: &Write<'_>) -> Result<()> {
+        if let Some(hard_state) = &write.hard_state {
+            self.set_hard_state(hard_state)?;
+        }
+        if let Some(commit) = write.commit {
+            self.raise_commit(commit)?;
+        }
+
+        let appends_conf_change = self
+            .next
+            .unapplied_changes
+            .last()
+            .is_some_and(|index| *index > self.unchanged_up_to);
+        if write.is_ready && appends_conf_change {
+            self.commit_earlier_changes()?;
+        }
+        Ok(())
     }
 
     /// Sets the initial configuration of a group that has neither a configuration nor a log.
@@ -749,7 +763,8 @@ impl<'a> Draft<'a> {
 
         // The snapshot includes the last committed entry. Terms never decrease, so the snapshot's
         // term cannot be lower than the term of that entry.
-        if Some(record.term) < self.next.terms.term(self.next.commit()) {
+        let committed_term = self.next.terms.term(self.next.commit());
+        if committed_term.is_some_and(|term| record.term < term) {
             return Err(invalid_snapshot(&record));
         }
 

@@ -47,6 +47,12 @@ impl Chunk {
         self.first + self.places.len() as u64
     }
 
+    /// Returns the number of this chunk's entries that lie before `index`.
+    fn count_before(&self, index: u64) -> usize {
+        let distance = usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX);
+        distance.min(self.places.len())
+    }
+
     /// Returns the bytes of memory that the budget counts for this chunk.
     fn cost(&self) -> usize {
         let places_bytes = if self.places.spilled() {
@@ -76,6 +82,14 @@ impl Chunk {
     }
 }
 
+/// A chunk and its age.
+struct CachedChunk {
+    chunk: Chunk,
+    /// The chunk's position in the [`budget`]; older chunks have lower ones. It has no meaning once
+    /// the chunk has expired.
+    position: u64,
+}
+
 /// The latest entries of a log.
 ///
 /// Invariants:
@@ -84,8 +98,8 @@ impl Chunk {
 /// 3. The budget counts all chunks except the expired ones. An expired chunk stays only as long as
 ///    it has pinned entries, so the limit of the write queue bounds the size of these chunks.
 pub(crate) struct EntryCache {
-    /// The chunks, oldest first, each with its position in the budget.
-    chunks: VecDeque<(Chunk, u64)>,
+    /// The chunks, oldest first.
+    chunks: VecDeque<CachedChunk>,
     /// The number of chunks at the front of `chunks` that have expired.
     expired_chunks: usize,
     /// Entries from this index on are not evicted.
@@ -133,7 +147,7 @@ impl EntryCache {
         }
 
         if let Some(position) = self.budget.add(chunk.cost()) {
-            self.chunks.push_back((chunk, position));
+            self.chunks.push_back(CachedChunk { chunk, position });
             self.ensure_listed();
             return;
         }
@@ -141,7 +155,7 @@ impl EntryCache {
         // The chunk is larger than the whole budget, so it expires at once and needs no position.
         // The older chunks have to expire with it, because the cache must not have a gap.
         self.expire_while(|_| true);
-        self.chunks.push_back((chunk, 0));
+        self.chunks.push_back(CachedChunk { chunk, position: 0 });
         self.expired_chunks += 1;
         self.drop_expired();
     }
@@ -150,15 +164,15 @@ impl EntryCache {
     #[inline]
     fn can_continue_at(&self, index: u64) -> bool {
         let last = self.chunks.back();
-        last.is_none_or(|(last, _)| last.end() == index)
+        last.is_none_or(|last| last.chunk.end() == index)
     }
 
     /// Drops the entries from `index` on.
     pub(crate) fn truncate_from(&mut self, index: u64) {
-        while let Some((last, _)) = self.chunks.back_mut() {
+        while let Some(CachedChunk { chunk: last, .. }) = self.chunks.back_mut() {
             if last.first < index {
                 // The chunk keeps its whole buffer, so its cost in the budget does not change.
-                let len = usize::try_from(index - last.first).unwrap_or(usize::MAX);
+                let len = last.count_before(index);
                 last.places.truncate(len);
                 return;
             }
@@ -185,11 +199,11 @@ impl EntryCache {
         self.drop_expired_before(self.pinned_from.max(index));
 
         // The oldest remaining chunk may still begin with compacted entries.
-        if let Some((oldest, _)) = self.chunks.front_mut()
+        if let Some(CachedChunk { chunk: oldest, .. }) = self.chunks.front_mut()
             && oldest.first < index
         {
-            let count = usize::try_from(index - oldest.first).unwrap_or(usize::MAX);
-            oldest.places.drain(..count.min(oldest.places.len()));
+            let count = oldest.count_before(index);
+            oldest.places.drain(..count);
             oldest.first = index;
         }
     }
@@ -201,23 +215,22 @@ impl EntryCache {
 
     /// Returns the first cached index, or `None` if the cache is empty.
     pub(crate) fn first_index(&self) -> Option<u64> {
-        self.chunks.front().map(|(chunk, _)| chunk.first)
+        self.chunks.front().map(|cached| cached.chunk.first)
     }
 
     /// Passes the entries from `low` on to `take` until it returns false. Returns whether `low` is
     /// cached.
     pub(crate) fn visit(&self, low: u64, mut take: impl FnMut(Entry) -> bool) -> bool {
         // Find the chunk that contains `low`, and the number of its entries before `low`.
-        let start = self.chunks.partition_point(|(chunk, _)| chunk.end() <= low);
-        let skip = self.chunks.get(start).and_then(|(chunk, _)| {
-            let skip = low.checked_sub(chunk.first)?;
-            usize::try_from(skip).ok()
-        });
-        let Some(mut skip) = skip else {
-            return false;
+        let start = self
+            .chunks
+            .partition_point(|cached| cached.chunk.end() <= low);
+        let mut skip = match self.chunks.get(start) {
+            Some(cached) if cached.chunk.first <= low => cached.chunk.count_before(low),
+            _ => return false,
         };
 
-        for (chunk, _) in self.chunks.range(start..) {
+        for CachedChunk { chunk, .. } in self.chunks.range(start..) {
             if !chunk.visit(skip, &mut take) {
                 break;
             }
@@ -231,7 +244,7 @@ impl EntryCache {
     pub(crate) fn shrink(&mut self) {
         let oldest_position = self.listed_at.take().unwrap_or(0);
         let last_evictable = self.budget.evictable_with(oldest_position);
-        while let Some((chunk, position)) = self.chunks.get(self.expired_chunks)
+        while let Some(CachedChunk { chunk, position }) = self.chunks.get(self.expired_chunks)
             && *position <= last_evictable
             && self.budget.is_above_trim_target()
         {
@@ -246,7 +259,7 @@ impl EntryCache {
     /// Adds the cache to the budget's list, unless it is listed already or has no counted chunk.
     fn ensure_listed(&mut self) {
         if self.listed_at.is_none()
-            && let Some((_, position)) = self.chunks.get(self.expired_chunks)
+            && let Some(CachedChunk { position, .. }) = self.chunks.get(self.expired_chunks)
         {
             self.budget.list(*position, &self.owner);
             self.listed_at = Some(*position);
@@ -258,7 +271,7 @@ impl EntryCache {
         let counted_chunks = self
             .chunks
             .range(self.expired_chunks..)
-            .map(|(chunk, _)| chunk);
+            .map(|cached| &cached.chunk);
         let mut bytes = 0;
         for chunk in counted_chunks.take_while(|chunk| should_expire(chunk)) {
             bytes += chunk.cost();
@@ -276,7 +289,7 @@ impl EntryCache {
 
     /// Drops the expired chunks whose entries all lie before `index`.
     fn drop_expired_before(&mut self, index: u64) {
-        let is_before = |(chunk, _): &(Chunk, u64)| chunk.end() <= index;
+        let is_before = |cached: &CachedChunk| cached.chunk.end() <= index;
         while self.expired_chunks > 0 && self.chunks.front().is_some_and(is_before) {
             self.chunks.pop_front();
             self.expired_chunks -= 1;
@@ -569,7 +582,7 @@ mod tests {
                     assert!(bytes_max < usize::MAX || first == log.start);
 
                     let chunks = cache.chunks.range(cache.expired_chunks..);
-                    counted_bytes += chunks.map(|(chunk, _)| chunk.cost()).sum::<usize>();
+                    counted_bytes += chunks.map(|cached| cached.chunk.cost()).sum::<usize>();
                 }
 
                 assert!(counted_bytes == budget.used() && counted_bytes <= bytes_max);

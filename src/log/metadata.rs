@@ -56,6 +56,12 @@ pub(crate) fn scan(
     })
 }
 
+/// Verifies all metadata records of a group.
+pub(crate) fn verify(db: &Db, group: u64) -> Result<()> {
+    let empty_prefix = b"";
+    scan(db, group, empty_prefix, |_name, _value| {})
+}
+
 /// Verifies a stored record and returns its value.
 fn decode<'a>(group: u64, name: &[u8], bytes: &'a [u8]) -> Result<&'a [u8]> {
     record::decode_metadata(group, name, bytes).map_err(|corruption| {

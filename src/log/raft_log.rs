@@ -291,10 +291,8 @@ impl PersistedTracker {
         durable_ticket: u64,
     ) -> PersistedTracker {
         let is_unsynced = |write: &UnsyncedWrite| write.ticket > durable_ticket;
-        let oldest_unsynced = self
-            .older
-            .filter(is_unsynced)
-            .or(self.newest.filter(is_unsynced));
+        let tracked_writes = [self.older, self.newest];
+        let oldest_unsynced = tracked_writes.into_iter().flatten().find(is_unsynced);
         let older = match oldest_unsynced {
             Some(write) => UnsyncedWrite {
                 last: write.last.min(unchanged_up_to),
@@ -321,7 +319,8 @@ impl RaftLog {
         snapshots: Arc<SnapshotDir>,
         options: &StoreOptions,
     ) -> Result<Self> {
-        // If corruption has been found before, verify everything, whatever the options say.
+        // If corruption has been found before, verify everything, whatever the options say. A
+        // corrupt group has a mark, and a family with a corrupt SST file has its compactions off.
         let was_corrupt = snapshots.is_marked_corrupt(group);
         let depth = match options.verify {
             _ if was_corrupt || db.health.may_logs_be_corrupt() => Depth::Full,
@@ -705,8 +704,7 @@ impl RaftLog {
         term: u64,
         conf_state: record::ConfState,
     ) -> Result<SnapshotWriter> {
-        self.check_alive()?;
-        self.db.wal.check_poison()?;
+        self.check_writable()?;
 
         let id = SnapshotId {
             group: self.group,
@@ -721,9 +719,9 @@ impl RaftLog {
     ///
     /// The write is not refused, because a change that raft-rs has rejected looks the same.
     pub(crate) fn warn_of_unchanged_members(&self, applied: u64, conf_state: &record::ConfState) {
-        let ignored_change = self.state(|state| {
-            let first = state.unapplied_changes.first().copied();
-            first.filter(|change| *change <= applied && *state.conf_state == *conf_state)
+        let ignored_change = self.state(|state| match state.unapplied_changes.first() {
+            Some(&change) if change <= applied && *state.conf_state == *conf_state => Some(change),
+            _ => None,
         });
 
         if let Some(change) = ignored_change

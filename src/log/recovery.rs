@@ -59,23 +59,11 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
     let start = Instant::now();
     let mut decoded = 0;
     let state = load_with(db, group, |empty_log, last, applied| {
+        // The applied index is not verified yet, so it may lie beyond the log.
         let applied = applied.min(last.last_index);
-        let skips_applied = match depth {
-            Depth::Full => false,
-            Depth::AfterChecksums => db.has_extents(group, empty_log.last() + 1..applied + 1),
-            Depth::Quick => true,
-        };
-
-        let known_terms = if skips_applied {
-            bisect_terms(db, group, empty_log, applied)?
-        } else {
-            // Read the first entry only to bring its block into the block cache, which the scan
-            // does not fill. The short logs of many groups can share that block.
-            read_entry(db, group, empty_log.last() + 1)?;
-            empty_log
-        };
+        let known_terms = terms_before_scan(db, group, empty_log, applied, depth)?;
         decoded = last.last_index - known_terms.last();
-        scan_log(db, group, known_terms, last, |_, found| found.map(Some))
+        scan_log(db, group, known_terms, last, require_intact)
     })?;
 
     if let Some(record) = &state.snapshot {
@@ -97,6 +85,36 @@ pub(crate) fn load(db: &Db, dir: &SnapshotDir, group: u64, depth: Depth) -> Resu
         start.elapsed()
     );
     Ok(state)
+}
+
+/// Returns the terms of the entries that the scan of a load can skip. These are the entries up to
+/// `applied` if `depth` allows it, and otherwise none. `empty_log` ends before the first entry.
+fn terms_before_scan(
+    db: &Db,
+    group: u64,
+    empty_log: TermIndex,
+    applied: u64,
+    depth: Depth,
+) -> Result<TermIndex> {
+    let first_index = empty_log.last() + 1;
+    let skips_applied = match depth {
+        Depth::Full => false,
+        Depth::AfterChecksums => db.has_extents(group, first_index..applied + 1),
+        Depth::Quick => true,
+    };
+    if skips_applied {
+        return bisect_terms(db, group, empty_log, applied);
+    }
+
+    // Read the first entry only to bring its block into the block cache, which the scan does not
+    // fill. The short logs of many groups can share that block.
+    read_entry(db, group, first_index)?;
+    Ok(empty_log)
+}
+
+/// A `term_of` for [`scan_log`] that accepts each stored term, and fails at the first bad entry.
+pub(crate) fn require_intact(_index: u64, stored_term: Result<u64>) -> Result<Option<u64>> {
+    stored_term.map(Some)
 }
 
 /// Loads a group like [`load`], but without its snapshot file, and lets `term_of` decide about
@@ -176,8 +194,7 @@ fn load_with(
         snapshot: read::<SnapshotRecord>(db, group)?.map(Arc::new),
     };
 
-    // The scan verifies each metadata record; the values are not needed here.
-    metadata::scan(db, group, b"", |_, _| {})?;
+    metadata::verify(db, group)?;
     state.check().map_err(|Violation { expected, found }| {
         Error::corruption(
             CorruptionKind::Group,
@@ -191,12 +208,18 @@ fn load_with(
 
 /// Returns whether a stored group has a term, a log or a configuration. Reads no entries.
 pub(crate) fn has_raft_state(db: &Db, group: u64) -> Result<bool> {
-    Ok(
-        read_required::<HardState>(db, group)? != HardState::default()
-            || read_required::<LastIndex>(db, group)?.last_index > 0
-            || read_required::<AppliedConfState>(db, group)?.conf_state
-                != record::ConfState::default(),
-    )
+    let hard_state: HardState = read_required(db, group)?;
+    if hard_state != HardState::default() {
+        return Ok(true);
+    }
+
+    let last: LastIndex = read_required(db, group)?;
+    if last.last_index > 0 {
+        return Ok(true);
+    }
+
+    let applied: AppliedConfState = read_required(db, group)?;
+    Ok(applied.conf_state != record::ConfState::default())
 }
 
 /// Returns the indexes of a group's log on disk, unless its bounds are missing or unreadable.
@@ -249,16 +272,15 @@ pub(crate) fn snapshot_record(db: &Db, group: u64) -> Result<Option<SnapshotReco
     read(db, group)
 }
 
-/// Returns the bounds of a group's log and its commit index.
+/// Returns the last index of a group's log, after a check of its bounds and its hard state.
 #[cfg(feature = "tools")]
-pub(crate) fn bounds(db: &Db, group: u64) -> Result<(FirstIndex, LastIndex, u64)> {
+pub(crate) fn last_index(db: &Db, group: u64) -> Result<u64> {
     let first: FirstIndex = read_required(db, group)?;
     let last: LastIndex = read_required(db, group)?;
     check_bounds(group, &first, &last)?;
 
-    let hard_state: HardState = read_required(db, group)?;
-    let commit = hard_state.commit.max(last.commit);
-    Ok((first, last, commit))
+    read_required::<HardState>(db, group)?;
+    Ok(last.last_index)
 }
 
 /// Returns the file that a group's snapshot record names.

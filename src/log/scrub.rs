@@ -86,6 +86,19 @@ pub(crate) struct ScrubStatus {
     pub failure: Option<String>,
 }
 
+impl ScrubStatus {
+    /// Describes the worst result, for the log message at the end of a pass.
+    fn summary(&self) -> &'static str {
+        if self.corruption.is_some() {
+            "the store has corruption"
+        } else if self.failure.is_some() {
+            "some data could not be read"
+        } else {
+            "no corruption found"
+        }
+    }
+}
+
 /// Returns the log of the first open group whose id is at least the argument.
 pub(crate) type NextLog = Box<dyn Fn(u64) -> Option<Arc<RaftLog>> + Send>;
 
@@ -220,6 +233,13 @@ fn bytes_read() -> u64 {
         .unwrap_or(0)
 }
 
+/// Whether a pass has more to read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    Continues,
+    Ended,
+}
+
 /// The state of the scrub thread.
 struct ScrubWorker {
     db: Arc<Db>,
@@ -256,14 +276,13 @@ impl ScrubWorker {
         let saved_position = fs::read(snapshots.join(POSITION_FILE)).unwrap_or_default();
         let position = PassPosition::decode(&*saved_position).unwrap_or_default();
 
+        // Corruption that the store knows at its open counts as confirmed. The status describes
+        // only one of the corrupt families.
+        let known_corruption = db.health.corruption().pop();
         let status = Arc::new(Mutex::new(ScrubStatus {
             passes: 0,
             failure: None,
-            corruption: db
-                .health
-                .corruption()
-                .pop()
-                .map(|corruption| corruption.cause),
+            corruption: known_corruption.map(|corruption| corruption.cause),
         }));
 
         ScrubWorker {
@@ -357,11 +376,11 @@ impl ScrubWorker {
     /// Reads the next step, and ends the pass after the last one. A step that fails for the first
     /// time is left for the next call. After a second failure, it is reported and skipped.
     fn advance(&mut self) -> Result<()> {
-        let has_more = match self.read() {
-            Ok(has_more) => has_more,
+        let pass = match self.read() {
+            Ok(pass) => pass,
             Err(e) if e.is_corruption() => {
-                let is_repeated = self.record_failure();
-                if !self.has_confirmed_corruption() && !is_repeated {
+                let is_second_failure = self.record_failure();
+                if !self.has_confirmed_corruption() && !is_second_failure {
                     // Make the second read come from the disk (invariant 1).
                     forget_cached_pages(self.db.families.path());
                     forget_cached_pages(&self.snapshots);
@@ -369,21 +388,21 @@ impl ScrubWorker {
                 }
 
                 self.status.lock().corruption.get_or_insert(e.evidence());
-                self.skip()
+                self.move_to_next_part()
             }
             Err(e) => {
-                let is_repeated = self.record_failure();
-                if !is_repeated {
+                let is_second_failure = self.record_failure();
+                if !is_second_failure {
                     return Err(e);
                 }
 
                 self.has_failed = true;
                 self.status.lock().failure = Some(e.to_string());
-                self.skip()
+                self.move_to_next_part()
             }
         };
 
-        if !has_more {
+        if pass == Pass::Ended {
             self.end_pass();
         }
         Ok(())
@@ -398,17 +417,17 @@ impl ScrubWorker {
 
     /// Reads about [`STEP_BYTES`], and returns whether the pass goes on. After an error, the
     /// position is that of the failed read.
-    fn read(&mut self) -> Result<bool> {
+    fn read(&mut self) -> Result<Pass> {
         if self.position.group.is_some() {
             return self.read_groups();
         }
 
         self.read_ssts()?;
-        Ok(true)
+        Ok(Pass::Continues)
     }
 
     /// Reads one step of the open groups, and returns whether the pass goes on.
-    fn read_groups(&mut self) -> Result<bool> {
+    fn read_groups(&mut self) -> Result<Pass> {
         let mut bytes = 0;
         while let Some(group) = self.position.group
             && bytes < STEP_BYTES
@@ -421,12 +440,12 @@ impl ScrubWorker {
                     let log = (self.next_log)(group);
                     let is_open = log.as_ref().is_some_and(|log| log.group() == group);
                     if !is_open && self.is_awaiting_group() {
-                        return Ok(true);
+                        return Ok(Pass::Continues);
                     }
                     self.awaits_group_until = None;
 
                     let Some(log) = log else {
-                        return Ok(false);
+                        return Ok(Pass::Ended);
                     };
                     if log.group() != group {
                         self.position = PassPosition::at_group(log.group());
@@ -440,11 +459,11 @@ impl ScrubWorker {
             bytes += checked_bytes.unwrap_or(GROUP_BYTES_MIN);
 
             let is_group_finished = checked_bytes.is_none();
-            if is_group_finished && !self.skip() {
-                return Ok(false);
+            if is_group_finished && self.move_to_next_part() == Pass::Ended {
+                return Ok(Pass::Ended);
             }
         }
-        Ok(true)
+        Ok(Pass::Continues)
     }
 
     /// Returns whether the application still has time to open the group at the saved position.
@@ -516,11 +535,15 @@ impl ScrubWorker {
     /// Skips to the next group or column family, and returns whether the pass continues. The
     /// remaining families are still read, so that the scrub finds their corruption before a
     /// compaction does.
-    fn skip(&mut self) -> bool {
+    fn move_to_next_part(&mut self) -> Pass {
         self.check = None;
         if let Some(group) = self.position.group {
             self.position = PassPosition::at_group(group.saturating_add(1));
-            return group < u64::MAX;
+            return if group < u64::MAX {
+                Pass::Continues
+            } else {
+                Pass::Ended
+            };
         }
 
         // A step can span several families, so the one that failed is the first corrupt family from
@@ -535,7 +558,7 @@ impl ScrubWorker {
             .filter(|family| *family >= self.position.family)
             .min();
         self.position = PassPosition::in_ssts(failed_family.map(after_family));
-        true
+        Pass::Continues
     }
 
     /// Resets the position for the next pass, and publishes the results of this one.
@@ -551,12 +574,7 @@ impl ScrubWorker {
         self.last_failure_at = None;
         self.horizon = None;
 
-        // Confirmed corruption is over if no column family and no open group is corrupt any more.
-        let log_after = |log: &Arc<RaftLog>| (self.next_log)(log.group().checked_add(1)?);
-        let mut logs = std::iter::successors((self.next_log)(0), log_after);
-        let is_repaired = self.has_confirmed_corruption()
-            && self.db.health.corruption().is_empty()
-            && logs.all(|log| log.corruption().is_none());
+        let is_repaired = self.has_confirmed_corruption() && self.is_store_intact();
         if is_repaired {
             log::warn!(
                 "the store is intact on the disk; unless the corrupt data was deleted or \
@@ -575,18 +593,21 @@ impl ScrubWorker {
 
         if should_report {
             let pass = status.passes;
-            let outcome = if status.corruption.is_some() {
-                "the store has corruption"
-            } else if status.failure.is_some() {
-                "some data could not be read"
-            } else {
-                "no corruption found"
-            };
+            let outcome = status.summary();
             drop(status);
 
             log::debug!("finished scrub pass {pass}: {outcome}");
             self.reported_at = Some(Instant::now());
         }
+    }
+
+    /// Returns whether no column family and no open group is known to be corrupt.
+    fn is_store_intact(&self) -> bool {
+        let first_log = (self.next_log)(0);
+        let log_after = |log: &Arc<RaftLog>| (self.next_log)(log.group().checked_add(1)?);
+        let mut logs = std::iter::successors(first_log, log_after);
+
+        self.db.health.corruption().is_empty() && logs.all(|log| log.corruption().is_none())
     }
 
     /// Tries to save the position. A failure is only logged: at worst, a restart repeats reads.

@@ -42,21 +42,7 @@ pub(crate) struct Watchdog {
 impl Watchdog {
     pub(crate) fn start(db: Arc<Db>) -> Result<Self> {
         let (stop, stopped) = mpsc::channel();
-        let thread = spawn("raft-rocks-watch", move || {
-            let mut checks = CHECKS.map(|check| (check, RateLimit::default()));
-            while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                for (check, limit) in &mut checks {
-                    if let Some(warning) = limit.run(Instant::now(), || check(&db)) {
-                        log::warn!("{}: {warning}", db.families.path().display());
-                    }
-                }
-
-                // A failed check poisons the store, so nothing is left to watch.
-                if db.wal.check_presence().is_err() {
-                    break;
-                }
-            }
-        })?;
+        let thread = spawn("raft-rocks-watch", move || watch(&db, &stopped))?;
 
         let running = Some((stop, thread));
         Ok(Watchdog { running })
@@ -68,6 +54,24 @@ impl Drop for Watchdog {
         if let Some((stop, thread)) = self.running.take() {
             drop(stop);
             join(thread);
+        }
+    }
+}
+
+/// Runs all checks at each [`INTERVAL`], until the sender of `stopped` is dropped or the files of
+/// the store have disappeared.
+fn watch(db: &Db, stopped: &mpsc::Receiver<()>) {
+    let mut checks = CHECKS.map(|check| (check, RateLimit::default()));
+    while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
+        for (check, limit) in &mut checks {
+            if let Some(warning) = limit.run(Instant::now(), || check(db)) {
+                log::warn!("{}: {warning}", db.families.path().display());
+            }
+        }
+
+        // A failed check poisons the store, so nothing is left to watch.
+        if db.wal.check_presence().is_err() {
+            break;
         }
     }
 }

@@ -383,7 +383,7 @@ fn write_all_records_again(db: &Db) -> Result<()> {
         })?;
 
         // This call fails unless every entry is readable, so the copy cannot omit an entry.
-        let state = recovery::load_despite_corruption(db, group, |_, term| term.map(Some))?;
+        let state = recovery::load_despite_corruption(db, group, recovery::require_intact)?;
         for index in state.first_index()..=state.last_index() {
             copier.add(&keys::entry(group, index))?;
         }

@@ -19,9 +19,9 @@ impl View {
 
         for group in self.groups()? {
             if let Some(identity) = self.identity(group)? {
-                let (_, last, _) = self.with_db(|db| recovery::bounds(db, group))?;
+                let last_index = self.with_db(|db| recovery::last_index(db, group))?;
                 identity.check_store(&self.with_db(|db| db.records.store_id())?)?;
-                identity.check_complete(last.last_index)?;
+                identity.check_complete(last_index)?;
             }
         }
         Ok(())

@@ -463,11 +463,15 @@ impl<J: Journal> CommitQueue<J> {
         J::Error: Send + 'static,
     {
         let mut state = self.state.lock();
-        let is_idle = state.is_quiet() && state.queued.is_empty();
-        if state.failed || is_idle {
-            // In both cases the request never enters the queue, so it needs no capacity.
+        if state.failed {
             self.release_locked(&mut state, request.size);
-            self.check_not_failed(&state)?;
+            return Err(self.journal.refusal());
+        }
+
+        let is_idle = state.is_quiet() && state.queued.is_empty();
+        if is_idle {
+            // An inline commit never enters the queue, so it needs no capacity.
+            self.release_locked(&mut state, request.size);
             return self.commit_inline(state, request);
         }
 

@@ -6,6 +6,7 @@
 
 use std::ops::{ControlFlow, Range};
 
+use parking_lot::RwLockReadGuard;
 use raft::eraftpb::Entry;
 
 use super::{LogMemory, RaftLog};
@@ -83,16 +84,17 @@ impl RaftLog {
         max_size: Option<u64>,
     ) -> Result<Option<Vec<Entry>>> {
         let mut fetched = FetchedEntries::new(low, high, max_size);
-        let uncached = self.with_range(low, high, |memory| fetched.take_cached(&memory.cache))?;
+        let uncached = fetched.take_cached(&self.lock_range(low, high)?.cache);
         if uncached.is_empty() {
-            metrics::read(true);
+            metrics::read(fetched.is_from_memory);
             return Ok(Some(fetched.entries));
         }
         Ok(None)
     }
 
     /// Answers a read from `entries`, which an asynchronous fetch has read from `low` on. Applies
-    /// the limits of [`RaftLog::fetch`], and returns `None` if the entries were replaced since.
+    /// the limits of [`RaftLog::fetch`]. Returns `None` if no fetched entry is usable, for example
+    /// because a write has replaced them since.
     pub(crate) fn take_fetched(
         &self,
         entries: Vec<Entry>,
@@ -103,23 +105,21 @@ impl RaftLog {
         let requested_entries = entries.into_iter().take_while(|entry| entry.index < high);
         let mut fetched = FetchedEntries::new(low, high, max_size);
 
-        self.with_range(low, high, |memory| {
-            let terms = &memory.state.terms;
-            for entry in requested_entries {
-                if terms.term(entry.index) != Some(entry.term) {
-                    return None;
-                }
-                if !fetched.push(entry) {
-                    break;
-                }
+        let memory = self.lock_range(low, high)?;
+        for entry in requested_entries {
+            if memory.state.terms.term(entry.index) != Some(entry.term) {
+                return Ok(None);
             }
+            let has_capacity = fetched.push(entry);
+            if !has_capacity {
+                break;
+            }
+        }
 
-            if fetched.entries.is_empty() {
-                None
-            } else {
-                Some(fetched.entries)
-            }
-        })
+        if fetched.entries.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(fetched.entries))
     }
 
     /// Reads entries from the cache and from RocksDB, and checks them against the terms in memory.
@@ -136,17 +136,16 @@ impl RaftLog {
         // can be necessary. The loop ends because each round reads further.
         loop {
             // Check the entries read so far, and continue in the cache under the same lock.
-            let uncached = self.with_range(low, high, |memory| {
-                match fetched.first_mismatch(&memory.state.terms) {
-                    Some(index) => Err(index),
-                    None => Ok(fetched.take_cached(&memory.cache)),
-                }
-            })?;
-            let uncached = match uncached {
-                Ok(range) if range.is_empty() => return Ok(ReadAttempt::Complete(fetched)),
-                Ok(range) => range,
-                Err(index) => return Ok(ReadAttempt::Mismatch { index }),
-            };
+            let memory = self.lock_range(low, high)?;
+            if let Some(index) = fetched.first_mismatch(&memory.state.terms) {
+                return Ok(ReadAttempt::Mismatch { index });
+            }
+            let uncached = fetched.take_cached(&memory.cache);
+            drop(memory);
+
+            if uncached.is_empty() {
+                return Ok(ReadAttempt::Complete(fetched));
+            }
 
             fetched.is_from_memory = false;
             let end = uncached.end;
@@ -162,8 +161,8 @@ impl RaftLog {
         }
     }
 
-    /// Calls `read` with the group's memory locked. Fails unless `[low, high)` lies within the log.
-    fn with_range<R>(&self, low: u64, high: u64, read: impl FnOnce(&LogMemory) -> R) -> Result<R> {
+    /// Locks the group's memory for reading. Fails unless `[low, high)` lies within the log.
+    fn lock_range(&self, low: u64, high: u64) -> Result<RwLockReadGuard<'_, LogMemory>> {
         self.check_alive()?;
 
         let memory = self.shared.memory.read();
@@ -172,12 +171,15 @@ impl RaftLog {
         if low < first {
             return Err(Error(Reason::Compacted { index: low, first }));
         }
-        if low > high || high > last + 1 {
-            let index = if low > high { low } else { high - 1 };
+        if low > high {
+            return Err(Error(Reason::Unavailable { index: low, last }));
+        }
+        if high > last + 1 {
+            let index = high - 1;
             return Err(Error(Reason::Unavailable { index, last }));
         }
 
-        Ok(read(&memory))
+        Ok(memory)
     }
 
     /// Reads the entries of `range` from RocksDB until the size limit is reached.
