@@ -11,11 +11,16 @@ use super::{
     NODE_OUTCOMES, NODE_REFUSALS, NODE_ROLE, NODE_SNAPSHOTS, NODE_TERM, catch_recorder_panic,
 };
 
+/// The value of [`NODE_ROLE`] for a node that does not run.
+const ROLE_STOPPED: f64 = 0.0;
+
 /// The recorder's handles, which are kept because a lookup has to hash the labels.
 pub(crate) struct NodeMetrics {
     labels: Vec<Label>,
-    /// The role, the term, the commit index and the applied index.
-    gauges: [Gauge; 4],
+    role: Gauge,
+    term: Gauge,
+    commit_index: Gauge,
+    applied_index: Gauge,
     /// The counters by name and kind.
     counters: BTreeMap<(&'static str, Option<&'static str>), Counter>,
     /// The last term whose leader the node has known.
@@ -28,32 +33,34 @@ impl NodeMetrics {
             Label::new("group", group.to_string()),
             Label::new("node", node.to_string()),
         ];
-        let gauges = [NODE_ROLE, NODE_TERM, NODE_COMMIT_INDEX, NODE_APPLIED_INDEX].map(|metric| {
+        let register = |metric: Metric| {
             let key = Key::from_parts(metric.name, labels.clone());
             with_recorder(|recorder| recorder.register_gauge(&key, &METADATA))
-        });
+        };
 
         NodeMetrics {
+            role: register(NODE_ROLE),
+            term: register(NODE_TERM),
+            commit_index: register(NODE_COMMIT_INDEX),
+            applied_index: register(NODE_APPLIED_INDEX),
             labels,
-            gauges,
             counters: BTreeMap::new(),
             leader_term: 0,
         }
     }
 
+    /// Sets the gauges of the node. `role` is one of the numbers that [`NODE_ROLE`] lists.
     pub(crate) fn set_state(&self, role: u64, term: u64, commit_index: u64, applied_index: u64) {
         catch_recorder_panic(|| {
-            for (gauge, value) in self
-                .gauges
-                .iter()
-                .zip([role, term, commit_index, applied_index])
-            {
-                gauge.set(value as f64);
-            }
+            self.role.set(role as f64);
+            self.term.set(term as f64);
+            self.commit_index.set(commit_index as f64);
+            self.applied_index.set(applied_index as f64);
         });
     }
 
-    /// Records that the node knows the leader of `term`.
+    /// Records that the node knows the leader of `term`. Each term counts as one change of the
+    /// leader.
     pub(crate) fn saw_leader(&mut self, term: u64) {
         if term > self.leader_term {
             self.leader_term = term;
@@ -93,6 +100,8 @@ impl NodeMetrics {
         self.add(metric, kind, 1);
     }
 
+    /// Adds `amount` to the counter of `metric` with the label `kind`, if it has one. The first use
+    /// registers the counter.
     fn add(&mut self, metric: Metric, kind: Option<&'static str>, amount: u64) {
         let register = || {
             let mut labels = self.labels.clone();
@@ -113,7 +122,6 @@ impl NodeMetrics {
 /// Shows a dropped node as stopped.
 impl Drop for NodeMetrics {
     fn drop(&mut self) {
-        let [role, ..] = &self.gauges;
-        catch_recorder_panic(|| role.set(0.0));
+        catch_recorder_panic(|| self.role.set(ROLE_STOPPED));
     }
 }

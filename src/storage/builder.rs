@@ -328,22 +328,26 @@ impl<'a> Batch<'a> {
     /// truncation, entries, a hard state or [`must_sync`](Batch::must_sync). Otherwise as
     /// [`write`](Batch::write).
     pub fn write_unsynced(mut self) -> Result<()> {
-        let write = &self.write;
-        let rare_parts = write.rare_parts.as_deref();
-        let needs_sync = self.snapshot.is_some()
-            || self.staged.is_some()
-            || rare_parts.is_some_and(|rare_parts| {
-                rare_parts.initialize.is_some() || rare_parts.truncate.is_some()
-            })
-            || !write.entries.is_empty()
-            || write.hard_state.is_some()
-            || write.must_sync;
-        if needs_sync {
+        if self.has_part_that_needs_sync() {
             return Err(Error(Reason::SyncRequired));
         }
 
         self.prepare()?;
         self.log.write_unsynced(self.write)
+    }
+
+    /// Returns whether the batch has a part that the node could not rebuild from its log, or the
+    /// caller has asked for a sync.
+    fn has_part_that_needs_sync(&self) -> bool {
+        let write = &self.write;
+        if let Some(rare_parts) = &write.rare_parts
+            && (rare_parts.initialize.is_some() || rare_parts.truncate.is_some())
+        {
+            return true;
+        }
+
+        let has_snapshot = self.snapshot.is_some() || self.staged.is_some();
+        has_snapshot || !write.entries.is_empty() || write.hard_state.is_some() || write.must_sync
     }
 
     /// Submits all parts as one write and returns without waiting for the disk. They are readable

@@ -50,8 +50,9 @@ impl<G> Groups<G> {
 
     /// Returns the group `id`. If it is not open yet, calls `open` and keeps the result.
     pub(super) fn get(&self, id: u64, open: impl FnOnce() -> Result<G>) -> Result<Arc<G>> {
-        let claim = self.claim([id].into());
-        if let Some(group) = self.claimed(&claim).remove(&id) {
+        let _claim = self.claim([id].into());
+        let open_group = self.open.lock().get(&id).cloned();
+        if let Some(group) = open_group {
             return Ok(group);
         }
 

@@ -46,12 +46,14 @@ impl Expected {
     /// Fails if a new store is expected but a group has Raft state. `call` is the constructor that
     /// the error recommends instead.
     fn check(self, db: &Db, path: &Path, call: &'static str) -> Result<()> {
-        if self == Expected::New {
-            for group in db.records.groups()? {
-                if recovery::has_raft_state(db, group)? {
-                    let path = path.to_owned();
-                    return Err(Error(Reason::StoreExists { path, group, call }));
-                }
+        if self != Expected::New {
+            return Ok(());
+        }
+
+        for group in db.records.groups()? {
+            if recovery::has_raft_state(db, group)? {
+                let path = path.to_owned();
+                return Err(Error(Reason::StoreExists { path, group, call }));
             }
         }
         Ok(())
@@ -218,7 +220,9 @@ fn open_own(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Raf
     let db = planned.apply(&options, OpenMode::Store)?;
     expected.check(&db, dir, "open")?;
 
-    let default = default_snapshot_dir(db.families.path().parent().unwrap_or(dir));
+    // The database is a subdirectory of the store.
+    let store_dir = db.families.path().parent().unwrap_or(dir);
+    let default = default_snapshot_dir(store_dir);
     let snapshots = open_snapshot_dir(&db, &options, default)?;
     RaftStore::start(db, snapshots, options)
 }
@@ -352,7 +356,9 @@ fn check_snapshot_dir_differs(options: &StoreOptions, store: &Path) -> Result<()
             .ok()
     };
 
-    if options.snapshot_dir.as_deref().map(resolve) == Some(resolve(store)) {
+    if let Some(dir) = &options.snapshot_dir
+        && resolve(dir) == resolve(store)
+    {
         let reason =
             "it is the directory of the store; name another one, or leave the option unset";
         return Err(Error::invalid("snapshot_dir", reason));

@@ -3,9 +3,12 @@
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
+use raft::eraftpb::Entry;
+
 use super::RaftMachineStorage;
 use crate::error::Result;
 use crate::format::record;
+use crate::log::group_state::GroupState;
 use crate::log::raft_log::RaftLog;
 
 /// The index and the term of an entry. If two logs of a raft group have an entry with the same
@@ -87,37 +90,32 @@ impl EntrySupplier {
 
             // The log may have changed since the read. Index and term identify an entry, so the
             // entries are still in the log if their terms match. Otherwise read them again.
-            let proof = log.state(|state| {
-                let term = |index| state.terms.term(index);
-                let is_current = entries
-                    .iter()
-                    .all(|entry| term(entry.index) == Some(entry.term));
-                if !is_current {
-                    return None;
-                }
-                Some((term(anchor).unwrap_or(0), state.commit()))
-            });
-            let Some((anchor_term, commit)) = proof else {
+            let state = log.state(GroupState::clone);
+            let is_in_log = |entry: &Entry| state.terms.term(entry.index) == Some(entry.term);
+            if !entries.iter().all(is_in_log) {
                 continue;
-            };
-
-            let mut records = Vec::with_capacity(entries.len());
-            for entry in &entries {
-                let mut bytes = Vec::new();
-                record::encode_entry(self.group, entry, &mut bytes)?;
-                records.push(bytes);
             }
 
-            let anchor = EntryId {
-                index: anchor,
-                term: anchor_term,
-            };
             return Ok(Some(SuppliedEntries {
                 first,
-                records,
-                anchor,
-                commit,
+                records: self.encode(&entries)?,
+                anchor: EntryId {
+                    index: anchor,
+                    term: state.terms.term(anchor).unwrap_or(0),
+                },
+                commit: state.commit(),
             }));
         }
+    }
+
+    /// Returns the record of each entry in the format of the store.
+    fn encode(&self, entries: &[Entry]) -> Result<Vec<Vec<u8>>> {
+        let mut records = Vec::with_capacity(entries.len());
+        for entry in entries {
+            let mut bytes = Vec::new();
+            record::encode_entry(self.group, entry, &mut bytes)?;
+            records.push(bytes);
+        }
+        Ok(records)
     }
 }
