@@ -258,8 +258,9 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Makes [`stage`] refuse the write if `ready`, which has no entries now, must have had some.
-    pub(crate) fn expect(&mut self, ready: &raft::Ready) {
+    /// Makes [`stage`] refuse the write if the caller has taken the entries out of `ready`. Call
+    /// this only for a write without entries.
+    pub(crate) fn refuse_if_entries_were_taken(&mut self, ready: &raft::Ready) {
         if let Some(expected) = Expectations::of(ready) {
             self.rare_parts().expected = Some(expected);
         }
@@ -777,9 +778,10 @@ impl<'a> Draft<'a> {
 
         let next = &mut self.next;
         next.terms = TermIndex::new(record.index, record.term);
+        // The node enters the term of the snapshot, in which it has not voted.
         if record.term > next.hard_state.term {
             next.hard_state.term = record.term;
-            next.hard_state.vote = 0;
+            next.hard_state.vote = raft::INVALID_ID;
         }
         next.hard_state.commit = record.index;
         next.applied = record.index;
@@ -787,6 +789,7 @@ impl<'a> Draft<'a> {
         next.conf_state = Arc::new(record.conf_state.clone());
         next.snapshot = Some(Arc::new(record));
 
+        // No entry of the old log remains, so `delete_tail` has none of their keys to delete.
         self.installs_snapshot = true;
         self.unchanged_up_to = 0;
         self.highest_stored_index = next.last_index();
@@ -814,7 +817,8 @@ impl<'a> Draft<'a> {
         self.unchanged_up_to = self.unchanged_up_to.min(last);
     }
 
-    /// Appends a run of consecutive entries, which replaces the log from its first index on.
+    /// Appends a run of consecutive entries. They replace all entries of the log from the first
+    /// index of the run on.
     fn append(&mut self, entries: &[Entry]) -> Result<()> {
         let Some(first) = entries.first() else {
             return Ok(());
@@ -824,6 +828,8 @@ impl<'a> Draft<'a> {
         self.check_keeps_committed(entries)?;
         self.keep_up_to(first.index - 1);
 
+        // Validate and encode each entry. The cache later finds the records in the batch by their
+        // `places`.
         let mut key = self.db.records.entry_key(self.group);
         let start = self.changes.position();
         let mut places = Places::with_capacity(entries.len());
@@ -909,7 +915,7 @@ impl<'a> Draft<'a> {
                 current: old.term,
             }));
         }
-        if new.term == old.term && old.vote != 0 && new.vote != old.vote {
+        if new.term == old.term && old.vote != raft::INVALID_ID && new.vote != old.vote {
             return Err(Error(Reason::AlreadyVoted {
                 term: old.term,
                 voted_for: old.vote,
@@ -924,7 +930,7 @@ impl<'a> Draft<'a> {
 
     /// Raises the commit index. A lower one is outdated and ignored (contract rule 13).
     fn raise_commit(&mut self, commit: u64) -> Result<()> {
-        self.check_in_log(commit)?;
+        self.check_not_past_end(commit)?;
         self.next.hard_state.commit = commit.max(self.next.commit());
         Ok(())
     }
@@ -942,8 +948,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Sets the applied index together with the result of the configuration changes up to it
-    /// (contract rule 14).
+    /// Sets the applied index, and `conf_state` as the result of all configuration changes up to
+    /// that index. A restart needs both to match, so they are stored together (contract rule 14).
     fn set_conf_state(&mut self, conf_state: &ConfState, applied: u64) -> Result<()> {
         let applies_conf_change = self
             .next
@@ -986,7 +992,8 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    fn check_in_log(&self, index: u64) -> Result<()> {
+    /// Refuses an index after the end of the log. A compacted index is accepted.
+    fn check_not_past_end(&self, index: u64) -> Result<()> {
         let last = self.next.last_index();
         if index > last {
             Err(Error(Reason::Unavailable { index, last }))
@@ -1023,8 +1030,9 @@ impl<'a> Draft<'a> {
 
         let applied = self.next.applied;
         let snapshot = self.next.snapshot_index();
-        let truncated = to - 1;
-        if truncated > applied || (truncated > snapshot && !has_producer) {
+        let last_deleted = to - 1;
+        let can_send_snapshot = last_deleted <= snapshot || has_producer;
+        if last_deleted > applied || !can_send_snapshot {
             return Err(Error(Reason::CompactUnsafe {
                 to,
                 applied,
@@ -1033,7 +1041,7 @@ impl<'a> Draft<'a> {
         }
 
         self.delete_entries(first..to, POINT_DELETES_MAX)?;
-        self.next.terms.compact(truncated);
+        self.next.terms.compact(last_deleted);
         Ok(())
     }
 
@@ -1049,6 +1057,8 @@ impl<'a> Draft<'a> {
         )
     }
 
+    /// Deletes the keys of these entries: one by one if there are at most `one_by_one_max`, and
+    /// otherwise as a range.
     fn delete_entries(&mut self, indexes: Range<u64>, one_by_one_max: u64) -> Result<()> {
         self.db
             .records
@@ -1098,6 +1108,7 @@ impl<'a> Draft<'a> {
         if is_new_group || next.hard_state != old.hard_state {
             encoder.put(&next.hard_state)?;
         }
+        // This record stores the commit index in the form of the first uncommitted index.
         if is_new_group || next.commit() != old.commit() {
             encoder.put(&UncommitIndex {
                 uncommit_index: next.commit() + 1,
@@ -1152,6 +1163,7 @@ struct StateRecordEncoder<'a> {
 }
 
 impl StateRecordEncoder<'_> {
+    /// Encodes `record`, and puts it under the key that its type has in this group.
     fn put<R: MetaRecord>(&mut self, record: &R) -> Result<()> {
         let encode = |out: &mut Vec<u8>| {
             record::append_meta(self.group, record, out);

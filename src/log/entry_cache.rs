@@ -7,6 +7,9 @@
 //! steps. A chunk first *expires*, which means that the [`budget`] stops counting it. It is dropped
 //! as soon as none of its entries is *pinned*. The log pins the entries of unacknowledged writes,
 //! because a read might not find them in RocksDB yet.
+//!
+//! The budget keeps a *list* of the caches, ordered by the age of their oldest chunks. When memory
+//! is short, it asks the first cache of the list to [shrink](EntryCache::shrink).
 
 pub(crate) mod budget;
 
@@ -55,6 +58,7 @@ impl Chunk {
 
     /// Returns the bytes of memory that the budget counts for this chunk.
     fn cost(&self) -> usize {
+        // Places need memory of their own only once they have spilled to the heap.
         let places_bytes = if self.places.spilled() {
             self.places.capacity() * size_of::<Range<usize>>()
         } else {
@@ -139,6 +143,7 @@ impl EntryCache {
             return;
         }
 
+        // Drop the entries that the chunk replaces. If a gap remains, drop all entries.
         if !self.can_continue_at(chunk.first) {
             self.truncate_from(chunk.first);
             if !self.can_continue_at(chunk.first) {
@@ -239,8 +244,9 @@ impl EntryCache {
         true
     }
 
-    /// Evicts those chunks of this cache that are among the oldest of the store. The budget takes
-    /// the cache off its list before the call, so the cache lists itself again at the end.
+    /// Evicts the oldest chunk of this cache and those of about the same age, until the budget has
+    /// enough free memory. The budget takes the cache off its list before the call, so the cache
+    /// lists itself again at the end.
     pub(crate) fn shrink(&mut self) {
         let oldest_position = self.listed_at.take().unwrap_or(0);
         let last_evictable = self.budget.evictable_with(oldest_position);
@@ -306,6 +312,7 @@ impl EntryCache {
 
 impl Drop for EntryCache {
     fn drop(&mut self) {
+        // Return the memory of all chunks to the budget.
         self.expire_while(|_| true);
         if let Some(position) = self.listed_at {
             self.budget.unlist(position);

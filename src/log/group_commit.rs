@@ -73,9 +73,10 @@ struct DatabaseJournal {
     sync_nanos: AtomicU64,
     /// The moving average duration of writing one request, in nanoseconds.
     write_nanos: AtomicU64,
-    /// The time at which the committer began to wait for writers, in nanoseconds since `origin`.
+    /// The time at which the committer began to wait for writers, in nanoseconds since
+    /// `created_at`.
     waits_since: AtomicU64,
-    origin: Instant,
+    created_at: Instant,
 }
 
 impl DatabaseJournal {
@@ -85,7 +86,7 @@ impl DatabaseJournal {
             sync_nanos: AtomicU64::new(0),
             write_nanos: AtomicU64::new(0),
             waits_since: AtomicU64::new(0),
-            origin: Instant::now(),
+            created_at: Instant::now(),
         }
     }
 
@@ -103,7 +104,8 @@ fn update_average(average: &AtomicU64, nanos: u64) {
     average.store(new, Ordering::Relaxed);
 }
 
-/// Returns the next step of a wait for writers that may take the time `limit`.
+/// Decides how the committer goes on waiting for further writes, when it has `waited` for a part of
+/// the time `limit`.
 fn next_wait(waited: Duration, limit: Duration) -> Wait {
     if waited >= limit {
         Wait::End
@@ -139,6 +141,8 @@ impl Journal for DatabaseJournal {
         self.catch_panic(|| {
             let start = Instant::now();
             let written = self.db.write(changes);
+
+            // The disk space was reserved only until the write, whatever its result.
             self.db
                 .space
                 .release(changes.iter().map(|write| write.disk_bytes).sum());
@@ -172,7 +176,8 @@ impl Journal for DatabaseJournal {
     }
 
     fn pause(&self, round: u32) -> Wait {
-        let now = nanos_since(self.origin);
+        let now = nanos_since(self.created_at);
+        // The first round begins a new wait.
         if round == 0 {
             self.waits_since.store(now, Ordering::Relaxed);
         }
@@ -205,6 +210,7 @@ pub(crate) struct GroupCommit {
 }
 
 impl GroupCommit {
+    /// Creates the queue and starts its threads.
     pub(crate) fn start(db: Arc<Db>, options: &StoreOptions) -> Result<Self> {
         let limits = Limits {
             bytes_max: options.write_queue_bytes,
@@ -318,12 +324,13 @@ impl GroupCommit {
         self.queue.wait_written(ticket)
     }
 
-    /// See [`CommitQueue::hold_syncs`].
+    /// Delays each later sync until a caller blocks for it. Only tests use this.
     pub(crate) fn hold_syncs(&self) {
         self.queue.hold_syncs();
     }
 
-    /// See [`CommitQueue::allow_syncs_through`].
+    /// Ends the delay of [`hold_syncs`](Self::hold_syncs) for the writes up to `ticket`. Does
+    /// nothing if syncs are not held.
     pub(crate) fn allow_syncs_through(&self, ticket: u64) {
         self.queue.allow_syncs_through(ticket);
     }
@@ -568,7 +575,8 @@ fn sync_every(interval: Duration, stop: &StopSignal, queue: &Weak<CommitQueue<Da
     while !stop.wait_for(interval) {
         let Some(queue) = queue.upgrade() else { return };
 
-        if queue.is_dirty() && barrier(&queue, true).is_err() {
+        let needs_sync = true;
+        if queue.is_dirty() && barrier(&queue, needs_sync).is_err() {
             // The store is poisoned, and the next write returns the error.
             return;
         }

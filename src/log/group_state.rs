@@ -15,7 +15,8 @@ use crate::log::term_index::TermIndex;
 /// 1. `first_index - 1 <= applied <= commit <= last_index` (rules 12 and 13).
 /// 2. The snapshot's index is at most `applied`. If the log knows the term at that index, the
 ///    snapshot has the same term.
-/// 3. The term at the truncated index is 0 if that index is 0, and above 0 otherwise.
+/// 3. The term at the *truncated index*, which is `first_index - 1`, is 0 if that index is 0, and
+///    above 0 otherwise.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct GroupState {
     /// The random id that the group gets with its first write. It is `None` until then, and zero if

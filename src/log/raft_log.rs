@@ -26,7 +26,7 @@
 //!    submitted or unsynced write changes `memory` at once, but does not count as persisted. Its
 //!    entries are pinned in the cache until it is acknowledged, because they may not be on disk.
 //! 3. Entries from RocksDB are checked against the bounds and terms in memory. After a mismatch the
-//!    read is repeated with `writer` locked before it reports corruption, because a truncation
+//!    read is retried with `writer` locked before it reports corruption, because a truncation
 //!    reaches the disk before it reaches `memory`.
 //! 4. Only [`RaftLog::write`] and the writes of [`multi_group`] wait for the disk while they lock
 //!    `writer`.
@@ -159,6 +159,7 @@ impl PendingWrites {
     /// Adds a write that changes the log from index `changed_from` on, and returns its number.
     #[inline]
     fn push(&mut self, changed_from: u64) -> u64 {
+        // The new write pins the entries of these earlier writes too, and for longer.
         while let Some(newest) = self.log_changes.back()
             && newest.first_index >= changed_from
         {
@@ -173,7 +174,8 @@ impl PendingWrites {
         self.submitted
     }
 
-    /// Removes the oldest write and returns the snapshot file that it replaces.
+    /// Counts the oldest pending write as acknowledged. If that write has replaced a snapshot file,
+    /// returns the file, which can now be deleted.
     #[inline]
     fn pop(&mut self) -> Option<SnapshotFile> {
         self.acknowledged += 1;
@@ -192,8 +194,9 @@ impl PendingWrites {
 }
 
 impl LogMemory {
-    /// Publishes a write that is not an extension: updates the cache and replaces the state.
-    /// Returns the snapshot file that the new state no longer names.
+    /// Publishes a write that is not a plain append ([`extension`]): updates the cache and replaces
+    /// the state. The write keeps the old entries up to `unchanged_up_to`. Returns the snapshot
+    /// file that the new state no longer names.
     fn replace(
         &mut self,
         effect: Replacement,
@@ -530,6 +533,7 @@ impl RaftLog {
         let ticket = self.enqueue(write, submission, move |result| drop(sender.send(result)))?;
 
         let wait_for_result = move || {
+            // This caller blocks, so its sync must run even if a test holds the syncs.
             self.commits.allow_syncs_through(ticket);
             receiver
                 .recv()
@@ -538,7 +542,9 @@ impl RaftLog {
         Ok((ticket, wait_for_result))
     }
 
-    /// Reserves queue capacity, locks the group and stages a write.
+    /// Reserves disk space and queue capacity, locks the group and stages a write. Returns the
+    /// reservation, the lock and the staged write. The caller must keep the lock until it has
+    /// published the write.
     #[inline(always)]
     fn begin(
         &self,
@@ -622,7 +628,8 @@ impl RaftLog {
         }
     }
 
-    /// Validates a write against the published state and encodes it, on the fast path if possible.
+    /// Validates a write against the published state and encodes it. A plain append takes the fast
+    /// path of [`extension`].
     #[inline]
     fn stage(&self, keys: &mut ExtensionKeys, write: &Write<'_>) -> Result<Staged> {
         let db = &*self.db;
@@ -741,8 +748,8 @@ impl RaftLog {
         staged.check_owner(&self.shared.snapshots, self.group)
     }
 
-    /// Stages snapshot data: small data in the record, other data in a file, which is durable when
-    /// the method returns.
+    /// Prepares the data of a snapshot for a write. Small data is copied into the record of the
+    /// snapshot. Larger data is written to a file, which is durable when the method returns.
     pub(crate) fn stage_incoming(
         &self,
         metadata: &SnapshotMetadata,
@@ -805,8 +812,8 @@ impl RaftLog {
         .inspect_err(|e| self.record_read_error(e))
     }
 
-    /// Calls `read` with the stored snapshot, and again if that fails because a newer snapshot has
-    /// replaced the record and its file.
+    /// Calls `read` with the stored snapshot, or returns `None` if there is none. If the read fails
+    /// because a newer snapshot has replaced the file meanwhile, it is retried with the newer one.
     fn with_snapshot<R>(
         &self,
         mut read: impl FnMut(&Arc<SnapshotRecord>) -> Result<R>,

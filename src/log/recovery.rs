@@ -185,6 +185,7 @@ fn load_with(
     conf_changes.retain(|index| *index > applied.applied);
 
     let state = GroupState {
+        // An imported group has no stored id, and gets the id zero.
         creation_id: Some(applied.creation_id.unwrap_or_default()),
         terms,
         unapplied_changes: conf_changes,
@@ -313,7 +314,8 @@ pub(crate) fn check_absent(db: &Db, group: u64) -> Result<()> {
     })
 }
 
-/// Checks that the records of the first and the last index describe a possible log.
+/// Checks that the records of the first and the last index describe a possible log. The *truncated
+/// index* is the one before the first entry.
 fn check_bounds(group: u64, first: &FirstIndex, last: &LastIndex) -> Result<()> {
     if first.truncated_index.checked_add(1) != Some(first.first_index) {
         let expected = first.truncated_index.saturating_add(1).to_string();
@@ -325,6 +327,7 @@ fn check_bounds(group: u64, first: &FirstIndex, last: &LastIndex) -> Result<()> 
         ));
     }
 
+    // No write stores the index `u64::MAX`, because the index after it would overflow.
     if last.last_index < first.truncated_index || last.last_index == u64::MAX {
         let expected = format!("at least {}", first.truncated_index);
         return Err(corrupt_state(
@@ -371,6 +374,7 @@ fn scan_log(
     // An unreadable SST file ends RocksDB's iteration. Report that as the error of the next entry,
     // and resume after that entry if `term_of` tolerates the error.
     loop {
+        // Scan beyond the last index too, where any entry is corruption.
         let remaining_indexes = scan.terms.last() + 1..u64::MAX;
         let result = db
             .records
@@ -470,6 +474,7 @@ fn is_unreadable(error: &Error) -> bool {
     )
 }
 
+/// Returns the unverified record of an entry, or `None` if it is missing.
 fn read_entry(db: &Db, group: u64, index: u64) -> Result<Option<Vec<u8>>> {
     let read = db.records.entry(group, index);
     read.map_err(|e| e.located(group, index))
@@ -483,6 +488,7 @@ fn read_term(db: &Db, group: u64, index: u64) -> Result<u64> {
     }
 }
 
+/// Verifies the record of an entry, and returns its fields.
 fn verify_entry(group: u64, index: u64, bytes: &[u8]) -> Result<record::EntryView<'_>> {
     let key = || keys::display(&keys::entry(group, index));
     record::view_entry(group, index, bytes).map_err(|corruption| {
@@ -492,6 +498,7 @@ fn verify_entry(group: u64, index: u64, bytes: &[u8]) -> Result<record::EntryVie
     })
 }
 
+/// Returns the error for an entry that is stored after the last index.
 fn past_the_end(key: &[u8], last: &LastIndex) -> Error {
     let expected = format!("nothing past the last index {}", last.last_index);
     Error::corruption(
@@ -502,6 +509,7 @@ fn past_the_end(key: &[u8], last: &LastIndex) -> Error {
     )
 }
 
+/// Returns the error for a missing entry. `found` describes what is stored in its place.
 fn missing_entry(group: u64, index: u64, found: &str) -> Error {
     let key = keys::display(&keys::entry(group, index));
     Error::corruption(

@@ -62,8 +62,8 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a resumed pass waits for the application to open the group at the saved position.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause after a read has failed without corruption.
-const FAILURE_PAUSE: Duration = Duration::from_secs(60);
+/// The wait before the retry of a read that has failed without proving corruption.
+const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// How often the thread looks for corruption that other reads have found.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -205,7 +205,8 @@ impl PassPosition {
     }
 }
 
-/// The end of a log or of a column family when the pass reached it (invariant 4).
+/// The point at which a pass stops reading a log or a column family: the end that it had when the
+/// pass reached it. Later appends are left to the next pass (invariant 4).
 struct Horizon {
     family: String,
     /// The group whose log is meant, or `None` for the whole family.
@@ -271,6 +272,7 @@ struct ScrubWorker {
 }
 
 impl ScrubWorker {
+    /// Creates a worker that resumes at the position that is saved in the directory `snapshots`.
     fn new(db: Arc<Db>, snapshots: &Path, next_log: NextLog, usual_pause: Duration) -> Self {
         // Without a valid file, the pass begins at the start.
         let saved_position = fs::read(snapshots.join(POSITION_FILE)).unwrap_or_default();
@@ -364,7 +366,7 @@ impl ScrubWorker {
             }
             Err(e) => {
                 log::warn!("cannot check the store for corruption: {e}");
-                FAILURE_PAUSE
+                FAILURE_BACKOFF
             }
         }
     }
@@ -374,7 +376,10 @@ impl ScrubWorker {
     }
 
     /// Reads the next step, and ends the pass after the last one. A step that fails for the first
-    /// time is left for the next call. After a second failure, it is reported and skipped.
+    /// time is retried by the next call. After a second failure, it is reported and skipped.
+    ///
+    /// # Errors
+    /// The first failure of a read that proves no corruption. The caller waits before the retry.
     fn advance(&mut self) -> Result<()> {
         let pass = match self.read() {
             Ok(pass) => pass,
@@ -412,7 +417,7 @@ impl ScrubWorker {
     /// the same position.
     fn record_failure(&mut self) -> bool {
         let previous = self.last_failure_at.replace(self.position.clone());
-        previous == self.last_failure_at
+        previous.as_ref() == Some(&self.position)
     }
 
     /// Reads about [`STEP_BYTES`], and returns whether the pass goes on. After an error, the
@@ -479,6 +484,8 @@ impl ScrubWorker {
             .db
             .health
             .scrub(&ScrubPosition { family, key }, STEP_BYTES)?;
+
+        // Only a pass that was resumed among the groups waits for a group to be opened.
         self.awaits_group_until = None;
 
         // An urgent pass skips no new keys. It is fast enough to overtake the writes, and it can
@@ -490,9 +497,11 @@ impl ScrubWorker {
         Ok(())
     }
 
-    /// Moves a position past the keys that were appended since the pass has reached their log or
-    /// family.
+    /// Returns `next`, unless it lies beyond the [`Horizon`] of its log or column family. In that
+    /// case, returns the position after that log or family.
     fn skip_new_keys(&mut self, mut next: ScrubPosition) -> ScrubPosition {
+        // Where the logs lie one after another in the raft family, each grows at its own end, and
+        // so needs its own horizon.
         let group = match keys::parse(&next.key) {
             Some(Key::Entry(group, _)) if next.family == self.db.families.raft_family() => {
                 Some(group)
@@ -500,6 +509,7 @@ impl ScrubWorker {
             _ => None,
         };
 
+        // Keep the horizon until the pass enters another log or family.
         let horizon = match self.horizon.take() {
             Some(horizon) if horizon.family == next.family && horizon.group == group => horizon,
             _ => self.current_horizon(&next.family, group),

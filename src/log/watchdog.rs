@@ -76,6 +76,7 @@ fn watch(db: &Db, stopped: &mpsc::Receiver<()>) {
     }
 }
 
+/// Returns a warning if the running write or sync has taken [`HANGING_CALL`] or longer.
 fn hanging_call(call: &str, timer: &CallTimer) -> Option<String> {
     let duration = timer.running_for();
     if duration < HANGING_CALL {
@@ -88,6 +89,7 @@ fn hanging_call(call: &str, timer: &CallTimer) -> Option<String> {
     ))
 }
 
+/// Returns a warning if writes or syncs were slow since the last check, and resets their count.
 fn slow_calls(calls: &str, timer: &CallTimer) -> Option<String> {
     let slow = timer.take_slow_calls();
     if slow.count == 0 {
@@ -103,7 +105,8 @@ fn slow_calls(calls: &str, timer: &CallTimer) -> Option<String> {
     ))
 }
 
-/// RocksDB spreads such a delay over many writes, so none of them need be slow.
+/// Returns a warning if RocksDB throttles writes. It spreads the delay over many writes, so
+/// [`slow_calls`] may not notice it.
 fn delayed_writes(db: &Db) -> Option<String> {
     let bytes_per_second = db.families.delayed_write_rate()?;
     Some(format!(
@@ -120,6 +123,7 @@ struct RateLimit {
 }
 
 impl RateLimit {
+    /// Runs `check` unless it is suspended, and returns its warning.
     fn run(&mut self, now: Instant, check: impl FnOnce() -> Option<String>) -> Option<String> {
         if self.suspended_until.is_some_and(|end| now < end) {
             return None;

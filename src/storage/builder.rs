@@ -436,7 +436,7 @@ impl<'a> Batch<'a> {
         if let Some(ready) = self.ready
             && self.write.entries.is_empty()
         {
-            self.write.expect(ready);
+            self.write.refuse_if_entries_were_taken(ready);
         }
         Ok(())
     }

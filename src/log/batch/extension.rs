@@ -77,7 +77,8 @@ pub(crate) fn end_after(state: &GroupState, write: &Write<'_>) -> Option<LogEnd>
         && has_same_term_and_vote(old, new)
         && first.index == state.last_index() + 1
         && end.last_term != 0
-        && (end.commit..=INDEX_MAX).contains(&end.last_index);
+        && end.commit <= end.last_index
+        && end.last_index <= INDEX_MAX;
     if !is_extension {
         return None;
     }
@@ -112,8 +113,8 @@ pub(crate) fn stage(
         hard_state: EncodedIndex::hard_state(group, state),
         uncommit_index: EncodedIndex::uncommit(group, state.commit + 1),
     });
-    let end = &end.last;
-    let last_index_record = EncodedIndex::last(group, end);
+    let last = &end.last;
+    let last_index_record = EncodedIndex::last(group, last);
     let last_index_record = last_index_record.bytes();
 
     // The first pass checks the entries and computes the exact size of the batch.
@@ -130,7 +131,7 @@ pub(crate) fn stage(
         let len = record::entry_len(entry, None);
         index = index.checked_add(1)?;
         if entry.index != index
-            || entry.term != end.last_term
+            || entry.term != last.last_term
             || is_conf_change(entry)
             || db.records.compresses(entry)
         {
@@ -144,6 +145,8 @@ pub(crate) fn stage(
     // another allocation for a buffer with spare capacity.
     let mut changes = BatchEncoder::with_capacity(bytes);
     let mut places = Places::with_capacity(entries.len());
+    // The key of an entry contains the number of its segment, which may have changed since the last
+    // write.
     db.records.update_entry_key(&mut keys.entry, group);
     for entry in entries {
         keys.entry.set_index(entry.index);
@@ -152,12 +155,14 @@ pub(crate) fn stage(
         places.push(changes.put(&keys.entry, len, encode).ok()?);
     }
 
+    // List the new entries, so that the writer can update the segment map. Their puts begin
+    // directly after the header of the batch.
     let op = EntryOp::Append {
         key_end: keys.entry.key_end(),
     };
     changes.list_entries(
         group,
-        unchanged_up_to + 1..end.last_index + 1,
+        unchanged_up_to + 1..last.last_index + 1,
         op,
         HEADER_LEN,
     );
@@ -188,7 +193,7 @@ pub(crate) fn stage(
         unchanged_up_to,
         effect: Effect::Extend {
             places,
-            commit: end.commit,
+            commit: last.commit,
         },
     })
 }

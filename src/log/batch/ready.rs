@@ -75,6 +75,7 @@ impl Expectations {
             .acknowledgement
             .is_some_and(|response| response.term >= new.term && response.index > last);
 
+        // Each text completes the sentence "the Ready has no entries, but it ...".
         let evidence = if acknowledges_missing_entries {
             "acknowledges later ones"
         } else if self.becomes_leader && state.terms.last_term() < new.term {

@@ -65,6 +65,8 @@ impl CacheBudget {
         }
     }
 
+    /// Shrinks the cache with the oldest chunk, again and again, until enough memory is free. A
+    /// cache that keeps chunks adds itself to the list again.
     fn evict_oldest(&self) {
         let _trimming = self.trimming.lock();
         while self.is_above_trim_target() {
@@ -82,7 +84,8 @@ impl CacheBudget {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a trim that has begun has to go on.
+    /// Returns whether a running trim has to evict more. Its target lies slightly below the limit,
+    /// so that the next write does not need another trim.
     pub(super) fn is_above_trim_target(&self) -> bool {
         let slack = SLACK_BYTES_MAX.min(self.bytes_max / BUDGET_PARTS);
         self.used() > self.bytes_max - slack
@@ -113,6 +116,7 @@ impl CacheBudget {
         self.caches.lock().insert(position, Weak::clone(owner));
     }
 
+    /// Removes the cache that is listed at `position`.
     pub(super) fn unlist(&self, position: u64) {
         self.caches.lock().remove(&position);
     }

@@ -286,9 +286,11 @@ impl<J: Journal> QueueState<J> {
         !self.queued.is_empty() && !self.writing && !self.failed
     }
 
-    /// Takes the next requests that fit into one write, at least one.
+    /// Takes the oldest queued requests up to a total of `bytes_max`. The first request is taken
+    /// even if it is larger.
     fn take_batch(&mut self, bytes_max: usize) -> VecDeque<AcceptedRequest<J>> {
         let mut batch = self.spare_lists.pop().unwrap_or_default();
+        // If all requests fit, swap the lists instead of moving each request.
         if self.queued_bytes <= bytes_max {
             self.queued_bytes = 0;
             std::mem::swap(&mut batch, &mut self.queued);
@@ -332,7 +334,8 @@ impl<J: Journal> QueueState<J> {
             return VecDeque::new();
         }
 
-        // Take the requests before the first one that still needs a sync.
+        // Take the requests before the first one that still needs a sync. A request whose sync a
+        // test holds counts as unsynced.
         let durable_ticket = durable_ticket.min(self.sync_limit);
         let awaits_sync = |accepted: &AcceptedRequest<J>| accepted.awaits_sync(durable_ticket);
         match self.unacknowledged.iter().position(awaits_sync) {
@@ -358,7 +361,9 @@ impl<J: Journal> QueueState<J> {
         !self.failed && is_next_in_order && !batch.iter().any(needs_committer)
     }
 
-    /// Counts the callers of the `completed` requests that are likely to submit another one.
+    /// Counts the callers of the `completed` requests that are likely to give the committer another
+    /// one. A [pipeline](Request::pipeline) counts once, and a caller that writes by itself does
+    /// not count.
     fn returning_callers(&self, completed: &VecDeque<AcceptedRequest<J>>) -> usize {
         let mut callers = 0;
         let mut pipelines = BTreeSet::new();
@@ -479,6 +484,8 @@ impl<J: Journal> CommitQueue<J> {
         let result_slot = Arc::clone(&completion);
         let done = Box::new(move |result| result_slot.set(result));
         let ticket = self.push(&mut state, request, done);
+
+        // This caller blocks, so its sync must run even if a test holds the syncs.
         state.sync_limit = state.sync_limit.max(ticket);
         drop(state);
 
@@ -515,6 +522,7 @@ impl<J: Journal> CommitQueue<J> {
         self.release_locked(&mut self.state.lock(), size);
     }
 
+    /// Returns reserved capacity, and wakes the callers that wait for some.
     fn release_locked(&self, state: &mut QueueState<J>, size: Size) {
         state.return_capacity(size);
         self.journal.backlog_is(state.backlog);
@@ -557,6 +565,7 @@ impl<J: Journal> CommitQueue<J> {
         !state.failed
     }
 
+    /// Counts a new request, and assigns its ticket.
     fn next_ticket(&self, state: &mut QueueState<J>) -> u64 {
         state.last_ticket += 1;
         state.stats.writes += 1;
@@ -564,7 +573,8 @@ impl<J: Journal> CommitQueue<J> {
         state.last_ticket
     }
 
-    /// Queues a request with reserved capacity.
+    /// Queues a request with reserved capacity, wakes the thread that has to write it, and returns
+    /// its ticket.
     fn push(&self, state: &mut QueueState<J>, request: Request<J>, done: OnDone<J::Error>) -> u64 {
         let ticket = self.next_ticket(state);
         let caller_writes = request.caller_writes;
@@ -599,6 +609,7 @@ impl<J: Journal> CommitQueue<J> {
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
+        // The remaining requests need their syncs, even if a test holds them.
         state.sync_limit = u64::MAX;
         self.overlap_wakeup.notify_all();
         self.committer_wakeup.notify_all();
@@ -617,7 +628,9 @@ impl<J: Journal> CommitQueue<J> {
         let mut writes_before_sync = None;
         loop {
             if std::mem::take(&mut state.sync_is_due) {
-                writes_before_sync = writes_before_sync.or(Some(1));
+                if writes_before_sync.is_none() {
+                    writes_before_sync = Some(1);
+                }
                 // Callers in `wait_written` have held back while the flag was set.
                 self.write_ended.notify_all();
             }
@@ -681,6 +694,7 @@ impl<J: Journal> CommitQueue<J> {
         state.wants_sync(self.durable()) && !state.writing
     }
 
+    /// Returns whether the committer could write or sync now.
     fn has_work(&self, state: &QueueState<J>) -> bool {
         self.may_write(state) || self.may_sync(state)
     }
@@ -714,7 +728,8 @@ impl<J: Journal> CommitQueue<J> {
         &'a self,
         mut state: MutexGuard<'a, QueueState<J>>,
     ) -> MutexGuard<'a, QueueState<J>> {
-        // The wait ends when all expected callers have submitted, or enough for a large batch.
+        // The wait ends when all expected callers have submitted, or enough for a large batch. It
+        // is always for at least one further request.
         let missing_requests = WRITES_AT_ONCE_MIN.saturating_sub(state.queued.len()).max(1);
         let target_ticket = state
             .expected_ticket
@@ -737,7 +752,7 @@ impl<J: Journal> CommitQueue<J> {
                 self.writers_arrived.wait_for(&mut state, timeout);
             }
             Wait::Spin | Wait::Sleep(_) => {}
-            // Stop waiting for the remaining callers.
+            // Give up on the remaining callers: every queue has reached ticket 0.
             Wait::End => state.expected_ticket = 0,
         }
         state
@@ -772,7 +787,8 @@ impl<J: Journal> CommitQueue<J> {
         }
     }
 
-    /// Writes and syncs a request on the calling thread. The queue must be idle.
+    /// Writes a request on the calling thread, syncs it if it needs that, and returns its ticket.
+    /// The queue must be idle. The lock is released during the write and the sync.
     fn commit_inline(
         &self,
         mut state: MutexGuard<'_, QueueState<J>>,
@@ -851,6 +867,7 @@ impl<J: Journal> CommitQueue<J> {
         state.unsynced_bytes += bytes;
         state.stats.batches += u64::from(has_changes);
         if let Err(cause) = self.end_write(&mut state, ticket, written) {
+            // The first request reports the cause, and the others the refusal (invariant 5).
             if let Some(first) = batch.front_mut() {
                 first.cause = Some(Box::new(cause));
             }
@@ -882,6 +899,7 @@ impl<J: Journal> CommitQueue<J> {
         if let Err(cause) = self.end_sync(&mut state, covered_ticket, synced)
             && let Some(first) = state.unacknowledged.front_mut()
         {
+            // The first request reports the cause, and the others the refusal (invariant 5).
             first.cause = Some(Box::new(cause));
         }
         state

@@ -96,6 +96,8 @@ impl Waiters {
             .sum();
 
         // Unbounded requests that arrived later and are still queued do not count (invariant 1).
+        // The counters are running totals, so these are the bytes accepted after both the arrival
+        // of this request and the last returned byte.
         let later_unbounded_bytes =
             self.unbounded_accepted - self.unbounded_returned.max(place.unbounded_before);
 

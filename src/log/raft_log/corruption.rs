@@ -1,4 +1,7 @@
 //! The corruption that reads find in an open group, and the check that looks for it.
+//!
+//! A corrupt group gets a *mark* in the snapshot directory, which makes its next open verify all of
+//! its data.
 
 use std::sync::Arc;
 
@@ -42,6 +45,7 @@ impl RaftLog {
         }
         drop(corruption);
 
+        // The store counts each finding too, but reports only a new one to the application.
         self.db
             .health
             .found_corruption(Some(self.group), None, is_new.then_some(error));
@@ -75,6 +79,7 @@ impl LogCheck {
     /// Starts a check at index `from`, or at the first entry if the log begins later.
     pub(crate) fn new(log: Arc<RaftLog>, from: u64) -> Self {
         let (first, last) = log.state(|state| (state.first_index(), state.last_index()));
+        // Only a check of the whole log can prove that the group is intact.
         let findings_at_start = if from <= first {
             Some(log.corruption.read().findings)
         } else {
@@ -99,7 +104,7 @@ impl LogCheck {
     /// the snapshot. Returns the number of bytes read, or `None` if the check is complete or the
     /// group was destroyed.
     ///
-    /// After an error, the next call repeats the failed read. It begins at the same entry, or at
+    /// After an error, the next call retries the failed read. It begins at the same entry, or at
     /// the start of the snapshot file.
     pub(crate) fn advance(&mut self, bytes_max: u64) -> Result<Option<u64>> {
         let read = match self.read_entries(bytes_max) {
@@ -122,6 +127,7 @@ impl LogCheck {
         let (first, last) = self
             .log
             .state(|state| (state.first_index(), state.last_index()));
+        // Skip the entries that were compacted since the last step.
         self.next = self.next.max(first);
 
         // Stop at the first cached entry. A read from the cache neither reaches the disk nor
@@ -154,19 +160,26 @@ impl LogCheck {
         if self.snapshot.is_none() {
             self.snapshot = self.open_snapshot()?;
         }
+        // The reader is put back only after a successful step, so a retry opens the file again.
         let Some(mut snapshot) = self.snapshot.take() else {
             return Ok(None);
         };
 
+        // The reader verifies the data that it skips.
         let read = snapshot.reader.skip(bytes_max);
 
         // Stop if the snapshot has been replaced: the open reader would keep its file on the disk.
         // The new snapshot has only just been written, and is left to the next check.
-        if !self.log.stores_snapshot(&snapshot.record) || matches!(read, Ok(0)) {
+        if !self.log.stores_snapshot(&snapshot.record) {
             return Ok(None);
         }
 
         let bytes = read?;
+        let is_at_end = bytes == 0;
+        if is_at_end {
+            return Ok(None);
+        }
+
         self.snapshot = Some(snapshot);
         Ok(Some(bytes))
     }
@@ -191,6 +204,7 @@ impl LogCheck {
     /// Clears the known corruption of the group if the finished check has proved the group intact.
     fn clear_corruption_if_intact(&self) {
         let mut corruption = self.log.corruption.upgradable_read();
+        // The check must have covered the whole log, and no read may have failed since its start.
         let is_intact = self.findings_at_start == Some(corruption.findings);
 
         // Leave the mark of a destroyed group alone: it may belong to a new group with the same id.

@@ -116,6 +116,8 @@ impl<'a> MultiGroupWrite<'a> {
             GroupChange::Write(_, write) => write.bulk(),
             GroupChange::Destroy(..) => None,
         });
+
+        // The greatest kind of bulk write is the one that needs the most free disk space.
         let reserved = commits
             .reserve(db, sizes.sum(), bulk_kinds.max(), Submission::Bounded)
             .map_err(events::store_batch_refused)?;
@@ -164,6 +166,8 @@ impl<'a> MultiGroupWrite<'a> {
     fn add_write(&mut self, log: &RaftLog, write: &Write<'_>) -> Result<()> {
         log.check_alive()?;
 
+        // Each group of the write is locked, so this fails only if an earlier part destroys the
+        // group.
         let locked_group = self
             .position_of(log)
             .and_then(|position| Some((position, self.groups.get_mut(position)?)));
@@ -199,6 +203,7 @@ impl<'a> MultiGroupWrite<'a> {
     fn add_destroy(&mut self, db: &Db, group: u64, log: Option<&RaftLog>) -> Result<()> {
         self.changes.push(batch::stage_destroy(db, group)?);
         self.destroyed_ids.push(group);
+        // The snapshot files are deleted afterwards, so the write must be durable (invariant 4).
         self.sync = Sync::Force;
 
         if let Some(log) = log

@@ -31,8 +31,8 @@ enum ReadAttempt {
 }
 
 impl RaftLog {
-    /// Returns the entries in `[low, high)` up to `max_size` bytes in total, but at least one.
-    /// Sizes are those of raft-rs.
+    /// Returns the entries in `[low, high)` up to `max_size` bytes in total, but at least one. As
+    /// in raft-rs, an entry counts with the size of its protobuf encoding.
     pub(crate) fn fetch(&self, low: u64, high: u64, max_size: Option<u64>) -> Result<Vec<Entry>> {
         let fetched = self.read(low, high, max_size, Caching::ShortReads);
         let fetched = fetched.inspect_err(|e| self.record_read_error(e))?;
@@ -257,9 +257,11 @@ impl FetchedEntries {
             .map(|entry| entry.index)
     }
 
-    /// Adds an entry unless it exceeds the size limit. Returns whether another one may fit.
+    /// Adds an entry if it is the first one or fits within the size limit. Returns whether another
+    /// one may fit.
     #[inline]
     fn push(&mut self, entry: Entry) -> bool {
+        // Without a limit, skip the computation of the encoded size.
         if self.bytes_max < u64::MAX {
             self.bytes = self.bytes.saturating_add(entry.size());
         }
