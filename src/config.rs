@@ -384,7 +384,8 @@ pub const COLUMN_FAMILIES: &[&str] = &[
     SEGMENT_COLUMN_FAMILY,
 ];
 
-/// Returns whether a column family holds entries, which are stored in segments.
+/// Returns whether a column family holds entries. Its SST files are *segments*, which the store
+/// deletes as a whole.
 pub fn has_segments(family: &str) -> bool {
     [GROUP_ZERO_COLUMN_FAMILY, SEGMENT_COLUMN_FAMILY].contains(&family)
 }

@@ -65,7 +65,7 @@ pub enum ErrorKind {
     /// Another process or handle has the store open.
     Locked,
     /// The disk has too little space for these entries, this snapshot, this backup, or an open. The
-    /// call can be repeated after a compaction, without a reopen. See also
+    /// call can be retried after a compaction, without a reopen. See also
     /// [`Error::is_storage_full`].
     StorageFull,
     /// The system has refused an operation, such as writing a snapshot file or starting a thread.
@@ -158,6 +158,7 @@ pub(crate) fn is_out_of_space(error: &std::io::Error) -> bool {
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
+/// Returns the remedy for the text of an I/O error.
 fn io_remedy(error: &std::io::Error) -> &'static str {
     if is_out_of_space(error) {
         "free space, or enlarge the disk or its quota"
@@ -199,6 +200,7 @@ fn remedy_or(cause: &dyn fmt::Display, usual: &str) -> String {
     usual.to_owned()
 }
 
+/// Returns the remedy for a request to a node that does not lead.
 fn leader_remedy(leader: Option<u64>) -> String {
     match leader {
         Some(id) => format!("send the request to node {id}"),
@@ -433,16 +435,19 @@ impl Error {
         Error(Reason::BatchRefused { group, source })
     }
 
+    /// Returns the error for a proposal that the leader may accept later.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn busy(cause: &'static str) -> Self {
         Error(Reason::LeaderBusy { cause })
     }
 
+    /// Returns the error for an invalid option or argument, whose name is `field`.
     pub(crate) fn invalid(field: &'static str, reason: impl Into<String>) -> Self {
         let reason = reason.into();
         Error(Reason::InvalidArgument { field, reason })
     }
 
+    /// Returns the error for a failed file operation. `op` is a verb, such as "create".
     pub(crate) fn io(op: &'static str, path: &Path, source: std::io::Error) -> Self {
         // `SnapshotWriter` implements `io::Write`, so it returns errors of the store, such as a
         // lack of space, inside an `io::Error`. Those are unwrapped here and keep their kind.
@@ -452,11 +457,13 @@ impl Error {
         })
     }
 
-    /// Returns a conversion for `map_err`.
+    /// Returns a function for `map_err` that wraps an error of RocksDB during `op`.
     pub(crate) fn rocks(op: RocksOp) -> impl FnOnce(rocksdb::Error) -> Self {
         move |source| Error(Reason::Rocks { op, source })
     }
 
+    /// Returns the error for corrupt data at `key`, which is a printable key or path.
+    /// [`located`](Self::located) adds the group and the index.
     pub(crate) fn corruption(
         kind: CorruptionKind,
         key: impl Into<String>,

@@ -118,6 +118,7 @@ impl MemoryBudget {
         let mut stores = self.shared.stores.lock();
         change(&mut stores);
 
+        // The list is empty after the close of the last store.
         let share = self.shared.memtable_bytes / stores.len().max(1) as u64;
         let share = share.max(Self::SHARE_MIN);
         self.shared.share.store(share, Ordering::Relaxed);
@@ -156,6 +157,7 @@ impl BlockCache {
     /// Evicts all blocks that are not in use, by shrinking the cache for a moment. The capacity is
     /// restored from a field, so concurrent calls cannot leave it at 0.
     pub(crate) fn clear(&self) {
+        // The clone is another handle of the same cache.
         let mut cache = self.cache.clone();
         cache.set_capacity(0);
         cache.set_capacity(self.capacity);

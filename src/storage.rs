@@ -157,6 +157,7 @@ impl RaftStore {
         };
         snapshots.load(|group, _| is_absent(group))?;
 
+        // The store is poisoned if its snapshot directory disappears.
         db.wal.presence.watch(snapshots.path().to_owned());
         db.space.start(&db.wal, &mut snapshots)?;
 
@@ -222,7 +223,7 @@ impl fmt::Debug for RaftStore {
 /// Entries and snapshots that the disk has [no space for](RaftStore::check_space) first wait until
 /// the store has reclaimed what it can, for at most five seconds. They then get
 /// [`ErrorKind::StorageFull`], and nothing was written. Compact the logs in a write without
-/// entries, or free disk space, and repeat the write.
+/// entries, or free disk space, and retry the write.
 #[derive(Clone)]
 pub struct RaftMachineStorage {
     /// Dropped before `store`, so that the last handle of the store finds no group in use.
@@ -534,6 +535,7 @@ impl RaftMachineStorage {
     ) -> Result<()> {
         let fetches = match on_fetched {
             Some(on_fetched) => {
+                // The first group that needs the fetching thread starts it for the whole store.
                 let mut fetcher = self.store.inner.fetcher.lock();
                 let jobs = match &mut *fetcher {
                     Some(fetcher) => fetcher.jobs(),

@@ -1,6 +1,8 @@
 //! Offline access to stores, even to those that [`RaftStore::open`](crate::RaftStore::open)
 //! refuses: inspection and repair. `raft-rocks-ctl` uses this module. Feature `tools`.
 //!
+//! A *refused* store is one whose open fails. A *cut* truncates a file at its first invalid record.
+//!
 //! [`View`] reads a store without changing it. [`Locked`] holds the store's lock and changes it.
 //! Only the next open checks these changes: read [Store operations] first.
 //!
@@ -106,8 +108,10 @@ impl View {
         scratch: &Path,
         lock: Option<Lock>,
     ) -> Result<View> {
-        // A repair would mark an outdated store with the current version of the format.
         let mut database = DatabaseView::open(dir, scratch)?;
+
+        // Allow no view of an outdated store, because a repair would mark it with the current
+        // version of the format without converting it.
         if let Some(outdated) = database
             .refusal
             .take_if(|error| matches!(error.0, Reason::OutdatedFormat))
@@ -307,8 +311,9 @@ impl View {
         SnapshotReader::open(&self.snapshots, group, record)
     }
 
-    /// Reads the copy of the database. An error names the files of the store, because the copy no
-    /// longer exists when the operator sees the message.
+    /// Calls `read` with the view's database, which is a temporary copy in the scratch directory.
+    /// An error names the files of the store instead, because the copy no longer exists when the
+    /// operator sees the message.
     fn with_db<T>(&self, read: impl FnOnce(&Db) -> Result<T>) -> Result<T> {
         let Some(db) = &self.database.db else {
             let path = self.dir.display().to_string();
@@ -372,7 +377,8 @@ impl Locked {
         })
     }
 
-    /// Reads the store, as [`View::open`].
+    /// Returns a read-only view of the store under this lock. [`View::open`] describes the
+    /// arguments.
     ///
     /// # Errors
     /// As [`View::open`].
@@ -424,6 +430,7 @@ impl Locked {
     pub fn accept_loss(&self, view: &View) -> Result<()> {
         salvage::check_acceptable(&self.dir, &view.database)?;
 
+        // If `CURRENT` is lost, restore it with the MANIFEST that the view has read.
         if let Current::Known { manifest, .. } = view.current() {
             self.write_current(manifest)?;
         }
@@ -561,7 +568,7 @@ fn snapshots_of(dir: &Path, snapshots: Option<&Path>) -> SnapshotDir {
 }
 
 /// Returns the options with which a tool opens the store of another program. The WAL stays in its
-/// directory, and the reserve keeps its size.
+/// directory, and the reserve file keeps its size.
 ///
 /// # Errors
 /// As [`wal_dir()`].
@@ -572,6 +579,8 @@ pub fn options(dir: &Path) -> Result<crate::StoreOptions> {
         Ok(metadata) => metadata.len(),
         Err(_) => 0,
     };
+
+    // The store and the WAL each have a reserve file, and one of them may have been deleted.
     let reserve_bytes = reserve_len(dir).max(reserve_len(&wal_dir));
 
     Ok(crate::StoreOptions::default()

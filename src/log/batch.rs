@@ -778,6 +778,7 @@ impl<'a> Draft<'a> {
 
         let next = &mut self.next;
         next.terms = TermIndex::new(record.index, record.term);
+
         // The node enters the term of the snapshot, in which it has not voted.
         if record.term > next.hard_state.term {
             next.hard_state.term = record.term;
@@ -1108,6 +1109,7 @@ impl<'a> Draft<'a> {
         if is_new_group || next.hard_state != old.hard_state {
             encoder.put(&next.hard_state)?;
         }
+
         // This record stores the commit index in the form of the first uncommitted index.
         if is_new_group || next.commit() != old.commit() {
             encoder.put(&UncommitIndex {

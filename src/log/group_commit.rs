@@ -177,6 +177,7 @@ impl Journal for DatabaseJournal {
 
     fn pause(&self, round: u32) -> Wait {
         let now = nanos_since(self.created_at);
+
         // The first round begins a new wait.
         if round == 0 {
             self.waits_since.store(now, Ordering::Relaxed);

@@ -47,6 +47,7 @@ pub(crate) fn scan(
     mut visit: impl FnMut(&[u8], &[u8]),
 ) -> Result<()> {
     let range = keys::metadata_range(group, prefix);
+
     // The first key of the range ends with `prefix`, so that is where the name begins in each key.
     let name_start = range.start.len() - prefix.len();
 

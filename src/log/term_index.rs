@@ -109,6 +109,7 @@ impl TermIndex {
     /// Removes the terms after index `last`, which must lie in `[self.truncated, self.last]`.
     pub fn truncate_suffix(&mut self, last: u64) {
         debug_assert!((self.truncated..=self.last).contains(&last));
+
         // The first run always stays, because it has the term at the truncated index.
         while self.runs.len() > 1 && self.runs.last().is_some_and(|run| run.first_index > last) {
             Arc::make_mut(&mut self.runs).pop();
@@ -121,6 +122,7 @@ impl TermIndex {
     pub fn compact(&mut self, truncated: u64) {
         debug_assert!((self.truncated..=self.last).contains(&truncated));
         let runs = Arc::make_mut(&mut self.runs);
+
         // The first run ends before `truncated` if the second one begins at or before that index.
         while runs.get(1).is_some_and(|run| run.first_index <= truncated) {
             runs.remove(0);

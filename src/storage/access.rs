@@ -95,6 +95,7 @@ impl RaftStore {
         let other_handles = Arc::strong_count(&inner) - 1;
         let group_handles = inner.groups.handles();
 
+        // Only the last handle can close the store.
         let Some(mut inner) = Arc::into_inner(inner) else {
             let handles = OpenHandles {
                 stores: other_handles.saturating_sub(group_handles),

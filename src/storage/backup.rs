@@ -76,6 +76,7 @@ impl RaftStore {
         Ok(())
     }
 
+    /// Copies the store to a temporary directory and verifies the copy, which then becomes `dir`.
     fn create_backup(&self, dir: &Path) -> Result<()> {
         // This refuses a borrowed database, which has no sync marker.
         self.inner.db.wal.synced()?;
@@ -89,8 +90,8 @@ impl RaftStore {
             result.map_err(|mut error| {
                 let database = self.inner.db.families.path();
                 let snapshots = self.inner.snapshots.path();
-                name_original(&mut error, &partial.join(DATABASE_DIR), database);
-                name_original(&mut error, &default_snapshot_dir(partial), snapshots);
+                replace_path_in_error(&mut error, &partial.join(DATABASE_DIR), database);
+                replace_path_in_error(&mut error, &default_snapshot_dir(partial), snapshots);
                 error
             })
         })
@@ -131,7 +132,8 @@ impl RaftStore {
     fn promise_space(&self, dir: &Path) -> Result<impl Sized> {
         let usage = self.disk_usage()?;
 
-        // Files that can be hard-linked take no space.
+        // Files that can be hard-linked take no space. Try that with a file that each of the two
+        // directories always has.
         let mut bytes = 0;
         if !can_link(&self.inner.db.families.path().join("CURRENT"), dir)? {
             bytes += usage.log_bytes + usage.application_bytes;
@@ -190,9 +192,9 @@ fn verify(db: &Db, snapshots: &SnapshotDir) -> Result<()> {
     db.health.scrub_application()
 }
 
-/// Makes a failed check of the directory `copy` name the same file in `original`, because the copy
-/// is about to be deleted.
-fn name_original(error: &mut Error, copy: &Path, original: &Path) {
+/// Replaces the path `copy` by `original` in the text of an error. The copy is about to be deleted,
+/// so the operator has to look at the original file.
+fn replace_path_in_error(error: &mut Error, copy: &Path, original: &Path) {
     let texts = match &mut error.0 {
         Reason::Corruption { key, found, .. } => vec![key, found],
         Reason::UnsupportedRocksDb { reason, .. } => vec![reason],
@@ -251,7 +253,7 @@ fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
     let _closed = Lock::shared(&backup.join(LOCK_FILE))?;
     copy_store(backup, partial)?;
     check_copy(partial).map_err(|mut error| {
-        name_original(&mut error, partial, backup);
+        replace_path_in_error(&mut error, partial, backup);
         error
     })?;
 
@@ -263,13 +265,15 @@ fn restore_to(backup: &Path, partial: &Path) -> Result<()> {
 /// Verifies the copy of a backup. This has to precede the new identity, which replaces the sync
 /// marker and with it the evidence of a shortened WAL.
 fn check_copy(dir: &Path) -> Result<()> {
-    let db = offline::open(dir, offline::lock(dir)?).map_err(|error| name_short_wal(error, dir))?;
+    let db = offline::open(dir, offline::lock(dir)?)
+        .map_err(|error| lost_writes_to_corruption(error, dir))?;
     verify(&db, &SnapshotDir::unlocked(default_snapshot_dir(dir)))
 }
 
-/// Reports a WAL that ends too early as a corrupt file. The error of an open names no file, and its
-/// remedy is for a node.
-fn name_short_wal(error: Error, dir: &Path) -> Error {
+/// Turns an error about lost writes into the corruption of the newest WAL in `dir`, and passes
+/// other errors on. The original error names no file, and its remedy is for a node, not for a
+/// backup.
+fn lost_writes_to_corruption(error: Error, dir: &Path) -> Error {
     let Reason::AcknowledgedWritesLost { synced, recovered } = error.0 else {
         return error;
     };
@@ -308,6 +312,8 @@ fn prune_snapshots(db: &Db, snapshots: &SnapshotDir) -> Result<()> {
         }
     }
 
-    snapshots.load(|_, name| !referenced_files.contains(name))?;
+    // Loading the directory deletes its orphans.
+    let is_orphan = |_group, name: &str| !referenced_files.contains(name);
+    snapshots.load(is_orphan)?;
     sync_dir(snapshots.path())
 }

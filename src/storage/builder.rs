@@ -96,6 +96,8 @@ impl<'a> Batch<'a> {
         self.add_ready_parts(entries, hard_state)
     }
 
+    /// Adds entries and a hard state, and marks the write as one that raft-rs has made. Such a
+    /// write may replace entries without a conflict.
     #[inline]
     fn add_ready_parts(mut self, entries: &'a [Entry], hard_state: Option<&HardState>) -> Self {
         self.write.is_ready = true;
@@ -111,7 +113,8 @@ impl<'a> Batch<'a> {
         self.initialize(conf_state)
     }
 
-    /// Creates a group with a first snapshot that is staged already.
+    /// Creates a group from a first snapshot whose data is prepared already. The write fails unless
+    /// the group is empty.
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn bootstrap_from(mut self, snapshot: IncomingSnapshot) -> Self {
         let rare_parts = self.write.rare_parts();
@@ -254,7 +257,9 @@ impl<'a> Batch<'a> {
         self.change_rows(family.into(), RowChange::DeleteRange(KeyRange::new(range)))
     }
 
+    /// Adds a change of one of the application's column families.
     pub(crate) fn change_rows(mut self, family: String, change: RowChange) -> Self {
+        // The families of a running `RowMachine` refuse each write that does not name their owner.
         if self.is_family_owner {
             self.write.rare_parts().family_owner = Some(self.log.group());
         }
@@ -413,6 +418,7 @@ impl<'a> Batch<'a> {
         self.log
     }
 
+    /// Completes the batch, and returns its contents for a [`StoreBatch`](crate::StoreBatch).
     pub(super) fn into_write(mut self) -> Result<Write<'a>> {
         self.prepare()?;
         Ok(self.write)
@@ -476,6 +482,7 @@ impl<'a> Batch<'a> {
         let staged = self.staged.take();
 
         if self.payload == SnapshotPayload::Inline {
+            // A staged file or a reference shows that the sender uses the other kind of payload.
             if staged.is_some() || SnapshotReference::from_bytes(&snapshot.data).is_ok() {
                 return Err(Error(Reason::SnapshotPayloadMismatch));
             }
@@ -497,6 +504,8 @@ impl<'a> Batch<'a> {
             return Err(staged.mismatch());
         }
 
+        // Store the configuration that raft-rs has accepted, not the one that the file was staged
+        // with.
         let mut incoming = IncomingSnapshot::staged(*staged);
         incoming.record.conf_state = metadata.get_conf_state().into();
         Ok(incoming)

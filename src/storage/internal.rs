@@ -14,8 +14,8 @@ impl RaftStore {
         self.inner.db.families.rocks()
     }
 
-    /// Syncs, seals the newest segment, and waits until all memtables are in SST files. Does
-    /// nothing after [`open_with_db`](Self::open_with_db). For tests.
+    /// Syncs, and waits until all memtables are in SST files, so that later entries go to a new
+    /// file. Does nothing after [`open_with_db`](Self::open_with_db). For tests.
     ///
     /// # Errors
     /// As [`sync`](Self::sync).

@@ -195,13 +195,14 @@ impl RaftMachineStorage {
     }
 }
 
-/// Opens or creates a store that has its own database in `dir`.
+/// Opens or creates a store that has its own database in `dir`, and logs the outcome.
 fn open_in_directory(dir: &Path, options: StoreOptions, expected: Expected) -> Result<RaftStore> {
     let result = open_own(dir, options, expected);
     log_open(&result, dir, format_args!("own database"));
     result
 }
 
+/// Checks the options and the directory, opens the database, and starts the store on it.
 fn open_own(dir: &Path, options: StoreOptions, expected: Expected) -> Result<RaftStore> {
     options.validate()?;
     check_directory_path(dir, "dir")?;
@@ -227,7 +228,8 @@ fn open_own(dir: &Path, options: StoreOptions, expected: Expected) -> Result<Raf
     RaftStore::start(db, snapshots, options)
 }
 
-/// Opens or creates a store in a column family of a borrowed database.
+/// Opens or creates a store in a column family of a *borrowed* database, which the application has
+/// opened. Logs the outcome.
 fn open_in_family(
     rocks: Arc<Database>,
     family: &str,
@@ -244,6 +246,7 @@ fn open_in_family(
     result
 }
 
+/// Checks the options and the column family, and starts the store in that family.
 fn open_borrowed(
     rocks: Arc<Database>,
     family: &str,
@@ -252,17 +255,21 @@ fn open_borrowed(
 ) -> Result<RaftStore> {
     options.validate()?;
     check_borrowed_options(&rocks, &options)?;
+
+    // The database may be that of a backup, whose mark is in the parent directory.
     if let Some(parent) = rocks.path().parent() {
         check_restored(parent)?;
     }
 
     // The snapshots may be in the directory of the borrowed database. Skip the check then,
-    // because it would take that database for foreign data.
+    // because it would take that database for the data of another program.
     let is_database = |dir: &Path| canonical(dir).ok() == canonical(rocks.path()).ok();
     if !options.snapshot_dir.as_deref().is_some_and(is_database) {
         check_snapshot_dir(&options, rocks.path().parent())?;
     }
 
+    // A family with data but no valid format record looks corrupt. For a new store, it is more
+    // likely that the caller has named the wrong family.
     let db = match Db::with_db(rocks, family, &options, expected.if_missing()) {
         Err(Error(Reason::Corruption {
             kind: CorruptionKind::FormatRecord,
@@ -334,6 +341,7 @@ fn open_group_zero(
 ) -> Result<RaftMachineStorage> {
     let storage = open_in_directory(dir, options, expected)?.group(0)?;
 
+    // A group without a creation id has never been written.
     if storage.creation_id().is_none()
         && let Some(other) = storage.store().groups()?.first()
     {

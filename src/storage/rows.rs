@@ -17,8 +17,10 @@ pub(crate) struct OwnedFamilies {
 }
 
 impl OwnedFamilies {
+    /// Makes the group of `storage` the only writer of the column families `names`.
+    ///
     /// # Errors
-    /// There is no name, or a family is not one of the application, or has a running owner.
+    /// `names` is empty, or a family does not belong to the application, or already has an owner.
     pub(crate) fn claim(storage: &RaftMachineStorage, names: &[&str]) -> Result<Self> {
         if names.is_empty() {
             return Err(Error::invalid(
@@ -48,6 +50,8 @@ impl OwnedFamilies {
             names,
         };
 
+        // Let the writes finish that were accepted before the claim (invariant 2). After an error,
+        // the drop of `families` releases the claim.
         storage.store.inner.wait_for_staged_writes()?;
         Ok(families)
     }
@@ -67,8 +71,9 @@ impl OwnedFamilies {
         &self.names
     }
 
-    /// Refuses to give up one of the `former` families while it has rows. The snapshots of this
-    /// node would lack them, and so would each member that restores one.
+    /// Fails if one of the `former` families of the machine still has rows, but is no longer among
+    /// the owned ones. The snapshots of this node would lack those rows, and so would each member
+    /// that restores one.
     pub(crate) fn check_covers(&self, former: &[String]) -> Result<()> {
         for name in former {
             if !self.names.contains(name) && self.has_rows(name)? {

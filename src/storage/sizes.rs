@@ -21,7 +21,7 @@ pub struct DiskUsage {
     pub wal_bytes: u64,
     /// The complete and the unfinished snapshot files.
     pub snapshot_bytes: u64,
-    /// The reserves for a full disk.
+    /// The reserve files, which an open deletes on a full disk.
     pub reserve_bytes: u64,
 }
 

@@ -126,7 +126,8 @@ impl StoreBatch {
         self.parts.len()
     }
 
-    /// Returns whether the batch has no parts. A part that could not be added counts as one.
+    /// Returns whether the batch has no parts. It is not empty after a part that could not be
+    /// added, because its write has to report that error.
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty() && self.refusal.is_none()
     }
@@ -159,6 +160,7 @@ impl StoreBatch {
 
         self.commit(|write, claim| {
             write.submit(move |result| {
+                // The write has ended, so the destroyed groups may be opened again.
                 drop(claim);
                 if let Some(on_durable) = on_durable.lock().take() {
                     on_durable(result);
@@ -173,7 +175,9 @@ impl StoreBatch {
         self
     }
 
-    /// Stages the parts and passes them to `commit`, with the claim of the destroyed groups.
+    /// Locks the groups, validates and encodes the parts, and lets `commit` write or submit them.
+    /// `commit` also gets the [`Claim`] that keeps other threads from opening the destroyed groups,
+    /// and must hold it until the write is durable.
     fn commit(
         mut self,
         commit: impl FnOnce(MultiGroupWrite<'_>, Arc<Claim>) -> Result<()>,

@@ -132,6 +132,7 @@ impl fmt::Display for CorruptEntries {
 }
 
 impl CorruptEntries {
+    /// Describes the corrupt entries `indexes` of the log in `state`, and chooses their anchor.
     fn new(group: u64, indexes: Range<u64>, state: &GroupState) -> Self {
         let term = |index| state.terms.term(index).unwrap_or(0);
 
@@ -253,6 +254,9 @@ fn scan(db: &Db, group: u64) -> Result<(GroupState, Vec<CorruptEntries>)> {
     let snapshot = recovery::snapshot_record(db, group)?;
 
     let mut corrupt_indexes: Vec<Range<u64>> = Vec::new();
+
+    // The callback gets the term or the read error of each entry. It collects the corrupt indexes,
+    // and returns the term if that is known.
     let state = recovery::load_despite_corruption(db, group, |index, stored_term| {
         match stored_term {
             Ok(term) => return Ok(Some(term)),
@@ -279,7 +283,8 @@ fn scan(db: &Db, group: u64) -> Result<(GroupState, Vec<CorruptEntries>)> {
     Ok((state, corrupt_ranges))
 }
 
-/// Writes the supplied entries after checking them again; the caller has locked the store.
+/// Replaces all corrupt entries of a group by the `supplied` ones, in one synced write. Writes
+/// nothing unless these are valid and cover each corrupt entry. The caller has locked the store.
 pub(super) fn heal(
     db: &Db,
     snapshots: &SnapshotDir,
@@ -310,6 +315,7 @@ pub(super) fn heal(
         }
     }
 
+    // `accept` has removed the supplied indexes from the ranges, so any remaining index is missing.
     if let Some(range) = corrupt_ranges
         .iter()
         .find(|range| !range.indexes.is_empty())
@@ -347,6 +353,8 @@ pub(super) fn replace_corrupt_sst_files(
 ) -> Result<bool> {
     let mut old_ssts = Vec::new();
     for &family in COLUMN_FAMILIES {
+        // The open has already found corruption among the files of the entries, which a scrub may
+        // miss.
         if entry_files == EntryFiles::Refused && has_segments(family) {
             old_ssts.push(rewrite::current_ssts(&db, family)?);
             continue;

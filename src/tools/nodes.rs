@@ -1,4 +1,4 @@
-//! What a [`View`] knows about the `DurableNode` of a group.
+//! The calls of a [`View`] that read the records of the `DurableNode` of a group.
 
 use super::View;
 use crate::error::Result;
@@ -52,12 +52,14 @@ impl View {
         self.identity(group).ok()??.has_data_in_memory
     }
 
-    /// Returns whether the data in the store is known to contain the group's snapshot at `index`.
+    /// Returns whether the group's `DurableNode` has recorded that it has completely restored its
+    /// rows from the snapshot at `index`.
     pub fn has_restored(&self, group: u64, index: u64) -> bool {
         let record = self.metadata(group, RESTORED_RECORD.as_bytes());
         matches!(record, Ok(Some(restored)) if restored == index.to_be_bytes())
     }
 
+    /// Returns the identity record of a group's `DurableNode`, or `None` if it has no such node.
     fn identity(&self, group: u64) -> Result<Option<Identity>> {
         let record = self.metadata(group, IDENTITY_RECORD.as_bytes())?;
         Ok(record.as_deref().map(Identity::from_record))

@@ -145,6 +145,7 @@ pub(crate) fn stage(
     // another allocation for a buffer with spare capacity.
     let mut changes = BatchEncoder::with_capacity(bytes);
     let mut places = Places::with_capacity(entries.len());
+
     // The key of an entry contains the number of its segment, which may have changed since the last
     // write.
     db.records.update_entry_key(&mut keys.entry, group);

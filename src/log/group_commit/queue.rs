@@ -290,6 +290,7 @@ impl<J: Journal> QueueState<J> {
     /// even if it is larger.
     fn take_batch(&mut self, bytes_max: usize) -> VecDeque<AcceptedRequest<J>> {
         let mut batch = self.spare_lists.pop().unwrap_or_default();
+
         // If all requests fit, swap the lists instead of moving each request.
         if self.queued_bytes <= bytes_max {
             self.queued_bytes = 0;
@@ -609,6 +610,7 @@ impl<J: Journal> CommitQueue<J> {
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.closed = true;
+
         // The remaining requests need their syncs, even if a test holds them.
         state.sync_limit = u64::MAX;
         self.overlap_wakeup.notify_all();
@@ -752,6 +754,7 @@ impl<J: Journal> CommitQueue<J> {
                 self.writers_arrived.wait_for(&mut state, timeout);
             }
             Wait::Spin | Wait::Sleep(_) => {}
+
             // Give up on the remaining callers: every queue has reached ticket 0.
             Wait::End => state.expected_ticket = 0,
         }

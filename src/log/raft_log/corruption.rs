@@ -79,6 +79,7 @@ impl LogCheck {
     /// Starts a check at index `from`, or at the first entry if the log begins later.
     pub(crate) fn new(log: Arc<RaftLog>, from: u64) -> Self {
         let (first, last) = log.state(|state| (state.first_index(), state.last_index()));
+
         // Only a check of the whole log can prove that the group is intact.
         let findings_at_start = if from <= first {
             Some(log.corruption.read().findings)
@@ -127,6 +128,7 @@ impl LogCheck {
         let (first, last) = self
             .log
             .state(|state| (state.first_index(), state.last_index()));
+
         // Skip the entries that were compacted since the last step.
         self.next = self.next.max(first);
 
@@ -160,6 +162,7 @@ impl LogCheck {
         if self.snapshot.is_none() {
             self.snapshot = self.open_snapshot()?;
         }
+
         // The reader is put back only after a successful step, so a retry opens the file again.
         let Some(mut snapshot) = self.snapshot.take() else {
             return Ok(None);
@@ -204,6 +207,7 @@ impl LogCheck {
     /// Clears the known corruption of the group if the finished check has proved the group intact.
     fn clear_corruption_if_intact(&self) {
         let mut corruption = self.log.corruption.upgradable_read();
+
         // The check must have covered the whole log, and no read may have failed since its start.
         let is_intact = self.findings_at_start == Some(corruption.findings);
 

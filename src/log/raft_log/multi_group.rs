@@ -203,6 +203,7 @@ impl<'a> MultiGroupWrite<'a> {
     fn add_destroy(&mut self, db: &Db, group: u64, log: Option<&RaftLog>) -> Result<()> {
         self.changes.push(batch::stage_destroy(db, group)?);
         self.destroyed_ids.push(group);
+
         // The snapshot files are deleted afterwards, so the write must be durable (invariant 4).
         self.sync = Sync::Force;
 
