@@ -129,7 +129,7 @@ impl RaftStore {
 
     /// Waits until the disk of the empty directory `dir` has space for a backup, and sets that
     /// space aside until the result is dropped.
-    fn promise_space(&self, dir: &Path) -> Result<impl Sized> {
+    fn reserve_space(&self, dir: &Path) -> Result<impl Sized> {
         let usage = self.disk_usage()?;
 
         // Files that can be hard-linked take no space. Try that with a file that each of the two
@@ -143,7 +143,7 @@ impl RaftStore {
         }
 
         // Check that the WALs fit too, but set no space aside for them yet. They may still grow, so
-        // each WAL gets its own promise when it is copied.
+        // each WAL gets its own reservation when it is copied.
         let space = &self.inner.db.space;
 
         drop(space.reserve_for_backup(dir, bytes + usage.wal_bytes)?);
@@ -153,7 +153,7 @@ impl RaftStore {
     /// Creates the directory `dir`, and copies the files of the store to it.
     fn copy_to(&self, dir: &Path) -> Result<()> {
         make_dir(dir)?;
-        let _promise = self.promise_space(dir)?;
+        let _reservation = self.reserve_space(dir)?;
 
         // Read the sync marker before the copy, so that it covers no write that the copy lacks.
         self.inner.commits.barrier(Sync::Force)?;
