@@ -1,6 +1,6 @@
 //! A service of locks with expiring leases, whose data is in the store.
 //!
-//! The guide explains it in "Real services".
+//! The guide explains it in "State machines".
 #![allow(missing_docs, reason = "the items are public only for the tests")]
 
 use std::collections::BTreeMap;

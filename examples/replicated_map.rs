@@ -1,6 +1,6 @@
 //! One process of a replicated map on [`DurableNode`], with a transport over TCP.
 //!
-//! The guide explains it in "A durable cluster", and `make demo` runs it under load and kills.
+//! The guide explains it in "Your own transport", and `make demo` runs it under load and kills.
 
 use std::collections::{BTreeMap, HashMap};
 use std::env;

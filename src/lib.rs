@@ -292,16 +292,14 @@ pub mod docs {
     // The links to the book's pages lead here.
     #[doc(no_inline)]
     pub use crate::{
-        docs as dependencies, docs as durability, docs as engine, docs as format,
-        docs as memstorage, docs as metrics, docs as node_operation, docs as raw_node,
-        docs as stores, docs as testing,
+        docs as dependencies, docs as durability, docs as transport, docs as format,
+        docs as memstorage, docs as metrics, docs as operations, docs as raw_node, docs as repair,
+        docs as testing,
     };
 }
 
 /// Compiles the examples in these documents.
 #[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-#[doc = include_str!("../docs/guide/engine.md")]
 #[doc = include_str!("../docs/guide/raw-node.md")]
 #[doc = include_str!("../docs/guide/migration.md")]
 struct Pages;

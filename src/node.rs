@@ -1,10 +1,10 @@
 //! [`DurableNode`], a driver for one Raft group, and the [`StateMachine`] that it runs.
 //!
 //! The [crate's example](crate#example-with-a-durablenode) runs a group of one. The chapters
-//! [A durable cluster] and [Operating a cluster] add a transport, shutdowns, backups and recovery.
+//! [Your own transport] and [Operations] add a transport, shutdowns, backups and recovery.
 //!
-//! [A durable cluster]: crate::docs::engine
-//! [Operating a cluster]: crate::docs::node_operation
+//! [Your own transport]: crate::docs::transport
+//! [Operations]: crate::docs::operations
 
 pub(crate) mod applier;
 mod capacity;

@@ -4,9 +4,9 @@
 //! A *refused* store is one whose open fails. A *cut* truncates a file at its first invalid record.
 //!
 //! [`View`] reads a store without changing it. [`Locked`] holds the store's lock and changes it.
-//! Only the next open checks these changes: read [Store operations] first.
+//! Only the next open checks these changes: read [Diagnosis and repair] first.
 //!
-//! [Store operations]: crate::docs::stores
+//! [Diagnosis and repair]: crate::docs::repair
 
 mod healing;
 #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]

@@ -50,7 +50,7 @@ pub struct Status {
 /// The finding that the same commands have made different changes on a member and on this node.
 ///
 /// Either of the two may be wrong, and both keep running. The chapter
-/// [Operating a cluster](crate::docs::node_operation) says what to do.
+/// [Operations](crate::docs::operations) says what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Difference {

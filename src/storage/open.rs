@@ -65,8 +65,8 @@ impl RaftStore {
     /// Opens the store in `dir`, and never creates one: after a wrong path, or with a disk that is
     /// not mounted, a new store would let the node vote a second time.
     ///
-    /// Checks first that the database, its WALs and the sync marker agree; [Store operations]
-    /// describes the remedy of each error.
+    /// Checks first that the database, its WALs and the sync marker agree; [Diagnosis and repair]
+    /// says what to do if they do not.
     ///
     /// # Errors
     /// - [`ErrorKind::InvalidInput`]: an option is invalid, the directory of the WAL is missing, or
@@ -79,7 +79,7 @@ impl RaftStore {
     /// - [`ErrorKind::Unsupported`]: another version wrote the store. No data was changed.
     /// - [`ErrorKind::Failed`], [`ErrorKind::Io`]: a file cannot be read or written.
     ///
-    /// [Store operations]: crate::docs::stores
+    /// [Diagnosis and repair]: crate::docs::repair
     pub fn open(dir: impl AsRef<Path>, options: StoreOptions) -> Result<Self> {
         open_in_directory(dir.as_ref(), options, Expected::Existing)
     }

@@ -1014,7 +1014,7 @@ fn slide(options: &StoreOptions, live_mib: u64, disk_mib: u64) {
     );
 }
 
-/// The disk has the size that docs/reference/stores.md asks for: twice the logs, eight memtables
+/// The disk has the size that docs/guide/sizing.md asks for: twice the logs, eight memtables
 /// and the reserve.
 #[test]
 fn sliding_logs_fit_the_documented_disk() {

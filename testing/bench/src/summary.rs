@@ -17,7 +17,7 @@ use crate::contenders::System::{
 
 const RESULTS: &str = "docs/reference/benchmark.json";
 const PLOT: &str = "docs/images/benchmark.svg";
-const DOCUMENTS: [&str; 2] = ["README.md", "docs/reference/performance.md"];
+const DOCUMENTS: [&str; 1] = ["docs/reference/performance.md"];
 
 /// A generated part of a document begins with this and its name, and ends with [`END`].
 const START: &str = "<!-- benchmark: ";

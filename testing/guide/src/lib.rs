@@ -1,18 +1,14 @@
-//! Compiles the examples of the guide that need more than the engine.
+//! Compiles the examples of the README and the book that need more than the engine.
 //!
 //! The published crates cannot include these pages, which lie outside their packages.
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/guide/node-operation.md")]
-mod guide_node_operation {}
+#[doc = include_str!("../../../README.md")]
+mod readme {}
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/guide/openraft.md")]
-mod guide_openraft {}
-
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/guide/sizing.md")]
-mod guide_sizing {}
+#[doc = include_str!("../../../docs/reference/openraft.md")]
+mod reference_openraft {}
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guide/grpc.md")]
