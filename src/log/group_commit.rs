@@ -296,7 +296,7 @@ impl GroupCommit {
         // disk space, such as votes.
         let disk_bytes = if bulk.is_some() { bytes as u64 } else { 0 };
         match bulk {
-            Some(bulk) if submission.is_unchecked() => db.space.admit_checked(bulk, disk_bytes),
+            Some(bulk) if submission.is_unchecked() => db.space.admit_unchecked(bulk, disk_bytes),
             Some(bulk) => db.space.admit(&db.wal, bulk, disk_bytes)?,
             None => {}
         }

@@ -229,7 +229,7 @@ impl Space {
 
     /// Admits a write without ever refusing it, because its caller has [checked](Self::check) the
     /// space before. If other writes have taken that space since, this one uses the margin.
-    pub(crate) fn admit_checked(&self, write: BulkWrite, bytes: u64) {
+    pub(crate) fn admit_unchecked(&self, write: BulkWrite, bytes: u64) {
         // Either call counts the write as queued if it succeeds. If both refuse, count it here.
         if !self.take_from_window(bytes) && self.decide(write, bytes, Request::Admit).is_err() {
             let mut permanent = self.permanent.lock();
@@ -244,7 +244,7 @@ impl Space {
     #[cfg(not(any(feature = "fork-jopemachine", feature = "fork-rmqtt")))]
     pub(crate) fn admit_applied(&self, bytes: u64) -> Result<()> {
         // Count the changes as a snapshot, which is the kind of write with the smallest margin.
-        self.admit_checked(BulkWrite::Snapshot, bytes);
+        self.admit_unchecked(BulkWrite::Snapshot, bytes);
         if bytes < WINDOW_BYTES || self.families.is_borrowed() {
             return Ok(());
         }
