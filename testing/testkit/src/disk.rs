@@ -14,6 +14,9 @@ use std::process::Command;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use nix::errno::Errno;
+use nix::fcntl::{FallocateFlags, fallocate};
+use nix::sys::statvfs::fstatvfs;
 use tempfile::TempDir;
 
 /// The variable that keeps child processes in the mount namespace of their parent.
@@ -281,6 +284,10 @@ impl Disk {
         let options = options.create(true).truncate(false).write(true);
         let file = options.open(self.filling()).unwrap();
 
+        if self.system == FileSystem::Ext4 {
+            allocate_most_free_space(&file).unwrap();
+        }
+
         let mut len = file.metadata().unwrap().len();
         let mut synced = None;
         // A sync can free the space of deleted files, so repeat until the file no longer grows.
@@ -394,6 +401,24 @@ impl Disk {
     /// some files completely, in random order.
     pub fn write_back_some(&self, random: &mut fastrand::Rng, whole: bool) -> io::Result<()> {
         write_back_some(&self.mount_point(), random, whole)
+    }
+}
+
+/// Extends a file over most of the free disk space, which is much faster than writing to it. The
+/// last 64 MiB are left to writes, so that the disk ends up as full as a program can make it.
+fn allocate_most_free_space(file: &File) -> io::Result<()> {
+    let space = fstatvfs(file)?;
+    let free_bytes = space.blocks_available() * space.fragment_size();
+    let bytes = free_bytes.saturating_sub(64 << 20);
+    if bytes == 0 {
+        return Ok(());
+    }
+
+    let len = file.metadata()?.len();
+    match fallocate(file, FallocateFlags::empty(), len as _, bytes as _) {
+        // A running store can take the space first, and a signal can interrupt the call.
+        Ok(()) | Err(Errno::ENOSPC | Errno::EINTR) => Ok(()),
+        Err(error) => Err(error.into()),
     }
 }
 
