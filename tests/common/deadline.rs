@@ -1,8 +1,8 @@
 //! A time limit for loops that would never end after a regression.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use raft_rocks_testkit::DEADLINE;
+use raft_rocks_testkit::WORK_DEADLINE;
 
 /// Bounds a loop that works toward its goal. A loop that only waits uses
 /// [`raft_rocks_testkit::until_blocking`], which sleeps between its rounds.
@@ -12,9 +12,6 @@ pub struct LoopDeadline {
 }
 
 impl LoopDeadline {
-    /// Far more than a slow machine needs, but less than the limit in `.config/nextest.toml`.
-    const LIMIT: Duration = DEADLINE.saturating_mul(5);
-
     pub fn start(goal: &'static str) -> Self {
         let start = Instant::now();
         LoopDeadline { goal, start }
@@ -25,7 +22,7 @@ impl LoopDeadline {
     pub fn check(&self) {
         let elapsed = self.start.elapsed();
         assert!(
-            elapsed < Self::LIMIT,
+            elapsed < WORK_DEADLINE,
             "timed out after {elapsed:?}: {}",
             self.goal
         );

@@ -21,7 +21,7 @@ use raft_rocks::internal::Reason;
 use raft_rocks::{BulkWrite, Error, ErrorKind, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::{seed, skip, var};
-use raft_rocks_testkit::{settle, until_blocking};
+use raft_rocks_testkit::{settle, until_blocking, until_work_ends};
 
 const GROUPS: u64 = 3;
 const FAMILY: &str = "application";
@@ -515,7 +515,7 @@ fn full_disk_is_left_by_compacting() {
                 append_mib(&storage, 1);
             }
 
-            until_blocking("space and reserve return", || {
+            until_work_ends("space and reserve return", || {
                 (has_space_returned(disk) && reserved(disk) > 0).then_some(())
             });
         });
@@ -621,7 +621,7 @@ fn entries_leave_the_space_that_a_move_needs() {
         let tables = || table_bytes(&database_dir(&disk.store()));
         let before = tables();
         compact_keeping(&store.group(2).unwrap(), 0);
-        until_blocking("the moves", || {
+        until_work_ends("the moves", || {
             (tables() + (100 << 20) < before).then_some(())
         });
         until_blocking("an append", || {
@@ -812,7 +812,7 @@ fn full_disk_is_left_without_a_restart() {
         let storage = store.group(0).unwrap();
 
         compact_keeping(&storage, 0);
-        until_blocking("space and reserve return", || {
+        until_work_ends("space and reserve return", || {
             (has_space_returned(disk) && reserved(disk) > 0).then_some(())
         });
 
@@ -881,7 +881,7 @@ fn tables_are_not_compacted_until_the_disk_has_room() {
 
         let _store = open();
         disk.make_room(0);
-        until_blocking("RocksDB compacts again", || {
+        until_work_ends("RocksDB compacts again", || {
             let is_resumed = events().contains("disable_auto_compactions: false");
             (is_resumed && table_bytes(&database) < 13 << 20).then_some(())
         });
@@ -979,7 +979,7 @@ fn rewrite_never_uses_the_reserve() {
         assert!(!has_space_returned(disk));
 
         disk.make_room(0);
-        until_blocking("the rewrite", || has_space_returned(disk).then_some(()));
+        until_work_ends("the rewrite", || has_space_returned(disk).then_some(()));
         storage.close().unwrap();
     };
 

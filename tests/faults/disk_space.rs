@@ -12,7 +12,7 @@ use std::io::Write;
 
 use raft_rocks::{BulkWrite, ErrorKind, RaftMachineStorage, RaftStore, Result, StoreOptions};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
-use raft_rocks_testkit::{DEADLINE, until_blocking};
+use raft_rocks_testkit::{DEADLINE, until_blocking, until_work_ends};
 
 use crate::common::{append_mib, compact_keeping, conf_state, entry, hard_state, snapshot_files};
 use crate::disk_full::{leave_free, reserved, run_rounds};
@@ -157,7 +157,7 @@ fn writes_of_many_memtables_leave_a_way_out() {
                 };
 
                 for _ in 0..2 {
-                    until_blocking("a large write", || append().then_some(()));
+                    until_work_ends("a large write", || append().then_some(()));
 
                     // The flush of that write will take another `write_mib`. The store must refuse
                     // even a third of the space that remains after it.
@@ -328,7 +328,7 @@ fn writes_continue_when_the_moves_have_caught_up() {
             // The slow log keeps 240 entries of 64 KiB (15 MiB), the fast one 16 of 320 KiB (5
             // MiB).
             for (log, kib, kept) in [(&slow, 64, 240), (&fast, 320, 16)] {
-                until_blocking("an append", || {
+                until_work_ends("an append", || {
                     let is_written = append_kib(log, kib);
                     // The first refusal drops the guard, which resumes reclaiming.
                     paused.take_if(|_| !is_written);
@@ -451,7 +451,7 @@ fn restarts_on_a_small_volume_leave_few_files() {
             }
 
             let store = RaftStore::open(disk.store(), StoreOptions::default()).unwrap();
-            until_blocking("a merge", || {
+            until_work_ends("a merge", || {
                 (store.raw_database().live_files().unwrap().len() < 30).then_some(())
             });
         },

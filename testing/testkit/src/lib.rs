@@ -21,4 +21,6 @@ pub use foreign::assert_durable_node_refuses;
 pub use full_wal::fail_wal_writes;
 pub use records::{GROUP_ZERO_FAMILY, Records, SEGMENT_FAMILY, tamper};
 pub use scratch::{copy_dir, memory_dir, scratch, small_files};
-pub use wait::{DEADLINE, TimedOut, try_until, until, until_blocking};
+pub use wait::{
+    DEADLINE, TimedOut, WORK_DEADLINE, try_until, until, until_blocking, until_work_ends,
+};

@@ -5,37 +5,48 @@ use std::time::{Duration, Instant};
 /// Timeout for steps that take milliseconds on an idle machine.
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
+/// Timeout for work that takes seconds on an idle machine. It is far more than a busy machine
+/// needs, but less than the limit in `.config/nextest.toml`.
+pub const WORK_DEADLINE: Duration = DEADLINE.saturating_mul(5);
+
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 
-/// A condition did not hold within [`DEADLINE`].
+/// A condition did not hold in time.
 #[derive(Debug, thiserror::Error)]
-#[error("timed out after {DEADLINE:?}: {condition}")]
+#[error("timed out after {timeout:?}: {condition}")]
 pub struct TimedOut {
     condition: String,
+    timeout: Duration,
 }
 
 /// Counts down to a [`TimedOut`].
-struct Deadline(Instant);
+struct Deadline {
+    end: Instant,
+    timeout: Duration,
+}
 
 impl Deadline {
-    fn new() -> Self {
-        Deadline(Instant::now() + DEADLINE)
+    fn after(timeout: Duration) -> Self {
+        let end = Instant::now() + timeout;
+        Deadline { end, timeout }
     }
 
     /// Returns the pause before the next poll. It is a tenth of the time so far, so that a long
     /// wait leaves the processors to the work that it awaits.
     fn pause(&self) -> Duration {
-        let left = self.0.saturating_duration_since(Instant::now());
-        (DEADLINE.saturating_sub(left) / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
+        let left = self.end.saturating_duration_since(Instant::now());
+        (self.timeout.saturating_sub(left) / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
     }
 
     fn check(&self, condition: &str) -> Result<(), TimedOut> {
-        if Instant::now() < self.0 {
+        if Instant::now() < self.end {
             return Ok(());
         }
-        let condition = condition.to_owned();
-        Err(TimedOut { condition })
+        Err(TimedOut {
+            condition: condition.to_owned(),
+            timeout: self.timeout,
+        })
     }
 }
 
@@ -47,7 +58,7 @@ pub async fn try_until<T>(
     condition: &str,
     mut poll: impl AsyncFnMut() -> Option<T>,
 ) -> Result<T, TimedOut> {
-    let deadline = Deadline::new();
+    let deadline = Deadline::after(DEADLINE);
     loop {
         if let Some(result) = poll().await {
             return Ok(result);
@@ -70,9 +81,21 @@ pub async fn until<T>(condition: &str, poll: impl AsyncFnMut() -> Option<T>) -> 
 ///
 /// # Panics
 /// There was none within [`DEADLINE`].
+pub fn until_blocking<T>(condition: &str, poll: impl FnMut() -> Option<T>) -> T {
+    poll_blocking(DEADLINE, condition, poll)
+}
+
+/// Polls like [`until_blocking`], for the result of much work, such as a rewrite of many SST files.
+///
+/// # Panics
+/// There was none within [`WORK_DEADLINE`].
+pub fn until_work_ends<T>(condition: &str, poll: impl FnMut() -> Option<T>) -> T {
+    poll_blocking(WORK_DEADLINE, condition, poll)
+}
+
 #[expect(clippy::disallowed_methods, reason = "between two polls")]
-pub fn until_blocking<T>(condition: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Deadline::new();
+fn poll_blocking<T>(timeout: Duration, condition: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Deadline::after(timeout);
     loop {
         if let Some(result) = poll() {
             return result;
@@ -106,7 +129,10 @@ mod tests {
 
     #[test]
     fn timeout_names_the_condition() {
-        let deadline = Deadline(Instant::now());
+        let deadline = Deadline {
+            end: Instant::now(),
+            timeout: DEADLINE,
+        };
         let timed_out = deadline.check("a leader").unwrap_err();
         assert_eq!(timed_out.to_string(), "timed out after 60s: a leader");
     }

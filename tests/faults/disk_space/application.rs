@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use raft_rocks::{BulkWrite, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::disk::Disk;
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_testkit::{until_blocking, until_work_ends};
 
 use super::{MIB, fits, on_disks, options};
 use crate::common::{compact_keeping, database_dir, entry, noise, wal_files};
@@ -201,7 +201,7 @@ fn full_store_reclaims_flushed_deletions_by_itself() {
         drop(log);
         let log = RaftMachineStorage::open(disk.store(), options_with_family()).unwrap();
 
-        until_blocking("the rewrite", || {
+        until_work_ends("the rewrite", || {
             let after = log.store().disk_usage().unwrap().application_bytes;
             (after < before / 20).then_some(())
         });
@@ -210,33 +210,38 @@ fn full_store_reclaims_flushed_deletions_by_itself() {
 
 /// Rows that compress to a quarter fill the disk, and half of them are deleted. Without their
 /// compression, the others are still larger than the SST files, and than the free space.
-#[test]
-fn full_store_reclaims_half_of_its_compressed_rows() {
-    for is_requested in [true, false] {
-        on_disks(scaled(1024), |disk| {
-            let log = create(disk);
-            let store = log.store();
-            outgrow_disk_with(&log, noise(4 << 10).repeat(4));
-            let before = store.disk_usage().unwrap().application_bytes;
-            for index in (1..log.log_range().end).filter(|index| index % 100 < 50) {
-                log.batch().delete(FAMILY, key(index)).write().unwrap();
-            }
+fn reclaim_half_of_compressed_rows(after_deletion: fn(&RaftStore)) {
+    on_disks(scaled(1024), |disk| {
+        let log = create(disk);
+        let store = log.store();
+        outgrow_disk_with(&log, noise(4 << 10).repeat(4));
+        let before = store.disk_usage().unwrap().application_bytes;
+        for index in (1..log.log_range().end).filter(|index| index % 100 < 50) {
+            log.batch().delete(FAMILY, key(index)).write().unwrap();
+        }
 
-            store.seal_segment().unwrap();
-            if is_requested {
-                store.compact_family(FAMILY).unwrap();
-            }
+        store.seal_segment().unwrap();
+        after_deletion(store);
 
-            until_blocking("the rewrite", || {
-                let after = store.disk_usage().unwrap().application_bytes;
-                (after < before / 3 * 2).then_some(())
-            });
-            let failures = store
-                .raw_database()
-                .property_int_value("rocksdb.background-errors");
-            assert_eq!(failures, Ok(Some(0)), "a compaction has run out of space");
+        until_work_ends("the rewrite", || {
+            let after = store.disk_usage().unwrap().application_bytes;
+            (after < before / 3 * 2).then_some(())
         });
-    }
+        let failures = store
+            .raw_database()
+            .property_int_value("rocksdb.background-errors");
+        assert_eq!(failures, Ok(Some(0)), "a compaction has run out of space");
+    });
+}
+
+#[test]
+fn full_store_reclaims_half_of_its_compressed_rows_on_request() {
+    reclaim_half_of_compressed_rows(|store| store.compact_family(FAMILY).unwrap());
+}
+
+#[test]
+fn full_store_reclaims_half_of_its_compressed_rows_by_itself() {
+    reclaim_half_of_compressed_rows(|_| ());
 }
 
 /// A state of up to a third of the disk is overwritten several times. Appends may have to
@@ -255,7 +260,7 @@ fn replaced_values_do_not_fill_a_tight_disk() {
         let keys = if is_full_size() { 1024 } else { 1400 };
 
         for index in 1..8000 {
-            until_blocking("an append", || {
+            until_work_ends("an append", || {
                 fits(log.append(&[entry(index, 1, value.clone())])).then_some(())
             });
             log.batch()

@@ -5,7 +5,7 @@ use raft_rocks::BulkWrite;
 use raft_rocks::ErrorKind::{Failed, NotLeader, StorageFull};
 use raft_rocks::node::Outcome;
 use raft_rocks_testkit::disk::Disk;
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_testkit::{until_blocking, until_work_ends};
 
 use super::{fits, options};
 use crate::common::assert_refused;
@@ -54,7 +54,7 @@ fn on_cluster(check: impl Fn(&mut Cluster, [&Disk; 3])) {
 /// Runs the cluster until `holds` returns true. Each round advances the simulated clock by a tick
 /// (five steps), and gives the threads of the stores real time.
 fn wait_until(cluster: &mut Cluster, condition: &str, holds: impl Fn(&mut Cluster) -> bool) {
-    until_blocking(condition, || {
+    until_work_ends(condition, || {
         let holds = holds(cluster);
         (0..5).for_each(|_| cluster.step());
         holds.then_some(())

@@ -12,7 +12,7 @@ use raft::eraftpb::Entry;
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::{seed, skip, var};
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_testkit::until_work_ends;
 
 use super::{MIB, fits};
 use crate::common::{conf_state, database_dir, entry, hard_state, noise, snapshot};
@@ -154,7 +154,7 @@ fn recover(store: &RaftStore, groups: &mut [Group], backups: &mut Vec<PathBuf>) 
 
     if groups[0].rows.is_some() {
         groups.iter_mut().for_each(|group| group.delete_rows(store));
-        until_blocking("a compaction of the rows", || {
+        until_work_ends("a compaction of the rows", || {
             fits(store.compact_family(FAMILY)).then_some(())
         });
     }
@@ -162,14 +162,14 @@ fn recover(store: &RaftStore, groups: &mut [Group], backups: &mut Vec<PathBuf>) 
     for group in &mut *groups {
         group.check(store);
         let log = store.group(group.id).unwrap();
-        until_blocking("a compaction", || {
+        until_work_ends("a compaction", || {
             group.compact(&log, log.log_range().end).then_some(())
         });
     }
 
     for group in groups {
         let log = store.group(group.id).unwrap();
-        until_blocking("an append", || {
+        until_work_ends("an append", || {
             group
                 .append(&log, log.log_range().end, 64 << 10)
                 .then_some(())

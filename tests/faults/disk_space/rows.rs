@@ -12,7 +12,7 @@ use raft_rocks::node::{Context, MachineResult, RowMachine};
 use raft_rocks::{ErrorKind, StoreOptions};
 use raft_rocks_testkit::disk::Disk;
 use raft_rocks_testkit::environment::var;
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_testkit::until_work_ends;
 
 use crate::common::logging::warnings;
 use crate::disk_full::{leave_free, run_rounds};
@@ -71,7 +71,7 @@ struct Service {
 impl Service {
     /// Runs the nodes until `condition` holds.
     fn run_until(&mut self, name: &str, mut condition: impl FnMut(&mut Group<Map>) -> bool) {
-        until_blocking(name, || {
+        until_work_ends(name, || {
             let start = Instant::now();
             let holds = condition(&mut self.group);
             self.group.settle();
