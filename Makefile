@@ -36,6 +36,8 @@ CLUSTER_SEEDS ?= 2000
 ifndef SEED
 SEED := $(shell echo $$((RANDOM * 32768 + RANDOM)))
 endif
+# A run that includes the thorough variant of a test does not need the brief one.
+SKIP_BRIEF := --skip ::brief
 CAMPAIGN := RAFT_ROCKS_ALL_CASES=true RAFT_ROCKS_SEED=$(SEED) cargo test
 # A test among the targets makes cargo choose the features of `make test`.
 BUILD_ENGINE_PROGRAM := $(STAGE) "build" cargo build $(ENGINE) --test demo --bin
@@ -113,11 +115,11 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "dependencies of the targets for users" scripts/check-builds "$(ENGINE)" "$(REST)"
 	@$(STAGE) "the tool, default features" scripts/check-tool $(ENGINE)
 	@$(STAGE) "slow variants of the engine's tests" scripts/test --variants $(ENGINE)
-	@$(STAGE) "nodes with wakers" env RAFT_ROCKS_WAKER=true scripts/test $(ENGINE) --test node --test faults -- \
+	@$(STAGE) "nodes with wakers" env RAFT_ROCKS_WAKER=true scripts/test $(ENGINE) --test node --test faults -- $(SKIP_BRIEF) \
 		flow:: loads:: transfers:: catch_ups:: handovers:: plain_member disk_space::nodes disk_space::rows
 	@$(STAGE) "slow variants of the other tests" scripts/test --variants $(REST)
 	@$(STAGE) "tests, prost codec" scripts/test $(ENGINE_PROST) --lib --test conformance
-	@$(STAGE) "clusters and envelopes, prost codec" scripts/test $(ENGINE_PROST) --test node -- nodes_survive limits::
+	@$(STAGE) "clusters and envelopes, prost codec" scripts/test $(ENGINE_PROST) --test node -- $(SKIP_BRIEF) nodes_survive limits::
 	@$(STAGE) "benches run once" cargo bench --profile dev --bench '*' $(ENGINE) -- --test
 	@apps/server/scripts/test-alerts
 	@$(STAGE) "names in documents" scripts/doc-tests
@@ -126,7 +128,7 @@ check: setup book ## Checks format, lints, slow variants of tests, the second co
 	@$(STAGE) "package" cargo package --package raft-rocks --package raft-storage-conformance --allow-dirty $(LOCKED)
 
 models: setup ## Runs CLUSTER_SEEDS (2,000) clusters of DurableNode under faults, and checks the store and the group commit against models
-	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) $(ENGINE) --test node nodes_survive -- --nocapture
+	@$(STAGE) "plain clusters" env RAFT_ROCKS_CLUSTER_SEEDS=$(CLUSTER_SEEDS) $(CAMPAIGN) $(ENGINE) --test node nodes_survive -- $(SKIP_BRIEF) --nocapture
 	@$(STAGE) "models of store and group commit" env RAFT_ROCKS_SCRIPTS=3000 RAFT_ROCKS_OPTION_ROUNDS=3 RAFT_ROCKS_SHUTTLE_SCHEDULES=10000 \
 		$(CAMPAIGN) $(ENGINE) --test conformance --test group_commit_model
 
@@ -151,7 +153,7 @@ openraftcrash: setup ## Kills the openraft adapter, and as root cuts its power; 
 fullsize: setup ## Runs the tests of loads and disk space at their full sizes, with the default options (some need root)
 	@scripts/setup mounts
 	@$(STAGE) "logs of several GiB" env $(CAMPAIGN) $(ENGINE) --test engine --test faults -- --ignored --nocapture with_default_sizes
-	@$(STAGE) "nodes" env RAFT_ROCKS_FULL_SIZE=true $(CAMPAIGN) $(ENGINE) --test node --test faults -- --nocapture --test-threads 1 \
+	@$(STAGE) "nodes" env RAFT_ROCKS_FULL_SIZE=true $(CAMPAIGN) $(ENGINE) --test node --test faults -- $(SKIP_BRIEF) --nocapture --test-threads 1 \
 		loads:: flow:: transfers:: catch_ups:: machines:: disk_space::nodes disk_space::rows
 
 soak: setup ## Writes 20 GiB to 256 changing groups and fails if resources grow (SOAK="--rounds 6")

@@ -9,7 +9,7 @@ use raft::Storage as _;
 use raft::eraftpb::EntryType;
 use raft_rocks::rocksdb::{DB, Options};
 use raft_rocks::{ErrorKind, RaftMachineStorage, RaftStore, Result, SnapshotPayload, StoreOptions};
-use raft_rocks_testkit::{scratch, small_files};
+use raft_rocks_testkit::{Effort, brief_and_thorough, scratch, small_files};
 
 use crate::common::logging::warnings;
 use crate::common::{
@@ -240,9 +240,8 @@ fn only_a_store_with_application_families_has_large_memtables() {
 
 /// One append has 64 MiB, four times the default memtable, either as a single entry or as 4,096
 /// entries. Both the running store and a killed copy must return it, and accept a further entry.
-#[test]
-fn write_of_four_memtables_succeeds_and_survives_a_kill() {
-    for (id, count) in [(0, 1), (1, 4096)] {
+fn write_of_four_memtables_succeeds_and_survives_a_kill(effort: Effort) {
+    for (id, count) in effort.first_or_all([(0, 1), (1, 4096)]) {
         let dir = scratch().unwrap();
         let killed = scratch().unwrap();
         let store = RaftStore::create(&dir, StoreOptions::default()).unwrap();
@@ -262,6 +261,7 @@ fn write_of_four_memtables_succeeds_and_survives_a_kill() {
         }
     }
 }
+brief_and_thorough!(write_of_four_memtables_succeeds_and_survives_a_kill);
 
 #[test]
 fn borrowed_database_refuses_the_options_that_it_cannot_honour() {

@@ -17,7 +17,7 @@ use raft_rocks::keys::{self, Meta};
 use raft_rocks::rocksdb::IteratorMode;
 use raft_rocks::tools::{HealError, Locked};
 use raft_rocks::{Error, RaftStore, StoreOptions};
-use raft_rocks_testkit::Records;
+use raft_rocks_testkit::{Effort, Records, brief_and_thorough};
 
 const GROUP: u64 = 7;
 
@@ -123,10 +123,9 @@ fn heal(corrupt: &[u64], supplied: &[SuppliedEntries]) -> Result<(), HealError> 
 /// About a third of a random log is corrupted or deleted, and healed from a node whose uncommitted
 /// tail may differ. Healing must restore every record exactly, and may fail only if the logs differ
 /// at an anchor. `RAFT_ROCKS_SEED` replays a run.
-#[test]
-fn healed_log_equals_original() {
+fn healed_log_equals_original(effort: Effort) {
     let seed = std::env::var("RAFT_ROCKS_SEED").map_or(1, |seed| seed.parse().unwrap());
-    for seed in seed..seed + 20 {
+    for seed in seed..seed + effort.choose(5, 20) {
         let mut random = fastrand::Rng::with_seed(seed);
 
         // The log has 59 entries, of which about every fifth begins a new term.
@@ -218,6 +217,7 @@ fn healed_log_equals_original() {
         }
     }
 }
+brief_and_thorough!(healed_log_equals_original);
 
 /// Entry 8 is corrupt, so its anchor is the intact entry 9 of term 4. After one correct repair,
 /// each case supplies a wrong anchor, too few or too many entries, or an invalid entry.

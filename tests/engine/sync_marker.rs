@@ -19,6 +19,7 @@ use raft_rocks::{
     Error, FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions, SyncMarkerPolicy,
 };
 use raft_rocks_testkit::environment::some_of;
+use raft_rocks_testkit::{Effort, brief_and_thorough};
 
 const PAGE: usize = 4096;
 /// A WAL consists of blocks of this length, and no record header crosses a block boundary.
@@ -293,8 +294,7 @@ fn corrupt_last_write_is_refused_if_it_was_synced() {
 /// Regression: RocksDB 11.8 refused such a store after 1 of about 6,000 power cuts. When it skips
 /// corruption, it adds the preceding fragment to the checksum of the next fragmented write
 /// (`hash_state_` in `db/log_reader.cc`).
-#[test]
-fn pages_missing_after_the_marker_truncate_the_log() {
+fn pages_missing_after_the_marker_truncate_the_log(effort: Effort) {
     for recycle_wal in BOTH {
         let writes = Writes {
             synced: 3,
@@ -307,7 +307,7 @@ fn pages_missing_after_the_marker_truncate_the_log() {
         for missing in some_of(synced.div_ceil(PAGE)..end / PAGE) {
             let last_intact = crashed.ends.iter().rfind(|(end, _)| *end <= missing * PAGE);
             let (_, expected_term) = *last_intact.unwrap();
-            for pages in [1, 2, 5] {
+            for pages in effort.first_or_all([1, 2, 5]) {
                 let mut torn = crashed.bytes.clone();
                 let hole = missing * PAGE..((missing + pages) * PAGE).min(torn.len());
                 torn[hole].fill(0);
@@ -321,6 +321,7 @@ fn pages_missing_after_the_marker_truncate_the_log() {
         }
     }
 }
+brief_and_thorough!(pages_missing_after_the_marker_truncate_the_log);
 
 /// Each page of the synced writes is zeroed in turn. The open must report a corrupt WAL, and change
 /// no file.

@@ -8,6 +8,7 @@ use raft::Storage;
 use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::rocksdb::{self, DB};
 use raft_rocks::{Error, RaftMachineStorage, StoreOptions};
+use raft_rocks_testkit::{Effort, brief_and_thorough};
 
 /// The length of a block of a WAL. A write that crosses blocks is split into several records.
 const BLOCK: usize = 32 << 10;
@@ -142,10 +143,9 @@ fn open_refuses_a_hole_among_hard_states() {
     assert_log_refused(dir.path());
 }
 
-#[test]
-fn open_refuses_a_flipped_bit_in_the_middle() {
+fn open_refuses_a_flipped_bit_in_the_middle(effort: Effort) {
     // Two arbitrary bytes among the hard states, and the type of a block's first record.
-    for at in [BLOCK + 77, 2 * BLOCK + 1003, 3 * BLOCK + TYPE_OFFSET] {
+    for at in effort.first_or_all([BLOCK + 77, 2 * BLOCK + 1003, 3 * BLOCK + TYPE_OFFSET]) {
         let dir = tempfile::tempdir().unwrap();
         let wal = store_with_blocks_of_hard_states(dir.path());
 
@@ -157,6 +157,7 @@ fn open_refuses_a_flipped_bit_in_the_middle() {
         assert!(error.is_fatal(), "at {at}: {error}");
     }
 }
+brief_and_thorough!(open_refuses_a_flipped_bit_in_the_middle);
 
 /// The last write, which holds entry 999, loses its last 3 bytes. If it was synced, the open must
 /// report the loss. Otherwise the store opens with 998 entries.
@@ -237,10 +238,9 @@ fn open_refuses_a_log_with_a_hole_at_its_start() {
 
 /// A new WAL is cut within its first, unsynced record, so no acknowledged write is lost.
 /// The store must open without entry 1000, which that record held.
-#[test]
-fn log_torn_in_its_first_record_opens_without_it() {
+fn log_torn_in_its_first_record_opens_without_it(effort: Effort) {
     // The cut is within the header, directly after it, or within the payload.
-    for cut in [1, HEADER_LEN, 20] {
+    for cut in effort.first_or_all([1, HEADER_LEN, 20]) {
         let live = tempfile::tempdir().unwrap();
         let dir = tempfile::tempdir().unwrap();
         store_with_blocks_of_hard_states(live.path());
@@ -256,6 +256,7 @@ fn log_torn_in_its_first_record_opens_without_it() {
         assert_eq!(storage.last_index().unwrap(), 999, "cut at {cut}");
     }
 }
+brief_and_thorough!(log_torn_in_its_first_record_opens_without_it);
 
 /// Each bit of each record header in a synced WAL is flipped in turn, and the open must fail.
 ///

@@ -14,7 +14,7 @@ use raft_rocks::internal::{CorruptionKind, Reason};
 use raft_rocks::rocksdb;
 use raft_rocks::{FsyncPolicy, RaftMachineStorage, RaftStore, Result, StoreOptions};
 use raft_rocks_testkit::environment::some_of;
-use raft_rocks_testkit::{DEADLINE, settle};
+use raft_rocks_testkit::{DEADLINE, Effort, brief_and_thorough, settle};
 
 /// The length of a record header in a recycled WAL; `own_records` describes its fields.
 const HEADER_LEN: usize = 11;
@@ -232,20 +232,19 @@ fn open_ignores_an_overwritten_log_with_its_old_name() {
 
 /// The old WAL must be synced before the new one gets a record. Only then can an open rule out a
 /// torn write in any WAL but the newest.
-#[test]
-fn new_log_follows_a_sync_of_the_old_one() {
-    for recycle_wal in [false, true] {
+fn new_log_follows_a_sync_of_the_old_one(effort: Effort) {
+    for recycle_wal in effort.first_or_all([true, false]) {
         let events = write_and_check_switches(recycle_wal, |_| {});
         // RocksDB's `LOG` confirms that files were reused only with the option.
         assert_eq!(events.contains("reusing log"), recycle_wal);
     }
 }
+brief_and_thorough!(new_log_follows_a_sync_of_the_old_one);
 
 /// While compactions lag, the store requests no flush, so RocksDB switches the WAL by itself. The
 /// old WAL must be synced even then.
-#[test]
-fn new_log_follows_a_sync_of_the_old_one_while_compactions_lag() {
-    for recycle_wal in [false, true] {
+fn new_log_follows_a_sync_of_the_old_one_while_compactions_lag(effort: Effort) {
+    for recycle_wal in effort.first_or_all([true, false]) {
         let events = write_and_check_switches(recycle_wal, |store| {
             let db = store.raw_database();
             let lag = [("disable_auto_compactions", "true")];
@@ -258,15 +257,15 @@ fn new_log_follows_a_sync_of_the_old_one_while_compactions_lag() {
         assert!(events.matches(own).count() > 5);
     }
 }
+brief_and_thorough!(new_log_follows_a_sync_of_the_old_one_while_compactions_lag);
 
 /// Four threads submit writes, so the WAL can switch between two shared batches. In each callback,
 /// the sync marker must cover everything before the newest WAL.
-#[test]
-fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
+fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions(effort: Effort) {
     const GROUPS: u64 = 4;
     const WRITES_PER_GROUP: u64 = 499;
 
-    for recycle_wal in [false, true] {
+    for recycle_wal in effort.first_or_all([true, false]) {
         let dir = tempfile::tempdir().unwrap();
         let mut options = options();
         options.recycle_wal = recycle_wal;
@@ -314,6 +313,7 @@ fn new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions() {
         assert!(logs.len() > 10, "{} logs", logs.len());
     }
 }
+brief_and_thorough!(new_log_follows_a_sync_of_the_old_one_under_concurrent_submissions);
 
 /// Returns the sequence number of the first batch in the newest WAL, or `None` if that batch is not
 /// completely readable yet.

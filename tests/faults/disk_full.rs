@@ -21,7 +21,7 @@ use raft_rocks::internal::Reason;
 use raft_rocks::{BulkWrite, Error, ErrorKind, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::{seed, skip, var};
-use raft_rocks_testkit::{settle, until_blocking, until_work_ends};
+use raft_rocks_testkit::{Effort, brief_and_thorough, settle, until_blocking, until_work_ends};
 
 const GROUPS: u64 = 3;
 const FAMILY: &str = "application";
@@ -570,9 +570,8 @@ fn append_until_refused(store: &RaftStore, append: Append) -> u64 {
 ///
 /// Regression: a node that only restarted after each error filled the space of the reserve with
 /// entries, and then did not open.
-#[test]
-fn entries_leave_the_space_that_the_next_open_needs() {
-    for append in APPENDS {
+fn entries_leave_the_space_that_the_next_open_needs(effort: Effort) {
+    for append in effort.first_or_all(APPENDS) {
         on_long_log(200, |disk, store| {
             let mut store = reopen_full(disk, store);
 
@@ -594,6 +593,7 @@ fn entries_leave_the_space_that_the_next_open_needs() {
         });
     }
 }
+brief_and_thorough!(entries_leave_the_space_that_the_next_open_needs);
 
 /// Groups 1 and 2 share their SST files, and group 0 takes all the space it can get over ten
 /// restarts. Compacting group 2 must still free 100 MiB.

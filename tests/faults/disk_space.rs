@@ -12,7 +12,7 @@ use std::io::Write;
 
 use raft_rocks::{BulkWrite, ErrorKind, RaftMachineStorage, RaftStore, Result, StoreOptions};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
-use raft_rocks_testkit::{DEADLINE, until_blocking, until_work_ends};
+use raft_rocks_testkit::{DEADLINE, Effort, until_blocking, until_work_ends};
 
 use crate::common::{append_mib, compact_keeping, conf_state, entry, hard_state, snapshot_files};
 use crate::disk_full::{leave_free, reserved, run_rounds};
@@ -26,7 +26,16 @@ fn options() -> StoreOptions {
 
 /// Runs a check on a tmpfs and on an ext4, each with about `mib` MiB of usable space.
 fn on_disks(mib: u64, check: impl Fn(&Disk)) {
+    on_disks_for(Effort::Thorough, mib, check);
+}
+
+/// Runs a check like [`on_disks`], but its brief variant only on the tmpfs.
+fn on_disks_for(effort: Effort, mib: u64, check: impl Fn(&Disk)) {
     run_rounds("tmpfs", || Disk::tmpfs(mib * MIB), |disk, _| check(disk));
+    if effort == Effort::Brief {
+        return;
+    }
+
     // ext4 takes some of the image for itself.
     run_rounds(
         "ext4",

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use raft_rocks::node::Envelope;
+use raft_rocks_testkit::{Effort, brief_and_thorough};
 
 use crate::common::logging::warnings;
 use crate::harness::counters::Place;
@@ -45,16 +46,15 @@ fn catch_up(links: Links, sizes: &[u64]) -> Cost {
 
 /// Regression: each probe overtook the entries, and its rejection released another window. A lag of
 /// 8 MiB caused over 860 MiB of messages.
-#[test]
-fn catch_up_on_reordering_links_costs_at_most_three_times_as_much() {
+fn catch_up_on_reordering_links_costs_at_most_three_times_as_much(effort: Effort) {
     let mixed = [250 * KIB, 200 * KIB, 170 * KIB, 140 * KIB, KIB];
-    for (mbit, latency_ms, sizes) in [
+    for (mbit, latency_ms, sizes) in effort.first_or_all([
         (100, 0, &[64 * KIB][..]),
         (100, 0, &[3 * MIB]),
         (10, 0, &[MIB]),
         (10, 40, &mixed),
         (1000, 20, &mixed),
-    ] {
+    ]) {
         let latency = Duration::from_millis(latency_ms);
         let links = Links {
             latency,
@@ -71,6 +71,7 @@ fn catch_up_on_reordering_links_costs_at_most_three_times_as_much() {
         }
     }
 }
+brief_and_thorough!(catch_up_on_reordering_links_costs_at_most_three_times_as_much);
 
 /// Commands of 256 KiB take two thirds of the bandwidth. The notices of their commits overtake
 /// them.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode};
 use raft_rocks::ErrorKind::Busy;
 use raft_rocks::node::Envelope;
+use raft_rocks_testkit::{Effort, brief_and_thorough};
 
 use crate::common::assert_refused;
 use crate::common::deadline::LoopDeadline;
@@ -41,11 +42,13 @@ fn add_learner_on_slow_link(place: Place) -> Cluster {
 /// snapshot, and can be promoted only after it has caught up.
 ///
 /// Regression: the log was compacted during each transfer.
-#[test]
-fn learner_catches_up_under_load_with_one_snapshot() {
-    for (place, command_bytes) in [(Place::Memory, 100), (Place::Store, 900)] {
+fn learner_catches_up_under_load_with_one_snapshot(effort: Effort) {
+    // The brief variant writes the same bytes in fewer commands.
+    let size_factor = effort.choose(10, 1);
+
+    for (place, command_bytes) in effort.first_or_all([(Place::Store, 900), (Place::Memory, 100)]) {
         let mut cluster = add_learner_on_slow_link(place);
-        let load = Load::writes(scaled(3000), command_bytes);
+        let load = Load::writes(scaled(3000) / size_factor, command_bytes * size_factor);
 
         // The snapshot has just arrived, but the entries since then have not.
         let transfer_seconds = 8;
@@ -77,6 +80,7 @@ fn learner_catches_up_under_load_with_one_snapshot() {
         cluster.node(1).change_members(&[(AddNode, 4)]).unwrap();
     }
 }
+brief_and_thorough!(learner_catches_up_under_load_with_one_snapshot);
 
 /// A snapshot of 100 MiB takes 25 seconds at 4 MiB/s, while a leader keeps the entries of a silent
 /// follower for only 16. The leader must still postpone its compactions until the learner has
@@ -137,9 +141,8 @@ fn lost_snapshot_is_repeated_after_growing_pauses() {
 /// seconds. Its log must grow to about twice `kept_bytes`, and no further.
 ///
 /// Regression: the limit counted entries, so 1,000 MiB of commands stayed in the log.
-#[test]
-fn log_is_bounded_in_bytes_across_restarts() {
-    for place in PLACES {
+fn log_is_bounded_in_bytes_across_restarts(effort: Effort) {
+    for place in effort.first_or_all(PLACES) {
         let mut cluster = Cluster::with(1, Setup::scaled(place, |_| 0));
         let mut longest = 0;
         for second in 0..scaled(320) {
@@ -157,6 +160,7 @@ fn log_is_bounded_in_bytes_across_restarts() {
         assert_eq!(cluster.count(1), scaled(320) * 50);
     }
 }
+brief_and_thorough!(log_is_bounded_in_bytes_across_restarts);
 
 /// A node replays a log that was never compacted. It must read the entries in parts, so that its
 /// heap stays far below the size of the log.
@@ -210,14 +214,13 @@ fn append_copy_of_log(storage: &raft_rocks::RaftMachineStorage) {
 /// state.
 ///
 /// Regression: a snapshot of any size followed every 10,000 commands.
-#[test]
-fn snapshots_add_a_bounded_number_of_bytes_to_each_command() {
+fn snapshots_add_a_bounded_number_of_bytes_to_each_command(effort: Effort) {
     let sizes: [fn(u64) -> u64; 3] = [
-        |_| scaled(10 * MIB),
         |_| scaled(100 * MIB),
+        |_| scaled(10 * MIB),
         |count| 100 * count,
     ];
-    for ballast in sizes {
+    for ballast in effort.first_or_all(sizes) {
         let mut cluster = Cluster::with(1, Setup::scaled(Place::Memory, ballast));
 
         // Do not count the snapshot of the bootstrap.
@@ -239,6 +242,7 @@ fn snapshots_add_a_bounded_number_of_bytes_to_each_command() {
         assert!(snapshots + 2 * wal <= 600);
     }
 }
+brief_and_thorough!(snapshots_add_a_bounded_number_of_bytes_to_each_command);
 
 /// The state has 256 MiB, or 16 MiB if scaled. A node must stream it to and from its snapshot, so
 /// the heap stays below half of even the smaller size.
@@ -301,9 +305,8 @@ fn reads_do_not_multiply_the_entries_for_a_lagging_follower() {
 /// still use 80 % of the bandwidth.
 ///
 /// Regression: the leader accepted all commands, until each waited for longer than its timeout.
-#[test]
-fn overload_is_refused_and_the_rest_is_applied() {
-    for (mbit, percent) in [(100, 160), (10, 160), (10, 2000)] {
+fn overload_is_refused_and_the_rest_is_applied(effort: Effort) {
+    for (mbit, percent) in effort.first_or_all([(10, 2000), (10, 160), (100, 160)]) {
         let mut cluster = small_cluster(3);
         cluster.network().links = Links::of(scaled(mbit * MBIT));
 
@@ -329,13 +332,13 @@ fn overload_is_refused_and_the_rest_is_applied() {
         assert_eq!(status.commit_index, status.last_index);
     }
 }
+brief_and_thorough!(overload_is_refused_and_the_rest_is_applied);
 
 /// A follower catches up on 300 MiB of entries over a slow link. The leader stops sending at 8 MiB
 /// in flight, which its last message can exceed. The link's queue must therefore stay below 9 MiB
 /// plus one command.
-#[test]
-fn bytes_in_flight_are_bounded_for_commands_of_any_size() {
-    for command_bytes in [64 * KIB, 5 * MIB] {
+fn bytes_in_flight_are_bounded_for_commands_of_any_size(effort: Effort) {
+    for command_bytes in effort.first_or_all([5 * MIB, 64 * KIB]) {
         // The log may grow to twice the size of this state, so the follower needs no snapshot.
         let mut setup = Setup::scaled(Place::Memory, |_| scaled(200 * MIB));
         setup.config.envelope_bytes_max = 6 * MIB;
@@ -361,6 +364,7 @@ fn bytes_in_flight_are_bounded_for_commands_of_any_size() {
         assert!(traffic.peak_queue_bytes < scaled(9 * MIB + command_bytes));
     }
 }
+brief_and_thorough!(bytes_in_flight_are_bounded_for_commands_of_any_size);
 
 /// The link drops messages once 1 MiB is queued, while the leader keeps up to 8 MiB in flight. A
 /// lagging follower must catch up despite these losses.

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, channel};
 use raft::eraftpb::{Message, MessageType};
 use raft::{Config, RawNode};
 use raft_rocks::{RaftMachineStorage, StoreOptions};
-use raft_rocks_testkit::{DEADLINE, scratch};
+use raft_rocks_testkit::{DEADLINE, Effort, brief_and_thorough, scratch};
 use tempfile::TempDir;
 
 use crate::embed_storage;
@@ -186,9 +186,8 @@ fn dropped_snapshot_is_repeated_after_growing_pauses() {
 }
 
 /// Regression: the leader compacted its log during each restore, so the follower never caught up.
-#[test]
-fn slow_restore_under_load_needs_one_snapshot() {
-    for start in STARTS {
+fn slow_restore_under_load_needs_one_snapshot(effort: Effort) {
+    for start in effort.first_or_all(STARTS) {
         let mut pair = Pair::new(start);
 
         pair.run(14, WRITES_PER_TICK, OnSnapshot::Restore(12));
@@ -198,6 +197,7 @@ fn slow_restore_under_load_needs_one_snapshot() {
         assert!(pair.leader_entries() <= 2 * KEPT_ENTRIES);
     }
 }
+brief_and_thorough!(slow_restore_under_load_needs_one_snapshot);
 
 #[test]
 fn leader_keeps_limited_entries_for_a_restore_that_never_ends() {

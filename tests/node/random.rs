@@ -25,6 +25,7 @@ use raft::eraftpb::{ConfState, MessageType};
 use raft_rocks::StoreOptions;
 use raft_rocks::node::Envelope;
 use raft_rocks_testkit::environment::var;
+use raft_rocks_testkit::{Effort, brief_and_thorough};
 
 use crate::harness::counters::{Place, RESET};
 use crate::harness::history::{History, is_change};
@@ -41,8 +42,10 @@ const FAULT_TICKS: usize = 150;
 /// The time that the group gets to recover after the faults. It must exceed the longest pause
 /// before a lost snapshot is sent again, which is 16 election timeouts.
 const RECOVERY_TICKS: usize = 30 * ELECTION_TICKS;
-/// The seeds of `make test`. Three of them have rows, and one has the default sizes.
-const SHORT_ROUND: [u64; 11] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146];
+/// The seeds of `make test`. One of them has rows, and the last one is a regression.
+const BRIEF_ROUND: [u64; 3] = [1, 30, 2146];
+/// The seeds of `make check`. Three of them have rows, and one has the default sizes.
+const THOROUGH_ROUND: [u64; 11] = [1, 2, 4, 7, 17, 26, 30, 36, 39, 49, 2146];
 const NODES_MAX: u64 = 6;
 const LAST_COMMAND: &[u8] = b"last";
 /// The entries that one digest covers.
@@ -468,14 +471,17 @@ fn run(seed: u64) -> (BTreeMap<&'static str, u64>, usize) {
     (shared.events.take(), ticks)
 }
 
-#[test]
-fn nodes_survive_random_faults() {
+fn nodes_survive_random_faults(effort: Effort) {
     let first: u64 = var("RAFT_ROCKS_SEED").unwrap_or(0);
+    let round = effort.choose(&BRIEF_ROUND[..], &THOROUGH_ROUND);
     let seeds: Vec<u64> = match var::<u64>("RAFT_ROCKS_CLUSTER_SEEDS") {
         Some(count) => (0..count)
             .map(|offset| first.wrapping_add(offset))
             .collect(),
-        None => SHORT_ROUND.map(|offset| first.wrapping_add(offset)).into(),
+        None => round
+            .iter()
+            .map(|offset| first.wrapping_add(*offset))
+            .collect(),
     };
     let count = seeds.len();
     let mut totals = BTreeMap::<_, u64>::new();
@@ -501,7 +507,7 @@ fn nodes_survive_random_faults() {
     assert!(failed.is_empty(), "seeds {failed:?}");
 
     // A few arbitrary seeds may have no two members with data in the store.
-    let is_known_round = first == 0 && count >= SHORT_ROUND.len();
+    let is_known_round = first == 0 && count >= THOROUGH_ROUND.len();
     assert!(
         !is_known_round || totals.contains_key(COMPARED_INTERVALS),
         "no digests were compared"
@@ -511,3 +517,4 @@ fn nodes_survive_random_faults() {
         "a kind of event is missing"
     );
 }
+brief_and_thorough!(nodes_survive_random_faults);

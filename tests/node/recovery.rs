@@ -7,6 +7,7 @@ use std::rc::Rc;
 use raft::eraftpb::ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};
 use raft_rocks::ErrorKind::{Corruption, InvalidInput, NotFound};
 use raft_rocks::RaftStore;
+use raft_rocks_testkit::{Effort, brief_and_thorough};
 
 use crate::common::{assert_refused, flip_bit, flushed_table, logging};
 use crate::harness::counters::{FAMILY, PLACES, Place};
@@ -57,9 +58,8 @@ fn survivor_forms_a_cluster_with_every_command_and_can_grow() {
 
 /// Nodes 2 and 3 each recover a new cluster of the same name from one backup. Node 2 must refuse
 /// messages from both the old leader and node 3.
-#[test]
-fn recovered_backup_refuses_former_members_and_other_recoveries() {
-    for place in [Place::Memory, Place::Store] {
+fn recovered_backup_refuses_former_members_and_other_recoveries(effort: Effort) {
+    for place in effort.first_or_all([Place::Memory, Place::Store]) {
         let mut cluster = Cluster::new(3, place);
         cluster.propose(1);
         let backup = cluster.root.path().join("backup");
@@ -89,6 +89,7 @@ fn recovered_backup_refuses_former_members_and_other_recoveries() {
         }
     }
 }
+brief_and_thorough!(recovered_backup_refuses_former_members_and_other_recoveries);
 
 #[test]
 fn recovery_refuses_the_stored_name_and_a_store_without_state() {

@@ -13,6 +13,7 @@ use raft_rocks::ErrorKind::{Failed, InvalidInput};
 use raft_rocks::node::{
     Context, DurableNode, Envelope, MachineResult, MachineTester, Outcome, RowMachine,
 };
+use raft_rocks_testkit::{Effort, brief_and_thorough};
 
 use crate::common::{assert_refused, copy_live, logging, snapshot};
 use crate::harness::counters::{FAMILY, Place};
@@ -146,9 +147,8 @@ fn snapshot_of_another_format_stops_the_node_and_keeps_its_rows() {
 }
 
 /// The restore has four writes: the deletion, two parts of the first family, and the third family.
-#[test]
-fn kill_after_any_write_of_a_restore_is_followed_by_a_complete_one() {
-    for writes in 1..=4 {
+fn kill_after_any_write_of_a_restore_is_followed_by_a_complete_one(effort: Effort) {
+    for writes in effort.choose(2..=2, 1..=4) {
         let mut group = with_absent_member(&["a 1 5000000", "a 2 1", "c 1 1"]);
         group.restart(3, tables(3));
         let writes_left = Cell::new(writes);
@@ -168,6 +168,7 @@ fn kill_after_any_write_of_a_restore_is_followed_by_a_complete_one() {
         assert!(has_rows_of_leader(&group, 3));
     }
 }
+brief_and_thorough!(kill_after_any_write_of_a_restore_is_followed_by_a_complete_one);
 
 /// The job reads the rows only after 20 more commands, which the learner also gets as entries.
 #[test]

@@ -7,7 +7,7 @@ use fastrand::Rng;
 use raft_rocks::node::{Context, MachineResult, Outcome, RowMachine};
 use raft_rocks::{DatabaseReader, Row, StoreOptions};
 use raft_rocks_testkit::environment::var;
-use raft_rocks_testkit::until_blocking;
+use raft_rocks_testkit::{Effort, brief_and_thorough, until_blocking};
 use rocksdb::{PerfContext, PerfMetric};
 
 use crate::harness::group::Group;
@@ -342,11 +342,13 @@ impl Command {
 
 /// Node 2 is a learner. It restores a snapshot after each round that it has missed, without a
 /// restart, which would clear its cache.
-#[test]
-fn random_commands_match_a_map_across_restarts_and_restores() {
+fn random_commands_match_a_map_across_restarts_and_restores(effort: Effort) {
     const ROUND_LEN: u64 = 500;
     let seed = var("RAFT_ROCKS_SEED").unwrap_or_else(|| fastrand::u64(..u64::MAX / 2));
-    let commands = var("RAFT_ROCKS_ROW_COMMANDS").unwrap_or(10_000_u64);
+
+    // The seventh round has the first restart.
+    let rounds = effort.choose(7, 20);
+    let commands = var("RAFT_ROCKS_ROW_COMMANDS").unwrap_or(rounds * ROUND_LEN);
     println!("RAFT_ROCKS_SEED={seed}");
 
     let machine = || Script(|seed, context| Command::draw(seed).apply(context));
@@ -388,3 +390,4 @@ fn random_commands_match_a_map_across_restarts_and_restores() {
         assert!(group.node(1).status().differences.is_empty());
     }
 }
+brief_and_thorough!(random_commands_match_a_map_across_restarts_and_restores);

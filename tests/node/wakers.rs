@@ -8,7 +8,7 @@ use std::time::Duration;
 use raft::eraftpb::MessageType::{MsgAppendResponse, MsgHeartbeatResponse};
 use raft_rocks::ErrorKind;
 use raft_rocks::node::{Outcome, Role};
-use raft_rocks_testkit::{DEADLINE, fail_wal_writes, until_blocking};
+use raft_rocks_testkit::{DEADLINE, Effort, brief_and_thorough, fail_wal_writes, until_blocking};
 
 use crate::common::logging::warnings;
 use crate::harness::counters::{PLACES, Place};
@@ -215,10 +215,9 @@ fn proposals_during_a_sync_share_a_message_and_wait_at_most_a_tick() {
 }
 
 /// The follower's responses to heartbeats overtake its acknowledgements, which is no sign of a loss.
-#[test]
-fn follower_with_slow_syncs_is_sent_its_entries_at_most_twice() {
+fn follower_with_slow_syncs_is_sent_its_entries_at_most_twice(effort: Effort) {
     for kind in LINK_KINDS {
-        for command_bytes in [4 * KIB, 32 * KIB] {
+        for command_bytes in effort.first_or_all([4 * KIB, 32 * KIB]) {
             let mut cluster = new_cluster(3);
             cluster.network().links = Links {
                 kind,
@@ -235,6 +234,7 @@ fn follower_with_slow_syncs_is_sent_its_entries_at_most_twice() {
         }
     }
 }
+brief_and_thorough!(follower_with_slow_syncs_is_sent_its_entries_at_most_twice);
 
 /// Regression: such a leader kept the lead, and its group fell to 27 writes per second.
 #[test]
@@ -269,9 +269,8 @@ fn leader_hands_over_after_two_syncs_that_block_it() {
     assert_ne!(cluster.leader(), Some(1));
 }
 
-#[test]
-fn lead_stays_if_all_disks_are_slow() {
-    for millis in [40, 90, 300, 700] {
+fn lead_stays_if_all_disks_are_slow(effort: Effort) {
+    for millis in effort.first_or_all([700, 300, 90, 40]) {
         let mut cluster = new_cluster(3);
         let term = cluster.node(1).leading_term();
         set_sync_time(&mut cluster, &ALL, Duration::from_millis(millis));
@@ -281,6 +280,7 @@ fn lead_stays_if_all_disks_are_slow() {
         assert_eq!(cluster.node(1).leading_term(), term);
     }
 }
+brief_and_thorough!(lead_stays_if_all_disks_are_slow);
 
 #[test]
 fn lead_stays_after_single_slow_syncs() {

@@ -146,6 +146,8 @@ fn volatile_cache(images: u64) -> Vec<Part> {
 fn other_faults(rounds: u64) -> Vec<Part> {
     // Tests that report their progress take turns, because a part has one progress bar.
     const IN_TURN: &str = "--test-threads=1";
+    // The thorough variant of a test includes the cases of the brief one.
+    const SKIP_BRIEF: &str = "--skip=::brief";
     let faults = |name, arguments: &[_]| Part::new(name, Program::Faults, arguments);
 
     let kills = 2 * rounds;
@@ -165,12 +167,19 @@ fn other_faults(rounds: u64) -> Vec<Part> {
         )
         .with("RAFT_ROCKS_CORRUPTION_CASES", rounds * CASES_PER_CUT),
         faults("I/O points", &[IN_TURN, "io_faults::"]).with("RAFT_ROCKS_IO_POINTS", io_points),
-        faults("full disk", &[IN_TURN, "disk_full::"]).with("RAFT_ROCKS_FULL_ROUNDS", full_disks),
-        faults("small disks", &["disk_space::"]).with("RAFT_ROCKS_SPACE_SEEDS", space_seeds),
+        faults("full disk", &[IN_TURN, SKIP_BRIEF, "disk_full::"])
+            .with("RAFT_ROCKS_FULL_ROUNDS", full_disks),
+        faults("small disks", &[SKIP_BRIEF, "disk_space::"])
+            .with("RAFT_ROCKS_SPACE_SEEDS", space_seeds),
         Part::new(
             "crashes within a write",
             Program::Engine,
-            &["scenarios::", "sync_marker::", "wal_recycling::"],
+            &[
+                SKIP_BRIEF,
+                "scenarios::",
+                "sync_marker::",
+                "wal_recycling::",
+            ],
         )
         .with("RAFT_ROCKS_CRASH_STATES", 2 * rounds)
         .with("RAFT_ROCKS_ALL_CASES", true),

@@ -6,6 +6,7 @@ mod background;
 mod corruption;
 #[cfg(target_os = "linux")]
 pub mod disk;
+mod effort;
 pub mod environment;
 mod foreign;
 mod full_wal;
@@ -17,6 +18,7 @@ mod wait;
 pub use address::free_address;
 pub use background::settle;
 pub use corruption::Corruption;
+pub use effort::Effort;
 pub use foreign::assert_durable_node_refuses;
 pub use full_wal::fail_wal_writes;
 pub use records::{GROUP_ZERO_FAMILY, Records, SEGMENT_FAMILY, tamper};

@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use raft_rocks::{BulkWrite, RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::disk::Disk;
-use raft_rocks_testkit::{until_blocking, until_work_ends};
+use raft_rocks_testkit::{Effort, brief_and_thorough, until_blocking, until_work_ends};
 
-use super::{MIB, fits, on_disks, options};
+use super::{MIB, fits, on_disks, on_disks_for, options};
 use crate::common::{compact_keeping, database_dir, entry, noise, wal_files};
 use crate::harness::setup::{is_full_size, scaled};
 
@@ -98,10 +98,9 @@ fn seals_until_settled(store: &RaftStore, bytes: u64) -> u64 {
 ///
 /// Regression: an unflushed family kept all WALs alive, and the store began new WALs endlessly to
 /// get rid of them.
-#[test]
-fn full_store_without_writes_creates_no_files() {
-    for mib in [760, 1024] {
-        on_disks(scaled(mib), |disk| {
+fn full_store_without_writes_creates_no_files(effort: Effort) {
+    for mib in effort.first_or_all([760, 1024]) {
+        on_disks_for(effort, scaled(mib), |disk| {
             let log = create(disk);
             outgrow_disk(&log);
             let store = log.store();
@@ -122,12 +121,12 @@ fn full_store_without_writes_creates_no_files() {
         });
     }
 }
+brief_and_thorough!(full_store_without_writes_creates_no_files);
 
 /// The application's writes, which the store never refuses, fill about 70 % of the disk. RocksDB
 /// must not start a compaction that runs out of space.
-#[test]
-fn compactions_of_a_family_wait_while_its_copy_does_not_fit() {
-    on_disks(scaled(1024), |disk| {
+fn compactions_of_a_family_wait_while_its_copy_does_not_fit(effort: Effort) {
+    on_disks_for(effort, scaled(1024), |disk| {
         let log = create(disk);
         let store = log.store();
         let value = noise(scaled(256 << 10) as usize);
@@ -149,13 +148,13 @@ fn compactions_of_a_family_wait_while_its_copy_does_not_fit() {
         assert_eq!(failures, Ok(Some(0)), "a compaction has run out of space");
     });
 }
+brief_and_thorough!(compactions_of_a_family_wait_while_its_copy_does_not_fit);
 
 /// Rows fill the disk, and then all or half of them are deleted. `compact_family` must free their
 /// space and keep the other rows, so that proposals fit again.
-#[test]
-fn compaction_of_a_family_returns_the_space_of_its_deleted_keys() {
-    for kept_percent in [0, 50] {
-        on_disks(scaled(1024), |disk| {
+fn compaction_of_a_family_returns_the_space_of_its_deleted_keys(effort: Effort) {
+    for kept_percent in effort.first_or_all([50, 0]) {
+        on_disks_for(effort, scaled(1024), |disk| {
             let log = create(disk);
             outgrow_disk(&log);
             let store = log.store();
@@ -184,12 +183,12 @@ fn compaction_of_a_family_returns_the_space_of_its_deleted_keys() {
         });
     }
 }
+brief_and_thorough!(compaction_of_a_family_returns_the_space_of_its_deleted_keys);
 
 /// All rows on a full disk are deleted. The store must rewrite their family, because RocksDB would
 /// compact it only after further flushes.
-#[test]
-fn full_store_reclaims_flushed_deletions_by_itself() {
-    on_disks(scaled(1024), |disk| {
+fn full_store_reclaims_flushed_deletions_by_itself(effort: Effort) {
+    on_disks_for(effort, scaled(1024), |disk| {
         let log = create(disk);
         outgrow_disk(&log);
         let before = log.store().disk_usage().unwrap().application_bytes;
@@ -207,6 +206,7 @@ fn full_store_reclaims_flushed_deletions_by_itself() {
         });
     });
 }
+brief_and_thorough!(full_store_reclaims_flushed_deletions_by_itself);
 
 /// Rows that compress to a quarter fill the disk, and half of them are deleted. Without their
 /// compression, the others are still larger than the SST files, and than the free space.
@@ -249,9 +249,8 @@ fn full_store_reclaims_half_of_its_compressed_rows_by_itself() {
 ///
 /// Regression: the old values took the space that their own compaction needed, and the disk stayed
 /// full.
-#[test]
-fn replaced_values_do_not_fill_a_tight_disk() {
-    on_disks(scaled(1024), |disk| {
+fn replaced_values_do_not_fill_a_tight_disk(effort: Effort) {
+    on_disks_for(effort, scaled(1024), |disk| {
         let log = create(disk);
         let value = noise(scaled(256 << 10) as usize);
 
@@ -273,3 +272,4 @@ fn replaced_values_do_not_fill_a_tight_disk() {
         }
     });
 }
+brief_and_thorough!(replaced_values_do_not_fill_a_tight_disk);

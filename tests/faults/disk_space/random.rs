@@ -12,7 +12,7 @@ use raft::eraftpb::Entry;
 use raft_rocks::{RaftMachineStorage, RaftStore, StoreOptions};
 use raft_rocks_testkit::disk::{Disk, FileSystem};
 use raft_rocks_testkit::environment::{seed, skip, var};
-use raft_rocks_testkit::until_work_ends;
+use raft_rocks_testkit::{Effort, brief_and_thorough, until_work_ends};
 
 use super::{MIB, fits};
 use crate::common::{conf_state, database_dir, entry, hard_state, noise, snapshot};
@@ -278,10 +278,9 @@ fn run(seed: u64, counts: &mut BTreeMap<&str, u64>) -> Result<(), String> {
 /// Groups append, compact and install snapshots at random, among backups and restarts. The store
 /// may refuse writes for lack of space, but must return no other error, keep its entries, and
 /// accept new ones after a clean-up.
-#[test]
-fn random_work_never_poisons_a_store_on_a_small_disk() {
+fn random_work_never_poisons_a_store_on_a_small_disk(effort: Effort) {
     let first = seed();
-    let seeds_min = var("RAFT_ROCKS_SPACE_SEEDS").unwrap_or(4);
+    let seeds_min = var("RAFT_ROCKS_SPACE_SEEDS").unwrap_or(effort.choose(1, 4));
     let mut counts = BTreeMap::new();
 
     // The test proves nothing unless a disk fills, which also depends on the speed of the
@@ -298,3 +297,4 @@ fn random_work_never_poisons_a_store_on_a_small_disk() {
     }
     panic!("no disk has filled");
 }
+brief_and_thorough!(random_work_never_poisons_a_store_on_a_small_disk);
