@@ -6,46 +6,42 @@
 //! [Your own transport]: crate::docs::transport
 //! [Operations]: crate::docs::operations
 
-pub(crate) mod applier;
-mod capacity;
-mod catch_up;
-mod changes;
-mod comparison;
-mod context;
-mod digests;
+// A map for maintainers. This file has the public calls. Read these three next:
+//
+//   start        creates a node from its store
+//   inbox        takes a received envelope to raft-rs
+//   ready        writes, sends and applies the results, in the order that keeps Raft safe
+//
+// Only those files see the whole node. Its parts are in folders, each with an introduction:
+//
+//   calls        pending requests, and the stop after a failure
+//   replication  a leader's followers, and the flow of entries to them
+//   snapshot     the creation and the transfer of snapshots
+//   machine      the application's state machine, and its data in the store
+//   membership   identity, configuration changes, elections and handovers
+//   space        the length of the log, and the behaviour on a full disk
+//   diagnostics  status, metrics and log messages
+//
+// The parts share these files:
+//
+//   state        the applied state, which decides when to create a snapshot and to compact
+//   envelope     the messages between nodes
+//   guards       workarounds for raft-rs
+//   options      `NodeConfig`
+mod calls;
+mod diagnostics;
 mod envelope;
-mod events;
-mod flow;
-mod followers;
-mod fuse;
 mod guards;
-pub(crate) mod identity;
 mod inbox;
-mod job;
-mod logger;
-mod machine;
-mod membership_data;
-mod meter;
+pub(crate) mod machine;
+pub(crate) mod membership;
 mod options;
-mod ownership;
-mod pacing;
 mod ready;
-mod relief;
-mod reorder;
-mod requests;
-mod retention;
-mod rows;
-mod shortage;
+mod replication;
+mod snapshot;
 mod space;
-mod stall;
 mod start;
 mod state;
-mod status;
-mod streams;
-mod tester;
-mod transfer;
-mod votes;
-mod writes;
 
 use std::fmt;
 use std::task::Waker;
@@ -53,36 +49,38 @@ use std::task::Waker;
 use raft::eraftpb::{ConfChangeType, ConfState, Entry, Message, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
 
-use self::changes::Departure;
-use self::comparison::Comparison;
+use self::calls::fuse::{self, Fuse};
+use self::calls::requests::Requests;
+use self::diagnostics::{events, metrics};
 use self::envelope::{SpaceFor, largest_command};
-use self::followers::Followers;
-use self::fuse::Fuse;
-use self::identity::Identity;
-use self::membership_data::MembershipRecord;
-use self::reorder::EarlyAppends;
-use self::requests::Requests;
-use self::space::NodeSpace;
-use self::stall::Stall;
+use self::machine::comparison::Comparison;
+use self::membership::changes;
+use self::membership::changes::Departure;
+use self::membership::data::MembershipRecord;
+use self::membership::election::FirstCatchUp;
+use self::membership::identity::Identity;
+use self::ready::writes::PendingWrites;
+use self::replication::followers::Followers;
+use self::replication::reorder::EarlyAppends;
+use self::replication::stall::Stall;
+use self::snapshot::receiver::SnapshotReceiver;
+use self::space::admission::NodeSpace;
 use self::state::AppliedState;
-use self::transfer::receiver::SnapshotReceiver;
-use self::votes::FirstCatchUp;
-use self::writes::PendingWrites;
 use crate::error::{Error, ErrorKind, Reason, Result};
 use crate::format::messages::RaftMessage;
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftMachineStorage;
 
-pub use self::context::Context;
+pub use self::calls::requests::{Outcome, RequestId};
+pub use self::diagnostics::status::{Difference, FollowerStatus, Role, Status};
 pub use self::envelope::Envelope;
-pub use self::identity::{StoredNode, has_node, stored_node};
+pub use self::machine::context::Context;
+pub use self::machine::rows::RowMachine;
+pub use self::machine::tester::MachineTester;
 pub use self::machine::{DataLocation, FrozenState, MachineResult, StateMachine};
-pub use self::membership_data::MembershipData;
+pub use self::membership::data::MembershipData;
+pub use self::membership::identity::{StoredNode, has_node, stored_node};
 pub use self::options::NodeConfig;
-pub use self::requests::{Outcome, RequestId};
-pub use self::rows::RowMachine;
-pub use self::status::{Difference, FollowerStatus, Role, Status};
-pub use self::tester::MachineTester;
 
 /// One member of a Raft group: a [`RawNode`], its storage and a [`StateMachine`].
 ///
@@ -116,7 +114,7 @@ pub use self::tester::MachineTester;
 /// # Panics
 /// raft-rs panics with the store's error if an entry becomes unreadable while the node runs.
 pub struct DurableNode<M: StateMachine> {
-    /// Its handle of the storage exchanges snapshots as references; see [`transfer`].
+    /// Its handle of the storage exchanges snapshots as references; see [`snapshot`].
     raw: RawNode<RaftMachineStorage>,
     identity: Identity,
     membership_data: MembershipRecord,
@@ -464,7 +462,7 @@ impl<M: StateMachine> DurableNode<M> {
         for (_, outcome) in &ended {
             self.state
                 .metrics
-                .count_outcome(meter::outcome_label(outcome));
+                .count_outcome(metrics::outcome_label(outcome));
         }
         Ok(ended)
     }
@@ -472,7 +470,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// Updates the gauges and the count of leader changes.
     fn report_state(&mut self) {
         let raft = &self.raw.raft;
-        let role = meter::role_number(self.role());
+        let role = metrics::role_number(self.role());
         self.state
             .metrics
             .set_state(role, raft.term, raft.raft_log.committed, self.state.index());
@@ -597,7 +595,7 @@ impl<M: StateMachine> DurableNode<M> {
         if let Err(error) = &result {
             self.state
                 .metrics
-                .count_refusal(meter::refusal_label(error.kind()));
+                .count_refusal(metrics::refusal_label(error.kind()));
         }
         result
     }

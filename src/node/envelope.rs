@@ -16,7 +16,7 @@ use std::fmt;
 use raft::INVALID_ID;
 use raft::eraftpb::{Message, MessageType};
 
-use super::digests::Checkpoint;
+use super::machine::digests::Checkpoint;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result};
@@ -118,7 +118,7 @@ impl ClusterId {
     }
 }
 
-/// The kinds of messages in the transfer of a snapshot; see [`super::transfer`].
+/// The kinds of messages in the transfer of a snapshot; see [`super::snapshot`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TransferStep {
     /// The leader announces a snapshot. The Raft message has its metadata, and the range is that of
@@ -211,7 +211,7 @@ pub struct Envelope {
     pub(super) cluster: ClusterId,
     pub(super) sender: Report,
     pub(super) transfer: Option<Box<TransferHeader>>,
-    /// The response to a request for digests; see [`super::comparison`].
+    /// The response to a request for digests; see [`super::machine::comparison`].
     pub(super) checkpoints: Vec<Checkpoint>,
     pub(super) message: Message,
 }

@@ -8,9 +8,11 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::envelope::{Envelope, Report, TransferHeader, TransferStep};
 use super::machine::StateMachine;
-use super::reorder::skip_committed;
-use super::transfer::receiver;
-use super::{DurableNode, capacity, guards, votes};
+use super::membership::election;
+use super::replication::reorder::skip_committed;
+use super::snapshot::receiver;
+use super::space::restore_size;
+use super::{DurableNode, guards};
 use crate::error::{ErrorKind, Result};
 use crate::rocks::space::rule::BulkWrite;
 
@@ -73,7 +75,7 @@ impl<M: StateMachine> DurableNode<M> {
         match result {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
                 let bytes =
-                    capacity::offered_bytes(&self.state.applier, header.snapshot.data_bytes)?;
+                    restore_size::offered_bytes(&self.state.applier, header.snapshot.data_bytes)?;
                 self.space
                     .record_dropped_snapshot(&self.raw.raft, bytes, &error);
                 Ok(None)
@@ -96,7 +98,7 @@ impl<M: StateMachine> DurableNode<M> {
 
         if self.receiver.make_way_for(&offer, snapshot) {
             self.state.discard_redundant_snapshot()?;
-            let bytes = capacity::offered_bytes(&self.state.applier, snapshot.data_bytes)?;
+            let bytes = restore_size::offered_bytes(&self.state.applier, snapshot.data_bytes)?;
             self.state.make_space(BulkWrite::Snapshot, bytes)?;
             self.receiver.begin(raft, offer, header)?;
         }
@@ -116,7 +118,7 @@ impl<M: StateMachine> DurableNode<M> {
         // Only the data says what its restore needs, and space may have gone during the transfer.
         let data_bytes = header.snapshot.data_bytes;
         let restore_bytes =
-            capacity::check_received(&self.state.applier, data_bytes, || file.open())?;
+            restore_size::check_received(&self.state.applier, data_bytes, || file.open())?;
 
         // The restore blocks the node anyway, so wait for space instead of repeating the transfer.
         match self
@@ -154,7 +156,7 @@ impl<M: StateMachine> DurableNode<M> {
         let is_leader = raft.state == StateRole::Leader;
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-                if !votes::may_vote(raft, self.first_catch_up, &message) =>
+                if !election::may_vote(raft, self.first_catch_up, &message) =>
             {
                 return Ok(());
             }

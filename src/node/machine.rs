@@ -1,8 +1,27 @@
-//! The application's state machine, and single calls to it.
+//! The application's state machine, and the way of committed commands to its data.
+//!
+//! The node passes each command to the machine with a context, which collects the changes of the
+//! store and writes them together with the applied index. This file has the trait, and a function
+//! for each call to it that converts the machine's error.
+//!
+//! - [`applier`] makes the calls of a node, and keeps the data consistent with the log in a crash.
+//! - [`context`] is the machine's access to the store.
+//! - [`rows`] writes and restores the snapshots of a machine that consists of column families.
+//! - [`ownership`] checks at a start that such a machine may have its families.
+//! - [`digests`] hashes the changes, and [`comparison`] finds the members whose hashes differ.
+//! - [`tester`] calls a machine without a node, for the application's tests.
+
+pub(crate) mod applier;
+pub(super) mod comparison;
+pub(super) mod context;
+pub(super) mod digests;
+pub(super) mod ownership;
+pub(super) mod rows;
+pub(super) mod tester;
 
 use std::io::{Read, Write};
 
-use super::context::Context;
+use self::context::Context;
 use crate::error::{Error, Reason, Result};
 
 /// The result of a [`StateMachine`]. An error stops the node.

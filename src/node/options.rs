@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use raft::{Config, ReadOnlyOption};
 
-use super::membership_data;
+use super::membership;
 use crate::config::{SnapshotPayload, StoreOptions};
 use crate::error::{Error, Result};
 
@@ -126,7 +126,7 @@ impl NodeConfig {
             return Err(Error::invalid("envelope_bytes_max", reason));
         }
 
-        membership_data::check_size(
+        membership::data::check_size(
             "initial_membership_data",
             &self.initial_membership_data,
             self.membership_data_bytes_max(),

@@ -31,19 +31,21 @@
 //!   whole log durable. A pre-vote promises nothing.
 //! - **`MsgTimeoutNow` leaves**, because its receiver has acknowledged the whole log.
 
+pub(super) mod writes;
+
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{Raft, Ready, StateRole};
 
+use self::writes::DeferredReady;
 use super::DurableNode;
-use super::applier::is_conf_change;
-use super::changes::{self, Departure};
+use super::calls::requests::Outcome;
+use super::diagnostics::events;
 use super::envelope::{Envelope, Report, SpaceFor, TransferHeader, largest_command};
-use super::events;
 use super::guards;
 use super::machine::StateMachine;
-use super::requests::Outcome;
-use super::votes::FirstCatchUp;
-use super::writes::DeferredReady;
+use super::machine::applier::is_conf_change;
+use super::membership::changes::{self, Departure};
+use super::membership::election::FirstCatchUp;
 use crate::error::Result;
 use crate::storage::RaftMachineStorage;
 

@@ -15,16 +15,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft::eraftpb::{ConfState, Entry, SnapshotMetadata};
 
-use super::applier::{Applier, snapshot_metadata};
-use super::capacity::CapacityWatch;
-use super::catch_up::NeededIndexes;
-use super::job::SnapshotJob;
 use super::machine::StateMachine;
+use super::machine::applier::{Applier, snapshot_metadata};
 use super::options::NodeConfig;
-use super::relief::{Relief, Step};
-use super::retention::{LogRetention, RUNS_PER_FLOOR};
-use super::shortage::Shortage;
-use super::streams::Attempt;
+use super::replication::catch_up::NeededIndexes;
+use super::snapshot::job::SnapshotJob;
+use super::snapshot::streams::Attempt;
+use super::space::backoff::Shortage;
+use super::space::reclaim::{Relief, Step};
+use super::space::restore_size::CapacityWatch;
+use super::space::retention::{LogRetention, RUNS_PER_FLOOR};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::batch::{IncomingSnapshot, entries_len};
 use crate::metrics::node::NodeMetrics;

@@ -3,8 +3,8 @@
 use super::View;
 use crate::error::Result;
 use crate::log::recovery;
-use crate::node::applier::RESTORED_RECORD;
-use crate::node::identity::{IDENTITY_RECORD, Identity};
+use crate::node::machine::applier::RESTORED_RECORD;
+use crate::node::membership::identity::{IDENTITY_RECORD, Identity};
 use crate::storage::backup::check_restored;
 
 #[doc(hidden)]

@@ -153,7 +153,7 @@ fn kill_after_any_write_of_a_restore_is_followed_by_a_complete_one(effort: Effor
         group.restart(3, tables(3));
         let writes_left = Cell::new(writes);
         logging::listen(move |record| {
-            if record.target() == "raft_rocks::node::rows" {
+            if record.target() == "raft_rocks::node::machine::rows" {
                 writes_left.set(writes_left.get() - 1);
                 assert_ne!(writes_left.get(), 0, "a planned panic");
             }

@@ -59,7 +59,7 @@ impl Probe {
         let probe = Rc::downgrade(self);
         logging::listen(move |record| {
             let module = record.target().strip_prefix("raft_rocks::node::");
-            if matches!(module, Some("ready" | "rows" | "state")) {
+            if matches!(module, Some("ready" | "machine::rows" | "state")) {
                 probe.upgrade().unwrap().stop_point(0);
             }
         });

@@ -1,0 +1,343 @@
+//! The requests that wait for their outcomes. This module does no I/O.
+//!
+//! - A proposal is identified by the term and index of its entry. It succeeds when the node applies
+//!   that entry, and is dropped when the applied entries prove that it was replaced.
+//! - A configuration change begins as a proposal. If its entry enters a joint configuration, the
+//!   request keeps waiting until the group has left that configuration.
+//! - A read waits for the response to a `ReadIndex` request, which names a commit index, and then
+//!   for the machine to reach that index. One such request serves all earlier reads.
+//! - A handover waits until the node reports its result.
+//!
+//! Every request can also time out. The outcomes collect until [`Requests::take_ended`].
+
+use std::collections::VecDeque;
+
+use raft::ReadState;
+use raft::eraftpb::Entry;
+
+/// The time after which a request ends without a result, in election timeouts.
+const TIMEOUT_ELECTIONS: u64 = 4;
+
+/// Identifies a request to a [`DurableNode`](crate::node::DurableNode). Other nodes and other starts of
+/// this node return different ids.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RequestId {
+    /// The random bytes that identify the start of the node which has accepted the request.
+    start: [u8; 16],
+    number: u64,
+}
+
+/// The end of a request to a [`DurableNode`](crate::node::DurableNode).
+///
+/// Each request has one outcome, at the latest after four times
+/// [`election_tick`](raft::Config::election_tick) ticks. For a proposal, this time begins again
+/// whenever an earlier proposal succeeds, so a slow group still finishes the work that it accepts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Outcome<T> {
+    /// The command is committed, and this node's machine has returned this output for it.
+    Applied(T),
+    /// The configuration change is complete, and the removed nodes can be stopped.
+    MembersChanged,
+    /// The [machine](crate::node::DurableNode::machine) now contains every command that any node had
+    /// applied before the read began.
+    Readable,
+    /// Another node leads and has committed an entry, so this one can be stopped.
+    HandedOver,
+    /// The request has had no effect and will have none, so it is safe to repeat.
+    Dropped,
+    /// The request may have had its effect, or may have it later. Repeat a command only if the
+    /// machine recognises repeated ones, for example by a client id and a sequence number.
+    Unknown,
+}
+
+#[derive(Clone, Copy)]
+struct PendingRequest {
+    id: RequestId,
+    start_tick: u64,
+}
+
+struct PendingProposal {
+    request: PendingRequest,
+    term: u64,
+    index: u64,
+    /// The ticks for which the entry has waited for this node's disk.
+    disk_ticks: u64,
+}
+
+struct PendingRead {
+    request: PendingRequest,
+    /// The index that the machine must reach, once a majority has confirmed the read.
+    index: Option<u64>,
+}
+
+/// The pending requests, each kind in the order of its arrival.
+///
+/// Invariants:
+/// 1. A request ends once.
+/// 2. A proposal is `Dropped` only if the applied entries prove that it is never committed.
+/// 3. A read is confirmed only by a `ReadIndex` request that this start of the node has made after
+///    the read.
+pub(in crate::node) struct Requests<T> {
+    /// Random bytes that distinguish this start of the node.
+    start: [u8; 16],
+    /// The last result of `next_number`.
+    last_number: u64,
+    ticks: u64,
+    election_ticks: u64,
+    /// The tick at which the last proposal succeeded.
+    last_success_tick: u64,
+    proposals: VecDeque<PendingProposal>,
+    /// The configuration change whose entry is applied, but whose joint configuration has not
+    /// ended.
+    change: Option<PendingRequest>,
+    handovers: Vec<PendingRequest>,
+    reads: VecDeque<PendingRead>,
+    /// Whether a read waits for the node to make, or to repeat, a `ReadIndex` request.
+    is_read_index_due: bool,
+    /// The outcomes that the caller has not taken yet.
+    ended: Vec<(RequestId, Outcome<T>)>,
+}
+
+impl<T> Requests<T> {
+    pub(in crate::node) fn new(start: [u8; 16], election_ticks: usize) -> Self {
+        Requests {
+            start,
+            last_number: 0,
+            ticks: 0,
+            election_ticks: election_ticks as u64,
+            last_success_tick: 0,
+            proposals: VecDeque::new(),
+            change: None,
+            handovers: Vec::new(),
+            reads: VecDeque::new(),
+            is_read_index_due: false,
+            ended: Vec::new(),
+        }
+    }
+
+    /// Returns a higher number than all earlier calls.
+    pub(in crate::node) fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    fn new_request(&mut self) -> PendingRequest {
+        let id = RequestId {
+            start: self.start,
+            number: self.next_number(),
+        };
+        PendingRequest {
+            id,
+            start_tick: self.ticks,
+        }
+    }
+
+    pub(in crate::node) fn add_proposal(&mut self, term: u64, index: u64) -> RequestId {
+        let request = self.new_request();
+        self.proposals.push_back(PendingProposal {
+            request,
+            term,
+            index,
+            disk_ticks: 0,
+        });
+        request.id
+    }
+
+    pub(in crate::node) fn add_read(&mut self) -> RequestId {
+        let request = self.new_request();
+        self.reads.push_back(PendingRead {
+            request,
+            index: None,
+        });
+        self.is_read_index_due = true;
+        request.id
+    }
+
+    pub(in crate::node) fn add_handover(&mut self) -> RequestId {
+        let request = self.new_request();
+        self.handovers.push(request);
+        request.id
+    }
+
+    /// Returns whether the oldest proposal has waited for more than half an election timeout, apart
+    /// from syncs. Unlike a limit of bytes, this sign of overload fits links of any speed.
+    ///
+    /// All waiting proposals share a sync, so a refusal would not shorten it. A follower with an
+    /// equal disk can take twice as long as this node, because the entry may just miss a sync.
+    pub(in crate::node) fn is_overloaded(&self) -> bool {
+        let Some(oldest) = self.proposals.front() else {
+            return false;
+        };
+
+        let waited_ticks = self.ticks - oldest.request.start_tick;
+        waited_ticks > self.election_ticks / 2 + 2 * oldest.disk_ticks
+    }
+
+    /// Counts a tick, at which this node's log is durable up to `persisted_index`.
+    pub(in crate::node) fn tick(&mut self, persisted_index: u64) {
+        self.ticks += 1;
+        self.expire_requests();
+
+        for proposal in &mut self.proposals {
+            if proposal.index > persisted_index {
+                proposal.disk_ticks += 1;
+            }
+        }
+
+        // Repeat the `ReadIndex` request while the newest read is unconfirmed, because the
+        // transport may have lost the request or its response.
+        self.is_read_index_due = self.reads.back().is_some_and(|read| read.index.is_none());
+    }
+
+    /// Ends the requests that have timed out.
+    fn expire_requests(&mut self) {
+        let timeout = self.election_ticks.saturating_mul(TIMEOUT_ELECTIONS);
+
+        // Ends a request if the timeout has passed since `since_tick`, and returns whether it has.
+        let mut expire = |id: RequestId, since_tick: u64, outcome| {
+            let has_expired = self.ticks - since_tick >= timeout;
+            if has_expired {
+                self.ended.push((id, outcome));
+            }
+            has_expired
+        };
+
+        // The timeout of a proposal or a change begins again whenever a proposal succeeds.
+        self.proposals.retain(|proposal| {
+            let since_tick = proposal.request.start_tick.max(self.last_success_tick);
+            !expire(proposal.request.id, since_tick, Outcome::Unknown)
+        });
+        self.change.take_if(|change| {
+            let since_tick = change.start_tick.max(self.last_success_tick);
+            expire(change.id, since_tick, Outcome::Unknown)
+        });
+
+        self.handovers
+            .retain(|handover| !expire(handover.id, handover.start_tick, Outcome::Unknown));
+        self.reads
+            .retain(|read| !expire(read.request.id, read.request.start_tick, Outcome::Dropped));
+    }
+
+    /// Ends the proposal of an applied command.
+    pub(in crate::node) fn end_command(&mut self, entry: &Entry, output: T) {
+        if let Some(request) = self.take_proposal(entry) {
+            self.ended.push((request.id, Outcome::Applied(output)));
+        }
+    }
+
+    /// Lets the proposal of an applied change wait for [`end_change`](Self::end_change).
+    pub(in crate::node) fn begin_change(&mut self, entry: &Entry) {
+        if let Some(request) = self.take_proposal(entry) {
+            self.change = Some(request);
+        }
+    }
+
+    pub(in crate::node) fn end_change(&mut self, outcome: Outcome<T>) {
+        if let Some(request) = self.change.take() {
+            self.ended.push((request.id, outcome));
+        }
+    }
+
+    /// Ends as `Dropped` all proposals that still wait, up to and including the applied `entry`.
+    pub(in crate::node) fn drop_through(&mut self, entry: &Entry) {
+        if let Some(request) = self.take_proposal(entry) {
+            self.ended.push((request.id, Outcome::Dropped));
+        }
+    }
+
+    /// Removes and returns the proposal of an applied entry, if this node has proposed it.
+    ///
+    /// All earlier proposals end as `Dropped`. These include the proposals of earlier terms with a
+    /// higher index: terms never decrease in a log, so they can no longer be committed.
+    fn take_proposal(&mut self, entry: &Entry) -> Option<PendingRequest> {
+        while let Some(&PendingProposal {
+            request,
+            term,
+            index,
+            ..
+        }) = self.proposals.front()
+            && (term, index) <= (entry.term, entry.index)
+        {
+            self.proposals.pop_front();
+            if (term, index) == (entry.term, entry.index) {
+                self.last_success_tick = self.ticks;
+                return Some(request);
+            }
+            self.ended.push((request.id, Outcome::Dropped));
+        }
+        None
+    }
+
+    /// Ends the proposals that a received snapshot may contain. Their outcome is `Unknown`, because
+    /// a snapshot does not tell which entries it covers.
+    pub(in crate::node) fn skip_through(&mut self, snapshot_index: u64) {
+        self.end_change(Outcome::Unknown);
+        self.proposals.retain(|proposal| {
+            let is_later = proposal.index > snapshot_index;
+            if !is_later {
+                self.ended.push((proposal.request.id, Outcome::Unknown));
+            }
+            is_later
+        });
+    }
+
+    pub(in crate::node) fn has_handovers(&self) -> bool {
+        !self.handovers.is_empty()
+    }
+
+    pub(in crate::node) fn end_handovers(&mut self, outcome: impl Fn() -> Outcome<T>) {
+        let ended = self
+            .handovers
+            .drain(..)
+            .map(|request| (request.id, outcome()));
+        self.ended.extend(ended);
+    }
+
+    pub(in crate::node) fn is_read_index_due(&self) -> bool {
+        self.is_read_index_due
+    }
+
+    /// Returns the context for a new `ReadIndex` request, which serves all reads so far.
+    ///
+    /// The context consists of the random bytes of this start, and a number above those of the
+    /// reads.
+    pub(in crate::node) fn next_read_index_context(&mut self) -> Vec<u8> {
+        self.is_read_index_due = false;
+        let number = self.next_number();
+        [&self.start[..], &number.to_be_bytes()].concat()
+    }
+
+    /// Gives the index in each `ReadIndex` response to the reads that began before its request.
+    pub(in crate::node) fn confirm_reads(&mut self, responses: &[ReadState]) {
+        for response in responses {
+            // Ignore the response to a request from another start of the node (invariant 3).
+            let Some(suffix) = response.request_ctx.strip_prefix(&self.start) else {
+                continue;
+            };
+            let Some(number_bytes) = suffix.first_chunk() else {
+                continue;
+            };
+            let read_index_number = u64::from_be_bytes(*number_bytes);
+
+            for read in &mut self.reads {
+                if read.request.id.number >= read_index_number {
+                    break;
+                }
+                read.index.get_or_insert(response.index);
+            }
+        }
+    }
+
+    /// Ends the confirmed reads whose index is at most `applied`, and returns all new outcomes.
+    pub(in crate::node) fn take_ended(&mut self, applied: u64) -> Vec<(RequestId, Outcome<T>)> {
+        while let Some(read) = self.reads.front()
+            && read.index.is_some_and(|index| index <= applied)
+        {
+            self.ended.push((read.request.id, Outcome::Readable));
+            self.reads.pop_front();
+        }
+
+        std::mem::take(&mut self.ended)
+    }
+}

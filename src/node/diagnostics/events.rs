@@ -1,0 +1,100 @@
+//! The log messages about the starts, transfers, handovers and digests of a node.
+//!
+//! The tests in `tests/node` simulate a crash at each message of the modules `start`, `ready`,
+//! `rows` and `state`. The messages here mark no step between two writes, so they have a module of
+//! their own.
+
+use std::ops::RangeInclusive;
+
+use raft::Raft;
+use raft::eraftpb::Message;
+
+use crate::files::snapshot::SnapshotReference;
+use crate::format::messages::RaftMessage;
+use crate::storage::RaftMachineStorage;
+
+/// Logs a successful start. `kind` is the name of the public function, such as `restart`.
+pub(in crate::node) fn started(raft: &Raft<RaftMachineStorage>, kind: &str) {
+    log::debug!(
+        "group {}: started node {} ({kind}) in term {}, with first index {}, last index {}, \
+         commit index {} and applied index {}",
+        raft.store().group_id(),
+        raft.id,
+        raft.term,
+        raft.raft_log.first_index(),
+        raft.raft_log.last_index(),
+        raft.raft_log.committed,
+        raft.raft_log.applied
+    );
+}
+
+pub(in crate::node) fn began_transfer(
+    raft: &Raft<RaftMachineStorage>,
+    to: u64,
+    snapshot: &SnapshotReference,
+) {
+    log::debug!(
+        "group {}: node {} sends the snapshot at index {} to node {to} ({} bytes)",
+        raft.store().group_id(),
+        raft.id,
+        snapshot.index,
+        snapshot.data_bytes
+    );
+}
+
+/// Warns of an append whose only entry was accepted under a higher limit, or by a plain `RawNode`.
+pub(in crate::node) fn sent_oversized_entry(group: u64, append: &Message) {
+    log::warn!(
+        "group {group}: node {} sends entry {} to node {} in a message of {} bytes, although the \
+         entry is too large for NodeConfig::envelope_bytes_max; if the transport drops the \
+         message, raise its limit",
+        append.from,
+        append.index + 1,
+        append.to,
+        append.size()
+    );
+}
+
+pub(in crate::node) fn began_handover(raft: &Raft<RaftMachineStorage>, successor: u64) {
+    log::debug!(
+        "group {}: node {} began a handover to node {successor} in term {}",
+        raft.store().group_id(),
+        raft.id,
+        raft.term
+    );
+}
+
+pub(in crate::node) fn completed_handover(raft: &Raft<RaftMachineStorage>) {
+    log::debug!(
+        "group {}: node {} handed over to node {} in term {}",
+        raft.store().group_id(),
+        raft.id,
+        raft.leader_id,
+        raft.term
+    );
+}
+
+pub(in crate::node) fn aborted_handover(raft: &Raft<RaftMachineStorage>) {
+    log::debug!(
+        "group {}: node {} aborted its handover in term {}",
+        raft.store().group_id(),
+        raft.id,
+        raft.term
+    );
+}
+
+pub(in crate::node) fn found_difference(
+    raft: &Raft<RaftMachineStorage>,
+    member: u64,
+    indexes: &RangeInclusive<u64>,
+) {
+    log::error!(
+        "group {}: node {member} differs from node {} in the changes of entries {} to {}; unless \
+         an upgrade explains this, make apply deterministic, and replace the node that differs \
+         from the majority",
+        raft.store().group_id(),
+        raft.id,
+        indexes.start(),
+        indexes.end()
+    );
+}

@@ -1,0 +1,338 @@
+//! The rules that keep a machine consistent with its store.
+//!
+//! A restart continues after the applied index that the store has recorded, so the machine must be
+//! able to reach that index. The way to ensure this depends on the [`DataLocation`]:
+//! - `Memory`: only a snapshot raises the stored applied index, and each start restores it.
+//! - `Store`: the changes of the commands and the applied index share one atomic write.
+//! - `External`: the machine records its own index. The stored applied index follows after the
+//!   machine has synced its data, or else with a snapshot.
+//!
+//! A restore to the store takes several writes, and the last one sets [`RESTORED_RECORD`]. If a
+//! crash interrupts the restore, the next start finds that record outdated and restores again.
+
+use raft::eraftpb::{ConfState, Entry, EntryType, SnapshotMetadata};
+
+use super::context::{Context, WriteMode};
+use super::digests::Digests;
+use crate::error::{Error, Result};
+use crate::log::batch::IncomingSnapshot;
+use crate::node::machine::{self, DataLocation, FrozenState, StateMachine};
+use crate::node::snapshot::streams::{Attempt, read_snapshot, write_snapshot};
+use crate::node::space::retention::StateSize;
+use crate::rocks::db::empty_ranges::EmptyRangeCache;
+use crate::storage::rows::OwnedFamilies;
+use crate::storage::{Batch, RaftMachineStorage};
+
+/// The metadata record with the index of the last snapshot that the data in the store contains.
+pub(crate) const RESTORED_RECORD: &str = "durable-node/restored";
+
+/// A state machine, and the log index that its data has reached.
+///
+/// Invariants:
+/// 1. After any crash, the data or the stored snapshot reaches the stored applied index.
+/// 2. Data in the store is incomplete only if the stored snapshot is at the applied index, and
+///    [`RESTORED_RECORD`] does not name it.
+pub(in crate::node) struct Applier<M> {
+    pub machine: M,
+    pub location: DataLocation,
+    /// The families of a `RowMachine`.
+    pub families: Option<OwnedFamilies>,
+    /// The ranges of these families that are known to have no rows.
+    empty_ranges: EmptyRangeCache,
+    /// The index of the last entry that the data contains. After a start, external data can be
+    /// ahead of the applied index of raft-rs.
+    pub index: u64,
+    pub size: StateSize,
+    /// The digests of the applied entries. Only data in the store has any.
+    pub digests: Digests,
+}
+
+impl<M: StateMachine> Applier<M> {
+    /// Wraps a machine. Refuses external data that is ahead of the log, because such data cannot
+    /// stem from this log.
+    pub(in crate::node) fn new(machine: M, storage: &RaftMachineStorage) -> Result<Self> {
+        let location = machine.location();
+        let index = match location {
+            DataLocation::External { applied_index } => applied_index,
+            DataLocation::Memory | DataLocation::Store => 0,
+        };
+
+        let last_index = storage.log_range().end - 1;
+        if index > last_index {
+            let reason = format!(
+                "its data has the applied index {index}, but the log ends at {last_index}; correct \
+                 the paths, or give a new node empty data"
+            );
+            return Err(Error::invalid("machine", reason));
+        }
+
+        let families = match machine.row_families() {
+            Some(names) => Some(OwnedFamilies::claim(storage, &names)?),
+            None => None,
+        };
+        let owned_names = families.as_ref().map(OwnedFamilies::names);
+        let empty_ranges = EmptyRangeCache::new(owned_names.unwrap_or_default());
+
+        let size = StateSize {
+            bytes: storage.snapshot_bytes(),
+            compaction_needs_snapshot: location == DataLocation::Memory,
+        };
+        Ok(Applier {
+            machine,
+            location,
+            families,
+            empty_ranges,
+            index,
+            size,
+            digests: Digests::default(),
+        })
+    }
+
+    pub(in crate::node) fn is_in_store(&self) -> bool {
+        self.location == DataLocation::Store
+    }
+
+    /// Brings the data to the stored applied index at a start. `was_in_store` says whether the
+    /// previous start kept its data in the store.
+    pub(in crate::node) fn resume(
+        &mut self,
+        storage: &RaftMachineStorage,
+        was_in_store: bool,
+    ) -> Result<()> {
+        if self.is_in_store() && was_in_store {
+            let applied = storage.applied_index();
+            let restored_index = storage.metadata(RESTORED_RECORD)?;
+
+            // By invariant 2, the data is complete in every other case, and needs no restore.
+            let is_restore_incomplete = has_snapshot_at(storage, applied)
+                && restored_index != Some(applied.to_be_bytes().into());
+            if !is_restore_incomplete {
+                self.index = applied;
+            }
+        }
+
+        self.restore(storage)
+    }
+
+    /// Restores the stored snapshot unless the data reaches the stored applied index, and then lets
+    /// the machine reload.
+    pub(in crate::node) fn restore(&mut self, storage: &RaftMachineStorage) -> Result<()> {
+        self.size.bytes = storage.snapshot_bytes();
+        if self.index < storage.applied_index() {
+            self.restore_data(storage)?;
+        }
+
+        let reader = storage.store().database();
+        let context = Context::new(storage, &reader, WriteMode::Refused, self.index);
+        machine::reload(&mut self.machine, &context)
+    }
+
+    fn restore_data(&mut self, storage: &RaftMachineStorage) -> Result<()> {
+        let storage = writing_handle(self.families.as_ref(), storage);
+        let applied = storage.applied_index();
+        let snapshot = match storage.open_snapshot()? {
+            Some(snapshot) if snapshot.reference().index == applied => snapshot,
+            _ => {
+                let reason = format!(
+                    "its data has the applied index {}, but the store has {applied} and no \
+                     snapshot there; correct the location of the data, store the state with \
+                     create_snapshot, or replace the node under a new id",
+                    self.index
+                );
+                return Err(Error::invalid("machine", reason));
+            }
+        };
+
+        // A restore does not report its rows to the cache.
+        self.empty_ranges.clear();
+
+        // Pin the reader, so that the machine's scans see the data from before the restore, and
+        // none of the parts that the restore has already written. A `RowMachine` scans nothing, and
+        // needs the disk space of its old rows.
+        let mut reader = storage.store().database();
+        if self.families.is_none() {
+            reader = reader.pinned();
+        }
+
+        let mode = self.write_mode(WriteMode::InParts);
+        let mut context = Context::new(storage, &reader, mode, applied);
+        read_snapshot(snapshot, |input| {
+            machine::restore(&mut self.machine, input, &mut context)
+        })?;
+
+        context.finish(mark_restored(storage, applied))?;
+        self.index = applied;
+
+        log::debug!(
+            "group {}: restored the machine from the snapshot at index {applied} ({} bytes)",
+            storage.group_id(),
+            self.size.bytes
+        );
+        Ok(())
+    }
+
+    /// Applies the commands among `entries` that the data lacks, and passes each output to
+    /// `on_output`.
+    ///
+    /// Only the last entry may be a configuration change. `members` is the configuration after it.
+    pub(in crate::node) fn apply(
+        &mut self,
+        storage: &RaftMachineStorage,
+        entries: &[Entry],
+        members: &ConfState,
+        mut on_output: impl FnMut(&Entry, M::Output),
+    ) -> Result<()> {
+        let storage = writing_handle(self.families.as_ref(), storage);
+        let Some(last) = entries.last() else {
+            return Ok(());
+        };
+        if last.index <= self.index {
+            return Ok(());
+        }
+
+        let mut reader = storage.store().database();
+        reader.cache = Some(&self.empty_ranges);
+
+        let mode = self.write_mode(WriteMode::ByCommand);
+        let mut context = Context::new(storage, &reader, mode, self.index);
+        for entry in entries {
+            // Each leader begins its term with an empty entry, which is not a command.
+            let is_command = !is_conf_change(entry) && !entry.data.is_empty();
+            if is_command && entry.index > self.index {
+                context.advance(entry.index)?;
+                let output = machine::apply(&mut self.machine, &entry.data, &mut context)?;
+                on_output(entry, output);
+            }
+
+            if self.is_in_store() && entry.index > self.index {
+                let digest = if is_command { context.digest() } else { 0 };
+                self.digests.add(entry.index, digest);
+            }
+        }
+
+        if self.is_in_store() {
+            let batch = storage
+                .batch()
+                .set_applied_and_conf_state(last.index, members);
+            context.finish(batch)?;
+        }
+        self.index = last.index;
+        Ok(())
+    }
+
+    /// Returns `mode` if the machine keeps its data in the store. Other machines must not write.
+    fn write_mode(&self, mode: WriteMode) -> WriteMode {
+        if self.is_in_store() {
+            mode
+        } else {
+            WriteMode::Refused
+        }
+    }
+
+    /// Encodes the state as a snapshot that is not stored yet.
+    pub(in crate::node) fn stage_snapshot(
+        &self,
+        storage: &RaftMachineStorage,
+        metadata: &SnapshotMetadata,
+        attempt: &Attempt,
+    ) -> Result<IncomingSnapshot> {
+        let reader = storage.store().database();
+        let context = Context::new(storage, &reader, WriteMode::Refused, metadata.index);
+        write_snapshot(storage, metadata, attempt, |out| {
+            machine::snapshot(&self.machine, out, &context)
+        })
+    }
+
+    /// Freezes the state, if the machine can do that.
+    pub(in crate::node) fn freeze(
+        &mut self,
+        storage: &RaftMachineStorage,
+    ) -> Result<Option<FrozenState>> {
+        let reader = storage.store().database();
+        let context = Context::new(storage, &reader, WriteMode::Refused, self.index);
+        machine::freeze(&mut self.machine, &context)
+    }
+
+    /// Stores a snapshot of this machine. That raises the stored applied index to the snapshot's,
+    /// unless it is higher already.
+    pub(in crate::node) fn store_snapshot(
+        &mut self,
+        storage: &RaftMachineStorage,
+        snapshot: IncomingSnapshot,
+    ) -> Result<()> {
+        let index = snapshot.record.index;
+        if self.is_in_store() {
+            // The data already contains this snapshot. Record that first, or a restart would take
+            // the snapshot for the sign of an interrupted restore (invariant 2).
+            mark_restored(storage, index).write_unsynced()?;
+        }
+        storage.store_own(snapshot)?;
+        self.size.bytes = storage.snapshot_bytes();
+
+        log::debug!(
+            "group {}: took a snapshot of the machine at index {index} ({} bytes)",
+            storage.group_id(),
+            self.size.bytes
+        );
+        Ok(())
+    }
+
+    /// Raises the stored applied index to that of the data, so that a restart needs no earlier
+    /// entry. Returns `false` if only a snapshot can do that.
+    pub(in crate::node) fn record_applied(
+        &mut self,
+        storage: &RaftMachineStorage,
+        members: &ConfState,
+    ) -> Result<bool> {
+        if storage.applied_index() == self.index {
+            return Ok(true);
+        }
+
+        // External data that the machine can sync needs no snapshot to survive a crash.
+        let is_external = matches!(self.location, DataLocation::External { .. });
+        let is_synced = is_external && machine::sync(&mut self.machine, self.index)?;
+        self.size.compaction_needs_snapshot = !is_synced;
+
+        if is_synced {
+            storage.set_applied_and_conf_state(self.index, members)?;
+        }
+        Ok(is_synced)
+    }
+}
+
+pub(in crate::node) fn snapshot_metadata(
+    index: u64,
+    term: u64,
+    members: &ConfState,
+) -> SnapshotMetadata {
+    let mut metadata = SnapshotMetadata::default();
+    metadata.index = index;
+    metadata.term = term;
+    metadata.set_conf_state(members.clone());
+    metadata
+}
+
+pub(in crate::node) fn is_conf_change(entry: &Entry) -> bool {
+    entry.get_entry_type() != EntryType::EntryNormal
+}
+
+/// Returns a batch which records that the data in the store contains the snapshot at `index`.
+fn mark_restored(storage: &RaftMachineStorage, index: u64) -> Batch<'_> {
+    storage
+        .batch()
+        .put_metadata(RESTORED_RECORD, index.to_be_bytes())
+}
+
+fn has_snapshot_at(storage: &RaftMachineStorage, index: u64) -> bool {
+    storage
+        .snapshot_metadata()
+        .is_some_and(|stored| stored.index == index)
+}
+
+/// Returns the handle through which a machine with these families changes the store.
+fn writing_handle<'a>(
+    families: Option<&'a OwnedFamilies>,
+    storage: &'a RaftMachineStorage,
+) -> &'a RaftMachineStorage {
+    families.map_or(storage, OwnedFamilies::storage)
+}

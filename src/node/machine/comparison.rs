@@ -1,0 +1,176 @@
+//! The comparison of a leader's [digests](super::digests) with those of the other members.
+//!
+//! 1. At a tick, the leader puts the index up to which it has compared a member into the field
+//!    `index` of its heartbeat. raft-rs does not use that field, so a member without digests
+//!    ignores the request.
+//! 2. The member adds checkpoints from that index on to the envelope of its response. Only a node
+//!    that has asked gets such an envelope, so older versions never have to decode one.
+//! 3. The leader compares the digest between each two checkpoints with its own.
+//!
+//! The next heartbeat makes up for a lost message, and for a member or leader that lags. Digests
+//! cover only committed entries, so a response is valid in any term. A new leader begins with its
+//! oldest checkpoint, and thus finds recent differences again.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use raft::eraftpb::{Message, MessageType};
+use raft::{Raft, StateRole};
+
+use super::digests::{Checkpoint, Digests, INTERVAL_LEN};
+use crate::metrics::node::NodeMetrics;
+use crate::node::diagnostics::events;
+use crate::node::diagnostics::status::Difference;
+use crate::node::envelope::Envelope;
+use crate::storage::RaftMachineStorage;
+
+/// The election timeouts between two log messages about a member that keeps differing.
+const LOG_PAUSE_TIMEOUTS: usize = 30;
+
+/// The requests and responses that wait for a message, by the id of its receiver.
+#[derive(Default)]
+pub(in crate::node) struct Outbox {
+    requests: Vec<(u64, u64)>,
+    response: Option<(u64, Vec<Checkpoint>)>,
+}
+
+impl Outbox {
+    /// Adds a request to a heartbeat, or checkpoints to the response to one.
+    pub(in crate::node) fn attach_to(&mut self, envelope: &mut Envelope) {
+        let to = envelope.to();
+        match envelope.message.get_msg_type() {
+            MessageType::MsgHeartbeat => {
+                if let Some((_, index)) = self.requests.iter().find(|(id, _)| *id == to) {
+                    envelope.message.index = *index;
+                }
+            }
+            MessageType::MsgHeartbeatResponse => {
+                if let Some((_, checkpoints)) = self.response.take_if(|(id, _)| *id == to) {
+                    envelope.checkpoints = checkpoints;
+                }
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The results of the comparison with one member.
+#[derive(Default)]
+struct Member {
+    /// The last index of the last compared interval.
+    compared_index: u64,
+    difference: Option<Difference>,
+    /// The first differing entries since the last log message.
+    unlogged: Option<RangeInclusive<u64>>,
+    log_pause_ticks: usize,
+}
+
+impl Member {
+    fn record_difference(&mut self, id: u64, indexes: RangeInclusive<u64>) -> &Difference {
+        self.unlogged.get_or_insert(indexes.clone());
+
+        let difference = self.difference.get_or_insert(Difference {
+            member: id,
+            first: indexes.clone(),
+            latest: indexes.clone(),
+        });
+        difference.latest = indexes;
+        difference
+    }
+
+    fn log_if_due(&mut self, raft: &Raft<RaftMachineStorage>, id: u64) {
+        if self.log_pause_ticks == 0
+            && let Some(indexes) = self.unlogged.take()
+        {
+            events::found_difference(raft, id, &indexes);
+            self.log_pause_ticks = LOG_PAUSE_TIMEOUTS.saturating_mul(raft.election_timeout());
+        }
+    }
+}
+
+/// A node's part in the comparisons of its group.
+///
+/// Invariants:
+/// 1. Only entries that both nodes have applied themselves are compared.
+/// 2. A difference is kept until its member is removed. Neither later equal changes nor another
+///    leader repair the rows.
+/// 3. No result affects Raft or the machine.
+#[derive(Default)]
+pub(in crate::node) struct Comparison {
+    members: BTreeMap<u64, Member>,
+    pub outbox: Outbox,
+    pub compared_intervals: u64,
+}
+
+impl Comparison {
+    pub(in crate::node) fn tick(&mut self, raft: &Raft<RaftMachineStorage>, digests: &Digests) {
+        self.members.retain(|id, _| raft.prs().get(*id).is_some());
+        for (id, member) in &mut self.members {
+            member.log_pause_ticks = member.log_pause_ticks.saturating_sub(1);
+            member.log_if_due(raft, *id);
+        }
+
+        self.outbox.requests.clear();
+        if raft.state != StateRole::Leader {
+            return;
+        }
+
+        for (id, _) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
+            let member = self.members.entry(*id).or_default();
+            if let Some(index) = digests.next_start(member.compared_index) {
+                self.outbox.requests.push((*id, index));
+            }
+        }
+    }
+
+    /// Prepares a response if `message` asks for checkpoints.
+    pub(in crate::node) fn respond(&mut self, message: &Message, digests: &Digests) {
+        if message.get_msg_type() == MessageType::MsgHeartbeat && message.index > 0 {
+            self.outbox.response = Some((message.from, digests.sample_from(message.index)));
+        }
+    }
+
+    /// Compares the checkpoints of an envelope with those of this node, and reports the results.
+    pub(in crate::node) fn compare(
+        &mut self,
+        raft: &Raft<RaftMachineStorage>,
+        envelope: &Envelope,
+        digests: &Digests,
+        metrics: &mut NodeMetrics,
+    ) {
+        let id = envelope.message.from;
+        let Some(member) = self.members.get_mut(&id) else {
+            return;
+        };
+
+        let checkpoints = &envelope.checkpoints;
+        for (start, end) in checkpoints.iter().zip(checkpoints.iter().skip(1)) {
+            // Responses can overlap, and the transport can repeat them.
+            let known_index = member.compared_index.max(start.index);
+            if end.index <= known_index {
+                continue;
+            }
+            let Some(digest) = digests.between(start.index, end.index) else {
+                continue;
+            };
+
+            let intervals = (end.index - known_index) / INTERVAL_LEN;
+            member.compared_index = end.index;
+            self.compared_intervals += intervals;
+            metrics.count_compared_intervals(intervals);
+
+            if digest != end.sum.wrapping_sub(start.sum) {
+                let difference = member.record_difference(id, start.index + 1..=end.index);
+                metrics.count_difference(id, &difference.first);
+            }
+        }
+        member.log_if_due(raft, id);
+    }
+
+    pub(in crate::node) fn differences(&self) -> Vec<Difference> {
+        self.members
+            .values()
+            .filter_map(|member| member.difference.clone())
+            .collect()
+    }
+}

@@ -1,0 +1,74 @@
+//! The checks of a start whose `RowMachine` has other families than at its previous start.
+//!
+//! A running node holds its families through [`OwnedFamilies`]. A stopped node holds them through
+//! its stored [`Identity`], until its group is destroyed. The checks run while the starting node
+//! holds the families, so no other start or write can change their results.
+
+use crate::error::{Error, Result};
+use crate::node::membership::identity::{IDENTITY_RECORD, Identity};
+use crate::storage::rows::OwnedFamilies;
+
+/// Notes the families in `identity`, unless that would lose rows of this group or of another one.
+pub(in crate::node) fn record(families: &OwnedFamilies, identity: &mut Identity) -> Result<()> {
+    families.check_covers(&identity.row_families)?;
+    check_stopped_owners(families, identity)?;
+
+    identity.row_families = families.names().to_vec();
+    Ok(())
+}
+
+/// Refuses an upgrade that adds a family with rows. No command has written them, so the other
+/// members may have different ones.
+pub(in crate::node) fn check_upgrade(families: &OwnedFamilies, identity: &Identity) -> Result<()> {
+    // The first `RowMachine` of a node takes over the rows of the previous machine.
+    if identity.row_families.is_empty() {
+        return Ok(());
+    }
+
+    // The advice to delete the rows must not be given for those of another group.
+    check_stopped_owners(families, identity)?;
+
+    let group = families.storage().group_id();
+    for name in added_families(families, identity) {
+        if families.has_rows(name)? {
+            let reason = format!(
+                "its new column family {name:?} has local rows of the application, which group \
+                 {group} has not replicated; choose another family, or delete the rows with \
+                 Batch::delete_range before the start"
+            );
+            return Err(Error::invalid("machine", reason));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses to add a family that the identity of another group names.
+fn check_stopped_owners(families: &OwnedFamilies, identity: &Identity) -> Result<()> {
+    // An ordinary restart must not depend on the records of other groups, which may be corrupt.
+    let added = added_families(families, identity);
+    if added.is_empty() {
+        return Ok(());
+    }
+
+    let store = families.storage().store();
+    for group in store.groups()? {
+        let Some(record) = store.group_metadata(group, IDENTITY_RECORD)? else {
+            continue;
+        };
+
+        let owned = Identity::from_record(&record).row_families;
+        if let Some(name) = added.iter().find(|name| owned.contains(name)) {
+            let reason = format!(
+                "its column family {name:?} belongs to group {group}; give each group its own \
+                 families, or call RaftStore::destroy_group if that group is obsolete"
+            );
+            return Err(Error::invalid("machine", reason));
+        }
+    }
+    Ok(())
+}
+
+fn added_families<'a>(families: &'a OwnedFamilies, identity: &Identity) -> Vec<&'a String> {
+    let is_added = |name: &&String| !identity.row_families.contains(name);
+    families.names().iter().filter(is_added).collect()
+}

@@ -1,0 +1,15 @@
+//! The members of a group, and the choice of their leader.
+//!
+//! A new node stores its identity, and the leader adds it as a learner with a configuration change.
+//! Once the node has caught up, a second change makes it a voter, which takes part in elections. A
+//! leader hands over to another voter before it is stopped or removed.
+//!
+//! - [`identity`] binds a store to one node and one cluster, and refuses the messages of others.
+//! - [`changes`] checks a configuration change before the leader proposes it.
+//! - [`data`] replicates the application's data about the members, such as their addresses.
+//! - [`election`] decides when this node may vote and campaign.
+
+pub(super) mod changes;
+pub(super) mod data;
+pub(super) mod election;
+pub(crate) mod identity;

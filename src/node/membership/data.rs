@@ -1,0 +1,207 @@
+//! The application's data about the members, and its way from a leader to each store.
+//!
+//! A value reaches a node in a configuration change, or with a snapshot that replaces this change.
+//! Both use a context field, which raft-rs ignores:
+//!
+//! ```text
+//! context of a `ConfChangeV2`:               | marker | bytes |
+//! context of a `MsgSnapshot` or of an offer: | marker | index: 8 | bytes |
+//! metadata record:                           | index: 8 | bytes |
+//! ```
+//!
+//! The index is big-endian. A leader sends its current value, which can be newer than the snapshot.
+
+use raft::Ready;
+use raft::eraftpb::{ConfChangeV2, Message, MessageType};
+
+use crate::error::{CorruptionKind, Error, Result};
+use crate::node::envelope::{Envelope, TransferStep};
+use crate::storage::{Batch, RaftMachineStorage};
+
+/// The name of the metadata record.
+const RECORD: &str = "durable-node/membership-data";
+
+/// Distinguishes a value from the contexts that the application of a plain `RawNode` has written.
+/// Neither UTF-8 text nor a protobuf message can begin with its first byte.
+const MARKER: &[u8] = b"\xffraft-rocks/membership-data\0";
+
+/// The application's data about the members of a group, such as their addresses; see
+/// [`DurableNode::membership_data`](crate::node::DurableNode::membership_data).
+///
+/// The default, with index 0 and no bytes, means that the node has no value.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MembershipData {
+    /// The log index of the configuration change, bootstrap or recovery that has set the value.
+    pub index: u64,
+    /// The value, which the node does not interpret.
+    pub bytes: Vec<u8>,
+}
+
+impl MembershipData {
+    pub(in crate::node) fn load(storage: &RaftMachineStorage) -> Result<Self> {
+        let Some(record) = storage.metadata(RECORD)? else {
+            return Ok(MembershipData::default());
+        };
+
+        MembershipData::decode(&record).ok_or_else(|| {
+            let found = format!("{} bytes", record.len());
+            Error::corruption(CorruptionKind::Metadata, RECORD, "at least 8 bytes", found)
+        })
+    }
+
+    /// Adds the first value of a new cluster to a batch, in place of this one. A store without a
+    /// value gets no empty one.
+    pub(in crate::node) fn replace_in<'a>(
+        &self,
+        batch: Batch<'a>,
+        index: u64,
+        bytes: &[u8],
+    ) -> Batch<'a> {
+        if self.index == 0 && bytes.is_empty() {
+            return batch;
+        }
+
+        let bytes = bytes.to_vec();
+        MembershipData { index, bytes }.add_to(batch)
+    }
+
+    fn add_to<'a>(&self, batch: Batch<'a>) -> Batch<'a> {
+        batch.put_metadata(RECORD, self.encode())
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        [&self.index.to_be_bytes(), self.bytes.as_slice()].concat()
+    }
+
+    fn decode(encoded: &[u8]) -> Option<Self> {
+        let (index, bytes) = encoded.split_first_chunk()?;
+        Some(MembershipData {
+            index: u64::from_be_bytes(*index),
+            bytes: bytes.to_vec(),
+        })
+    }
+}
+
+/// The membership data of a running node.
+///
+/// Invariants:
+/// 1. `stored` is the value in the store. It is committed, and its index never decreases.
+/// 2. A value shares the write of its change's commit, or of its snapshot. No crash can thus leave
+///    a node that has passed a change without its value or a later one.
+pub(in crate::node) struct MembershipRecord {
+    stored: MembershipData,
+    /// The newest value of the snapshots that raft-rs has got since the last stored one. raft-rs may
+    /// have ignored that snapshot, but each value that a node sends is committed.
+    received: MembershipData,
+    bytes_max: u64,
+}
+
+impl MembershipRecord {
+    pub(in crate::node) fn load(storage: &RaftMachineStorage, bytes_max: u64) -> Result<Self> {
+        Ok(MembershipRecord {
+            stored: MembershipData::load(storage)?,
+            received: MembershipData::default(),
+            bytes_max,
+        })
+    }
+
+    pub(in crate::node) fn stored(&self) -> &MembershipData {
+        &self.stored
+    }
+
+    /// Returns the context of a change that sets a value, or refuses too large a value.
+    pub(in crate::node) fn change_context(&self, bytes: &[u8]) -> Result<Vec<u8>> {
+        check_size("data", bytes, self.bytes_max)?;
+        Ok([MARKER, bytes].concat())
+    }
+
+    /// Writes the batch that commits the change at `index`, with the change's value if it is newer.
+    pub(in crate::node) fn write_change(
+        &mut self,
+        batch: Batch<'_>,
+        index: u64,
+        change: &ConfChangeV2,
+    ) -> Result<()> {
+        let Some(bytes) = change.context.strip_prefix(MARKER) else {
+            return batch.write();
+        };
+
+        let bytes = bytes.to_vec();
+        self.write_with(MembershipData { index, bytes }, batch, Batch::write)
+    }
+
+    /// Adds the stored value to an envelope that holds a whole snapshot or an offer.
+    pub(in crate::node) fn attach_to(&self, envelope: &mut Envelope) {
+        let begins_snapshot = match &envelope.transfer {
+            Some(header) => header.step == TransferStep::Offer,
+            None => envelope.is_snapshot(),
+        };
+        if !begins_snapshot || self.stored.index == 0 {
+            return;
+        }
+
+        // The value may be from a time with a higher limit, but the follower needs it all the same.
+        if let Err(error) = check_size("membership data", &self.stored.bytes, self.bytes_max) {
+            log::warn!(
+                "the snapshot for node {} may not arrive: {error}",
+                envelope.to()
+            );
+        }
+        envelope.message.context = [MARKER, &self.stored.encode()].concat().into();
+    }
+
+    /// Keeps the value of a message for raft-rs, if it is a snapshot and has one.
+    pub(in crate::node) fn receive(&mut self, message: &Message) {
+        if message.get_msg_type() == MessageType::MsgSnapshot
+            && let Some(encoded) = message.context.strip_prefix(MARKER)
+            && let Some(value) = MembershipData::decode(encoded)
+            && value.index > self.received.index
+        {
+            self.received = value;
+        }
+    }
+
+    /// Writes the batch of a Ready, with the value of its snapshot if that is newer.
+    pub(in crate::node) fn write_ready(&mut self, batch: Batch<'_>, ready: &Ready) -> Result<()> {
+        if ready.snapshot().is_empty() {
+            return batch.write_unchecked();
+        }
+
+        let value = std::mem::take(&mut self.received);
+        self.write_with(value, batch, Batch::write_unchecked)
+    }
+
+    /// Passes `batch` to `write` in any case, and adds `value` to it if that has the higher index.
+    fn write_with<'a>(
+        &mut self,
+        value: MembershipData,
+        batch: Batch<'a>,
+        write: fn(Batch<'a>) -> Result<()>,
+    ) -> Result<()> {
+        if value.index <= self.stored.index {
+            return write(batch);
+        }
+
+        write(value.add_to(batch))?;
+        self.stored = value;
+        Ok(())
+    }
+}
+
+/// Refuses a value of more than `bytes_max` bytes.
+pub(in crate::node) fn check_size(
+    argument: &'static str,
+    bytes: &[u8],
+    bytes_max: u64,
+) -> Result<()> {
+    if bytes.len() as u64 > bytes_max {
+        let reason = format!(
+            "it has {} bytes, but NodeConfig::membership_data_bytes_max is {bytes_max}; keep \
+             larger data in the state machine",
+            bytes.len()
+        );
+        return Err(Error::invalid(argument, reason));
+    }
+    Ok(())
+}

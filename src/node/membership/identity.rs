@@ -1,0 +1,228 @@
+//! The record that binds a store to one node and one cluster.
+
+use prost::Message as _;
+
+use super::data::MembershipData;
+use crate::error::{Error, Reason, Result};
+use crate::node::envelope::{ClusterId, Envelope};
+use crate::storage::{Batch, RaftMachineStorage};
+
+/// The name of the metadata record.
+pub(crate) const IDENTITY_RECORD: &str = "durable-node";
+
+/// Returns whether a node has completed a first start on this storage, so that its next start is a
+/// [`restart`](crate::node::DurableNode::restart).
+///
+/// If not, wait for the operator to choose the first start. The store may be empty because it was
+/// lost, and an automatic `bootstrap` could then lose acknowledged commands.
+///
+/// # Errors
+/// As [`RaftMachineStorage::metadata`].
+pub fn has_node(storage: &RaftMachineStorage) -> Result<bool> {
+    Ok(Identity::load(storage)?.is_some())
+}
+
+/// The node to which a store belongs; see [`stored_node`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredNode {
+    /// The id of the node.
+    pub id: u64,
+    /// The [name of its cluster](crate::node::NodeConfig::cluster).
+    pub cluster: String,
+    /// The stored membership data. A restart may apply a committed change with a newer value.
+    pub membership_data: MembershipData,
+}
+
+/// Returns the node of this storage without starting it, or `None` unless it [has one](has_node).
+///
+/// A restored backup names its original node, although it refuses to restart.
+///
+/// # Errors
+/// As [`RaftMachineStorage::metadata`].
+pub fn stored_node(storage: &RaftMachineStorage) -> Result<Option<StoredNode>> {
+    let Some(identity) = Identity::load(storage)? else {
+        return Ok(None);
+    };
+
+    Ok(Some(StoredNode {
+        id: identity.node,
+        cluster: identity.cluster,
+        membership_data: MembershipData::load(storage)?,
+    }))
+}
+
+/// The node and the cluster to which a store belongs.
+///
+/// Invariant: the record is durable before the node sends a message or stores a received snapshot.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Identity {
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    #[prost(string, tag = "2")]
+    pub cluster: String,
+    /// The id of the store in which this record was written. A restore from a backup gives the
+    /// store a new id, so a mismatch reveals a restored copy.
+    #[prost(bytes, tag = "3")]
+    pub store_id: Vec<u8>,
+    /// Distinguishes groups that have the same cluster name but different histories.
+    ///
+    /// The value is a checksum of the initial voters, state and membership data, or a random number
+    /// after a recovery. It is 0 (unknown) in an adopted group, and on a joining node before its
+    /// first snapshot.
+    #[prost(fixed32, tag = "4")]
+    pub origin: u32,
+    /// Whether the machine of the last start kept its data in the store.
+    #[prost(bool, tag = "5")]
+    pub has_data_in_store: bool,
+    /// Whether a recovery has begun, so that the log is no longer that of this cluster.
+    #[prost(bool, tag = "6")]
+    pub is_recovering: bool,
+    /// An index that the node has acknowledged and this store lacks, if a leader has proved that.
+    #[prost(uint64, optional, tag = "7")]
+    pub lost_index: Option<u64>,
+    /// Whether the node has joined, and has never caught up; see [`super::election`].
+    #[prost(bool, tag = "8")]
+    pub is_joining: bool,
+    /// The families of the last `RowMachine` that has started.
+    #[prost(string, repeated, tag = "9")]
+    pub row_families: Vec<String>,
+    /// Whether the machine of the last start kept its data only in memory, if that is known. A
+    /// repair must not discard the snapshot of such a machine.
+    #[prost(bool, optional, tag = "10")]
+    pub has_data_in_memory: Option<bool>,
+}
+
+impl Identity {
+    pub(in crate::node) fn load(storage: &RaftMachineStorage) -> Result<Option<Identity>> {
+        let record = storage.metadata(IDENTITY_RECORD)?;
+        Ok(record.as_deref().map(Identity::from_record))
+    }
+
+    /// Decodes the record. An undecodable one becomes the default identity, which `check` refuses
+    /// for every node.
+    pub(crate) fn from_record(record: &[u8]) -> Identity {
+        Identity::decode(record).unwrap_or_default()
+    }
+
+    /// Checks that this stored identity allows the node `expected` to start on the store.
+    pub(in crate::node) fn check(&self, expected: &Identity) -> Result<()> {
+        self.check_store(&expected.store_id)?;
+
+        let Identity { node, cluster, .. } = self;
+        if *node != expected.node || *cluster != expected.cluster {
+            let reason = format!(
+                "it belongs to node {node} of the cluster {cluster:?}; correct the path or the \
+                 NodeConfig"
+            );
+            return Err(Error::invalid("store", reason));
+        }
+        Ok(())
+    }
+
+    /// Checks that the store, whose id is `store_id`, is still the one that the cluster knows.
+    pub(crate) fn check_store(&self, store_id: &[u8]) -> Result<()> {
+        let reason = if self.is_recovering {
+            "its recovery is incomplete; repeat DurableNode::recover"
+        } else if self.store_id != store_id {
+            "it is a restored copy, or was repaired with a loss, and can lack votes; use \
+             DurableNode::join with a new id and an empty directory, or DurableNode::recover if \
+             the cluster is lost"
+        } else {
+            return Ok(());
+        };
+        Err(Error::invalid("store", reason))
+    }
+
+    /// Refuses a store that is known to lack acknowledged entries. Its vote could elect a leader
+    /// that lacks them too. `last` is the last index of its log.
+    pub(crate) fn check_complete(&self, last: u64) -> Result<()> {
+        let Some(commit) = self.lost_index else {
+            return Ok(());
+        };
+
+        Err(Error(Reason::NodeLostEntries {
+            id: self.node,
+            last,
+            commit,
+        }))
+    }
+
+    /// Records that the store lacks the acknowledged entry `index`, so that no supervisor can
+    /// restart the node. A failure is only logged, so that the caller still reports the loss.
+    pub(in crate::node) fn record_loss(&mut self, storage: &RaftMachineStorage, index: u64) {
+        self.lost_index = Some(index);
+
+        let result = self.batch(storage).write().and_then(|()| storage.sync());
+        if let Err(error) = result {
+            log::error!(
+                "node {} cannot record that it has lost entries: {error}; do not restart it",
+                self.node
+            );
+        }
+    }
+
+    /// Returns a batch that stores this record with a sync.
+    pub(in crate::node) fn batch<'a>(&self, storage: &'a RaftMachineStorage) -> Batch<'a> {
+        self.add_to(storage.batch())
+    }
+
+    /// Adds this record and a sync to a batch.
+    pub(in crate::node) fn add_to<'a>(&self, batch: Batch<'a>) -> Batch<'a> {
+        batch
+            .put_metadata(IDENTITY_RECORD, self.encode_to_vec())
+            .must_sync()
+    }
+
+    pub(in crate::node) fn cluster_id(&self, group: u64) -> ClusterId {
+        ClusterId::new(&self.cluster, self.origin, group)
+    }
+
+    /// Refuses a message for another node or group.
+    ///
+    /// A node that does not know its origin yet takes it from a received snapshot, and stores it.
+    pub(in crate::node) fn admit(
+        &mut self,
+        envelope: &Envelope,
+        storage: &RaftMachineStorage,
+    ) -> Result<()> {
+        if let Some(fault) = self.mismatch(envelope, storage.group_id()) {
+            let reason = format!("node {} {fault}", envelope.message.from);
+            return Err(Error::invalid("envelope", reason));
+        }
+
+        if self.origin == 0 && envelope.cluster.origin != 0 && envelope.is_snapshot() {
+            self.origin = envelope.cluster.origin;
+            self.batch(storage).write()?;
+        }
+        Ok(())
+    }
+
+    /// Returns why an envelope is not for this node, as a text that follows the sender's name.
+    fn mismatch(&self, envelope: &Envelope, own_group: u64) -> Option<&'static str> {
+        let ClusterId {
+            name,
+            origin,
+            group,
+        } = envelope.cluster;
+        if envelope.to() != self.node {
+            Some("has sent it to another node; correct the addresses")
+        } else if name != self.cluster_id(own_group).name {
+            Some("belongs to a cluster with another name; correct the addresses")
+        } else if group != own_group && !envelope.sender.is_plain {
+            Some(
+                "belongs to another group of its store; correct the routing, and give a group the \
+                 same id in all stores",
+            )
+        } else if origin != 0 && self.origin != 0 && origin != self.origin {
+            Some(
+                "belongs to a group that began with other voters, other membership data, another \
+                 state or another recovery; check that equal states give their snapshot's bytes \
+                 in the same order, which a HashMap does not, or else replace the node whose start \
+                 was wrong by one that joins under a new id",
+            )
+        } else {
+            None
+        }
+    }
+}

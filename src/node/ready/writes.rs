@@ -1,0 +1,271 @@
+//! The writes of commands that a node with a waker has submitted, and that are not durable yet.
+//!
+//! The store's committer completes the writes in their order, and wakes the node's caller. The next
+//! `handle_readies` reports them to raft-rs, and sends the responses that have waited for them.
+//!
+//! A failed write wakes the caller too, but never counts as completed. It has poisoned the store,
+//! which stops the node. A dropped node leaves its writes to the store, which completes them.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::Waker;
+
+use parking_lot::Mutex;
+use raft::eraftpb::Message;
+use raft::{Raft, Ready, StateRole};
+
+use crate::error::Result;
+use crate::log::batch::entries_len;
+use crate::storage::RaftMachineStorage;
+
+/// The points that each tick of an outrun sync adds to the slowness, while every tick takes one away.
+/// The slowness thus rises if the group waits for its leader's disk for over a quarter of the time.
+const POINTS_PER_OUTRUN_TICK: usize = 4;
+
+/// The work that waits until a Ready and all earlier ones are durable.
+pub(in crate::node) struct DeferredReady {
+    pub number: u64,
+    /// The responses to appends, in their order.
+    pub responses: Vec<Message>,
+}
+
+struct PendingWrite {
+    /// The work of this write's Ready, and of the later Readies that need no write.
+    deferred: DeferredReady,
+    last_index: u64,
+    bytes: usize,
+    /// The ticks since the submission.
+    ticks: usize,
+    /// The part of `ticks` before the group had committed the entries.
+    uncommitted_ticks: usize,
+}
+
+impl PendingWrite {
+    /// Returns whether the other voters were several times as fast. Equal disks can differ by a
+    /// factor of two, because a write may just miss a sync, and by one tick of rounding.
+    fn is_outrun(&self) -> bool {
+        self.ticks > 3 * self.uncommitted_ticks + 1
+    }
+}
+
+/// The state that the node shares with the callbacks of its writes.
+struct Completions {
+    waker: Waker,
+    /// The number of durable writes that the node has not taken yet.
+    count: usize,
+}
+
+/// The pending writes of a node.
+///
+/// Invariants:
+/// 1. The work of a Ready is returned only after its write and all earlier ones have succeeded.
+/// 2. The writes take at most half of the store's write queue, so that the machine's changes find
+///    capacity there. The store counts them as promised disk space.
+/// 3. A write stays the oldest for at most an election timeout, and then blocks the node. A leader
+///    with a hanging disk thus falls silent, and is replaced.
+#[derive(Default)]
+pub(in crate::node) struct PendingWrites {
+    /// `None` without a waker, when every write blocks.
+    completions: Option<Arc<Mutex<Completions>>>,
+    writes: VecDeque<PendingWrite>,
+    bytes: usize,
+    /// The ticks since the oldest write has become the oldest.
+    waited_ticks: usize,
+    /// Measures the recent time that this leader has spent in syncs which its followers have outrun.
+    slowness: usize,
+    /// Whether a write has ended or a tick has passed since the last [`Self::take_send_turn`].
+    has_send_turn: bool,
+}
+
+impl PendingWrites {
+    pub(in crate::node) fn set_waker(&mut self, waker: Waker) {
+        let Some(completions) = &self.completions else {
+            self.completions = Some(Arc::new(Mutex::new(Completions { waker, count: 0 })));
+            return;
+        };
+
+        // The former waker may have got a wake that the caller no longer waits for.
+        let mut completions = completions.lock();
+        completions.waker.clone_from(&waker);
+        let has_work = completions.count > 0;
+        drop(completions);
+        if has_work {
+            waker.wake();
+        }
+    }
+
+    /// Returns whether the node has a waker, and the entries of `ready` keep invariant 2.
+    pub(super) fn accepts(&self, storage: &RaftMachineStorage, ready: &Ready) -> bool {
+        if self.completions.is_none() {
+            return false;
+        }
+
+        let bytes_max = storage.store().options().write_queue_bytes / 2;
+        self.bytes + entries_len(ready.entries()) <= bytes_max
+    }
+
+    /// Begins the write of an [accepted](Self::accepts) Ready, which has at most commands and a
+    /// commit index.
+    pub(super) fn submit(&mut self, storage: &RaftMachineStorage, ready: &Ready) -> Result<()> {
+        let Some(last) = ready.entries().last() else {
+            // Nothing depends on the durability of this commit index.
+            return match ready.hs() {
+                Some(state) => storage.batch().set_commit(state.commit).write_unsynced(),
+                None => Ok(()),
+            };
+        };
+
+        let completions = self.completions.clone();
+        storage
+            .batch()
+            .ready(ready)
+            .submit_pipelined(move |result| {
+                if let Some(completions) = completions {
+                    complete(&completions, &result);
+                }
+            })?;
+
+        let bytes = entries_len(ready.entries());
+        self.bytes += bytes;
+        self.writes.push_back(PendingWrite {
+            deferred: DeferredReady {
+                number: ready.number(),
+                responses: Vec::new(),
+            },
+            last_index: last.index,
+            bytes,
+            ticks: 0,
+            uncommitted_ticks: 0,
+        });
+        Ok(())
+    }
+
+    /// Keeps the work of the newest Ready for the end of all pending writes, or returns it if there
+    /// are none.
+    pub(super) fn defer(&mut self, ready: DeferredReady) -> Option<DeferredReady> {
+        let Some(newest) = self.writes.back_mut() else {
+            return Some(ready);
+        };
+
+        newest.deferred.number = ready.number;
+        newest.deferred.responses.extend(ready.responses);
+        None
+    }
+
+    /// Removes the oldest write if it is durable, and returns its work. Waits for a write that has
+    /// reached the limit of invariant 3.
+    ///
+    /// # Errors
+    /// A write or sync of the store has failed, or the group was destroyed.
+    pub(super) fn take_durable(
+        &mut self,
+        raft: &Raft<RaftMachineStorage>,
+    ) -> Result<Option<DeferredReady>> {
+        let Some(completions) = &self.completions else {
+            return Ok(None);
+        };
+
+        let log = raft.store().log();
+        if self.waited_ticks >= raft.election_timeout() {
+            log.wait_for_earlier_writes()?;
+        }
+        log.check_writable()?;
+
+        let mut completions = completions.lock();
+        if completions.count == 0 {
+            return Ok(None);
+        }
+        completions.count -= 1;
+        drop(completions);
+
+        Ok(self.pop_oldest(raft.election_timeout()))
+    }
+
+    fn pop_oldest(&mut self, election_ticks: usize) -> Option<DeferredReady> {
+        let write = self.writes.pop_front()?;
+        self.bytes -= write.bytes;
+        self.has_send_turn = true;
+
+        // Judge each sync by its oldest write.
+        let sync_ticks = std::mem::take(&mut self.waited_ticks);
+        if write.is_outrun() {
+            self.slowness += POINTS_PER_OUTRUN_TICK * judged_ticks(sync_ticks, election_ticks);
+        }
+        Some(write.deferred)
+    }
+
+    pub(in crate::node) fn tick(&mut self, raft: &Raft<RaftMachineStorage>) {
+        self.has_send_turn = true;
+        if raft.state != StateRole::Leader || raft.lead_transferee.is_some() {
+            self.slowness = 0;
+        }
+        self.slowness = self.slowness.min(slowness_max(raft)).saturating_sub(1);
+
+        // A completed write waits only for the caller, which says nothing about the disk.
+        let Some(completions) = &self.completions else {
+            return;
+        };
+        let completed = completions.lock().count;
+        if completed == 0 && !self.writes.is_empty() {
+            self.waited_ticks += 1;
+        }
+
+        for write in self.writes.iter_mut().skip(completed) {
+            write.ticks += 1;
+            if raft.raft_log.committed < write.last_index {
+                write.uncommitted_ticks += 1;
+            }
+        }
+    }
+
+    /// Returns the ticks since the submission of the oldest write that is not durable, or 0.
+    pub(in crate::node) fn oldest_unsynced_ticks(&self) -> usize {
+        let Some(completions) = &self.completions else {
+            return 0;
+        };
+
+        let completed = completions.lock().count;
+        self.writes.get(completed).map_or(0, |write| write.ticks)
+    }
+
+    /// Returns whether a leader should send its new entries now. The proposals that arrive during a
+    /// sync share the next one, so they also share their messages, but wait for at most a tick.
+    pub(super) fn take_send_turn(&mut self) -> bool {
+        std::mem::take(&mut self.has_send_turn) || self.writes.is_empty()
+    }
+
+    /// Returns whether this leader's syncs keep holding up the group. That takes at least two
+    /// syncs, and more than an election timeout.
+    pub(super) fn is_disk_slow(&self, raft: &Raft<RaftMachineStorage>) -> bool {
+        self.slowness > slowness_max(raft)
+    }
+}
+
+/// Returns the ticks of a sync that count as slowness. The limits keep a single stall from deciding.
+/// A sync that has blocked the node counts in full, because no tick has measured the rest of it.
+fn judged_ticks(sync_ticks: usize, election_ticks: usize) -> usize {
+    if sync_ticks >= election_ticks {
+        election_ticks
+    } else {
+        sync_ticks.min(election_ticks / 2)
+    }
+}
+
+fn slowness_max(raft: &Raft<RaftMachineStorage>) -> usize {
+    POINTS_PER_OUTRUN_TICK * raft.election_timeout()
+}
+
+/// Records the result of a write on the committer's thread. One wake serves all writes of a sync.
+fn complete(completions: &Mutex<Completions>, result: &Result<()>) {
+    let mut completions = completions.lock();
+    let is_woken = completions.count > 0;
+    if result.is_ok() {
+        completions.count += 1;
+    }
+
+    if !is_woken || result.is_err() {
+        let waker = completions.waker.clone();
+        drop(completions);
+        waker.wake();
+    }
+}

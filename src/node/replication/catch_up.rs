@@ -1,0 +1,201 @@
+//! For whom a leader keeps entries and snapshots, and for how long.
+//!
+//! A leader keeps the entries that a member lacks, and the snapshot that it receives, until it
+//! *gives up* that member. It does so for one of two reasons:
+//!
+//! - **The member stays silent**, for 16 election timeouts since its last response or since the
+//!   election. A member that has a whole snapshot may be restoring it, and gets 128 timeouts. That
+//!   limit doubles whenever the member returns too late.
+//! - **A compaction overtakes the member**, because the log has reached its
+//!   [limit](crate::node::space::retention), or because the disk is about to refuse proposals. A compaction for
+//!   disk space spares the *essential* members: those that keep up, and those that a majority needs.
+//!
+//! A member that is overtaken after it was sent a snapshot is too slow for the load. Its next
+//! snapshot follows a pause, which doubles each time. The pause ends early if the member becomes
+//! essential, or if the load ends.
+
+use std::ops::Range;
+
+use raft::{Progress, ProgressState, Raft, RawNode, SnapshotStatus, Storage};
+
+use crate::node::snapshot::SILENT_ELECTIONS_MAX;
+use crate::node::snapshot::sender::SnapshotSender;
+
+/// The first limit of the silence during a restore, in election timeouts.
+const RESTORE_ELECTIONS: usize = 128;
+
+/// The first and the longest pause of a member that is too slow, in election timeouts.
+const PAUSE_MIN: usize = 2;
+const PAUSE_MAX: usize = 256;
+
+/// The lowest indexes that the followers need from the log.
+#[derive(Clone, Copy, Default)]
+pub(in crate::node) struct NeededIndexes {
+    pub by_any: Option<u64>,
+    pub by_essential: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Phase {
+    /// The leader keeps what the member needs.
+    Kept,
+    /// The member is given up until it responds.
+    Silent { was_restoring: bool },
+    /// The member is given up for this many further ticks. Its progress stays in the state
+    /// `Snapshot`, in which raft-rs sends it only heartbeats.
+    Paused { ticks: usize },
+}
+
+/// The leader's commitment to one member in one term.
+///
+/// Invariant: a member that is given up holds neither entries nor an open snapshot.
+pub(in crate::node) struct CatchUp {
+    /// The id of the member.
+    id: u64,
+    phase: Phase,
+    /// The ticks since the member's last response, or else since the creation of this record.
+    silent_ticks: usize,
+    restore_elections: usize,
+    /// The next pause in election timeouts, or `None` if the member has not been sent a snapshot
+    /// since it last kept up.
+    next_pause: Option<usize>,
+}
+
+impl CatchUp {
+    pub(in crate::node) fn new(id: u64) -> Self {
+        CatchUp {
+            id,
+            phase: Phase::Kept,
+            silent_ticks: 0,
+            restore_elections: RESTORE_ELECTIONS,
+            next_pause: None,
+        }
+    }
+
+    /// Returns the first entry that the leader keeps for the member.
+    pub(in crate::node) fn needed_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
+        let progress = raft.prs().get(self.id)?;
+        let first_index = raft.raft_log.first_index();
+
+        // A member whose next entry is already compacted needs a snapshot in any case.
+        if self.phase != Phase::Kept || next_index(progress) < first_index {
+            return None;
+        }
+
+        // Until a member has acknowledged an entry of this leader, it may need the whole log.
+        let received_index = progress.matched.max(progress.pending_snapshot);
+        Some(first_index.max(received_index + 1))
+    }
+
+    pub(in crate::node) fn is_paused(&self) -> bool {
+        matches!(self.phase, Phase::Paused { .. })
+    }
+
+    pub(in crate::node) fn record_response(&mut self) {
+        self.silent_ticks = 0;
+
+        if let Phase::Silent { was_restoring } = self.phase {
+            self.phase = Phase::Kept;
+            if was_restoring {
+                self.restore_elections = self.restore_elections.saturating_mul(2);
+            }
+        }
+    }
+
+    pub(super) fn record_snapshot(&mut self) {
+        self.next_pause.get_or_insert(PAUSE_MIN);
+    }
+
+    pub(super) fn record_caught_up(&mut self) {
+        self.next_pause = None;
+    }
+
+    /// Gives the member up if a compaction has deleted its next entry.
+    pub(in crate::node) fn record_compaction<S: Storage>(
+        &mut self,
+        raft: &mut Raft<S>,
+        snapshots: &mut SnapshotSender,
+        deleted: &Range<u64>,
+    ) {
+        let leader = raft.id;
+        let election_ticks = raft.election_timeout();
+        let last_index = raft.raft_log.last_index();
+        let Some(progress) = raft.mut_prs().get_mut(self.id) else {
+            return;
+        };
+        if self.phase != Phase::Kept || !deleted.contains(&next_index(progress)) {
+            return;
+        }
+
+        let pause = self.next_pause.unwrap_or(0);
+        log::warn!(
+            "node {leader} gives up node {}, whose {} missing entries exceed the limit of the log or \
+             the free disk space, and will offer it a snapshot in {pause} election timeouts; if this \
+             recurs, write less, or give that node a faster link or disk",
+            self.id,
+            last_index + 1 - next_index(progress)
+        );
+
+        if pause > 0 {
+            snapshots.reset();
+            progress.become_snapshot(last_index);
+            self.phase = Phase::Paused {
+                ticks: pause * election_ticks,
+            };
+            self.next_pause = Some(PAUSE_MAX.min(2 * pause));
+        }
+    }
+
+    /// Counts a tick of the member's silence or of its pause.
+    pub(in crate::node) fn tick<S: Storage>(
+        &mut self,
+        raw: &mut RawNode<S>,
+        snapshots: &mut SnapshotSender,
+    ) {
+        self.silent_ticks += 1;
+
+        match &mut self.phase {
+            Phase::Kept => self.give_up_if_silent(&raw.raft, snapshots),
+            Phase::Silent { .. } => {}
+            Phase::Paused { ticks: 0 } => self.end_pause(raw),
+            Phase::Paused { ticks } => *ticks -= 1,
+        }
+    }
+
+    fn give_up_if_silent<S: Storage>(&mut self, raft: &Raft<S>, snapshots: &mut SnapshotSender) {
+        let was_restoring = snapshots.has_sent_all();
+        let elections_max = if was_restoring {
+            self.restore_elections
+        } else {
+            SILENT_ELECTIONS_MAX
+        };
+        if self.silent_ticks / raft.election_timeout() < elections_max {
+            return;
+        }
+
+        log::info!(
+            "node {} keeps no more entries for node {}, which has been silent for {elections_max} \
+             election timeouts",
+            raft.id,
+            self.id
+        );
+        snapshots.withdraw();
+        self.phase = Phase::Silent { was_restoring };
+    }
+
+    /// Lets raft-rs ask for a new snapshot, if the member is paused.
+    pub(super) fn end_pause<S: Storage>(&mut self, raw: &mut RawNode<S>) {
+        if self.is_paused() {
+            self.phase = Phase::Kept;
+            raw.report_snapshot(self.id, SnapshotStatus::Failure);
+        }
+    }
+}
+
+/// Returns the index of the next entry that raft-rs will send.
+fn next_index(progress: &Progress) -> u64 {
+    match progress.state {
+        ProgressState::Snapshot => progress.pending_snapshot + 1,
+        ProgressState::Probe | ProgressState::Replicate => progress.next_idx,
+    }
+}

@@ -1,0 +1,542 @@
+//! A leader's knowledge of the other members: liveness, lag and disk space.
+//!
+//! Received messages reach raft-rs through [`Followers::step`], which records the responses of the
+//! followers. With these records, the leader chooses a successor, decides whether a learner may
+//! become a voter, and keeps the entries that followers still need. Each record also has the
+//! [`Flow`], the [`SnapshotSender`] and the [`CatchUp`] that control its follower's replication.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use raft::eraftpb::{Message, MessageType};
+use raft::{Raft, RawNode, StateRole, Storage};
+
+use super::catch_up::{CatchUp, NeededIndexes};
+use super::flow::{Flow, allow_messages};
+use super::pacing::Window;
+use crate::error::{Error, Reason, Result};
+use crate::node::diagnostics::status::FollowerStatus;
+use crate::node::envelope::{Report, SpaceFor, TransferHeader};
+use crate::node::membership::election::BOOTSTRAP_INDEX;
+use crate::node::options::MESSAGE_BYTES;
+use crate::node::snapshot::sender::SnapshotSender;
+use crate::storage::RaftMachineStorage;
+
+struct Follower {
+    flow: Flow,
+    snapshots: SnapshotSender,
+    catch_up: CatchUp,
+    /// The report in the follower's last response.
+    report: Report,
+    /// The ticks since the follower's last response, or `usize::MAX` before its first one.
+    silent_ticks: usize,
+    /// The position of the follower's last acknowledgement among those of all followers.
+    last_acknowledgement: u64,
+    log_lag: Lag,
+    apply_lag: Lag,
+}
+
+impl Follower {
+    fn record_response(&mut self, report: Report) {
+        if self.is_full() && report.space > SpaceFor::Votes {
+            self.flow.pacing.reset_pause();
+        }
+
+        self.catch_up.record_response();
+        self.silent_ticks = 0;
+        self.report = report;
+    }
+
+    fn send<S: Storage>(&mut self, raft: &mut Raft<S>, mut window: Window, last_index: u64) {
+        if self.is_full() {
+            // Keep sending, but one message at a time. A follower with a full disk drops commands,
+            // but still accepts the entries of elections and configuration changes.
+            window.messages = 1;
+        }
+        self.flow.send(raft, window, last_index);
+    }
+
+    /// Returns the last index that the follower has both acknowledged and applied. A plain
+    /// `RawNode` reports no applied index, so only its log counts.
+    fn reached_index(&self, matched_index: u64) -> u64 {
+        if self.report.is_plain {
+            return matched_index;
+        }
+        matched_index.min(self.report.applied_index)
+    }
+
+    /// Returns whether the follower lacks the disk space for entries.
+    fn is_full(&self) -> bool {
+        self.report.space == SpaceFor::Votes
+    }
+}
+
+/// Measures a lag in ticks, by the rounds of the Raft dissertation (4.2.1). A round ends when the
+/// follower has reached the entries that were committed at its start.
+struct Lag {
+    /// The ticks since the start of the last complete round, or `usize::MAX` if none is complete.
+    ticks: usize,
+    /// The commit index at the start of the current round.
+    round_index: u64,
+    /// The ticks since the start of the current round.
+    round_ticks: usize,
+}
+
+impl Lag {
+    fn new(commit: u64) -> Self {
+        Lag {
+            ticks: usize::MAX,
+            round_index: commit,
+            round_ticks: 0,
+        }
+    }
+
+    /// Returns the lag of a follower that has reached an index, even before a tick has measured it.
+    fn ticks_at(&self, reached_index: u64, commit: u64) -> usize {
+        if reached_index >= commit {
+            0
+        } else if reached_index >= self.round_index {
+            self.round_ticks
+        } else {
+            self.ticks
+        }
+    }
+
+    fn tick(&mut self, reached_index: u64, commit: u64) {
+        self.ticks = self.ticks.saturating_add(1);
+        self.round_ticks += 1;
+
+        if reached_index >= self.round_index {
+            *self = Lag {
+                ticks: self.round_ticks,
+                ..Lag::new(commit)
+            };
+        }
+    }
+}
+
+/// The followers of this node.
+///
+/// Invariant: between two inputs, a leader has a record of the current term for each other member,
+/// and raft-rs's window for that member is closed (see [`super::flow`]). A node that does not lead
+/// has no records.
+pub(in crate::node) struct Followers {
+    by_id: BTreeMap<u64, Follower>,
+    /// The term of the records, if the node leads.
+    term: Option<u64>,
+    /// The index of the first entry of that term.
+    term_start_index: u64,
+    /// The last index of the log at the last call of `replicate`.
+    replicated_index: u64,
+    /// The number of responses that have acknowledged new entries.
+    acknowledgements: u64,
+    /// The first index of the log at the last call of `notice_compaction`.
+    first_index: u64,
+    /// The ticks since `replicated_index` has changed.
+    idle_ticks: usize,
+    window: Window,
+    chunk_bytes: u64,
+}
+
+impl Followers {
+    pub(in crate::node) fn new(window: Window, chunk_bytes: u64) -> Self {
+        Followers {
+            by_id: BTreeMap::new(),
+            term: None,
+            term_start_index: 0,
+            replicated_index: 0,
+            acknowledgements: 0,
+            first_index: 0,
+            idle_ticks: 0,
+            window,
+            chunk_bytes,
+        }
+    }
+
+    /// Adds and removes records to match the current members and role, which restores the
+    /// invariant.
+    pub(in crate::node) fn update_members<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        let term = leader_term(raft);
+        let is_same_term = self.term == term;
+        if !is_same_term {
+            self.term = term;
+            self.first_index = raft.raft_log.first_index();
+            self.term_start_index = raft.raft_log.last_index();
+        }
+
+        // Forget the removed members, or all members if the leadership has changed.
+        self.by_id
+            .retain(|id, _| is_same_term && raft.prs().get(*id).is_some());
+        if term.is_none() {
+            return;
+        }
+
+        let mut ids = Vec::from_iter(raft.prs().iter().map(|(id, _)| *id));
+        ids.retain(|id| *id != raft.id);
+        for id in ids {
+            allow_messages(raft, id, 0);
+            self.by_id.entry(id).or_insert(Follower {
+                flow: Flow::new(raft, id, self.chunk_bytes.min(MESSAGE_BYTES)),
+                snapshots: SnapshotSender::new(id, self.chunk_bytes),
+                catch_up: CatchUp::new(id),
+                report: Report::default(),
+                silent_ticks: usize::MAX,
+                last_acknowledgement: 0,
+                log_lag: Lag::new(raft.raft_log.committed),
+                apply_lag: Lag::new(raft.raft_log.committed),
+            });
+        }
+    }
+
+    /// Restores the invariant after an input that may have made the node gain or lose the lead.
+    pub(in crate::node) fn update_role<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        if self.term != leader_term(raft) {
+            self.update_members(raft);
+        }
+    }
+
+    pub(in crate::node) fn tick<S: Storage>(&mut self, raw: &mut RawNode<S>) {
+        self.update_role(&mut raw.raft);
+
+        for (id, follower) in &mut self.by_id {
+            follower.silent_ticks = follower.silent_ticks.saturating_add(1);
+
+            let commit = raw.raft.raft_log.committed;
+            let matched = matched_index(&raw.raft, *id);
+            follower.log_lag.tick(matched, commit);
+            follower
+                .apply_lag
+                .tick(follower.reached_index(matched), commit);
+
+            follower.flow.tick(&raw.raft);
+        }
+        self.tick_catch_ups(raw);
+    }
+
+    fn tick_catch_ups<S: Storage>(&mut self, raw: &mut RawNode<S>) {
+        self.idle_ticks += 1;
+        let is_idle = self.idle_ticks > raw.raft.election_timeout();
+        let caught_up = self.caught_up(&raw.raft);
+        let majority = self.leading_majority(&raw.raft);
+
+        for (id, follower) in &mut self.by_id {
+            if caught_up.contains(id) {
+                follower.catch_up.record_caught_up();
+            }
+            if is_idle || majority.contains(id) {
+                follower.catch_up.end_pause(raw);
+            }
+
+            follower.catch_up.tick(raw, &mut follower.snapshots);
+            if !follower.catch_up.is_paused() {
+                follower.snapshots.tick(raw, follower.report);
+            }
+        }
+    }
+
+    /// Gives up the followers that a compaction has overtaken since the last call.
+    pub(in crate::node) fn notice_compaction<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        if self.by_id.is_empty() {
+            return;
+        }
+
+        let deleted = self.first_index..raft.raft_log.first_index();
+        self.first_index = deleted.end;
+        if !deleted.is_empty() {
+            for follower in self.by_id.values_mut() {
+                follower
+                    .catch_up
+                    .record_compaction(raft, &mut follower.snapshots, &deleted);
+            }
+        }
+    }
+
+    /// Passes any message to raft-rs, and records it if it is a follower's response.
+    pub(in crate::node) fn step<S: Storage>(
+        &mut self,
+        raw: &mut RawNode<S>,
+        message: Message,
+        sender: Report,
+    ) {
+        use MessageType::{MsgAppendResponse, MsgHeartbeatResponse};
+
+        let kind = message.get_msg_type();
+        if matches!(kind, MsgAppendResponse | MsgHeartbeatResponse)
+            && self.term == Some(message.term)
+            && let Some(follower) = self.by_id.get_mut(&message.from)
+        {
+            follower.record_response(sender);
+            if kind == MsgAppendResponse {
+                if !message.reject && message.index > matched_index(&raw.raft, message.from) {
+                    self.acknowledgements += 1;
+                    follower.last_acknowledgement = self.acknowledgements;
+                }
+                follower.snapshots.record_response(&raw.raft, &message);
+                follower.flow.step_append_response(raw, message, sender);
+            } else {
+                follower.flow.step_heartbeat_response(raw, message);
+            }
+        } else {
+            // Ignore the error: raft-rs refuses the responses of removed nodes, which are no fault
+            // of the caller.
+            let _ = raw.step(message);
+            self.update_role(&mut raw.raft);
+        }
+    }
+
+    /// Records a follower's request for a chunk, which must be of the current term.
+    pub(in crate::node) fn record_request<S: Storage>(
+        &mut self,
+        raft: &mut Raft<S>,
+        from: u64,
+        request: &TransferHeader,
+        sender: Report,
+    ) {
+        if let Some(follower) = self.by_id.get_mut(&from)
+            && let Some(progress) = raft.mut_prs().get_mut(from)
+        {
+            // Heartbeats can wait behind the chunks, so count the request for `check_quorum`.
+            progress.recent_active = true;
+            follower.record_response(sender);
+            follower.snapshots.record_request(request);
+        }
+    }
+
+    /// Begins a transfer for each `MsgSnapshot` of raft-rs, and continues all transfers.
+    ///
+    /// # Errors
+    /// A snapshot is unreadable. The transfers that this has prevented begin again after a pause.
+    pub(in crate::node) fn send_snapshots(
+        &mut self,
+        raw: &mut RawNode<RaftMachineStorage>,
+        snapshots: Vec<Message>,
+        send: &mut impl FnMut(Message, Option<TransferHeader>),
+    ) -> Result<()> {
+        for snapshot in snapshots {
+            if self.term == Some(snapshot.term)
+                && let Some(follower) = self.by_id.get_mut(&snapshot.to)
+                && !follower.catch_up.is_paused()
+            {
+                follower.catch_up.record_snapshot();
+                if let Some(whole) = follower.snapshots.begin(raw, snapshot, follower.report)? {
+                    send(whole, None);
+                }
+            }
+        }
+
+        for follower in self.by_id.values_mut() {
+            follower.snapshots.send(&raw.raft, send)?;
+        }
+        Ok(())
+    }
+
+    /// Lets raft-rs send each follower its waiting entries, as far as the window allows.
+    pub(in crate::node) fn replicate<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        if self.by_id.is_empty() {
+            return;
+        }
+
+        let last_index = raft.raft_log.last_index();
+        if self.replicated_index != last_index {
+            self.replicated_index = last_index;
+            self.idle_ticks = 0;
+        }
+
+        for follower in self.by_id.values_mut() {
+            follower.send(raft, self.window, self.replicated_index);
+        }
+    }
+
+    /// Sends entries only to the followers whose windows were too small for the last
+    /// [`replicate`](Self::replicate).
+    pub(in crate::node) fn replicate_to_lagging<S: Storage>(&mut self, raft: &mut Raft<S>) {
+        for (id, follower) in &mut self.by_id {
+            let progress = raft.prs().get(*id);
+            if progress.is_some_and(|progress| progress.next_idx <= self.replicated_index) {
+                follower.send(raft, self.window, self.replicated_index);
+            }
+        }
+    }
+
+    /// Returns whether a follower has responded within an election timeout.
+    pub(in crate::node) fn is_live<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
+        let follower = self.by_id.get(&id);
+        follower.is_some_and(|follower| follower.silent_ticks < raft.election_timeout())
+    }
+
+    /// Returns whether a follower has acknowledged an entry of this term, which proves that it
+    /// passes [`may_vote`](crate::node::membership::election::may_vote). An election needs a majority of such voters.
+    pub(in crate::node) fn will_vote<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
+        matched_index(raft, id) >= self.term_start_index.max(BOOTSTRAP_INDEX + 1)
+    }
+
+    /// Returns whether a follower could take the place of any other; see
+    /// [`FollowerStatus::is_caught_up`].
+    pub(in crate::node) fn is_caught_up<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
+        let Some(follower) = self.by_id.get(&id) else {
+            return false;
+        };
+
+        let commit = raft.raft_log.committed;
+        let matched = matched_index(raft, id);
+        let log_ticks = follower.log_lag.ticks_at(matched, commit);
+        let apply_ticks = follower
+            .apply_lag
+            .ticks_at(follower.reached_index(matched), commit);
+
+        // The report of an applied entry takes a further round trip after its commit.
+        self.is_live(raft, id)
+            && self.will_vote(raft, id)
+            && !follower.flow.is_stalled(raft)
+            && log_ticks <= raft.election_timeout() / 2
+            && apply_ticks <= raft.election_timeout()
+    }
+
+    /// Returns the voter that can serve soonest as the next leader, among those with enough space.
+    pub(in crate::node) fn successor<S: Storage>(
+        &self,
+        raft: &Raft<S>,
+        voters: &[u64],
+        required_space: SpaceFor,
+    ) -> Option<u64> {
+        let candidates = self.by_id.iter().filter(|(id, follower)| {
+            voters.contains(id)
+                && follower.report.space >= required_space
+                && self.is_caught_up(raft, **id)
+        });
+
+        // Prefer more disk space, then a longer log, then no missed heartbeat, and then the voter
+        // that has acknowledged that log first.
+        let best = candidates.max_by_key(|(id, follower)| {
+            let overdue_ticks = follower
+                .silent_ticks
+                .saturating_sub(raft.heartbeat_timeout());
+            (
+                follower.report.space,
+                matched_index(raft, **id),
+                Reverse(overdue_ticks),
+                Reverse(follower.last_acknowledgement),
+            )
+        });
+        best.map(|(id, _)| *id)
+    }
+
+    /// Refuses a proposal that could not be committed, because too many disks are full.
+    pub(in crate::node) fn check_space<S: Storage>(&self, raft: &Raft<S>) -> Result<()> {
+        if !self.by_id.values().any(Follower::is_full) {
+            return Ok(());
+        }
+
+        let mut full_nodes = Vec::new();
+        let mut writable_nodes = vec![raft.id];
+        for (id, follower) in &self.by_id {
+            if follower.is_full() {
+                full_nodes.push(*id);
+            } else if self.is_live(raft, *id) {
+                writable_nodes.push(*id);
+            }
+        }
+
+        if raft.prs().has_quorum(&writable_nodes.into_iter().collect()) {
+            return Ok(());
+        }
+        Err(Error(Reason::FollowersFull { nodes: full_nodes }))
+    }
+
+    /// Returns the lowest index that a follower still needs from the log. A compaction beyond it
+    /// would force the leader to send that follower a snapshot.
+    pub(in crate::node) fn first_needed_index<S: Storage>(&self, raft: &Raft<S>) -> Option<u64> {
+        let followers = self.by_id.values();
+        followers
+            .filter_map(|follower| follower.catch_up.needed_index(raft))
+            .min()
+    }
+
+    /// Returns that index for all followers, and for the [essential](super::catch_up) ones.
+    pub(in crate::node) fn needed_indexes<S: Storage>(&self, raft: &Raft<S>) -> NeededIndexes {
+        let mut essential = self.leading_majority(raft);
+        essential.extend(self.caught_up(raft));
+
+        let needed_index = |id| self.by_id.get(id)?.catch_up.needed_index(raft);
+        NeededIndexes {
+            by_any: self.first_needed_index(raft),
+            by_essential: essential.iter().filter_map(needed_index).min(),
+        }
+    }
+
+    fn caught_up<S: Storage>(&self, raft: &Raft<S>) -> Vec<u64> {
+        let ids = self.by_id.keys().copied();
+        ids.filter(|id| self.is_caught_up(raft, *id)).collect()
+    }
+
+    /// Returns the live voters with disk space and the longest logs that form a majority with this
+    /// node, in both halves of a joint configuration. Returns all voters if there are too few.
+    fn leading_majority<S: Storage>(&self, raft: &Raft<S>) -> Vec<u64> {
+        let mut voters = Vec::from_iter(self.by_id.keys().copied());
+        voters.retain(|id| raft.prs().conf().voters().contains(*id));
+        voters.sort_by_key(|id| matched_index(raft, *id));
+
+        let is_majority = |ids: &[u64]| {
+            let ids = ids.iter().copied().chain([raft.id]);
+            raft.prs().has_quorum(&ids.collect())
+        };
+        let is_full = |id: &u64| self.by_id.get(id).is_some_and(Follower::is_full);
+        let mut majority = voters.clone();
+        majority.retain(|id| self.is_live(raft, *id) && !is_full(id));
+        if !is_majority(&majority) {
+            return voters;
+        }
+
+        // Leave out each voter that the rest can do without, beginning with the shortest log.
+        for voter in voters {
+            let mut rest = majority.clone();
+            rest.retain(|id| *id != voter);
+            if is_majority(&rest) {
+                majority = rest;
+            }
+        }
+        majority
+    }
+
+    /// Returns whether a transfer keeps the disk space of a snapshot in use.
+    pub(in crate::node) fn has_open_snapshot(&self) -> bool {
+        let mut followers = self.by_id.values();
+        followers.any(|follower| follower.snapshots.has_open_file())
+    }
+
+    /// Frees the disk space that transfers without progress keep in use.
+    pub(in crate::node) fn close_stalled_snapshots<S: Storage>(&mut self, raft: &Raft<S>) {
+        for follower in self.by_id.values_mut() {
+            follower.snapshots.close_if_stalled(raft);
+        }
+    }
+
+    pub(in crate::node) fn status<S: Storage>(&self, raft: &Raft<S>) -> Vec<FollowerStatus> {
+        let followers = self.by_id.iter().filter_map(|(&id, follower)| {
+            let progress = raft.prs().get(id)?;
+            Some(FollowerStatus {
+                id,
+                matched_index: progress.matched,
+                lag: raft.raft_log.last_index().saturating_sub(progress.matched),
+                is_live: self.is_live(raft, id),
+                is_caught_up: self.is_caught_up(raft, id),
+                awaits_snapshot: follower.snapshots.is_active(progress),
+                is_disk_full: follower.report.space < SpaceFor::Proposals,
+            })
+        });
+        followers.collect()
+    }
+}
+
+/// Returns the current term if this node leads.
+fn leader_term<S: Storage>(raft: &Raft<S>) -> Option<u64> {
+    match raft.state {
+        StateRole::Leader => Some(raft.term),
+        _ => None,
+    }
+}
+
+/// Returns the last index that a member has acknowledged to this leader, or 0.
+pub(in crate::node) fn matched_index<S: Storage>(raft: &Raft<S>, id: u64) -> u64 {
+    raft.prs().get(id).map_or(0, |progress| progress.matched)
+}

@@ -1,0 +1,286 @@
+//! The follower's side of a transfer.
+
+use std::collections::BTreeMap;
+
+use raft::Raft;
+use raft::eraftpb::{Message, MessageType, Snapshot};
+
+use super::{SILENT_ELECTIONS_MAX, transfer_message};
+use crate::error::Result;
+use crate::files::snapshot::SnapshotReference;
+use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
+use crate::node::envelope::{TransferHeader, TransferStep};
+use crate::node::replication::pacing::{Pacing, Window};
+use crate::storage::RaftMachineStorage;
+
+/// A snapshot of which some chunks are missing.
+struct Download {
+    offer: Message,
+    snapshot: SnapshotReference,
+    chunk_bytes: u64,
+    window: Window,
+    file: SnapshotWriter,
+    /// The length of the data in the file, which is written in order.
+    written_bytes: u64,
+    /// The chunks that have overtaken an earlier one, by offset.
+    early_chunks: BTreeMap<u64, Snapshot>,
+    /// The offsets of the chunks that are requested, and not given up for lost. Each has the tick
+    /// of its request, unless that was a repetition.
+    in_flight: BTreeMap<u64, Option<usize>>,
+    /// The end of the furthest range that was ever requested.
+    requested_bytes: u64,
+    pacing: Pacing,
+    /// The ticks since the last new chunk.
+    idle_ticks: usize,
+}
+
+impl Download {
+    fn chunk_len(&self, offset: u64) -> u64 {
+        self.chunk_bytes.min(self.snapshot.data_bytes - offset)
+    }
+
+    /// Returns the offsets of the chunks within one window from the end of the file.
+    fn window_offsets(&self) -> impl Iterator<Item = u64> + use<> {
+        let window_end = self.written_bytes.saturating_add(self.window.bytes.max(1));
+        let range = self.written_bytes..window_end.min(self.snapshot.data_bytes);
+        range
+            .step_by(self.chunk_bytes as usize)
+            .take(self.window.messages)
+    }
+
+    /// Returns whether a chunk was requested, and has not arrived before.
+    fn lacks(&self, chunk: &TransferHeader) -> bool {
+        chunk.snapshot == self.snapshot
+            && (self.written_bytes..self.requested_bytes).contains(&chunk.offset)
+            && chunk.offset.is_multiple_of(self.chunk_bytes)
+            && chunk.len == self.chunk_len(chunk.offset)
+            && !self.early_chunks.contains_key(&chunk.offset)
+    }
+
+    /// Takes a missing chunk, and writes all chunks that now continue the file.
+    fn add(&mut self, offset: u64, chunk: Snapshot) -> Result<()> {
+        self.idle_ticks = 0;
+        let sent_tick = self.in_flight.remove(&offset).flatten();
+        self.pacing.record_delivery(sent_tick);
+
+        self.early_chunks.insert(offset, chunk);
+        while let Some(next) = self.early_chunks.remove(&self.written_bytes) {
+            self.file.add(&next.data)?;
+            self.written_bytes += next.data.len() as u64;
+        }
+
+        // The new pause assumes that a whole window of chunks shares the link. Chunks that have
+        // arrived early count towards the window but have left the link, so the rest comes sooner.
+        if sent_tick.is_some() && !self.early_chunks.is_empty() {
+            let chunks = self.window_offsets().count();
+            self.pacing
+                .shorten_pause(chunks - self.early_chunks.len(), chunks);
+        }
+        Ok(())
+    }
+}
+
+/// The snapshots that this node receives in chunks.
+///
+/// Invariants:
+/// 1. Only requested chunks are kept, and all requests lie within one window from the end of the
+///    file. The announced size thus reserves no memory.
+/// 2. raft-rs restores a reference only if its file is durable, and has the announced checksum.
+/// 3. The drop of a download or of a staged snapshot deletes its file.
+pub(in crate::node) struct SnapshotReceiver {
+    chunk_bytes: u64,
+    window: Window,
+    download: Option<Download>,
+    /// The complete snapshots since the last Ready, which installs at most one of them.
+    staged: Vec<StagedSnapshot>,
+}
+
+impl SnapshotReceiver {
+    pub(in crate::node) fn new(chunk_bytes: u64, window: Window) -> Self {
+        SnapshotReceiver {
+            chunk_bytes,
+            window,
+            download: None,
+            staged: Vec::new(),
+        }
+    }
+
+    /// Abandons a download that an offer of the current leader replaces, and returns whether the
+    /// offer is new. A repeated or late offer changes nothing.
+    pub(in crate::node) fn make_way_for(
+        &mut self,
+        offer: &Message,
+        snapshot: &SnapshotReference,
+    ) -> bool {
+        self.download.take_if(|download| {
+            let is_newer =
+                *snapshot != download.snapshot && snapshot.index >= download.snapshot.index;
+            is_newer || offer.term > download.offer.term
+        });
+        self.download.is_none()
+    }
+
+    /// Accepts an offer, and creates its file.
+    pub(in crate::node) fn begin(
+        &mut self,
+        raft: &Raft<RaftMachineStorage>,
+        offer: Message,
+        header: &TransferHeader,
+    ) -> Result<()> {
+        let snapshot = header.snapshot.clone();
+        let members = offer.get_snapshot().get_metadata().get_conf_state();
+        let file = raft
+            .store()
+            .stage_snapshot(snapshot.index, snapshot.term, members)?;
+
+        // No probe precedes a repeated request, so even the shortest pause exceeds a round trip.
+        let pause_ticks_min = (raft.election_timeout() / 4).max(2);
+        self.download = Some(Download {
+            offer,
+            snapshot,
+            chunk_bytes: self.chunk_bytes.min(header.len),
+            window: self.window,
+            file,
+            written_bytes: 0,
+            early_chunks: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            requested_bytes: 0,
+            pacing: Pacing::new(pause_ticks_min, raft.election_timeout()),
+            idle_ticks: 0,
+        });
+        Ok(())
+    }
+
+    /// Takes a chunk. After the last one, returns the `MsgSnapshot` for raft-rs and its file.
+    ///
+    /// # Errors
+    /// The file cannot be written, and the download is abandoned.
+    pub(in crate::node) fn add_chunk(
+        &mut self,
+        mut chunk: Message,
+        header: &TransferHeader,
+    ) -> Result<Option<(Message, StagedSnapshot)>> {
+        let Some(mut download) = self.download.take_if(|download| download.lacks(header)) else {
+            return Ok(None);
+        };
+
+        download.add(header.offset, chunk.take_snapshot())?;
+        if download.written_bytes < download.snapshot.data_bytes {
+            self.download = Some(download);
+            return Ok(None);
+        }
+
+        let staged = download.file.finish()?;
+        if staged.reference() != download.snapshot {
+            log::warn!(
+                "node {} has received the snapshot at index {} with a wrong checksum, and begins \
+                 again; if this recurs, check the memory of this node and of node {}",
+                chunk.to,
+                download.snapshot.index,
+                chunk.from
+            );
+            return Ok(None);
+        }
+
+        let snapshot = with_reference(download.offer, &download.snapshot);
+        Ok(Some((snapshot, staged)))
+    }
+
+    /// Keeps the file of a snapshot that raft-rs is about to see.
+    pub(in crate::node) fn keep_for_ready(&mut self, file: StagedSnapshot) {
+        self.staged.push(file);
+    }
+
+    pub(in crate::node) fn has_staged(&self) -> bool {
+        !self.staged.is_empty()
+    }
+
+    /// Returns the file to which the snapshot of a Ready refers, if any, and deletes the others.
+    pub(in crate::node) fn take_staged(&mut self, snapshot: &Snapshot) -> Option<StagedSnapshot> {
+        self.staged
+            .drain(..)
+            .find(|staged| snapshot.data == staged.reference().to_bytes())
+    }
+
+    /// Gives up the requests after a pause, and the download once it is useless.
+    pub(in crate::node) fn tick(&mut self, raft: &Raft<RaftMachineStorage>) {
+        let Some(download) = &mut self.download else {
+            return;
+        };
+
+        download.idle_ticks += 1;
+        download.pacing.tick();
+        if download.pacing.take_timeout() {
+            download.pacing.record_loss();
+            download.in_flight.clear();
+        }
+
+        let is_stalled = download.idle_ticks >= SILENT_ELECTIONS_MAX * raft.election_timeout();
+        if is_stalled {
+            log::warn!(
+                "node {} gets no chunk of the snapshot from node {}, and gives it up; read that node's \
+                 warnings, and check that the transport carries messages of \
+                 NodeConfig::envelope_bytes_max",
+                raft.id,
+                download.offer.from
+            );
+        }
+
+        if is_stalled || download.offer.term < raft.term || !needs_data(raft, &download.snapshot) {
+            self.download = None;
+        }
+    }
+
+    /// Requests the first missing chunks, as far as the window and the pace allow.
+    pub(in crate::node) fn send(
+        &mut self,
+        raft: &Raft<RaftMachineStorage>,
+        send: &mut impl FnMut(Message, Option<TransferHeader>),
+    ) {
+        let Some(download) = &mut self.download else {
+            return;
+        };
+
+        for offset in download.window_offsets() {
+            if download.in_flight.len() >= download.pacing.allowed_messages() {
+                break;
+            }
+            if download.early_chunks.contains_key(&offset)
+                || download.in_flight.contains_key(&offset)
+            {
+                continue;
+            }
+
+            let is_first = offset >= download.requested_bytes;
+            download
+                .in_flight
+                .insert(offset, is_first.then_some(download.pacing.now()));
+
+            let request = TransferHeader {
+                step: TransferStep::Request,
+                snapshot: download.snapshot.clone(),
+                offset,
+                len: download.chunk_len(offset),
+            };
+            download.requested_bytes = download.requested_bytes.max(offset + request.len);
+            send(transfer_message(raft, download.offer.from), Some(request));
+        }
+    }
+}
+
+/// Returns whether raft-rs would restore a snapshot. If the log has the snapshot's last entry, it
+/// only acknowledges it (`Raft::restore` of raft-rs 0.7).
+pub(in crate::node) fn needs_data(
+    raft: &Raft<RaftMachineStorage>,
+    snapshot: &SnapshotReference,
+) -> bool {
+    let log = &raft.raft_log;
+    snapshot.index >= log.committed && !log.match_term(snapshot.index, snapshot.term)
+}
+
+/// Turns an offer back into the `MsgSnapshot` that raft-rs has emitted on the leader.
+pub(in crate::node) fn with_reference(mut offer: Message, snapshot: &SnapshotReference) -> Message {
+    offer.set_msg_type(MessageType::MsgSnapshot);
+    offer.mut_snapshot().data = snapshot.to_bytes().into();
+    offer
+}

@@ -1,0 +1,264 @@
+//! The leader's side of a transfer.
+
+use std::collections::BTreeMap;
+
+use raft::eraftpb::{Message, SnapshotMetadata};
+use raft::{Progress, ProgressState, Raft, RawNode, SnapshotStatus, Storage};
+
+use super::transfer_message;
+use crate::error::Result;
+use crate::files::snapshot::reader::SnapshotReader;
+use crate::node::diagnostics::events;
+use crate::node::envelope::{Report, SpaceFor, TransferHeader, TransferStep};
+use crate::storage::RaftMachineStorage;
+
+/// The election timeouts before the first repetition of a snapshot.
+const PAUSE_MIN: usize = 2;
+/// The most election timeouts between two repetitions of a snapshot.
+const PAUSE_MAX: usize = 16;
+
+/// The election timeouts without progress after which a transfer is stalled. They exceed the
+/// longest pause before a follower repeats a request.
+const STALL_ELECTIONS: usize = 5;
+
+/// The snapshot that is on offer.
+struct Source {
+    /// Keeps the file readable, even if a newer snapshot replaces it.
+    reader: SnapshotReader,
+    metadata: SnapshotMetadata,
+    is_offer_due: bool,
+    /// The lengths of the unanswered requests, by offset.
+    requests: BTreeMap<u64, u64>,
+    /// The highest offset that was requested. Only its growth is progress, because a follower can
+    /// repeat a request, or begin again, without end.
+    furthest_offset: u64,
+    ticks_without_progress: usize,
+}
+
+/// The snapshots for one follower in one term.
+///
+/// Invariants:
+/// 1. Each chunk answers a request, and the sender keeps none in memory.
+/// 2. The file stays open until the follower acknowledges it, the leader
+///    [gives the follower up](crate::node::replication::catch_up), or the transfer stalls while a new snapshot
+///    waits for its disk space.
+/// 3. After a whole snapshot or an abandoned transfer, the next attempt follows a pause, which
+///    doubles each time.
+pub(in crate::node) struct SnapshotSender {
+    /// The id of the follower.
+    to: u64,
+    chunk_bytes: u64,
+    source: Option<Source>,
+    /// Whether the end of the data is sent, and not acknowledged.
+    has_sent_all: bool,
+    /// The ticks since the start of the attempt or the last request.
+    idle_ticks: usize,
+    /// The last pause in election timeouts, or 0 if the follower has acknowledged a snapshot since.
+    pause: usize,
+}
+
+impl SnapshotSender {
+    pub(in crate::node) fn new(to: u64, chunk_bytes: u64) -> Self {
+        SnapshotSender {
+            to,
+            chunk_bytes,
+            source: None,
+            has_sent_all: false,
+            idle_ticks: 0,
+            pause: 0,
+        }
+    }
+
+    /// Returns whether the follower was offered or sent a snapshot, and has not acknowledged it.
+    pub(in crate::node) fn is_active(&self, progress: &Progress) -> bool {
+        progress.state == ProgressState::Snapshot || self.pause > 0
+    }
+
+    /// Returns whether the follower may be restoring a snapshot, or a whole one may be blocking its
+    /// connection.
+    pub(in crate::node) fn has_sent_all(&self) -> bool {
+        self.has_sent_all
+    }
+
+    pub(in crate::node) fn has_open_file(&self) -> bool {
+        self.source.is_some()
+    }
+
+    /// Closes the snapshot. The next attempt follows the usual pause.
+    pub(in crate::node) fn withdraw(&mut self) {
+        self.source = None;
+        self.has_sent_all = false;
+    }
+
+    /// Closes the snapshot of a stalled transfer, and begins the pause before the next attempt. A
+    /// follower that is restoring the snapshot can still acknowledge it.
+    pub(in crate::node) fn close_if_stalled<S: Storage>(&mut self, raft: &Raft<S>) {
+        let Some(source) = &self.source else {
+            return;
+        };
+        if source.ticks_without_progress < STALL_ELECTIONS * raft.election_timeout() {
+            return;
+        }
+
+        log::info!(
+            "node {} closes the snapshot for node {}, which has requested no further data for \
+             {STALL_ELECTIONS} election timeouts, because a new snapshot needs the disk space",
+            raft.id,
+            self.to
+        );
+        self.source = None;
+        self.idle_ticks = 0;
+    }
+
+    /// Closes the snapshot, and forgets all attempts.
+    pub(in crate::node) fn reset(&mut self) {
+        *self = SnapshotSender::new(self.to, self.chunk_bytes);
+    }
+
+    /// Begins an attempt with a `MsgSnapshot` of raft-rs, and returns the snapshot if it goes
+    /// whole.
+    ///
+    /// # Errors
+    /// The stored snapshot is unreadable, and the attempt is abandoned.
+    pub(in crate::node) fn begin(
+        &mut self,
+        raw: &mut RawNode<RaftMachineStorage>,
+        mut message: Message,
+        follower: Report,
+    ) -> Result<Option<Message>> {
+        self.withdraw();
+        self.idle_ticks = 0;
+
+        // A compaction may have replaced the snapshot since raft-rs has asked for it.
+        let metadata = message.get_snapshot().get_metadata().clone();
+        let stored = raw.store().open_snapshot()?;
+        let Some(mut reader) = stored.filter(|reader| reader.reference().index == metadata.index)
+        else {
+            raw.report_snapshot(self.to, SnapshotStatus::Failure);
+            return Ok(None);
+        };
+
+        events::began_transfer(&raw.raft, self.to, reader.reference());
+        let data_bytes = reader.reference().data_bytes;
+        if follower.is_plain || data_bytes <= self.chunk_bytes {
+            message.mut_snapshot().data = reader.read_range(0, data_bytes)?.into();
+            self.has_sent_all = true;
+            return Ok(Some(message));
+        }
+
+        self.source = Some(Source {
+            reader,
+            metadata,
+            is_offer_due: true,
+            requests: BTreeMap::new(),
+            furthest_offset: 0,
+            ticks_without_progress: 0,
+        });
+        Ok(None)
+    }
+
+    /// Ends the attempts if the follower has acknowledged the snapshot.
+    pub(in crate::node) fn record_response<S: Storage>(
+        &mut self,
+        raft: &Raft<S>,
+        response: &Message,
+    ) {
+        if let Some(progress) = raft.prs().get(self.to)
+            && self.is_active(progress)
+            && !response.reject
+            && response.index >= progress.pending_snapshot.max(progress.matched + 1)
+        {
+            self.reset();
+        }
+    }
+
+    /// Queues a request, unless it is for another snapshot or for too much data.
+    pub(in crate::node) fn record_request(&mut self, request: &TransferHeader) {
+        if let Some(source) = &mut self.source
+            && request.snapshot == *source.reader.reference()
+            && request.len <= self.chunk_bytes
+        {
+            source.requests.insert(request.offset, request.len);
+            self.idle_ticks = 0;
+
+            if request.offset > source.furthest_offset {
+                source.furthest_offset = request.offset;
+                source.ticks_without_progress = 0;
+            }
+        }
+    }
+
+    /// Sends a due offer and the requested chunks.
+    ///
+    /// # Errors
+    /// As [`begin`](Self::begin).
+    pub(in crate::node) fn send<S: Storage>(
+        &mut self,
+        raft: &Raft<S>,
+        send: &mut impl FnMut(Message, Option<TransferHeader>),
+    ) -> Result<()> {
+        // After an error, the source is not put back.
+        let Some(mut source) = self.source.take() else {
+            return Ok(());
+        };
+        let snapshot = source.reader.reference().clone();
+        let header = |step, offset, len| TransferHeader {
+            step,
+            snapshot: snapshot.clone(),
+            offset,
+            len,
+        };
+
+        if std::mem::take(&mut source.is_offer_due) {
+            let mut offer = transfer_message(raft, self.to);
+            offer.mut_snapshot().set_metadata(source.metadata.clone());
+            send(
+                offer,
+                Some(header(TransferStep::Offer, 0, self.chunk_bytes)),
+            );
+        }
+
+        while let Some((offset, len)) = source.requests.pop_first() {
+            let mut chunk = transfer_message(raft, self.to);
+            chunk.mut_snapshot().data = source.reader.read_range(offset, len)?.into();
+            send(chunk, Some(header(TransferStep::Chunk, offset, len)));
+            self.has_sent_all |= offset + len == snapshot.data_bytes;
+        }
+
+        self.source = Some(source);
+        Ok(())
+    }
+
+    /// Repeats or withdraws the offer, or else counts the pause before the next attempt.
+    pub(in crate::node) fn tick<S: Storage>(&mut self, raw: &mut RawNode<S>, follower: Report) {
+        let raft = &raw.raft;
+        let progress = raft.prs().get(self.to);
+        if progress.is_none_or(|progress| progress.state != ProgressState::Snapshot) {
+            self.source = None;
+            return;
+        }
+
+        self.idle_ticks += 1;
+        let election_ticks = raft.election_timeout();
+        let pause = (2 * self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
+        let is_pause_over = self.idle_ticks >= pause * election_ticks;
+
+        // A follower with a full disk would only drop the snapshot again.
+        let has_space = follower.space > SpaceFor::Votes;
+
+        if let Some(source) = &mut self.source {
+            source.ticks_without_progress += 1;
+            if follower.is_plain {
+                self.source = None;
+            } else if has_space && self.idle_ticks.is_multiple_of(election_ticks) {
+                source.is_offer_due = true;
+            }
+        } else if has_space && is_pause_over {
+            self.pause = pause;
+
+            // Report a success, although the snapshot may be lost. The next probe then asks for the
+            // snapshot's index, and a new attempt begins only if the follower rejects it.
+            raw.report_snapshot(self.to, SnapshotStatus::Finish);
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! The steps in which a node gives up its log for a write that lacks disk space.
+//!
+//! The store frees space in the background, which can take seconds. The node refuses writes
+//! meanwhile instead of waiting. Its followers may need the entries, so it deletes further ones
+//! only if the space of the last step has returned, and is not enough.
+
+use crate::rocks::space::rule::BulkWrite;
+use crate::storage::RaftStore;
+
+/// The rounds of the store's reclaimer that a step needs. The first may have begun before it.
+const ROUNDS_PER_STEP: u64 = 2;
+
+/// The applied entries that a step deletes.
+#[derive(Clone, Copy, PartialEq)]
+pub(in crate::node) enum Step {
+    /// The older half, as far as no follower needs it.
+    Half,
+    /// All that no follower needs.
+    Unneeded,
+    /// All that no [essential](crate::node::replication::catch_up) follower needs.
+    All,
+}
+
+struct Refusal {
+    write: BulkWrite,
+    bytes: u64,
+    step: Step,
+    /// The round of the reclaimer with which the space of the step has returned.
+    last_round: u64,
+    /// The ticks since any write was refused.
+    quiet_ticks: usize,
+}
+
+/// The progress since the first of a series of refused writes.
+#[derive(Default)]
+pub(in crate::node) struct Relief {
+    refusal: Option<Refusal>,
+}
+
+impl Relief {
+    /// Records a refused write, and returns the next step unless the last one is still at work.
+    pub(in crate::node) fn next_step(
+        &mut self,
+        store: &RaftStore,
+        write: BulkWrite,
+        bytes: u64,
+    ) -> Option<Step> {
+        let mut step = Step::Half;
+        if let Some(refusal) = &mut self.refusal {
+            refusal.quiet_ticks = 0;
+            if store.reclaim_rounds() < refusal.last_round || store.is_compacting_application() {
+                return None;
+            }
+
+            step = match refusal.step {
+                Step::Half => Step::Unneeded,
+                Step::Unneeded | Step::All => Step::All,
+            };
+        }
+
+        let last_round = store.reclaim_rounds() + ROUNDS_PER_STEP;
+        self.refusal = Some(Refusal {
+            write,
+            bytes,
+            step,
+            last_round,
+            quiet_ticks: 0,
+        });
+        Some(step)
+    }
+
+    /// Returns whether steps remain, so that the space may yet return.
+    pub(in crate::node) fn is_under_way(&self) -> bool {
+        self.refusal
+            .as_ref()
+            .is_some_and(|refusal| refusal.step != Step::All)
+    }
+
+    /// Ends the series once the write fits, or is no longer repeated.
+    pub(in crate::node) fn tick(&mut self, store: &RaftStore, election_ticks: usize) {
+        self.refusal.take_if(|refusal| {
+            refusal.quiet_ticks += 1;
+            refusal.quiet_ticks > election_ticks
+                || store.check_space(refusal.write, refusal.bytes).is_ok()
+        });
+    }
+}
