@@ -5,6 +5,5 @@
 //! - [`events`] has log messages of the node, and forwards those of raft-rs.
 
 pub(super) mod events;
-pub(super) mod logger;
 pub(super) mod metrics;
 pub(super) mod status;

@@ -19,7 +19,6 @@ use super::DurableNode;
 use super::calls::fuse::Fuse;
 use super::calls::requests::Requests;
 use super::diagnostics::events;
-use super::diagnostics::logger::raft_logger;
 use super::machine::applier::{Applier, is_conf_change, snapshot_metadata};
 use super::machine::comparison::Comparison;
 use super::machine::ownership;
@@ -253,7 +252,7 @@ impl<M: StateMachine> DurableNode<M> {
         }
 
         let raft_config = config.raft_config(state.index());
-        let logger = raft_logger(storage.group_id());
+        let logger = events::raft_logger(storage.group_id());
         let window = Window {
             bytes: config.in_flight_bytes,
             messages: raft_config.max_inflight_msgs,

@@ -1,13 +1,16 @@
-//! The log messages about the starts, transfers, handovers and digests of a node.
+//! The log messages about the starts, transfers, handovers and digests of a node, and those of
+//! raft-rs.
 //!
 //! The tests in `tests/node` simulate a crash at each message of the modules `start`, `ready`,
-//! `rows` and `state`. The messages here mark no step between two writes, so they have a module of
-//! their own.
+//! `state` and `machine::rows`, which they recognise by the log target. The messages here mark no
+//! step between two writes, so they have a module of their own.
 
+use std::fmt::{Arguments, Write as _};
 use std::ops::RangeInclusive;
 
 use raft::Raft;
 use raft::eraftpb::Message;
+use slog::{Drain, KV as _, Key, Level, Logger, Never, OwnedKVList, Record, Serializer};
 
 use crate::files::snapshot::SnapshotReference;
 use crate::format::messages::RaftMessage;
@@ -97,4 +100,44 @@ pub(in crate::node) fn found_difference(
         indexes.start(),
         indexes.end()
     );
+}
+
+/// Returns the logger of a group. raft-rs reports each step of an election, also as a warning, so
+/// only its errors keep their level; the rest is `debug` or `trace`.
+pub(in crate::node) fn raft_logger(group: u64) -> Logger {
+    Logger::root(ForwardingDrain, slog::o!("group" => group))
+}
+
+/// Passes the messages of raft-rs from `slog` to the `log` crate.
+struct ForwardingDrain;
+
+impl Drain for ForwardingDrain {
+    type Ok = ();
+    type Err = Never;
+
+    fn log(&self, record: &Record<'_>, context: &OwnedKVList) -> Result<(), Never> {
+        let level = match record.level() {
+            Level::Critical | Level::Error => log::Level::Error,
+            Level::Warning | Level::Info => log::Level::Debug,
+            Level::Debug | Level::Trace => log::Level::Trace,
+        };
+
+        if log::log_enabled!(target: "raft", level) {
+            let mut line = Line(record.msg().to_string());
+            // Ignore formatting errors, because a line without some of its values is still useful.
+            let _ = record.kv().serialize(record, &mut line);
+            let _ = context.serialize(record, &mut line);
+            log::log!(target: "raft", level, "{}", line.0);
+        }
+        Ok(())
+    }
+}
+
+/// The text of a message, to which `slog` appends its pairs of key and value.
+struct Line(String);
+
+impl Serializer for Line {
+    fn emit_arguments(&mut self, key: Key, value: &Arguments<'_>) -> slog::Result {
+        Ok(write!(self.0, ", {key}: {value}")?)
+    }
 }

@@ -11,6 +11,9 @@ use super::disk;
 use super::history::History;
 use crate::common::{logging, sync_marker_file, wal_files_in};
 
+/// The modules of `src/node` whose log lines are stop points.
+const STOP_MODULES: [&str; 3] = ["ready", "state", "machine::rows"];
+
 /// The last observed sync: the content of the sync marker, the newest WAL at that time, and the
 /// length of that WAL.
 type Synced = (Vec<u8>, PathBuf, u64);
@@ -59,7 +62,7 @@ impl Probe {
         let probe = Rc::downgrade(self);
         logging::listen(move |record| {
             let module = record.target().strip_prefix("raft_rocks::node::");
-            if matches!(module, Some("ready" | "machine::rows" | "state")) {
+            if module.is_some_and(|module| STOP_MODULES.contains(&module)) {
                 probe.upgrade().unwrap().stop_point(0);
             }
         });
@@ -119,5 +122,17 @@ impl Probe {
         });
         self.synced.set(Some((marker, wal.clone(), len)));
         (wal, len)
+    }
+}
+
+/// A log target is the path of its module, so a move of the file would silently remove stop points.
+#[test]
+fn each_module_with_stop_points_has_log_lines() {
+    let node = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/node");
+    for module in STOP_MODULES {
+        let file = node.join(module.replace("::", "/")).with_extension("rs");
+        let source = std::fs::read_to_string(file).unwrap_or_default();
+
+        assert!(source.contains(" log::"), "{module} has no log line");
     }
 }
