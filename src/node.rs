@@ -46,7 +46,7 @@ mod state;
 use std::fmt;
 use std::task::Waker;
 
-use raft::eraftpb::{ConfChangeType, ConfState, Entry, Message, MessageType};
+use raft::eraftpb::{ConfChangeType, ConfState, Entry, MessageType};
 use raft::{INVALID_ID, RawNode, StateRole};
 
 use self::calls::fuse::{self, Fuse};
@@ -57,7 +57,7 @@ use self::machine::comparison::Comparison;
 use self::membership::changes;
 use self::membership::changes::Departure;
 use self::membership::data::MembershipRecord;
-use self::membership::election::FirstCatchUp;
+use self::membership::election::Election;
 use self::membership::identity::Identity;
 use self::ready::writes::PendingWrites;
 use self::replication::followers::Followers;
@@ -118,7 +118,7 @@ pub struct DurableNode<M: StateMachine> {
     raw: RawNode<RaftMachineStorage>,
     identity: Identity,
     membership_data: MembershipRecord,
-    first_catch_up: FirstCatchUp,
+    election: Election,
     state: AppliedState<M>,
     requests: Requests<M::Output>,
     followers: Followers,
@@ -134,15 +134,8 @@ pub struct DurableNode<M: StateMachine> {
     /// The entries that are committed but not applied yet. Between two calls this is empty, unless
     /// the [`Departure`] of a leader delays a configuration change.
     unapplied_entries: Vec<Entry>,
-    /// A `MsgHup` or `MsgTimeoutNow`, which starts a campaign. The node holds the message back from
-    /// raft-rs until it has written and applied its log; see [`guards::may_campaign`].
-    pending_campaign: Option<Message>,
     /// Refuses all calls after a failure or a panic (invariant 3).
     fuse: Fuse,
-    /// The range of ticks from which raft-rs draws its random election timeout.
-    election_timeouts: std::ops::Range<usize>,
-    /// The ticks that [`set_election_timeout`](Self::set_election_timeout) has chosen instead.
-    fixed_election_timeout: Option<usize>,
 }
 
 impl<M: StateMachine> DurableNode<M> {
@@ -162,46 +155,9 @@ impl<M: StateMachine> DurableNode<M> {
             node.comparison
                 .tick(&node.raw.raft, &node.state.applier.digests);
 
-            if node.is_electable() {
-                node.tick_raft();
-            } else {
-                node.tick_without_campaign();
-            }
+            node.election.tick(&mut node.raw, &mut node.followers);
             Ok(())
         });
-    }
-
-    /// Advances the clock of raft-rs, unless the tick could start a campaign for which the node is
-    /// not ready.
-    fn tick_raft(&mut self) {
-        let raft = &mut self.raw.raft;
-        let may_tick = raft.state == StateRole::Leader || guards::may_campaign(raft);
-        if !may_tick {
-            return;
-        }
-
-        // raft-rs draws a new timeout when the term or the role changes, so set the fixed one again
-        // before each tick.
-        if let Some(ticks) = self.fixed_election_timeout {
-            raft.set_randomized_election_timeout(ticks);
-        }
-        raft.tick();
-        self.followers.tick(&mut self.raw);
-    }
-
-    /// Advances the clock of a node that must not campaign, and forgets a silent leader. raft-rs
-    /// does that only at a campaign, so a removed learner would name its last leader forever.
-    fn tick_without_campaign(&mut self) {
-        let raft = &mut self.raw.raft;
-        raft.election_elapsed += 1;
-        if raft.election_elapsed >= 2 * raft.election_timeout() {
-            raft.leader_id = INVALID_ID;
-        }
-    }
-
-    /// Returns whether this node is a voter that may campaign and lead.
-    fn is_electable(&self) -> bool {
-        self.raw.raft.promotable() && self.first_catch_up == FirstCatchUp::Complete
     }
 
     /// Takes a message from another node. Outdated messages are ignored without an error, and so
@@ -364,9 +320,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// Starts an election in the next [`handle_readies`](Self::handle_readies), without a wait for
     /// the timeout. It has no effect unless this node is a voter and a majority has no leader.
     pub fn campaign(&mut self) {
-        let mut message = Message::default();
-        message.set_msg_type(MessageType::MsgHup);
-        self.pending_campaign.get_or_insert(message);
+        self.election.request_campaign();
     }
 
     /// Lets [`handle_readies`](Self::handle_readies) return before new commands are durable, so
@@ -402,14 +356,7 @@ impl<M: StateMachine> DurableNode<M> {
     /// [`ErrorKind::InvalidInput`]: `ticks` is outside of the range in [`NodeConfig::raft`], which
     /// by default is from `election_tick` to less than twice as many.
     pub fn set_election_timeout(&mut self, ticks: usize) -> Result<()> {
-        let range = &self.election_timeouts;
-        if !range.contains(&ticks) {
-            let reason = format!("{ticks} is no election timeout; pass one in {range:?}");
-            return Err(Error::invalid("ticks", reason));
-        }
-
-        self.fixed_election_timeout = Some(ticks);
-        Ok(())
+        self.election.set_timeout(ticks)
     }
 
     /// Asks for a snapshot at the current applied index or a later one, unless the stored snapshot

@@ -8,7 +8,6 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::envelope::{Envelope, Report, TransferHeader, TransferStep};
 use super::machine::StateMachine;
-use super::membership::election;
 use super::replication::reorder::skip_committed;
 use super::snapshot::receiver;
 use super::space::restore_size;
@@ -156,7 +155,7 @@ impl<M: StateMachine> DurableNode<M> {
         let is_leader = raft.state == StateRole::Leader;
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-                if !election::may_vote(raft, self.first_catch_up, &message) =>
+                if !self.election.may_vote(raft, &message) =>
             {
                 return Ok(());
             }
@@ -175,7 +174,7 @@ impl<M: StateMachine> DurableNode<M> {
             MessageType::MsgTimeoutNow => {
                 // The leader asks this node to campaign, which has to wait until its log is written
                 // and applied.
-                self.pending_campaign = Some(message);
+                self.election.accept_handover(message);
                 return Ok(());
             }
 
@@ -197,6 +196,6 @@ impl<M: StateMachine> DurableNode<M> {
     fn step_raft(&mut self, message: Message, sender: Report) {
         self.membership_data.receive(&message);
         self.followers.step(&mut self.raw, message, sender);
-        self.first_catch_up.update(&self.raw.raft);
+        self.election.first_catch_up.update(&self.raw.raft);
     }
 }

@@ -13,3 +13,6 @@ pub(super) mod changes;
 pub(super) mod data;
 pub(super) mod election;
 pub(crate) mod identity;
+
+/// The index of the snapshot with which each initial member begins.
+pub(super) const BOOTSTRAP_INDEX: u64 = 1;

@@ -139,7 +139,8 @@ impl<M: StateMachine> DurableNode<M> {
 
     /// Passes the postponed work to raft-rs, and returns whether raft-rs has a Ready.
     fn prepare_ready(&mut self) -> bool {
-        self.start_pending_campaign();
+        self.election
+            .start_pending_campaign(&mut self.raw.raft, &mut self.followers);
         self.hand_over_if_disk_is_unfit();
 
         // Postpone the `ReadIndex` request until the leader has committed an entry of its term,
@@ -154,31 +155,6 @@ impl<M: StateMachine> DurableNode<M> {
             self.followers.replicate_to_lagging(&mut self.raw.raft);
         }
         self.raw.has_ready()
-    }
-
-    /// Starts a requested campaign, once the node has written and applied its log. A node that is
-    /// not a voter by then discards the request.
-    fn start_pending_campaign(&mut self) {
-        let raft = &self.raw.raft;
-        let Some(request) = &self.pending_campaign else {
-            return;
-        };
-
-        // A leader hands over only to a voter, but the commit of a promotion can arrive later.
-        let awaits_promotion = request.get_msg_type() == MessageType::MsgTimeoutNow
-            && !raft.promotable()
-            && raft.raft_log.committed < raft.raft_log.last_index();
-        if awaits_promotion || !guards::may_campaign(raft) {
-            return;
-        }
-
-        if let Some(message) = self.pending_campaign.take()
-            && self.is_electable()
-        {
-            // raft-rs returns no error for these messages, and ignores those of an earlier term.
-            let _ = self.raw.raft.step(message);
-            self.followers.update_role(&mut self.raw.raft);
-        }
     }
 
     /// Transfers the leadership to a voter with disk space, if this node's disk stays full or slow.
@@ -285,7 +261,7 @@ impl<M: StateMachine> DurableNode<M> {
         let has_snapshot = !ready.snapshot().is_empty() || self.receiver.has_staged();
         let changes_members = ready.entries().iter().any(is_conf_change)
             || commits_change(raft, ready)
-            || self.first_catch_up == FirstCatchUp::Unwritten;
+            || self.election.first_catch_up == FirstCatchUp::Unwritten;
         !changes_vote && !has_snapshot && !changes_members
     }
 
@@ -308,8 +284,8 @@ impl<M: StateMachine> DurableNode<M> {
             batch = batch.must_sync();
         }
 
-        if self.first_catch_up == FirstCatchUp::Unwritten {
-            self.first_catch_up = FirstCatchUp::Complete;
+        if self.election.first_catch_up == FirstCatchUp::Unwritten {
+            self.election.first_catch_up = FirstCatchUp::Complete;
             self.identity.is_joining = false;
             batch = self.identity.add_to(batch);
         }

@@ -23,9 +23,10 @@ use super::machine::applier::{Applier, is_conf_change, snapshot_metadata};
 use super::machine::comparison::Comparison;
 use super::machine::ownership;
 use super::machine::{DataLocation, StateMachine};
+use super::membership::BOOTSTRAP_INDEX;
 use super::membership::changes::Departure;
 use super::membership::data::{MembershipData, MembershipRecord};
-use super::membership::election::{BOOTSTRAP_INDEX, FirstCatchUp};
+use super::membership::election::Election;
 use super::membership::identity::Identity;
 use super::options::{APPLY_BYTES_MAX, NodeConfig, invalid_config};
 use super::ready::writes::PendingWrites;
@@ -257,11 +258,7 @@ impl<M: StateMachine> DurableNode<M> {
             bytes: config.in_flight_bytes,
             messages: raft_config.max_inflight_msgs,
         };
-        let first_catch_up = if identity.is_joining {
-            FirstCatchUp::Running
-        } else {
-            FirstCatchUp::Complete
-        };
+        let election = Election::new(&raft_config, &identity);
 
         let membership_data = MembershipRecord::load(&storage, config.membership_data_bytes_max())?;
         let mut node = DurableNode {
@@ -269,7 +266,7 @@ impl<M: StateMachine> DurableNode<M> {
                 .map_err(invalid_config)?,
             identity,
             membership_data,
-            first_catch_up,
+            election,
             state,
             requests: Requests::new(random_id()?, raft_config.election_tick),
             followers: Followers::new(window, config.chunk_bytes()),
@@ -282,10 +279,7 @@ impl<M: StateMachine> DurableNode<M> {
             departure: Departure::default(),
             command_bytes_max: config.command_bytes_max(),
             unapplied_entries: Vec::new(),
-            pending_campaign: None,
             fuse: Fuse::default(),
-            election_timeouts: raft_config.min_election_tick()..raft_config.max_election_tick(),
-            fixed_election_timeout: None,
         };
 
         // Apply the entries that were committed before this start. Readies deliver them in batches
@@ -297,7 +291,8 @@ impl<M: StateMachine> DurableNode<M> {
         node.drain_readies(&mut drop)?;
 
         // The only voter of a group needs no other vote, so it need not wait for a timeout.
-        let is_sole_voter = node.is_electable() && node.raw.raft.prs().is_singleton();
+        let raft = &node.raw.raft;
+        let is_sole_voter = node.election.is_electable(raft) && raft.prs().is_singleton();
         if is_sole_voter {
             node.raw.campaign().map_err(invalid_config)?;
             node.followers.update_role(&mut node.raw.raft);

@@ -1,4 +1,9 @@
-//! The votes of a node that may have lost its store.
+//! The part of this node in elections: when it campaigns, and when it votes.
+//!
+//! A campaign begins after an election timeout, or at the request of the application or of a leader
+//! that hands over. In each case it waits until the node has written and applied its log.
+//!
+//! # Lost stores
 //!
 //! If a member loses its store and starts on a new one under the same id, it lacks entries that it
 //! has acknowledged. Its vote could then elect a candidate that lacks them too. A node cannot know
@@ -7,11 +12,17 @@
 //! - An initial member without entries votes only if the group is new as well, which means that the
 //!   candidate has committed no entry.
 
-use raft::eraftpb::Message;
-use raft::{Raft, Storage};
+use std::ops::Range;
 
-/// The index of the snapshot with which each initial member begins.
-pub(in crate::node) const BOOTSTRAP_INDEX: u64 = 1;
+use raft::eraftpb::{Message, MessageType};
+use raft::{Config, INVALID_ID, Raft, RawNode, StateRole, Storage};
+
+use super::BOOTSTRAP_INDEX;
+use super::identity::Identity;
+use crate::error::{Error, Result};
+use crate::node::guards;
+use crate::node::replication::followers::Followers;
+use crate::storage::RaftMachineStorage;
 
 /// The first catch-up of a joined node.
 ///
@@ -39,25 +50,144 @@ impl FirstCatchUp {
     }
 }
 
-/// Returns whether this node may respond to a request for a vote or a pre-vote.
-pub(in crate::node) fn may_vote<S: Storage>(
-    raft: &Raft<S>,
-    catch_up: FirstCatchUp,
-    request: &Message,
-) -> bool {
-    // An adopted store too can be that of a node which waits for its first snapshot.
-    let knows_members = raft.prs().iter().next().is_some();
-    let has_entries = raft.raft_log.last_index() > BOOTSTRAP_INDEX;
-    let is_new_group = request.commit <= BOOTSTRAP_INDEX;
-    if catch_up != FirstCatchUp::Running && knows_members && (has_entries || is_new_group) {
-        return true;
+/// The conditions under which this node campaigns and votes.
+pub(in crate::node) struct Election {
+    pub first_catch_up: FirstCatchUp,
+    /// A `MsgHup` or `MsgTimeoutNow`, which starts a campaign. The node holds the message back from
+    /// raft-rs until it has written and applied its log; see [`guards::may_campaign`].
+    pending_campaign: Option<Message>,
+    /// The range of ticks from which raft-rs draws its random election timeout.
+    timeouts: Range<usize>,
+    /// The ticks that [`set_timeout`](Self::set_timeout) has chosen instead.
+    fixed_timeout: Option<usize>,
+}
+
+impl Election {
+    pub(in crate::node) fn new(config: &Config, identity: &Identity) -> Self {
+        let first_catch_up = if identity.is_joining {
+            FirstCatchUp::Running
+        } else {
+            FirstCatchUp::Complete
+        };
+
+        Election {
+            first_catch_up,
+            pending_campaign: None,
+            timeouts: config.min_election_tick()..config.max_election_tick(),
+            fixed_timeout: None,
+        }
     }
 
-    log::warn!(
-        "node {} has never caught up and does not vote for node {}; start a majority of the voters \
-         that have the entries",
-        raft.id,
-        request.from
-    );
-    false
+    /// Replaces the random election timeout by `ticks`, which must be within its range.
+    pub(in crate::node) fn set_timeout(&mut self, ticks: usize) -> Result<()> {
+        let range = &self.timeouts;
+        if !range.contains(&ticks) {
+            let reason = format!("{ticks} is no election timeout; pass one in {range:?}");
+            return Err(Error::invalid("ticks", reason));
+        }
+
+        self.fixed_timeout = Some(ticks);
+        Ok(())
+    }
+
+    /// Returns whether this node is a voter that may campaign and lead.
+    pub(in crate::node) fn is_electable<S: Storage>(&self, raft: &Raft<S>) -> bool {
+        raft.promotable() && self.first_catch_up == FirstCatchUp::Complete
+    }
+
+    /// Advances the clocks of raft-rs and of a leader's `followers`, unless the tick could start a
+    /// campaign for which the node is not ready.
+    pub(in crate::node) fn tick(
+        &self,
+        raw: &mut RawNode<RaftMachineStorage>,
+        followers: &mut Followers,
+    ) {
+        let raft = &mut raw.raft;
+        if !self.is_electable(raft) {
+            tick_without_campaign(raft);
+            return;
+        }
+
+        let may_tick = raft.state == StateRole::Leader || guards::may_campaign(raft);
+        if !may_tick {
+            return;
+        }
+
+        // raft-rs draws a new timeout when the term or the role changes, so set the fixed one again
+        // before each tick.
+        if let Some(ticks) = self.fixed_timeout {
+            raft.set_randomized_election_timeout(ticks);
+        }
+        raft.tick();
+        followers.tick(raw);
+    }
+
+    /// Records the application's request for a campaign, unless a request is pending already.
+    pub(in crate::node) fn request_campaign(&mut self) {
+        let mut message = Message::default();
+        message.set_msg_type(MessageType::MsgHup);
+        self.pending_campaign.get_or_insert(message);
+    }
+
+    /// Records the `MsgTimeoutNow` of a leader that hands over, in place of any pending request.
+    pub(in crate::node) fn accept_handover(&mut self, timeout_now: Message) {
+        self.pending_campaign = Some(timeout_now);
+    }
+
+    /// Starts a requested campaign, once the node has written and applied its log. A node that is
+    /// not a voter by then discards the request.
+    pub(in crate::node) fn start_pending_campaign(
+        &mut self,
+        raft: &mut Raft<RaftMachineStorage>,
+        followers: &mut Followers,
+    ) {
+        let Some(request) = &self.pending_campaign else {
+            return;
+        };
+
+        // A leader hands over only to a voter, but the commit of a promotion can arrive later.
+        let awaits_promotion = request.get_msg_type() == MessageType::MsgTimeoutNow
+            && !raft.promotable()
+            && raft.raft_log.committed < raft.raft_log.last_index();
+        if awaits_promotion || !guards::may_campaign(raft) {
+            return;
+        }
+
+        if let Some(message) = self.pending_campaign.take()
+            && self.is_electable(raft)
+        {
+            // raft-rs returns no error for these messages, and ignores those of an earlier term.
+            let _ = raft.step(message);
+            followers.update_role(raft);
+        }
+    }
+
+    /// Returns whether this node may respond to a request for a vote or a pre-vote.
+    pub(in crate::node) fn may_vote<S: Storage>(&self, raft: &Raft<S>, request: &Message) -> bool {
+        // An adopted store too can be that of a node which waits for its first snapshot.
+        let knows_members = raft.prs().iter().next().is_some();
+        let has_entries = raft.raft_log.last_index() > BOOTSTRAP_INDEX;
+        let is_new_group = request.commit <= BOOTSTRAP_INDEX;
+        let has_caught_up = self.first_catch_up != FirstCatchUp::Running;
+        if has_caught_up && knows_members && (has_entries || is_new_group) {
+            return true;
+        }
+
+        log::warn!(
+            "node {} has never caught up and does not vote for node {}; start a majority of the voters \
+             that have the entries",
+            raft.id,
+            request.from
+        );
+        false
+    }
+}
+
+/// Advances the clock of a node that must not campaign, and forgets a silent leader. raft-rs
+/// does that only at a campaign, so a removed learner would name its last leader forever.
+fn tick_without_campaign(raft: &mut Raft<RaftMachineStorage>) {
+    raft.election_elapsed += 1;
+    if raft.election_elapsed >= 2 * raft.election_timeout() {
+        raft.leader_id = INVALID_ID;
+    }
 }

@@ -17,7 +17,7 @@ use super::pacing::Window;
 use crate::error::{Error, Reason, Result};
 use crate::node::diagnostics::status::FollowerStatus;
 use crate::node::envelope::{Report, SpaceFor, TransferHeader};
-use crate::node::membership::election::BOOTSTRAP_INDEX;
+use crate::node::membership::BOOTSTRAP_INDEX;
 use crate::node::options::MESSAGE_BYTES;
 use crate::node::snapshot::sender::SnapshotSender;
 use crate::storage::RaftMachineStorage;
@@ -365,7 +365,7 @@ impl Followers {
     }
 
     /// Returns whether a follower has acknowledged an entry of this term, which proves that it
-    /// passes [`may_vote`](crate::node::membership::election::may_vote). An election needs a majority of such voters.
+    /// passes `Election::may_vote`. An election needs a majority of such voters.
     pub(in crate::node) fn will_vote<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
         matched_index(raft, id) >= self.term_start_index.max(BOOTSTRAP_INDEX + 1)
     }
