@@ -9,11 +9,9 @@ use raft::eraftpb::{Message, MessageType};
 use super::envelope::{Envelope, Report, TransferHeader, TransferStep};
 use super::machine::StateMachine;
 use super::replication::reorder::skip_committed;
-use super::snapshot::receiver;
 use super::space::restore_size;
 use super::{DurableNode, guards};
 use crate::error::{ErrorKind, Result};
-use crate::rocks::space::rule::BulkWrite;
 
 impl<M: StateMachine> DurableNode<M> {
     /// Handles an envelope, and then the appends that have overtaken it.
@@ -62,8 +60,14 @@ impl<M: StateMachine> DurableNode<M> {
         }
 
         let result = match header.step {
-            TransferStep::Offer => self.receive_offer(message, header),
-            TransferStep::Chunk => self.receive_chunk(message, header),
+            TransferStep::Offer => {
+                self.receiver
+                    .receive_offer(raft, &mut self.state, message, header)
+            }
+            TransferStep::Chunk => {
+                self.receiver
+                    .receive_chunk(raft, &self.state, &mut self.space, message, header)
+            }
             TransferStep::Request => {
                 self.followers
                     .record_request(raft, message.from, header, sender);
@@ -81,61 +85,6 @@ impl<M: StateMachine> DurableNode<M> {
             }
             result => result,
         }
-    }
-
-    /// Begins to fetch an offered snapshot, or returns it for raft-rs if its data is not needed.
-    fn receive_offer(
-        &mut self,
-        offer: Message,
-        header: &TransferHeader,
-    ) -> Result<Option<Message>> {
-        let raft = &self.raw.raft;
-        let snapshot = &header.snapshot;
-        if !receiver::needs_data(raft, snapshot) {
-            return Ok(Some(receiver::with_reference(offer, snapshot)));
-        }
-
-        if self.receiver.make_way_for(&offer, snapshot) {
-            self.state.discard_redundant_snapshot()?;
-            let bytes = restore_size::offered_bytes(&self.state.applier, snapshot.data_bytes)?;
-            self.state.make_space(BulkWrite::Snapshot, bytes)?;
-            self.receiver.begin(raft, offer, header)?;
-        }
-        Ok(None)
-    }
-
-    /// Stores a chunk, and returns the snapshot for raft-rs after the last one.
-    fn receive_chunk(
-        &mut self,
-        chunk: Message,
-        header: &TransferHeader,
-    ) -> Result<Option<Message>> {
-        let Some((snapshot, file)) = self.receiver.add_chunk(chunk, header)? else {
-            return Ok(None);
-        };
-
-        // Only the data says what its restore needs, and space may have gone during the transfer.
-        let data_bytes = header.snapshot.data_bytes;
-        let restore_bytes =
-            restore_size::check_received(&self.state.applier, data_bytes, || file.open())?;
-
-        // The restore blocks the node anyway, so wait for space instead of repeating the transfer.
-        match self
-            .storage()
-            .store()
-            .wait_for_space(BulkWrite::Snapshot, restore_bytes)
-        {
-            Err(error) if error.kind() == ErrorKind::StorageFull => {
-                let bytes = data_bytes.saturating_add(restore_bytes);
-                self.space
-                    .record_dropped_snapshot(&self.raw.raft, bytes, &error);
-                return Ok(None);
-            }
-            result => result?,
-        }
-
-        self.receiver.keep_for_ready(file);
-        Ok(Some(snapshot))
     }
 
     /// Passes a message to raft-rs, unless the node has to drop it or hold it back.

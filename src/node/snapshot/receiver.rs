@@ -6,11 +6,16 @@ use raft::Raft;
 use raft::eraftpb::{Message, MessageType, Snapshot};
 
 use super::{SILENT_ELECTIONS_MAX, transfer_message};
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::files::snapshot::SnapshotReference;
 use crate::files::snapshot::writer::{SnapshotWriter, StagedSnapshot};
 use crate::node::envelope::{TransferHeader, TransferStep};
+use crate::node::machine::StateMachine;
 use crate::node::replication::pacing::{Pacing, Window};
+use crate::node::space::admission::NodeSpace;
+use crate::node::space::restore_size;
+use crate::node::state::AppliedState;
+use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftMachineStorage;
 
 /// A snapshot of which some chunks are missing.
@@ -105,23 +110,83 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Abandons a download that an offer of the current leader replaces, and returns whether the
-    /// offer is new. A repeated or late offer changes nothing.
-    pub(in crate::node) fn make_way_for(
+    /// Begins to download an offered snapshot, unless a download is running that it does not
+    /// replace. Returns the `MsgSnapshot` for raft-rs at once if its data is not needed.
+    ///
+    /// # Errors
+    /// [`ErrorKind::StorageFull`] if the snapshot does not fit, and the errors of the store.
+    pub(in crate::node) fn receive_offer(
         &mut self,
-        offer: &Message,
-        snapshot: &SnapshotReference,
-    ) -> bool {
-        self.download.take_if(|download| {
-            let is_newer =
-                *snapshot != download.snapshot && snapshot.index >= download.snapshot.index;
-            is_newer || offer.term > download.offer.term
-        });
-        self.download.is_none()
+        raft: &Raft<RaftMachineStorage>,
+        state: &mut AppliedState<impl StateMachine>,
+        offer: Message,
+        header: &TransferHeader,
+    ) -> Result<Option<Message>> {
+        let snapshot = &header.snapshot;
+        if !needs_data(raft, snapshot) {
+            return Ok(Some(with_reference(offer, snapshot)));
+        }
+
+        self.abandon_replaced_download(&offer, snapshot);
+        if self.download.is_none() {
+            state.discard_redundant_snapshot()?;
+            let bytes = restore_size::offered_bytes(&state.applier, snapshot.data_bytes)?;
+            state.make_space(BulkWrite::Snapshot, bytes)?;
+            self.begin(raft, offer, header)?;
+        }
+        Ok(None)
+    }
+
+    /// Stores a chunk. Returns the `MsgSnapshot` for raft-rs if the file is now complete, and the
+    /// disk has the space for its restore. A file without that space is deleted.
+    pub(in crate::node) fn receive_chunk(
+        &mut self,
+        raft: &Raft<RaftMachineStorage>,
+        state: &AppliedState<impl StateMachine>,
+        space: &mut NodeSpace,
+        chunk: Message,
+        header: &TransferHeader,
+    ) -> Result<Option<Message>> {
+        let Some((snapshot, file)) = self.add_chunk(chunk, header)? else {
+            return Ok(None);
+        };
+
+        // Check the space again. The offer allowed only an estimate, and other writes may have
+        // filled the disk during the transfer.
+        let data_bytes = header.snapshot.data_bytes;
+        let restore_bytes =
+            restore_size::check_received(&state.applier, data_bytes, || file.open())?;
+
+        // The restore blocks the node anyway, so wait for space instead of retrying the transfer.
+        let store = state.storage.store();
+        match store.wait_for_space(BulkWrite::Snapshot, restore_bytes) {
+            Err(error) if error.kind() == ErrorKind::StorageFull => {
+                let bytes = data_bytes.saturating_add(restore_bytes);
+                space.record_dropped_snapshot(raft, bytes, &error);
+                return Ok(None);
+            }
+            result => result?,
+        }
+
+        self.staged.push(file);
+        Ok(Some(snapshot))
+    }
+
+    /// Abandons the download if the offer has a newer snapshot, or is from a later leader. A
+    /// duplicate or late offer changes nothing.
+    fn abandon_replaced_download(&mut self, offer: &Message, snapshot: &SnapshotReference) {
+        let Some(download) = &self.download else {
+            return;
+        };
+
+        let is_newer = *snapshot != download.snapshot && snapshot.index >= download.snapshot.index;
+        if is_newer || offer.term > download.offer.term {
+            self.download = None;
+        }
     }
 
     /// Accepts an offer, and creates its file.
-    pub(in crate::node) fn begin(
+    fn begin(
         &mut self,
         raft: &Raft<RaftMachineStorage>,
         offer: Message,
@@ -155,7 +220,7 @@ impl SnapshotReceiver {
     ///
     /// # Errors
     /// The file cannot be written, and the download is abandoned.
-    pub(in crate::node) fn add_chunk(
+    fn add_chunk(
         &mut self,
         mut chunk: Message,
         header: &TransferHeader,
@@ -184,11 +249,6 @@ impl SnapshotReceiver {
 
         let snapshot = with_reference(download.offer, &download.snapshot);
         Ok(Some((snapshot, staged)))
-    }
-
-    /// Keeps the file of a snapshot that raft-rs is about to see.
-    pub(in crate::node) fn keep_for_ready(&mut self, file: StagedSnapshot) {
-        self.staged.push(file);
     }
 
     pub(in crate::node) fn has_staged(&self) -> bool {
@@ -270,16 +330,13 @@ impl SnapshotReceiver {
 
 /// Returns whether raft-rs would restore a snapshot. If the log has the snapshot's last entry, it
 /// only acknowledges it (`Raft::restore` of raft-rs 0.7).
-pub(in crate::node) fn needs_data(
-    raft: &Raft<RaftMachineStorage>,
-    snapshot: &SnapshotReference,
-) -> bool {
+fn needs_data(raft: &Raft<RaftMachineStorage>, snapshot: &SnapshotReference) -> bool {
     let log = &raft.raft_log;
     snapshot.index >= log.committed && !log.match_term(snapshot.index, snapshot.term)
 }
 
 /// Turns an offer back into the `MsgSnapshot` that raft-rs has emitted on the leader.
-pub(in crate::node) fn with_reference(mut offer: Message, snapshot: &SnapshotReference) -> Message {
+fn with_reference(mut offer: Message, snapshot: &SnapshotReference) -> Message {
     offer.set_msg_type(MessageType::MsgSnapshot);
     offer.mut_snapshot().data = snapshot.to_bytes().into();
     offer
