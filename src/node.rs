@@ -46,18 +46,18 @@ mod state;
 use std::fmt;
 use std::task::Waker;
 
+use raft::RawNode;
 use raft::eraftpb::{ConfChangeType, ConfState, Entry, MessageType};
-use raft::{INVALID_ID, RawNode, StateRole};
 
 use self::calls::fuse::{self, Fuse};
 use self::calls::requests::Requests;
-use self::diagnostics::{events, metrics};
-use self::envelope::{SpaceFor, largest_command};
+use self::diagnostics::metrics;
+use self::envelope::{SpaceFor, check_entry_size, largest_command};
 use self::machine::comparison::Comparison;
 use self::membership::changes;
-use self::membership::changes::Departure;
 use self::membership::data::MembershipRecord;
 use self::membership::election::Election;
+use self::membership::handover::{self, Departure};
 use self::membership::identity::Identity;
 use self::ready::writes::PendingWrites;
 use self::replication::followers::Followers;
@@ -66,9 +66,10 @@ use self::replication::stall::Stall;
 use self::snapshot::receiver::SnapshotReceiver;
 use self::space::admission::NodeSpace;
 use self::state::AppliedState;
-use crate::error::{Error, ErrorKind, Reason, Result};
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Result};
 use crate::format::messages::RaftMessage;
-use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftMachineStorage;
 
 pub use self::calls::requests::{Outcome, RequestId};
@@ -175,7 +176,8 @@ impl<M: StateMachine> DurableNode<M> {
         self.guarded(|node| {
             node.identity.admit(&envelope, node.raw.store())?;
             if envelope.message.get_msg_type() == MessageType::MsgPropose {
-                node.check_size("command", largest_command(&envelope.message))?;
+                let bytes = largest_command(&envelope.message);
+                check_entry_size("command", bytes, node.command_bytes_max)?;
             }
 
             node.receive(envelope).map_err(fuse::into_fatal)
@@ -204,10 +206,18 @@ impl<M: StateMachine> DurableNode<M> {
                 return Err(Error::invalid("command", reason));
             }
 
-            node.check_size("command", command.len() as u64)?;
-            node.check_is_leader()?;
-            node.check_capacity(command.len() as u64)?;
-            node.append(|raw| raw.propose(Vec::new(), command))
+            let bytes = command.len() as u64;
+            check_entry_size("command", bytes, node.command_bytes_max)?;
+
+            let raft = &node.raw.raft;
+            guards::check_is_leader(raft)?;
+            node.followers.check_space(raft)?;
+            node.space.admit_proposal(raft, &mut node.state, bytes)?;
+            node.requests.check_load()?;
+            node.departure.check_not_begun()?;
+
+            guards::propose_command(&mut node.raw, command)?;
+            Ok(node.requests.add_proposal(&node.raw.raft))
         })
     }
 
@@ -257,12 +267,15 @@ impl<M: StateMachine> DurableNode<M> {
         changes: &[(ConfChangeType, u64)],
         context: Vec<u8>,
     ) -> Result<RequestId> {
-        self.check_is_leader()?;
+        guards::check_is_leader(&self.raw.raft)?;
 
         let raft = &self.raw.raft;
         let change = changes::validate(raft, &self.followers, self.members(), changes, context)?;
-        self.check_size("changes", change.size())?;
-        self.append(|raw| guards::propose_change(raw, change))
+        check_entry_size("changes", change.size(), self.command_bytes_max)?;
+        self.departure.check_not_begun()?;
+
+        guards::propose_change(&mut self.raw, change)?;
+        Ok(self.requests.add_proposal(&self.raw.raft))
     }
 
     /// Starts a linearizable read on any member. The request ends as [`Outcome::Readable`] or
@@ -295,25 +308,16 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Starts the transfer of the leadership to the best successor among `candidates`.
-    fn begin_handover(&mut self, mut candidates: Vec<u64>) -> Result<RequestId> {
-        self.check_is_leader()?;
-        self.check_not_departing()?;
+    fn begin_handover(&mut self, candidates: Vec<u64>) -> Result<RequestId> {
+        guards::check_is_leader(&self.raw.raft)?;
+        self.departure.check_not_begun()?;
 
-        let raft = &self.raw.raft;
-        candidates.retain(|id| *id != raft.id && self.members().voters.contains(id));
-        if candidates.is_empty() {
-            let reason = "it has to be another voter; check the members";
-            return Err(Error::invalid("successor", reason));
-        }
-
-        let Some(successor) = self.followers.successor(raft, &candidates, SpaceFor::Votes) else {
-            return Err(Error::busy(
-                "no successor responds and has the recent entries",
-            ));
-        };
-
-        self.raw.transfer_leader(successor);
-        events::began_handover(&self.raw.raft, successor);
+        handover::begin(
+            &mut self.raw,
+            &self.followers,
+            &self.state.members,
+            candidates,
+        )?;
         Ok(self.requests.add_handover())
     }
 
@@ -402,28 +406,21 @@ impl<M: StateMachine> DurableNode<M> {
             node.handle_pending_work(&mut send)
                 .map_err(fuse::into_fatal)
         });
-        self.report_state();
+
+        // Update the gauges also after an error, so that they show that the node has stopped.
+        let raft = &self.raw.raft;
+        let role = Role::of(raft, &self.fuse);
+        let applied_index = self.state.index();
+        metrics::report_state(&mut self.state.metrics, raft, role, applied_index);
         result?;
 
-        let ended = self.requests.take_ended(self.state.index());
+        let ended = self.requests.take_ended(applied_index);
         for (_, outcome) in &ended {
             self.state
                 .metrics
                 .count_outcome(metrics::outcome_label(outcome));
         }
         Ok(ended)
-    }
-
-    /// Updates the gauges and the count of leader changes.
-    fn report_state(&mut self) {
-        let raft = &self.raw.raft;
-        let role = metrics::role_number(self.role());
-        self.state
-            .metrics
-            .set_state(role, raft.term, raft.raft_log.committed, self.state.index());
-        if self.leader().is_some() {
-            self.state.metrics.saw_leader(raft.term);
-        }
     }
 
     /// Returns the state machine. It can lag behind the group; see [`read`](Self::read). After its
@@ -438,7 +435,7 @@ impl<M: StateMachine> DurableNode<M> {
         if self.fuse.has_stopped() {
             return None;
         }
-        self.known_leader()
+        guards::known_leader(&self.raw.raft)
     }
 
     /// Returns the term in which this node leads, once it has applied all commands of earlier
@@ -451,16 +448,6 @@ impl<M: StateMachine> DurableNode<M> {
         let raft = &self.raw.raft;
         let is_established = self.leader() == Some(raft.id) && raft.apply_to_current_term();
         is_established.then_some(raft.term)
-    }
-
-    /// Returns the leader that raft-rs knows. Unlike [`leader`](Self::leader), this method also
-    /// works within [`guarded`](Self::guarded), where the [`Fuse`] cannot tell the running call
-    /// from one that has panicked.
-    fn known_leader(&self) -> Option<u64> {
-        match self.raw.raft.leader_id {
-            INVALID_ID => None,
-            id => Some(id),
-        }
     }
 
     /// Returns the configuration after the applied entries. A joining node has an empty one until
@@ -487,7 +474,7 @@ impl<M: StateMachine> DurableNode<M> {
         let raft = &self.raw.raft;
         Status {
             id: raft.id,
-            role: self.role(),
+            role: Role::of(raft, &self.fuse),
             term: raft.term,
             leader: self.leader(),
             first_index: raft.raft_log.first_index(),
@@ -502,18 +489,6 @@ impl<M: StateMachine> DurableNode<M> {
             followers: self.followers.status(raft),
             compared_intervals: self.comparison.compared_intervals,
             differences: self.comparison.differences(),
-        }
-    }
-
-    fn role(&self) -> Role {
-        let raft = &self.raw.raft;
-        match raft.state {
-            _ if self.fuse.has_stopped() => Role::Stopped,
-            StateRole::Leader => Role::Leader,
-            StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
-            StateRole::Follower if raft.promotable() => Role::Follower,
-            StateRole::Follower if raft.prs().get(raft.id).is_some() => Role::Learner,
-            StateRole::Follower => Role::NonMember,
         }
     }
 
@@ -545,79 +520,6 @@ impl<M: StateMachine> DurableNode<M> {
                 .count_refusal(metrics::refusal_label(error.kind()));
         }
         result
-    }
-
-    /// Refuses a request unless this node leads. On a follower, raft-rs would forward a proposal to
-    /// the leader, and the group would apply it twice if the transport repeated that message.
-    fn check_is_leader(&self) -> Result<()> {
-        if self.raw.raft.state != StateRole::Leader {
-            let leader = self.known_leader();
-            return Err(Error(Reason::NotLeader { leader }));
-        }
-        Ok(())
-    }
-
-    /// Refuses the data of an entry that fits in no envelope. Such an entry would never reach the
-    /// followers, and would block all later ones.
-    fn check_size(&self, argument: &'static str, bytes: u64) -> Result<()> {
-        let bytes_max = self.command_bytes_max;
-        if bytes > bytes_max {
-            let reason = format!(
-                "it has {bytes} bytes, but only {bytes_max} fit in an envelope; split it, or raise \
-                 NodeConfig::envelope_bytes_max and the limit of the transport"
-            );
-            return Err(Error::invalid(argument, reason));
-        }
-        Ok(())
-    }
-
-    /// Refuses a command of `bytes` if the group lacks the disk space for it, or is overloaded.
-    fn check_capacity(&mut self, bytes: u64) -> Result<()> {
-        let raft = &self.raw.raft;
-        self.followers.check_space(raft)?;
-
-        // The admission may compact the log. A lack of space only refuses this command, but any
-        // other error is a failure of the store or the machine, and stops the node.
-        let admission = self
-            .space
-            .admit(raft, &mut self.state, BulkWrite::Proposal, bytes);
-        admission.map_err(|error| match error.kind() {
-            ErrorKind::StorageFull => error,
-            _ => fuse::into_fatal(error),
-        })?;
-
-        if self.requests.is_overloaded() {
-            return Err(Error::busy(
-                "its oldest proposal still waits for the followers",
-            ));
-        }
-        Ok(())
-    }
-
-    /// Refuses a request while this leader waits to apply the change that takes its vote.
-    fn check_not_departing(&self) -> Result<()> {
-        if self.departure.has_begun() {
-            return Err(Error::busy("it is handing over before it loses its vote"));
-        }
-        Ok(())
-    }
-
-    /// Lets `propose` append one entry to the log, and registers a request for that entry.
-    fn append(
-        &mut self,
-        propose: impl FnOnce(&mut RawNode<RaftMachineStorage>) -> raft::Result<()>,
-    ) -> Result<RequestId> {
-        self.check_not_departing()?;
-
-        if propose(&mut self.raw).is_err() {
-            return Err(Error::busy(
-                "it is handing over, or has too many uncommitted entries",
-            ));
-        }
-
-        let raft = &self.raw.raft;
-        let index = raft.raft_log.last_index();
-        Ok(self.requests.add_proposal(raft.term, index))
     }
 }
 

@@ -371,6 +371,19 @@ pub(super) fn largest_command(message: &Message) -> u64 {
     sizes.max().unwrap_or(0) as u64
 }
 
+/// Refuses the data of an entry that fits in no envelope. Such an entry would never reach the
+/// followers, and would block all later ones.
+pub(super) fn check_entry_size(argument: &'static str, bytes: u64, bytes_max: u64) -> Result<()> {
+    if bytes > bytes_max {
+        let reason = format!(
+            "it has {bytes} bytes, but only {bytes_max} fit in an envelope; split it, or raise \
+             NodeConfig::envelope_bytes_max and the limit of the transport"
+        );
+        return Err(Error::invalid(argument, reason));
+    }
+    Ok(())
+}
+
 /// Refuses a message that no correct node sends. raft-rs trusts its peers, and lacks these checks.
 fn check_message(message: &Message) -> Result<()> {
     use MessageType::*;

@@ -3,7 +3,39 @@
 use raft::eraftpb::{ConfChangeV2, Message, MessageType};
 use raft::{INVALID_ID, Progress, ProgressState, Raft, RawNode, StateRole};
 
+use crate::error::{Error, Reason, Result};
 use crate::storage::RaftMachineStorage;
+
+/// Returns the leader that raft-rs knows, even if the node has stopped.
+pub(super) fn known_leader(raft: &Raft<RaftMachineStorage>) -> Option<u64> {
+    match raft.leader_id {
+        INVALID_ID => None,
+        id => Some(id),
+    }
+}
+
+/// Refuses a request unless this node leads. On a follower, raft-rs would forward a proposal to
+/// the leader, and the group would apply it twice if the transport repeated that message.
+pub(super) fn check_is_leader(raft: &Raft<RaftMachineStorage>) -> Result<()> {
+    if raft.state != StateRole::Leader {
+        let leader = known_leader(raft);
+        return Err(Error(Reason::NotLeader { leader }));
+    }
+    Ok(())
+}
+
+/// Appends a command to the log of a leader, unless raft-rs refuses it.
+pub(super) fn propose_command(
+    raw: &mut RawNode<RaftMachineStorage>,
+    command: Vec<u8>,
+) -> Result<()> {
+    raw.propose(Vec::new(), command).map_err(explain_refusal)
+}
+
+/// Names the reasons for which a leader drops a proposal, because the error of raft-rs has none.
+fn explain_refusal(_: raft::Error) -> Error {
+    Error::busy("it is handing over, or has too many uncommitted entries")
+}
 
 /// Proposes a configuration change.
 ///
@@ -15,13 +47,13 @@ use crate::storage::RaftMachineStorage;
 pub(super) fn propose_change(
     raw: &mut RawNode<RaftMachineStorage>,
     change: ConfChangeV2,
-) -> raft::Result<()> {
+) -> Result<()> {
     let previous_index = raw.raft.pending_conf_index;
     let result = raw.propose_conf_change(Vec::new(), change);
     if result.is_err() {
         raw.raft.pending_conf_index = previous_index;
     }
-    result
+    result.map_err(explain_refusal)
 }
 
 /// Ends the leadership or campaign of a node that has lost its vote.

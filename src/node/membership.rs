@@ -8,10 +8,12 @@
 //! - [`changes`] checks a configuration change before the leader proposes it.
 //! - [`data`] replicates the application's data about the members, such as their addresses.
 //! - [`election`] decides when this node may vote and campaign.
+//! - [`handover`] passes the lead to another voter.
 
 pub(super) mod changes;
 pub(super) mod data;
 pub(super) mod election;
+pub(super) mod handover;
 pub(crate) mod identity;
 
 /// The index of the snapshot with which each initial member begins.

@@ -34,7 +34,7 @@
 pub(super) mod writes;
 
 use raft::eraftpb::{Entry, Message, MessageType};
-use raft::{Raft, Ready, StateRole};
+use raft::{Raft, Ready};
 
 use self::writes::DeferredReady;
 use super::DurableNode;
@@ -44,8 +44,9 @@ use super::envelope::{Envelope, Report, SpaceFor, TransferHeader, largest_comman
 use super::guards;
 use super::machine::StateMachine;
 use super::machine::applier::is_conf_change;
-use super::membership::changes::{self, Departure};
+use super::membership::changes;
 use super::membership::election::FirstCatchUp;
+use super::membership::handover::{self, Departure};
 use crate::error::Result;
 use crate::storage::RaftMachineStorage;
 
@@ -111,7 +112,7 @@ impl<M: StateMachine> DurableNode<M> {
             self.state.replace_unreadable_snapshot(&error);
         }
 
-        self.end_handovers();
+        handover::end_requests(&self.raw.raft, &mut self.requests);
 
         self.state.has_open_snapshot = self.followers.has_open_snapshot();
         self.state
@@ -381,24 +382,6 @@ impl<M: StateMachine> DurableNode<M> {
         self.followers.update_members(raft);
         self.state.members = members;
         Ok(())
-    }
-
-    /// Ends the requests for a handover once its result is known.
-    fn end_handovers(&mut self) {
-        let raft = &self.raw.raft;
-        if !self.requests.has_handovers() || raft.lead_transferee.is_some() {
-            return;
-        }
-
-        if raft.state == StateRole::Leader {
-            // raft-rs has aborted the transfer. The outcome is unknown, because a `MsgTimeoutNow`
-            // may still reach the successor and make it campaign.
-            self.requests.end_handovers(|| Outcome::Unknown);
-            events::aborted_handover(raft);
-        } else if self.known_leader().is_some() && raft.apply_to_current_term() {
-            self.requests.end_handovers(|| Outcome::HandedOver);
-            events::completed_handover(raft);
-        }
     }
 }
 

@@ -12,8 +12,10 @@
 
 use std::collections::VecDeque;
 
-use raft::ReadState;
 use raft::eraftpb::Entry;
+use raft::{Raft, ReadState, Storage};
+
+use crate::error::{Error, Result};
 
 /// The time after which a request ends without a result, in election timeouts.
 const TIMEOUT_ELECTIONS: u64 = 4;
@@ -133,12 +135,13 @@ impl<T> Requests<T> {
         }
     }
 
-    pub(in crate::node) fn add_proposal(&mut self, term: u64, index: u64) -> RequestId {
+    /// Registers a request for the entry that this leader has just appended to its log.
+    pub(in crate::node) fn add_proposal<S: Storage>(&mut self, raft: &Raft<S>) -> RequestId {
         let request = self.new_request();
         self.proposals.push_back(PendingProposal {
             request,
-            term,
-            index,
+            term: raft.term,
+            index: raft.raft_log.last_index(),
             disk_ticks: 0,
         });
         request.id
@@ -160,18 +163,23 @@ impl<T> Requests<T> {
         request.id
     }
 
-    /// Returns whether the oldest proposal has waited for more than half an election timeout, apart
-    /// from syncs. Unlike a limit of bytes, this sign of overload fits links of any speed.
-    ///
-    /// All waiting proposals share a sync, so a refusal would not shorten it. A follower with an
-    /// equal disk can take twice as long as this node, because the entry may just miss a sync.
-    pub(in crate::node) fn is_overloaded(&self) -> bool {
+    /// Refuses a new proposal if the oldest one has waited for more than half an election timeout,
+    /// apart from syncs. Unlike a limit of bytes, this sign of overload fits links of any speed.
+    pub(in crate::node) fn check_load(&self) -> Result<()> {
         let Some(oldest) = self.proposals.front() else {
-            return false;
+            return Ok(());
         };
 
+        // All waiting proposals share a sync, so a refusal would not shorten it. A follower with an
+        // equal disk can take twice as long as this node, because the entry may just miss a sync.
+        let sync_ticks = 2 * oldest.disk_ticks;
         let waited_ticks = self.ticks - oldest.request.start_tick;
-        waited_ticks > self.election_ticks / 2 + 2 * oldest.disk_ticks
+        if waited_ticks > self.election_ticks / 2 + sync_ticks {
+            return Err(Error::busy(
+                "its oldest proposal still waits for the followers",
+            ));
+        }
+        Ok(())
     }
 
     /// Counts a tick, at which this node's log is durable up to `persisted_index`.

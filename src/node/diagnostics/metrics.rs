@@ -1,10 +1,31 @@
 //! The values and labels under which a node reports its metrics.
 
+use raft::Raft;
+
 use super::status::Role;
 use crate::error::ErrorKind;
+use crate::metrics::node::NodeMetrics;
 use crate::node::calls::requests::Outcome;
+use crate::node::guards;
+use crate::storage::RaftMachineStorage;
 
-pub(in crate::node) fn role_number(role: Role) -> u64 {
+/// Updates the gauges and the count of leader changes.
+pub(in crate::node) fn report_state(
+    metrics: &mut NodeMetrics,
+    raft: &Raft<RaftMachineStorage>,
+    role: Role,
+    applied_index: u64,
+) {
+    let commit_index = raft.raft_log.committed;
+    metrics.set_state(role_number(role), raft.term, commit_index, applied_index);
+
+    if role != Role::Stopped && guards::known_leader(raft).is_some() {
+        metrics.saw_leader(raft.term);
+    }
+}
+
+/// Returns the value that stands for a role in its gauge.
+fn role_number(role: Role) -> u64 {
     match role {
         Role::Stopped => 0,
         Role::NonMember => 1,

@@ -2,6 +2,10 @@
 
 use std::ops::RangeInclusive;
 
+use raft::{Raft, StateRole, Storage};
+
+use crate::node::calls::fuse::Fuse;
+
 /// The state of a node at one moment; see [`DurableNode::status`](crate::node::DurableNode::status).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -79,6 +83,20 @@ pub enum Role {
     NonMember,
     /// The node has stopped after a failure or a panic.
     Stopped,
+}
+
+impl Role {
+    /// Returns the role of a node between two of its calls.
+    pub(in crate::node) fn of<S: Storage>(raft: &Raft<S>, fuse: &Fuse) -> Role {
+        match raft.state {
+            _ if fuse.has_stopped() => Role::Stopped,
+            StateRole::Leader => Role::Leader,
+            StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
+            StateRole::Follower if raft.promotable() => Role::Follower,
+            StateRole::Follower if raft.prs().get(raft.id).is_some() => Role::Learner,
+            StateRole::Follower => Role::NonMember,
+        }
+    }
 }
 
 /// A leader's knowledge of another member.

@@ -1,19 +1,13 @@
-//! The rules for configuration changes: which ones a leader proposes, and when it may leave.
+//! The rules for configuration changes: which ones a leader proposes, and how they are decoded.
 
 use raft::eraftpb::{
     ConfChange, ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType,
 };
-use raft::{Changer, INVALID_ID, Raft, StateRole, Storage};
+use raft::{Changer, INVALID_ID, Raft, Storage};
 
 use crate::error::{Error, Result};
 use crate::format::messages::RaftMessage;
-use crate::node::diagnostics::events;
-use crate::node::envelope::SpaceFor;
-use crate::node::replication::followers::{Followers, matched_index};
-use crate::storage::RaftMachineStorage;
-
-/// The longest wait of a removed leader for the remaining voters, in election timeouts.
-const DEPARTURE_ELECTIONS: usize = 2;
+use crate::node::replication::followers::Followers;
 
 /// Builds a configuration change from pairs of action and node id, or refuses the pairs.
 ///
@@ -101,87 +95,6 @@ pub(in crate::node) fn majority_knows_commit<S: Storage>(
             .get(id)
             .is_some_and(|progress| progress.committed_index >= index)
     })
-}
-
-/// The wait of a leader before it applies the change that takes its vote.
-///
-/// A voter that has missed the commit of this change would need the votes of removed nodes. The
-/// leader therefore keeps replicating, without new proposals, until a majority of the remaining
-/// voters knows of the commit. It then lets one of them campaign at once.
-#[derive(Default)]
-pub(in crate::node) struct Departure {
-    /// The ticks for which the leader has waited so far, or `None` if it is not waiting.
-    waited_ticks: Option<usize>,
-}
-
-impl Departure {
-    pub(in crate::node) fn has_begun(&self) -> bool {
-        self.waited_ticks.is_some()
-    }
-
-    pub(in crate::node) fn tick(&mut self) {
-        if let Some(waited_ticks) = &mut self.waited_ticks {
-            *waited_ticks += 1;
-        }
-    }
-
-    /// Returns whether the leader has to wait before it applies a committed configuration change.
-    ///
-    /// After `false`, the caller must apply the entry at once, because this call may have told a
-    /// successor to campaign.
-    pub(in crate::node) fn delays(
-        &mut self,
-        raft: &mut Raft<RaftMachineStorage>,
-        followers: &Followers,
-        entry: &Entry,
-    ) -> bool {
-        let waited_ticks = self.waited_ticks.take().unwrap_or(0);
-        let Some(voters) = voters_without_leader(raft, entry) else {
-            return false;
-        };
-
-        let last_index = raft.raft_log.last_index();
-        let successor = followers.successor(raft, &voters, SpaceFor::Votes);
-        let can_hand_over = majority_knows_commit(raft, &voters, entry.index)
-            && raft.raft_log.committed == last_index
-            && successor.is_some_and(|id| matched_index(raft, id) == last_index);
-        let has_timed_out = waited_ticks >= DEPARTURE_ELECTIONS * raft.election_timeout();
-        if !can_hand_over && !has_timed_out {
-            self.waited_ticks = Some(waited_ticks);
-            return true;
-        }
-
-        if let Some(successor) = successor {
-            raft.send_timeout_now(successor);
-            events::began_handover(raft, successor);
-        }
-        false
-    }
-}
-
-/// Returns the voters after an entry, if this node leads and is not among them.
-fn voters_without_leader<S: Storage>(raft: &Raft<S>, entry: &Entry) -> Option<Vec<u64>> {
-    let change = decode(entry)?;
-
-    // A change that enters a joint configuration takes no vote yet: all former voters remain until
-    // the group leaves that configuration.
-    if raft.state != StateRole::Leader || change.enter_joint().is_some() {
-        return None;
-    }
-
-    let mut changer = Changer::new(raft.prs());
-    let result = if change.leave_joint() {
-        changer.leave_joint()
-    } else {
-        changer.simple(&change.changes)
-    };
-    let (configuration, _) = result.ok()?;
-
-    let voters = configuration.to_conf_state().voters;
-    if voters.contains(&raft.id) {
-        return None;
-    }
-    Some(voters)
 }
 
 /// Returns whether `condition` holds for a majority of `voters`.

@@ -13,9 +13,10 @@ use raft::{Raft, StateRole};
 
 use super::backoff::Shortage;
 use super::restore_size;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::files::snapshot::reader::SnapshotReader;
 use crate::log::batch::{are_bulk, entries_len};
+use crate::node::calls::fuse;
 use crate::node::envelope::SpaceFor;
 use crate::node::machine::StateMachine;
 use crate::node::state::{AppliedState, is_storage_full};
@@ -155,13 +156,31 @@ impl NodeSpace {
         Ok(fits(space_check)? && !state.shortage.exists())
     }
 
+    /// Refuses a command of `bytes` that does not fit on the disk, and may then compact the log.
+    ///
+    /// # Errors
+    /// [`ErrorKind::StorageFull`] only refuses this command. Any other error is a failure of the
+    /// store or the machine, and stops the node.
+    pub(in crate::node) fn admit_proposal(
+        &mut self,
+        raft: &Raft<RaftMachineStorage>,
+        state: &mut AppliedState<impl StateMachine>,
+        bytes: u64,
+    ) -> Result<()> {
+        let admission = self.admit(raft, state, BulkWrite::Proposal, bytes);
+        admission.map_err(|error| match error.kind() {
+            ErrorKind::StorageFull => error,
+            _ => fuse::into_fatal(error),
+        })
+    }
+
     /// Makes space for a write of `bytes`, in addition to the data that raft-rs has accepted and
     /// the node has yet to write. Records the size of a refused write, so that the node reports
     /// space again only once such a write fits.
     ///
     /// # Errors
     /// As [`AppliedState::make_space`].
-    pub(in crate::node) fn admit(
+    fn admit(
         &mut self,
         raft: &Raft<RaftMachineStorage>,
         state: &mut AppliedState<impl StateMachine>,
