@@ -127,7 +127,7 @@ impl<M: StateMachine> DurableNode<M> {
 
     /// Handles Readies until there is none.
     pub(super) fn drain_readies(&mut self, send: &mut impl FnMut(Message)) -> Result<()> {
-        self.acknowledge_durable(send)?;
+        self.writes.acknowledge_durable(&mut self.raw, send)?;
 
         // Try to apply entries even if there is no Ready. A departing leader delays a committed
         // change, and an acknowledgement or a tick can end that delay without causing a Ready.
@@ -219,14 +219,15 @@ impl<M: StateMachine> DurableNode<M> {
             self.restore_snapshot()?;
         }
 
-        // 5. The Ready is acknowledged once no write is pending. Other messages need not wait.
+        // 5. Once no write is pending, raft-rs learns that the Ready is durable, and the responses
+        //    to appends leave. Other messages need not wait.
         let others =
             Vec::from_iter(messages.extract_if(.., |message| !is_append_response(message)));
         let responses = messages;
         if let Some(durable) = self.writes.defer(DeferredReady { number, responses }) {
-            self.acknowledge(durable, send);
+            durable.acknowledge(&mut self.raw, send);
         }
-        self.acknowledge_durable(send)?;
+        self.writes.acknowledge_durable(&mut self.raw, send)?;
         others.into_iter().for_each(send);
 
         // 6. Apply last: a configuration change must not alter raft-rs while a Ready is pending.
@@ -234,20 +235,6 @@ impl<M: StateMachine> DurableNode<M> {
         self.apply_committed()?;
         self.raw.advance_apply_to(self.state.index());
         Ok(())
-    }
-
-    /// Acknowledges the Readies whose writes have ended in the background.
-    fn acknowledge_durable(&mut self, send: &mut impl FnMut(Message)) -> Result<()> {
-        while let Some(durable) = self.writes.take_durable(&self.raw.raft)? {
-            self.acknowledge(durable, send);
-        }
-        Ok(())
-    }
-
-    /// Reports a durable Ready to raft-rs, which may commit more entries, and to the leader.
-    fn acknowledge(&mut self, durable: DeferredReady, send: &mut impl FnMut(Message)) {
-        self.raw.on_persist_ready(durable.number);
-        durable.responses.into_iter().for_each(send);
     }
 
     /// Returns whether the node has a waker, and the Ready nothing but commands to make durable.

@@ -12,7 +12,7 @@ use std::task::Waker;
 
 use parking_lot::Mutex;
 use raft::eraftpb::Message;
-use raft::{Raft, Ready, StateRole};
+use raft::{Raft, RawNode, Ready, StateRole};
 
 use crate::error::Result;
 use crate::log::batch::entries_len;
@@ -27,6 +27,18 @@ pub(in crate::node) struct DeferredReady {
     pub number: u64,
     /// The responses to appends, in their order.
     pub responses: Vec<Message>,
+}
+
+impl DeferredReady {
+    /// Reports the durable Ready to raft-rs, which may commit more entries, and to the leader.
+    pub(super) fn acknowledge(
+        self,
+        raw: &mut RawNode<RaftMachineStorage>,
+        send: &mut impl FnMut(Message),
+    ) {
+        raw.on_persist_ready(self.number);
+        self.responses.into_iter().for_each(send);
+    }
 }
 
 struct PendingWrite {
@@ -152,15 +164,24 @@ impl PendingWrites {
         None
     }
 
+    /// Acknowledges the Readies whose writes have ended in the background.
+    pub(super) fn acknowledge_durable(
+        &mut self,
+        raw: &mut RawNode<RaftMachineStorage>,
+        send: &mut impl FnMut(Message),
+    ) -> Result<()> {
+        while let Some(durable) = self.take_durable(&raw.raft)? {
+            durable.acknowledge(raw, send);
+        }
+        Ok(())
+    }
+
     /// Removes the oldest write if it is durable, and returns its work. Waits for a write that has
     /// reached the limit of invariant 3.
     ///
     /// # Errors
     /// A write or sync of the store has failed, or the group was destroyed.
-    pub(super) fn take_durable(
-        &mut self,
-        raft: &Raft<RaftMachineStorage>,
-    ) -> Result<Option<DeferredReady>> {
+    fn take_durable(&mut self, raft: &Raft<RaftMachineStorage>) -> Result<Option<DeferredReady>> {
         let Some(completions) = &self.completions else {
             return Ok(None);
         };
