@@ -484,7 +484,7 @@ impl<M: StateMachine> DurableNode<M> {
             snapshot_index: self.state.snapshot_index(),
             write_wait_ticks: self.writes.oldest_unsynced_ticks(),
             is_disk_full: self.space.free() < SpaceFor::Proposals,
-            is_state_too_large: self.state.capacity.is_exceeded,
+            is_state_too_large: self.state.restore_size.is_exceeded,
             is_stalled: self.stall.exists(raft),
             followers: self.followers.status(raft),
             compared_intervals: self.comparison.compared_intervals,
@@ -493,7 +493,8 @@ impl<M: StateMachine> DurableNode<M> {
     }
 
     /// Returns the storage, for reads and backups. Only the node may change its log and states.
-    /// The store refuses other writes to the families of a [`RowMachine`] until the node is dropped.
+    /// The store refuses other writes to the families of a [`RowMachine`] until the node is
+    /// dropped.
     pub fn storage(&self) -> &RaftMachineStorage {
         &self.state.storage
     }

@@ -1,7 +1,7 @@
 //! The bookkeeping of the application's calls.
 //!
-//! A call that can fail first checks that the node has not stopped. A proposal, a read or a handover
-//! then becomes a request, whose outcome a later `handle_readies` returns.
+//! A call that can fail first checks that the node has not stopped. A proposal, a read or a
+//! handover then becomes a request, whose outcome a later `handle_readies` returns.
 //!
 //! - [`fuse`] refuses all calls after a failure or a panic.
 //! - [`requests`] keeps each request until it has an outcome.

@@ -166,7 +166,7 @@ impl<M: StateMachine> DurableNode<M> {
         }
 
         let is_full =
-            self.space.has_lasting_shortage(raft) && !self.state.awaits_compaction_of_rows();
+            self.space.is_persistently_full(raft) && !self.state.awaits_compaction_of_rows();
         let reason = if is_full {
             "lacks disk space"
         } else if self.writes.is_disk_slow(raft) {

@@ -7,8 +7,9 @@
 //! If the machine can freeze its state, a [`SnapshotJob`] writes the snapshot, and the compaction
 //! is completed once that snapshot is stored.
 //!
-//! A snapshot that does not fit never stops the node. The node postpones it (see [`Shortage`]), and
-//! meanwhile deletes only the entries up to the applied index that is already stored.
+//! A snapshot that does not fit never stops the node. The node postpones it (see
+//! [`SnapshotBackoff`]), and meanwhile deletes only the entries up to the applied index that is
+//! already stored.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,9 +22,9 @@ use super::options::NodeConfig;
 use super::replication::catch_up::NeededIndexes;
 use super::snapshot::job::SnapshotJob;
 use super::snapshot::streams::Attempt;
-use super::space::backoff::Shortage;
-use super::space::reclaim::{Relief, Step};
-use super::space::restore_size::CapacityWatch;
+use super::space::backoff::SnapshotBackoff;
+use super::space::reclaim::{LogReclaim, Step};
+use super::space::restore_size::RestoreSizeWatch;
 use super::space::retention::{LogRetention, RUNS_PER_FLOOR};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::batch::{IncomingSnapshot, entries_len};
@@ -34,7 +35,8 @@ use crate::storage::{RaftMachineStorage, SnapshotRequest};
 /// The bytes of applied entries between two checks of the free disk space.
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 
-/// A leader looks ahead by the bytes that it keeps for dispensable members, divided by this number.
+/// A leader reclaims space early unless a proposal would fit that has the size of its dispensable
+/// entries, divided by this number.
 const LOOKAHEAD_DIVISOR: u64 = 8;
 
 /// The machine and the configuration that result from the entries up to `index`.
@@ -55,17 +57,18 @@ pub(super) struct AppliedState<M> {
     needs_snapshot: Arc<AtomicBool>,
     /// The index that a snapshot has to reach to serve the pending requests of the application.
     requested_index: Option<u64>,
-    /// Whether a job has ended during such a request, and the application has yet to see its result.
+    /// Whether a job has ended during such a request, and the application has yet to see its
+    /// result.
     has_unseen_snapshot: bool,
     job: Option<SnapshotJob>,
     /// Whether a job has ended since the last call of `snapshot_and_compact`.
     has_job_ended: bool,
     election_ticks: usize,
-    /// The shortage of disk space, if any, that has prevented this node's last snapshot.
-    pub shortage: Shortage,
-    pub capacity: CapacityWatch,
+    /// The back-off after a snapshot of this node that did not fit on the disk.
+    pub snapshot_backoff: SnapshotBackoff,
+    pub restore_size: RestoreSizeWatch,
     pub metrics: NodeMetrics,
-    relief: Relief,
+    reclaim: LogReclaim,
     /// The entries that the followers needed at the last tick.
     needed: NeededIndexes,
     /// Whether a transfer is reading a snapshot, whose replacement would free no disk space.
@@ -96,6 +99,8 @@ impl<M: StateMachine> AppliedState<M> {
         // The node tracks the configuration exactly. Turn off the store's warning about members
         // that stay the same across a change, which a refused change would trigger.
         storage.trust_conf_states();
+
+        // A snapshot of data in the store is only a copy, and is discarded before the next one.
         storage
             .store()
             .set_snapshots_redundant(storage.group_id(), applier.is_in_store());
@@ -112,10 +117,10 @@ impl<M: StateMachine> AppliedState<M> {
             job: None,
             has_job_ended: false,
             election_ticks: config.raft.election_tick,
-            shortage: Shortage::default(),
-            capacity: CapacityWatch::default(),
+            snapshot_backoff: SnapshotBackoff::default(),
+            restore_size: RestoreSizeWatch::default(),
             metrics: NodeMetrics::new(storage.group_id(), config.raft.id),
-            relief: Relief::default(),
+            reclaim: LogReclaim::default(),
             needed: NeededIndexes::default(),
             has_open_snapshot: false,
             lacks_space_for_second_snapshot: false,
@@ -128,16 +133,18 @@ impl<M: StateMachine> AppliedState<M> {
         self.index
     }
 
+    /// Records the entries that the followers need, and advances the timers of the space checks.
     pub(super) fn tick(&mut self, needed: NeededIndexes) {
         self.needed = needed;
         self.lacks_space_for_second_snapshot = false;
-        self.relief.tick(self.storage.store(), self.election_ticks);
-        self.shortage
+        self.reclaim.tick(self.storage.store(), self.election_ticks);
+        self.snapshot_backoff
             .tick(self.storage.store(), self.election_ticks);
-        self.capacity
+        self.restore_size
             .tick(&self.storage, &self.applier, self.election_ticks);
 
-        // Rows rarely have a snapshot, whose size would tell how long a log is worth keeping.
+        // The retention of the log depends on the size of the state, which is normally that of the
+        // last snapshot. A `RowMachine` rarely has one, so measure its rows instead.
         if let Some(families) = &self.applier.families {
             self.applier.size.bytes = families.bytes();
         }
@@ -169,7 +176,8 @@ impl<M: StateMachine> AppliedState<M> {
             job.attempt.cancel();
         }
 
-        // The job of a `RowMachine` pins the old rows, and ends at its next write.
+        // The job of a `RowMachine` pins the old rows, whose disk space the restore needs. The wait
+        // is short, because a cancelled job ends at its next write.
         if self.applier.families.is_some() {
             self.wait_for_job()?;
         }
@@ -230,7 +238,8 @@ impl<M: StateMachine> AppliedState<M> {
             self.requested_index = None;
         }
 
-        // A compaction or a further job could discard the snapshot before any status has shown it.
+        // Skip one call after a requested snapshot is stored. A compaction or a further job could
+        // discard it before the application has seen it in the status.
         if std::mem::take(&mut self.has_unseen_snapshot) {
             return Ok(());
         }
@@ -245,6 +254,12 @@ impl<M: StateMachine> AppliedState<M> {
             self.begin_snapshot()?;
         }
 
+        self.compact_if_due(first_needed)
+    }
+
+    /// Compacts the log if it is too long or the disk is filling up, unless that has to wait for
+    /// the snapshot of a running job.
+    fn compact_if_due(&mut self, first_needed: impl Fn() -> Option<u64>) -> Result<()> {
         let has_job_ended = std::mem::take(&mut self.has_job_ended);
         if self.job.is_some() && !has_job_ended {
             return Ok(());
@@ -252,7 +267,8 @@ impl<M: StateMachine> AppliedState<M> {
 
         let state_size = self.applier.size;
         if let Some(first_index) = self.retention.due_compaction(state_size, &first_needed) {
-            // A job's snapshot lacks the newest commands, but that is no reason for another one.
+            // After a job, `compact` would begin another snapshot, only for the commands that were
+            // applied while the job ran.
             if has_job_ended {
                 self.delete_entries(first_index)?;
             } else {
@@ -261,12 +277,7 @@ impl<M: StateMachine> AppliedState<M> {
         } else if self.may_outgrow_disk() {
             // Halve the log early, but keep the entries that a follower needs. Without them, the
             // follower would need a snapshot, for which the disk has hardly enough space.
-            let kept_bytes = self.retention.bytes() / 2;
-            let mut first_index = self.retention.first_index_within(kept_bytes);
-            if let Some(needed_index) = first_needed() {
-                first_index = first_index.min(needed_index);
-            }
-            self.compact(first_index)?;
+            self.compact(keep_needed(self.middle_index(), first_needed()))?;
         } else if self.storage.log_range().start == 1 {
             // An imported log can begin at index 1. Delete that entry, or a joining node would get
             // the whole log instead of a snapshot, from which it has to learn the members.
@@ -276,41 +287,45 @@ impl<M: StateMachine> AppliedState<M> {
     }
 
     /// Checks that a write of `bytes` fits on the disk. If not, compacts the log as far as the
-    /// [`Relief`] allows, so that a later attempt can succeed.
+    /// [`LogReclaim`] allows, so that a later attempt can succeed.
     ///
     /// # Errors
     /// [`ErrorKind::StorageFull`] if the write does not fit, and the errors of a compaction.
-    pub(super) fn make_space(&mut self, write: BulkWrite, bytes: u64) -> Result<()> {
+    pub(super) fn check_space_or_reclaim(&mut self, write: BulkWrite, bytes: u64) -> Result<()> {
         let store = self.storage.store();
         let space_check = store.check_space(write, bytes);
         if is_storage_full(&space_check)
-            && let Some(step) = self.relief.next_step(store, write, bytes)
+            && let Some(step) = self.reclaim.next_step(store, write, bytes)
         {
-            let needed_index = self.needed.by_any.unwrap_or(u64::MAX);
-            let essential_index = self.needed.by_essential.unwrap_or(u64::MAX);
-            let first_index = match step {
-                Step::Half => self
-                    .retention
-                    .first_index_within(self.retention.bytes() / 2)
-                    .min(needed_index),
-                Step::Unneeded => needed_index.min(self.index + 1),
-                Step::All => essential_index.min(self.index + 1),
-            };
-            self.compact(first_index)?;
+            self.compact(self.first_index_after(step))?;
 
-            // A discarded snapshot no longer counts toward the margin, so until its space returns,
-            // even fewer writes fit than before.
+            // The store counts a snapshot toward the headroom that it keeps free. If the compaction
+            // has discarded one, even fewer writes fit until the space of its file returns.
             self.storage.store().space().release_deleted_files();
         }
         space_check
     }
 
-    /// Makes space for future proposals while the log is kept for a member that the leader may give
-    /// up. The space of a compaction takes a while to return, so a refusal would come too late.
-    ///
-    /// # Errors
-    /// As [`make_space`](Self::make_space).
-    pub(super) fn make_space_ahead(&mut self) -> Result<()> {
+    /// Returns the index at which the log should begin after a step of the [`LogReclaim`].
+    fn first_index_after(&self, step: Step) -> u64 {
+        let applied_end = self.index + 1;
+        match step {
+            Step::Half => keep_needed(self.middle_index(), self.needed.by_any),
+            Step::Unneeded => keep_needed(applied_end, self.needed.by_any),
+            Step::All => keep_needed(applied_end, self.needed.by_essential),
+        }
+    }
+
+    /// Returns the first index of the newer half of the applied entries, measured in bytes.
+    fn middle_index(&self) -> u64 {
+        self.retention
+            .first_index_within(self.retention.bytes() / 2)
+    }
+
+    /// Reclaims space before the first proposal is refused, if the log is kept for a member that is
+    /// not [essential](super::replication::catch_up). The space of a compaction takes a while to
+    /// return, and such a member must not hold up the group.
+    pub(super) fn reclaim_ahead(&mut self) -> Result<()> {
         let bytes_from =
             |index: Option<u64>| index.map_or(0, |index| self.retention.bytes_from(index));
         let dispensable_bytes =
@@ -319,12 +334,17 @@ impl<M: StateMachine> AppliedState<M> {
             return Ok(());
         }
 
-        // The more a member costs, the earlier it is given up.
-        self.make_space(BulkWrite::Proposal, dispensable_bytes / LOOKAHEAD_DIVISOR)
+        // Check the space for an imagined proposal, whose refusal is no error. Its size grows with
+        // the dispensable entries, so the more a member costs, the earlier it is given up.
+        let bytes = dispensable_bytes / LOOKAHEAD_DIVISOR;
+        match self.check_space_or_reclaim(BulkWrite::Proposal, bytes) {
+            Err(error) if error.kind() == ErrorKind::StorageFull => Ok(()),
+            result => result,
+        }
     }
 
     /// Returns whether a new snapshot, next to the one that a transfer keeps open, would leave too
-    /// little space for proposals.
+    /// little space for proposals. A lack of space is remembered until the next tick.
     fn must_wait_for_transfer(&mut self) -> bool {
         if self.has_open_snapshot && !self.lacks_space_for_second_snapshot {
             let space = self.storage.store().space();
@@ -339,10 +359,12 @@ impl<M: StateMachine> AppliedState<M> {
         self.has_open_snapshot && self.lacks_space_for_second_snapshot
     }
 
-    /// Returns whether a lack of space may end with a compaction of the rows. That can take several
-    /// election timeouts, and the other members are about to need one too.
+    /// Returns whether a lack of space may end once RocksDB has compacted the machine's rows.
+    ///
+    /// That can take several election timeouts. A handover would not help meanwhile, because the
+    /// other members are about to need such a compaction too.
     pub(super) fn awaits_compaction_of_rows(&self) -> bool {
-        self.applier.is_in_store() && self.relief.is_under_way()
+        self.applier.is_in_store() && self.reclaim.is_under_way()
     }
 
     /// Returns whether the state may soon be too large for a snapshot to fit on the disk.
@@ -367,10 +389,11 @@ impl<M: StateMachine> AppliedState<M> {
     fn may_snapshot(&self) -> bool {
         self.index > 0
             && self.applier.index <= self.index
-            && !self.shortage.is_paused()
+            && !self.snapshot_backoff.is_waiting()
             && self.job.is_none()
     }
 
+    /// Returns the metadata for a snapshot of the current state.
     fn metadata(&self) -> Result<SnapshotMetadata> {
         let term = self.storage.term_at(self.index)?;
         Ok(snapshot_metadata(self.index, term, &self.members))
@@ -393,7 +416,8 @@ impl<M: StateMachine> AppliedState<M> {
         let metadata = self.metadata()?;
         self.discard_redundant_snapshot()?;
 
-        // The deletion of entry 1 cannot wait for a job; see `snapshot_and_compact`.
+        // Start no job while the log has entry 1. That entry must be deleted at once, or a joining
+        // node would get the log instead of a snapshot with the members.
         if self.storage.log_range().start > 1
             && let Some(state) = self.applier.freeze(&self.storage)?
         {
@@ -422,6 +446,7 @@ impl<M: StateMachine> AppliedState<M> {
             return Ok(());
         };
         let Some(staged) = job.join() else {
+            // The job was cancelled.
             return Ok(());
         };
 
@@ -430,8 +455,8 @@ impl<M: StateMachine> AppliedState<M> {
         self.end_snapshot(staged, &job.attempt)
     }
 
-    /// Stores the result of an attempt. A full disk is not an error here, but pauses further
-    /// attempts. A success ends the shortage.
+    /// Stores the result of an attempt at a snapshot. A full disk is not an error here, but begins
+    /// a back-off, which a success resets.
     fn end_snapshot(&mut self, staged: Result<IncomingSnapshot>, attempt: &Attempt) -> Result<()> {
         let result =
             staged.and_then(|snapshot| self.applier.store_snapshot(&self.storage, snapshot));
@@ -445,14 +470,14 @@ impl<M: StateMachine> AppliedState<M> {
                 // The attempt may have ended before the machine had written its whole state, whose
                 // size is unknown. Wait for an eighth more space than the attempt has used.
                 let required_bytes = attempt.written_bytes() / 8 * 9;
-                self.shortage.record(required_bytes);
+                self.snapshot_backoff.record_refusal(required_bytes);
                 Ok(())
             }
             Err(error) => Err(error),
             Ok(()) => {
                 // raft-rs asks again if this snapshot does not serve its follower.
                 self.needs_snapshot.store(false, Ordering::Relaxed);
-                self.shortage = Shortage::default();
+                self.snapshot_backoff = SnapshotBackoff::default();
                 self.metrics.count_snapshot("created");
                 Ok(())
             }
@@ -467,10 +492,15 @@ impl<M: StateMachine> AppliedState<M> {
         self.bytes_since_compaction = 0;
         self.bytes_at_space_check = 0;
 
-        if self.may_snapshot() && !self.applier.record_applied(&self.storage, &self.members)? {
-            let is_snapshot_optional = first <= self.storage.applied_index() + 1;
-            if !(is_snapshot_optional && self.must_wait_for_transfer()) {
-                self.begin_snapshot()?;
+        if self.may_snapshot() {
+            let is_raised = self.applier.record_applied(&self.storage, &self.members)?;
+            if !is_raised {
+                // Only a snapshot can raise the index. If this compaction can do without that, the
+                // snapshot should not compete for disk space with one that is being sent.
+                let is_snapshot_required = first > self.storage.applied_index() + 1;
+                if is_snapshot_required || !self.must_wait_for_transfer() {
+                    self.begin_snapshot()?;
+                }
             }
         }
         self.delete_entries(first)
@@ -503,6 +533,14 @@ impl<M: StateMachine> AppliedState<M> {
     }
 }
 
+/// Lowers the new first index of a compaction to the entry that a follower needs, if there is one.
+fn keep_needed(first_index: u64, needed_index: Option<u64>) -> u64 {
+    match needed_index {
+        Some(needed_index) => first_index.min(needed_index),
+        None => first_index,
+    }
+}
+
 /// Returns whether a call was refused for lack of space, and has changed nothing.
 pub(super) fn is_storage_full(result: &Result<()>) -> bool {
     result
@@ -523,6 +561,8 @@ fn measure_log(storage: &RaftMachineStorage, config: &NodeConfig) -> Result<LogR
         let bytes = storage
             .store()
             .entry_bytes(storage.group_id(), first..run_end)?;
+
+        // A run of 0 bytes would never count towards a compaction.
         retention.add(run_end, bytes.max(1));
         first = run_end;
     }

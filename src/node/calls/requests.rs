@@ -20,8 +20,8 @@ use crate::error::{Error, Result};
 /// The time after which a request ends without a result, in election timeouts.
 const TIMEOUT_ELECTIONS: u64 = 4;
 
-/// Identifies a request to a [`DurableNode`](crate::node::DurableNode). Other nodes and other starts of
-/// this node return different ids.
+/// Identifies a request to a [`DurableNode`](crate::node::DurableNode). Other nodes and other
+/// starts of this node return different ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId {
     /// The random bytes that identify the start of the node which has accepted the request.
@@ -41,8 +41,8 @@ pub enum Outcome<T> {
     Applied(T),
     /// The configuration change is complete, and the removed nodes can be stopped.
     MembersChanged,
-    /// The [machine](crate::node::DurableNode::machine) now contains every command that any node had
-    /// applied before the read began.
+    /// The [machine](crate::node::DurableNode::machine) now contains every command that any node
+    /// had applied before the read began.
     Readable,
     /// Another node leads and has committed an entry, so this one can be stopped.
     HandedOver,

@@ -6,7 +6,8 @@ use raft::{Raft, StateRole, Storage};
 
 use crate::node::calls::fuse::Fuse;
 
-/// The state of a node at one moment; see [`DurableNode::status`](crate::node::DurableNode::status).
+/// The state of a node at one moment; see
+/// [`DurableNode::status`](crate::node::DurableNode::status).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {

@@ -234,14 +234,16 @@ struct StoreAccess<'a> {
     reader: &'a DatabaseReader<'a>,
 }
 
-/// The context of a call to a [`StateMachine`](crate::node::StateMachine). It provides the log index, and
-/// access to the [column families](crate::StoreOptions::column_families) of the application.
+/// The context of a call to a [`StateMachine`](crate::node::StateMachine). It provides the log
+/// index, and access to the [column families](crate::StoreOptions::column_families) of the
+/// application.
 ///
 /// The node writes the changes of a command atomically, often together with those of the next
 /// commands. Within a call, read the data only through the context, which includes these changes.
 ///
-/// Only a machine with [`DataLocation::Store`](crate::node::DataLocation::Store) may make changes. The
-/// first change of another machine is not written, and stops the node with [`ErrorKind::Failed`].
+/// Only a machine with [`DataLocation::Store`](crate::node::DataLocation::Store) may make changes.
+/// The first change of another machine is not written, and stops the node with
+/// [`ErrorKind::Failed`].
 pub struct Context<'a> {
     store: Option<StoreAccess<'a>>,
     write_mode: WriteMode,
@@ -280,8 +282,8 @@ impl<'a> Context<'a> {
     /// Returns a reader of the data from before this call, for scans. It first writes the changes
     /// of earlier commands, so prefer [`get`](Self::get) for single keys.
     ///
-    /// In the `apply` of a [`RowMachine`](crate::node::RowMachine), scans skip the deleted keys that an
-    /// earlier scan has passed, so a queue needs no cursor.
+    /// In the `apply` of a [`RowMachine`](crate::node::RowMachine), scans skip the deleted keys
+    /// that an earlier scan has passed, so a queue needs no cursor.
     ///
     /// # Errors
     /// - [`ErrorKind::Failed`]: a write has failed or was refused, and the node stops.
@@ -312,8 +314,8 @@ impl<'a> Context<'a> {
 
     /// Deletes a range of keys as [`Batch::delete_range`] does, in order with the other changes.
     ///
-    /// For a [`RowMachine`](crate::node::RowMachine), a range with fewer than 256 rows and 256 KiB costs
-    /// a scan and the deletion of each row.
+    /// For a [`RowMachine`](crate::node::RowMachine), a range with fewer than 256 rows and 256 KiB
+    /// costs a scan and the deletion of each row.
     pub fn delete_range(&mut self, family: &str, range: impl IterateBounds) {
         self.change(|changes| changes.delete_range(family, KeyRange::new(range)));
     }

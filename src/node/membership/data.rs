@@ -91,8 +91,8 @@ impl MembershipData {
 ///    a node that has passed a change without its value or a later one.
 pub(in crate::node) struct MembershipRecord {
     stored: MembershipData,
-    /// The newest value of the snapshots that raft-rs has got since the last stored one. raft-rs may
-    /// have ignored that snapshot, but each value that a node sends is committed.
+    /// The newest value of the snapshots that raft-rs has got since the last stored one. raft-rs
+    /// may have ignored that snapshot, but each value that a node sends is committed.
     received: MembershipData,
     bytes_max: u64,
 }

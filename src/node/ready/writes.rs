@@ -18,8 +18,9 @@ use crate::error::Result;
 use crate::log::batch::entries_len;
 use crate::storage::RaftMachineStorage;
 
-/// The points that each tick of an outrun sync adds to the slowness, while every tick takes one away.
-/// The slowness thus rises if the group waits for its leader's disk for over a quarter of the time.
+/// The points that each tick of an outrun sync adds to the slowness, while every tick takes one
+/// away. The slowness thus rises if the group waits for its leader's disk for over a quarter of the
+/// time.
 const POINTS_PER_OUTRUN_TICK: usize = 4;
 
 /// The work that waits until a Ready and all earlier ones are durable.
@@ -83,7 +84,8 @@ pub(in crate::node) struct PendingWrites {
     bytes: usize,
     /// The ticks since the oldest write has become the oldest.
     waited_ticks: usize,
-    /// Measures the recent time that this leader has spent in syncs which its followers have outrun.
+    /// Measures the recent time that this leader has spent in syncs which its followers have
+    /// outrun.
     slowness: usize,
     /// Whether a write has ended or a tick has passed since the last [`Self::take_send_turn`].
     has_send_turn: bool,
@@ -262,8 +264,9 @@ impl PendingWrites {
     }
 }
 
-/// Returns the ticks of a sync that count as slowness. The limits keep a single stall from deciding.
-/// A sync that has blocked the node counts in full, because no tick has measured the rest of it.
+/// Returns the ticks of a sync that count as slowness. The limits keep a single stall from
+/// deciding. A sync that has blocked the node counts in full, because no tick has measured the rest
+/// of it.
 fn judged_ticks(sync_ticks: usize, election_ticks: usize) -> usize {
     if sync_ticks >= election_ticks {
         election_ticks

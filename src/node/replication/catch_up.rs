@@ -7,8 +7,9 @@
 //!   election. A member that has a whole snapshot may be restoring it, and gets 128 timeouts. That
 //!   limit doubles whenever the member returns too late.
 //! - **A compaction overtakes the member**, because the log has reached its
-//!   [limit](crate::node::space::retention), or because the disk is about to refuse proposals. A compaction for
-//!   disk space spares the *essential* members: those that keep up, and those that a majority needs.
+//!   [limit](crate::node::space::retention), or because the disk is about to refuse proposals. A
+//!   compaction for disk space spares the *essential* members: those that keep up, and those that a
+//!   majority needs.
 //!
 //! A member that is overtaken after it was sent a snapshot is too slow for the load. Its next
 //! snapshot follows a pause, which doubles each time. The pause ends early if the member becomes

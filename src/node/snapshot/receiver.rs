@@ -131,7 +131,7 @@ impl SnapshotReceiver {
         if self.download.is_none() {
             state.discard_redundant_snapshot()?;
             let bytes = restore_size::offered_bytes(&state.applier, snapshot.data_bytes)?;
-            state.make_space(BulkWrite::Snapshot, bytes)?;
+            state.check_space_or_reclaim(BulkWrite::Snapshot, bytes)?;
             self.begin(raft, offer, header)?;
         }
         Ok(None)

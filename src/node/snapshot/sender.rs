@@ -40,8 +40,8 @@ struct Source {
 /// Invariants:
 /// 1. Each chunk answers a request, and the sender keeps none in memory.
 /// 2. The file stays open until the follower acknowledges it, the leader
-///    [gives the follower up](crate::node::replication::catch_up), or the transfer stalls while a new snapshot
-///    waits for its disk space.
+///    [gives the follower up](crate::node::replication::catch_up), or the transfer stalls while a
+///    new snapshot waits for its disk space.
 /// 3. After a whole snapshot or an abandoned transfer, the next attempt follows a pause, which
 ///    doubles each time.
 pub(in crate::node) struct SnapshotSender {

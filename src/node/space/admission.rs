@@ -11,7 +11,7 @@
 use raft::eraftpb::{Message, MessageType};
 use raft::{Raft, StateRole};
 
-use super::backoff::Shortage;
+use super::backoff::SnapshotBackoff;
 use super::restore_size;
 use crate::error::{Error, ErrorKind, Result};
 use crate::files::snapshot::reader::SnapshotReader;
@@ -47,12 +47,12 @@ pub(in crate::node) struct NodeSpace {
     refused_proposal_bytes: u64,
     /// The size of the largest dropped append, or 0 once such an append fits.
     refused_entry_bytes: u64,
-    /// The shortage, if any, for which the node has dropped a received snapshot.
-    shortage: Shortage,
+    /// The back-off after a received snapshot that did not fit.
+    download_backoff: SnapshotBackoff,
     /// Whether `measure` has run since the last tick.
     is_measured: bool,
     /// The ticks in a row without space for proposals.
-    short_ticks: usize,
+    full_ticks: usize,
 }
 
 impl NodeSpace {
@@ -60,7 +60,7 @@ impl NodeSpace {
         self.free
     }
 
-    /// Sets the space that the node reports, and logs the beginning and the end of a shortage.
+    /// Sets the space that the node reports, and logs each change.
     fn set_free(&mut self, raft: &Raft<RaftMachineStorage>, free: SpaceFor) {
         if self.free == free {
             return;
@@ -83,16 +83,17 @@ impl NodeSpace {
     }
 
     /// Returns whether the node has lacked the space for proposals for a whole election timeout.
-    pub(in crate::node) fn has_lasting_shortage(&self, raft: &Raft<RaftMachineStorage>) -> bool {
-        self.short_ticks >= raft.election_timeout()
+    pub(in crate::node) fn is_persistently_full(&self, raft: &Raft<RaftMachineStorage>) -> bool {
+        self.full_ticks >= raft.election_timeout()
     }
 
+    /// Advances the timers, and makes the next [`measure`](Self::measure) due.
     pub(in crate::node) fn tick(&mut self, raft: &Raft<RaftMachineStorage>) {
-        self.shortage
+        self.download_backoff
             .tick(raft.store().store(), raft.election_timeout());
         self.is_measured = false;
         if self.free < SpaceFor::Proposals {
-            self.short_ticks += 1;
+            self.full_ticks += 1;
         }
     }
 
@@ -107,23 +108,25 @@ impl NodeSpace {
         }
         self.is_measured = true;
 
-        // This check refuses nothing, so only its other errors matter.
-        fits(state.make_space_ahead())?;
+        state.reclaim_ahead()?;
 
-        if self.has_lasting_shortage(raft) && !may_have_to_send_snapshot(raft) {
+        // Normally a later compaction deletes a redundant snapshot, but a full node accepts no
+        // entries and never gets that far.
+        if self.is_persistently_full(raft) && !may_have_to_send_snapshot(raft) {
             state.discard_unrequested_snapshot()?;
         }
 
         let can_lead = self.has_space_to_lead(raft, state)?;
-        if self.shortage.is_paused() {
+        if self.download_backoff.is_waiting() {
             // The node has dropped a snapshot. This report keeps the leader from sending it again.
             self.set_free(raft, SpaceFor::Votes);
         } else if can_lead {
             self.set_free(raft, SpaceFor::Proposals);
             self.refused_proposal_bytes = 0;
             self.refused_entry_bytes = 0;
-            self.short_ticks = 0;
-        } else if fits(state.make_space(BulkWrite::Entries, self.refused_entry_bytes))? {
+            self.full_ticks = 0;
+        } else if fits(state.check_space_or_reclaim(BulkWrite::Entries, self.refused_entry_bytes))?
+        {
             self.set_free(raft, SpaceFor::Entries);
             self.refused_entry_bytes = 0;
         } else {
@@ -147,13 +150,13 @@ impl NodeSpace {
         let should_compact =
             raft.state == StateRole::Leader || self.leader_space < SpaceFor::Proposals;
         let space_check = if should_compact {
-            state.make_space(BulkWrite::Proposal, bytes)
+            state.check_space_or_reclaim(BulkWrite::Proposal, bytes)
         } else {
             raft.store().store().check_space(BulkWrite::Proposal, bytes)
         };
 
         // A leader also has to create snapshots for its followers, so its own snapshot must fit.
-        Ok(fits(space_check)? && !state.shortage.exists())
+        Ok(fits(space_check)? && !state.snapshot_backoff.lacks_space())
     }
 
     /// Refuses a command of `bytes` that does not fit on the disk, and may then compact the log.
@@ -174,12 +177,12 @@ impl NodeSpace {
         })
     }
 
-    /// Makes space for a write of `bytes`, in addition to the data that raft-rs has accepted and
+    /// Checks that a write of `bytes` fits, in addition to the data that raft-rs has accepted and
     /// the node has yet to write. Records the size of a refused write, so that the node reports
     /// space again only once such a write fits.
     ///
     /// # Errors
-    /// As [`AppliedState::make_space`].
+    /// As [`AppliedState::check_space_or_reclaim`].
     fn admit(
         &mut self,
         raft: &Raft<RaftMachineStorage>,
@@ -187,7 +190,8 @@ impl NodeSpace {
         write: BulkWrite,
         bytes: u64,
     ) -> Result<()> {
-        let result = state.make_space(write, bytes.saturating_add(unwritten_bytes(raft)));
+        let result =
+            state.check_space_or_reclaim(write, bytes.saturating_add(unwritten_bytes(raft)));
         if let Err(error) = &result {
             match write {
                 BulkWrite::Proposal => self.refused_proposal_bytes = bytes,
@@ -201,7 +205,8 @@ impl NodeSpace {
         result
     }
 
-    /// Records that a received snapshot lacks `bytes` of space, so that the leader pauses.
+    /// Records that a received snapshot was dropped because it needs `bytes` of space. During the
+    /// back-off, the node reports a full disk, so that the leader does not send it again.
     pub(in crate::node) fn record_dropped_snapshot(
         &mut self,
         raft: &Raft<RaftMachineStorage>,
@@ -209,11 +214,14 @@ impl NodeSpace {
         error: &Error,
     ) {
         log::warn!("node {} drops a snapshot: {error}", raft.id);
-        self.shortage.record(bytes);
+        self.download_backoff.record_refusal(bytes);
     }
 
-    /// Tries to make space for the entries or the snapshot in a message, and returns whether they
-    /// fit.
+    /// Returns whether the entries or the snapshot in a message fit on the disk. If not, the call
+    /// may compact the log for a retry.
+    ///
+    /// Only *bulk* entries are checked. The small entries of elections and configuration changes
+    /// always pass, so that a full group can still elect a leader and change its members.
     pub(in crate::node) fn admit_message(
         &mut self,
         raft: &Raft<RaftMachineStorage>,

@@ -1,64 +1,77 @@
-//! The wait after a snapshot that did not fit on the disk.
+//! The back-off after a snapshot that did not fit on the disk.
 
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftStore;
 
-/// The first pause between two attempts, in election timeouts.
-const PAUSE_MIN: usize = 4;
-/// The longest pause between two attempts, in election timeouts.
-const PAUSE_MAX: usize = 64;
-/// The factor by which each further refusal lengthens the pause.
-const PAUSE_GROWTH: usize = 4;
+/// The first delay between two attempts, in election timeouts.
+const DELAY_MIN: usize = 4;
+/// The longest delay between two attempts, in election timeouts.
+const DELAY_MAX: usize = 64;
+/// The factor by which each further refusal lengthens the delay.
+const DELAY_GROWTH: usize = 4;
 
-/// A lack of disk space for a snapshot, and the pause before the next attempt.
-///
-/// Creating or sending a snapshot is expensive, so a refused snapshot is not tried again at
-/// once. The pause ends when enough space is free. It also ends after a time that grows with each
-/// refusal, because the state may have shrunk enough to fit.
-#[derive(Default)]
-pub(in crate::node) struct Shortage {
-    /// The space that the refused snapshot needs, or `None` if there is no shortage.
-    required_bytes: Option<u64>,
-    /// The election timeouts from the last refusal to the next attempt.
-    pause_elections: usize,
-    /// The ticks since the last refusal.
-    ticks: usize,
-    is_paused: bool,
+#[derive(Clone, Copy, Default)]
+enum Phase {
+    /// No snapshot was refused, or the space for it has returned.
+    #[default]
+    HasSpace,
+    /// The space for the refused snapshot is missing, and the retry has to wait.
+    Waiting { required_bytes: u64 },
+    /// The space is still missing, but the delay has passed.
+    MayRetry { required_bytes: u64 },
 }
 
-impl Shortage {
+/// Delays the retry of a snapshot that was refused for lack of disk space.
+///
+/// Creating or sending a snapshot is expensive, so the retry waits until enough space is free. The
+/// wait also ends after a delay that grows with each refusal, because the state may have shrunk
+/// enough to fit.
+#[derive(Default)]
+pub(in crate::node) struct SnapshotBackoff {
+    phase: Phase,
+    /// The last delay in election timeouts, from which the next one grows in any phase.
+    delay_elections: usize,
+    ticks_since_refusal: usize,
+}
+
+impl SnapshotBackoff {
     /// Returns whether the space for the refused snapshot was still missing at the last check.
-    pub(in crate::node) fn exists(&self) -> bool {
-        self.required_bytes.is_some()
+    pub(super) fn lacks_space(&self) -> bool {
+        !matches!(self.phase, Phase::HasSpace)
     }
 
-    /// Returns whether the next attempt has to wait. A shortage can outlast its pause.
-    pub(in crate::node) fn is_paused(&self) -> bool {
-        self.is_paused
+    /// Returns whether the retry has to wait.
+    pub(in crate::node) fn is_waiting(&self) -> bool {
+        matches!(self.phase, Phase::Waiting { .. })
     }
 
-    /// Records the refusal of a snapshot that needs at least `bytes`.
-    pub(in crate::node) fn record(&mut self, bytes: u64) {
-        *self = Shortage {
-            required_bytes: Some(bytes),
-            pause_elections: (PAUSE_GROWTH * self.pause_elections).clamp(PAUSE_MIN, PAUSE_MAX),
-            ticks: 0,
-            is_paused: true,
-        };
+    /// Records the refusal of a snapshot that needs at least `required_bytes`.
+    pub(in crate::node) fn record_refusal(&mut self, required_bytes: u64) {
+        self.phase = Phase::Waiting { required_bytes };
+        self.delay_elections = (DELAY_GROWTH * self.delay_elections).clamp(DELAY_MIN, DELAY_MAX);
+        self.ticks_since_refusal = 0;
     }
 
-    /// Counts a tick, and checks once per election timeout whether the shortage or its pause is
-    /// over.
+    /// Counts a tick, and checks once per election timeout whether the space has returned or the
+    /// delay has passed.
     pub(in crate::node) fn tick(&mut self, store: &RaftStore, election_ticks: usize) {
-        self.ticks += 1;
-
-        if let Some(bytes) = self.required_bytes
-            && self.ticks.is_multiple_of(election_ticks)
-        {
-            if store.check_space(BulkWrite::Snapshot, bytes).is_ok() {
-                self.required_bytes = None;
+        let required_bytes = match self.phase {
+            Phase::HasSpace => return,
+            Phase::Waiting { required_bytes } | Phase::MayRetry { required_bytes } => {
+                required_bytes
             }
-            self.is_paused = self.exists() && self.ticks < self.pause_elections * election_ticks;
+        };
+
+        self.ticks_since_refusal += 1;
+        if !self.ticks_since_refusal.is_multiple_of(election_ticks) {
+            return;
+        }
+
+        let space_check = store.check_space(BulkWrite::Snapshot, required_bytes);
+        if space_check.is_ok() {
+            self.phase = Phase::HasSpace;
+        } else if self.ticks_since_refusal >= self.delay_elections * election_ticks {
+            self.phase = Phase::MayRetry { required_bytes };
         }
     }
 }

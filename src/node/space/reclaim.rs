@@ -1,4 +1,4 @@
-//! The steps in which a node gives up its log for a write that lacks disk space.
+//! The steps in which a node deletes its log for a write that lacks disk space.
 //!
 //! The store frees space in the background, which can take seconds. The node refuses writes
 //! meanwhile instead of waiting. Its followers may need the entries, so it deletes further ones
@@ -7,7 +7,8 @@
 use crate::rocks::space::rule::BulkWrite;
 use crate::storage::RaftStore;
 
-/// The rounds of the store's reclaimer that a step needs. The first may have begun before it.
+/// The rounds of the store's reclaimer, its background work to free space, that a step needs. The
+/// first round may have begun before the step.
 const ROUNDS_PER_STEP: u64 = 2;
 
 /// The applied entries that a step deletes.
@@ -21,24 +22,26 @@ pub(in crate::node) enum Step {
     All,
 }
 
+/// A refused write, and the step that it has caused.
 struct Refusal {
     write: BulkWrite,
     bytes: u64,
     step: Step,
     /// The round of the reclaimer with which the space of the step has returned.
-    last_round: u64,
+    completion_round: u64,
     /// The ticks since any write was refused.
-    quiet_ticks: usize,
+    ticks_since_refusal: usize,
 }
 
 /// The progress since the first of a series of refused writes.
 #[derive(Default)]
-pub(in crate::node) struct Relief {
+pub(in crate::node) struct LogReclaim {
     refusal: Option<Refusal>,
 }
 
-impl Relief {
-    /// Records a refused write, and returns the next step unless the last one is still at work.
+impl LogReclaim {
+    /// Records a refused write, and returns the step that the caller has to take. Returns `None`
+    /// while the store is still freeing the space of the previous step.
     pub(in crate::node) fn next_step(
         &mut self,
         store: &RaftStore,
@@ -47,8 +50,10 @@ impl Relief {
     ) -> Option<Step> {
         let mut step = Step::Half;
         if let Some(refusal) = &mut self.refusal {
-            refusal.quiet_ticks = 0;
-            if store.reclaim_rounds() < refusal.last_round || store.is_compacting_application() {
+            refusal.ticks_since_refusal = 0;
+            if store.reclaim_rounds() < refusal.completion_round
+                || store.is_compacting_application()
+            {
                 return None;
             }
 
@@ -58,13 +63,13 @@ impl Relief {
             };
         }
 
-        let last_round = store.reclaim_rounds() + ROUNDS_PER_STEP;
+        let completion_round = store.reclaim_rounds() + ROUNDS_PER_STEP;
         self.refusal = Some(Refusal {
             write,
             bytes,
             step,
-            last_round,
-            quiet_ticks: 0,
+            completion_round,
+            ticks_since_refusal: 0,
         });
         Some(step)
     }
@@ -76,12 +81,16 @@ impl Relief {
             .is_some_and(|refusal| refusal.step != Step::All)
     }
 
-    /// Ends the series once the write fits, or is no longer repeated.
+    /// Ends the series once the write fits, or no write was refused for an election timeout.
     pub(in crate::node) fn tick(&mut self, store: &RaftStore, election_ticks: usize) {
-        self.refusal.take_if(|refusal| {
-            refusal.quiet_ticks += 1;
-            refusal.quiet_ticks > election_ticks
-                || store.check_space(refusal.write, refusal.bytes).is_ok()
-        });
+        let Some(refusal) = &mut self.refusal else {
+            return;
+        };
+
+        refusal.ticks_since_refusal += 1;
+        let have_retries_ended = refusal.ticks_since_refusal > election_ticks;
+        if have_retries_ended || store.check_space(refusal.write, refusal.bytes).is_ok() {
+            self.refusal = None;
+        }
     }
 }

@@ -13,13 +13,13 @@ use crate::storage::RaftMachineStorage;
 
 /// The multiple of its snapshot that a machine needs if it restores rows itself: for the rows, and
 /// for RocksDB's compaction, which merges them with the old ones.
-const OWN_RESTORE_COPIES: u64 = 2;
+const CUSTOM_RESTORE_COPIES: u64 = 2;
 
 /// The memtables whose size a restore needs for its WALs, its flushes and the margin of the store.
 const WORKING_MEMTABLES: u64 = 3;
 
-/// Returns the free space for the file and the restore of an offered snapshot, as far as its size
-/// tells.
+/// Estimates the free space that an offered snapshot of `data_bytes` needs for its file and for its
+/// restore.
 pub(in crate::node) fn offered_bytes(
     applier: &Applier<impl StateMachine>,
     data_bytes: u64,
@@ -27,8 +27,10 @@ pub(in crate::node) fn offered_bytes(
     Ok(data_bytes + restore_bytes(applier, data_bytes)?)
 }
 
-/// Checks a received snapshot if the node knows its format, and returns the free space that its
-/// restore needs in addition to its file.
+/// Returns the free space that the restore of a received snapshot needs in addition to its file.
+///
+/// # Errors
+/// The machine is a `RowMachine`, and cannot restore the snapshot that `open` reads.
 pub(in crate::node) fn check_received(
     applier: &Applier<impl StateMachine>,
     data_bytes: u64,
@@ -41,24 +43,27 @@ pub(in crate::node) fn check_received(
     restore_bytes(applier, state_bytes)
 }
 
-/// Returns the free space to replace the machine's data by a state of this size.
+/// Returns the free space that is needed to replace the machine's data by a state of this size.
 fn restore_bytes(applier: &Applier<impl StateMachine>, state_bytes: u64) -> Result<u64> {
     Ok(match &applier.families {
+        // The restore of a `RowMachine` first frees the space of the old rows.
         Some(families) => state_bytes.saturating_sub(families.reclaimable_bytes()?),
-        None if applier.is_in_store() => OWN_RESTORE_COPIES * state_bytes,
+        None if applier.is_in_store() => CUSTOM_RESTORE_COPIES * state_bytes,
+        // Data in memory or in an external database takes no space in the store.
         None => 0,
     })
 }
 
 /// Compares the state with the disk once per election timeout.
 #[derive(Default)]
-pub(in crate::node) struct CapacityWatch {
+pub(in crate::node) struct RestoreSizeWatch {
     ticks: usize,
     /// Whether a member with an equal disk may soon be unable to restore the state.
     pub is_exceeded: bool,
 }
 
-impl CapacityWatch {
+impl RestoreSizeWatch {
+    /// Counts a tick, and warns when the state is found to be close to the limit of the disk.
     pub(in crate::node) fn tick(
         &mut self,
         storage: &RaftMachineStorage,
@@ -70,21 +75,16 @@ impl CapacityWatch {
             return;
         }
 
-        // The warning is not worth a stop, and the next write reports a failed disk.
+        // Ignore an error, because only a warning depends on the result. If the disk has failed,
+        // the next write reports that.
         let store = storage.store();
         let Ok(usage) = store.disk_usage() else {
             return;
         };
 
-        // A returning member has its old data when it receives the snapshot.
-        let state_bytes = match &applier.families {
-            Some(families) => rows::estimate_restore(families),
-            None if applier.is_in_store() => {
-                let snapshot_bytes = applier.size.bytes.max(usage.application_bytes);
-                usage.application_bytes + (1 + OWN_RESTORE_COPIES) * snapshot_bytes
-            }
-            None => 2 * applier.size.bytes,
-        };
+        let state_bytes = peak_restore_bytes(applier, usage.application_bytes);
+
+        // A small state does not fill the memtables, so they count with at most its size.
         let working_bytes = WORKING_MEMTABLES * store.options().memtable_capacity() as u64;
         let needed_bytes = state_bytes + working_bytes.min(state_bytes);
 
@@ -94,8 +94,8 @@ impl CapacityWatch {
             files_len(path, "sst").unwrap_or(0) + usage.wal_bytes + usage.snapshot_bytes;
         let usable_bytes = free_bytes(path).saturating_add(used_bytes);
 
-        // The warning ends at a lower size than it begins, because each compaction changes the
-        // size.
+        // The warning ends at a lower size than it begins, or else it would come and go with each
+        // compaction.
         let was_exceeded = self.is_exceeded;
         let allowed_sixteenths = if was_exceeded { 12 } else { 15 };
         self.is_exceeded = needed_bytes > usable_bytes / 16 * allowed_sixteenths;
@@ -108,5 +108,21 @@ impl CapacityWatch {
                 usable_bytes >> 20
             );
         }
+    }
+}
+
+/// Estimates the most disk space that the copies of the state take while a member restores it. That
+/// member may still have old data, of which `application_bytes` are in the store.
+fn peak_restore_bytes(applier: &Applier<impl StateMachine>, application_bytes: u64) -> u64 {
+    match &applier.families {
+        Some(families) => rows::estimate_restore(families),
+        None if applier.is_in_store() => {
+            // The last snapshot may be from a time when the state was smaller.
+            let snapshot_bytes = applier.size.bytes.max(application_bytes);
+            let new_rows_bytes = CUSTOM_RESTORE_COPIES * snapshot_bytes;
+            application_bytes + snapshot_bytes + new_rows_bytes
+        }
+        // The store holds only the old snapshot and the new one.
+        None => 2 * applier.size.bytes,
     }
 }

@@ -146,6 +146,7 @@ impl LogRetention {
         let first_by_entries = self.end().saturating_sub(self.kept_entries);
         let first = first_by_bytes.max(first_by_entries);
 
+        // Compact in full unless a follower needs the entries, and the log may still grow for it.
         let Some(needed_index) = first_needed() else {
             return Some(first);
         };

@@ -1,6 +1,6 @@
 //! Keeps the simulated clock from outrunning the threads that free disk space.
 //!
-//! A node counts its shortage in ticks, but its store frees space in real time. Without a wait, an
+//! A node counts its lack of space in ticks, but its store frees space in real time. Without a wait, an
 //! election timeout can pass before the reclaimer has run once, and a leader then hands over.
 
 use raft_rocks::BulkWrite;
