@@ -52,7 +52,7 @@ pub(super) enum SpaceFor {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Report {
     /// Whether the node is a plain `RawNode`, whose space, applied index and group are unknown.
-    pub is_plain: bool,
+    pub is_plain_raw_node: bool,
     pub space: SpaceFor,
     /// An index that the node has applied. It may have applied further entries since.
     pub applied_index: u64,
@@ -60,12 +60,12 @@ pub(super) struct Report {
 
 impl Report {
     fn encode(&self, out: &mut Vec<u8>) {
-        out.extend([u8::from(self.is_plain), self.space as u8]);
+        out.extend([u8::from(self.is_plain_raw_node), self.space as u8]);
         out.extend(self.applied_index.to_be_bytes());
     }
 
     fn decode(input: &mut &[u8]) -> Result<Self> {
-        let is_plain = take(input)? != [0];
+        let is_plain_raw_node = take(input)? != [0];
         let space = match take(input)? {
             [0] => SpaceFor::Votes,
             [1] => SpaceFor::Entries,
@@ -75,7 +75,7 @@ impl Report {
         let applied_index = u64::from_be_bytes(take(input)?);
 
         Ok(Report {
-            is_plain,
+            is_plain_raw_node,
             space,
             applied_index,
         })
@@ -253,7 +253,7 @@ impl Envelope {
         Ok(Envelope {
             cluster: ClusterId::new(cluster, 0, 0),
             sender: Report {
-                is_plain: true,
+                is_plain_raw_node: true,
                 ..Report::default()
             },
             transfer: None,

@@ -63,7 +63,7 @@ impl<M: StateMachine> DurableNode<M> {
         let group = self.storage().group_id();
         let cluster = self.identity.cluster_id(group);
         let sender = Report {
-            is_plain: false,
+            is_plain_raw_node: false,
             space: self.space.free(),
             applied_index: self.state.index(),
         };

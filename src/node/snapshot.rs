@@ -16,7 +16,7 @@
 //! 4. The receiver checks the complete file, and passes the `MsgSnapshot` to raft-rs. The next
 //!    Ready installs the file, and its acknowledgement ends the transfer.
 //!
-//! The follower knows what it lacks, so it repeats the requests. The leader repeats only its offer,
+//! The follower knows what it lacks, so it retries the requests. The leader retries only its offer,
 //! which restarts a transfer that the follower has given up or forgotten.
 //!
 //! A snapshot that fits in one chunk, and any snapshot for a plain `RawNode`, is sent *whole*, as

@@ -209,7 +209,7 @@ impl Identity {
             Some("has sent it to another node; correct the addresses")
         } else if name != self.cluster_id(own_group).name {
             Some("belongs to a cluster with another name; correct the addresses")
-        } else if group != own_group && !envelope.sender.is_plain {
+        } else if group != own_group && !envelope.sender.is_plain_raw_node {
             Some(
                 "belongs to another group of its store; correct the routing, and give a group the \
                  same id in all stores",

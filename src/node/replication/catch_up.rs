@@ -1,4 +1,4 @@
-//! For whom a leader keeps entries and snapshots, and for how long.
+//! The time for which a leader keeps entries and snapshots for a member that lags.
 //!
 //! A leader keeps the entries that a member lacks, and the snapshot that it receives, until it
 //! *gives up* that member. It does so for one of two reasons:
@@ -12,8 +12,8 @@
 //!   majority needs.
 //!
 //! A member that is overtaken after it was sent a snapshot is too slow for the load. Its next
-//! snapshot follows a pause, which doubles each time. The pause ends early if the member becomes
-//! essential, or if the load ends.
+//! snapshot follows a back-off, which doubles each time. The back-off ends early if the member
+//! becomes essential, or if the load ends.
 
 use std::ops::Range;
 
@@ -25,9 +25,9 @@ use crate::node::snapshot::sender::SnapshotSender;
 /// The first limit of the silence during a restore, in election timeouts.
 const RESTORE_ELECTIONS: usize = 128;
 
-/// The first and the longest pause of a member that is too slow, in election timeouts.
-const PAUSE_MIN: usize = 2;
-const PAUSE_MAX: usize = 256;
+/// The first and the longest back-off of a member that is too slow, in election timeouts.
+const BACKOFF_MIN: usize = 2;
+const BACKOFF_MAX: usize = 256;
 
 /// The lowest indexes that the followers need from the log.
 #[derive(Clone, Copy, Default)]
@@ -38,13 +38,13 @@ pub(in crate::node) struct NeededIndexes {
 
 #[derive(Clone, Copy, PartialEq)]
 enum Phase {
-    /// The leader keeps what the member needs.
+    /// The leader keeps the entries and the snapshot that the member needs.
     Kept,
     /// The member is given up until it responds.
     Silent { was_restoring: bool },
     /// The member is given up for this many further ticks. Its progress stays in the state
     /// `Snapshot`, in which raft-rs sends it only heartbeats.
-    Paused { ticks: usize },
+    Backoff { ticks: usize },
 }
 
 /// The leader's commitment to one member in one term.
@@ -56,10 +56,11 @@ pub(in crate::node) struct CatchUp {
     phase: Phase,
     /// The ticks since the member's last response, or else since the creation of this record.
     silent_ticks: usize,
+    /// The limit of the silence during a restore, in election timeouts.
     restore_elections: usize,
-    /// The next pause in election timeouts, or `None` if the member has not been sent a snapshot
+    /// The next back-off in election timeouts, or `None` if the member has not been sent a snapshot
     /// since it last kept up.
-    next_pause: Option<usize>,
+    next_backoff: Option<usize>,
 }
 
 impl CatchUp {
@@ -69,7 +70,7 @@ impl CatchUp {
             phase: Phase::Kept,
             silent_ticks: 0,
             restore_elections: RESTORE_ELECTIONS,
-            next_pause: None,
+            next_backoff: None,
         }
     }
 
@@ -88,27 +89,32 @@ impl CatchUp {
         Some(first_index.max(received_index + 1))
     }
 
-    pub(in crate::node) fn is_paused(&self) -> bool {
-        matches!(self.phase, Phase::Paused { .. })
+    pub(in crate::node) fn is_backing_off(&self) -> bool {
+        matches!(self.phase, Phase::Backoff { .. })
     }
 
+    /// Records a response, after which the leader keeps entries for a silent member again.
     pub(in crate::node) fn record_response(&mut self) {
         self.silent_ticks = 0;
 
         if let Phase::Silent { was_restoring } = self.phase {
             self.phase = Phase::Kept;
+            // The restore has taken longer than its limit, so give the next one more time.
             if was_restoring {
                 self.restore_elections = self.restore_elections.saturating_mul(2);
             }
         }
     }
 
+    /// Records that the member is sent a snapshot. If it needs another one before it has caught up,
+    /// that one follows a back-off.
     pub(super) fn record_snapshot(&mut self) {
-        self.next_pause.get_or_insert(PAUSE_MIN);
+        self.next_backoff.get_or_insert(BACKOFF_MIN);
     }
 
+    /// Resets the back-off, because the member keeps up with the load.
     pub(super) fn record_caught_up(&mut self) {
-        self.next_pause = None;
+        self.next_backoff = None;
     }
 
     /// Gives the member up if a compaction has deleted its next entry.
@@ -128,26 +134,29 @@ impl CatchUp {
             return;
         }
 
-        let pause = self.next_pause.unwrap_or(0);
+        // A member that was not sent a snapshot yet gets its first one without a back-off.
+        let backoff = self.next_backoff.unwrap_or(0);
         log::warn!(
             "node {leader} gives up node {}, whose {} missing entries exceed the limit of the log or \
-             the free disk space, and will offer it a snapshot in {pause} election timeouts; if this \
+             the free disk space, and will offer it a snapshot in {backoff} election timeouts; if this \
              recurs, write less, or give that node a faster link or disk",
             self.id,
             last_index + 1 - next_index(progress)
         );
 
-        if pause > 0 {
+        if backoff > 0 {
             snapshots.reset();
+
+            // No snapshot is sent yet. This state only makes raft-rs send nothing but heartbeats.
             progress.become_snapshot(last_index);
-            self.phase = Phase::Paused {
-                ticks: pause * election_ticks,
+            self.phase = Phase::Backoff {
+                ticks: backoff * election_ticks,
             };
-            self.next_pause = Some(PAUSE_MAX.min(2 * pause));
+            self.next_backoff = Some(BACKOFF_MAX.min(2 * backoff));
         }
     }
 
-    /// Counts a tick of the member's silence or of its pause.
+    /// Counts a tick of the member's silence or of its back-off.
     pub(in crate::node) fn tick<S: Storage>(
         &mut self,
         raw: &mut RawNode<S>,
@@ -158,11 +167,12 @@ impl CatchUp {
         match &mut self.phase {
             Phase::Kept => self.give_up_if_silent(&raw.raft, snapshots),
             Phase::Silent { .. } => {}
-            Phase::Paused { ticks: 0 } => self.end_pause(raw),
-            Phase::Paused { ticks } => *ticks -= 1,
+            Phase::Backoff { ticks: 0 } => self.end_backoff(raw),
+            Phase::Backoff { ticks } => *ticks -= 1,
         }
     }
 
+    /// Stops keeping entries and a snapshot for a member whose silence has reached its limit.
     fn give_up_if_silent<S: Storage>(&mut self, raft: &Raft<S>, snapshots: &mut SnapshotSender) {
         let was_restoring = snapshots.has_sent_all();
         let elections_max = if was_restoring {
@@ -180,13 +190,14 @@ impl CatchUp {
             raft.id,
             self.id
         );
-        snapshots.withdraw();
+        snapshots.cancel();
         self.phase = Phase::Silent { was_restoring };
     }
 
-    /// Lets raft-rs ask for a new snapshot, if the member is paused.
-    pub(super) fn end_pause<S: Storage>(&mut self, raw: &mut RawNode<S>) {
-        if self.is_paused() {
+    /// Ends the back-off, if there is one. The report of a failed snapshot makes raft-rs ask for a
+    /// new one.
+    pub(super) fn end_backoff<S: Storage>(&mut self, raw: &mut RawNode<S>) {
+        if self.is_backing_off() {
             self.phase = Phase::Kept;
             raw.report_snapshot(self.id, SnapshotStatus::Failure);
         }

@@ -8,7 +8,7 @@
 //! first probe after an election or a rejection.
 //!
 //! A rejected append does not prove a loss, because it may have overtaken an earlier one. The
-//! follower keeps it (see [`super::reorder`]), and the leader only stops sending. After a pause
+//! follower keeps it (see [`super::reorder`]), and the leader only stops sending. After a timeout
 //! without an acknowledgement, a rejection counts as a loss, and raft-rs sends the entries again.
 //! To get an answer, the leader then follows each heartbeat with a *probe*, which is an append
 //! without entries. A probe can overtake entries too, so [`Pacing`] limits the cost of a mistake.
@@ -51,8 +51,8 @@ pub(in crate::node) struct Flow {
     probe_tick: usize,
     /// The size of an ordinary full message.
     message_bytes: u64,
-    /// Whether so few bytes were last in flight that a needless repetition would cost little.
-    is_light: bool,
+    /// Whether so few bytes were last in flight that a needless retry would cost little.
+    is_retry_cheap: bool,
     /// The ticks for which the follower has lacked entries, and acknowledged none.
     stalled_ticks: usize,
 }
@@ -68,7 +68,7 @@ impl Flow {
             has_rejected: false,
             probe_tick: 0,
             message_bytes,
-            is_light: true,
+            is_retry_cheap: true,
             stalled_ticks: 0,
         }
     }
@@ -88,19 +88,20 @@ impl Flow {
             self.pacing.tick();
         }
 
-        // A few bytes are not worth a long pause. A large command, however, takes longer than the
-        // messages from which the pause was learned.
+        // A cheap retry need not wait for long. A large command, however, takes longer than the
+        // messages from which the timeout was learned, so allow a tick for each ordinary message
+        // that it would fill.
         let election_ticks = raft.election_timeout();
-        if self.is_light {
-            self.pacing.clamp_pause(0..=election_ticks.div_ceil(4));
+        if self.is_retry_cheap {
+            self.pacing.lower_timeout_to(election_ticks.div_ceil(4));
         } else if let Some(oldest) = self.in_flight.front() {
             let messages = (oldest.bytes / self.message_bytes) as usize;
-            self.pacing
-                .clamp_pause(messages.min(election_ticks)..=usize::MAX);
+            self.pacing.raise_timeout_to(messages.min(election_ticks));
         }
     }
 
-    /// Passes the response to an append of this term to raft-rs.
+    /// Passes the response to an append of this term to raft-rs, unless raft-rs would react by
+    /// sending entries again that may still be in flight.
     pub(super) fn step_append_response<S: Storage>(
         &mut self,
         raw: &mut RawNode<S>,
@@ -111,40 +112,48 @@ impl Flow {
             return;
         };
 
-        if progress.state != ProgressState::Replicate {
+        // After a probe or a snapshot, the slow start begins again with one message.
+        let is_replicating = progress.state == ProgressState::Replicate;
+        if !is_replicating {
             self.pacing.record_loss();
         }
 
         if response.reject {
             self.has_rejected = true;
 
-            // A plain `RawNode` keeps no rejected append, so its entries are lost in any case.
-            let is_replicating = progress.state == ProgressState::Replicate;
-            let is_loss = self.pacing.take_timeout() || sender.is_plain;
+            // Before the timeout, assume that the append has only overtaken an earlier one. But a
+            // plain `RawNode` keeps no rejected append, so its entries are lost in any case.
+            let is_loss = self.pacing.back_off_if_overdue() || sender.is_plain_raw_node;
             if is_replicating && !is_loss {
                 return;
             }
         } else if accepts_empty_probe(progress, &response) {
-            // raft-rs ignores an accepted probe that acknowledges nothing new. If it has sent
-            // entries, which pauses it, the response says that they are missing too.
-            if progress.paused && !self.pacing.take_timeout() {
+            // raft-rs ignores an accepted probe that acknowledges nothing new, so end the probing
+            // here. `paused` means that raft-rs has sent entries too, which the follower still
+            // lacks. They get until the timeout to arrive.
+            if progress.paused && !self.pacing.back_off_if_overdue() {
                 return;
             }
             progress.become_replicate();
         } else if response.index > progress.matched {
-            let oldest = self.in_flight.front();
-            self.pacing
-                .record_delivery(oldest.map(|append| append.sent_tick));
-            if self.is_light {
-                self.pacing.reset_pause();
-            }
-
-            self.has_rejected = false;
-            self.stalled_ticks = 0;
+            self.record_acknowledgement();
         }
 
         // The step cannot fail, because raft-rs refuses only the responses of unknown nodes.
         let _ = raw.step(response);
+    }
+
+    /// Records that the follower has acknowledged new entries, which widens its window.
+    fn record_acknowledgement(&mut self) {
+        let oldest = self.in_flight.front();
+        self.pacing
+            .record_delivery(oldest.map(|append| append.sent_tick));
+        if self.is_retry_cheap {
+            self.pacing.reset_timeout();
+        }
+
+        self.has_rejected = false;
+        self.stalled_ticks = 0;
     }
 
     /// Passes the response to a heartbeat of this term to raft-rs, and probes a stalled follower.
@@ -158,7 +167,8 @@ impl Flow {
         let progress = raw.raft.prs().get(self.to);
         let gets_entries =
             progress.is_some_and(|progress| progress.state != ProgressState::Snapshot);
-        if gets_entries && self.pacing.is_overdue() && self.probe_tick < self.pacing.now() {
+        let has_probed_in_this_tick = self.probe_tick >= self.pacing.now();
+        if gets_entries && self.pacing.is_overdue() && !has_probed_in_this_tick {
             self.probe_tick = self.pacing.now();
             probe(&mut raw.raft, self.to);
         }
@@ -175,7 +185,7 @@ impl Flow {
 
         let commit = raft.raft_log.committed;
         while let Some(progress) = raft.prs().get(self.to) {
-            self.forget_settled(progress);
+            self.prune_in_flight(progress);
 
             let has_new_entries = progress.next_idx <= last_index;
             let has_new_commit = self.sent_commit < commit && raft.should_bcast_commit();
@@ -191,7 +201,7 @@ impl Flow {
                 return;
             };
             self.in_flight_bytes += append.bytes;
-            self.is_light = self.in_flight_bytes <= self.message_bytes / 4;
+            self.is_retry_cheap = self.in_flight_bytes <= self.message_bytes / 4;
             self.in_flight.push_back(append);
         }
     }
@@ -218,7 +228,7 @@ impl Flow {
     }
 
     /// Forgets the appends that are acknowledged, or that raft-rs has given up for lost.
-    fn forget_settled(&mut self, progress: &Progress) {
+    fn prune_in_flight(&mut self, progress: &Progress) {
         let in_flight_indexes = progress.matched + 1..progress.next_idx;
         while let Some(oldest) = self.in_flight.front()
             && !in_flight_indexes.contains(&oldest.last_index)

@@ -22,14 +22,15 @@ use crate::node::options::MESSAGE_BYTES;
 use crate::node::snapshot::sender::SnapshotSender;
 use crate::storage::RaftMachineStorage;
 
+/// A leader's record of one other member.
 struct Follower {
     flow: Flow,
     snapshots: SnapshotSender,
     catch_up: CatchUp,
     /// The report in the follower's last response.
     report: Report,
-    /// The ticks since the follower's last response, or `usize::MAX` before its first one.
-    silent_ticks: usize,
+    /// The ticks since the follower's last response, or `None` before its first one.
+    silent_ticks: Option<usize>,
     /// The position of the follower's last acknowledgement among those of all followers.
     last_acknowledgement: u64,
     log_lag: Lag,
@@ -38,12 +39,14 @@ struct Follower {
 
 impl Follower {
     fn record_response(&mut self, report: Report) {
+        // The timeout has grown while the full follower dropped entries. Retry soon, now that it
+        // has space again.
         if self.is_full() && report.space > SpaceFor::Votes {
-            self.flow.pacing.reset_pause();
+            self.flow.pacing.reset_timeout();
         }
 
         self.catch_up.record_response();
-        self.silent_ticks = 0;
+        self.silent_ticks = Some(0);
         self.report = report;
     }
 
@@ -59,7 +62,7 @@ impl Follower {
     /// Returns the last index that the follower has both acknowledged and applied. A plain
     /// `RawNode` reports no applied index, so only its log counts.
     fn reached_index(&self, matched_index: u64) -> u64 {
-        if self.report.is_plain {
+        if self.report.is_plain_raw_node {
             return matched_index;
         }
         matched_index.min(self.report.applied_index)
@@ -74,8 +77,8 @@ impl Follower {
 /// Measures a lag in ticks, by the rounds of the Raft dissertation (4.2.1). A round ends when the
 /// follower has reached the entries that were committed at its start.
 struct Lag {
-    /// The ticks since the start of the last complete round, or `usize::MAX` if none is complete.
-    ticks: usize,
+    /// The ticks since the start of the last complete round, or `None` if none is complete.
+    ticks: Option<usize>,
     /// The commit index at the start of the current round.
     round_index: u64,
     /// The ticks since the start of the current round.
@@ -85,30 +88,32 @@ struct Lag {
 impl Lag {
     fn new(commit: u64) -> Self {
         Lag {
-            ticks: usize::MAX,
+            ticks: None,
             round_index: commit,
             round_ticks: 0,
         }
     }
 
-    /// Returns the lag of a follower that has reached an index, even before a tick has measured it.
-    fn ticks_at(&self, reached_index: u64, commit: u64) -> usize {
+    /// Returns whether the lag of a follower at `reached_index` is at most `ticks_max`. This takes
+    /// its progress since the last tick into account.
+    fn is_within(&self, ticks_max: usize, reached_index: u64, commit: u64) -> bool {
         if reached_index >= commit {
-            0
+            true
         } else if reached_index >= self.round_index {
-            self.round_ticks
+            self.round_ticks <= ticks_max
         } else {
-            self.ticks
+            self.ticks.is_some_and(|ticks| ticks <= ticks_max)
         }
     }
 
+    /// Counts a tick, and begins the next round if the follower has completed the current one.
     fn tick(&mut self, reached_index: u64, commit: u64) {
-        self.ticks = self.ticks.saturating_add(1);
+        self.ticks = self.ticks.map(|ticks| ticks.saturating_add(1));
         self.round_ticks += 1;
 
         if reached_index >= self.round_index {
             *self = Lag {
-                ticks: self.round_ticks,
+                ticks: Some(self.round_ticks),
                 ..Lag::new(commit)
             };
         }
@@ -161,6 +166,7 @@ impl Followers {
         if !is_same_term {
             self.term = term;
             self.first_index = raft.raft_log.first_index();
+            // A new leader has just appended the empty entry that begins its term.
             self.term_start_index = raft.raft_log.last_index();
         }
 
@@ -174,13 +180,14 @@ impl Followers {
         let mut ids = Vec::from_iter(raft.prs().iter().map(|(id, _)| *id));
         ids.retain(|id| *id != raft.id);
         for id in ids {
+            // Close the window of raft-rs, because the `Flow` decides when entries are sent.
             allow_messages(raft, id, 0);
             self.by_id.entry(id).or_insert(Follower {
                 flow: Flow::new(raft, id, self.chunk_bytes.min(MESSAGE_BYTES)),
                 snapshots: SnapshotSender::new(id, self.chunk_bytes),
                 catch_up: CatchUp::new(id),
                 report: Report::default(),
-                silent_ticks: usize::MAX,
+                silent_ticks: None,
                 last_acknowledgement: 0,
                 log_lag: Lag::new(raft.raft_log.committed),
                 apply_lag: Lag::new(raft.raft_log.committed),
@@ -195,11 +202,15 @@ impl Followers {
         }
     }
 
+    /// Advances the timers of all followers. Call it after the tick of raft-rs, which may have
+    /// changed the role of this node.
     pub(in crate::node) fn tick<S: Storage>(&mut self, raw: &mut RawNode<S>) {
         self.update_role(&mut raw.raft);
 
         for (id, follower) in &mut self.by_id {
-            follower.silent_ticks = follower.silent_ticks.saturating_add(1);
+            if let Some(ticks) = &mut follower.silent_ticks {
+                *ticks = ticks.saturating_add(1);
+            }
 
             let commit = raw.raft.raft_log.committed;
             let matched = matched_index(&raw.raft, *id);
@@ -213,28 +224,31 @@ impl Followers {
         self.tick_catch_ups(raw);
     }
 
+    /// Advances the snapshot transfers, and the back-offs of the members that are too slow.
     fn tick_catch_ups<S: Storage>(&mut self, raw: &mut RawNode<S>) {
         self.idle_ticks += 1;
         let is_idle = self.idle_ticks > raw.raft.election_timeout();
         let caught_up = self.caught_up(&raw.raft);
-        let majority = self.leading_majority(&raw.raft);
+        let majority = self.fastest_majority(&raw.raft);
 
         for (id, follower) in &mut self.by_id {
             if caught_up.contains(id) {
                 follower.catch_up.record_caught_up();
             }
+            // A back-off ends early if the load has ended, or if commits depend on this member.
             if is_idle || majority.contains(id) {
-                follower.catch_up.end_pause(raw);
+                follower.catch_up.end_backoff(raw);
             }
 
             follower.catch_up.tick(raw, &mut follower.snapshots);
-            if !follower.catch_up.is_paused() {
+            if !follower.catch_up.is_backing_off() {
                 follower.snapshots.tick(raw, follower.report);
             }
         }
     }
 
-    /// Gives up the followers that a compaction has overtaken since the last call.
+    /// Tells each [`CatchUp`] which entries were compacted since the last call, so that it can give
+    /// up a follower that still needed them.
     pub(in crate::node) fn notice_compaction<S: Storage>(&mut self, raft: &mut Raft<S>) {
         if self.by_id.is_empty() {
             return;
@@ -305,7 +319,8 @@ impl Followers {
     /// Begins a transfer for each `MsgSnapshot` of raft-rs, and continues all transfers.
     ///
     /// # Errors
-    /// A snapshot is unreadable. The transfers that this has prevented begin again after a pause.
+    /// A snapshot is unreadable. The transfers that this has prevented begin again after a
+    /// back-off.
     pub(in crate::node) fn send_snapshots(
         &mut self,
         raw: &mut RawNode<RaftMachineStorage>,
@@ -315,12 +330,12 @@ impl Followers {
         for snapshot in snapshots {
             if self.term == Some(snapshot.term)
                 && let Some(follower) = self.by_id.get_mut(&snapshot.to)
-                && !follower.catch_up.is_paused()
+                && !follower.catch_up.is_backing_off()
             {
                 follower.catch_up.record_snapshot();
-                if let Some(whole) = follower.snapshots.begin(raw, snapshot, follower.report)? {
-                    send(whole, None);
-                }
+                follower
+                    .snapshots
+                    .begin(raw, snapshot, follower.report, send)?;
             }
         }
 
@@ -360,12 +375,15 @@ impl Followers {
 
     /// Returns whether a follower has responded within an election timeout.
     pub(in crate::node) fn is_live<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
-        let follower = self.by_id.get(&id);
-        follower.is_some_and(|follower| follower.silent_ticks < raft.election_timeout())
+        let silent_ticks = self
+            .by_id
+            .get(&id)
+            .and_then(|follower| follower.silent_ticks);
+        silent_ticks.is_some_and(|ticks| ticks < raft.election_timeout())
     }
 
-    /// Returns whether a follower has acknowledged an entry of this term, which proves that it
-    /// passes `Election::may_vote`. An election needs a majority of such voters.
+    /// Returns whether a follower has acknowledged an entry of this term, beyond the initial
+    /// snapshot. Before that, a new node [refuses to vote](crate::node::membership::election).
     pub(in crate::node) fn will_vote<S: Storage>(&self, raft: &Raft<S>, id: u64) -> bool {
         matched_index(raft, id) >= self.term_start_index.max(BOOTSTRAP_INDEX + 1)
     }
@@ -379,17 +397,20 @@ impl Followers {
 
         let commit = raft.raft_log.committed;
         let matched = matched_index(raft, id);
-        let log_ticks = follower.log_lag.ticks_at(matched, commit);
-        let apply_ticks = follower
-            .apply_lag
-            .ticks_at(follower.reached_index(matched), commit);
+        let applied = follower.reached_index(matched);
+        let election_ticks = raft.election_timeout();
 
-        // The report of an applied entry takes a further round trip after its commit.
+        // The applied index may lag more than the log, because the report of an applied entry takes
+        // a further round trip after its commit.
         self.is_live(raft, id)
             && self.will_vote(raft, id)
             && !follower.flow.is_stalled(raft)
-            && log_ticks <= raft.election_timeout() / 2
-            && apply_ticks <= raft.election_timeout()
+            && follower
+                .log_lag
+                .is_within(election_ticks / 2, matched, commit)
+            && follower
+                .apply_lag
+                .is_within(election_ticks, applied, commit)
     }
 
     /// Returns the voter that can serve soonest as the next leader, among those with enough space.
@@ -410,7 +431,7 @@ impl Followers {
         let best = candidates.max_by_key(|(id, follower)| {
             let overdue_ticks = follower
                 .silent_ticks
-                .saturating_sub(raft.heartbeat_timeout());
+                .map(|ticks| ticks.saturating_sub(raft.heartbeat_timeout()));
             (
                 follower.report.space,
                 matched_index(raft, **id),
@@ -452,9 +473,10 @@ impl Followers {
             .min()
     }
 
-    /// Returns that index for all followers, and for the [essential](super::catch_up) ones.
+    /// Returns the lowest index that any follower needs, and the lowest that an *essential* one
+    /// needs: a follower that keeps up, or that a majority depends on.
     pub(in crate::node) fn needed_indexes<S: Storage>(&self, raft: &Raft<S>) -> NeededIndexes {
-        let mut essential = self.leading_majority(raft);
+        let mut essential = self.fastest_majority(raft);
         essential.extend(self.caught_up(raft));
 
         let needed_index = |id| self.by_id.get(id)?.catch_up.needed_index(raft);
@@ -471,7 +493,7 @@ impl Followers {
 
     /// Returns the live voters with disk space and the longest logs that form a majority with this
     /// node, in both halves of a joint configuration. Returns all voters if there are too few.
-    fn leading_majority<S: Storage>(&self, raft: &Raft<S>) -> Vec<u64> {
+    fn fastest_majority<S: Storage>(&self, raft: &Raft<S>) -> Vec<u64> {
         let mut voters = Vec::from_iter(self.by_id.keys().copied());
         voters.retain(|id| raft.prs().conf().voters().contains(*id));
         voters.sort_by_key(|id| matched_index(raft, *id));

@@ -3,10 +3,8 @@
 //! A missing message may only be late, and each needless copy takes bandwidth from it. The rules
 //! follow those of TCP: a slow start (RFC 5681), and a timeout that doubles (RFC 6298).
 
-use std::ops::RangeInclusive;
-
-/// The longest pause before a repetition, in election timeouts.
-const PAUSE_ELECTIONS_MAX: usize = 4;
+/// The longest timeout before a retry, in election timeouts.
+const TIMEOUT_ELECTIONS_MAX: usize = 4;
 
 /// The limits of the unacknowledged messages between two nodes.
 #[derive(Clone, Copy)]
@@ -15,29 +13,32 @@ pub(in crate::node) struct Window {
     pub messages: usize,
 }
 
+/// The slow start and the retry timeout of one link.
+///
 /// Invariants:
 /// 1. After a loss, one message may be in flight. Only a delivery allows a further one.
-/// 2. Without a delivery, each pause is twice as long as the last, up to [`PAUSE_ELECTIONS_MAX`].
+/// 2. Without a delivery, each timeout is twice as long as the last, up to
+///    [`TIMEOUT_ELECTIONS_MAX`].
 pub(in crate::node) struct Pacing {
     allowed_messages: usize,
     /// The number of ticks so far.
     now: usize,
     /// The tick of the last delivery or timeout.
-    pause_start: usize,
-    pause_ticks: usize,
-    pause_ticks_min: usize,
-    pause_ticks_max: usize,
+    timer_start: usize,
+    timeout_ticks: usize,
+    timeout_ticks_min: usize,
+    timeout_ticks_max: usize,
 }
 
 impl Pacing {
-    pub(in crate::node) fn new(pause_ticks_min: usize, election_ticks: usize) -> Self {
+    pub(in crate::node) fn new(timeout_ticks_min: usize, election_ticks: usize) -> Self {
         Pacing {
             allowed_messages: 1,
             now: 0,
-            pause_start: 0,
-            pause_ticks: pause_ticks_min,
-            pause_ticks_min,
-            pause_ticks_max: PAUSE_ELECTIONS_MAX * election_ticks,
+            timer_start: 0,
+            timeout_ticks: timeout_ticks_min,
+            timeout_ticks_min,
+            timeout_ticks_max: TIMEOUT_ELECTIONS_MAX * election_ticks,
         }
     }
 
@@ -54,59 +55,68 @@ impl Pacing {
         self.now += 1;
     }
 
-    /// Allows a further message, and adapts the pause to the time that this one has taken.
+    /// Allows a further message, and adapts the timeout to the time that this one has taken.
     ///
-    /// `sent_tick` is `None` for a message that was given up for lost. The pause then stays,
+    /// `sent_tick` is `None` for a message that was given up for lost. The timeout then stays,
     /// because it is unknown which copy has arrived (Karn's rule).
     pub(in crate::node) fn record_delivery(&mut self, sent_tick: Option<usize>) {
         self.allowed_messages = self.allowed_messages.saturating_add(1);
 
-        let mut ticks = self.pause_ticks;
+        let mut ticks = self.timeout_ticks;
         if let Some(sent_tick) = sent_tick {
-            // The pause shrinks only gradually, because the next message may be larger.
-            let sufficient_ticks = self.pause_ticks_min + 2 * (self.now - sent_tick);
+            // Allow for twice the measured round trip. The timeout shrinks by at most half, because
+            // the next message may be larger.
+            let round_trip_ticks = self.now - sent_tick;
+            let sufficient_ticks = self.timeout_ticks_min + 2 * round_trip_ticks;
             ticks = sufficient_ticks.max(ticks / 2);
         }
-        self.begin_pause(ticks);
+        self.restart_timer(ticks);
     }
 
+    /// Returns to one message in flight.
     pub(in crate::node) fn record_loss(&mut self) {
         self.allowed_messages = 1;
     }
 
-    /// Returns whether the pause has passed without a delivery.
+    /// Returns whether the timeout has passed without a delivery.
     pub(super) fn is_overdue(&self) -> bool {
-        self.now - self.pause_start >= self.pause_ticks
+        self.now - self.timer_start >= self.timeout_ticks
     }
 
-    /// Returns whether a repetition is due, and if so begins a longer pause.
-    pub(in crate::node) fn take_timeout(&mut self) -> bool {
+    /// Returns whether a retry is due, and if so restarts the timer with twice the timeout.
+    pub(in crate::node) fn back_off_if_overdue(&mut self) -> bool {
         let is_overdue = self.is_overdue();
         if is_overdue {
-            self.begin_pause(2 * self.pause_ticks);
+            self.restart_timer(2 * self.timeout_ticks);
         }
         is_overdue
     }
 
-    /// Shortens the current pause, because only `missing` of the `total` messages of a window can
+    /// Shortens the current timeout, because only `missing` of the `total` messages of a window can
     /// still be on the link. `total` is not zero.
-    pub(in crate::node) fn shorten_pause(&mut self, missing: usize, total: usize) {
-        let queue_ticks = self.pause_ticks.saturating_sub(self.pause_ticks_min);
-        self.pause_ticks = self.pause_ticks_min + (queue_ticks * missing).div_ceil(total);
+    pub(in crate::node) fn shorten_timeout(&mut self, missing: usize, total: usize) {
+        // Only the part above the minimum is spent behind other messages, so only that shrinks.
+        let queue_ticks = self.timeout_ticks.saturating_sub(self.timeout_ticks_min);
+        self.timeout_ticks = self.timeout_ticks_min + (queue_ticks * missing).div_ceil(total);
     }
 
-    /// Keeps the current pause within `ticks`.
-    pub(super) fn clamp_pause(&mut self, ticks: RangeInclusive<usize>) {
-        self.pause_ticks = self.pause_ticks.clamp(*ticks.start(), *ticks.end());
+    /// Makes the current timeout at most `ticks`.
+    pub(super) fn lower_timeout_to(&mut self, ticks: usize) {
+        self.timeout_ticks = self.timeout_ticks.min(ticks);
     }
 
-    /// Returns to the shortest pause.
-    pub(super) fn reset_pause(&mut self) {
-        self.pause_ticks = self.pause_ticks_min;
+    /// Makes the current timeout at least `ticks`.
+    pub(super) fn raise_timeout_to(&mut self, ticks: usize) {
+        self.timeout_ticks = self.timeout_ticks.max(ticks);
     }
 
-    fn begin_pause(&mut self, ticks: usize) {
-        self.pause_start = self.now;
-        self.pause_ticks = ticks.min(self.pause_ticks_max);
+    /// Returns to the shortest timeout.
+    pub(super) fn reset_timeout(&mut self) {
+        self.timeout_ticks = self.timeout_ticks_min;
+    }
+
+    fn restart_timer(&mut self, ticks: usize) {
+        self.timer_start = self.now;
+        self.timeout_ticks = ticks.min(self.timeout_ticks_max);
     }
 }

@@ -11,6 +11,8 @@ use raft::eraftpb::Message;
 use super::pacing::Window;
 use crate::log::batch::entries_len;
 
+/// The appends that wait for a gap in the log to close.
+///
 /// Invariant: the appends fit in the window.
 pub(in crate::node) struct EarlyAppends {
     /// The appends by the index that they follow, and by their number of entries.

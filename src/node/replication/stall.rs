@@ -36,6 +36,7 @@ impl Stall {
         }
     }
 
+    /// Returns whether this leader has waited for a commit for [`STALL_ELECTIONS`] timeouts.
     pub(in crate::node) fn exists<S: Storage>(&self, raft: &Raft<S>) -> bool {
         self.is_waiting(raft) && self.ticks >= STALL_ELECTIONS * raft.election_timeout()
     }

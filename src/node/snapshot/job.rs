@@ -27,6 +27,7 @@ pub(in crate::node) struct SnapshotJob {
 }
 
 impl SnapshotJob {
+    /// Spawns the thread that writes `state` as a snapshot with this metadata.
     pub(in crate::node) fn start(
         storage: RaftMachineStorage,
         metadata: SnapshotMetadata,

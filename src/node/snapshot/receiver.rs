@@ -1,4 +1,7 @@
-//! The follower's side of a transfer.
+//! The follower's side of the [transfer](super) of a snapshot.
+//!
+//! The leader announces a snapshot in an *offer*. The receiver requests its chunks, and writes them
+//! in order to a *staged* file, which is not a part of the store until a Ready installs it.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +33,7 @@ struct Download {
     /// The chunks that have overtaken an earlier one, by offset.
     early_chunks: BTreeMap<u64, Snapshot>,
     /// The offsets of the chunks that are requested, and not given up for lost. Each has the tick
-    /// of its request, unless that was a repetition.
+    /// of its request, unless that was a retry.
     in_flight: BTreeMap<u64, Option<usize>>,
     /// The end of the furthest range that was ever requested.
     requested_bytes: u64,
@@ -46,6 +49,7 @@ impl Download {
 
     /// Returns the offsets of the chunks within one window from the end of the file.
     fn window_offsets(&self) -> impl Iterator<Item = u64> + use<> {
+        // A window of 0 bytes still allows one chunk.
         let window_end = self.written_bytes.saturating_add(self.window.bytes.max(1));
         let range = self.written_bytes..window_end.min(self.snapshot.data_bytes);
         range
@@ -74,12 +78,12 @@ impl Download {
             self.written_bytes += next.data.len() as u64;
         }
 
-        // The new pause assumes that a whole window of chunks shares the link. Chunks that have
+        // The new timeout assumes that a whole window of chunks shares the link. Chunks that have
         // arrived early count towards the window but have left the link, so the rest comes sooner.
         if sent_tick.is_some() && !self.early_chunks.is_empty() {
             let chunks = self.window_offsets().count();
             self.pacing
-                .shorten_pause(chunks - self.early_chunks.len(), chunks);
+                .shorten_timeout(chunks - self.early_chunks.len(), chunks);
         }
         Ok(())
     }
@@ -198,11 +202,13 @@ impl SnapshotReceiver {
             .store()
             .stage_snapshot(snapshot.index, snapshot.term, members)?;
 
-        // No probe precedes a repeated request, so even the shortest pause exceeds a round trip.
-        let pause_ticks_min = (raft.election_timeout() / 4).max(2);
+        // A timeout alone causes a retry here, without a probe that confirms the loss as for
+        // entries. Even the shortest timeout therefore has to exceed a round trip.
+        let timeout_ticks_min = (raft.election_timeout() / 4).max(2);
         self.download = Some(Download {
             offer,
             snapshot,
+            // The length in an offer is the leader's limit for a chunk.
             chunk_bytes: self.chunk_bytes.min(header.len),
             window: self.window,
             file,
@@ -210,13 +216,14 @@ impl SnapshotReceiver {
             early_chunks: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             requested_bytes: 0,
-            pacing: Pacing::new(pause_ticks_min, raft.election_timeout()),
+            pacing: Pacing::new(timeout_ticks_min, raft.election_timeout()),
             idle_ticks: 0,
         });
         Ok(())
     }
 
-    /// Takes a chunk. After the last one, returns the `MsgSnapshot` for raft-rs and its file.
+    /// Adds a chunk to the download, or ignores it unless it is requested and missing. Returns the
+    /// `MsgSnapshot` for raft-rs and its file once that is complete and has the right checksum.
     ///
     /// # Errors
     /// The file cannot be written, and the download is abandoned.
@@ -225,6 +232,7 @@ impl SnapshotReceiver {
         mut chunk: Message,
         header: &TransferHeader,
     ) -> Result<Option<(Message, StagedSnapshot)>> {
+        // Take the download out, so that an error or a wrong checksum deletes its file.
         let Some(mut download) = self.download.take_if(|download| download.lacks(header)) else {
             return Ok(None);
         };
@@ -251,6 +259,7 @@ impl SnapshotReceiver {
         Ok(Some((snapshot, staged)))
     }
 
+    /// Returns whether a complete file waits for the next Ready.
     pub(in crate::node) fn has_staged(&self) -> bool {
         !self.staged.is_empty()
     }
@@ -262,7 +271,8 @@ impl SnapshotReceiver {
             .find(|staged| snapshot.data == staged.reference().to_bytes())
     }
 
-    /// Gives up the requests after a pause, and the download once it is useless.
+    /// Counts the pending requests as lost after a timeout. Abandons a download that is stalled, is
+    /// from a former leader, or is no longer needed.
     pub(in crate::node) fn tick(&mut self, raft: &Raft<RaftMachineStorage>) {
         let Some(download) = &mut self.download else {
             return;
@@ -270,7 +280,7 @@ impl SnapshotReceiver {
 
         download.idle_ticks += 1;
         download.pacing.tick();
-        if download.pacing.take_timeout() {
+        if download.pacing.back_off_if_overdue() {
             download.pacing.record_loss();
             download.in_flight.clear();
         }
@@ -311,6 +321,8 @@ impl SnapshotReceiver {
                 continue;
             }
 
+            // Only a first request measures the round trip. After a retry, it is unknown which
+            // request the chunk answers.
             let is_first = offset >= download.requested_bytes;
             download
                 .in_flight

@@ -1,4 +1,8 @@
-//! The leader's side of a transfer.
+//! The leader's side of the [transfer](super) of a snapshot.
+//!
+//! The sender announces the snapshot in an *offer*, and answers each request of the follower with a
+//! chunk. It sends the *whole* snapshot in one message instead if that is small, or if the follower
+//! is a plain `RawNode`, which cannot request chunks.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +16,13 @@ use crate::node::diagnostics::events;
 use crate::node::envelope::{Report, SpaceFor, TransferHeader, TransferStep};
 use crate::storage::RaftMachineStorage;
 
-/// The election timeouts before the first repetition of a snapshot.
-const PAUSE_MIN: usize = 2;
-/// The most election timeouts between two repetitions of a snapshot.
-const PAUSE_MAX: usize = 16;
+/// The election timeouts before the first retry of a snapshot.
+const BACKOFF_MIN: usize = 2;
+/// The most election timeouts between two retries of a snapshot.
+const BACKOFF_MAX: usize = 16;
 
 /// The election timeouts without progress after which a transfer is stalled. They exceed the
-/// longest pause before a follower repeats a request.
+/// longest back-off before a follower retries a request.
 const STALL_ELECTIONS: usize = 5;
 
 /// The snapshot that is on offer.
@@ -30,7 +34,7 @@ struct Source {
     /// The lengths of the unanswered requests, by offset.
     requests: BTreeMap<u64, u64>,
     /// The highest offset that was requested. Only its growth is progress, because a follower can
-    /// repeat a request, or begin again, without end.
+    /// retry a request, or begin again, without end.
     furthest_offset: u64,
     ticks_without_progress: usize,
 }
@@ -42,7 +46,7 @@ struct Source {
 /// 2. The file stays open until the follower acknowledges it, the leader
 ///    [gives the follower up](crate::node::replication::catch_up), or the transfer stalls while a
 ///    new snapshot waits for its disk space.
-/// 3. After a whole snapshot or an abandoned transfer, the next attempt follows a pause, which
+/// 3. After a whole snapshot or an abandoned transfer, the next attempt follows a back-off, which
 ///    doubles each time.
 pub(in crate::node) struct SnapshotSender {
     /// The id of the follower.
@@ -53,8 +57,9 @@ pub(in crate::node) struct SnapshotSender {
     has_sent_all: bool,
     /// The ticks since the start of the attempt or the last request.
     idle_ticks: usize,
-    /// The last pause in election timeouts, or 0 if the follower has acknowledged a snapshot since.
-    pause: usize,
+    /// The last back-off in election timeouts, or 0 if the follower has acknowledged a snapshot
+    /// since.
+    backoff: usize,
 }
 
 impl SnapshotSender {
@@ -65,17 +70,18 @@ impl SnapshotSender {
             source: None,
             has_sent_all: false,
             idle_ticks: 0,
-            pause: 0,
+            backoff: 0,
         }
     }
 
     /// Returns whether the follower was offered or sent a snapshot, and has not acknowledged it.
     pub(in crate::node) fn is_active(&self, progress: &Progress) -> bool {
-        progress.state == ProgressState::Snapshot || self.pause > 0
+        // Between two attempts, raft-rs probes the follower, and only the back-off remains.
+        progress.state == ProgressState::Snapshot || self.backoff > 0
     }
 
-    /// Returns whether the follower may be restoring a snapshot, or a whole one may be blocking its
-    /// connection.
+    /// Returns whether the end of the data is sent, and not acknowledged. The follower may then be
+    /// silent because it is restoring the snapshot, or is still receiving a whole one.
     pub(in crate::node) fn has_sent_all(&self) -> bool {
         self.has_sent_all
     }
@@ -84,14 +90,14 @@ impl SnapshotSender {
         self.source.is_some()
     }
 
-    /// Closes the snapshot. The next attempt follows the usual pause.
-    pub(in crate::node) fn withdraw(&mut self) {
+    /// Closes the snapshot. The next attempt follows the usual back-off.
+    pub(in crate::node) fn cancel(&mut self) {
         self.source = None;
         self.has_sent_all = false;
     }
 
-    /// Closes the snapshot of a stalled transfer, and begins the pause before the next attempt. A
-    /// follower that is restoring the snapshot can still acknowledge it.
+    /// Closes the snapshot of a stalled transfer, and begins the back-off before the next attempt.
+    /// A follower that is restoring the snapshot can still acknowledge it.
     pub(in crate::node) fn close_if_stalled<S: Storage>(&mut self, raft: &Raft<S>) {
         let Some(source) = &self.source else {
             return;
@@ -115,8 +121,8 @@ impl SnapshotSender {
         *self = SnapshotSender::new(self.to, self.chunk_bytes);
     }
 
-    /// Begins an attempt with a `MsgSnapshot` of raft-rs, and returns the snapshot if it goes
-    /// whole.
+    /// Begins an attempt for a `MsgSnapshot` of raft-rs, in place of any earlier attempt. Sends the
+    /// whole snapshot at once, or else prepares an offer for the next [`send`](Self::send).
     ///
     /// # Errors
     /// The stored snapshot is unreadable, and the attempt is abandoned.
@@ -125,25 +131,28 @@ impl SnapshotSender {
         raw: &mut RawNode<RaftMachineStorage>,
         mut message: Message,
         follower: Report,
-    ) -> Result<Option<Message>> {
-        self.withdraw();
+        send: &mut impl FnMut(Message, Option<TransferHeader>),
+    ) -> Result<()> {
+        self.cancel();
         self.idle_ticks = 0;
 
-        // A compaction may have replaced the snapshot since raft-rs has asked for it.
+        // A compaction may have replaced the snapshot since raft-rs has asked for it. After the
+        // report of a failure, raft-rs asks again.
         let metadata = message.get_snapshot().get_metadata().clone();
         let stored = raw.store().open_snapshot()?;
         let Some(mut reader) = stored.filter(|reader| reader.reference().index == metadata.index)
         else {
             raw.report_snapshot(self.to, SnapshotStatus::Failure);
-            return Ok(None);
+            return Ok(());
         };
 
         events::began_transfer(&raw.raft, self.to, reader.reference());
         let data_bytes = reader.reference().data_bytes;
-        if follower.is_plain || data_bytes <= self.chunk_bytes {
+        if follower.is_plain_raw_node || data_bytes <= self.chunk_bytes {
             message.mut_snapshot().data = reader.read_range(0, data_bytes)?.into();
             self.has_sent_all = true;
-            return Ok(Some(message));
+            send(message, None);
+            return Ok(());
         }
 
         self.source = Some(Source {
@@ -154,7 +163,7 @@ impl SnapshotSender {
             furthest_offset: 0,
             ticks_without_progress: 0,
         });
-        Ok(None)
+        Ok(())
     }
 
     /// Ends the attempts if the follower has acknowledged the snapshot.
@@ -163,11 +172,14 @@ impl SnapshotSender {
         raft: &Raft<S>,
         response: &Message,
     ) {
-        if let Some(progress) = raft.prs().get(self.to)
-            && self.is_active(progress)
-            && !response.reject
-            && response.index >= progress.pending_snapshot.max(progress.matched + 1)
-        {
+        let Some(progress) = raft.prs().get(self.to) else {
+            return;
+        };
+
+        // After a back-off, raft-rs has forgotten the pending snapshot, and any new index counts.
+        let is_acknowledged = !response.reject
+            && response.index >= progress.pending_snapshot.max(progress.matched + 1);
+        if self.is_active(progress) && is_acknowledged {
             self.reset();
         }
     }
@@ -197,7 +209,7 @@ impl SnapshotSender {
         raft: &Raft<S>,
         send: &mut impl FnMut(Message, Option<TransferHeader>),
     ) -> Result<()> {
-        // After an error, the source is not put back.
+        // Take the source out, so that an early return after an error closes the snapshot.
         let Some(mut source) = self.source.take() else {
             return Ok(());
         };
@@ -229,7 +241,8 @@ impl SnapshotSender {
         Ok(())
     }
 
-    /// Repeats or withdraws the offer, or else counts the pause before the next attempt.
+    /// Retries the offer after each election timeout without a request. If no snapshot is on offer,
+    /// counts the back-off before the next attempt.
     pub(in crate::node) fn tick<S: Storage>(&mut self, raw: &mut RawNode<S>, follower: Report) {
         let raft = &raw.raft;
         let progress = raft.prs().get(self.to);
@@ -240,21 +253,22 @@ impl SnapshotSender {
 
         self.idle_ticks += 1;
         let election_ticks = raft.election_timeout();
-        let pause = (2 * self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
-        let is_pause_over = self.idle_ticks >= pause * election_ticks;
+        let backoff = (2 * self.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        let is_backoff_over = self.idle_ticks >= backoff * election_ticks;
 
         // A follower with a full disk would only drop the snapshot again.
         let has_space = follower.space > SpaceFor::Votes;
 
         if let Some(source) = &mut self.source {
             source.ticks_without_progress += 1;
-            if follower.is_plain {
+            if follower.is_plain_raw_node {
+                // The follower has turned out to be a node that cannot request chunks.
                 self.source = None;
             } else if has_space && self.idle_ticks.is_multiple_of(election_ticks) {
                 source.is_offer_due = true;
             }
-        } else if has_space && is_pause_over {
-            self.pause = pause;
+        } else if has_space && is_backoff_over {
+            self.backoff = backoff;
 
             // Report a success, although the snapshot may be lost. The next probe then asks for the
             // snapshot's index, and a new attempt begins only if the follower rejects it.

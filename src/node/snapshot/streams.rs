@@ -93,6 +93,7 @@ struct SnapshotSink<'a> {
 }
 
 impl SnapshotSink<'_> {
+    /// Appends `data` to the snapshot, unless the attempt was cancelled.
     fn add(&mut self, data: &[u8]) -> Result<()> {
         if self.attempt.is_cancelled() {
             let reason = "the node no longer needs it; return from the function that writes it";
